@@ -18,6 +18,7 @@ from benchmarks.depths import measure_depths
 from benchmarks.groups import measure_groups
 from benchmarks.limits import measure_limits, running
 from benchmarks.measures import FULL, QUICK, Figures, measure, measure_naps
+from benchmarks.rabbitmq import measure_rabbitmq
 from benchmarks.systems import SYSTEMS, System
 
 #: On a disk, as in production: a system's temporary folder is often in memory, where syncing costs nothing.
@@ -122,12 +123,13 @@ def _measure(system: System, *, quick: bool, stored: bool) -> Figures:
 def _others() -> dict[str, Figures]:
     """Measure what is told in a line of its own."""
     with tempfile.TemporaryDirectory(prefix="bench-", dir=FOLDERS) as temporary:
-        folders = [Path(temporary) / each for each in ("depths", "groups", "limits")]
+        folders = [Path(temporary) / each for each in ("depths", "groups", "limits", "rabbitmq")]
         for each in folders:
             each.mkdir()
         others = {"depths": measure_depths(folders[0]), "groups": measure_groups(folders[1])}
         with running(folders[2]) as app:
             others["limits"] = measure_limits(app, rounds=3)
+        others["rabbitmq"] = measure_rabbitmq(folders[3])
     return others
 
 

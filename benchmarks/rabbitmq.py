@@ -15,6 +15,7 @@ from typing import NamedTuple
 from tests.servers.rabbitmq_server import Node, running_node
 from tests.servers.redis_server import running_redis
 
+from benchmarks.depths import measured
 from benchmarks.runner import Runner, processor_s
 from benchmarks.systems import STOCK, SYSTEMS, System, environ_of
 
@@ -76,6 +77,17 @@ def measure(arm: Arm, folder: Path, node: Node, scale: float = 1.0) -> dict[str,
             }
         runner.check()
     return figures
+
+
+def measure_rabbitmq(folder: Path) -> dict[str, float]:
+    """Return the rates of stock Celery's prefork and of our `solo` workers on a quorum queue, for `make bench`.
+
+    Returns: stock_drain, ours_drain, and likewise bulk_enqueue and end_to_end.
+    """
+    compared = {"stock": Arm(STOCK, "classic"), "ours": Arm(measured(), "quorum")}
+    with running_node(folder, management=True) as node:
+        taken = {who: measure(arm, folder / who, node) for who, arm in compared.items()}
+    return {f"{who}_{rate}": figures[rate] for who, figures in taken.items() for rate in _RATES}
 
 
 def main(rounds: int, scale: float) -> None:

@@ -115,7 +115,7 @@ def write(
 ) -> Path:
     """Write the raw figures beside what they were measured with; gives the file.
 
-    others: "depths", "groups" and "limits" with their figures. kind: "peers", or "quick" for a run of less.
+    others: the figures of each of LINES. kind: "peers", or "quick" for a run of less.
     """
     middle = medians(rounds)
     now = datetime.now(UTC)
@@ -199,8 +199,20 @@ def limits_line(limits: dict[str, float]) -> str:
     )
 
 
+def rabbitmq_line(rates: dict[str, float]) -> str:
+    """Say how fast we are on RabbitMQ, beside stock Celery's prefork."""
+    sent, drained, both = (
+        _cell(rates[f"ours_{each}"], rates[f"ours_{each}"] / rates[f"stock_{each}"])
+        for each in ("bulk_enqueue", "drain", "end_to_end")
+    )
+    return (
+        f"On a quorum queue of RabbitMQ, {sent} tasks a second are sent in bulk, {drained} are drained, "
+        f"and {both} go from end to end."
+    )
+
+
 #: what is told in a line below the tables
-LINES = {"depths": depths_line, "groups": groups_line, "limits": limits_line}
+LINES = {"depths": depths_line, "groups": groups_line, "limits": limits_line, "rabbitmq": rabbitmq_line}
 
 
 def show(rounds: Rounds, console: Console) -> None:

@@ -18,11 +18,13 @@ class Origin(msgspec.Struct, frozen=True):
         or source archive on this machine; "folder": from a checkout on this machine.
     version: of Celeriac, like "1.2.0".
     url: as pip takes it, pinned by commit or digest where that is known; empty for an index.
+    is_editable: a folder whose code runs as it stands there.
     """
 
     kind: Literal["index", "url", "file", "folder"]
     version: str
     url: str = ""
+    is_editable: bool = False
 
     @property
     def path(self) -> Path | None:
@@ -56,7 +58,8 @@ def install_command(extra: str) -> str:
     if found.kind == "index":
         return f"pip install 'celeriac[{extra}]'"
     if found.kind == "folder":
-        return f"pip install --editable {shlex.quote(f'{found.path}[{extra}]')}"
+        how = "--editable " if found.is_editable else ""
+        return f"pip install {how}{shlex.quote(f'{found.path}[{extra}]')}"
     return f"pip install {shlex.quote(found.requirement([extra]))}"
 
 
@@ -68,7 +71,8 @@ def read_direct_url(said: dict[str, Any], version: str) -> Origin:
         vcs = said["vcs_info"]
         return Origin("url", version, f"{vcs['vcs']}+{url}@{vcs['commit_id']}{_fragment(fragments)}")
     if "dir_info" in said:
-        return Origin("folder", version, f"{url}{_fragment(fragments)}")
+        is_editable = bool(said["dir_info"].get("editable"))
+        return Origin("folder", version, f"{url}{_fragment(fragments)}", is_editable)
     archive = said.get("archive_info", {})
     if digest := archive.get("hashes", {}).get("sha256"):
         fragments.append(f"sha256={digest}")

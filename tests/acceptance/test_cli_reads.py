@@ -190,6 +190,14 @@ def test_an_app_that_cannot_be_imported_is_one_clear_error(project):
     assert "Traceback" not in checked.stderr
 
 
+def test_a_slip_in_the_name_of_a_module_is_shown_where_it_is_written(project):
+    shop = project(plan=PLAN.replace('["shop_tasks"]', '["shop_task"]'), tasks=TASKS)
+    told = shop.celeriac("check").stderr
+    assert 'there is no module "shop_task"' in told
+    assert "celeriac.toml, [celeriac].imports" in told
+    assert 'fix: write "shop_tasks"' in told
+
+
 def test_a_broker_that_cannot_be_looked_into_hides_nothing_else(shop):
     shop.environ["CELERY_BROKER_URL"] = "amqp://nobody:secret@127.0.0.1:1//"
     status = json.loads(shop.celeriac("status", "--json").stdout)

@@ -124,6 +124,27 @@ def test_an_unknown_schedule_is_named_with_the_known_ones(project: Callable[...,
     assert 'write "report"' in refused.stderr
 
 
+def test_arguments_that_the_task_does_not_take_are_found_before_the_slot(
+    project: Callable[..., Project],
+) -> None:
+    made: Project = project(
+        plan=PLAN.replace('every = "1d"', 'every = "1d"\nkwargs = { nme = 1 }'), tasks=TASKS
+    )
+    checked = made.celeriac("check")
+    assert checked.returncode == 1
+    assert "PLAN-064 shop.note does not take these arguments" in checked.stderr
+    assert "[schedules.guarded].kwargs" in checked.stderr
+    assert "SCHED-008" in made.celeriac("schedule", "run", "guarded").stderr
+
+
+def test_a_schedule_whose_time_is_over_is_told_from_one_that_comes(project: Callable[..., Project]) -> None:
+    once = '[schedules.{}]\ntask = "shop.note"\nat = "{}-01-01T00:00"\n'
+    made: Project = project(plan=PLAN + once.format("past", 2020) + once.format("coming", 2999), tasks=TASKS)
+    told = made.celeriac("schedule", "list").stdout
+    assert "past: its time has passed, and it was never sent" in told
+    assert told.count("its time has passed") == 1
+
+
 SLOW = """\
 import time
 from celery import Celery

@@ -13,13 +13,13 @@ SKIPS: Mapping[str, str] = {
     "Requires memcached cache result backend": "about a backend that we do not replace",
     "Broken test": "Celery's own mark",
     "Randomly fails": "Celery's own mark",
+    "half-open cleanup path needs a plaintext TCP redis broker": "about connections to Redis",
 }
 #: likewise, where results and messages are in a file
 SKIPS_ON_SQLITE: Mapping[str, str] = {
     "Requires redis": "asks the URL of the backend: looks inside Redis, or keeps its own notes there",
     "Requires Redis": "likewise",
     "get_many is the key/value backend poll loop": "about Celery's key/value backends",
-    "half-open cleanup path needs a plaintext TCP redis broker": "about connections to a server",
     "The delay may only occur in the cache backend": "about Celery's cache backend",
 }
 
@@ -42,8 +42,9 @@ class Difference:
         return is_here and any(fnmatchcase(test, each) for each in self.tests)
 
 
-OURS = ("redis-*", "sqlite-*")
-ON_REDIS = ("redis-*",)
+OURS = ("redis-*", "rabbitmq-*", "sqlite-*")
+#: where the results are
+ON_REDIS = ("redis-*", "rabbitmq-*")
 ON_SQLITE = ("sqlite-*",)
 PROCESSES = ("redis-processes",)
 ASYNCIO = ("redis-asyncio",)
@@ -67,7 +68,7 @@ DIFFERENCES: tuple[Difference, ...] = (
     ),
     Difference(
         ("test_canvas.py::test_chord::test_reapplying_frozen_chord_dispatches_body_again",),
-        ON_REDIS,
+        ("redis-*",),
         "a group id fires once, whatever is redelivered; a frozen chord that is applied again has the same id",
     ),
     Difference(
@@ -77,13 +78,9 @@ DIFFERENCES: tuple[Difference, ...] = (
     ),
     # What looks inside.
     Difference(
-        (
-            "test_canvas.py::test_chord::test_chord_on_error",
-            "test_redis_backend.py::test_chord_expires",
-            "test_redis_backend.py::test_chord_part_return_records_each_header_task_once[[]*",
-        ),
+        ("test_redis_backend.py::test_chord_expires",),
         ON_REDIS,
-        "looks for the parts of a chord under stock's keys",
+        "expects the header of an unfinished chord to expire with its parts; ours is kept longer",
     ),
     Difference(
         (
@@ -163,6 +160,11 @@ DIFFERENCES: tuple[Difference, ...] = (
         ("test_worker.py::test_concurrency_auto_sizes_prefork_pool",),
         ON_SQLITE,
         "starts a worker without the plan, and stock Celery does not know this broker",
+    ),
+    Difference(
+        ("test_worker.py::test_concurrency_auto_sizes_prefork_pool",),
+        ("rabbitmq-*",),
+        "starts a worker without the plan, which declares the quorum queue as a classic one",
     ),
 )
 

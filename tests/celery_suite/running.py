@@ -7,10 +7,13 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from celery_suite.source import unpack_tests
+from servers.rabbitmq_server import running_rabbitmq
 from servers.redis_server import RedisServer
 
 HERE = Path(__file__).resolve().parent
@@ -30,7 +33,7 @@ class Setting:
     """One way of running them.
 
     name: how it is called in the tables.
-    transport: "redis" or "sqlite", for the broker and the results alike.
+    transport: "redis" or "sqlite", for the broker and the results alike; or "rabbitmq", with results on Redis.
     is_ours: whether the apps are adopted by a plan; False is stock Celery.
     """
 
@@ -47,6 +50,7 @@ SETTINGS = {
         Setting("redis-processes", "redis", "processes"),
         Setting("redis-asyncio", "redis", "asyncio"),
         Setting("sqlite-prefork", "sqlite", "prefork"),
+        Setting("rabbitmq-prefork", "rabbitmq", "prefork"),
         Setting("stock-redis", "redis", "prefork", is_ours=False),
     )
 }
@@ -118,11 +122,11 @@ def _one_round(
     command += ["-q", "--tb=native", *(f"--ignore=t/integration/{name}" for name in LEFT_OUT)]
     command += [f"t/integration/{each}" for each in select] or ["t/integration"]
     log = data / "suite.log"
-    with log.open("wb") as out:
+    with log.open("wb") as out, _broker(setting, data, redis) as broker:
         process = subprocess.Popen(
             command,
             cwd=folder,
-            env=_environ(setting, data, redis),
+            env=_environ(setting, data, redis, broker),
             stdin=subprocess.DEVNULL,
             stdout=out,
             stderr=out,
@@ -139,9 +143,17 @@ def _one_round(
     return read_outcomes((data / OUTCOMES).read_text())
 
 
-def _environ(setting: Setting, data: Path, redis: RedisServer) -> dict[str, str]:
-    sqlite = (f"sqlite:///{data}/broker.db", f"sqlite:///{data}/results.db")
-    broker, results = sqlite if setting.transport == "sqlite" else (redis.url, redis.url)
+@contextmanager
+def _broker(setting: Setting, data: Path, redis: RedisServer) -> Iterator[str]:
+    if setting.transport == "rabbitmq":
+        with running_rabbitmq(data) as rabbitmq:
+            yield rabbitmq.url
+    else:
+        yield f"sqlite:///{data}/broker.db" if setting.transport == "sqlite" else redis.url
+
+
+def _environ(setting: Setting, data: Path, redis: RedisServer, broker: str) -> dict[str, str]:
+    results = f"sqlite:///{data}/results.db" if setting.transport == "sqlite" else redis.url
     return {
         **{name: value for name, value in os.environ.items() if not name.startswith(("CELER", "PYTEST_"))},
         "PYTHONPATH": os.pathsep.join([str(SOURCE), str(HERE.parent)]),

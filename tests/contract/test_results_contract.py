@@ -742,6 +742,37 @@ def test_in_place_of_a_result_that_no_store_can_take_its_caller_gets_an_error_an
         BUFFER.end()
 
 
+@pytest.mark.parametrize("state", [None, 50, "", "3 of 4 żółwi\n"])
+def test_any_state_that_a_task_reports_is_stored_and_holds_up_no_later_result(
+    backend: Any, state: Any
+) -> None:
+    """`update_state(meta=…)` has the state None."""
+    run = a_run("reports", retries=1, parent_id="a parent")
+    BUFFER.begin()
+    try:
+        backend.store_result("reports", {"done": 3}, state, request=run)
+        backend.store_result("reports", None, "STARTED", request=a_run("reports", parent_id="a parent"))
+        meta = backend.get_task_meta("reports")
+        assert (meta["status"], meta["result"]) == (state, {"done": 3})
+        backend.store_result("reports", 4, "SUCCESS", request=run)
+        assert backend.get_result("reports") == 4
+    finally:
+        BUFFER.end()
+
+
+def test_a_state_without_a_task_id_is_refused_and_holds_up_no_later_result(backend: Any) -> None:
+    """`self.request.id` is None in a thread that a task has started."""
+    task_id = uuid4()
+    BUFFER.begin()
+    try:
+        with pytest.raises(ValueError, match="task_id must not be empty"):
+            backend.store_result(None, {"done": 3}, "PROGRESS")
+        backend.store_result(task_id, 4, "SUCCESS")
+        assert backend.get_result(str(task_id)) == 4
+    finally:
+        BUFFER.end()
+
+
 def test_a_nested_header_gives_the_body_its_shape(app: Celery, backend: Any, sent: Any) -> None:
     body = dict(app.signature("total", task_id="body"))
     inner = app.GroupResult("inner", [app.AsyncResult("p1"), app.AsyncResult("p2")])

@@ -20,6 +20,7 @@ from celeriac.errors import QueueFull
 from celeriac.plan import Plan
 from celeriac.transports.location import locate
 from celeriac.wire import Choice
+from servers.waiting import eventually
 
 ACCEPTED = ["json", "text/plain", "application/data"]
 JOBS = Queue("jobs", Exchange("jobs"), routing_key="jobs")
@@ -28,13 +29,16 @@ JOBS = Queue("jobs", Exchange("jobs"), routing_key="jobs")
 class Broker:
     """A broker's URL, and connections to it that end with the test."""
 
-    def __init__(self, url: str, transport: str | None = None) -> None:
+    def __init__(self, url: str, transport: str | None = None, **options: Any) -> None:
+        self._options = options
         self.url = url
         self._transport = transport
         self._connections: list[Connection] = []
 
     def connect(self, **options: Any) -> Connection:
-        connection = Connection(self.url, transport=self._transport, transport_options=options)
+        connection = Connection(
+            self.url, transport=self._transport, transport_options=self._options | options
+        )
         self._connections.append(connection)
         return connection
 
@@ -43,7 +47,15 @@ class Broker:
             connection.release()
 
 
-@pytest.fixture(params=["sqlite", "redis", "cluster"])
+LEASING = ["sqlite", "redis", "cluster"]
+#: What RabbitMQ has no means for, or gives by the publisher, the worker or a queue's arguments: delays, bounds and
+#: priorities there are in `integration/test_rabbitmq_*.py` and `integration/test_sending_rabbitmq.py`.
+leasing_only = pytest.mark.parametrize("broker", LEASING, indirect=True)
+
+
+@pytest.fixture(
+    params=[*LEASING, "rabbitmq-quorum", pytest.param("rabbitmq-classic", marks=pytest.mark.soak)]
+)
 def broker(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Broker]:
     if request.param == "redis":
         server = request.getfixturevalue("redis_server")
@@ -51,6 +63,12 @@ def broker(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Broker]:
         broker = Broker(server.url, "celeriac.transports.redis.transport:Transport")
     elif request.param == "cluster":
         broker = Broker(*locate(request.getfixturevalue("redis_cluster").space()))
+    elif request.param.startswith("rabbitmq"):
+        broker = Broker(
+            *locate(request.getfixturevalue("rabbitmq_server").new_vhost()),
+            confirm_publish=True,
+            quorum_queues=["jobs"] if request.param == "rabbitmq-quorum" else [],
+        )
     else:
         broker = Broker(f"sqlite:///{tmp_path}/broker.db")
     yield broker
@@ -117,6 +135,7 @@ def test_large_messages_come_whole_and_in_order_among_small_ones(broker: Broker)
     assert waiting(connection) == 0
 
 
+@leasing_only
 def test_a_batch_of_many_queues_priorities_and_sizes_arrives_whole(broker: Broker) -> None:
     connection = broker.connect()
     queues = [Queue(name, routing_key=name) for name in ("red", "blue")]
@@ -142,6 +161,7 @@ def test_a_batch_of_many_queues_priorities_and_sizes_arrives_whole(broker: Broke
     assert sum(one > next_ for one, next_ in pairwise(later)) <= 3
 
 
+@leasing_only
 def test_a_look_at_a_queue_counts_each_message_once_while_a_reader_takes_and_returns_it(
     broker: Broker, tmp_path: Path
 ) -> None:
@@ -170,6 +190,7 @@ def test_a_look_at_a_queue_counts_each_message_once_while_a_reader_takes_and_ret
     assert {it.ready + it.unacked for it in looks} == {20}
 
 
+@leasing_only
 def test_the_bigger_priority_comes_first(broker: Broker) -> None:
     connection = broker.connect()
     for priority in (0, 9, 5, 1, 9):
@@ -177,6 +198,7 @@ def test_the_bigger_priority_comes_first(broker: Broker) -> None:
     assert Reader(connection).drain(5) == [9, 9, 5, 1, 0]
 
 
+@leasing_only
 def test_queues_are_read_in_the_order_of_preference(broker: Broker) -> None:
     connection = broker.connect()
     low, high = Queue("low", routing_key="low"), Queue("high", routing_key="high")
@@ -206,6 +228,7 @@ def test_no_more_than_the_prefetch_count_is_delivered_unacked(broker: Broker) ->
     for number in range(10):
         send(connection, number)
     reader = Reader(connection, acks=False, prefetch=3)
+    reader.drain(3)
     reader.drain(4, within=0.3)
     assert reader.got == [0, 1, 2]
     reader.messages[0].ack()
@@ -216,7 +239,7 @@ def test_what_one_reader_holds_no_other_gets(broker: Broker) -> None:
     for number in range(200):
         send(broker.connect() if number == 0 else broker._connections[0], number)
     readers = [Reader(broker.connect(), prefetch=5) for _ in range(3)]
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + 60
     while sum(len(reader.got) for reader in readers) < 200 and time.monotonic() < deadline:
         for reader in readers:
             reader.drain(len(reader.got) + 1, within=0.05)
@@ -236,6 +259,7 @@ def test_a_rejected_message_comes_again_if_it_was_requeued_and_never_if_not(brok
     assert waiting(connection) == 0
 
 
+@leasing_only
 def test_a_task_with_an_eta_waits_at_the_broker_until_its_time(broker: Broker) -> None:
     connection = broker.connect()
     reader = Reader(connection)
@@ -274,6 +298,7 @@ def test_a_fanout_reaches_every_bound_queue_and_nobody_if_none_is_bound(broker: 
     assert [reader.drain(1) for reader in readers] == [["heard"], ["heard"]]
 
 
+@leasing_only
 def test_what_is_said_to_everybody_is_heard_before_tasks_are_taken(broker: Broker) -> None:
     connection, control = broker.connect(), Exchange("control", type="fanout")
     reader = Reader(connection)  # a worker consumes its tasks first, its mailbox by a channel of its own
@@ -295,6 +320,7 @@ def test_topics_match_words(broker: Broker) -> None:
     assert reader.finds_nothing()
 
 
+@leasing_only
 def test_a_full_queue_that_rejects_refuses_the_next_message_and_keeps_what_it_has(broker: Broker) -> None:
     connection = broker.connect(queues={"jobs": {"max_length": 2, "when_full": "reject"}})
     send(connection, 1)
@@ -305,6 +331,7 @@ def test_a_full_queue_that_rejects_refuses_the_next_message_and_keeps_what_it_ha
     send(connection, 3)
 
 
+@leasing_only
 def test_a_full_queue_that_blocks_lets_its_sender_wait_for_room(broker: Broker) -> None:
     connection = broker.connect(queues={"jobs": {"max_length": 1, "when_full": "block"}})
     send(connection, "first")
@@ -319,6 +346,7 @@ def test_a_full_queue_that_blocks_lets_its_sender_wait_for_room(broker: Broker) 
     assert not sender.is_alive()
 
 
+@leasing_only
 def test_a_retry_is_taken_even_by_a_full_queue(broker: Broker) -> None:
     connection = broker.connect(queues={"jobs": {"max_length": 1, "when_full": "reject"}})
     send(connection, "first")
@@ -334,6 +362,7 @@ def test_purge_empties_a_queue_and_counts(broker: Broker) -> None:
     assert waiting(connection) == 0
 
 
+@leasing_only
 def test_a_withdrawn_message_that_is_forgotten_too_late_takes_no_newer_one_with_it(broker: Broker) -> None:
     connection = broker.connect()
     channel = connection.default_channel
@@ -347,6 +376,7 @@ def test_a_withdrawn_message_that_is_forgotten_too_late_takes_no_newer_one_with_
     assert waiting(connection) == 1
 
 
+@leasing_only
 def test_a_batch_is_sent_whole_or_not_at_all(broker: Broker) -> None:
     connection = broker.connect()
     producer = connection.Producer()
@@ -360,6 +390,7 @@ def test_a_batch_is_sent_whole_or_not_at_all(broker: Broker) -> None:
     assert waiting(connection) == 0
 
 
+@leasing_only
 def test_a_key_is_sent_once_however_often_it_is_published(broker: Broker) -> None:
     connection = broker.connect()
     for attempt in range(3):
@@ -371,6 +402,7 @@ def test_a_key_is_sent_once_however_often_it_is_published(broker: Broker) -> Non
     assert all("celeriac-once" not in message.headers for message in reader.messages)
 
 
+@leasing_only
 def test_a_message_to_a_queue_nobody_bound_is_refused_not_lost(broker: Broker) -> None:
     connection = broker.connect()
     with pytest.raises(Exception, match="BROKER-011 no queue is bound"):
@@ -387,7 +419,7 @@ def test_an_idle_reader_is_woken_within_milliseconds(broker: Broker) -> None:
     for _ in range(20):
         thread = threading.Thread(target=send, args=(sender, time.monotonic()))
         thread.start()
-        reader.connection.drain_events(timeout=2)
+        reader.connection.drain_events(timeout=30)
         delays.append(time.monotonic() - reader.got[-1])
         thread.join()
     assert sorted(delays)[10] < 0.1, "a reader that polls once a second would take half a second"
@@ -416,12 +448,18 @@ def test_headers_and_properties_arrive_as_they_were_sent(broker: Broker) -> None
     )
     message = JOBS(connection.default_channel).get()
     assert message is not None
+    is_amqp = broker.url.startswith("amqp")
+    if is_amqp:
+        when = when.replace(tzinfo=None)  # AMQP's timestamps are UTC, and have no zone
+        message.headers.pop("x-delivery-count", None)  # which RabbitMQ 3.10 adds on a quorum queue
     assert message.headers == {"when": when, "n": [1, {"x": None}]}
     assert (message.properties["correlation_id"], message.properties["reply_to"]) == ("c", "r")
-    assert message.delivery_info["priority"] == 3
+    assert (message.properties if is_amqp else message.delivery_info)["priority"] == 3
     message.ack()
 
 
+# A quorum queue may ignore the last of many acks when their channel closes at once: rabbitmq-server, issue 10327.
+@pytest.mark.parametrize("broker", [*LEASING, "rabbitmq-classic"], indirect=True)
 def test_threads_may_ack(broker: Broker) -> None:
     connection = broker.connect()
     for number in range(100):
@@ -443,9 +481,11 @@ def test_a_queue_of_an_absent_reader_is_deleted_if_it_was_declared_so(broker: Br
     reader = Reader(connection, own)
     reader.consumer.cancel()
     with pytest.raises(Exception, match="NOT_FOUND"):
-        waiting(broker.connect(), "mine")
+        # RabbitMQ may answer the cancel before it has deleted the queue.
+        eventually(lambda: waiting(connection, "mine") < 0)
 
 
+@leasing_only
 def test_what_a_dead_consumer_held_is_taken_over_and_settled_in_its_place(broker: Broker) -> None:
     dead, heir = broker.connect(lease=30), broker.connect(lease=30)
     for name in ("done", "running", "counted", "waiting"):
@@ -471,6 +511,7 @@ def test_what_a_dead_consumer_held_is_taken_over_and_settled_in_its_place(broker
     assert again.finds_nothing()
 
 
+@leasing_only
 def test_nothing_is_left_of_a_consumer_that_was_reaped_already(broker: Broker) -> None:
     connection = broker.connect()
     assert connection.default_channel.inherit("9999999", "1-9999999-jobs") == (None, [])

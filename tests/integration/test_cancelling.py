@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 import sys
 
 import pytest
@@ -151,6 +152,20 @@ def test_cancelling_says_what_became_of_each_task(shop, app):
     up.stop()
 
 
+def test_a_task_cancelled_after_its_worker_died_does_not_run_again(shop, app):
+    worker = shop.start_celeriac("worker", "web")
+    running = app.send_task("shop.sleep", [600], queue="default")
+    eventually((shop.folder / "asleep").exists, within=60)
+    worker.signal_group(signal.SIGKILL)
+    worker.wait()
+    (shop.folder / "asleep").unlink()
+    running.revoke()
+    assert running.state != "REVOKED"  # nobody is there to say so
+    shop.start_celeriac("worker", "web")
+    eventually(lambda: running.state == "REVOKED", within=60)
+    assert not (shop.folder / "asleep").exists()
+
+
 def test_a_task_that_could_not_be_stopped_is_not_called_cancelled(shop, app):
     shop.write("celeriac.toml", PLAN.replace('"processes"', '"threads"'))
     shop.start_celeriac("worker", "web")
@@ -187,6 +202,7 @@ def test_many_are_cancelled_by_name_queue_and_age_after_a_question(shop, app):
     assert {each.state for each in old} == {"REVOKED"}
     assert {here.state, other.state} == {"PENDING"}
     assert shop.celeriac("cancel").returncode == 2
+    assert shop.celeriac("cancel", "--queue", "slwo", "--dry-run").stderr.startswith("BROKER-015")
 
 
 def test_purging_leaves_dead_letters_alone(shop, app):
@@ -243,6 +259,8 @@ def network_shop(request, project):
 
 def test_brokers_that_give_out_no_single_message_are_purged_and_say_what_they_cannot(network_shop):
     shop = network_shop
+    # Nobody has made it yet.
+    assert shop.celeriac("purge", "slow", "--yes").returncode == 0
     for said in ("1", "2"):
         assert shop.celeriac("send", "shop.note", said, "--queue", "slow").returncode == 0
     eventually(lambda: "2 messages" in shop.celeriac("purge", "slow", "--dry-run").stdout, within=30)

@@ -127,6 +127,39 @@ def test_pages_change_by_themselves_but_not_under_somebody_who_selects(
     eventually(lambda: _pumped(page) and heading(page) == "2 tasks failed for 1 reason.")
 
 
+def test_a_page_is_live_though_it_could_not_connect_at_first(plan: Plan, site: str, browser: Browser) -> None:
+    browser.forgive("Failed to fetch|ERR_FAILED")
+    page = browser.open()
+    failed: list[str] = []
+
+    def fail_once(route: Any) -> None:
+        is_stream = "text/event-stream" in route.request.headers["accept"]
+        if is_stream and not failed:
+            failed.append(route.request.url)
+            route.abort()
+        else:
+            route.continue_()
+
+    page.route("**/failures", fail_once)
+    page.goto(f"{site}/failures")
+    eventually(lambda: _pumped(page) and failed)
+    keep(plan, letter(1))
+    eventually(lambda: _pumped(page) and heading(page) == "1 task failed for 1 reason.")
+
+
+def test_a_page_is_live_though_one_of_its_scripts_came_late(plan: Plan, site: str, browser: Browser) -> None:
+    page = browser.open()
+
+    def delay(route: Any) -> None:
+        page.wait_for_timeout(1000)
+        route.continue_()
+
+    page.route(lambda url: "hx-sse" in url, delay)
+    page.goto(f"{site}/failures")
+    keep(plan, letter(1))
+    eventually(lambda: _pumped(page) and heading(page) == "1 task failed for 1 reason.")
+
+
 def _pumped(page: Page) -> bool:
     """Let the browser work: Playwright only hears of it while it is asked for something."""
     page.wait_for_timeout(50)

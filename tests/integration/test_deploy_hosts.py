@@ -18,6 +18,7 @@ from ruamel.yaml import YAML
 
 from servers.programs import needed
 from servers.project import PROGRAMS, Project, Running
+from servers.redis_server import free_port
 
 PLAN = """\
 [celeriac]
@@ -67,12 +68,6 @@ def shop(project: Callable[..., Project], tmp_path: Path) -> Project:
     (shop.folder / ".venv").mkdir()
     (shop.folder / ".venv" / "bin").symlink_to(PROGRAMS)
     return shop
-
-
-def free_port() -> int:
-    with socket.socket() as listening:
-        listening.bind(("127.0.0.1", 0))
-        return int(listening.getsockname()[1])
 
 
 def rendered(shop: Project, target: str) -> Path:

@@ -306,7 +306,7 @@ def test_a_queue_that_rabbitmq_has_otherwise_than_the_plan_is_found(project, rab
         connection.default_channel.queue_declare("low", durable=True, auto_delete=False)
     [found] = asked(shop, "queue-differs")["findings"]
     assert (found["level"], found["facts"]["queue"]) == ("advice", "low")
-    assert "received 'quorum' but current is 'classic'" in found["message"]
+    assert "inequivalent arg 'x-queue-type' for queue 'low'" in found["message"]
 
 
 def test_a_rabbitmq_that_refuses_messages_for_want_of_memory_is_found_by_its_alarm(

@@ -127,7 +127,7 @@ def test_a_failed_task_is_shown_mended_and_replayed_once(shop, eventually):
     task_id = send(shop, "price.delay(rows[1])")
     letter = the_letter(shop, eventually)
     assert (letter["task"], letter["task_id"], letter["reason"]) == ("shop.price", task_id, "failed")
-    shown = dead(shop, "show", letter["id"][:12]).stdout
+    shown = dead(shop, "show", letter["task_id"]).stdout
     assert '{"price": "x"}' in shown
     assert "ValueError: invalid literal" in shown
     mend_and_replay(shop, letter)
@@ -237,3 +237,5 @@ def test_mistakes_are_answered_with_what_would_have_been_right(shop, eventually)
     assert "not a JSON list" in dead(shop, "edit", letter["id"], "--args", "{}", code=2).stderr
     assert "LETTER-013" in dead(shop, "edit", letter["id"], "--set", "args.9.x=1", code=1).stderr
     assert waiting(shop)[0]["edited_at"] is None
+    renamed = dead(shop, "edit", letter["id"], "--task", "shop.prcie")
+    assert 'warning: there is no task "shop.prcie" here' in renamed.stderr

@@ -251,6 +251,7 @@ def test_a_limit_can_be_seen_and_changed_while_workers_run(shop, tasks, eventual
     assert "changed" not in shop.celeriac("limits", "shop.stay", "--reset").stdout
     refused = shop.celeriac("limits", "shop.free", "--concurrency", "4")
     assert "FLOW-014" in refused.stderr
+    assert "FLOW-014" in shop.celeriac("limits", "shop.sty").stderr
 
 
 def test_tasks_that_wait_for_their_turn_can_be_cancelled(shop, tasks, eventually):

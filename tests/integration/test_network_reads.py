@@ -27,6 +27,14 @@ queues = ["slow"]
 executor = "solo"
 replicas = 0
 """
+SLEEP = """\
+import time
+from celery import shared_task
+
+@shared_task(name="shop.sleep")
+def sleep(seconds):
+    time.sleep(seconds)
+"""
 
 
 @pytest.fixture(params=["rabbitmq", "redis"])
@@ -75,24 +83,42 @@ def test_what_nobody_reads_is_said_where_the_broker_tells(rabbitmq_server, proje
 
 def test_a_network_broker_that_is_away_is_one_clear_error(project):
     shop = project(plan=PLAN, environ={"SHOP_BROKER": "amqp://me:secret@127.0.0.1:1//"})
-    refused = shop.celeriac("queues")
+    for asked in (["queues"], ["cancel", "t-1"], ["cancel", "--task", "shop.*", "--running", "--yes"]):
+        refused = shop.celeriac(*asked)
+        assert refused.returncode == 1
+        assert refused.stderr.startswith("BROKER-013")
+        assert "secret" not in refused.stderr
+
+
+def test_a_rabbitmq_that_refuses_its_user_is_said_and_tried_again_after_a_pause(rabbitmq_server, project):
+    url = rabbitmq_server.url.replace(":guest@", ":secret@")
+    shop = project(plan=PLAN, environ={"SHOP_BROKER": url})
+    refused = shop.celeriac("send", "shop.add", "1", "2")
     assert refused.returncode == 1
-    assert refused.stderr.startswith("BROKER-013")
+    assert refused.stderr.startswith("SEND-001")
+    assert "RabbitMQ refuses this connection: ACCESS_REFUSED" in refused.stderr
+    assert "check user, password and virtual host" in refused.stderr
     assert "secret" not in refused.stderr
+    worker = shop.start_celeriac("worker", "web")
+    worker.wait_for_log("Trying again in 2.00 seconds", within=60)
+    assert "BROKER-040" in worker.log
+
+
+def test_why_asks_the_workers_of_a_rabbitmq_for_a_task(rabbitmq_server, project):
+    plan = PLAN.replace('executor = "solo"', 'executor = "prefork"\nconcurrency = 1', 1)
+    shop = project(plan=plan, tasks=SLEEP, environ={"SHOP_BROKER": rabbitmq_server.new_vhost()})
+    shop.start_celeriac("worker", "web")
+    running = shop.celeriac("send", "shop.sleep", "60").stdout.strip()
+    eventually(lambda: "shop.sleep is running on web-1@" in shop.celeriac("why", running).stdout, within=60)
+    unknown = shop.celeriac("why", "t-1")
+    assert unknown.returncode == 1
+    assert "in [celery] task_send_sent_event = true" in unknown.stdout
 
 
 def test_what_workers_of_a_rabbitmq_have_in_hand_is_told_by_its_management_api(rabbitmq_server, project):
-    plan = PLAN + '[flower]\nbroker_api = "${SHOP_API}"\n'
-    tasks = """\
-import time
-from celery import shared_task
-
-@shared_task(name="shop.sleep")
-def sleep(seconds):
-    time.sleep(seconds)
-"""
+    plan = PLAN.replace("[celeriac]\n", '[celeriac]\nbroker_api = "${SHOP_API}"\n')
     environ = {"SHOP_BROKER": rabbitmq_server.new_vhost(), "SHOP_API": rabbitmq_server.api}
-    shop = project(plan=plan, tasks=tasks, environ=environ)
+    shop = project(plan=plan, tasks=SLEEP, environ=environ)
     shop.start_celeriac("worker", "web")
     assert shop.celeriac("send", "shop.sleep", "60").returncode == 0
 

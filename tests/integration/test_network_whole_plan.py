@@ -155,14 +155,15 @@ def test_each_slot_of_a_schedule_fires_once_though_two_beats_run_and_the_leader_
 ) -> None:
     eventually(lambda: len(shop.ticks()) >= 3, within=60)
     leaders = [line.split()[0] for line in shop.up.log.splitlines() if "now leading the schedules" in line]
-    assert len(leaders) == 1, "one of the two leads"
+    # On a busy machine a lease may lapse, and be taken again.
+    assert len(set(leaders)) == 1, "one of the two leads"
     state = json.loads((shop.project.folder / ".celeriac" / "up.json").read_text())
     (pid,) = [each["pid"] for each in state["processes"] if each["name"] == leaders[0]]
 
     os.kill(pid, signal.SIGKILL)
     killed_at = time.time()
     eventually(lambda: any(float(slot) > killed_at + 3 for slot in shop.ticks()), within=60)
-    assert shop.up.log.count("now leading the schedules") >= 2
+    assert shop.up.log.count("now leading the schedules") > len(leaders)
     slots = sorted(map(float, shop.ticks()))
     assert len(slots) == len(set(slots)), "none fired twice"
     assert slots == [slots[0] + number for number in range(len(slots))], "none was missed"

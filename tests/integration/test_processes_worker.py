@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import time
@@ -108,6 +109,20 @@ def test_a_task_that_kills_its_process_is_a_letter_after_three_deliveries(shop: 
 
 def test_a_task_acked_early_whose_process_ends_has_failed(shop: Shop) -> None:
     assert "WorkerLostError" in shop.ask("out = end(t.early.delay())")
+
+
+def test_an_early_ack_is_at_the_broker_before_its_task_begins_and_is_not_repeated(own_shop: Shop) -> None:
+    own_shop.start()
+    task_id = own_shop.ask("out = t.early_stall.delay().id")
+    [pid] = eventually(lambda: own_shop.runs("early_stall"))
+    queues = json.loads(own_shop.project.celeriac("queues", "--json").stdout)["queues"]
+    os.kill(pid, signal.SIGKILL)
+    assert "WorkerLostError" in own_shop.ask(f"out = end(app.AsyncResult({task_id!r}))")
+    own_shop.worker.signal(signal.SIGTERM)
+    own_shop.worker.wait(within=60)
+    assert [it["unacked"] for it in queues if it["name"] == "default"] == [0]
+    assert "is now dead letter" in own_shop.worker.log
+    assert "unexpected error" not in own_shop.worker.log
 
 
 def test_a_slot_killed_after_the_result_and_before_the_ack_changes_nothing(shop: Shop) -> None:
@@ -321,6 +336,7 @@ def test_slots_tell_of_their_tasks_only_while_the_worker_is_to(own_shop: Shop) -
 
 
 def test_a_task_revoked_by_its_stamp_is_dropped_without_an_error(shop: Shop) -> None:
+    earlier = len(shop.worker.log)
     said = shop.ask(
         "control.revoke_by_stamped_headers({'batch': ['dropped']})\n"
         "stamped = t.add.si(1, 1)\n"
@@ -331,4 +347,4 @@ def test_a_task_revoked_by_its_stamp_is_dropped_without_an_error(shop: Shop) -> 
     )
     assert "TaskRevokedError" in said
     eventually(lambda: "(revoked by header: {'batch': 'dropped'})" in shop.worker.log)
-    assert [line for line in shop.worker.log.splitlines() if "unexpected error while handling" in line] == []
+    assert "unexpected error while handling" not in shop.worker.log[earlier:]

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import socket
+import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
 
 import pytest
+from amqp.exceptions import RecoverableConnectionError
 from kombu import Exchange, Queue
 
 from celeriac.transports.connection import Connection
@@ -105,6 +108,45 @@ def test_a_message_that_was_acked_as_the_connection_broke_is_not_delivered_again
         message.ack()
     reader.connection.close()
     assert reader.waits() == 0
+
+
+def test_another_thread_gets_its_answers_while_a_loop_reads(url: str) -> None:
+    reader, answered = Reader(url, Queue("jobs")), list[int]()
+
+    def declare() -> None:
+        for number in range(200):
+            reader.channel.exchange_declare("told", "topic", durable=True, auto_delete=False)
+            answered.append(number)
+
+    declaring = threading.Thread(target=declare, daemon=True)
+    declaring.start()
+    until = time.monotonic() + 40
+    while declaring.is_alive() and time.monotonic() < until:
+        reader.reads(0)()
+    assert len(answered) == 200
+    reader.connection.close()
+
+
+def test_a_message_may_wait_for_a_thread_that_asks_meanwhile(
+    url: str, eventually: Callable[..., Any]
+) -> None:
+    reader, has_ended = Reader(url, Queue("jobs")), list[bool]()
+
+    def declare() -> None:
+        with suppress(RecoverableConnectionError):
+            reader.channel.exchange_declare("told", "topic", durable=True, auto_delete=False)
+
+    def wait_for_another(_: Any) -> None:
+        thread = threading.Thread(target=declare, daemon=True)
+        thread.start()
+        thread.join(30)
+        has_ended.append(not thread.is_alive())
+
+    reader.consumer.on_message = wait_for_another
+    reader.send(0, "id-0")
+    eventually(lambda: reader.reads(0)() and has_ended)
+    assert has_ended == [True]
+    reader.connection.close()
 
 
 def test_a_prefetch_count_that_is_raised_holds_at_once(url: str, eventually: Callable[..., Any]) -> None:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
+from contextlib import ExitStack
 
 import pytest
 
 from servers.project import Project
-from servers.rabbitmq_server import RabbitMQServer
+from servers.rabbitmq_server import RabbitMQServer, running_rabbitmq
 
 PLAN = """\
 [celeriac]
@@ -56,19 +58,33 @@ print(json.dumps(out))
 """
 
 
-@pytest.fixture(scope="module")
-def shop(rabbitmq_server: RabbitMQServer, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Project]:
-    environ = {"BROKER": rabbitmq_server.new_vhost()}
-    project = Project(tmp_path_factory.mktemp("shop"), plan=PLAN, tasks=TASKS, environ=environ)
-    project.start_celeriac("worker", "web").wait_for_log("ready.")
-    yield project
-    project.close()
+@pytest.fixture(scope="module", params=["newest", "oldest"])
+def shop(
+    request: pytest.FixtureRequest, rabbitmq_server: RabbitMQServer, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Project]:
+    with ExitStack() as running:
+        url = (
+            rabbitmq_server.new_vhost()
+            if request.param == "newest"
+            else running.enter_context(
+                running_rabbitmq(tmp_path_factory.mktemp("rabbitmq"), is_oldest=True)
+            ).url
+        )
+        project = Project(
+            tmp_path_factory.mktemp("shop"),
+            plan=PLAN,
+            tasks=TASKS,
+            environ={"BROKER": url, "IS": request.param},
+        )
+        running.callback(project.close)
+        project.start_celeriac("worker", "web").wait_for_log("ready.")
+        yield project
 
 
 def ask(shop: Project, what: str) -> list[float]:
     said = shop.run("python", "-c", ASK.format(what=what), within=60.0)
     assert said.returncode == 0, said.stderr
-    return __import__("json").loads(said.stdout.splitlines()[-1])
+    return json.loads(said.stdout.splitlines()[-1])
 
 
 def test_tasks_that_are_due_later_leave_room_for_those_that_are_due_now(shop: Project) -> None:
@@ -80,6 +96,8 @@ def test_tasks_that_are_due_later_leave_room_for_those_that_are_due_now(shop: Pr
         "out = [t.now.delay().get(timeout=20) - began for _ in range(3)]\n",
     )
     assert max(took) < 10
+    queues = json.loads(shop.celeriac("queues", "--json").stdout)["queues"]
+    assert next(it["delayed"] for it in queues if it["name"] == "celery_delayed") >= 30
 
 
 def test_a_delayed_task_runs_when_it_is_due(shop: Project) -> None:
@@ -101,6 +119,8 @@ def test_a_retry_waits_at_the_broker_and_comes_back_to_its_queue(shop: Project) 
 
 
 def test_a_delayed_task_comes_back_to_a_queue_that_was_deleted_and_made_anew(shop: Project) -> None:
+    if shop.environ["IS"] == "oldest":
+        pytest.skip("RabbitMQ 3.10 does not tell a worker that its quorum queue was deleted")
     ran = ask(
         shop,
         "t.now.apply_async(countdown=1.5).get(timeout=30)\n"

@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any
 
 import pytest
+from amqp.exceptions import NotFound
 from celery import Celery
 from kombu import Connection
 
@@ -100,7 +102,8 @@ class Shop:
 
     def letters(self) -> list[Any]:
         taken = []
-        with self.app.connection_for_read() as connection:
+        # Until the first letter there is no queue for them.
+        with self.app.connection_for_read() as connection, suppress(NotFound):
             while (letter := connection.default_channel.basic_get("celeriac.dead")) is not None:
                 message = connection.default_channel.message_to_python(letter)
                 taken.append(read_letter(message))

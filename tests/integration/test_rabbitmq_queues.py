@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -35,10 +37,7 @@ concurrency = 2
 queue = "urgent"
 priority = 5
 """
-FLOWER = """\
-[flower]
-broker_api = "${API:-}"
-"""
+WITH_API = PLAN.replace("[celeriac]\n", '[celeriac]\nbroker_api = "${API:-}"\n')
 TASKS = """\
 from celery import shared_task
 
@@ -159,11 +158,29 @@ def test_remote_control_and_events_need_no_transient_queue_that_all_may_use(
         assert "pong" in said.stdout, said.stdout + said.stderr
 
 
+def test_the_management_api_tells_how_long_the_oldest_task_has_waited(
+    rabbitmq_server: RabbitMQServer, project: Callable[..., Project], eventually: Callable[..., Any]
+) -> None:
+    environ = {"BROKER": rabbitmq_server.new_vhost(), "API": rabbitmq_server.api}
+    shop = project(plan=WITH_API, tasks=TASKS, environ=environ)
+
+    def ages() -> dict[str, float | None]:
+        queues = json.loads(shop.celeriac("queues", "--json").stdout)["queues"]
+        return {each["name"]: each["oldest_age_s"] for each in queues}
+
+    assert ages()["urgent"] == 0
+    sent = time.monotonic()
+    shop.celeriac("send", "shop.add", "1", "2").check_returncode()
+    eventually(lambda: (ages()["urgent"] or 0) >= 10, within=60)
+    assert time.monotonic() - sent > 8, "it is older than it is said to be, or as old"
+    assert ages()["default"] == 0
+
+
 def test_a_queue_is_made_anew_while_senders_and_workers_run(
     rabbitmq_server: RabbitMQServer, project: Callable[..., Project], eventually: Callable[..., Any]
 ) -> None:
     url = rabbitmq_server.new_vhost()
-    shop = project(plan=PLAN + FLOWER, tasks=NOTING, environ={"BROKER": url, "API": rabbitmq_server.api})
+    shop = project(plan=WITH_API, tasks=NOTING, environ={"BROKER": url, "API": rabbitmq_server.api})
     with Connection(url) as connection:
         connection.default_channel.queue_declare(
             "default", durable=True, auto_delete=False, arguments={"x-max-priority": 3}
@@ -201,7 +218,7 @@ def test_a_queue_that_cannot_be_made_anew_without_a_loss_is_left_alone(
         )
     shop = project(plan=PLAN, tasks=TASKS, environ={"BROKER": url, "API": rabbitmq_server.api})
     assert "BROKER-022" in shop.celeriac("rebuild", "old").stderr
-    shop.write("celeriac.toml", PLAN + FLOWER)
+    shop.write("celeriac.toml", WITH_API)
     assert "BROKER-023" in shop.celeriac("rebuild", "old").stderr
     assert "BROKER-015" in shop.celeriac("rebuild", "odl").stderr
     assert types(rabbitmq_server, url)["old"] == "quorum"

@@ -58,6 +58,28 @@ if __name__ == "__main__":
     produce(sys.argv[1])
 """
 
+PLAN = """\
+[celeriac]
+name = "shop"
+imports = ["shop_tasks"]
+broker = "${SHOP_BROKER}"
+[queues.default]
+[pools.web]
+queues = ["default"]
+executor = "threads"
+concurrency = 2
+"""
+NOTED = """\
+import time
+from celery import shared_task
+
+@shared_task(name="run")
+def run(key, seconds=0.0):
+    for name in ("started", "ended"):
+        with open(name, "a") as history:
+            history.write(f"{key}\\n")
+        time.sleep(seconds if name == "started" else 0.0)
+"""
 PROCESSES = {"CELERY_CUSTOM_WORKER_POOL": "celeriac.pools.processes:TaskPool"}
 
 
@@ -193,6 +215,28 @@ def test_a_task_that_runs_while_the_connection_is_lost_runs_once(
     assert keys(shop, "started") == {"long": 1, "after": 1, "last": 1}
     busy.signal(signal.SIGTERM)
     assert busy.wait(within=60) == 0
+
+
+def test_a_queue_that_is_paused_and_resumed_while_the_broker_is_away_repeats_nothing(
+    node: Node, project: Callable[..., Project], eventually: Callable[..., Any]
+) -> None:
+    shop = project(plan=PLAN, tasks=NOTED, environ={"SHOP_BROKER": node.server.url})
+    busy = shop.start_celeriac("worker", "web")
+    assert shop.celeriac("send", "run", "long", "2").returncode == 0
+    eventually(lambda: lines(shop, "started"), within=60)
+    node.kill()
+    assert shop.celeriac("pause", "queue:default").returncode == 0
+    busy.wait_for_log("queue default is paused", within=30)
+    assert shop.celeriac("resume", "queue:default").returncode == 0
+    eventually(lambda: lines(shop, "ended"), within=30)
+    # Two looks of the worker at what is paused, by which nothing must change.
+    time.sleep(2.0)
+    node.start()
+    node.wait()
+    busy.wait_for_log("queue default is read again", within=60)
+    assert shop.celeriac("send", "run", "after").returncode == 0
+    eventually(lambda: keys(shop, "ended")["after"], within=60)
+    assert keys(shop, "started") == {"long": 1, "after": 1}
 
 
 def test_a_queue_that_exists_with_other_arguments_is_used_as_it_is(

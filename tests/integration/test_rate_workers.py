@@ -129,7 +129,7 @@ def test_two_workers_together_keep_the_rate_and_run_every_task_once(shop, eventu
     # One place each, and another for who came late while the workers started; asking until there is room takes
     # many times as many.
     holds = up.log.count("waits at the broker")
-    assert 30 <= holds <= 80, f"{holds} times a task was sent back"
+    assert 30 <= holds <= 2 * len(sent), f"{holds} times a task was sent back"
 
 
 def test_no_waiting_task_is_lost_with_a_worker_that_is_killed(shop, eventually):

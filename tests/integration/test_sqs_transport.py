@@ -238,9 +238,12 @@ def test_an_ack_that_did_not_get_through_is_made_up_for(broker: Broker, line: Pr
 
 
 def test_a_delayed_task_waits_at_sqs_and_comes_when_it_is_due(broker: Broker) -> None:
-    due = datetime.now(UTC) + timedelta(seconds=3)
-    send(broker.connect(), "later", headers={"eta": due.isoformat()})
+    connection = broker.connect()
+    # First, since making a client and a queue can take a busy machine seconds.
+    send(connection, "much later", headers={"eta": (datetime.now(UTC) + timedelta(minutes=10)).isoformat()})
     assert broker.counts() == (0, 1, 0)
+    due = datetime.now(UTC) + timedelta(seconds=3)
+    send(connection, "later", headers={"eta": due.isoformat()})
     reader = Reader(broker.connect())
     assert reader.drain(1) == ["later"]
     # In whole seconds; the rest waits in the worker.

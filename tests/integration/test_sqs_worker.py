@@ -152,10 +152,9 @@ def test_what_fails_is_a_letter_that_can_be_replayed_and_all_is_on_record(shop: 
     task_id = sent.stdout.strip()
     [letter] = eventually(lambda: shop.json("dead", "list"))
     assert (letter["task_id"], letter["reason"], letter["message"]) == (task_id, "failed", "broken")
-    why = eventually(
-        lambda: (said := shop.celeriac("why", task_id).stdout) and "is dead because" in said and said
-    )
-    assert "on web-1@" in why
+    # The letter is there before its run is on record.
+    why = eventually(lambda: (said := shop.celeriac("why", task_id).stdout) and "on web-1@" in said and said)
+    assert "is dead because" in why
     replayed = shop.celeriac("dead", "replay", letter["id"])
     assert replayed.returncode == 0, replayed.stderr
     eventually(lambda: {it["id"] for it in shop.json("dead", "list")} - {letter["id"]})

@@ -92,6 +92,11 @@ def poison():
 def early():
     os._exit(3)
 
+@shared_task(name="shop.early_stall", acks_late=False)
+def early_stall():
+    Path("early_stall.runs").write_text(str(os.getpid()))
+    os.kill(os.getpid(), signal.SIGSTOP)
+
 @shared_task(name="shop.grow")
 def grow():
     global HELD

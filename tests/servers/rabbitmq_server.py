@@ -24,8 +24,9 @@ STARTS_WITHIN_S = 110.0
 TRIES = 3
 #: Debian's wrapper in the PATH changes to a user of its own; this is the program itself.
 PROGRAM = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")
-#: the root folder of a newer Debian, made by scripts/install-servers where this one has an old RabbitMQ
-NEWER = Path("/usr/local/lib/rabbitmq-newest")
+#: the root folder of a newer Debian, made by scripts/install-servers where this one has an old RabbitMQ;
+#: the variable names another one, and "/" the system itself
+NEWER = Path(os.environ.get("CELERIAC_TEST_RABBITMQ") or "/usr/local/lib/rabbitmq-newest")
 #: mounts are seen by the server alone, and end with it
 _IN_NEWER = """\
 mount --bind "$1" "$2/mnt" && mount --rbind /dev "$2/dev" && mount -t proc proc "$2/proc" || exit 1
@@ -107,7 +108,7 @@ def running_node(
 
 def has_newer() -> bool:
     """Return whether there is a newer RabbitMQ than the system's, and we may start it."""
-    return NEWER.is_dir() and os.geteuid() == 0
+    return NEWER.is_dir() and not NEWER.samefile("/") and os.geteuid() == 0
 
 
 def _started(folder: Path, management: bool, settings: str, root: Path | None) -> Node:

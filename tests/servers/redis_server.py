@@ -6,14 +6,19 @@ import shutil
 import socket
 import subprocess
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import cache
+from itertools import cycle, islice
 from pathlib import Path
 
 from . import janitor
 
 STARTS_WITHIN_S = 10.0
+#: below those that the kernel gives to any connection, also with the 10,000 that a Redis Cluster adds for its bus
+_PORTS = range(12_000, 22_000)
+_BLOCK = 200
 
 
 @dataclass(frozen=True)
@@ -41,10 +46,28 @@ class RedisServer:
 
 
 def free_port() -> int:
-    """A loopback port nobody listens on now."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
+    """A loopback port nobody listens on now, and nobody else is given while its server starts or restarts."""
+    _, ports = _own_ports()
+    with _first_free(islice(ports, _BLOCK)) as probe:
         return int(probe.getsockname()[1])
+
+
+@cache
+def _own_ports() -> tuple[socket.socket, Iterator[int]]:
+    """Claim a block of ports for this process, by holding its first one; the others are given out in turn."""
+    claim = _first_free(_PORTS[::_BLOCK])
+    first = claim.getsockname()[1]
+    return claim, cycle(range(first + 1, first + _BLOCK))
+
+
+def _first_free(ports: Iterable[int]) -> socket.socket:
+    bound = socket.socket()
+    for port in ports:
+        with suppress(OSError):
+            bound.bind(("127.0.0.1", port))
+            return bound
+    bound.close()
+    raise OSError(f"no port for a test server is free between {_PORTS.start} and {_PORTS.stop}")
 
 
 @contextmanager

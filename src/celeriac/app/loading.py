@@ -56,7 +56,7 @@ def _find(path: str, plan: Plan) -> Celery:
             "APP-003",
             f'there is no module "{error.name}" to take the app "{path}" from',
             at=at,
-            known=_modules(plan.folder),
+            known=modules_in(plan.folder),
             fix="write it as for `celery -A`: proj, proj.celery or proj.celery:app",
         ) from error
     except AttributeError as error:
@@ -95,7 +95,7 @@ def _no_app(path: str, at: str) -> AppError:
     )
 
 
-def _modules(folder: Path) -> list[str]:
+def modules_in(folder: Path) -> list[str]:
     """Return the names of what could be imported from the project's folder."""
     if not folder.is_dir():
         return []

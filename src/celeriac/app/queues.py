@@ -141,12 +141,10 @@ class _Viewed:
 
 class _Declared:
     def __init__(self, app: Celery, queues: frozenset[str]) -> None:
-        self._read = KombuBroker(app)
-        self._queues = queues
+        self._read = KombuBroker(app, queues)
 
     def __call__(self) -> list[QueueSight]:
         return [
             QueueSight(name=it.name, messages=it.ready, oldest_age_s=it.oldest_age_s, consumers=it.consumers)
             for it in self._read().queues
-            if it.name in self._queues
         ]

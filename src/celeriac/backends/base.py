@@ -105,6 +105,21 @@ class ResultBackend(Backend):
                     emit("backends", "results.waiting", error=str(error))
             time.sleep(_RETRY_EVERY_S)
 
+    def store_result(
+        self,
+        task_id: str,
+        result: Any,
+        state: str,
+        traceback: str | None = None,
+        request: Any = None,
+        **kwargs: Any,
+    ) -> Any:
+        """Put an outcome on record; one that is only buffered for now needs no second try."""
+        if kwargs or not BUFFER.has_room:
+            return super().store_result(task_id, result, state, traceback, request, **kwargs)
+        value = self.encode_result(result, state)
+        return self._store_result(task_id, value, state, traceback, request)
+
     def _may_take_long(self, func: Callable[..., Any]) -> bool:
         """Return whether this writes an outcome, and nothing bounds how often that is tried."""
         is_outcome = func in (self._store_result, self._write_together, self.standing)
@@ -228,15 +243,22 @@ class ResultBackend(Backend):
         request: Any = None,
         **_: Any,
     ) -> Any:
-        task_id = bytes_to_str(task_id)
+        if not task_id:
+            # Celery's own error. In the buffer, an outcome that no store takes would hold up all others.
+            raise ValueError(
+                f"task_id must not be empty, and is {task_id!r}. Outside of the task's own thread, pass it: "
+                "update_state(task_id=…)"
+            )
+        if type(task_id) is not str:
+            task_id = str(bytes_to_str(task_id))
         payload, keep_s = self.kept(task_id, result, state, traceback, request)
-        BUFFER.put(self, Outcome(task_id, state, payload, run_of(task_id, request), keep_s))
+        # `update_state` takes anything for a state, and None by default. The payload has it as it was given.
+        named = state if isinstance(state, str) else repr(state)
+        BUFFER.put(self, Outcome(task_id, named, payload, run_of(task_id, request), keep_s))
         return result
 
     def kept(self, task_id: str, result: Any, state: str, traceback: str | None, request: Any) -> Kept:
         """Return a task's state and value as they are to be stored."""
-        meta = self.meta_of(result, state, traceback, request)
-        meta["task_id"] = task_id
         # celery-batches, whose requests are no Context, calls it `name`.
         name = getattr(request, "task", None) or getattr(request, "name", None)
         task = self._tasks.get(name) if isinstance(name, str) else name
@@ -246,7 +268,7 @@ class ResultBackend(Backend):
         else:
             keep_s = _seconds(expires)
         compression = getattr(task, "result_compression", None) or self.compression
-        payload = self.encoded(meta)
+        payload = self.written(task_id, result, state, traceback, request)
         if compression and compression != UNPACKED:
             payload = compressed(payload, compression)
         return Kept(str_to_bytes(payload), keep_s or None)

@@ -2,7 +2,7 @@
 
 Buffering is on only while a transport of this process has promised to call `flush` before it writes acks; elsewhere
 (in a prefork child, in a web server) each result is written at once. What is buffered waits 2 ms for company. While
-results keep coming it waits 5 ms, and whoever puts the next one writes them all: a thread that wrote them, every 2
+results keep coming it waits 20 ms, and whoever puts the next one writes them all: a thread that wrote them, every 2
 ms, would cost a busy process a fifth of its time.
 """
 
@@ -24,7 +24,7 @@ from celeriac.stores.forks import reset_after_fork
 _LAST_WORDS = states.READY_STATES | {states.RETRY, "IGNORED"}
 _COMPANY_S = 0.002
 #: how long the first waits while others keep coming, seconds
-_ENOUGH_S = 0.005
+_ENOUGH_S = 0.020
 #: results that wait at most: with a store that is away, who stores one more waits for it
 _MOST = 1000
 #: raised while the store cannot be reached: to be tried again as it is
@@ -102,6 +102,11 @@ class Buffer:
             self.flush()
         except Exception as error:
             emit("backends", "results.waiting", error=str(error))
+
+    @property
+    def has_room(self) -> bool:
+        """Whether the next result is buffered, and `put` raises nothing, whatever other threads put meanwhile."""
+        return self._begun > 0 and len(self._waiting) < _MOST // 2
 
     def put(self, store: Store, outcome: Outcome) -> None:
         """Buffer a result, or write it where nothing is buffered.

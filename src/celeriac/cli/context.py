@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import os
 import traceback
 from collections.abc import Callable, Iterator
@@ -104,7 +105,7 @@ class Project:
 
         Raises: AppError if it cannot be found or imported.
         """
-        with _breakage_worded():
+        with _breakage_worded(self.declared):
             app = self._app
             if with_tasks:
                 app.loader.import_default_modules()
@@ -121,7 +122,7 @@ class Project:
             return self.app()
         from celeriac.app import load_app
 
-        with _breakage_worded():
+        with _breakage_worded(self.declared):
             return load_app(self.declared, own)
 
     @cached_property
@@ -221,21 +222,26 @@ def pass_project(function: F) -> F:
 
 
 @contextmanager
-def _breakage_worded() -> Iterator[None]:
+def _breakage_worded(plan: Plan) -> Iterator[None]:
     """Yield in one line where the project's own code breaks; anything at all may be raised by it."""
     try:
         yield
     except CeleriacError:
         raise
     except Exception as error:
-        raise broken_code(error) from error
+        raise broken_code(error, plan) from error
 
 
-def broken_code(error: Exception) -> AppError:
+def broken_code(error: Exception, plan: Plan) -> AppError:
     """Return the error for what the project's code raised while it was imported, with the line it comes from."""
     frames = traceback.extract_tb(error.__traceback__)
     own = [frame for frame in frames if not frame.filename.startswith("<frozen")]
     at = f"{own[-1].filename}:{own[-1].lineno}" if own else None
+    if own and own[-1].filename == importlib.__file__:
+        # No line of code imports it, but a name in the settings.
+        if isinstance(error, ModuleNotFoundError) and error.name:
+            return _no_module(error.name, plan)
+        at = getattr(error, "filename", None)
     if isinstance(error, SyntaxError):
         at = f"{error.filename}:{error.lineno}"
     return AppError(
@@ -243,6 +249,22 @@ def broken_code(error: Exception) -> AppError:
         f"the app cannot be loaded: {type(error).__name__}: {error}",
         at=at,
         fix="fix the code there",
+    )
+
+
+def _no_module(name: str, plan: Plan) -> AppError:
+    from celeriac.app.loading import modules_in
+    from celeriac.cli.output import nearest
+
+    known = modules_in(plan.folder)
+    close = None if "." in name else nearest(name, known)
+    is_ours = any(f"{each}.".startswith(f"{name}.") for each in plan.imports)
+    return AppError(
+        "APP-011",
+        f'the app cannot be loaded: there is no module "{name}" to import',
+        at=f"{plan.source}, [celeriac].imports" if is_ours and plan.source else None,
+        known=known,
+        fix=f'write "{close}"' if close else f"write the module {name}, or install it, or fix the name",
     )
 
 

@@ -38,7 +38,9 @@ from celeriac.private_files import make_file
 from celeriac.redaction import quoted
 
 if TYPE_CHECKING:
-    from celeriac.control.letters import Outcome
+    from celery import Celery
+
+    from celeriac.control.letters import LetterView, Outcome
 
 
 @click.command("list")
@@ -262,13 +264,27 @@ def edit(
                 mended = None if by_hand is None else letters.edit(full_id, by_hand)
         else:
             mended = letters.edit(full_id, change)
+        doubt = None if mended is None else _doubt(project.app(with_tasks=True), letters.show(full_id))
     if mended is None:
         echo("Nothing was changed.")
         return
+    if doubt:
+        echo(f"warning: {doubt}", err=True, fg="yellow")
     if as_json:
         print_json({"letter": mended.id, "task": mended.task, "edited_at": mended.edited_at})
     else:
         echo(f"Edited dead letter {mended.id[:8]}. Replay it: celeriac dead replay {quoted(mended.id[:8])}")
+
+
+def _doubt(app: Celery, view: LetterView) -> str | None:
+    """Return why the call of a letter would fail again; None if nothing speaks against it."""
+    from celeriac.compat.sending import refusal
+
+    name, call = view.letter.task or "", view.call
+    if name not in app.tasks:
+        return f'there is no task "{name}" here'
+    why = None if call is None else refusal(app.tasks[name], call.args, call.kwargs)
+    return why and f"{name} does not take these arguments: {why}"
 
 
 def _report(verb: str, done: str, outcome: Outcome, *, dry_run: bool, as_json: bool) -> int:

@@ -231,7 +231,7 @@ def print_letters(letters: Iterable[Letter]) -> None:
                 letter.task,
                 letter.task_id,
                 letter.queue,
-                letter.attempts,
+                letter.runs,
                 error_of(letter),
             )
             for letter in letters
@@ -250,7 +250,7 @@ def print_letter(view: LetterView) -> None:
         "task id": letter.task_id,
         "queue": letter.queue,
         "died": f"{_time(letter.died_at)} ({say_age(time.time() - letter.died_at)} ago)",
-        "runs": letter.attempts,
+        "runs": letter.runs,
         "worker deaths": letter.deliveries or None,
         "on": " ".join(part for part in (letter.worker, letter.host and f"({letter.host})") if part) or None,
         "edited": letter.edited_at and _time(letter.edited_at),

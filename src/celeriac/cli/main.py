@@ -150,10 +150,23 @@ def run(arguments: Sequence[str] | None = None) -> int:
         # The reader of our output (head, less) has gone; whatever is still buffered has nowhere to go.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 0
-    except Exception:  # Python would print it as it is, with whatever URL it names
-        echo(traceback.format_exc(), err=True, nl=False)
+    except Exception as error:  # Python would print it as it is, with whatever URL it names
+        if isinstance(error, OSError) and error.filename is not None:
+            echo(str(_unusable(error)), err=True, fg="red" if sys.stderr.isatty() else None)
+        else:
+            echo(traceback.format_exc(), err=True, nl=False)
         return FAILED
     return outcome if isinstance(outcome, int) else 0
+
+
+def _unusable(error: OSError) -> CommandError:
+    """Return the error for a file or folder that this user cannot use, wherever that was noticed."""
+    fix = (
+        "run this as the user whom it belongs to, or give this user the rights"
+        if isinstance(error, PermissionError)
+        else "see that it can be read and written, or name another"
+    )
+    return CommandError("UP-072", f"a file cannot be used: {error.strerror}", at=str(error.filename), fix=fix)
 
 
 def exit_code(error: CeleriacError) -> int:

@@ -23,7 +23,7 @@ _WHAT = click.argument(
 
 @click.command()
 @_WHAT
-@click.option("--until", type=Ahead(), help="Read them again then: in 2h, at 18:00, or at 2026-11-20T18:00.")
+@click.option("--until", type=Ahead(), help="Read them again then, like 2h, 18:00 or 2026-11-20T18:00.")
 @json_option
 @pass_project
 def pause_command(project: Project, what: Sequence[str], until: float | None, as_json: bool) -> None:

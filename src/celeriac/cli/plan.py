@@ -167,7 +167,8 @@ def severity(problem: CeleriacError) -> str:
 
 def find_problems(project: Project, no_app: bool) -> list[CeleriacError]:
     """Read the plan, import the app unless told not to, and gather what is wrong with either."""
-    from celeriac.plan import check
+    from celeriac.compat.sending import refusal
+    from celeriac.plan import check, check_calls
 
     try:
         plan = project.declared
@@ -176,10 +177,15 @@ def find_problems(project: Project, no_app: bool) -> list[CeleriacError]:
     if no_app:
         return list(check(plan, installed=True))
     try:
-        names = set(project.app(with_tasks=True).tasks)
+        tasks = project.app(with_tasks=True).tasks
     except CeleriacError as error:
         return [error, *check(plan, installed=True)]
-    return list(check(plan, names, installed=True))
+    refused = {
+        name: why
+        for name, it in plan.schedules.items()
+        if it.task in tasks and (why := refusal(tasks[it.task], it.args, it.kwargs))
+    }
+    return [*check(plan, set(tasks), installed=True), *check_calls(plan, refused)]
 
 
 def find_lacks(project: Project) -> list[PlanError]:

@@ -14,7 +14,7 @@ from celeriac.cli.schedule import Ahead
 
 @click.command()
 @click.argument("task_id")
-@click.option("--eta", type=Ahead(), help="Run it then: in 2h, at 18:00, or at 2026-11-20T18:00.")
+@click.option("--eta", type=Ahead(), help="Run it then, like 2h, 18:00 or 2026-11-20T18:00.")
 @call_options
 @json_option
 @pass_project

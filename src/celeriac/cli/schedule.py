@@ -83,6 +83,8 @@ def list_(project: Project, names: Sequence[str], as_json: bool) -> None:
     for it in reports:
         if it.fault:
             echo(f"{it.name}: {it.fault}", fg="red")
+        elif it.state != "paused" and not (it.next_slot or it.due_slot or it.sent_at):
+            echo(f"{it.name}: its time has passed, and it was never sent", fg="yellow")
         if it.running:
             echo(f"{it.name}: its last run has not ended: {it.running}")
         if it.waiting:
@@ -158,9 +160,7 @@ def skip(project: Project, name: str, as_json: bool) -> None:
 
 @schedule_command.command()
 @_SOME
-@click.option(
-    "--until", type=Ahead(), help="Go on by themselves then: in 2h, at 18:00, or at 2026-11-20T18:00."
-)
+@click.option("--until", type=Ahead(), help="Go on by themselves then, like 2h, 18:00 or 2026-11-20T18:00.")
 @json_option
 @pass_project
 def pause(project: Project, names: Sequence[str], until: float | None, as_json: bool) -> None:

@@ -180,11 +180,13 @@ def limits_command(
     if name is not None and is_changing:
         limits.change(plan, project.app, name, concurrency, rate)
     reports = [it for it in limits.limits(plan) if name in (None, it.name)]
+    if name is not None and not reports:
+        limits.limit_of(plan, name)
     if as_json:
         print_json({"limits": reports})
         return
     if not reports:
-        echo("the plan limits nothing" if name is None else f'the plan has no limit "{name}"')
+        echo("the plan limits nothing")
         return
     print_table(
         ["limit", "key", "at once", "running", "waiting", "rate", ""],

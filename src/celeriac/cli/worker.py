@@ -89,7 +89,7 @@ def worker_command(project: Project, pool: str, replica: int | None) -> int:
         if workers:
             raise
         # Celery imports the tasks before there is a worker: this is theirs, and its place says more than its traceback.
-        raise broken_code(error) from error
+        raise broken_code(error, plan) from error
     return code
 
 

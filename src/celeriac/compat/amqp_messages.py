@@ -14,6 +14,8 @@ from typing import Any, NamedTuple
 
 from amqp.basic_message import Message  # type: ignore[import-untyped]
 
+from celeriac.compat.amqp_tables import Unusual, read_table, short_text, written_table
+
 #: 5.3 and 5.4 differ in types of fields that are left to them
 COPIED = {
     "amqp.method_framing:frame_handler": ("ad86c0abc725",),
@@ -33,7 +35,6 @@ _METHOD = Struct(">BHIHH")
 _HEADER, _CONTENT = Struct(">BHIHHQH"), Struct(">BHIHHQ")
 _BODY = Struct(">BHI")
 _DELIVERY = Struct(">QB")
-_DOUBLE = Struct(">d")
 _IS_METHOD, _IS_HEADER, _IS_BODY, _END = 1, 2, 3, 0xCE
 _BASIC, _DELIVER, _PUBLISH = 60, 60, 40
 #: bytes of a frame around what is in it
@@ -44,11 +45,6 @@ _TEXTS = (("correlation_id", 0x0400), ("reply_to", 0x0200), ("expiration", 0x010
 _KNOWN = 0xFF80
 #: encodings of bodies that kombu's decoders read; those of others py-amqp turns into text
 _AS_IT_IS = frozenset({"utf-8", "binary"})
-_INT = range(-(2**31) + 1, 2**31)
-
-
-class Unusual(ValueError):
-    """py-amqp reads or writes this by itself."""
 
 
 class Delivery(NamedTuple):
@@ -82,8 +78,7 @@ def delivery_at(data: bytes, at: int) -> Delivery | None:
             return None
         tag, place = _short(data, at + _METHOD.size)
         delivery_tag, bits = _DELIVERY.unpack_from(data, place)
-        exchange, place = _short(data, place + _DELIVERY.size)
-        routing_key, _ = _short(data, place)
+        exchange, routing_key = _route(data[place + _DELIVERY.size : header - 1])
         message = Message(
             data[body + _AROUND - 1 : end - 1] if length else "",
             frame_method=(_BASIC, _DELIVER),
@@ -100,6 +95,12 @@ def _short(data: bytes, at: int) -> tuple[str, int]:
     return data[at + 1 : end].decode(), end
 
 
+@lru_cache(maxsize=1000)
+def _route(data: bytes) -> tuple[str, str]:
+    exchange, at = _short(data, 0)
+    return exchange, _short(data, at)[0]
+
+
 def _properties(data: bytes, at: int, flags: int) -> dict[str, Any]:
     properties: dict[str, Any] = {}
     if flags & _TYPE:
@@ -110,7 +111,7 @@ def _properties(data: bytes, at: int, flags: int) -> dict[str, Any]:
             raise Unusual
     if flags & _HEADERS:
         end = at + 4 + int.from_bytes(data[at : at + 4])
-        properties["application_headers"] = _table(data, at + 4, end)
+        properties["application_headers"] = read_table(data, at + 4, end)
         at = end
     if flags & _MODE:
         properties["delivery_mode"] = data[at]
@@ -122,52 +123,6 @@ def _properties(data: bytes, at: int, flags: int) -> dict[str, Any]:
         if flags & flag:
             properties[name], at = _short(data, at)
     return properties
-
-
-def _table(data: bytes, at: int, end: int) -> dict[str, Any]:
-    table: dict[str, Any] = {}
-    while at < end:
-        start = at + 1
-        at = start + data[at]
-        name = data[start:at].decode()
-        kind = data[at]
-        if kind == 83:  # S: most fields are texts
-            start = at + 5
-            at = start + int.from_bytes(data[at + 1 : start])
-            table[name] = data[start:at].decode()
-        elif kind == 86:  # V
-            table[name] = None
-            at += 1
-        else:
-            table[name], at = _value(data, at)
-    return table
-
-
-def _value(data: bytes, at: int) -> tuple[Any, int]:  # noqa: PLR0911 - one for each type
-    kind, start = data[at], at + 1
-    if kind == 83:  # S
-        end = start + 4 + int.from_bytes(data[start : start + 4])
-        return data[start + 4 : end].decode(), end
-    if kind == 86:  # V
-        return None, start
-    if kind == 73:  # I
-        return int.from_bytes(data[start : start + 4], signed=True), start + 4
-    if kind == 76:  # L; earlier versions of py-amqp read an l in another way
-        return int.from_bytes(data[start : start + 8], signed=True), start + 8
-    if kind == 116:  # t
-        return data[start] != 0, start + 1
-    if kind == 100:  # d
-        return _DOUBLE.unpack_from(data, start)[0], start + 8
-    end = start + 4 + int.from_bytes(data[start : start + 4])
-    if kind == 70:  # F
-        return _table(data, start + 4, end), end
-    if kind != 65:  # A
-        raise Unusual
-    values, at = [], start + 4
-    while at < end:
-        value, at = _value(data, at)
-        values.append(value)
-    return values, at
 
 
 # Writing.
@@ -203,7 +158,7 @@ def published(
 
 @lru_cache(maxsize=1000)
 def _publishing(number: int, exchange: str, routing_key: str, bits: int) -> bytes:
-    arguments = b"\0\0" + _text(exchange) + _text(routing_key) + bytes([bits])
+    arguments = b"\0\0" + short_text(exchange) + short_text(routing_key) + bytes([bits])
     return _METHOD.pack(_IS_METHOD, number, len(arguments) + 4, _BASIC, _PUBLISH) + arguments + b"\xce"
 
 
@@ -217,12 +172,12 @@ def _written_properties(properties: Mapping[str, Any]) -> bytes:
             continue
         flags |= flag
         if flag == _HEADERS:
-            table = _written_table(value)
+            table = written_table(value)
             parts += len(table).to_bytes(4), table
         elif flag in (_MODE, _PRIORITY):
             parts.append(value.to_bytes(1))
         else:
-            parts.append(_text(value))
+            parts.append(short_text(value))
     parts[0] = flags.to_bytes(2)
     return b"".join(parts)
 
@@ -237,51 +192,3 @@ _FLAGS = {
 }
 #: what Celery does not send
 _RARE = frozenset({"timestamp", "type", "user_id", "app_id", "cluster_id"})
-
-
-def _text(text: str) -> bytes:
-    written = text.encode()
-    return len(written).to_bytes(1) + written
-
-
-_name = lru_cache(maxsize=1000)(_text)
-
-
-def _written_table(table: Mapping[str, Any]) -> bytes:
-    parts: list[bytes] = []
-    add = parts.append
-    for name, value in table.items():
-        add(_name(name))
-        if value is None:
-            add(b"V")
-        elif type(value) is str:
-            text = value.encode()
-            add(b"S" + len(text).to_bytes(4))
-            add(text)
-        else:
-            add(_written(value))
-    return b"".join(parts)
-
-
-def _written(value: Any) -> bytes:  # noqa: PLR0911 - one for each type
-    kind = type(value)
-    if kind is str:
-        text = value.encode()
-        return b"S" + len(text).to_bytes(4) + text
-    if value is None:
-        return b"V"
-    if kind is bool:
-        return b"t\1" if value else b"t\0"
-    if kind is int:
-        return (
-            b"I" + value.to_bytes(4, signed=True) if value in _INT else b"L" + value.to_bytes(8, signed=True)
-        )
-    if kind is float:
-        return b"d" + _DOUBLE.pack(value)
-    if kind is dict:
-        table = _written_table(value)
-        return b"F" + len(table).to_bytes(4) + table
-    if kind is list or kind is tuple:
-        values = b"".join(map(_written, value))
-        return b"A" + len(values).to_bytes(4) + values
-    raise Unusual

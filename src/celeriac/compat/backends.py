@@ -133,9 +133,19 @@ class Backend(_Backend):
         """The successes that this process has read, by task id, as Celery remembers them."""
         return self._cache
 
-    def encoded(self, meta: dict[str, Any]) -> Any:
-        """Return a result's meta as the app's serializer writes it, not compressed."""
-        written = json.encoded(meta) if self.serializer == json.NAME else None
+    def written(self, task_id: str, result: Any, state: str, traceback: str | None, request: Any) -> Any:
+        """Return what is stored of a task as the app's serializer writes it, not compressed."""
+        is_json = self.serializer == json.NAME
+        if is_json and state == states.SUCCESS and self._is_plain and type(request) is Context:
+            value, named = json.encoded(result), json.encoded(task_id)
+            if value and named and not (request.children or request.group or request.parent_id):
+                # As the lines below write it, in fewer steps.
+                return (
+                    f'{{"status": "SUCCESS", "result": {value}, "traceback": null, "children": [], '
+                    f'"date_done": "{datetime.now(UTC).isoformat()}", "task_id": {named}}}'
+                )
+        meta = {**self.meta_of(result, state, traceback, request), "task_id": task_id}
+        written = json.encoded(meta) if is_json else None
         return self._encode(meta)[2] if written is None else written
 
     def meta_of(self, result: Any, state: str, traceback: str | None, request: Any) -> dict[str, Any]:

@@ -41,15 +41,18 @@ def encoded(value: Any) -> str | None:
     known = registry._encoders.get(NAME)
     if known is None or known.encoder is not stock.dumps:
         return None
+    is_single = type(value) in _PLAIN
     try:
-        written = msgspec.json.encode(value) if is_plain(value) else b"\x7f"
+        written = msgspec.json.encode(value) if is_single or is_plain(value) else b"\x7f"
     except (
         ValueError,
         RecursionError,
     ):  # a lone surrogate, which Python's JSON writes; a value within itself
         return None
-    if not written.isascii() or b"\x7f" in written:
+    if not written.isascii() or 0x7F in written:
         return None
+    if is_single:
+        return written.decode()
     # With a space after each comma and colon, as Python has it.
     return msgspec.json.format(written, indent=0).decode()
 

@@ -17,8 +17,11 @@ def queue_of_delivery(consumer: Any, message: Any) -> Any:
 
     RabbitMQ says only which consumer tag a message is for.
     """
-    tag, tags = message.delivery_info["consumer_tag"], consumer._active_tags
-    return next((queue for queue in consumer.queues if tags.get(queue.name) == tag), None)
+    tag = message.delivery_info["consumer_tag"]
+    for name, its_tag in tuple(consumer._active_tags.items()):
+        if its_tag == tag:
+            return consumer._queues.get(name)
+    return None
 
 
 def mark_acked(message: Any) -> None:

@@ -7,7 +7,7 @@ steps in the same order, with the same signals, and the same message.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from functools import cached_property
 from typing import Any
@@ -204,14 +204,27 @@ class ShortWay:
             return self._app._acquire_producer(self._app.conf.broker_pool_acquire_timeout)
 
 
-def _checked(
-    task: Any, args: Any, kwargs: Any, shadow: str | None, options: dict[str, Any]
-) -> tuple[Any, Any, str | None, dict[str, Any]]:
-    """Do what `Task.apply_async` does: check the arguments, ask the task's own methods, add its options."""
+def refusal(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+    """Return why a task would not be sent with these arguments; None if it would."""
+    try:
+        _check_arguments(task, args, kwargs)
+    except TypeError as error:
+        return str(error)
+    return None
+
+
+def _check_arguments(task: Any, args: Any, kwargs: Any) -> None:
     if task.typing:
         check = getattr(task, "__header__", None)
         if check is not None:
             check(*(args or ()), **(kwargs or {}))
+
+
+def _checked(
+    task: Any, args: Any, kwargs: Any, shadow: str | None, options: dict[str, Any]
+) -> tuple[Any, Any, str | None, dict[str, Any]]:
+    """Do what `Task.apply_async` does: check the arguments, ask the task's own methods, add its options."""
+    _check_arguments(task, args, kwargs)
     shadow = shadow or task.shadow_name(args, kwargs, options)
     options = {**task._get_exec_options(), **options}
     if task._dump_pydantic_arguments is not None and options.get("serializer") != "pickle":

@@ -8,11 +8,15 @@ own code, or a copy of it, in Celery's order.
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable
 from typing import Any
 
 from celery import signals
 from celery.app import trace
+from celery.concurrency.base import apply_target
+from celery.concurrency.solo import TaskPool as SoloPool
+from celery.exceptions import TaskRevokedError
 from celery.worker import state, strategy
 from celery.worker.request import create_request_cls
 from kombu.utils.imports import symbol_by_name
@@ -21,7 +25,21 @@ from celeriac.compat.sources import may_be_fast
 from celeriac.compat.tracer import short_trace
 
 #: 5.6 and 5.7 differ in tasks that are due later, which never come this way
-COPIED = {"celery.worker.strategy:default": ("5ead06955c37", "cb4f8f8a98e1")}
+COPIED = {
+    "celery.worker.strategy:default": ("5ead06955c37", "cb4f8f8a98e1"),
+    "celery.worker.request:create_request_cls": ("ebf35ba6287b",),
+    "celery.worker.consumer.consumer:Consumer.create_task_handler": ("7582ae1e7600", "6dacbe60767a"),
+}
+
+
+def without_promises(consumer: Any) -> dict[str, Any]:
+    """Return the options of `create_task_handler` with which strategies get a message's own ack and reject.
+
+    Celery wraps both in promises, for each message. It needs them while it raises a prefetch count that it has lowered.
+    """
+    if not (may_be_fast("strategy", COPIED) and consumer._maximum_prefetch_restored):
+        return {}
+    return {"promise": lambda call_soon, settle, on_error: settle[0]}
 
 
 def short_strategy(task: Any, app: Any, consumer: Any) -> Callable[[Any, Any, Any, Any], bool] | None:
@@ -49,6 +67,7 @@ def short_strategy(task: Any, app: Any, consumer: Any) -> Callable[[Any, Any, An
             and task.send_events
         )
 
+    traced = short_trace(task, app, tells_of_tasks)
     request_class = create_request_cls(
         symbol_by_name(task.Request),
         task,
@@ -56,9 +75,11 @@ def short_strategy(task: Any, app: Any, consumer: Any) -> Callable[[Any, Any, An
         hostname,
         eventer,
         task_ready=state.task_ready if app.conf.worker_deduplicate_successful_tasks else _on_ready,
-        trace=short_trace(task, app, tells_of_tasks),
+        trace=traced,
         app=app,
     )
+    if type(consumer.pool) is SoloPool and not strategy.logger.isEnabledFor(logging.DEBUG):
+        request_class = _run_here(request_class, traced)
 
     def take(message: Any, ack: Any, reject: Any, callbacks: Any) -> bool:
         headers, payload = message.headers, message.payload
@@ -114,6 +135,21 @@ def short_strategy(task: Any, app: Any, consumer: Any) -> Callable[[Any, Any, An
         return True
 
     return take
+
+
+def _run_here(request_class: Any, traced: Any) -> Any:
+    """Return the class for requests that run in this thread at once; time limits are left out, as solo keeps none."""
+    pid = os.getpid()
+
+    class Request(request_class):
+        def execute_using_pool(self, pool: Any, **_: Any) -> None:
+            task_id = self.id
+            if (self._expires or task_id in state.revoked) and self.revoked():
+                raise TaskRevokedError(task_id)
+            run = (self._type, task_id, self._request_dict, self._body, None, None)
+            apply_target(traced, run, callback=self.on_success, accept_callback=self.on_accepted, pid=pid)
+
+    return Request
 
 
 def _on_ready(request: Any, successful: bool = False) -> None:

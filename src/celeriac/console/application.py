@@ -28,6 +28,7 @@ from celeriac.console.guard import CSRF, Guard
 from celeriac.console.page import Ask, Button, Done, Page, View
 from celeriac.console.pages import PARTS
 from celeriac.console.pages.failures import name_of
+from celeriac.console.refusals import document, is_program, sends_json, wants_json
 from celeriac.console.rendering import STATIC, environment
 from celeriac.console.users import SIGNED_IN, WhoIs
 from celeriac.control.acting import acting
@@ -161,7 +162,7 @@ class Site:
         try:
             with acting(ask.actor):
                 view = page.read(self.desk, ask)
-            if _wants_json(request):
+            if wants_json(request.headers):
                 return _json(view.data, view.status)
             html = self._render(request, page, ask, view, "page.html")
         except CeleriacError as error:
@@ -198,8 +199,8 @@ class Site:
         }
 
     def _press(self, request: Request, button: Button, ask: Ask) -> Response:
-        is_program = _wants_json(request) or _sends_json(request)
-        if not _sends_json(request) and not hmac.compare_digest(
+        by_program = is_program(request.headers)
+        if not sends_json(request.headers) and not hmac.compare_digest(
             ask.form.get("csrf", "").encode(), request.cookies.get(CSRF, "\0").encode()
         ):
             return self._wrong(
@@ -210,7 +211,7 @@ class Site:
                     fix="load the page again; programs send JSON, with Content-Type: application/json",
                 ),
             )
-        actor = ask.actor._replace(via="api") if is_program and ask.actor.via == "console" else ask.actor
+        actor = ask.actor._replace(via="api") if by_program and ask.actor.via == "console" else ask.actor
         try:
             with acting(actor):
                 done = button.press(self.desk, ask._replace(actor=actor))
@@ -218,15 +219,14 @@ class Site:
             return self._wrong(request, error)
         finally:
             self.desk.forget()
-        if is_program:
+        if by_program:
             return _json({"said": done.said, "at": f"{ask.root}{done.to}", "data": done.data})
         return _go(done, ask.root)
 
     def _wrong(self, request: Request, error: CeleriacError) -> Response:
         status = _status(error)
-        if _wants_json(request) or _sends_json(request):
-            told = {"code": error.code, "message": error.message, "at": error.at, "known": error.known}
-            return _json({"error": {**told, "fix": error.fix}}, status)
+        if is_program(request.headers):
+            return _json(document(error), status)
         html = self._templates.get_template("error.html").render(
             **self._common(request, ""), error=error, is_live=False, is_streamed=False, around="page.html"
         )
@@ -299,7 +299,7 @@ async def _form(request: Request) -> dict[str, str]:
                 "CONSOLE-014", "What was sent is larger than 4 MiB.", fix="edit it with celeriac dead edit"
             )
     try:
-        if not _sends_json(request):
+        if not sends_json(request.headers):
             return dict(parse_qsl(body.decode(), keep_blank_values=True, errors="strict"))
         read = json.loads(body or b"{}")
     except (ValueError, RecursionError) as error:
@@ -318,15 +318,6 @@ def _unreadable() -> ConsoleError:
 def _is_streamed(request: Request) -> bool:
     """Return whether an answer may go on for as long as somebody looks."""
     return WHOLE not in request.scope.get("extensions", {})
-
-
-def _wants_json(request: Request) -> bool:
-    accepted = request.headers.get("accept", "")
-    return "application/json" in accepted and "text/html" not in accepted
-
-
-def _sends_json(request: Request) -> bool:
-    return request.headers.get("content-type", "").partition(";")[0].strip().lower() == "application/json"
 
 
 def _json(document: Any, status: int = 200) -> Response:

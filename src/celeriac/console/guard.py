@@ -12,10 +12,12 @@ from typing import Any
 from urllib.parse import quote, urlsplit
 
 from starlette.datastructures import Headers, MutableHeaders
-from starlette.responses import JSONResponse, PlainTextResponse, RedirectResponse, Response
+from starlette.responses import PlainTextResponse, RedirectResponse, Response
 
+from celeriac.console.refusals import refusal
 from celeriac.console.users import Scope, Users, WhoIs, is_local
 from celeriac.control.acting import Actor
+from celeriac.errors import ConsoleError
 from celeriac.plan import Console
 from celeriac.redaction import on_one_line
 
@@ -79,9 +81,9 @@ class Guard:
                     answer.append("set-cookie", f"{CSRF}={token}; Path=/; HttpOnly; SameSite=Strict")
             await send(message)
 
-        refusal, actor = self._judge(scope, headers)
-        if refusal is not None:
-            await refusal(scope, receive, guarded)
+        answer, actor = self._judge(scope, headers)
+        if answer is not None:
+            await answer(scope, receive, guarded)
             return
         scope.setdefault("state", {}).update(actor=actor, csrf=token)
         await self._app(scope, receive, guarded)
@@ -91,17 +93,25 @@ class Guard:
             return PlainTextResponse("ok\n"), None
         if not self._is_ours(headers.get("host", "")):
             host = on_one_line(headers.get("host", ""))
-            return _refusal(
-                scope, 421, f'The console is not known as "{host}". Name it in [console].hosts.'
-            ), None
+            error = ConsoleError(
+                "CONSOLE-026",
+                f'The console is not known as "{host}".',
+                fix="name it in [console].hosts",
+            )
+            return refusal(headers, error, 421), None
         if self._signs_in and _path(scope) in (SIGN_IN, SIGN_IN_DONE, SIGN_OUT):
             return None, None
         said = headers.get("authorization", "")
         actor = self._users.who(scope, said) if self._who is None else self._who(scope)
         if actor is None:
-            return self._strangers_answer(scope), None
+            return self._strangers_answer(scope, headers), None
         if scope["method"] not in _SAFE and not _is_from_here(headers):
-            return _refusal(scope, 403, "This was sent by the page of another site, and not done."), None
+            error = ConsoleError(
+                "CONSOLE-027",
+                "This was sent by the page of another site, and not done.",
+                fix="do it on a page of the console",
+            )
+            return refusal(headers, error, 403), None
         return None, actor
 
     def _is_ours(self, host: str) -> bool:
@@ -111,34 +121,33 @@ class Guard:
             return name in self._hosts or name in _LOCAL_NAMES
         return bool(name) and (self._who is not None or self._users.are_known or name in _LOCAL_NAMES)
 
-    def _strangers_answer(self, scope: Scope) -> Response:
-        if (
-            self._signs_in
-            and scope["method"] == "GET"
-            and "text/html" in Headers(scope=scope).get("accept", "")
-        ):
+    def _strangers_answer(self, scope: Scope, headers: Headers) -> Response:
+        if self._signs_in and scope["method"] == "GET" and "text/html" in headers.get("accept", ""):
             query = scope["query_string"].decode("latin-1")
             asked = quote(f"{_path(scope)}?{query}" if query else _path(scope))
             return RedirectResponse(f"{scope.get('root_path', '')}{SIGN_IN}?to={asked}", 303)
         if self._who is None and self._users.are_known:
-            answer = _refusal(scope, 401, "Say who you are: a user and password of [console].auth.")
+            error = ConsoleError(
+                "CONSOLE-028",
+                "The console does not know you.",
+                fix="give a user and password of [console].auth",
+            )
+            answer = refusal(headers, error, 401)
             answer.headers["www-authenticate"] = 'Basic realm="Celeriac", charset="UTF-8"'
             return answer
         if self._who is None and not is_local(scope):
-            return _refusal(
-                scope, 403, "Without [console].auth in the plan the console answers to its own host alone."
+            error = ConsoleError(
+                "CONSOLE-029",
+                "Without users the console answers to its own host alone.",
+                fix="write [console].auth in the plan",
             )
-        return _refusal(scope, 403, "You are not let in here.")
+            return refusal(headers, error, 403)
+        error = ConsoleError("CONSOLE-030", "You are not let in here.", fix="sign in to the site around it")
+        return refusal(headers, error, 403)
 
 
 def _path(scope: Scope) -> str:
     return str(scope["path"].removeprefix(scope.get("root_path", "")))
-
-
-def _refusal(scope: Scope, status: int, text: str) -> Response:
-    if "application/json" in Headers(scope=scope).get("accept", ""):
-        return JSONResponse({"error": {"message": text}}, status)
-    return PlainTextResponse(f"{text}\n", status)
 
 
 def _is_plain(host: str) -> bool:

@@ -16,7 +16,9 @@ from starlette.responses import PlainTextResponse, RedirectResponse, Response
 from starlette.routing import Route
 
 from celeriac.console.guard import SIGN_IN, SIGN_IN_DONE, SIGN_OUT
+from celeriac.console.refusals import refusal
 from celeriac.console.users import SIGNED_IN
+from celeriac.errors import ConsoleError
 from celeriac.events import emit
 from celeriac.plan import Oidc
 from celeriac.redaction import on_one_line
@@ -24,7 +26,6 @@ from celeriac.redaction import on_one_line
 _COOKIE = "celeriac_session"
 #: how long somebody stays signed in, whatever the provider has decided since, seconds
 _LASTS_S = 10 * 3600
-_AWAY = "The provider cannot be asked who you are. Try again later."
 
 
 def sessions(oidc: Oidc) -> Middleware:
@@ -47,6 +48,7 @@ class SignIn:
     def __init__(self, oidc: Oidc) -> None:
         self._oidc = oidc
         self._url = oidc.url.rstrip("/")
+        self._again = f"begin again at {self._url}/"
         self._provider = OAuth().register(
             "console",
             client_id=oidc.client_id,
@@ -66,7 +68,7 @@ class SignIn:
         try:
             answer: Response = await self._provider.authorize_redirect(request, f"{self._url}{SIGN_IN_DONE}")
         except Exception as error:  # whatever the way to the provider, or what it answers, does
-            return self._refuse(error, _AWAY, 503)
+            return self._away(request, error)
         return answer
 
     async def _finish(self, request: Request) -> Response:
@@ -74,9 +76,11 @@ class SignIn:
         try:
             name = self._name_in((await self._provider.authorize_access_token(request))["userinfo"])
         except (OAuthError, JoseError, ValueError, KeyError) as error:
-            return self._refuse(error, f"You are not signed in: {on_one_line(error)}.", 403)
+            why = on_one_line(error)
+            refused = ConsoleError("CONSOLE-031", f"You are not signed in: {why}.", fix=self._again)
+            return self._refuse(request, error, refused, 403)
         except Exception as error:  # as above
-            return self._refuse(error, _AWAY, 503)
+            return self._away(request, error)
         request.session.clear()
         request.session[SIGNED_IN] = (name, time.time() + _LASTS_S)
         # Our own address before it: it leads to no other site.
@@ -91,9 +95,13 @@ class SignIn:
             raise ValueError("the provider has not verified the e-mail address of this user")
         return name
 
-    def _refuse(self, error: Exception, said: str, status: int) -> Response:
-        emit("console", "console.not_signed_in", error=error)
-        return PlainTextResponse(f"{said}\nBegin again: {self._url}/\n", status)
+    def _away(self, request: Request, error: Exception) -> Response:
+        away = ConsoleError("CONSOLE-032", "The provider cannot be asked who you are now.", fix=self._again)
+        return self._refuse(request, error, away, 503)
+
+    def _refuse(self, request: Request, cause: Exception, error: ConsoleError, status: int) -> Response:
+        emit("console", "console.not_signed_in", error=cause)
+        return refusal(request.headers, error, status)
 
     async def _leave(self, request: Request) -> Response:
         request.session.clear()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 from celery import Celery
 
 from celeriac.app.brokers import hears_broadcasts, trouble_with
@@ -21,12 +22,20 @@ from celeriac_probe import heartbeats
 _ANSWERS_WITHIN_S = 1.5
 
 
+class InHand(msgspec.Struct, frozen=True, kw_only=True):
+    """A task that a worker has. worker: its name. is_running: else it waits there for a free slot."""
+
+    task: str
+    worker: str
+    is_running: bool
+
+
 def ask_queues(plan: Plan, app: Celery) -> tuple[QueueState, ...]:
     """Return the app's queues and its letters queue; None in a field is what this broker does not tell.
 
     Raises: BrokerError if it cannot be reached.
     """
-    _reach(plan)
+    reach(plan)
     return tuple(KombuBroker(app)().queues)
 
 
@@ -37,7 +46,7 @@ def ask_workers(plan: Plan, app: Celery) -> list[ConsumerState]:
 
     Raises: BrokerError if the broker cannot be reached.
     """
-    _reach(plan)
+    reach(plan)
     if not hears_broadcasts(app):
         return _workers_here(plan)
     inspect = app.control.inspect(timeout=_ANSWERS_WITHIN_S)
@@ -60,6 +69,22 @@ def ask_workers(plan: Plan, app: Celery) -> list[ConsumerState]:
         )
         for name, queues in sorted(reads.items())
     ]
+
+
+def ask_for_task(plan: Plan, app: Celery, task_id: str) -> InHand | None:
+    """Ask all workers which of them has a task, on a broker with broadcasts; None if none says so.
+
+    Raises: BrokerError if the broker cannot be reached.
+    """
+    reach(plan)
+    answers: dict[str, Any] = app.control.inspect(timeout=_ANSWERS_WITHIN_S).query_task(task_id) or {}
+    found = [
+        InHand(task=info["name"], worker=worker, is_running=state == "active")
+        for worker, tasks in sorted(answers.items())
+        for state, info in tasks.values()
+    ]
+    # While its connection was away, a worker may run what another one has been given since.
+    return next((it for it in found if it.is_running), found[0] if found else None)
 
 
 def beating(plan: Plan) -> list[heartbeats.Heartbeat]:
@@ -85,7 +110,8 @@ def _workers_here(plan: Plan) -> list[ConsumerState]:
     return found
 
 
-def _reach(plan: Plan) -> None:
+def reach(plan: Plan) -> None:
+    """Raise BrokerError if the plan's broker cannot be reached."""
     trouble = trouble_with(plan.broker, plan.folder, options=plan.celery.get("broker_transport_options"))
     if trouble is not None:
         raise BrokerError(

@@ -9,6 +9,7 @@ import msgspec
 
 from celeriac.control.acting import audited
 from celeriac.coordination import Coordination, open_coordination
+from celeriac.errors import FlowError
 from celeriac.limits import SharedBreaker
 from celeriac.limits.breaker import State
 from celeriac.plan import Breaker, Plan
@@ -36,7 +37,7 @@ def breakers(plan: Plan) -> list[BreakerReport]:
 
     Raises: CoordinationError if the store cannot be asked.
     """
-    said = {policy.breaker.name: policy.breaker for policy in plan.tasks.values() if policy.breaker}
+    said = _named(plan)
     with _store(plan) as store:
         return [_report(plan, SharedBreaker(said[name], store)) for name in sorted(said)]
 
@@ -44,10 +45,23 @@ def breakers(plan: Plan) -> list[BreakerReport]:
 def reset(plan: Plan, name: str) -> None:
     """Close the breaker of this name, also one that only code names; what waits runs when its time comes.
 
-    Raises: CoordinationError if the store cannot be asked.
+    Raises: FlowError if the plan names no such breaker, and none has ever opened; CoordinationError if the store cannot
+        be asked.
     """
     with audited(plan, "reset", f"breaker {name}"), _store(plan) as store:
-        SharedBreaker(Breaker(name=name), store).reset()
+        breaker, named = SharedBreaker(Breaker(name=name), store), _named(plan)
+        if name not in named and not breaker.standing().since:
+            raise FlowError(
+                "FLOW-016",
+                f'there is no breaker "{name}" to close.',
+                known=sorted(named),
+                fix="name one of these, or one in your code that has opened",
+            )
+        breaker.reset()
+
+
+def _named(plan: Plan) -> dict[str, Breaker]:
+    return {policy.breaker.name: policy.breaker for policy in plan.tasks.values() if policy.breaker}
 
 
 def _report(plan: Plan, breaker: SharedBreaker) -> BreakerReport:

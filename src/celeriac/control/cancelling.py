@@ -12,13 +12,16 @@ from celery.states import READY_STATES, REVOKED
 
 from celeriac.app.brokers import hears_broadcasts
 from celeriac.control.acting import audited, counted, some
+from celeriac.control.asked import reach
 from celeriac.control.broker import QueueReport, is_internal, queues, viewing
 from celeriac.errors import BrokerError
 from celeriac.events import emit
 from celeriac.limits.looking import limits_of
+from celeriac.observe.metrics.kombu_broker import DELAYED
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_at
 from celeriac.tasks.revoking import can_withdraw, find_waiting, revoke_ready, revoke_waiting
+from celeriac.tasks.runtime import runtime_of
 from celeriac.wire import Choice
 
 if TYPE_CHECKING:
@@ -84,6 +87,8 @@ def cancel(plan: Plan, app: Celery, ids: Sequence[str]) -> Cancelled:
     """
     if not (can_withdraw(app) or hears_broadcasts(app)):
         raise cannot(app, "cancel single tasks", "empty the whole queue with celeriac purge, or let them run")
+    if not can_withdraw(app):
+        reach(plan)
     with audited(plan, "cancel", some(tuple(ids), "task")) as entry:
         cancelled = _cancel(plan, app, ids)
         entry.outcome = f"cancelled {counted(cancelled.count, 'task')}"
@@ -124,10 +129,10 @@ def matching(app: Celery, choice: Choice, queue: str | None = None, *, running: 
     """Return the ids of the tasks that `cancel_matching` would cancel now.
 
     running: also those that workers have in hand; their age counts from when they began.
-    Raises: BrokerError if the broker cannot be reached, or gives out no single messages; with `running`, those that
-        workers have in hand are found on any broker by which workers can be asked.
+    Raises: BrokerError if there is no such queue, the broker cannot be reached, or gives out no single messages; with
+        `running`, those that workers have in hand are found on any broker by which workers can be asked.
     """
-    _require_singles(app, running=running)
+    _require_singles(app, queue, running=running)
     waiting = find_waiting(app, choice, None if queue is None else [queue])
     in_line = limits_of(app).waiting(choice, queue)
     return list(dict.fromkeys([*waiting, *in_line, *(_in_hand(app, choice, queue) if running else ())]))
@@ -146,7 +151,7 @@ def cancel_matching(
 
     on_progress: called with how many more are cancelled. Arguments and errors else as `matching`.
     """
-    _require_singles(app, running=running)
+    _require_singles(app, queue, running=running)
     where = f"queue {queue}" if queue else "any queue"
     with audited(plan, "cancel", f"tasks {choice.task or '*'} of {where}") as entry:
         withdrawn: list[str] = []
@@ -180,7 +185,13 @@ def _purgeable(plan: Plan, app: Celery, queue: str) -> QueueReport:
             f'"{queue}" holds dead letters, which are never purged.',
             fix="discard letters that nobody needs: celeriac dead discard",
         )
-    found = {it.name: it for it in queues(plan, lambda: app, letters={}) if it.name != plan.letters.queue}
+    return _found(plan, app, queue)
+
+
+def _found(plan: Plan, app: Celery, queue: str) -> QueueReport:
+    """Return a queue of tasks as it is now. Raises: BrokerError if it is not there."""
+    others = plan.letters.queue, DELAYED
+    found = {it.name: it for it in queues(plan, lambda: app, letters={}) if it.name not in others}
     if queue not in found or is_internal(queue):
         raise BrokerError(
             "BROKER-015", f'there is no queue "{queue}".', known=list(found), fix="name one of these"
@@ -224,6 +235,8 @@ def _purge(app: Celery, before: QueueReport, on_progress: Callable[[int], object
             revoked += len(ids)
             on_progress(len(ids))
     if capabilities_at(app.connection_for_write()).hands_out:
+        if not waiting:  # perhaps it was never made
+            return Purged(queue=queue, revoked=0, deleted=0, held=before.unacked)
         for ids in revoke_ready(app, queue, waiting):
             revoked += len(ids)
             on_progress(len(ids))
@@ -233,12 +246,15 @@ def _purge(app: Celery, before: QueueReport, on_progress: Callable[[int], object
     return Purged(queue=queue, revoked=revoked, deleted=deleted, held=before.unacked)
 
 
-def _require_singles(app: Celery, *, running: bool) -> None:
+def _require_singles(app: Celery, queue: str | None, *, running: bool) -> None:
     if not (can_withdraw(app) or (running and hears_broadcasts(app))):
         fix = (
             "name tasks by their ids, empty the queue with celeriac purge, or cancel what runs with --running"
         )
         raise cannot(app, "look through the tasks that wait", fix)
+    plan = runtime_of(app).plan
+    if queue is not None and queue not in {*plan.queues, plan.letters.queue}:
+        _found(plan, app, queue)
 
 
 def cannot(app: Any, what: str, fix: str) -> BrokerError:
@@ -283,6 +299,7 @@ def _await_end(plan: Plan, app: Celery, ids: Sequence[str]) -> tuple[list[str], 
 
 def _in_hand(app: Any, choice: Choice, queue: str | None) -> list[str]:
     """Ask the workers which of the tasks they have in hand are meant."""
+    reach(runtime_of(app).plan)
     inspect = app.control.inspect(timeout=_ANSWERS_WITHIN_S)
     told = [*(inspect.active() or {}).values(), *(inspect.reserved() or {}).values()]
     return [

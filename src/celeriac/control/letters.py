@@ -144,11 +144,12 @@ class Letters:
         return self._records.counts(wanted)
 
     def resolve(self, prefix: str) -> str:
-        """Return the one id that starts with `prefix`.
+        """Return the one id that starts with `prefix`; by the whole id of a task, that of its newest letter.
 
         Raises: LetterError if there is none, or more than one.
         """
         ids = self._records.with_prefix(prefix, limit=5)
+        ids = ids or [it.id for it in self._records.find(LetterFilter(task_id=prefix), limit=1)]
         if prefix in ids:
             return prefix
         if len(ids) > 1:

@@ -80,6 +80,19 @@ def limits(plan: Plan) -> list[LimitReport]:
     return sorted(reports, key=lambda it: (-it.waiting, -it.running, it.name, it.key or ""))
 
 
+def limit_of(plan: Plan, name: str) -> Policy | SharedLimit:
+    """Return what the plan says of a limit. Raises: FlowError if it has none of that name."""
+    declared = _declared(plan)
+    if name not in declared:
+        raise FlowError(
+            "FLOW-014",
+            f'the plan has no limit "{name}".',
+            known=list(declared),
+            fix="name a table under [limits], or an entry under [tasks] that has a concurrency or a rate",
+        )
+    return declared[name]
+
+
 def change(
     plan: Plan, load: Callable[[], Celery], name: str, concurrency: int | None, rate: str | None
 ) -> None:
@@ -88,15 +101,7 @@ def change(
     concurrency, rate: None leaves one as it is in the plan; both None have the plan's hold again.
     Raises: FlowError for a limit that the plan has not, or a rate that is none; CoordinationError.
     """
-    declared = _declared(plan)
-    each = declared.get(name)
-    if each is None:
-        raise FlowError(
-            "FLOW-014",
-            f'the plan has no limit "{name}".',
-            known=list(declared),
-            fix="name a table under [limits], or an entry under [tasks] that has a concurrency or a rate",
-        )
+    each = limit_of(plan, name)
     if (concurrency is not None and each.concurrency is None) or (rate is not None and each.rate is None):
         raise FlowError(
             "FLOW-015",

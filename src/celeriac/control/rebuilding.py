@@ -19,7 +19,7 @@ from celeriac.control.acting import audited, counted
 from celeriac.control.broker import paused_queues
 from celeriac.control.pausing import pause, resume
 from celeriac.errors import BrokerError
-from celeriac.observe.metrics.kombu_broker import api_of, type_of, unacked_of
+from celeriac.observe.metrics.rabbitmq_api import api_of, type_of, unacked_of
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.tasks.sending.confirmed import Refused, publish_confirmed
@@ -97,7 +97,7 @@ def _require(plan: Plan, queue: str) -> str:
         raise BrokerError(
             "BROKER-022",
             "only RabbitMQ's management API tells which tasks workers have in hand; they would be lost.",
-            fix='write [flower] broker_api = "${RABBITMQ_API:-}", and set that to http://user:password@host:15672',
+            fix='write [celeriac] broker_api = "${RABBITMQ_API:-}", and set that to http://user:password@host:15672',
         )
     return api
 

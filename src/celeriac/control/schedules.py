@@ -13,6 +13,7 @@ from celery import Celery
 from msgspec.structs import replace
 
 from celeriac.clock import SYSTEM, Clock
+from celeriac.compat.sending import refusal
 from celeriac.control.acting import audited
 from celeriac.coordination import ABSENT, Term, open_coordination
 from celeriac.errors import ScheduleError
@@ -135,7 +136,8 @@ class Schedules:
         """Send a schedule's task now, beside its slots; give the id of the task.
 
         force: also while its last run has not ended (overlap "skip" and "queue").
-        Raises: ScheduleError if there is no such schedule, or the last run has not ended; the broker's errors.
+        Raises: ScheduleError if there is no such schedule, the last run has not ended, or the task does not take its
+            arguments; the broker's errors.
         """
         declared = self._meant([name])[0]
         with audited(self._plan, "run", f"schedule {name}") as entry:
@@ -155,6 +157,14 @@ class Schedules:
                     f'the last run of schedule "{name}" has not ended: {running}.',
                     fix=f"wait for it (celeriac why {quoted(running)}), or say --force",
                 )
+        task = self._app.tasks.get(declared.task)
+        why = None if task is None else refusal(task, declared.args, declared.kwargs)
+        if why:
+            raise ScheduleError(
+                "SCHED-008",
+                f'{declared.task} does not take the arguments of schedule "{name}": {why}.',
+                fix="write its args and kwargs as the task's signature has them",
+            )
         task_id = str(uuid4())
         publisher = SlotPublisher(self._app)
         try:

@@ -86,9 +86,14 @@ def _with_a_worker(name: str, where: Whereabouts, next_step: str | None) -> Word
     if consumer is not None and not is_alive(consumer):
         returns = f"it goes back to queue {where.queue} seconds after any worker is there to notice"
         return "waiting", f"{name} was with {who}, which has died; {returns}.", next_step
-    if where.state == "running":
-        return "running", f"{name} is running on {who}.", None
-    return "fetched", f"{name} is with {who}, behind what that worker runs now.", None
+    return in_hand(name, who, is_running=where.state == "running")
+
+
+def in_hand(name: str, worker: str, *, is_running: bool) -> Worded:
+    """Word that a live worker has a task."""
+    if is_running:
+        return "running", f"{name} is running on {worker}.", None
+    return "fetched", f"{name} is with {worker}, behind what that worker runs now.", None
 
 
 def in_the_letters(letter: Letter) -> Worded:
@@ -157,7 +162,7 @@ def _unended(outcome: Outcome, letters: list[Letter], *, is_broker_seen: bool) -
     return (
         "unknown",
         "Nothing is known of this task: it is in no queue, has no result and no letter.",
-        "a task that ignores its result leaves no trace when it succeeds, and results expire; check the id",
+        "a task that ignores its result leaves no trace when it succeeds, and results expire; ids are written in full",
     )
 
 

@@ -11,6 +11,8 @@ import msgspec
 from celery.states import READY_STATES
 from msgspec.structs import replace
 
+from celeriac.app.brokers import hears_broadcasts
+from celeriac.control.asked import ask_for_task
 from celeriac.control.broker import called, count_readers, paused_queues, viewing
 from celeriac.control.chords import of_lost_chord
 from celeriac.control.limits import in_a_line
@@ -25,6 +27,7 @@ from celeriac.control.verdict import (
     Verdict,
     at_the_broker,
     ended,
+    in_hand,
     in_the_letters,
     say_error,
     say_moment,
@@ -41,6 +44,10 @@ if TYPE_CHECKING:
 
 #: the newest letters of one task that are looked at
 _LETTERS = 100
+#: the places that are asked first, and after all others
+_QUEUES, _WORKERS = "the broker's queues", "the workers"
+#: how to have it known that a task waits, where the broker does not tell
+_REMEMBER = "to have tasks that wait known: a table [records] in the plan, and in [celery] task_send_sent_event = true"
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True):
@@ -101,8 +108,36 @@ def _of_other(plan: Plan, app: Celery, answer: Answer, *, is_open: bool) -> Answ
         verdict, sentence, next_step = of_group(plan, app, relatives.members)
         return replace(answer, verdict=verdict, sentence=sentence, next_step=next_step)
     if relatives.before:
-        return _of_later(answer, _of_task(plan, app, relatives.before[0]), relatives)
-    return answer
+        first = _with_a_worker(plan, app, _of_task(plan, app, relatives.before[0]))
+        return _of_later(answer, first, relatives)
+    return _with_a_worker(plan, app, answer)
+
+
+def _with_a_worker(plan: Plan, app: Celery, answer: Answer) -> Answer:
+    """Ask the workers for a task that nothing tells of, where the broker's queues cannot be looked into."""
+    if answer.verdict != "unknown" or _QUEUES in answer.looked_at or not hears_broadcasts(app):
+        return answer
+    try:
+        found = ask_for_task(plan, app, answer.task_id)
+    except BrokerError as error:
+        return replace(answer, facts={**answer.facts, "broker": f"was not asked: {error.message}"})
+    looked_at = (*answer.looked_at, _WORKERS)
+    if found is None:
+        remembers = plan.records is not None and plan.celery.get("task_send_sent_event")
+        return replace(answer, next_step=None if remembers else _REMEMBER, looked_at=looked_at)
+    verdict, sentence, next_step = in_hand(found.task, found.worker, is_running=found.is_running)
+    outcome = _outcome(app, answer.task_id)
+    progress = progress_of(outcome.state, outcome.result) if found.is_running else None
+    return replace(
+        answer,
+        verdict=verdict,
+        sentence=sentence,
+        facts={**answer.facts, **({"progress": progress.said} if progress else {})},
+        next_step=next_step,
+        looked_at=looked_at,
+        worker=found.worker,
+        progress=progress,
+    )
 
 
 def _of_letter(plan: Plan, app: Celery, letter: Letter) -> Answer:
@@ -200,7 +235,7 @@ def _of_task(plan: Plan, app: Celery, task_id: str) -> Answer:
         facts=facts,
         next_step=next_step,
         looked_at=(
-            *(() if unseen else ("the broker's queues",)),
+            *(() if unseen else (_QUEUES,)),
             "the result backend",
             "the dead letters",
             *(("the history of runs",) if plan.records is not None else ()),

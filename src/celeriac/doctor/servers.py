@@ -14,7 +14,7 @@ from sqlalchemy import text
 
 from celeriac.app.brokers import hears_broadcasts
 from celeriac.doctor.finding import address
-from celeriac.observe.metrics.kombu_broker import api_of, ask
+from celeriac.observe.metrics.rabbitmq_api import api_of, ask
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.stores import REDIS_SCHEMES

@@ -113,6 +113,9 @@ class PauseStep(bootsteps.StartStopStep):
             self._left.add(queue)
             consumer.cancel_task_queue(queue)
             self._say(queue)
+        if not getattr(consumer.connection.transport, "reaches_server", True):
+            # To declare a queue now would end the connection, which knows what came back and must not run again.
+            return
         paused = self._paused(consumer)
         for queue in [it for it in self._left if it not in paused]:
             self._left.discard(queue)

@@ -35,7 +35,7 @@ def run_flower(app: Celery, plan: Plan, flower: Flower, on_ready: Callable[[], o
     # By variables, for a command line can be read by every user of the machine.
     for name, secret in (
         ("FLOWER_BASIC_AUTH", flower.auth),
-        ("FLOWER_BROKER_API", whole_api(flower.broker_api)),
+        ("FLOWER_BROKER_API", whole_api(flower.broker_api or plan.broker_api)),
     ):
         if secret:
             os.environ[name] = secret

@@ -5,7 +5,7 @@ policy of each task, and the topology: the processes to run with their command l
 `PlanError` with every problem, each with its place and its remedy. Nothing here knows Celery.
 """
 
-from celeriac.plan.check import check, check_targets, verify
+from celeriac.plan.check import check, check_calls, check_targets, verify
 from celeriac.plan.model import Plan, Variable, entry_for, is_guarded, policy_for
 from celeriac.plan.reading import PLAN_VARIABLE, find_plan, plan_variables, read_plan
 from celeriac.plan.schema import json_schema
@@ -83,6 +83,7 @@ __all__ = [
     "celery_arguments",
     "celery_environ",
     "check",
+    "check_calls",
     "check_targets",
     "console_process",
     "effective",

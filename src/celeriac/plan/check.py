@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 
 from celeriac.errors import PlanError
 from celeriac.plan import extras
@@ -45,6 +45,20 @@ def check(plan: Plan, task_names: Iterable[str] | None = None, *, installed: boo
     report_contradictions(typed, report, None if task_names is None else frozenset(task_names))
     if installed:
         extras.judge(typed, report)
+    return report.problems()
+
+
+def check_calls(plan: Plan, refused: Mapping[str, str]) -> list[PlanError]:
+    """Return the schedules whose tasks do not take what they would be called with. refused: schedule → why."""
+    report = Report(_places_of(plan))
+    for name, why in refused.items():
+        schedule = plan.schedules[name]
+        report.add(
+            ("schedules", name, "kwargs" if schedule.kwargs else "args" if schedule.args else "task"),
+            "PLAN-064",
+            f"{schedule.task} does not take these arguments, so it would never be sent: {why}.",
+            fix="write args and kwargs as the task's signature has them",
+        )
     return report.problems()
 
 

@@ -14,7 +14,7 @@ import msgspec
 
 from celeriac import redaction
 from celeriac.plan.brokers import coordination_beside, file_beside, results_beside
-from celeriac.plan.tables import OneOrMore, Range
+from celeriac.plan.tables import OneOrMore, Range, Secret
 from celeriac.plan.tables.deploying import Deploy
 from celeriac.plan.tables.observing import Alerts, Console, Flower, Logs, Metrics, Sentry, Tracing
 from celeriac.plan.tables.queues import Pool, Queue
@@ -52,6 +52,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     broker: URL of the broker; sqlite, redis, rediss, redis+socket, redis+cluster, rediss+cluster, sentinel, amqp,
         amqps, pyamqp, sqs, memory or filesystem. Of several, the first that can be reached at start is used; after that
         nothing is switched.
+    broker_api: RabbitMQ's management API, like "http://user:password@host:15672": tells `celeriac queues`, the doctor,
+        the metrics and Flower what the broker itself does not.
     results: URL of the result backend, like postgresql://; empty: beside the broker (SQLite and Redis), else
         `.celeriac/results.db`.
     state: SQL URL of the records; empty: beside the broker (SQLite), else `.celeriac/records.db`.
@@ -94,6 +96,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     app: str | None = None
     imports: tuple[str, ...] = ()
     broker: Annotated[str, OneOrMore()] = "sqlite:///.celeriac/broker.db"
+    broker_api: Annotated[str, Secret()] = ""
     results: str = ""
     state: str = ""
     coordination: str = ""
@@ -152,7 +155,9 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         """Have this process hide the secrets of the plan, and those of its environment, in whatever it says."""
         flowers = [each for each in (self.flower, *self.flowers.values()) if each]
         urls = [*self.candidates, self.results, self.state, self.coordination, *self.needs]
-        urls += [each.broker_api for each in flowers] + ([self.sentry.dsn] if self.sentry else [])
+        urls += [self.broker_api, *(each.broker_api for each in flowers)] + (
+            [self.sentry.dsn] if self.sentry else []
+        )
         urls += [self.sending.outbox.database] if self.sending.outbox else []
         users = [each.auth for each in (self.metrics, self.console, *flowers) if each]
         secrets = [self.security.signing_key, *self.security.keys.split(",")]

@@ -13,7 +13,18 @@ import msgspec
 from celeriac.plan.report import PlanPath
 
 #: the keys of a plan that stand in the table [celeriac] of a celeriac.toml
-HEAD = ("name", "app", "imports", "broker", "results", "state", "coordination", "needs", "needs_within")
+HEAD = (
+    "name",
+    "app",
+    "imports",
+    "broker",
+    "broker_api",
+    "results",
+    "state",
+    "coordination",
+    "needs",
+    "needs_within",
+)
 SECTIONS = (
     "queues",
     "pools",

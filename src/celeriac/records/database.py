@@ -15,8 +15,9 @@ from sqlalchemy.exc import DBAPIError
 from celeriac.clock import SYSTEM, Clock
 from celeriac.errors import RecordsError, RecordsUnavailable
 from celeriac.records.schema import HEAD
+from celeriac.stores.space import disk_is_full
 from celeriac.stores.sql import connected, existing, may_pass, open_engine
-from celeriac.stores.sqlite import StepSize, disk_is_full, give_back
+from celeriac.stores.sqlite import StepSize, give_back
 
 #: rows deleted in one transaction, at most
 PRUNED_AT_ONCE = 1000

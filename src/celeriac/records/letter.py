@@ -60,6 +60,12 @@ class Letter(msgspec.Struct, frozen=True, kw_only=True):
     replayed_to: str | None = None
     discarded_at: float | None = None
 
+    @property
+    def runs(self) -> int:
+        """How often the task was run in all."""
+        # The last one of a poison task has ended with its worker, too.
+        return self.attempts + self.deliveries - (self.reason == "poison")
+
 
 class LetterFilter(msgspec.Struct, frozen=True, kw_only=True):
     """Which letters are meant; every field that is given must hold.

@@ -1,8 +1,7 @@
-"""SQLite files: opened for their owner alone, written by one process at a time, and made smaller again."""
+"""SQLite files: opened for their owner alone, written by one process at a time; `space` makes them smaller again."""
 
 from __future__ import annotations
 
-import os
 import random
 import sqlite3
 import time
@@ -12,6 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 from celeriac.private_files import make_file, make_folder
+from celeriac.stores import space
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -21,13 +21,8 @@ LOCK_WAIT_S = 10.0
 #: how long SQLite itself waits before we do: it sleeps up to 100 ms between two tries, we at most 5
 SQLITE_WAITS_S = 0.005
 _LONGEST_SLEEP_S = 0.005
-#: free space that a file keeps for what comes next; its log keeps no more either
-_SPARE_BYTES = 4 << 20
-#: a file with no more than this in it is written anew within a few milliseconds, whatever it has grown to
-_FEW_PAGES = 512
-#: how long a step of making a file smaller may hold the write lock
-_STEP_S = 0.005
-_INCREMENTAL = 2
+#: how long giving space back waits for other processes, seconds
+_GIVING_BACK_WAITS_S = 0.02
 #: rows of the first step of a long deletion
 _FIRST_STEP = 50
 
@@ -100,12 +95,17 @@ def when_free(call: Callable[P, T], wait_s: float, /, *args: P.args, **kwargs: P
 
 
 def open_sqlite(
-    path: Path, kind: Kind, *, lock_wait_s: float | None = None, read_only: bool = False
+    path: Path,
+    kind: Kind,
+    *,
+    lock_wait_s: float | None = None,
+    sqlite_waits_s: float = SQLITE_WAITS_S,
+    read_only: bool = False,
 ) -> Connection:
     """Return a connection to a file, made with its folder and tables if it is missing.
 
     Any thread may use it, one at a time; each statement is a transaction, and waits `lock_wait_s` for other processes
-    (None: LOCK_WAIT_S). read_only: nothing is made.
+    (None: LOCK_WAIT_S), SQLite itself for the first `sqlite_waits_s` of them. read_only: nothing is made.
     Raises: ForeignFileError or NewerFileError for a file that is not of this kind, which is left as it was;
         sqlite3.Error; OSError if its folder cannot be made.
     """
@@ -117,7 +117,7 @@ def open_sqlite(
         connection = sqlite3.connect(
             f"{path.absolute().as_uri()}?mode={'ro' if read_only else 'rwc'}",
             uri=True,
-            timeout=SQLITE_WAITS_S,
+            timeout=sqlite_waits_s,
             isolation_level=None,
             check_same_thread=False,
             factory=Connection,
@@ -127,7 +127,7 @@ def open_sqlite(
             if not _is_of(connection, kind, may_be_empty=not read_only):
                 _make(connection, kind)
             if kind.has_log and not read_only:
-                _bound_log(connection)
+                space.bound_log(connection)
         except BaseException:
             connection.close()
             raise
@@ -175,16 +175,9 @@ def _make(connection: Connection, kind: Kind) -> None:
 
 def prepare(connection: Connection) -> None:
     """Let readers go on while one process writes, and a new file give space back page by page."""
-    # Asked of an empty file only: on any other, this would wait for whoever writes.
-    if not _read(connection, "page_count"):
-        connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
+    space.prepare_space(connection)
     connection.execute("PRAGMA journal_mode = WAL")
-    _bound_log(connection)
-
-
-def _bound_log(connection: sqlite3.Connection) -> None:
-    """Let the write-ahead log shrink again after a large transaction of this connection or another."""
-    connection.execute(f"PRAGMA journal_size_limit = {_SPARE_BYTES}")
+    space.bound_log(connection)
 
 
 @contextmanager
@@ -221,60 +214,9 @@ class StepSize:
 
 
 def give_back(connection: Connection, for_s: float) -> bool:
-    """Return free pages to the disk for so long; return whether it is worth going on. Not inside a transaction.
-
-    A file of an earlier release cannot do so page by page: it is written anew, able to, once there is little in it.
-    """
-    spare = _spare_pages(connection)
-    if spare <= 0:
-        return False
-    lock_wait_s, connection.lock_wait_s = connection.lock_wait_s, 0.02
+    """Return free pages to the disk, as `space.give_back` does, and wait for no other process meanwhile."""
+    lock_wait_s, connection.lock_wait_s = connection.lock_wait_s, _GIVING_BACK_WAITS_S
     try:
-        if _read(connection, "page_count") - _read(connection, "freelist_count") <= _FEW_PAGES:
-            connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
-            connection.execute("VACUUM")
-        elif _read(connection, "auto_vacuum") == _INCREMENTAL:
-            _give_back_pages(connection, time.monotonic() + for_s)
-        else:
-            return False
-        # The file itself is cut when the log has been copied into it, for which writers need not wait.
-        connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
-    except sqlite3.OperationalError:
-        return False  # somebody writes, or the disk is full: another time
+        return space.give_back(connection, for_s)
     finally:
         connection.lock_wait_s = lock_wait_s
-    return 0 < _spare_pages(connection) < spare
-
-
-def _give_back_pages(connection: Connection, deadline: float) -> None:
-    pages = 16
-    while _spare_pages(connection) > 0 and time.monotonic() < deadline:
-        began = time.monotonic()
-        try:
-            # A script runs to its end, where `execute` gives back one page.
-            connection.executescript(f"PRAGMA incremental_vacuum({pages})")
-        except sqlite3.OperationalError as error:
-            if not is_busy(error):
-                raise
-            continue
-        took_s = time.monotonic() - began
-        pages = max(8, min(1024, int(pages * _STEP_S / took_s)))
-        # Writers that wait look again only now and then.
-        time.sleep(2 * took_s)
-
-
-def _spare_pages(connection: sqlite3.Connection) -> int:
-    return _read(connection, "freelist_count") - _SPARE_BYTES // _read(connection, "page_size")
-
-
-def _read(connection: sqlite3.Connection, pragma: str) -> int:
-    return int(connection.execute(f"PRAGMA {pragma}").fetchone()[0])
-
-
-def disk_is_full(path: Path) -> bool:
-    """Return whether the disk of a file has less than a megabyte left."""
-    try:
-        found = os.statvfs(path.parent)
-    except OSError:
-        return False
-    return found.f_bavail * found.f_frsize < 1 << 20

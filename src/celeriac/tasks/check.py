@@ -12,6 +12,8 @@ import math
 import zlib
 from collections.abc import Callable, Mapping
 from datetime import datetime
+from functools import lru_cache
+from types import NoneType
 from typing import Any
 
 from celery.exceptions import InvalidTaskError
@@ -25,24 +27,26 @@ _NAME_CHARS = 1024
 #: of lists and objects within each other; pickling takes two frames for each, and Python stops at 1000
 _NESTING = 400
 
+_LIST = (list, tuple)
+_NO_LIMITS = [None, None]
 _TEXT = frozenset({str})
 _INT = frozenset({int})
-_HEADERS: tuple[tuple[str, frozenset[type]], ...] = (
-    ("lang", _TEXT),
-    ("root_id", _TEXT),
-    ("parent_id", _TEXT),
-    ("group", _TEXT),
-    ("shadow", _TEXT),
-    ("argsrepr", _TEXT),
-    ("kwargsrepr", _TEXT),
-    ("origin", _TEXT),
-    ("retries", _INT),
-    ("group_index", _INT),
-    ("replaced_task_nesting", _INT),
-    ("ignore_result", frozenset({bool, int})),
-    ("stamped_headers", frozenset({list, tuple})),
-    ("stamps", frozenset({dict})),
-)
+_HEADERS: dict[str, frozenset[type]] = {
+    "lang": _TEXT,
+    "root_id": _TEXT,
+    "parent_id": _TEXT,
+    "group": _TEXT,
+    "shadow": _TEXT,
+    "argsrepr": _TEXT,
+    "kwargsrepr": _TEXT,
+    "origin": _TEXT,
+    "retries": _INT,
+    "group_index": _INT,
+    "replaced_task_nesting": _INT,
+    "ignore_result": frozenset({bool, int}),
+    "stamped_headers": frozenset({list, tuple}),
+    "stamps": frozenset({dict}),
+}
 
 
 class MalformedTask(InvalidTaskError):
@@ -66,7 +70,7 @@ def check(message: Any) -> None:
         _check_canvas(payload)
     else:
         _check_fields(headers)
-        if not isinstance(payload, list | tuple) or len(payload) != 3:
+        if not isinstance(payload, _LIST) or len(payload) != 3:
             raise MalformedTask("the body is not a list of arguments, keyword arguments and canvas")
         args, kwargs, canvas = payload
         _check_arguments(args, kwargs)
@@ -108,10 +112,7 @@ def _check_fields(headers: Mapping[str, Any]) -> None:
     check_name(headers, "id")
     check_name(headers, "task")
     get = headers.get
-    for name, kinds in _HEADERS:
-        value = get(name)
-        if value is not None and type(value) not in kinds:
-            raise MalformedTask(f'header "{name}" is {_kind(value)}')
+    _check_types(*map(type, map(get, _HEADERS)))
     if (get("retries") or 0) < 0:
         raise MalformedTask('header "retries" is negative')
     for stamp in get("stamped_headers") or ():
@@ -122,8 +123,16 @@ def _check_fields(headers: Mapping[str, Any]) -> None:
     if get("expires") is not None:
         _check_time(headers, "expires")
     limits = get("timelimit")
-    if limits is not None:
+    if limits is not None and limits != _NO_LIMITS:
         _check_limits(limits)
+
+
+@lru_cache(maxsize=256)
+def _check_types(*found: type) -> None:
+    """See that the headers have their types, given in the order of `_HEADERS`; most messages have the same."""
+    for (name, kinds), kind in zip(_HEADERS.items(), found, strict=True):
+        if kind is not NoneType and kind not in kinds:
+            raise MalformedTask(f'header "{name}" is {kind.__name__}')
 
 
 def _check_time(headers: Mapping[str, Any], field: str) -> None:
@@ -141,7 +150,7 @@ def _check_time(headers: Mapping[str, Any], field: str) -> None:
 
 
 def _check_limits(limits: Any) -> None:
-    if not isinstance(limits, list | tuple) or len(limits) != 2:
+    if not isinstance(limits, _LIST) or len(limits) != 2:
         raise MalformedTask('header "timelimit" is not a pair')
     for limit in limits:
         if limit is None:
@@ -151,7 +160,7 @@ def _check_limits(limits: Any) -> None:
 
 
 def _check_arguments(args: Any, kwargs: Any) -> None:
-    if not isinstance(args, list | tuple):
+    if not isinstance(args, _LIST):
         raise MalformedTask(f"the arguments are {_kind(args)}, not a list")
     if not isinstance(kwargs, dict):
         raise MalformedTask(f"the keyword arguments are {_kind(kwargs)}, not an object")
@@ -165,7 +174,7 @@ def _check_canvas(canvas: Mapping[str, Any]) -> None:
         links = canvas.get(name)
         if not links:
             continue
-        if not isinstance(links, list | tuple):
+        if not isinstance(links, _LIST):
             raise MalformedTask(f'"{name}" is {_kind(links)}, not a list of tasks')
         for link in links:
             if not (_is_signature(link) or (name == "errbacks" and type(link) is str)):

@@ -18,7 +18,7 @@ from celery.worker.strategy import default as celery_default
 from kombu.exceptions import ContentDisallowed, DecodeError, OperationalError
 
 from celeriac.compat.kombu import queue_of_delivery
-from celeriac.compat.strategy import short_strategy
+from celeriac.compat.strategy import short_strategy, without_promises
 from celeriac.errors import MessageRefused
 from celeriac.events import emit
 from celeriac.plan.brokers import capabilities_at
@@ -65,12 +65,15 @@ class Consumer(CeleryConsumer):
 
     @qos.setter
     def qos(self, qos: Any) -> None:
-        channel = self.connection and self.connection.default_channel
-        if qos is not None and getattr(channel, "settles_anywhere", False):
+        if qos is not None and self._settles_anywhere:
             # Brokers of ours deliver tasks when they are due, so none waits here. A `worker_eta_task_limit` below the
             # number of slots would then only take slots: each task that had an eta leaves the counter one lower.
             qos.max_prefetch = None
         self._qos = qos
+
+    @property
+    def _settles_anywhere(self) -> bool:
+        return getattr(self.connection and self.connection.default_channel, "settles_anywhere", False)
 
     def update_strategies(self) -> None:
         """Bring tasks registered since under their policies, then prepare all of them."""
@@ -92,6 +95,8 @@ class Consumer(CeleryConsumer):
 
     def create_task_handler(self, *args: Any, **kwargs: Any) -> Callable[[Any], None]:
         """Return the function that takes each message; no message makes it raise, only a lost connection does."""
+        if self._settles_anywhere and not args:
+            kwargs = without_promises(self) | kwargs
         handle = super().create_task_handler(*args, **kwargs)
         guard = guard_of(self.app)
         is_ours_to_raise = (*self.connection_errors, *self.channel_errors, OperationalError)

@@ -20,14 +20,10 @@ def reported_deliveries(message: Any) -> int:
 
     The embedded broker says so in `delivery_info["deliveries"]`, a RabbitMQ quorum queue in `x-delivery-count`.
     """
-    for where, name in (
-        (message.delivery_info, "deliveries"),
-        (message.headers, "x-delivery-count"),
-    ):
-        count = where.get(name) if where else None
-        if type(count) is int and count >= 0:
-            return count
-    return 0
+    count = (message.delivery_info or {}).get("deliveries")
+    if type(count) is not int or count < 0:
+        count = (message.headers or {}).get("x-delivery-count")
+    return count if type(count) is int and count >= 0 else 0
 
 
 class DeathCount:

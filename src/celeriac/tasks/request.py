@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -63,6 +64,11 @@ class Request(compat.Request):
         """Notify the broker that the message is being run: from now on a dead worker counts against it."""
         self._mark_started()
         super().on_accepted(pid, time_accepted)
+        if self.acknowledged and pid == os.getpid():
+            channel = self.message.channel
+            if getattr(channel, "settles_anywhere", False) and channel.is_in_turn():
+                # This thread would write the early ack after the task. Killed meanwhile, the task would run twice.
+                channel.qos.write_acks()
 
     def execute(self, loglevel: int | None = None, logfile: str | None = None) -> Any:
         """Run the task in this process, without a pool."""
@@ -148,7 +154,8 @@ class Request(compat.Request):
 
     def send_event(self, type: str, **fields: Any) -> None:  # noqa: A002 - Celery's name
         """Send an event of this task, without the credentials of its texts: events are for many eyes."""
-        groups = self.eventer and self.eventer.groups
+        eventer = self.eventer
+        groups = eventer and eventer.groups
         if groups and "task" not in groups:
             return  # Celery's eventer finds that out later
         for name in _WORDED:

@@ -2,7 +2,7 @@
 
 Celery's `revoke` tells the workers that run, which forget it when they stop. Here a waiting or delayed task is also
 marked at the broker and held back, its end is told as a worker would tell it, and its message is deleted. Whoever dies
-in between leaves a marked message, which the next worker ends as revoked.
+in between leaves a marked message, which the next worker ends as revoked. So does a worker that dies with the task.
 """
 
 from __future__ import annotations
@@ -51,6 +51,7 @@ class Control(CeleryControl):
             gate = getattr(getattr(self.app, "celeriac", None), "gate", None)
             if gate is not None:
                 gate.recall(ids)
+            _revoke_held(self.app, ids)
             for _ in revoke_waiting(self.app, Choice(ids=frozenset(ids))):
                 pass
         return told
@@ -89,6 +90,13 @@ def revoke_waiting(app: Celery, choice: Choice, queues: Collection[str] | None =
             if messages:
                 channel.forget(_end(app, messages))
                 yield [message.headers["id"] for message in messages]
+
+
+def _revoke_held(app: Celery, ids: Collection[str]) -> None:
+    """Have the next worker know of it, if one dies that has such a task in hand."""
+    with withdrawing(app) as channel:
+        if channel is not None:
+            channel.revoke_held(names_of_queues(app, channel, None), ids)
 
 
 def revoke_ready(app: Any, queue: str, at_most: int) -> Iterator[list[str]]:

@@ -1,7 +1,7 @@
 """Holding: what a channel has fetched and not yet settled, and how acks travel in company.
 
 An ack is remembered first and written with the next step at the broker: with the next turn of the loop when it comes
-from another thread or between two turns, within 10 ms when it comes in one, and at once where no loop turns. Until then
+from another thread or between two turns, within 20 ms when it comes in one, and at once where no loop turns. Until then
 the message is still ours; if the broker cannot be reached, it is tried again. Results that are gathered are written
 before the acks of their tasks.
 """
@@ -54,7 +54,7 @@ def before_acks_of(options: Mapping[str, Any]) -> BeforeAcks:
 
 
 #: how long an ack waits for others, seconds
-ACK_COMPANY_S = 0.010
+ACK_COMPANY_S = 0.020
 
 
 class AcksWait(BrokerUnavailable):

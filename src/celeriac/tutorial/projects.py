@@ -76,6 +76,8 @@ _FILES = Path(__file__).parent / "project"
 _NOT_OURS = ("CELERY_", "CELERIAC_", "MAX_TASKS_PER_CHILD")
 #: how long the heavy task is to run here, and the one whose worker is killed; seconds
 _HEAVY_S, _LONG_S = 0.15, 5.0
+#: how long processes may take to end after whoever started them, seconds
+_ENDS_WITHIN_S = 5.0
 
 
 @contextmanager
@@ -107,7 +109,15 @@ def sample_project(screen: Screen, folder: Path | None = None) -> Iterator[Sessi
     finally:
         sys.path[:] = [each for each in sys.path if each != str(place)]
         if folder is None:
-            shutil.rmtree(place, ignore_errors=True)
+            _remove(place)
+
+
+def _remove(folder: Path) -> None:
+    """Remove a folder, though a process that is just ending may still write into it."""
+    give_up_at = time.monotonic() + _ENDS_WITHIN_S
+    while folder.exists() and time.monotonic() < give_up_at:
+        shutil.rmtree(folder, ignore_errors=True)
+        time.sleep(0.02)
 
 
 def _make_folder(folder: Path | None) -> Path:
@@ -174,7 +184,7 @@ def existing_project(
             finally:
                 session.tidy()
     finally:
-        shutil.rmtree(logs, ignore_errors=True)
+        _remove(logs)
 
 
 def _with_service(roles: Roles, service: Service) -> Roles:

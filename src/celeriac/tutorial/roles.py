@@ -10,6 +10,7 @@ from typing import Any
 from celery import Celery
 from celery.canvas import Signature
 
+from celeriac.compat.sending import refusal
 from celeriac.errors import TutorialError
 
 #: bounds of what the story shows in one go
@@ -143,18 +144,14 @@ def _task(app: Celery, name: Any, part: str, at: str) -> str:
 
 def _fits(app: Celery, name: str, args: Sequence[Any], part: str, at: str) -> None:
     """See that a task takes these arguments, by the signature by which Celery itself looks."""
-    task: Any = app.tasks[name]
-    if not task.typing:
-        return
-    try:
-        task.__header__(*args)
-    except TypeError as error:
+    why = refusal(app.tasks[name], args, {})
+    if why:
         raise TutorialError(
             "TUTOR-024",
-            f"task {name} cannot play the {part} part with the arguments {list(args)}: {error}.",
+            f"task {name} cannot play the {part} part with the arguments {list(args)}: {why}.",
             at=at,
             fix=f'write arguments that it takes, as "{part}_args"',
-        ) from error
+        )
 
 
 def _is_list(value: Any) -> bool:

@@ -86,15 +86,15 @@ def test_results_are_written_by_one_call_to_each_place_in_their_order(buffer: Bu
     assert store.calls == [["a", "b", "c"], ["x"]]
 
 
-def test_while_results_keep_coming_who_puts_the_next_after_5_ms_writes_them_all(
+def test_while_results_keep_coming_who_puts_the_next_after_20_ms_writes_them_all(
     buffer: Buffer, store: Store, clock: Clock
 ) -> None:
     buffer.begin()
     buffer.put(store, result("a"))
-    clock.now += 0.004
+    clock.now += 0.019
     buffer.put(store, result("b"))
     assert store.calls == []
-    clock.now += 0.001
+    clock.now += 0.002
     buffer.put(store, result("c"))
     assert store.calls == [["a", "b", "c"]]
 
@@ -114,7 +114,7 @@ def test_who_puts_a_result_does_not_wait_for_a_store_in_trouble(
     monkeypatch.setattr(store, "write", count)
     for task_id in "abcd":
         buffer.put(store, result(task_id))
-        clock.now += 0.010
+        clock.now += 0.040
     assert tried == ["ab"]
 
 

@@ -106,3 +106,12 @@ def test_an_error_that_stays_until_a_package_is_installed_has_an_exit_code_of_it
     assert [code for code in LASTING if f"**{code}**" not in documented] == []
     assert main.exit_code(RecordsError("RECORD-005", "there is no driver")) == CANNOT_START
     assert main.exit_code(RecordsError("RECORD-007", "the disk is full")) == 1
+
+
+def test_a_file_that_cannot_be_used_is_named_without_a_traceback(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "celeriac.toml").write_text('[celeriac]\nname = "shop"\n')
+    assert main.run(["dead", "export", "--output", "nowhere/letters.jsonl"]) == 1
+    told = capsys.readouterr().err
+    assert "UP-072 a file cannot be used: No such file or directory\n  at: nowhere/letters.jsonl" in told
+    assert "Traceback" not in told

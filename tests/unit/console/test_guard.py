@@ -26,6 +26,8 @@ def test_without_users_only_this_host_is_answered_and_only_by_its_own_names(cons
     stranger = console(host="evil.example:5580").get("/failures")
     assert stranger.status_code == 421
     assert "[console].hosts" in stranger.text
+    told = console(client="192.0.2.7").get("/failures", headers={"accept": "application/json"}).json()
+    assert told["error"]["code"] == "CONSOLE-029"
 
 
 def test_users_say_who_they_are_by_password_or_token(console):

@@ -6,14 +6,14 @@ import pytest
 
 from celeriac.control import breakers
 from celeriac.control.acting import ROLES, VERBS, Actor, acting, audited
-from celeriac.errors import NotAllowed
-from celeriac.plan import Plan
+from celeriac.errors import FlowError, NotAllowed
+from celeriac.plan import Breaker, Plan, Policy
 from celeriac.records import Audit
 
 
 @pytest.fixture
 def plan(tmp_path):
-    return Plan(folder=tmp_path)
+    return Plan(folder=tmp_path, tasks={"shop.*": Policy(breaker=Breaker(name="partner"))})
 
 
 def lines(plan):
@@ -32,6 +32,11 @@ def test_a_viewer_is_refused_by_the_verb_itself_and_that_is_a_line_too(plan):
         breakers.reset(plan, "partner")
     assert lines(plan)[0][:3] == ("vic", "api", "reset")
     assert lines(plan)[0][-1]
+
+
+def test_a_breaker_that_nobody_knows_is_not_called_closed(plan):
+    with pytest.raises(FlowError, match=r'FLOW-016 there is no breaker "partnr"'):
+        breakers.reset(plan, "partnr")
 
 
 def test_verbs_within_a_verb_are_one_press(plan):

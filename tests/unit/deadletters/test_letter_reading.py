@@ -1,5 +1,6 @@
 """Reading letters: whatever is on the queue becomes one, and the body stays to the byte."""
 
+import json
 from types import SimpleNamespace
 from uuid import UUID
 
@@ -92,6 +93,14 @@ def test_a_death_written_as_text_is_read_too():
     assert (
         read_letter(message(headers={wire.DEATH: '{"letter": "L", "reason": "poison"}'})).reason == "poison"
     )
+
+
+def test_runs_that_ended_with_their_worker_count_too():
+    def runs(reason, attempts, deliveries):
+        told = {"letter": "L", "reason": reason, "attempts": attempts, "deliveries": deliveries}
+        return read_letter(message(headers={wire.DEATH: json.dumps(told)})).runs
+
+    assert (runs("failed", 2, 0), runs("failed", 1, 1), runs("poison", 1, 3)) == (2, 2, 3)
 
 
 def test_a_message_of_celerys_first_protocol_says_its_task_in_the_body():

@@ -56,6 +56,11 @@ def test_what_could_not_be_meant_is_said(flower, code):
     assert codes(flower=flower, metrics=Metrics(address="127.0.0.1:9540")) == [code]
 
 
+def test_a_management_api_is_rabbitmqs():
+    assert codes(broker_api="http://h:15672") == ["PLAN-078"]
+    assert codes(broker_api="http://h:15672", broker="amqp://h//") == []
+
+
 def test_what_is_wrong_with_a_password_does_not_say_it():
     (problem,) = check(Plan(**BASE, flower=Flower(auth="hush")))
     assert "hush" not in str(problem)

@@ -137,6 +137,8 @@ def test_a_class_of_results_that_somebody_has_given_the_app_is_kept(app: Celery)
 
 
 def test_what_is_put_in_the_place_of_celerys_functions_is_called(app: Celery) -> None:
+    # Celery's functions are looked at once in a process: before they are others.
+    assert isinstance(_ours(app), AsyncResult)
     before = stock.AsyncResult.__init__
     with mock.patch.object(stock.AsyncResult, "__init__", autospec=True, side_effect=before) as watched:
         _ours(app)

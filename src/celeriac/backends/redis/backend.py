@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Any
 
 from celery import states
@@ -27,7 +27,6 @@ _DEADLINE_S = 5.0
 _TAG = "results"
 #: how a payload in JSON begins: the scripts read its state there
 _EVIDENT = b'{"status": "'
-_VERDICTS = (Standing.OVERTAKEN, Standing.OPEN, Standing.SUCCEEDED)
 
 
 class RedisBackend(ChordBackend, redis_results.RedisBackend):
@@ -89,20 +88,10 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
         arguments: list[Any] = []
         for task_id, state, payload, run, keep_s in outcomes:
             keys += self.keys_of_task(task_id)
-            arguments += (
-                payload,
-                round((keep_s or 0) * 1000),
-                state,
-                int(payload.startswith(_EVIDENT)),
-                run.line or "",
-                run.generation or 0,
-                run.retries or 0,
-                run.deliveries or 0,
-            )
-        verdicts = self.store.run("write", keys, arguments)
-        for outcome, verdict in zip(outcomes, verdicts, strict=True):
-            if _VERDICTS[verdict] is Standing.OVERTAKEN:
-                emit("backends", "results.late_write_refused", task_id=outcome.task_id, state=outcome.state)
+            arguments += payload, _about(state, run, keep_s, payload.startswith(_EVIDENT))
+        for place in self.store.run("write", keys, arguments):
+            late = outcomes[place]
+            emit("backends", "results.late_write_refused", task_id=late.task_id, state=late.state)
 
     def standing(self, task_id: str, run: Attempt) -> Standing:
         """Return whether a write of this run would stand."""
@@ -189,6 +178,21 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
     def _restore_group(self, group_id: str) -> dict[str, Any] | None:
         payload = self.get(self.get_key_for_group(group_id))
         return None if payload is None else {"result": self._group_from(payload)}
+
+
+@lru_cache(maxsize=256)
+def _about(state: str, run: Attempt, keep_s: float | None, is_evident: bool) -> bytes:
+    """Return what `write.lua` needs to know of a result beside its payload; most of one batch have the same."""
+    said, line = (it.encode("utf-8", "surrogateescape") for it in (state, run.line or ""))
+    numbers = run.generation or 0, run.retries or 0, run.deliveries or 0
+    return b"%d %d %d %d %d %d %b%b" % (
+        round((keep_s or 0) * 1000),
+        is_evident,
+        *numbers,
+        len(said),
+        said,
+        line,
+    )
 
 
 class TlsRedisBackend(RedisBackend):

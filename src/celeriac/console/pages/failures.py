@@ -123,7 +123,7 @@ def _task(desk: Desk, letter: Letter) -> FailedTask:
         task_id=letter.task_id,
         died_at=letter.died_at,
         arguments=say_call(desk.plan, desk.letters.call(letter)),
-        attempts=letter.attempts,
+        attempts=letter.runs,
         worker=letter.worker,
         state=letter.state,
     )

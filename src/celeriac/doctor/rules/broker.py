@@ -124,7 +124,7 @@ def redis_save_fails(snapshot: Snapshot) -> Iterator[Finding]:
 def rabbitmq_alarm(snapshot: Snapshot) -> Iterator[Finding]:
     """RabbitMQ refuses messages: an alarm of its memory or its disk is in force.
 
-    Every sender waits. Judged only where the plan names its management API: `[flower].broker_api`.
+    Every sender waits. Judged only where the plan names its management API: `broker_api`.
     """
     for alarm in snapshot.alarms.seen():
         is_disk = alarm.kind == "disk"

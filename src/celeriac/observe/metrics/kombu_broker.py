@@ -1,27 +1,29 @@
 """Looking at the queues of RabbitMQ, SQS and a stock Redis without consuming from them.
 
 kombu tells of every queue how many messages are ready; RabbitMQ's management API, where the plan names it
-(`[flower].broker_api`), also what workers have in hand.
+(`broker_api`), also what workers have in hand, and how long the oldest message has waited.
 """
 
 from __future__ import annotations
 
-import base64
 import json
 import time
-from typing import Any
-from urllib.parse import quote, unquote, urlsplit
+from collections.abc import Callable, Collection
+from typing import Any, TypeVar
 
 from celery import Celery
 from kombu.exceptions import ChannelError
 
 from celeriac import wire
 from celeriac.compat.kombu import list_of
+from celeriac.observe.metrics.rabbitmq_api import api_of, oldest_age_of, unacked_of
 from celeriac.observe.metrics.sources import BrokerReading
-from celeriac.plan import Plan
-from celeriac.plan.brokers import capabilities_at, capabilities_of
+from celeriac.plan.brokers import capabilities_at
+from celeriac.transports.rabbitmq.delays import count_delayed
 from celeriac.transports.view import QueueState
 
+#: what the delayed messages of all queues of RabbitMQ are shown as
+DELAYED = "celery_delayed"
 #: AMQP's reply to a passive declaration of what is not there
 _NOT_FOUND = "404"
 #: no broker may keep a scrape waiting; seconds
@@ -29,24 +31,29 @@ _TIMEOUT_S = 2.0
 #: how long a management API that has not answered is left alone, seconds
 _REST_S = 30.0
 
+Answer = TypeVar("Answer")
+
 
 class KombuBroker:
     """A BrokerSource over a kept connection, for use by one thread.
 
     Ready messages and consumers are asked for by passive declaration. On Redis that sums the lists of all priorities;
     the oldest age comes from the ends of these lists, and unacked messages are counted for all queues together, with
-    delayed ones among them: stock Redis keeps both there. RabbitMQ tells a client neither;
-    its management API, where the plan names it, tells what workers have in hand. SQS counts ready, delayed
-    and held ones of each queue, and knows no consumers.
+    delayed ones among them: stock Redis keeps both there. RabbitMQ tells a client neither, but its management API does,
+    where the plan names it. Its delayed messages wait in the same place, whatever queue they are of, and are shown as
+    a queue of their own. SQS counts ready, delayed and held ones of each queue, and knows no consumers.
+
+    only: these queues, and no delayed messages of RabbitMQ; None: all of the app's, and its letters queue.
     """
 
-    def __init__(self, app: Celery) -> None:
+    def __init__(self, app: Celery, only: Collection[str] | None = None) -> None:
         self._app: Any = app
+        self._only = only
         self._connection: Any = None
         self._ask_again_at = 0.0
 
     def __call__(self) -> BrokerReading:
-        """Look at the app's queues and its letters queue now.
+        """Look at the queues now.
 
         Raises: the transport's errors; the next call connects anew.
         """
@@ -61,10 +68,12 @@ class KombuBroker:
             raise
 
     def _read(self) -> BrokerReading:
-        plan = self._app.celeriac.plan
-        names = dict.fromkeys([*self._app.amqp.queues, plan.letters.queue])
-        is_redis = capabilities_at(self._connection).is_store
-        queues, with_workers = [], self._with_workers(plan)
+        names = self._only
+        if names is None:
+            names = dict.fromkeys([*self._app.amqp.queues, self._app.celeriac.plan.letters.queue])
+        broker = capabilities_at(self._connection)
+        is_redis = broker.is_store
+        queues, with_workers = [], self._ask(unacked_of)
         for name in names:
             # A channel of its own for each: RabbitMQ closes it when the queue is not there.
             with self._connection.channel() as channel:
@@ -72,7 +81,12 @@ class KombuBroker:
                     queues.append(_counted(channel, name))
                     continue
                 ready, consumers = _declared(channel, name)
-                oldest = _oldest_age_s(channel, name) if is_redis else None
+                if is_redis:
+                    oldest = _oldest_age_s(channel, name)
+                elif ready:
+                    oldest = self._ask(oldest_age_of, name)
+                else:
+                    oldest = None if with_workers is None else 0.0
                 queues.append(
                     QueueState(
                         name=name,
@@ -82,20 +96,24 @@ class KombuBroker:
                         consumers=None if is_redis else consumers,
                     )
                 )
+        if broker.delays == "queues" and self._only is None:
+            with self._connection.channel() as channel:
+                if delayed := count_delayed(channel):
+                    queues.append(QueueState(name=DELAYED, ready=0, delayed=delayed))
         unacked = None
         if is_redis:
             with self._connection.channel() as channel:
                 unacked = int(channel.client.zcard(channel.unacked_index_key))
         return BrokerReading(queues=queues, unacked=unacked)
 
-    def _with_workers(self, plan: Plan) -> dict[str, int] | None:
+    def _ask(self, question: Callable[..., Answer], *about: str) -> Answer | None:
         """Ask RabbitMQ's management API, if there is one; where it does not answer, not again for a while."""
-        api = api_of(plan)
+        api = api_of(self._app.celeriac.plan)
         if api is None or time.monotonic() < self._ask_again_at:
             return None
         try:
-            return unacked_of(api, self._connection.virtual_host or "/")
-        except (OSError, ValueError):
+            return question(api, self._connection.virtual_host or "/", *about)
+        except (OSError, ValueError, LookupError):
             self._ask_again_at = time.monotonic() + _REST_S
             return None
 
@@ -137,48 +155,3 @@ def _sent_at(raw: bytes | str) -> float | None:
     except (ValueError, KeyError, TypeError):
         return None
     return float(sent) if isinstance(sent, int | float) else None
-
-
-_API_TIMEOUT_S = 3.0
-
-
-def api_of(plan: Plan) -> str | None:
-    """Return the address of the management API of the plan's broker; None if it is no RabbitMQ, or none is named."""
-    named = plan.flower.broker_api if plan.flower else ""
-    return named if named and capabilities_of(plan.broker).has_management_api else None
-
-
-def ask(api: str, path: str) -> Any:
-    """Return what the API answers at a path, like "nodes".
-
-    Raises: OSError or ValueError if it cannot be asked.
-    """
-    parts = urlsplit(api)
-    base = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path.rstrip('/').removesuffix('/api')}"
-    user, password = unquote(parts.username or "guest"), unquote(parts.password or "guest")
-    known = base64.b64encode(f"{user}:{password}".encode()).decode()
-    # Imported here: it takes a megabyte, and each worker has this module.
-    import urllib.request  # noqa: PLC0415
-
-    request = urllib.request.Request(  # noqa: S310 - the plan's own address, http or https as it says
-        f"{base}/api/{path}", headers={"Authorization": f"Basic {known}"}
-    )
-    with urllib.request.urlopen(request, timeout=_API_TIMEOUT_S) as answer:  # noqa: S310
-        return json.load(answer)
-
-
-def type_of(api: str, virtual_host: str, queue: str) -> str:
-    """Return "classic", "quorum" or "stream".
-
-    Raises: as `ask`.
-    """
-    return str(ask(api, f"queues/{quote(virtual_host, safe='')}/{quote(queue, safe='')}")["type"])
-
-
-def unacked_of(api: str, virtual_host: str) -> dict[str, int]:
-    """Return how many messages of each queue are with workers, as RabbitMQ counted them some seconds ago.
-
-    Raises: as `ask`.
-    """
-    queues = ask(api, f"queues/{quote(virtual_host, safe='')}?disable_stats=true&enable_queue_totals=true")
-    return {it["name"]: it["messages_unacknowledged"] for it in queues if "messages_unacknowledged" in it}

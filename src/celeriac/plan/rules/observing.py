@@ -28,6 +28,7 @@ _ADDRESS = re.compile(r"(https?://)?[^\s:{}]+(:\d+)?[^\s{}]*\Z")
 def judge(plan: Plan, report: Report) -> None:
     """Report what could not start, would tell nothing, or would tell everybody."""
     _judge_alerts(plan, report)
+    _judge_api(plan, report, ("broker_api",), plan.broker_api)
     _judge_flowers(plan, report)
     _judge_watching(plan, report)
 
@@ -161,11 +162,15 @@ def _judge_words(plan: Plan, report: Report, path: PlanPath, flower: Flower) -> 
             fix='write it like "flower" or "ops/flower"',
         )
     judge_auth(report, (*path, "auth"), flower.auth)
-    if flower.broker_api and not any(capabilities_of(url).has_management_api for url in plan.candidates):
+    _judge_api(plan, report, (*path, "broker_api"), flower.broker_api)
+
+
+def _judge_api(plan: Plan, report: Report, path: PlanPath, api: str) -> None:
+    if api and not any(capabilities_of(url).has_management_api for url in plan.candidates):
         report.add(
-            (*path, "broker_api"),
+            path,
             "PLAN-078",
-            "only RabbitMQ has a management API that Flower asks; it looks at Redis by itself.",
+            "only RabbitMQ has a management API; other brokers are asked themselves.",
             fix="remove broker_api, or use a broker of the kind amqp",
             needs=[("broker",)],
         )

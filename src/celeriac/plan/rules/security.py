@@ -6,6 +6,7 @@ import re
 
 from celeriac.plan.model import Plan
 from celeriac.plan.report import PlanPath, Report, clipped
+from celeriac.redaction import quoted
 
 #: 32 bytes in base64 for URLs
 _KEY = re.compile(r"[A-Za-z0-9_-]{43}=\Z")
@@ -28,10 +29,10 @@ def judge(plan: Plan, report: Report) -> None:
     for key in security.keys.replace(",", " ").split():
         _judge_key(report, ("security", "keys"), key)
     if security.signing_key:
-        _judge_key(report, ("security", "signing_key"), security.signing_key)
+        _judge_key(report, ("security", "signing_key"), security.signing_key, security.sender or "NAME")
     for name, sender in security.senders.items():
         if sender.key:
-            _judge_key(report, ("security", "senders", name, "key"), sender.key)
+            _judge_key(report, ("security", "senders", name, "key"), sender.key, name)
     if security.senders and security.sender and security.sender not in security.senders:
         report.add(
             ("security", "sender"),
@@ -42,12 +43,12 @@ def judge(plan: Plan, report: Report) -> None:
         )
 
 
-def _judge_key(report: Report, path: PlanPath, key: str) -> None:
-    """Report what is no key, without saying what it is."""
+def _judge_key(report: Report, path: PlanPath, key: str, sender: str = "") -> None:
+    """Report what is no key, without saying what it is; sender: whose pair it should be of."""
     if not _KEY.match(key):
         report.add(
             path,
             "PLAN-171",
             f"{path[-1]} holds something that is not a key.",
-            fix="make one: celeriac keys new",
+            fix=f"make one: celeriac keys new{f' --sender {quoted(sender)}' if sender else ''}",
         )

@@ -79,8 +79,7 @@ class Flower(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     auth: "user:password", or several separated by commas; empty: everybody may do everything.
     url_prefix: its path behind a proxy, like "flower".
     pools: pools whose workers and tasks it shows; empty: all.
-    broker_api: RabbitMQ's management API, like "http://user:password@host:15672", also for `celeriac queues` and the
-        metrics.
+    broker_api: RabbitMQ's management API; empty: that of `[celeriac]`.
     keep_history: whether it still knows, after a restart, what it has seen.
     """
 

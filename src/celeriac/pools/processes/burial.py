@@ -12,7 +12,8 @@ from celery.worker.strategy import hybrid_to_proto2, proto1_to_proto2
 from kombu.utils.imports import symbol_by_name
 
 from celeriac.plan.brokers import capabilities_at
-from celeriac.pools.processes.slot import Order, Slot, SlotRun
+from celeriac.pools.processes.slot import Order, Slot
+from celeriac.pools.processes.slot_memory import SlotRun
 from celeriac.security import guard_of
 
 logger = get_logger(__name__)
@@ -92,6 +93,7 @@ def _end(
         return
     request = _request(app, hostname, consumer, task, message, errors)
     request.time_start, request.worker_pid = run.began, dead.pid
+    request.acknowledged = message.acknowledged
     if order is None or order.why == "limit":
         mark = getattr(message.channel, "mark_started", None)
         if mark is not None and not message.acknowledged:

@@ -22,7 +22,8 @@ from kombu.asynchronous.timer import Timer as LoopTimer
 from celeriac.plan.brokers import capabilities_at
 from celeriac.pools.processes.commands import Answers
 from celeriac.pools.processes.messages import Copy
-from celeriac.pools.processes.slot import GUARD, WIRE, SlotMemory
+from celeriac.pools.processes.slot import GUARD, WIRE
+from celeriac.pools.processes.slot_memory import SlotMemory
 from celeriac.pools.processes.work import SlotPool
 
 #: what a slot exits by when it has run, or grown, as much as it may

@@ -4,8 +4,9 @@ A slot writes what was acked before it ran, and what a foreign broker delivered,
 task. Brokers of ours keep what is not acked themselves, and nothing is copied there.
 
 A connection to RabbitMQ lives until its last descriptor is closed, and RabbitMQ gives back what is unacked only then.
-So the parent acks in the dead slot's name first, and closes. That needs two frames of AMQP 0-9-1: section 4.2.3 of
-the specification, methods basic.ack (60, 80) and basic.reject (60, 90).
+So the parent acks in the dead slot's name first, and closes: the channel before the connection, since RabbitMQ drops
+what a channel has not read yet when its connection ends. That needs four methods of AMQP 0-9-1, in frames as section
+4.2.3 of the specification has them: basic.ack (60, 80), basic.reject (60, 90), channel.close (20, 40) and close-ok.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import os
 import pickle
 import socket
 import struct
+import time
 from tempfile import TemporaryFile
 from typing import Any
 
@@ -88,10 +90,16 @@ class Copy:
         os.close(self._file)
 
 
-_FRAME = struct.Struct(">BHLHHQBB")
-_METHOD, _END, _BASIC, _ACK, _REJECT = 1, 0xCE, 60, 80, 90
-#: bytes of a frame between its head and its end: class, method, delivery tag, one octet of bits
-_PAYLOAD = 13
+#: type, channel, length; class and method
+_START = ">BHLHH"
+_SETTLED = struct.Struct(_START + "QBB")
+#: reply code, length of the reply text, class and method at fault: none
+_CLOSE = struct.Struct(_START + "HBHHB")
+_CLOSED = struct.Struct(_START + "B")
+_METHOD, _END = 1, 0xCE
+_BASIC, _ACK, _REJECT = 60, 80, 90
+_CHANNEL, _CHANNEL_CLOSE, _CHANNEL_CLOSED = 20, 40, 41
+_NORMAL = 200
 _TIMEOUT_S = 5.0
 
 
@@ -108,10 +116,20 @@ class Wire:
         """Return the channel of this number, to settle on."""
         return Channel(self, number)
 
-    def write(self, frame: bytes) -> None:
-        """Write a frame. Raises: OSError; then RabbitMQ gives the message back."""
+    def ask(self, frames: bytes, answer: bytes) -> None:
+        """Write frames, and wait for the one that answers them; what comes before it was for the dead process.
+
+        Raises: OSError; then RabbitMQ may give the message back.
+        """
         self._socket.settimeout(_TIMEOUT_S)
-        self._socket.sendall(frame)
+        self._socket.sendall(frames)
+        until, read = time.monotonic() + _TIMEOUT_S, b""
+        while answer not in read:
+            self._socket.settimeout(max(until - time.monotonic(), 0.001))
+            received = self._socket.recv(65_536)
+            if not received:
+                raise ConnectionResetError("RabbitMQ has closed the connection")
+            read = read[-len(answer) :] + received
 
     def close(self) -> None:
         """Let go: RabbitMQ gives back what is still unacked."""
@@ -134,4 +152,12 @@ class Channel:
         self._settle(_REJECT, delivery_tag, int(requeue))
 
     def _settle(self, method: int, tag: int, bits: int) -> None:
-        self._wire.write(_FRAME.pack(_METHOD, self._number, _PAYLOAD, _BASIC, method, tag, bits, _END))
+        """Settle the one message that the slot had, and close the channel."""
+        settled = _frame(_SETTLED, self._number, _BASIC, method, tag, bits)
+        close = _frame(_CLOSE, self._number, _CHANNEL, _CHANNEL_CLOSE, _NORMAL, 0, 0, 0)
+        self._wire.ask(settled + close, _frame(_CLOSED, self._number, _CHANNEL, _CHANNEL_CLOSED))
+
+
+def _frame(of: struct.Struct, channel: int, *payload: int) -> bytes:
+    # Seven octets come before the payload, and one after it.
+    return of.pack(_METHOD, channel, of.size - 8, *payload, _END)

@@ -9,7 +9,8 @@ from typing import Any
 from celery.platforms import signals
 from celery.worker import state
 
-from celeriac.pools.processes.slot import Order, Slot, SlotRun
+from celeriac.pools.processes.slot import Order, Slot
+from celeriac.pools.processes.slot_memory import SlotRun
 
 #: how long the parent waits for slots to say what they have in hand; a task may let no other thread run
 _TIMEOUT_S = 0.4

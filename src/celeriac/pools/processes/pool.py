@@ -26,7 +26,7 @@ from celeriac.pools.processes.starting import Starter
 _WATCH_EVERY_S = 0.05
 #: how often deaths are looked for where the kernel does not tell
 _TEND_EVERY_S = 0.25
-#: a process that ended this soon makes the next wait, longer each time
+#: a process that ended this soon, and not by our order, makes the next wait, longer each time
 _TOO_SOON_S, _FIRST_PAUSE_S, _MOST_PAUSE_S = 2.0, 0.1, 10.0
 #: how long idle slots have to leave in good order when the worker is told to drop what runs
 _LEAVE_S = 0.5
@@ -242,7 +242,7 @@ class TaskPool(BasePool):
             return
         if run is None or order is None:
             logger.error("Slot-%d (%d) has ended by %s", slot.number, slot.pid, _said(code))
-        if time.monotonic() - slot.started_at < _TOO_SOON_S:
+        if order is None and time.monotonic() - slot.started_at < _TOO_SOON_S:
             self._soonest = time.monotonic() + self._pause_s
             self._pause_s = min(self._pause_s * 2, _MOST_PAUSE_S)
         slot.is_unsettled = True

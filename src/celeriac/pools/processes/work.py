@@ -17,7 +17,7 @@ from celery.exceptions import WorkerLostError
 from celery.utils.log import get_logger
 
 from celeriac.compat.worker import exit_by_signal
-from celeriac.pools.processes.slot import SlotMemory
+from celeriac.pools.processes.slot_memory import SlotMemory
 
 logger = get_logger(__name__)
 

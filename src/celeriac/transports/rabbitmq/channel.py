@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property, partial
+from itertools import count
 from typing import Any
 
 from amqp import Message  # type: ignore[import-untyped]
@@ -16,6 +17,9 @@ from celeriac.compat.amqp import LastingChannel
 from celeriac.events import emit
 from celeriac.transports.holding import Holding
 from celeriac.transports.rabbitmq.deliveries import Deliveries, identity_of
+
+#: tell apart the tags that RabbitMQ has known one consumer by
+_NUMBERS = count(1)
 
 
 class Life:
@@ -37,6 +41,8 @@ class Channel(LastingChannel):
         self.life = Life()
         #: by their tags: the queue, and what begins to consume from it
         self._consumers: dict[str, tuple[str, Callable[[str], Any]]] = {}
+        #: by our tag of a consumer: the one that RabbitMQ knows it by now
+        self._tags: dict[str, str] = {}
         #: what declared something, with the queue that it is for; "" for all
         self._declared: dict[str, tuple[str, Callable[[], Any]]] = {}
         self._prefetch: Callable[[], Any] | None = None
@@ -73,10 +79,13 @@ class Channel(LastingChannel):
         self._remember(queue, self.queue_declare, (queue, passive, *args), said)
         return declared
 
-    def _another(self) -> Any:
-        if not self.owner.is_there() or self.connection is None:
-            raise RecoverableConnectionError("RabbitMQ is away")
-        return self.connection.channel()
+    @contextmanager
+    def _another(self) -> Iterator[Any]:
+        with self.owner.asking():
+            if not self.owner.is_there() or self.connection is None:
+                raise RecoverableConnectionError("RabbitMQ is away")
+            with self.connection.channel() as other:
+                yield other
 
     def _declare(self, other: Channel, queue: str, args: tuple[Any, ...], said: dict[str, Any]) -> Any:
         differing = self.owner.differing
@@ -125,7 +134,7 @@ class Channel(LastingChannel):
             for tag, (_, consume) in list(self._consumers.items()):
                 if tag not in (self.no_ack_consumers or ()):
                     # It holds for consumers that begin after it.
-                    super().basic_cancel(tag)
+                    super().basic_cancel(self._tags.get(tag, tag))
                     consume(tag)
 
     def basic_consume(
@@ -145,11 +154,16 @@ class Channel(LastingChannel):
             self.owner.begin_settling()
 
         def receive(raw: Any) -> None:
+            raw.delivery_info["consumer_tag"] = consumer_tag
             if callback is not None and (no_ack or self._take(raw)):
                 callback(raw)
 
         def consume(tag: str) -> Any:
-            return begin(queue, tag, no_local, no_ack, exclusive, nowait, receive, *args, **said)
+            # A tag whose messages are still in hand is not to be used again: RabbitMQ 3.10 ends the channel then.
+            told = f"{tag}.{next(_NUMBERS)}" if tag in self._tags and not no_ack else tag
+            given = begin(queue, told, no_local, no_ack, exclusive, nowait, receive, *args, **said)
+            self._tags[tag or given] = told or given
+            return given
 
         begin = super().basic_consume
         if consumer_tag:
@@ -165,7 +179,7 @@ class Channel(LastingChannel):
         """Consume no longer."""
         self._consumers.pop(consumer_tag, None)
         with self._later_if_lost():
-            super().basic_cancel(consumer_tag, *args, **said)
+            super().basic_cancel(self._tags.pop(consumer_tag, consumer_tag), *args, **said)
 
     @contextmanager
     def _later_if_lost(self) -> Iterator[None]:
@@ -202,7 +216,7 @@ class Channel(LastingChannel):
     def goes_on(self, error: Exception) -> bool:
         if self.owner is None or not self._consumers:
             return False
-        if self.callbacks.keys() >= self._consumers.keys():
+        if all(self._tags.get(tag) in self.callbacks for tag in self._consumers):
             # No consumer was cancelled: the channel was closed, and what was in hand has gone back.
             self.begin_anew()
         self.owner.interrupted(self, error)
@@ -226,7 +240,7 @@ class Channel(LastingChannel):
         if self._prefetch is not None and not self.callbacks:
             self._prefetch()
         for tag, (_, consume) in list(self._consumers.items()):
-            if tag not in self.callbacks:
+            if self._tags.get(tag) not in self.callbacks:
                 consume(tag)
 
     # Sending.

@@ -14,6 +14,7 @@ from typing import Any
 from uuid import uuid4
 from weakref import WeakKeyDictionary
 
+from amqp.exceptions import NotFound  # type: ignore[import-untyped]
 from kombu.connection import Connection
 from kombu.entity import Queue
 from kombu.transport.native_delayed_delivery import (
@@ -49,6 +50,20 @@ def delayed_route(queue: str) -> tuple[str, str]:
 def without_trail(headers: Mapping[str, Any]) -> dict[str, Any]:
     """Return the headers of a message that is to be sent anew."""
     return {name: value for name, value in headers.items() if not name.startswith(_TRAIL)}
+
+
+def count_delayed(channel: Any) -> int:
+    """Return how many tasks wait for their time, of all queues together: they wait in the same ones.
+
+    The channel is closed by RabbitMQ if none has ever waited.
+    """
+    try:
+        return sum(
+            channel.queue_declare(level_name(level), passive=True).message_count
+            for level in range(MAX_LEVEL, -1, -1)
+        )
+    except NotFound:
+        return 0
 
 
 class Delays:

@@ -7,19 +7,23 @@ import socket
 import struct
 import threading
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from amqp.exceptions import (  # type: ignore[import-untyped]
+    AccessRefused,
     ChannelError,
     ConsumerCancelled,
     FrameSyntaxError,
+    NotAllowed,
+    RecoverableConnectionError,
 )
 from amqp.method_framing import frame_handler  # type: ignore[import-untyped]
 
 from celeriac.compat import amqp as compat
 from celeriac.compat.amqp import LastingTransport, ReadingAhead
+from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
 from celeriac.plan.brokers import RABBITMQ, RABBITMQ_TLS
 from celeriac.transports.holding import ACK_COMPANY_S, before_acks_of
@@ -34,6 +38,8 @@ _TURN_S = 0.020
 #: how long RabbitMQ may take for each answer while consumers begin anew, seconds
 _ANSWERS_WITHIN_S = 10.0
 _PAUSE_S = 1.0
+#: how long another thread waits until the loop does not read, seconds
+_LOOP_READS_S = 1.0
 #: AMQP's type of the frame with a message's properties
 _HEADER = 2
 
@@ -82,6 +88,8 @@ class Transport(DeliveringTransport, LastingTransport):
 
     capabilities = RABBITMQ
     Connection = Connection
+    connection_errors = (*LastingTransport.connection_errors, BrokerUnavailable)
+    recoverable_connection_errors = (*LastingTransport.recoverable_connection_errors, BrokerUnavailable)
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
@@ -94,7 +102,9 @@ class Transport(DeliveringTransport, LastingTransport):
         self._pid = os.getpid()
         #: whether it is made anew by itself
         self.is_kept = False
-        self._taking_up = threading.RLock()
+        #: held by the thread that reads: another one would take the answers that it waits for
+        self._reading = threading.RLock()
+        self._is_opening = False
         self._tending: threading.Event | None = None
         self._turning = 0
         self._alarm: Any = None
@@ -106,7 +116,18 @@ class Transport(DeliveringTransport, LastingTransport):
 
     def establish_connection(self) -> Any:
         self.channels.clear()
-        self._link = super().establish_connection()
+        try:
+            self._link = super().establish_connection()
+        except (AccessRefused, NotAllowed) as refused:
+            # Somebody may mend that meanwhile. To kombu it is for good, and a worker then asks anew without a pause.
+            client: Any = self.client
+            said = str(refused.reply_text).rstrip(".")
+            raise BrokerUnavailable(
+                "BROKER-040",
+                f"RabbitMQ refuses this connection: {said}.",
+                at=f"{client.host}/{client.virtual_host}",
+                fix="check user, password and virtual host in the broker's URL",
+            ) from refused
         return self._link
 
     def create_channel(self, connection: Any) -> Channel:
@@ -188,8 +209,14 @@ class Transport(DeliveringTransport, LastingTransport):
 
     def _deliver_all(self) -> int:
         self.is_kept = True
-        if not self.is_there():
-            return 0
+        if not self._reading.acquire(blocking=False):
+            return 0  # `asking` has the loop come round
+        try:
+            return self._deliver_here() if self.is_there() else 0
+        finally:
+            self._reading.release()
+
+    def _deliver_here(self) -> int:
         self._turning, count = threading.get_ident(), 0
         try:
             count = self._read_all()
@@ -240,17 +267,22 @@ class Transport(DeliveringTransport, LastingTransport):
 
     def is_there(self) -> bool:
         """Return whether there is a connection, and take up the one that was made in place of a lost one."""
-        if self._reconnecting is None:
+        if self._reconnecting is None and not self._is_opening:
             if self.is_kept and not self._link.connected:
                 self._lose(ConnectionResetError("the connection was closed"))
             else:
                 return True
-        with self._taking_up:
+        if not self._reading.acquire(timeout=_LOOP_READS_S):
+            return False
+        try:
             return self._reconnecting is None or self._take_up(self._reconnecting.made)
+        finally:
+            self._reading.release()
 
     def _take_up(self, made: Any) -> bool:
         if made is None:
             return False
+        self._is_opening = True
         self._reconnecting = None
         self._link = made
         self.put(made)
@@ -262,6 +294,8 @@ class Transport(DeliveringTransport, LastingTransport):
         except (*self.connection_errors, ChannelError) as error:
             self._lose(error, pause_s=_PAUSE_S)
             return False
+        finally:
+            self._is_opening = False
         emit("broker", "rabbitmq.back")
         return True
 
@@ -295,6 +329,21 @@ class Transport(DeliveringTransport, LastingTransport):
         self._reconnecting = Reconnecting(self.client, self.wake, pause_s)
 
     # What channels ask.
+
+    @contextmanager
+    def asking(self) -> Iterator[None]:
+        """Have the calling thread alone read, while it waits for answers: a loop reads this connection, too.
+
+        Raises: RecoverableConnectionError if the loop is busy with a task, which may be waiting for this very thread.
+        """
+        if not self._reading.acquire(timeout=_LOOP_READS_S):
+            raise RecoverableConnectionError("the connection is in use by the worker's loop")
+        try:
+            yield
+        finally:
+            self._reading.release()
+            if threading.get_ident() != self.loop_thread:
+                self.wake()
 
     def begin_settling(self) -> None:
         """Have gathered results written before acks from now on, and acks and heartbeats whatever the loop does."""

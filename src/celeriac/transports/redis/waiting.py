@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from base64 import b64encode
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
 from celeriac.transports.payload import MalformedEnvelope
@@ -12,7 +12,7 @@ from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.delivery import Fetched, Held, to_payload
 from celeriac.transports.redis.envelope import sent_at
 from celeriac.transports.redis.keys import Keys
-from celeriac.transports.redis.scripts import RIPEN, WITHDRAW
+from celeriac.transports.redis.scripts import REVOKE_HELD, RIPEN, WITHDRAW
 from celeriac.wire import REVOKED, SENT, Choice, Rewritten, revoked, rewritten
 
 #: messages read in one step of a withdrawal, and marked in one
@@ -45,6 +45,18 @@ class WaitingMessages:
             yield from self._delayed(queue, choice, until)
             for priority, key in enumerate(self.keys.lists(queue)):
                 yield from self._listed(queue, priority, key, choice, until)
+
+    def revoke_held(self, queues: Sequence[str], ids: Collection[str]) -> None:
+        """Mark these tasks as revoked where a worker has them: if it dies, the next one does not run them again."""
+        wanted = Choice(ids=frozenset(ids))
+        for queue in queues:
+            for reader in self._server.call("ZRANGE", self.keys.leases(queue), 0, -1):
+                held = self.keys.held(queue, reader.decode())
+                flat = self._server.call("HGETALL", held)
+                numbers = dict(zip(flat[1::2], flat[::2], strict=True))
+                for parked, _ in self._chosen(queue, list(numbers), wanted):
+                    kept = parked[:1] + revoked(parked[1:])
+                    self._server.run(REVOKE_HELD, [held], (numbers[parked], parked, kept))
 
     def forget(self, messages: Sequence[Any]) -> None:
         """Delete messages that `withdraw` gave, once the results that say how they ended are written."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
 from typing import Any
 
 from celeriac.events import emit
@@ -77,7 +78,7 @@ class Delivery(delivery.Delivery[Fetched]):
 class Channel(LeasingChannel, SendingChannel):
     """One channel; channels of a connection share its file and its lease.
 
-    `withdraw` and `forget` revoke a task on its own message.
+    `withdraw`, `forget` and `revoke_held` revoke a task on its own message.
     """
 
     def __init__(self, connection: Any, **kwargs: Any) -> None:
@@ -189,6 +190,21 @@ class Channel(LeasingChannel, SendingChannel):
                 yield self._marked(rows[start : start + _MARKED], until)
             if not last:
                 return
+
+    def revoke_held(self, queues: Sequence[str], ids: Collection[str]) -> None:
+        """Mark these tasks as revoked where a worker has them: if it dies, the next one does not run them again."""
+        with self.store.writing(synced=True) as db:
+            rows = db.execute(
+                f"SELECT {messages.STORED} FROM messages WHERE task_id IN ({_marks(ids)}) AND owner IS NOT NULL"
+                f" AND queue IN ({_marks(queues)})",
+                (*ids, *queues),
+            ).fetchall()
+            for stored in (Stored(*row) for row in rows):
+                with suppress(MalformedEnvelope):
+                    to_payload(stored, str(stored.id))
+                    db.execute(
+                        "UPDATE messages SET envelope = ? WHERE id = ?", (revoked(stored.envelope), stored.id)
+                    )
 
     def forget(self, messages: Sequence[Any]) -> None:
         """Delete messages that `withdraw` gave, once the results that say how they ended are written."""

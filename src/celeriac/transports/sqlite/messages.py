@@ -9,6 +9,7 @@ from typing import NamedTuple
 from celeriac.transports.sending import queue_full
 from celeriac.transports.sqlite import queues
 from celeriac.transports.sqlite.envelope import Row, Stored, to_letter
+from celeriac.wire import REVOKED
 
 STORED = "id, queue, priority, deliveries, redelivered, sent, task_id, task, envelope, body"
 
@@ -169,6 +170,8 @@ def count_death(db: sqlite3.Connection, owner: int, message: int, rule: LetterRu
     if row is None or row[3] < rule.after:
         return None
     stored = Stored(*row)
+    if REVOKED.encode() in stored.envelope:
+        return None  # nobody runs it again: the next worker ends it
     why = f"its worker died {stored.deliveries} times while running it"
     return set_aside(db, stored, rule, "poison", why, now)
 

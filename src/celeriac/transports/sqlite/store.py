@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import os
-import sqlite3
 import threading
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from celeriac.stores import space
+from celeriac.stores import sqlite
 from celeriac.transports.sqlite import file
 from celeriac.transports.sqlite.file import told
 from celeriac.transports.sqlite.location import Location
@@ -17,7 +16,7 @@ from celeriac.transports.sqlite.location import Location
 _open: weakref.WeakSet[Store] = weakref.WeakSet()
 _held_for_fork: list[Store] = []
 #: connections that a fork left in a child: closing them there could delete the write-ahead log under the parent
-_left_by_forks: list[sqlite3.Connection] = []
+_left_by_forks: list[sqlite.Connection] = []
 
 
 class Store:
@@ -30,18 +29,18 @@ class Store:
         self.location = location
         self._timeout_s = timeout_s
         self._lock = threading.RLock()
-        self._connection: sqlite3.Connection | None = None
+        self._connection: sqlite.Connection | None = None
         self._synced: bool | None = None
         _open.add(self)
 
     @contextmanager
-    def reading(self) -> Iterator[sqlite3.Connection]:
+    def reading(self) -> Iterator[sqlite.Connection]:
         """Return the connection for reads; each statement sees the newest committed state."""
         with self._lock, told(self.location.path):
             yield self._connected()
 
     @contextmanager
-    def writing(self, *, synced: bool = False) -> Iterator[sqlite3.Connection]:
+    def writing(self, *, synced: bool = False) -> Iterator[sqlite.Connection]:
         """Run the block as one transaction.
 
         synced: on the disk, not only in the kernel, when the block ends. Sends need it: they were promised. Fetches and
@@ -50,15 +49,15 @@ class Store:
         with self._lock, told(self.location.path):
             connection = self._connected()
             self._sync(connection, synced and self.location.durability == "full")
-            with file.write(connection, self.location.path, self._timeout_s):
+            with sqlite.writing(connection):
                 yield connection
 
-    def _connected(self) -> sqlite3.Connection:
+    def _connected(self) -> sqlite.Connection:
         if self._connection is None:
-            self._connection = file.connect(self.location, busy_s=min(self._timeout_s / 4, 5.0))
+            self._connection = file.connect(self.location, lock_wait_s=self._timeout_s)
         return self._connection
 
-    def _sync(self, connection: sqlite3.Connection, synced: bool) -> None:
+    def _sync(self, connection: sqlite.Connection, synced: bool) -> None:
         if synced != self._synced:
             connection.execute(f"PRAGMA synchronous = {'FULL' if synced else 'NORMAL'}")
             self._synced = synced
@@ -71,7 +70,7 @@ class Store:
     def give_back(self, for_s: float) -> bool:
         """Return free space to the disk for so long; return whether there is more."""
         with self.reading() as db:
-            return space.give_back(db, for_s)
+            return sqlite.give_back(db, for_s)
 
     def close(self) -> None:
         with self._lock:

@@ -1,0 +1,29 @@
+"""What is stored of a success: the same bytes as by Celery, whichever way they are written."""
+
+import re
+
+import pytest
+from celery import states
+from celery.app.task import Context
+
+import celeriac
+
+TIME = re.compile(r'"date_done": "[^"]*"')
+
+
+@pytest.fixture
+def backend(tmp_path):
+    plan = tmp_path / "celeriac.toml"
+    plan.write_text('[celeriac]\nname = "written"\nbroker = "memory://"\n[queues.default]\n')
+    return celeriac.create_app(plan).backend
+
+
+@pytest.mark.parametrize("result", [None, 5, True, 0.5, 1e300, "a", 'ü \x7f \ud800 "', [1, {"b": ()}], {}])
+@pytest.mark.parametrize("about", [{}, {"group": "g"}, {"parent_id": "p"}])
+def test_a_success_is_written_as_celery_writes_it(backend, result, about):
+    request = Context(id="one", **about)
+    meta = backend._get_result_meta(result, states.SUCCESS, None, request)
+    stock = backend._encode({**meta, "task_id": "one"})[2]
+    written = backend.written("one", result, states.SUCCESS, None, request)
+    assert TIME.sub("", written) == TIME.sub("", stock)
+    assert len(TIME.findall(written)) == 1
