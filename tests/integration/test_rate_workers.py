@@ -34,14 +34,18 @@ rate = "10/s"
 [tasks."shop.slow"]
 rate = "4/s"
 
+[tasks."shop.fall"]
+rate = "20/m"
+
 [tasks."shop.hourly*"]
 rate = "1/h"
 retry = {{ limit = 1, backoff = "0ms", on = ["ConnectionError"] }}
 """
 
 TASKS = """\
-import os, time
-from celery import shared_task
+import os, signal, time
+from celery import Task, shared_task
+from celery.exceptions import Ignore
 
 def note(name, who):
     line = f"{time.time()} {os.getppid()} {os.getpid()} {who}\\n".encode()
@@ -65,6 +69,21 @@ def hourly(self):
 def hourly_too(self):
     note("hourly_too.runs", self.request.id)
     raise ConnectionError("the service is away")
+
+class Falls(Task):
+    # dies once, when it has sent its task back to wait, and before the ack
+    def __call__(self):
+        try:
+            return self.run()
+        except Ignore:
+            if not os.path.exists("fallen"):
+                open("fallen", "w").close()
+                os.kill(os.getpid(), signal.SIGKILL)
+            raise
+
+@shared_task(name="shop.fall", base=Falls)
+def fall():
+    return "done"
 
 @shared_task(name="shop.free")
 def free():
@@ -145,6 +164,15 @@ def test_no_waiting_task_is_lost_with_a_worker_that_is_killed(shop, eventually):
         result.get(timeout=60)
     began = [at for at, *_ in runs(shop, "slow")]
     assert max(sum(at <= each < at + 0.75 for each in began) for at in began) <= 4, began
+
+
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+def test_the_result_of_a_task_counts_whose_process_died_while_sending_it_back(shop):
+    app = app_of(shop)
+    sent = [app.send_task("shop.fall") for _ in range(3)]
+    shop.start_celeriac("worker", "web").wait_for_log("ready")
+    assert [each.get(timeout=60) for each in sent] == ["done"] * 3
+    assert (shop.folder / "fallen").exists()
 
 
 def test_a_waiting_task_holds_no_slot_says_why_it_waits_and_expires_in_time(shop, broker):

@@ -46,9 +46,15 @@ debounce = {{ quiet = "2s", at_most = "1m" }}
 """
 
 TASKS = """\
-import os, time
+import os, signal, time
 from pathlib import Path
-from celery import shared_task
+from celery import shared_task, signals
+
+@signals.task_prerun.connect
+def fall(**_):
+    if Path("fall").exists():
+        Path("fall").unlink()
+        os.kill(os.getpid(), signal.SIGKILL)
 
 def note(what, name, account, number):
     with open("runs", "ab", buffering=0) as runs:
@@ -143,6 +149,15 @@ def test_a_claim_ends_with_its_task_and_survives_its_worker(shop, tasks, eventua
         with pytest.raises(ValueError, match="once more"):
             tasks["join"].delay("ann", number, error="once more").get(timeout=60)
     assert len([it for it in runs(shop) if it.startswith("+ join")]) == 3
+
+
+@pytest.mark.parametrize("stores", ["redis"], indirect=True)
+def test_the_result_of_a_newer_call_counts_after_a_process_died_with_the_older_one(shop, tasks):
+    older, newer = (tasks["replace"].delay("ann", number) for number in (1, 2))
+    (shop.folder / "fall").touch()
+    shop.start_celeriac("worker", "web").wait_for_log("ready")
+    assert (newer.id, newer.get(timeout=60)) == (older.id, 2)
+    assert not (shop.folder / "fall").exists()
 
 
 def test_a_claim_ends_when_its_task_is_purged_expires_or_is_revoked(shop, tasks):

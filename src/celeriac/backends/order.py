@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 from celery.app.task import Context
 
-from celeriac.wire import GENERATION
+from celeriac.wire import EDITION, GENERATION
 
 _MOST = 2**31  # headers come off the wire; a count beyond this is not one
 
@@ -41,7 +41,7 @@ class Standing(Enum):
 class Attempt(NamedTuple):
     """One run of a task.
 
-    line: messages that follow one another: the same parent, and as often replaced.
+    line: messages that follow one another: the same parent, as often replaced, and the same call of a unique task.
     generation: replays so far. retries: retries since the last replay. deliveries: worker deaths since the
         last retry.
     """
@@ -82,8 +82,9 @@ def run_of(task_id: str, request: Any) -> Attempt:
     # Celery gives the first retry of a task without a parent that task itself as its parent.
     line = "" if parent in (None, task_id) else parent
     nesting = getattr(request, "replaced_task_nesting", more.get("replaced_task_nesting"))
+    edition = _count(headers.get(EDITION, more.get(EDITION)))
     return Attempt(
-        line=f"{line}:{_count(nesting)}",
+        line=f"{line}:{_count(nesting)}{f':{edition}' if edition else ''}",
         generation=_count(generation),
         retries=_count(getattr(request, "retries", more.get("retries"))),
         deliveries=_count(_mapping(getattr(request, "delivery_info", None)).get("deliveries")),

@@ -201,8 +201,7 @@ def hold(task: Any, refusal: NotNow, key: str = "") -> NoReturn:
 
     key: what its limits count by, where its message does not say.
 
-    The message that is being run is acked after the new one was accepted; on the embedded broker a crash between the
-    two makes no second task.
+    The message that is being run is acked after the new one was accepted. A death between the two makes it run twice.
     Raises: Ignore once the task is back at the broker; Reject, which gives the message back as it is, if that failed;
         the refusal itself where there is no broker to wait at.
     """
@@ -215,11 +214,12 @@ def hold(task: Any, refusal: NotNow, key: str = "") -> NoReturn:
     headers.setdefault(wire.KEY, key)
     if is_single(task.policy):
         headers.setdefault(wire.EQUAL, equal_of(task, request.args, request.kwargs, headers[wire.KEY]))
+    generation = wire.generation_of(headers)
+    headers[wire.ONCE] = f"{wire.HELD_ONCE}{request.id}:{generation}:{request.retries}:{times}"
     if deaths := (request.delivery_info or {}).get("deliveries"):
-        headers[wire.DEATHS] = [wire.generation_of(headers), request.retries, deaths]
-    headers[wire.ONCE] = (
-        f"{wire.HELD_ONCE}{request.id}:{wire.generation_of(headers)}:{request.retries}:{times}"
-    )
+        headers[wire.DEATHS] = [generation, request.retries, deaths]
+        # A copy that the dead worker sent cannot stand in for this one: its result is refused, as an earlier run's.
+        headers[wire.ONCE] += f":{deaths}"
     wait_s = refusal.wait.total_seconds()
     try:
         back = task.signature_from_request(
