@@ -458,8 +458,6 @@ def test_headers_and_properties_arrive_as_they_were_sent(broker: Broker) -> None
     message.ack()
 
 
-# A quorum queue may ignore the last of many acks when their channel closes at once: rabbitmq-server, issue 10327.
-@pytest.mark.parametrize("broker", [*LEASING, "rabbitmq-classic"], indirect=True)
 def test_threads_may_ack(broker: Broker) -> None:
     connection = broker.connect()
     for number in range(100):
@@ -473,6 +471,19 @@ def test_threads_may_ack(broker: Broker) -> None:
         thread.join()
     connection.release()
     assert waiting(broker.connect()) == 0
+
+
+def test_acks_in_any_order_hold_though_the_connection_closes_at_once(broker: Broker) -> None:
+    connection = broker.connect()
+    for number in range(200):
+        send(connection, number)
+    reader = Reader(connection, acks=False)
+    reader.drain(200)
+    reader.consumer.cancel()
+    for message in reversed(reader.messages):
+        message.ack()
+    connection.release()
+    assert Reader(broker.connect()).finds_nothing()
 
 
 def test_a_queue_of_an_absent_reader_is_deleted_if_it_was_declared_so(broker: Broker) -> None:

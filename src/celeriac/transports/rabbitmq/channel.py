@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import sys
 import threading
+import time
+from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property, partial
@@ -20,6 +22,10 @@ from celeriac.transports.rabbitmq.deliveries import Deliveries, identity_of
 
 #: tell apart the tags that RabbitMQ has known one consumer by
 _NUMBERS = count(1)
+#: RabbitMQ passes so many acks on to a quorum queue; it keeps further ones in the channel until those are on the disk
+_UNDER_WAY = 32
+#: how long that is given, seconds
+_STORED_WITHIN_S = 0.5
 
 
 class Life:
@@ -48,6 +54,8 @@ class Channel(LastingChannel):
         self._prefetch: Callable[[], Any] | None = None
         self._deliveries = Deliveries()
         self._dropped: set[int] = set()
+        #: when the last acks and rejects were written, monotonic seconds
+        self._told_at: deque[float] = deque(maxlen=_UNDER_WAY + 1)
         # No tag of one life may be told in the next.
         self._settling = threading.RLock()
 
@@ -280,7 +288,7 @@ class Channel(LastingChannel):
     def close(self, *args: Any, **said: Any) -> Any:
         """Write the acks that wait, and close."""
         if self.owner is not None:
-            self.settle()
+            self.settle_last()
             self.owner.forget(self)
         return super().close(*args, **said)
 
@@ -290,6 +298,15 @@ class Channel(LastingChannel):
         """Write the acks that wait."""
         if "qos" in self.__dict__:
             self.qos.write_acks()
+
+    def settle_last(self) -> None:
+        """Write the acks that wait; after a burst of them, give RabbitMQ time: what a closed channel kept is dropped.
+
+        AMQP has no answer to an ack. Source: github.com/rabbitmq/rabbitmq-server/issues/10327
+        """
+        self.settle()
+        if len(self._told_at) > _UNDER_WAY:
+            time.sleep(max(self._told_at[0] + _STORED_WITHIN_S - time.monotonic(), 0.0))
 
     def settle_due(self) -> bool:
         """Write the acks that wait if they are due; return whether some wait on."""
@@ -353,6 +370,7 @@ class Channel(LastingChannel):
         """Nothing: `Deaths` counts by itself."""
 
     def _tell(self, call: Callable[..., Any], *said: Any) -> None:
+        self._told_at.append(time.monotonic())
         # Where the connection is lost, the copy that comes back is known.
         with suppress(OSError, RecoverableConnectionError):
             call(*said)

@@ -151,7 +151,7 @@ class Transport(DeliveringTransport, LastingTransport):
 
     def close_connection(self, connection: Any) -> None:
         for channel in self.channels:
-            channel.settle()
+            channel.settle_last()
         self._end()
         super().close_connection(self._link or connection)
 
