@@ -91,6 +91,7 @@ def test_a_change_that_has_no_place_or_comes_too_late_leaves_the_task_as_it_was(
     sent = send(app, "kept", expires=datetime.now(UTC) + timedelta(hours=3))
     bad = shop.celeriac("reschedule", sent.id, "--set", "kwargs.no.such=1")
     assert bad.stderr.startswith("LETTER-013")
+    assert shop.celeriac("reschedule", sent.id, "--args", "[1, 2, 3]").stderr.startswith("BROKER-028")
     assert shop.celeriac("reschedule", sent.id, "--eta", "4h").stderr.startswith("BROKER-026")
     done = reschedule(app.celeriac.plan, app, sent.id, due_at=time.time() + 60)
     assert not done.is_edited

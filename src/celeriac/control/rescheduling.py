@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec.structs import replace
 
+from celeriac.compat.sending import refusal
 from celeriac.control.acting import audited
 from celeriac.control.cancelling import cannot
 from celeriac.control.verdict import say_moment
@@ -45,8 +46,9 @@ def reschedule(
     """Change when a delayed task runs, or its call, in one step at the broker.
 
     due_at: epoch seconds; None: as it was. change: None leaves the call to the byte.
-    Raises: BrokerError if this broker gives no way to, or the task is not delayed, expires before, or cannot be read;
-        LetterError if a value of the change has no place; SecurityError without the keys that a sealed task needs.
+    Raises: BrokerError if this broker gives no way to, or the task is not delayed, expires before, cannot be read, or
+        does not take the new call; LetterError if a value of the change has no place; SecurityError without the keys
+        that a sealed task needs.
     """
     if not can_withdraw(app):
         raise cannot(app, "change a delayed task", "cancel it, and send it again")
@@ -120,4 +122,17 @@ def _changed(app: Celery, message: Any, due_at: float | None, change: Change | N
                 fix="cancel it, and send it again",
             ) from error
         letter = edit(letter, change, app, fate=fate)
+        _require_taken(app, letter)
     return Rewritten(letter.headers, due, letter.body, letter.content_type, letter.content_encoding)
+
+
+def _require_taken(app: Celery, letter: Letter) -> None:
+    """Raise BrokerError if the task is known here, and would fail by these arguments."""
+    call = call_of(letter, app.conf.accept_content, guard_of(app))
+    task = app.tasks.get(call.task)
+    if task is not None and (why := refusal(task, call.args, call.kwargs)):
+        raise BrokerError(
+            "BROKER-028",
+            f"{call.task} does not take these arguments: {why}. Nothing was changed.",
+            fix="write args and kwargs as the task's signature has them",
+        )
