@@ -161,6 +161,16 @@ def test_a_prefetch_count_that_is_raised_holds_at_once(url: str, eventually: Cal
     reader.connection.close()
 
 
+def test_a_prefetch_count_that_is_said_again_brings_no_more(url: str, eventually: Callable[..., Any]) -> None:
+    reader = Reader(url, Queue("jobs"), prefetch=2)
+    for number in range(4):
+        reader.send(number, f"id-{number}")
+    eventually(reader.reads(2))
+    reader.channel.basic_qos(0, 2, False)
+    assert not reader.reads(3)()
+    reader.connection.close()
+
+
 def test_a_queue_that_differs_is_read_within_the_prefetch_count(
     url: str, eventually: Callable[..., Any]
 ) -> None:

@@ -52,6 +52,7 @@ class Channel(LastingChannel):
         #: what declared something, with the queue that it is for; "" for all
         self._declared: dict[str, tuple[str, Callable[[], Any]]] = {}
         self._prefetch: Callable[[], Any] | None = None
+        self._prefetch_count = 0
         self._deliveries = Deliveries()
         self._dropped: set[int] = set()
         #: when the last acks and rejects were written, monotonic seconds
@@ -137,6 +138,9 @@ class Channel(LastingChannel):
         self._prefetch = partial(super().basic_qos, prefetch_size, prefetch_count, *args, **said)
         # The others are being run while RabbitMQ sends more.
         self.qos.acks_enough = max(prefetch_count // 2, 1) if prefetch_count else sys.maxsize
+        was, self._prefetch_count = self._prefetch_count, prefetch_count
+        if prefetch_count == was and self._consumers:
+            return  # Celery says it once more as its loop begins: consumers begun anew would get as many again
         with self._later_if_lost():
             self._prefetch()
             for tag, (_, consume) in list(self._consumers.items()):
