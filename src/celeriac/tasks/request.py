@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -64,11 +63,9 @@ class Request(compat.Request):
         """Notify the broker that the message is being run: from now on a dead worker counts against it."""
         self._mark_started()
         super().on_accepted(pid, time_accepted)
-        if self.acknowledged and pid == os.getpid():
-            channel = self.message.channel
-            if getattr(channel, "settles_anywhere", False) and channel.is_in_turn():
-                # This thread would write the early ack after the task. Killed meanwhile, the task would run twice.
-                channel.qos.write_acks()
+        if self.acknowledged and getattr(self.message.channel, "settles_anywhere", False):
+            # Killed while its early ack waits for others, the task would run twice.
+            self.message.channel.qos.hurry()
 
     def execute(self, loglevel: int | None = None, logfile: str | None = None) -> Any:
         """Run the task in this process, without a pool."""

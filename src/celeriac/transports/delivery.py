@@ -21,7 +21,7 @@ from celeriac.clock import Clock
 from celeriac.compat.transports import consumer_of
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
-from celeriac.transports.holding import AcksWait
+from celeriac.transports.holding import ACK_COMPANY_S, AcksWait
 from celeriac.transports.payload import MalformedEnvelope
 
 #: messages fetched at once, at most
@@ -54,6 +54,7 @@ class Delivery(ABC, Generic[Item]):
         self._rests = self._unrested = 0
         self._should_look = True
         self._is_failing = False
+        self._has_left_acks = False
         self._thread: int | None = None
         self.next_due: float | None = None
 
@@ -93,7 +94,7 @@ class Delivery(ABC, Generic[Item]):
 
     @property
     def look_every_s(self) -> float:
-        return LOOK_EVERY_S
+        return ACK_COMPANY_S if self._has_left_acks and self._channel.qos.has_acks else LOOK_EVERY_S
 
     def look(self) -> None:
         """Look at the queues in the next turn: there may be something, or more."""
@@ -125,8 +126,16 @@ class Delivery(ABC, Generic[Item]):
                     break
         finally:
             self._thread = None
-            channel.qos.write_acks()
+            self._settle()
         return delivered
+
+    def _settle(self) -> None:
+        """Write the acks that wait, unless a full pool ends quick tasks: it has a turn for each, and a fetch soon."""
+        qos = self._channel.qos
+        is_busy = self._waiting and not qos.can_consume() and self._channel.has_loop
+        self._has_left_acks = bool(is_busy and qos.has_acks and not qos.is_due)
+        if not self._has_left_acks:
+            qos.write_acks()
 
     def _deliver(self, item: Item) -> None:
         try:

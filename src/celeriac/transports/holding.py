@@ -1,9 +1,9 @@
 """Holding: what a channel has fetched and not yet settled, and how acks travel in company.
 
 An ack is remembered first and written with the next step at the broker: with the next turn of the loop when it comes
-from another thread or between two turns, within 20 ms when it comes in one, and at once where no loop turns. Until then
-the message is still ours; if the broker cannot be reached, it is tried again. Results that are gathered are written
-before the acks of their tasks.
+from another thread or between two turns, within 20 ms when it comes in one or quick tasks keep the pool full, and at
+once where no loop turns. Until then the message is still ours; if the broker cannot be reached, it is tried again.
+Results that are gathered are written before the acks of their tasks.
 """
 
 from __future__ import annotations
@@ -230,6 +230,14 @@ class Holding(QoS):
             leaving = self._leaving.pop(threading.get_ident(), [])
             if len(leaving) > len(acked):
                 self._leaving[threading.get_ident()] = [held for held in leaving if held not in acked]
+
+    def hurry(self) -> None:
+        """Let the acks wait no longer: write them now if that is this thread's job, else have the loop do it."""
+        if self.channel.is_in_turn():
+            self.write_acks()
+        else:
+            self._written = 0.0
+            self.channel.wake()
 
     def write_acks(self) -> None:
         """Write the waiting acks, and give back what was rejected; on an error they stay for the next try."""

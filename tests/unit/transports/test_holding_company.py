@@ -5,7 +5,9 @@ from __future__ import annotations
 import threading
 import time
 
-from celeriac.transports.holding import Holding
+from celeriac.clock import SYSTEM
+from celeriac.transports.delivery import LOOK_EVERY_S, Delivery
+from celeriac.transports.holding import ACK_COMPANY_S, Holding
 
 
 class Channel:
@@ -97,3 +99,42 @@ def test_a_broker_that_cannot_send_many_more_gets_the_acks_soon() -> None:
     assert (holding.has_room, holding.is_due) == (False, False)
     holding.ack("2")
     assert holding.is_due
+
+
+class OneSlot(Delivery[str]):
+    """Four messages that were fetched for a pool with room for one."""
+
+    def __init__(self) -> None:
+        self.channel = Channel(has_loop=True)
+        self.channel.is_unacked_only = bool
+        self.qos = self.channel.qos = Holding(self.channel, prefetch_count=1)
+        self.qos._written = time.monotonic() + 3600
+        super().__init__(self.channel, SYSTEM)
+        self._waiting.extend("1234")
+        self.turn()
+
+    def end(self, tag: str) -> None:
+        self.qos.ack(tag)
+        self.turn()
+
+    def _deliver(self, item: str) -> None:
+        self.qos.append("message", item)
+
+    _find = payload_of = _queue = _is_held = _return = None
+
+
+def test_a_pool_that_quick_tasks_keep_full_writes_their_acks_together() -> None:
+    pool = OneSlot()
+    pool.end("1")
+    pool.end("2")
+    assert (pool.channel.written, pool.look_every_s) == ([], ACK_COMPANY_S)
+    pool.end("3")
+    assert (pool.channel.written, pool.look_every_s) == ([["1", "2", "3"]], LOOK_EVERY_S)
+
+
+def test_an_early_ack_waits_for_no_others_in_a_full_pool() -> None:
+    pool = OneSlot()
+    pool.qos.ack("1")
+    pool.qos.hurry()
+    pool.turn()
+    assert pool.channel.written == [["1"]]
