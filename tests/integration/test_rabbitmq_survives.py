@@ -138,6 +138,8 @@ def test_nothing_accepted_is_lost_when_workers_are_killed(
     record_property: Callable[[str, object], None],
 ) -> None:
     url = node.server.url
+    with Connection(url) as connection:
+        record_property("rabbitmq", connection.connection.server_properties["version"])
     shop = project(tasks=TASKS, environ={"BROKER": url, "QUEUE_TYPE": "quorum"})
     running = kill_workers(shop, kills, worker)
     eventually(lambda: set(keys(shop, "ok")) <= set(keys(shop, "ended")), within=120)
