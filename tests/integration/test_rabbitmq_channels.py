@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from amqp.exceptions import RecoverableConnectionError
 from kombu import Exchange, Queue
+from kombu.transport import pyamqp
 
 from celeriac.transports.connection import Connection
 from celeriac.transports.location import locate
@@ -108,6 +109,35 @@ def test_a_message_that_was_acked_as_the_connection_broke_is_not_delivered_again
         message.ack()
     reader.connection.close()
     assert reader.waits() == 0
+
+
+@pytest.mark.parametrize(
+    ("is_ours", "differs"),
+    [
+        (True, {}),
+        (False, {"task": "b"}),
+        (False, {"replaced_task_nesting": 1}),
+        (False, {"argsrepr": "(2,)"}),
+    ],
+)
+def test_another_message_with_the_id_of_an_ended_task_is_not_taken_for_its_copy(
+    is_ours: bool, differs: dict[str, Any], url: str, proxy: Proxy, eventually: Callable[..., Any]
+) -> None:
+    host, _, vhost = url.rpartition("/")
+    reader = Reader(f"{host.rpartition(':')[0]}:{proxy.port}/{vhost}", Queue("jobs"))
+    headers = {"id": "one", "task": "a"}
+    with Connection(url, transport=locate(url).transport if is_ours else pyamqp.Transport) as sender:
+        sender.Producer().publish({"n": 0}, routing_key="jobs", headers=headers)
+        sender.Producer().publish({"n": 1}, routing_key="jobs", headers=headers | differs)
+    eventually(reader.reads(2))
+    reader.got[0].ack()
+    reader.channel.queue_declare("jobs", passive=True)  # by its answer, the ack has arrived
+    with proxy.stalled():
+        reader.got[1].reject(requeue=True)
+        proxy.cut()
+    eventually(reader.reads(3), within=30)
+    assert reader.numbers() == [0, 1, 1]
+    reader.connection.close()
 
 
 def test_another_thread_gets_its_answers_while_a_loop_reads(url: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 import time
@@ -267,18 +268,12 @@ class Channel(LastingChannel):
         properties: dict[str, Any] | None = None,
         _Message: Any = Message,  # noqa: N803 - kombu's name
     ) -> Any:
-        """Make a message. A task that has expired is left to its worker, which ends it as revoked.
-
-        Dropped by RabbitMQ, it would keep whoever waits for its result waiting for ever.
-        """
-        if (
-            properties
-            and "expiration" in properties
-            and headers
-            and headers.get("task")
-            and headers.get("expires")
-        ):
-            properties = {name: value for name, value in properties.items() if name != "expiration"}
+        """Make a message. That of a task gets an id, by which its copies are told from others of the same task id."""
+        if headers and headers.get("task"):
+            properties = {"message_id": os.urandom(12).hex(), **(properties or {})}
+            if headers.get("expires"):
+                # Its worker ends it as revoked. Dropped by RabbitMQ, it would leave its result to be waited for.
+                properties.pop("expiration", None)
         return super().prepare_message(
             body, priority, content_type, content_encoding, headers, properties, _Message
         )

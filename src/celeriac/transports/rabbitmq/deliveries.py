@@ -13,6 +13,11 @@ _LATEST = 1000
 _SETTLED_MAX = 10_000
 
 _NONE: dict[str, Any] = {}
+#: headers that tell apart messages of one task id, where the sender gives them no id of their own
+_TELLING = (
+    *("task", "argsrepr", "kwargsrepr", "retries", "eta", "replaced_task_nesting"),
+    *(wire.GENERATION, wire.HELD, wire.SENT),
+)
 
 #: tells a message from all others, those of the same task's other attempts included
 Identity = tuple[Any, ...]
@@ -25,8 +30,7 @@ def identity_of(raw: Any) -> Identity | None:
     task_id = get("id")
     if not isinstance(task_id, str):
         return None
-    told = get("retries"), get("eta"), get(wire.GENERATION), get(wire.SENT)
-    return task_id, *told, properties.get("message_id")
+    return task_id, properties.get("message_id"), *map(get, _TELLING)
 
 
 def _key(identity: Identity) -> Identity:
@@ -91,6 +95,7 @@ class Deliveries:
         key = _key(identity)
         if key in self._settled:
             del self._settled[key]
+            self._latest.append(identity)  # this ack may be lost as well
             return None
         number = self._lost.pop(key, None)
         if number is None:
