@@ -13,4 +13,5 @@ BACKENDS = {
     "sentinel": "celeriac.backends.redis.backend:SentinelBackend",
     "postgresql": "celeriac.backends.postgres:PostgresBackend",
     "postgres": "celeriac.backends.postgres:PostgresBackend",
+    "django": "celeriac.backends.postgres:PostgresBackend",
 }

@@ -7,12 +7,12 @@ import importlib.util
 import threading
 import time
 from collections.abc import Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 from typing import Any
 
-from sqlalchemy import Connection, Engine, TextClause, create_engine, inspect, make_url, text
-from sqlalchemy.exc import ArgumentError, DBAPIError
+from sqlalchemy import Connection, Engine, TextClause, create_engine, inspect, text
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 
 from celeriac.backends.buffer import Outcome
@@ -26,7 +26,9 @@ from celeriac.backends.sql_tables import (
 )
 from celeriac.errors import ResultsError, ResultsUnavailable
 from celeriac.origin import install_command
+from celeriac.plan.postgres import PostgresUrl, parse_url
 from celeriac.stores.forks import reset_after_fork, reset_if_forked
+from celeriac.stores.postgres import create_schema
 from celeriac.stores.sql import ForkSafePool, adapt_to_pooler, is_transient, reset_pool_after_fork
 from celeriac.stores.sqlite import AdaptiveBatchSize
 
@@ -49,47 +51,64 @@ _SCHEMA_LOCK = 0x43656C52
 #: The target duration and maximum size of one batch of deletions. It blocks only writers of the same rows.
 _STEP_S, _MOST_ROWS = 0.2, 1000
 
-POSTGRES = Dialect(
-    prefix="celeriac_",
-    types={
-        "boolean": "boolean",
-        "integer": "bigint",
-        "octets": "bytea",
-        "time": "timestamptz",
-        "of_chord": " REFERENCES celeriac_chords ON DELETE CASCADE",
-        "number": "\n    number   bigserial,  -- the order in which they came in",
-    },
-    now="clock_timestamp()",
-    later="clock_timestamp() + CAST(:keep_s AS float8) * interval '1 second'",
-    same="IS NOT DISTINCT FROM",
-    one_of="= ANY(:ids)",
-    some="ctid = ANY(ARRAY(SELECT ctid FROM {table} WHERE {which} LIMIT :rows FOR UPDATE SKIP LOCKED))",
-    lock="FOR UPDATE",
-    arrival="number",
-)
+#: Each listening connection holds this advisory lock in shared mode ("CelL" in ASCII).
+LISTENER_LOCK = 0x43656C4C
+_NOTIFY = text(f"SELECT pg_notify('{CHANNEL}', marks) FROM unnest(CAST(:marks AS text[])) AS marks")
 
-_stored = upsert_results_statement(
-    POSTGRES,
-    "SELECT task_id, state, ready, payload, line, generation, retries, deliveries, "
-    "clock_timestamp() + keep_s * interval '1 second' FROM incoming ORDER BY task_id",
-)
-# A single statement is atomic. Rows are written in key order, so that two writers cannot deadlock.
-_WRITE = text(f"""
+
+def _make_dialect(url: PostgresUrl) -> Dialect:
+    prefix = url.qualify("celeriac_")
+    return Dialect(
+        prefix=prefix,
+        types={
+            "boolean": "boolean",
+            "integer": "bigint",
+            "octets": "bytea",
+            "time": "timestamptz",
+            "of_chord": f" REFERENCES {prefix}chords ON DELETE CASCADE",
+            "number": "\n    number   bigserial,  -- arrival order",
+        },
+        now="clock_timestamp()",
+        later="clock_timestamp() + CAST(:keep_s AS float8) * interval '1 second'",
+        same="IS NOT DISTINCT FROM",
+        one_of="= ANY(:ids)",
+        some="ctid = ANY(ARRAY(SELECT ctid FROM {table} WHERE {which} LIMIT :rows FOR UPDATE SKIP LOCKED))",
+        lock="FOR UPDATE",
+        arrival="number",
+    )
+
+
+def _write_statement(dialect: Dialect) -> TextClause:
+    """Return the statement that stores results, and returns each stored id and whether a process may be listening.
+
+    A single statement is atomic. Rows are written in key order, so that two writers cannot deadlock. A writer that
+    acquires `LISTENER_LOCK` knows that nobody listens, and delays a new listener's first read until the commit.
+    """
+    upsert = upsert_results_statement(
+        dialect,
+        "SELECT task_id, state, ready, payload, line, generation, retries, deliveries, "
+        "clock_timestamp() + keep_s * interval '1 second' FROM incoming ORDER BY task_id",
+    )
+    return text(f"""
 WITH incoming AS (
     SELECT * FROM unnest(
         CAST(:task_ids AS text[]), CAST(:states AS text[]), CAST(:readies AS boolean[]), CAST(:payloads AS bytea[]),
         CAST(:lines AS text[]), CAST(:generations AS bigint[]), CAST(:retries AS bigint[]),
-        CAST(:deliveries AS bigint[]), CAST(:keeps AS float8[]), CAST(:marks AS text[])
-    ) WITH ORDINALITY
-    AS i (task_id, state, ready, payload, line, generation, retries, deliveries, keep_s, mark, place)
-), stood AS ({_stored} RETURNING r.task_id), notified AS (
-    SELECT count(pg_notify('{CHANNEL}', marks)) FROM (
-        SELECT string_agg(mark, ' ') AS marks FROM stood JOIN incoming USING (task_id) WHERE ready
-        GROUP BY place / {_MARKS_PER_NOTIFICATION}
-    ) AS said
-)
-SELECT task_id, (SELECT * FROM notified) FROM stood
+        CAST(:deliveries AS bigint[]), CAST(:keeps AS float8[])
+    ) AS i (task_id, state, ready, payload, line, generation, retries, deliveries, keep_s)
+), stored AS ({upsert} RETURNING r.task_id)
+SELECT task_id, (SELECT NOT pg_try_advisory_xact_lock({LISTENER_LOCK})) FROM stored
 """)
+
+
+def schema_sql(url: PostgresUrl) -> str:
+    """Return the statements that create the result tables in an existing schema."""
+    table = url.qualify("celeriac_results_format")
+    return (
+        f"{schema_statements(_make_dialect(url))}\n"
+        f"CREATE TABLE {table} (version integer NOT NULL);\n"
+        f"INSERT INTO {table} VALUES ({VERSION});\n"
+    )
 
 
 def notification_key(task_id: str) -> str:
@@ -131,8 +150,6 @@ def _with_deadline(steps: Generator[Any, Any, Any], deadline: float) -> Generato
 class PostgresDatabase:
     """A thread-safe and fork-safe `Database` on PostgreSQL."""
 
-    dialect = POSTGRES
-
     def __init__(self, url: str) -> None:
         """Prepare to connect on first use.
 
@@ -140,23 +157,18 @@ class PostgresDatabase:
             ResultsError: If the URL is invalid (RESULT-031).
         """
         try:
-            # Celery removes the first part of "postgresql+psycopg://".
-            parsed = make_url(f"postgresql+psycopg://{url.partition('://')[2]}")
-        except ArgumentError as error:
+            self._url = parse_url(url)
+        except ValueError as error:
             raise ResultsError(
                 "RESULT-031",
                 f'"{url}" is not a database URL.',
                 known=["postgresql://user:password@host:5432/database"],
                 fix="fix [celeriac].results",
             ) from error
-        self.at = parsed.set(drivername="postgresql").render_as_string()
+        self.at = self._url.at
+        self.dialect = _make_dialect(self._url)
         self.step = AdaptiveBatchSize(_STEP_S, _MOST_ROWS)
-        self._options = {
-            "connect_timeout": CONNECT_TIMEOUT_S,
-            "application_name": "celeriac results",
-            **parsed.translate_connect_args(username="user", database="dbname"),
-            **parsed.query,
-        }
+        self._write_statement = _write_statement(self.dialect)
         self._engine: Engine = create_engine(
             "postgresql+psycopg://",
             creator=self._connect,
@@ -194,12 +206,13 @@ class PostgresDatabase:
                 "retries": [outcome.run.retries for outcome in batch],
                 "deliveries": [outcome.run.deliveries for outcome in batch],
                 "keeps": [outcome.keep_s for outcome in batch],
-                "marks": [notification_key(outcome.task_id) for outcome in batch],
             }
             with self._coded_errors():
                 self._ensure_tables()
                 with self._engine.connect() as connection:
-                    stored = {row[0] for row in connection.execute(_WRITE, values)}
+                    stored = {row[0]: row[1] for row in connection.execute(self._write_statement, values)}
+                    if any(stored.values()):
+                        _notify(connection, [outcome.task_id for outcome in batch if outcome.is_ready])
             refused += [outcome for outcome in batch if storable_id(outcome.task_id) not in stored]
         return refused
 
@@ -223,7 +236,8 @@ class PostgresDatabase:
         self._engine.dispose()
 
     def _connect(self) -> Any:
-        connection = TimeoutConnection.connect(**self._options)
+        defaults = {"connect_timeout": CONNECT_TIMEOUT_S, "application_name": "celeriac results"}
+        connection = TimeoutConnection.connect(**defaults | self._url.parameters())
         adapt_to_pooler(connection)
         return connection
 
@@ -242,7 +256,7 @@ class PostgresDatabase:
         with self._preparing:
             if not self._is_prepared:
                 with self._begin_transaction() as connection:
-                    _create_tables(connection)
+                    _create_tables(connection, self._url)
                 self._is_prepared = True
 
     def _reset_after_fork(self) -> None:
@@ -272,6 +286,20 @@ class PostgresDatabase:
             at=self.at,
             fix="check that the server is running, accepts this user, and has free connections and disk space",
         )
+
+
+def _notify(connection: Connection, task_ids: Sequence[str]) -> None:
+    """Announce finished tasks in a transaction of their own.
+
+    NOTIFY holds a server-wide lock until its commit ends. A transaction that writes no rows commits without waiting
+    for the disk or a replica.
+    """
+    keys = [notification_key(task_id) for task_id in task_ids]
+    starts = range(0, len(keys), _MARKS_PER_NOTIFICATION)
+    if marks := [" ".join(keys[start : start + _MARKS_PER_NOTIFICATION]) for start in starts]:
+        # The results are already stored, and waiters also poll.
+        with suppress(DBAPIError):
+            connection.execute(_NOTIFY, {"marks": marks})
 
 
 @lru_cache(maxsize=200)
@@ -305,27 +333,27 @@ def _error_first_line(error: Exception) -> str:
     return message.splitlines()[0].rstrip(".")
 
 
-def _create_tables(connection: Connection) -> None:
+def _create_tables(connection: Connection, url: PostgresUrl) -> None:
     """Create the tables in the caller's transaction, unless they exist.
 
     Raises:
         ResultsError: If a newer release created them (RESULT-032).
     """
-    if _has_tables(connection):
+    if _has_tables(connection, url):
         return
     connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": _SCHEMA_LOCK})
     # Another process may have created them while this one waited for the lock.
-    if not _has_tables(connection):
-        connection.exec_driver_sql(schema_statements(POSTGRES))
-        connection.exec_driver_sql("CREATE TABLE celeriac_results_format (version integer NOT NULL)")
-        connection.exec_driver_sql(f"INSERT INTO celeriac_results_format VALUES ({VERSION})")
+    if not _has_tables(connection, url):
+        create_schema(connection.exec_driver_sql, url.schema)
+        connection.exec_driver_sql(schema_sql(url))
 
 
-def _has_tables(connection: Connection) -> bool:
+def _has_tables(connection: Connection, url: PostgresUrl) -> bool:
     # Query the catalog, because `to_regclass` can cache a negative answer.
-    if not inspect(connection).has_table("celeriac_results_format"):
+    if not inspect(connection).has_table("celeriac_results_format", url.schema):
         return False
-    version = connection.exec_driver_sql("SELECT max(version) FROM celeriac_results_format").scalar() or 0
+    table = url.qualify("celeriac_results_format")
+    version = connection.exec_driver_sql(f"SELECT max(version) FROM {table}").scalar() or 0
     if version > VERSION:
         raise ResultsError(
             "RESULT-032",

@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 
-from celeriac.backends.postgres_database import CHANNEL, PostgresDatabase, notification_key
+from celeriac.backends.postgres_database import CHANNEL, LISTENER_LOCK, PostgresDatabase, notification_key
 from celeriac.errors import ResultsError
 from celeriac.stores.forks import ProcessLocal, delay_forks, reset_after_fork, reset_if_forked
 
@@ -98,7 +98,10 @@ class ResultNotifier:
                     with delay_forks():
                         connection = stack.enter_context(self.database.listen_connection())
                     if connection is not None:
-                        connection.execute(f"LISTEN {CHANNEL}")
+                        # Writers notify only while a listener holds this lock.
+                        connection.execute(
+                            f"LISTEN {CHANNEL}; SELECT pg_advisory_lock_shared({LISTENER_LOCK})"
+                        )
                     # Results may have been announced before LISTEN took effect.
                     self._notify_subscribers(list(self._subscribers))
                     while not self._stop_if_idle():

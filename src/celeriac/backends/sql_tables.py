@@ -21,7 +21,7 @@ class Dialect(NamedTuple):
     """The SQL fragments that differ between databases.
 
     Attributes:
-        prefix: The prefix of table names.
+        prefix: The prefix of table names, including the schema if there is one.
         types: Column types, by placeholder.
         now: The database's current time, in the type of `expires_at`.
         later: The time `:keep_s` from now, or NULL if that is NULL.
@@ -76,7 +76,7 @@ class Database(Protocol):
 
 def schema_statements(sql: Dialect) -> str:
     """Return the schema's statements, each ending with a semicolon and a newline."""
-    return _TABLES.format(p=sql.prefix, **sql.types)
+    return _TABLES.format(p=sql.prefix, index=sql.prefix.rpartition(".")[2], **sql.types)
 
 
 _TABLES = """
@@ -91,14 +91,14 @@ CREATE TABLE {p}results (
     deliveries {integer},
     expires_at {time}               -- by the database's clock; NULL: never
 );
-CREATE INDEX {p}results_expiry ON {p}results (expires_at) WHERE expires_at IS NOT NULL;
+CREATE INDEX {index}results_expiry ON {p}results (expires_at) WHERE expires_at IS NOT NULL;
 
 CREATE TABLE {p}groups (
     group_id   text PRIMARY KEY,
     payload    {octets} NOT NULL,
     expires_at {time}
 );
-CREATE INDEX {p}groups_expiry ON {p}groups (expires_at) WHERE expires_at IS NOT NULL;
+CREATE INDEX {index}groups_expiry ON {p}groups (expires_at) WHERE expires_at IS NOT NULL;
 
 CREATE TABLE {p}chords (
     group_id   text PRIMARY KEY,
@@ -110,7 +110,7 @@ CREATE TABLE {p}chords (
     header     {octets},                      -- the nested shape of the header, if it is not flat
     expires_at {time}
 );
-CREATE INDEX {p}chords_expiry ON {p}chords (expires_at) WHERE expires_at IS NOT NULL;
+CREATE INDEX {index}chords_expiry ON {p}chords (expires_at) WHERE expires_at IS NOT NULL;
 
 CREATE TABLE {p}chord_parts (
     group_id text NOT NULL{of_chord},

@@ -60,7 +60,7 @@ from celeriac.coordination.tables import (
     places,
 )
 from celeriac.errors import CoordinationError, CoordinationUnavailable
-from celeriac.stores.sql import connected, dialect_insert, is_transient, open_engine
+from celeriac.stores.sql import connected, dialect_insert, display_url, is_transient, open_engine
 
 #: The interval at which each process deletes expired rows.
 _PRUNE_EVERY_S = 60.0
@@ -99,7 +99,7 @@ class SqlCoordination:
 
     @property
     def at(self) -> str:
-        return self._engine.url.render_as_string()
+        return display_url(self._engine)
 
     def close(self) -> None:
         self._engine.dispose()

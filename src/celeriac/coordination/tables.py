@@ -23,7 +23,7 @@ from sqlalchemy.sql import text
 
 from celeriac.coordination.rate_limit import RateState
 from celeriac.errors import CoordinationError
-from celeriac.stores.sql import connected
+from celeriac.stores.sql import connected, create_missing_schema, display_url
 
 #: The layout version. A store with a higher one was written by a newer Celeriac, and is rejected.
 VERSION = 2
@@ -157,6 +157,7 @@ def create_tables(engine: Engine) -> None:
         begin_writing(connection)
         if connection.dialect.name != "sqlite":
             connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": _POSTGRES_LOCK})
+            create_missing_schema(connection)
         # Check again under the lock, because another process may have created the tables in the meantime.
         version = _schema_version(connection)
         if version is None:
@@ -170,7 +171,7 @@ def create_tables(engine: Engine) -> None:
             raise CoordinationError(
                 "COORD-005",
                 f"the coordination store has the layout {version}, which this Celeriac does not know.",
-                at=engine.url.render_as_string(),
+                at=display_url(engine),
                 known=[str(VERSION)],
                 fix="upgrade Celeriac in this environment; the store was left as it was",
             )

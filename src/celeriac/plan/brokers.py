@@ -13,6 +13,8 @@ from urllib.parse import unquote
 import msgspec
 from msgspec.structs import replace
 
+from celeriac.plan.postgres import DJANGO_SCHEME, store_url_beside
+
 
 class Capabilities(msgspec.Struct, frozen=True, kw_only=True):
     """A kind of broker and its features. The defaults describe any kombu transport.
@@ -24,6 +26,7 @@ class Capabilities(msgspec.Struct, frozen=True, kw_only=True):
         is_file: It is a single file, which connecting would create.
         is_local: Processes on other hosts cannot use it.
         is_redis: It is a Redis server, which can also store results and coordination data.
+        is_postgres: It is a PostgreSQL database, which can also hold every other store.
         has_view: Its admin can search messages and list consumers.
         has_management_api: RabbitMQ's HTTP API reports on its queues.
         shows_workers: It knows which workers consume a queue.
@@ -55,6 +58,7 @@ class Capabilities(msgspec.Struct, frozen=True, kw_only=True):
     is_file: bool = False
     is_local: bool = False
     is_redis: bool = False
+    is_postgres: bool = False
     has_view: bool = False
     has_management_api: bool = False
     shows_workers: bool = True
@@ -77,7 +81,7 @@ class Capabilities(msgspec.Struct, frozen=True, kw_only=True):
     max_size_bytes: int | None = None
     timeouts: tuple[str, ...] = ()
     extra: str | None = None
-    scaler: Literal["redis", "rabbitmq"] | None = None
+    scaler: Literal["redis", "rabbitmq", "postgresql"] | None = None
 
 
 SQLITE = Capabilities(
@@ -133,6 +137,26 @@ STOCK_REDIS = Capabilities(
     extra="redis",
     scaler="redis",
 )
+POSTGRES = Capabilities(
+    name="PostgreSQL",
+    driver="celeriac.transports.postgres.driver:PostgresDriver",
+    is_ours=True,
+    is_postgres=True,
+    has_view=True,
+    stores_once=True,
+    batches=True,
+    bounded=True,
+    delays="held",
+    withdraws=True,
+    inherits=True,
+    settles_for_slots=True,
+    max_size_bytes=16 * 1024 * 1024,
+    timeouts=("connect_timeout", "socket_timeout"),
+    extra="postgres",
+    scaler="postgresql",
+)
+#: KEDA cannot read Django's settings.
+POSTGRES_OF_DJANGO = replace(POSTGRES, scaler=None)
 RABBITMQ = Capabilities(
     name="RabbitMQ",
     driver="celeriac.transports.rabbitmq.driver:RabbitMQDriver",
@@ -189,6 +213,7 @@ class Scheme(msgspec.Struct, frozen=True):
 
 _REDIS_MODULE = "celeriac.transports.redis.transport"
 _RABBITMQ_MODULE = "celeriac.transports.rabbitmq.transport"
+_POSTGRES_TRANSPORT = "celeriac.transports.postgres.transport:Transport"
 
 REGISTRY = (
     Scheme("sqlite", SQLITE),
@@ -210,6 +235,10 @@ REGISTRY = (
         alias="celeriac-tls-cluster",
         discovers_servers=True,
     ),
+    Scheme("postgresql", POSTGRES, _POSTGRES_TRANSPORT),
+    Scheme("postgres", POSTGRES, _POSTGRES_TRANSPORT),
+    Scheme("postgresql+psycopg", POSTGRES, _POSTGRES_TRANSPORT, alias="celeriac-psycopg"),
+    Scheme(DJANGO_SCHEME, POSTGRES_OF_DJANGO, _POSTGRES_TRANSPORT),
     Scheme("amqp", RABBITMQ, f"{_RABBITMQ_MODULE}:Transport"),
     Scheme("amqps", RABBITMQ_TLS, f"{_RABBITMQ_MODULE}:TlsTransport"),
     Scheme("pyamqp", RABBITMQ, f"{_RABBITMQ_MODULE}:Transport"),
@@ -308,10 +337,17 @@ def is_host_local_store(url: str) -> bool:
 
 
 def default_results_url(broker: Any) -> str:
-    """Return the default result backend URL: the broker if it is Redis, and otherwise a file."""
+    """Return the default result backend URL: the broker if it is Redis, and otherwise an SQL database."""
     if isinstance(broker, str) and capabilities_of(broker).is_redis:
         return broker
-    return default_file_url(broker, "results.db")
+    return default_database_url(broker, "results.db")
+
+
+def default_database_url(broker: Any, file_name: str) -> str:
+    """Return the URL of a PostgreSQL broker's database and schema, or else that of an SQLite file."""
+    if isinstance(broker, str) and capabilities_of(broker).is_postgres:
+        return store_url_beside(broker)
+    return default_file_url(broker, file_name)
 
 
 def default_file_url(broker: Any, file_name: str) -> str:
@@ -321,13 +357,15 @@ def default_file_url(broker: Any, file_name: str) -> str:
 
 
 def default_coordination_url(broker: Any, state: Any) -> Any:
-    """Return the default coordination URL: the broker if it is Redis, and otherwise the `state` database.
+    """Return the default coordination URL: a Redis or PostgreSQL broker, and otherwise the `state` database.
 
     A `state` database on a server takes precedence, because it is shared and durable. Sentinel and failover URLs
     also default to `state`.
     """
     if not isinstance(broker, str) or not isinstance(state, str) or not state.startswith("sqlite:"):
         return state
+    if capabilities_of(broker).is_postgres:
+        return store_url_beside(broker)
     found = _REDIS.match(broker)
     if found is not None:
         # The other query parameters apply only to the transport.

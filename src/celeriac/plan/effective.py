@@ -63,6 +63,12 @@ def settings_for_store(url: str) -> Settings:
     return {}
 
 
+def load_registered_apps() -> None:
+    """Load the apps whose settings are registered, for the side effects of importing them."""
+    for source in _sources.copy().values():
+        _read_source_settings(source)
+
+
 def _sources_for_folder(folder: Path) -> list[_SettingsSource]:
     absolute = folder.absolute()
     # Copy first, because the garbage collector removes entries at any time.

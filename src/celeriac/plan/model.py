@@ -13,7 +13,7 @@ from typing import Annotated, Any
 import msgspec
 
 from celeriac import redaction
-from celeriac.plan.brokers import default_coordination_url, default_file_url, default_results_url
+from celeriac.plan.brokers import default_coordination_url, default_database_url, default_results_url
 from celeriac.plan.tables import OneOrMore, Range, Secret
 from celeriac.plan.tables.deploying import Deploy
 from celeriac.plan.tables.observing import Alerts, Console, Flower, Logs, Metrics, Sentry, Tracing
@@ -49,18 +49,18 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     name: The application's name.
     app: The import path of an existing Celery app, such as "proj.celery:app". If omitted, Celeriac creates an app.
     imports: The modules that define tasks.
-    broker: The broker URL. The scheme is sqlite, redis, rediss, redis+socket, redis+cluster, rediss+cluster,
-        sentinel, amqp, amqps, pyamqp, sqs, memory or filesystem. Given a list, a process uses the first broker that
-        is reachable at startup and does not switch later.
+    broker: The broker URL. The scheme is sqlite, postgresql, postgres, postgresql+psycopg, django, redis, rediss,
+        redis+socket, redis+cluster, rediss+cluster, sentinel, amqp, amqps, pyamqp, sqs, memory or filesystem. Given
+        a list, a process uses the first broker that is reachable at startup and does not switch later.
     broker_api: The URL of RabbitMQ's management API, such as "http://user:password@host:15672". It provides extra
         queue statistics for `celeriac queues`, `celeriac doctor`, metrics and Flower.
-    results: The result backend URL. By default, results are stored alongside a SQLite or Redis broker, and otherwise
-        in `.celeriac/results.db`.
-    state: The URL of the SQL database for dead letters and task history. Defaults to a file next to a SQLite broker,
-        and otherwise to `.celeriac/records.db`.
+    results: The result backend URL. By default, results are stored alongside a SQLite, PostgreSQL or Redis broker,
+        and otherwise in `.celeriac/results.db`.
+    state: The URL of the SQL database for dead letters and task history. Defaults to the database of a PostgreSQL
+        broker, to a file next to a SQLite broker, and otherwise to `.celeriac/records.db`.
     coordination: The Redis, SQLite or PostgreSQL URL of the coordination store, which holds limits, unique keys and
-        the scheduler's lease. Defaults to the broker if that is Redis and `state` is a file, and otherwise to
-        `state`.
+        the scheduler's lease. Defaults to the broker if that is Redis or PostgreSQL and `state` is a file, and
+        otherwise to `state`.
     needs: URLs of services that must be reachable before `celeriac up` and workers start, such as mongodb://host,
         tcp://host:port or https://host/health. Empty strings are ignored.
     needs_within: How long to wait for the services in `needs` before exiting with an error.
@@ -148,7 +148,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         if not self.results:
             msgspec.structs.force_setattr(self, "results", default_results_url(self.broker))
         if not self.state:
-            msgspec.structs.force_setattr(self, "state", default_file_url(self.broker, "records.db"))
+            msgspec.structs.force_setattr(self, "state", default_database_url(self.broker, "records.db"))
         if not self.coordination:
             msgspec.structs.force_setattr(
                 self, "coordination", default_coordination_url(self.broker, self.state)

@@ -20,7 +20,14 @@ from celeriac.clock import SYSTEM, Clock
 from celeriac.errors import RecordsError, RecordsUnavailable
 from celeriac.records.schema import HEAD
 from celeriac.stores.space import disk_is_full
-from celeriac.stores.sql import connected, engine_if_exists, is_transient, open_engine
+from celeriac.stores.sql import (
+    connected,
+    create_missing_schema,
+    display_url,
+    engine_if_exists,
+    is_transient,
+    open_engine,
+)
 from celeriac.stores.sqlite import AdaptiveBatchSize, reclaim_space
 
 #: The maximum number of rows that one transaction deletes.
@@ -52,7 +59,7 @@ class Database:
     @property
     def at(self) -> str:
         """The database URL, with the password hidden."""
-        return self._engine.url.render_as_string()
+        return display_url(self._engine)
 
     def close(self) -> None:
         """Close all connections."""
@@ -224,6 +231,7 @@ def _migrate(connection: Connection) -> None:
         connection.exec_driver_sql("BEGIN EXCLUSIVE")
     else:
         connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": _POSTGRES_LOCK})
+        create_missing_schema(connection)
     # Another process may have migrated while this one waited for the lock.
     if _read_revision(connection) != HEAD:
         _run_migrations(connection)
@@ -271,7 +279,7 @@ def _run_migrations(connection: Connection) -> None:
             raise RecordsError(
                 "RECORD-006",
                 f"the records have a schema that this Celeriac does not know ({error}).",
-                at=str(connection.engine.url),
+                at=display_url(connection.engine),
                 known=[HEAD],
                 fix="upgrade Celeriac in this environment; the records were left as they were",
             ) from error

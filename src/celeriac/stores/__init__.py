@@ -5,4 +5,4 @@ coded errors that hide the URL's password.
 """
 
 REDIS_SCHEMES = ("redis", "rediss", "unix", "sentinel")
-SQL_SCHEMES = ("sqlite", "postgresql", "postgres")
+SQL_SCHEMES = ("sqlite", "postgresql", "postgres", "django")

@@ -16,11 +16,16 @@ from sqlalchemy.pool import Pool, PoolProxiedConnection
 
 from celeriac.errors import RecordsError
 from celeriac.origin import install_command
+from celeriac.plan.brokers import capabilities_of, scheme_of
+from celeriac.plan.postgres import PostgresUrl, parse_url
 from celeriac.private_files import make_private_file, make_private_folder
 from celeriac.stores import SQL_SCHEMES, sqlite
 from celeriac.stores.forks import no_fork, protect_inherited_from_gc, reset_after_fork, reset_if_forked
+from celeriac.stores.postgres import create_schema
 
 CONNECT_TIMEOUT_S = 10
+#: The execution option in which a PostgreSQL engine keeps its `PostgresUrl`.
+_URL_OPTION = "celeriac_url"
 #: The SQLSTATE of a write on a standby, including a demoted primary.
 _READ_ONLY = "25006"
 #: The SQLSTATE prefixes of transient failures: lost connections, deadlocks, exhausted resources, lock conflicts,
@@ -32,30 +37,31 @@ def open_engine(url: str, folder: Path) -> Engine:
     """Return a fork-safe engine that connects on first use.
 
     Args:
-        url: "sqlite:///relative/file", "sqlite:////absolute/file" or "postgresql://user:password@host/database".
+        url: "sqlite:///relative/file", "sqlite:////absolute/file", or a URL for `celeriac.plan.postgres.parse_url`.
         folder: The directory against which a relative path is resolved. Missing parent directories are created.
 
     Raises:
         RecordsError: If the URL is invalid, the driver is missing, or the directory cannot be created.
     """
     try:
+        if capabilities_of(url).is_postgres or scheme_of(url).startswith(("postgresql+", "postgres+")):
+            return open_postgres_engine(parse_url(url))
         parsed = make_url(url)
-    except ArgumentError as error:
+    except (ArgumentError, ValueError) as error:
         raise RecordsError(
             "RECORD-001",
             f'"{url}" is not a database URL.',
             known=["sqlite:///file", "postgresql://user:password@host/database"],
             fix="fix [celeriac].state",
         ) from error
-    scheme = parsed.drivername.partition("+")[0]
-    if scheme not in SQL_SCHEMES:
+    if parsed.get_backend_name() != "sqlite":
         raise RecordsError(
             "RECORD-002",
             f'records cannot be kept at "{url}": the scheme "{parsed.drivername}" is not supported.',
             known=SQL_SCHEMES,
             fix="use a SQLite or PostgreSQL URL in [celeriac].state",
         )
-    engine = _sqlite_engine(parsed, folder) if scheme == "sqlite" else _postgres_engine(parsed)
+    engine = _sqlite_engine(parsed, folder)
     reset_after_fork(engine, reset_pool_after_fork)
     return engine
 
@@ -164,7 +170,12 @@ def _execute_with_retry(cursor: Any, statement: str, parameters: Any, _context: 
     return True
 
 
-def _postgres_engine(parsed: URL) -> Engine:
+def open_postgres_engine(url: PostgresUrl) -> Engine:
+    """Return a fork-safe engine on which unqualified table names refer to the URL's schema.
+
+    Raises:
+        RecordsError: If psycopg is not installed.
+    """
     if importlib.util.find_spec("psycopg") is None:
         raise RecordsError(
             "RECORD-005",
@@ -172,13 +183,47 @@ def _postgres_engine(parsed: URL) -> Engine:
             fix=install_command("postgres"),
         )
     engine = create_engine(
-        parsed.set(drivername="postgresql+psycopg"),
+        "postgresql+psycopg://",
         pool_pre_ping=True,
         poolclass=ForkSafePool,
-        connect_args={"connect_timeout": CONNECT_TIMEOUT_S},
+        execution_options={_URL_OPTION: url},
     )
-    event.listen(engine, "connect", lambda connection, _record: adapt_to_pooler(connection))
+    defaults = {"connect_timeout": CONNECT_TIMEOUT_S, "fallback_application_name": "celeriac"}
+    search_path = f'search_path = "{url.schema}"'
+
+    @event.listens_for(engine, "do_connect")
+    def add_parameters(_dialect: object, _record: object, _args: object, parameters: dict[str, Any]) -> None:
+        parameters.update(defaults | url.parameters())
+
+    @event.listens_for(engine, "connect")
+    def prepare_session(connection: Any, _record: object) -> None:
+        if not adapt_to_pooler(connection) and url.schema is not None:
+            connection.execute(f"SET {search_path}")
+            connection.commit()
+
+    def prepare_transaction(connection: Connection) -> None:
+        # Behind a pooler, a session setting would leak into the sessions of other clients.
+        driver: Any = connection.connection.driver_connection
+        if driver.prepare_threshold is None:
+            connection.exec_driver_sql(f"SET LOCAL {search_path}")
+
+    if url.schema is not None:
+        event.listen(engine, "begin", prepare_transaction)
+    reset_after_fork(engine, reset_pool_after_fork)
     return engine
+
+
+def display_url(engine: Engine) -> str:
+    """Return the URL of an engine without its password."""
+    url: PostgresUrl | None = engine.get_execution_options().get(_URL_OPTION)
+    return engine.url.render_as_string() if url is None else url.at
+
+
+def create_missing_schema(connection: Connection) -> None:
+    """Create the PostgreSQL schema that the connection's URL specifies, if any, in the current transaction."""
+    url: PostgresUrl | None = connection.engine.get_execution_options().get(_URL_OPTION)
+    if url is not None:
+        create_schema(connection.exec_driver_sql, url.schema)
 
 
 def adapt_to_pooler(connection: Any) -> bool:

@@ -17,6 +17,7 @@ from celeriac.plan.brokers import (
 )
 from celeriac.plan.model import Plan, queue_type, queues_with_priorities
 from celeriac.plan.needs import PORTS, parse_hosts_and_ports
+from celeriac.plan.postgres import parse_url
 from celeriac.plan.report import ProblemReport, suggest_spelling_or, truncate_text
 
 #: those of Celery 5.7, and ours
@@ -24,11 +25,11 @@ RESULTS = (
     "sqlite", "redis", "rediss", "sentinel", "postgresql", "postgres", "rpc", "db", "cache", "memcache", "memcached",
     "django-db", "django-cache", "mongodb", "mongodb+srv", "cassandra", "elasticsearch", "couchbase", "couchdb",
     "arangodb", "dynamodb", "azureblockblob", "cosmosdbsql", "s3", "gs", "gcs", "file", "filesystem", "consul",
-    "disabled",
+    "disabled", "django",
 )  # fmt: skip
 #: Celery also accepts the import path of a backend class, optionally followed by "+" and a URL.
 _CLASS_PATH = re.compile(r"(?:[A-Za-z_]\w*[.:])+_?[A-Z]\w*(?:\+|://|$)")
-STATES = ("sqlite", "postgresql", "postgres")
+STATES = ("sqlite", "postgresql", "postgres", "django")
 COORDINATION = ("redis", "rediss", "unix", "redis+cluster", "rediss+cluster", "sentinel", *STATES)
 #: the first SQLite that has RETURNING, the newest of what we use of it
 _SQLITE_MIN = (3, 35)
@@ -49,6 +50,18 @@ _BROKER_PARAMETERS = frozenset(
         "virtual_host",
     ]
 )
+#: The connection parameters of libpq 18.
+_LIBPQ_PARAMETERS = (
+    "application_name", "channel_binding", "client_encoding", "connect_timeout", "dbname", "fallback_application_name",
+    "gssdelegation", "gssencmode", "gsslib", "host", "hostaddr", "keepalives", "keepalives_count", "keepalives_idle",
+    "keepalives_interval", "krbsrvname", "load_balance_hosts", "max_protocol_version", "min_protocol_version",
+    "oauth_client_id", "oauth_client_secret", "oauth_issuer", "oauth_scope", "options", "passfile", "password", "port",
+    "require_auth", "requirepeer", "scram_client_key", "scram_server_key", "service", "ssl_max_protocol_version",
+    "ssl_min_protocol_version", "sslcert", "sslcertmode", "sslcompression", "sslcrl", "sslcrldir", "sslkey",
+    "sslkeylogfile", "sslmode", "sslnegotiation", "sslpassword", "sslrootcert", "sslsni", "target_session_attrs",
+    "tcp_user_timeout", "user",
+)  # fmt: skip
+_SSL_MODES = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
 _HOST_AND_PORT = re.compile(r"(?:[\w.%-]+|\[[\w:.%]+\])(?::\d+)?")
 
 
@@ -61,6 +74,7 @@ def validate(plan: Plan, report: ProblemReport) -> None:
     """Report addresses of an unknown kind, and bounds the broker could not keep."""
     _check_passwords(plan, report)
     _check_redis_urls(plan, report)
+    _check_postgres_urls(plan, report)
     _check_broker(plan, report)
     _check_transport(plan, report)
     _check_results(plan, report)
@@ -96,7 +110,7 @@ def validate(plan: Plan, report: ProblemReport) -> None:
                 "PLAN-043",
                 f'queue "{truncate_text(name)}" sets max_length, '
                 f"which {_format_scheme(boundless[0])} brokers do not enforce.",
-                fix="remove max_length, or use a redis, amqp or sqlite broker",
+                fix="remove max_length, or use a postgresql, redis, amqp or sqlite broker",
                 needs=[("broker",)],
             )
         if (
@@ -171,6 +185,50 @@ def _check_redis_urls(plan: Plan, report: ProblemReport) -> None:
                 continue
             report.add((key,), "PLAN-251", f"the URL in [celeriac].{key} has {problem}.", fix=fix)
             return  # The other settings may default to this URL.
+
+
+def _check_postgres_urls(plan: Plan, report: ProblemReport) -> None:
+    """Reject malformed PostgreSQL URLs, and broker parameters that libpq does not accept."""
+    stores = [(key, getattr(plan, key)) for key in ("results", "state", "coordination")]
+    for key, url in [*(("broker", url) for url in plan.candidates), *stores]:
+        if not capabilities_of(url).is_postgres:
+            continue
+        # A placeholder may be filled in later, for example in a rendered deployment.
+        if "${" in url or any(
+            _has_unescaped_password(part, is_list=key == "broker") for part in split_failover_urls(url)
+        ):
+            return
+        if found := _find_postgres_problem(url, is_broker=key == "broker"):
+            report.add((key,), "PLAN-252", f"the URL in [celeriac].{key} has {found[0]}.", fix=found[1])
+            return  # The other settings may default to this URL.
+
+
+def _find_postgres_problem(url: str, *, is_broker: bool) -> tuple[str, str] | None:
+    """Return the first problem in a PostgreSQL URL and its fix."""
+    if len(split_failover_urls(url)) > 1:
+        return (
+            "several URLs",
+            "write postgresql://user:password@host1,host2/database?target_session_attrs=read-write",
+        )
+    try:
+        options = parse_url(url).options
+    except ValueError as error:
+        address = (
+            "django://ALIAS"
+            if scheme_of(url) == "django"
+            else "postgresql://user:password@host:5432/database"
+        )
+        return str(error), f"write {address}, optionally followed by ?schema=name"
+    unknown = next((name for name in options if name not in _LIBPQ_PARAMETERS), None)
+    if is_broker and unknown is not None:
+        return f'the unknown parameter "{truncate_text(unknown)}"', suggest_spelling_or(
+            unknown,
+            ("schema", *_LIBPQ_PARAMETERS),
+            "remove it; only schema and libpq's parameters are accepted",
+        )
+    if options.get("sslmode", "prefer") not in _SSL_MODES:
+        return "an invalid sslmode", f"use one of {', '.join(_SSL_MODES)}"
+    return None
 
 
 def _has_unescaped_password(url: str, *, is_list: bool) -> bool:

@@ -10,7 +10,7 @@ from celeriac.plan.tables.tasks import Batch, Policy
 from celeriac.units import format_duration
 
 #: The URL schemes of Celeriac's own result backends.
-OWN_RESULTS = ("sqlite", "redis", "rediss", "sentinel", "postgresql", "postgres")
+OWN_RESULTS = ("sqlite", "redis", "rediss", "sentinel", "postgresql", "postgres", "django")
 
 
 def validate(plan: Plan, report: ProblemReport) -> None:

@@ -17,7 +17,8 @@ _DOTTED = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)+\Z")
 
 #: Celeriac's result backends, which support per-task settings.
 PER_TASK_BACKENDS = (
-    "sqlite", "redis", "rediss", "redis+socket", "redis+cluster", "rediss+cluster", "sentinel", "postgresql", "postgres"
+    "sqlite", "redis", "rediss", "redis+socket", "redis+cluster", "rediss+cluster", "sentinel", "postgresql",
+    "postgres", "django",
 )  # fmt: skip
 
 

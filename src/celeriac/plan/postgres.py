@@ -1,0 +1,159 @@
+"""PostgreSQL URLs: `postgresql://user:password@host/database?schema=name`, or `django://ALIAS?schema=name`."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field, replace
+from typing import Any
+from urllib.parse import parse_qsl, unquote
+
+from celeriac.errors import PlanError
+from celeriac.redaction import redacted_url
+
+DJANGO_SCHEME = "django"
+#: The broker's schema. In `public`, the application's migration tool would find tables that it does not manage.
+DEFAULT_SCHEMA = "celeriac"
+
+_URL = re.compile(
+    r"(?P<scheme>[\w+.-]+)://(?:(?P<user>[^:/?]*)(?::(?P<password>[^/?]*))?@)?"
+    r"(?P<hosts>[^/?@]*)(?:/(?P<database>[^?]*))?(?:\?(?P<query>.*))?\Z"
+)
+_HOST = re.compile(r"(?:\[(?P<ipv6>[\w:.%]+)\]|(?P<name>[^\s:;\[\]]*))(?::(?P<port>[0-9]{0,5}))?\Z")
+_SCHEMA = re.compile(r"(?!pg_)[a-z_][a-z0-9_]{0,62}\Z")
+#: The connection arguments that Django adds for its own cursors and types.
+_DJANGO_ARGUMENTS = ("cursor_factory", "context", "prepare_threshold")
+
+
+@dataclass(frozen=True)
+class PostgresUrl:
+    """A parsed PostgreSQL URL.
+
+    Attributes:
+        at: The URL without its password, for error messages.
+        schema: The schema of Celeriac's tables, or None for the connection's default schema.
+        django_alias: The key in Django's `DATABASES` that specifies the server, if the URL does not.
+        options: The libpq parameters that the URL specifies.
+    """
+
+    at: str
+    schema: str | None
+    django_alias: str | None
+    options: dict[str, str] = field(repr=False, hash=False)
+
+    def qualify(self, name: str) -> str:
+        """Return the name of a table as SQL, with the schema if there is one."""
+        return name if self.schema is None else f'"{self.schema}".{name}'
+
+    def parameters(self) -> dict[str, Any]:
+        """Return the arguments of `psycopg.connect`. Call this for each connection, because Django's may change.
+
+        Raises:
+            PlanError: If the Django database is not configured or is not PostgreSQL (PLAN-253).
+        """
+        if self.django_alias is None:
+            return dict(self.options)
+        return {**_django_parameters(self.django_alias, self.at), **self.options}
+
+
+def parse_url(url: str) -> PostgresUrl:
+    """Parse the URL of a PostgreSQL database. Every scheme except `django` is treated as `postgresql`.
+
+    Raises:
+        ValueError: If the URL is malformed. The message completes "the URL has ...", and contains no secret.
+    """
+    found = _URL.match(url)
+    if found is None:
+        raise ValueError("an invalid form")
+    try:
+        query = parse_qsl(found["query"] or "", keep_blank_values=True, strict_parsing=True)
+    except ValueError:
+        raise ValueError("a query parameter without a value") from None
+    options = dict(query)
+    schema = options.pop("schema", None)
+    if schema is not None and not _SCHEMA.match(schema):
+        raise ValueError("a schema that is not a lower-case SQL name of up to 63 characters")
+    if found["scheme"] == DJANGO_SCHEME:
+        if found["user"] is not None or found["database"] or not re.fullmatch(r"[\w-]*", found["hosts"]):
+            raise ValueError("something other than the alias of a Django database")
+        return PostgresUrl(redacted_url(url), schema, found["hosts"] or "default", options)
+    address = {"user": found["user"], "password": found["password"], "dbname": found["database"]}
+    parameters = {name: unquote(value) for name, value in address.items() if value}
+    parameters |= _host_parameters(found["hosts"].split(","))
+    query_hosts = [value for name, value in query if name == "host"]
+    if len(query_hosts) > 1 or any(re.fullmatch(r"[\w.-]+:[0-9]+", host) for host in query_hosts):
+        # SQLAlchemy's notation: ?host=a:5432&host=b:5432
+        options |= _host_parameters(query_hosts)
+    at = redacted_url(f"postgresql://{url.partition('://')[2]}")
+    return PostgresUrl(at, schema, None, parameters | options)
+
+
+def parse_broker_url(url: str) -> PostgresUrl:
+    """Parse a URL like `parse_url`, with the broker's default schema if it specifies none."""
+    parsed = parse_url(url)
+    return parsed if parsed.schema else replace(parsed, schema=DEFAULT_SCHEMA)
+
+
+def store_url_beside(broker: str) -> str:
+    """Return the URL under which another store shares the database and the schema of a PostgreSQL broker."""
+    if re.search(r"[?&]schema=", broker):
+        return broker
+    return f"{broker.rstrip('?&')}{'&' if '?' in broker.rstrip('?') else '?'}schema={DEFAULT_SCHEMA}"
+
+
+def _host_parameters(addresses: list[str]) -> dict[str, str]:
+    hosts, ports = [], []
+    for address in addresses:
+        found = _HOST.match(address)
+        if found is None or (found["port"] and not 0 < int(found["port"]) < 65536):
+            raise ValueError("an invalid host or port")
+        hosts.append(unquote(found["ipv6"] or found["name"]))
+        ports.append(found["port"] or "")
+    return {name: ",".join(values) for name, values in (("host", hosts), ("port", ports)) if any(values)}
+
+
+def _django_parameters(alias: str, at: str) -> dict[str, Any]:
+    try:
+        from django.conf import settings  # noqa: PLC0415 - Django is optional
+        from django.core.exceptions import ImproperlyConfigured  # noqa: PLC0415
+        from django.db import connections  # noqa: PLC0415
+    except ImportError:
+        raise PlanError(
+            "PLAN-253",
+            "Django is not installed here.",
+            at=at,
+            fix="install Django, or use a postgresql:// URL",
+        ) from None
+    if not settings.configured:
+        from celeriac.plan.effective import load_registered_apps  # noqa: PLC0415 - the plan imports this module
+
+        # The app's module usually sets DJANGO_SETTINGS_MODULE.
+        load_registered_apps()
+    try:
+        if alias not in connections:
+            raise PlanError(
+                "PLAN-253",
+                f'settings.DATABASES has no database "{alias}".',
+                at=at,
+                known=connections,
+                fix="use one of the known aliases",
+            )
+        database = connections[alias]
+        if database.vendor != "postgresql":
+            raise PlanError(
+                "PLAN-253",
+                f'the Django database "{alias}" is {database.display_name}, not PostgreSQL.',
+                at=at,
+                fix="use the alias of a PostgreSQL database, or another broker in this environment",
+            )
+        parameters = database.get_connection_params()
+    except (ImproperlyConfigured, ImportError) as error:
+        raise PlanError(
+            "PLAN-253",
+            f"Django's database settings cannot be read in this process: {error}",
+            at=at,
+            fix="run `python manage.py celeriac`, or set DJANGO_SETTINGS_MODULE",
+        ) from error
+    if role := database.settings_dict["OPTIONS"].get("assume_role"):
+        escaped_role = re.sub(r"([\\ ])", r"\\\1", role)
+        parameters["options"] = f"{parameters.get('options', '')} -c role={escaped_role}".strip()
+    return {name: value for name, value in parameters.items() if name not in _DJANGO_ARGUMENTS}

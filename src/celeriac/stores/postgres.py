@@ -1,0 +1,25 @@
+"""Creation of the PostgreSQL schema that Celeriac's stores share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+#: The advisory lock that is held while a schema is created ("CelS" in ASCII).
+_SCHEMA_LOCK = 0x43656C53
+
+
+def create_schema(execute: Callable[[str], Any], schema: str | None) -> None:
+    """Create a schema in the caller's transaction, unless it exists or is None.
+
+    Args:
+        execute: Runs a statement and returns its cursor.
+        schema: A name that `celeriac.plan.postgres.parse_url` has validated.
+    """
+    # CREATE SCHEMA IF NOT EXISTS needs the CREATE privilege even if the schema exists, and fails in a race.
+    query = f"SELECT 1 FROM pg_catalog.pg_namespace WHERE nspname = '{schema}'"  # noqa: S608
+    if schema is None or execute(query).fetchone():
+        return
+    execute(f"SELECT pg_advisory_xact_lock({_SCHEMA_LOCK})")
+    if not execute(query).fetchone():
+        execute(f'CREATE SCHEMA "{schema}"')

@@ -1,0 +1,45 @@
+"""The stores in a named schema of the application's database."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, closing
+from datetime import timedelta
+
+import psycopg
+import pytest
+
+from celeriac.backends.postgres_database import PostgresDatabase
+from celeriac.coordination import open_coordination
+from celeriac.plan import Plan
+from celeriac.records.database import has_current_schema, upgrade
+from celeriac.stores.sql import open_engine
+from servers.pgbouncer_server import running_pgbouncer
+
+_TABLES = (
+    "SELECT schemaname, tablename FROM pg_tables WHERE schemaname NOT IN ('pg_catalog', 'information_schema')"
+)
+
+
+@pytest.mark.parametrize("is_pooled", [False, True])
+def test_stores_leave_the_tables_of_the_application_alone(postgres_server, tmp_path, is_pooled):
+    database = postgres_server.new_database()
+    with ExitStack() as stack:
+        url = (
+            stack.enter_context(running_pgbouncer(database, tmp_path, sessions=1)) if is_pooled else database
+        )
+        application = stack.enter_context(psycopg.connect(url, autocommit=True))
+        application.execute("CREATE TABLE alembic_version AS SELECT 'theirs' AS version_num")
+        plan = Plan(broker=f"{url}?schema=jobs")
+
+        engine = open_engine(plan.state, tmp_path)
+        stack.callback(engine.dispose)
+        upgrade(engine)
+        with closing(open_coordination(plan.coordination)) as coordination:
+            assert coordination.acquire("beat", "me", timedelta(minutes=5))
+        with closing(PostgresDatabase(plan.results)) as results, results.statement() as execute:
+            assert execute("SELECT count(*) FROM jobs.celeriac_results", {}).scalar() == 0
+
+        assert has_current_schema(plan.state, tmp_path)
+        tables = application.execute(_TABLES).fetchall()
+        assert [table for table in tables if table[0] != "jobs"] == [("public", "alembic_version")]
+        assert application.execute("SELECT version_num FROM alembic_version").fetchall() == [("theirs",)]
