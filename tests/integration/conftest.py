@@ -9,7 +9,7 @@ import pytest
 
 from servers.redis_server import RedisServer, running_redis
 
-BROKERS = ["sqlite", "redis", "rabbitmq"]
+BROKERS = ["sqlite", "redis", "rabbitmq", pytest.param("postgres", marks=pytest.mark.full)]
 
 
 @pytest.fixture(params=BROKERS)
@@ -19,7 +19,7 @@ def stores(request: pytest.FixtureRequest) -> dict[str, str]:
         redis = request.getfixturevalue("redis_server")
         redis.flush()
         return redis_stores(redis)
-    return rabbitmq_stores(request) if request.param == "rabbitmq" else sqlite_stores()
+    return other_stores(request)
 
 
 @pytest.fixture(scope="module", params=BROKERS)
@@ -34,12 +34,19 @@ def shared_stores(
             # AsyncResult.__del__ unsubscribes, and would keep retrying if the server had already stopped.
             gc.collect()
     else:
-        yield rabbitmq_stores(request) if request.param == "rabbitmq" else sqlite_stores()
+        yield other_stores(request)
 
 
 def redis_stores(redis: RedisServer) -> dict[str, str]:
     url = redis.database(4)
     return {"broker": url, "results": url, "coordination": redis.database(5), "executor": "processes"}
+
+
+def other_stores(request: pytest.FixtureRequest) -> dict[str, str]:
+    if request.param == "postgres":
+        url = request.getfixturevalue("postgres_server").new_database()
+        return {"broker": url, "results": url, "coordination": url, "executor": "processes"}
+    return rabbitmq_stores(request) if request.param == "rabbitmq" else sqlite_stores()
 
 
 def rabbitmq_stores(request: pytest.FixtureRequest) -> dict[str, str]:
