@@ -1,81 +1,133 @@
-"""`make bench`: measure every system in each round, and report the medians."""
+"""`make bench`: compare Celeriac with other task queues, with default settings and with tuned settings."""
 
 from __future__ import annotations
 
 import os
 import signal
 import sys
-import tempfile
 import time
 from collections.abc import Callable
-from pathlib import Path
+from functools import partial
+from typing import Any
 
 import click
-from rich.console import Console
 
-from benchmarks import report
-from benchmarks.depths import measure_depths
-from benchmarks.groups import measure_groups
-from benchmarks.limits import measure_limits, running
-from benchmarks.measures import FULL, QUICK, Figures, measure, measure_naps
-from benchmarks.rabbitmq import measure_rabbitmq
-from benchmarks.systems import SYSTEMS, System
+from benchmarks import measures, publish, report, tables
+from benchmarks import systems as tuned
+from benchmarks.defaults import systems as defaults
+from benchmarks.defaults.workloads import WORKLOADS
+from benchmarks.publish import IDLE_LOAD_PER_CORE
 
-# Use a real disk, as in production. The temporary directory is often in memory, where fsync is free.
-FOLDERS = Path(__file__).resolve().parents[1] / "build"
-# The highest load average per core at which the machine counts as idle.
-QUIET_LOAD = 0.25
 # The timeout and polling interval for becoming idle. A load of 8 falls to 0.5 within three minutes.
-QUIET_WITHIN_S, LOOK_EVERY_S = 300, 5
+IDLE_TIMEOUT_S, POLL_INTERVAL_S = 300, 5
+QUICK_SCALE = 0.25
+
+#: Maps a system's name to the function that measures it once.
+Measurers = dict[str, Callable[[], dict[str, Any]]]
 
 
 @click.command()
-@click.option("--quick", is_flag=True, help="Fewer tasks, results stored; three minutes.")
+@click.option("--table", type=click.Choice(["defaults", "tuned"]), help="Measure only this table.")
 @click.option("--rounds", default=1, show_default=True, type=click.IntRange(1), help="Medians are reported.")
-@click.option("--only", default="", metavar="TEXT", help="Only systems whose name contains this.")
-@click.option("--loaded", is_flag=True, help="Measure although the machine has other work to do.")
-@click.option("--stored/--ignored", "results", default=None, help="Only with results stored, or ignored.")
-def main(quick: bool, rounds: int, only: str, loaded: bool, results: bool | None) -> None:
-    """Measure Celeriac and its peers in one run. A run of all systems writes benchmarks/results/."""
-    # Use a fixed width when the output is not a terminal.
-    console = Console(width=None if sys.stdout.isatty() else 220)
-    chosen = [system for system in SYSTEMS if only.lower() in system.name.lower()]
-    if not chosen:
+@click.option("--publish", "publishes", is_flag=True, help="Update the tables in README.md and docs/.")
+@click.option("--quick", is_flag=True, help="Send a quarter of the tasks.")
+@click.option(
+    "--only",
+    multiple=True,
+    metavar="TEXT",
+    help="Measure the systems with this key, or with this in their name.",
+)
+@click.option(
+    "--workload",
+    "workloads",
+    multiple=True,
+    type=click.Choice(list(WORKLOADS)),
+    help="Run only these default workloads.",
+)
+@click.option("--stored/--ignored", default=True, help="Whether the tuned systems store results.")
+@click.option("--loaded", is_flag=True, help="Measure even if the machine is busy.")
+def main(
+    *,
+    table: str | None,
+    rounds: int,
+    publishes: bool,
+    quick: bool,
+    only: tuple[str, ...],
+    workloads: tuple[str, ...],
+    stored: bool,
+    loaded: bool,
+) -> None:
+    """Measure Celeriac and its peers. A complete run writes its measurements to benchmarks/results/."""
+    is_complete = stored and not (quick or only or workloads)
+    if publishes and not is_complete:
         raise click.UsageError(
-            f"no system's name contains {only!r}; known: {'; '.join(s.name for s in SYSTEMS)}"
+            "--publish needs a complete run: omit --quick, --only, --workload and --ignored"
         )
-    load_before = load_when_quiet(loaded=loaded, load_now=lambda: os.getloadavg()[0])
+    scale = QUICK_SCALE if quick else 1.0
+    selected = {
+        "defaults": _select_defaults(only, workloads or tuple(WORKLOADS), scale) if stored else {},
+        "tuned": {} if workloads else _select_tuned(only, scale, stored=stored),
+    }
+    selected = {
+        kind: measurers for kind, measurers in selected.items() if measurers and table in (None, kind)
+    }
+    if not selected:
+        keys = ", ".join(system.key for system in defaults.SYSTEMS)
+        names = "; ".join(system.name for system in tuned.SYSTEMS)
+        raise click.UsageError(f"the options select no system.\n  defaults: {keys}\n  tuned: {names}")
+    load = load_when_quiet(loaded=loaded, load_now=lambda: os.getloadavg()[0])
     # Convert SIGTERM to SystemExit, so that an interrupted run stops its workers.
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
-    FOLDERS.mkdir(exist_ok=True)
-    ways = [True] if quick else [True, False]
-    ways = [stored for stored in ways if results is None or stored == results]
-    taken: report.Rounds = {
-        "stored" if stored else "ignored": {s.name: [] for s in chosen} for stored in ways
+    for kind, measurers in selected.items():
+        measured = measure_rounds(measurers, rounds)
+        if kind == "defaults":
+            click.echo(f"\n{tables.cpu_table(measured)}\n\n{tables.defaults_table(measured)}\n")
+        else:
+            click.echo(f"\n{tables.tuned_table(measured)}\n")
+        if is_complete:
+            path = report.write_run(kind, {**report.machine(load), "rounds": measured})
+            click.echo(f"Wrote {path}")
+            if publishes:
+                publish.publish(path)
+
+
+def _select_defaults(only: tuple[str, ...], workloads: tuple[str, ...], scale: float) -> Measurers:
+    keys = {system.key for system in defaults.SYSTEMS}
+    return {
+        system.name: partial(defaults.measure, system, workloads, scale)
+        for system in defaults.SYSTEMS
+        if not only or system.key in only or _matches(system.name, tuple(set(only) - keys))
     }
-    for number in range(1, (1 if quick else rounds) + 1):
-        # Interleave the systems, so that a temporary slowdown affects all of them equally.
-        for stored in ways:
-            for system in chosen:
-                try:
-                    figures = _measure(system, quick=quick, stored=stored)
-                except (TimeoutError, RuntimeError) as trouble:
-                    if system.is_ours:
-                        raise
-                    # If a peer loses tasks, omit its results for this round and continue.
-                    console.print(f"round {number}: {system.name}: void: {trouble}", highlight=False)
-                    continue
-                taken["stored" if stored else "ignored"][system.name].append(figures)
-                console.print(f"round {number}: {system.name}: {_line(figures)}", highlight=False)
-    is_whole = not (only or results is not None)
-    others = _others() if is_whole and not quick else {}
-    report.show(taken, console)
-    for what, line in report.LINES.items():
-        if what in others:
-            console.print(line(others[what]), highlight=False)
-    if is_whole:
-        raw = report.write(taken, others, report.machine(load_before), kind="quick" if quick else "peers")
-        console.print(f"raw figures: {raw}\nto show them: python -m benchmarks.publish", highlight=False)
+
+
+def _select_tuned(only: tuple[str, ...], scale: float, *, stored: bool) -> Measurers:
+    systems = [system for system in tuned.SYSTEMS if _matches(system.name, only)] if only else tuned.PUBLISHED
+    return {system.name: partial(measures.measure, system, scale, stored=stored) for system in systems}
+
+
+def _matches(name: str, texts: tuple[str, ...]) -> bool:
+    return any(text.lower() in name.lower() for text in texts)
+
+
+def measure_rounds(measurers: Measurers, rounds: int) -> tables.Rounds:
+    """Measure every system once per round, so that a temporary slowdown affects all of them.
+
+    If a peer fails, its measurement for that round is empty. If Celeriac fails, the error is raised.
+    """
+    measured: tables.Rounds = {name: [] for name in measurers}
+    for number in range(1, rounds + 1):
+        for name, measure in measurers.items():
+            started = time.monotonic()
+            try:
+                measured[name].append(measure())
+            except (TimeoutError, RuntimeError) as error:
+                if name.startswith("Celeriac"):
+                    raise
+                measured[name].append({})
+                click.echo(f"Round {number}: {name} failed: {error}", err=True)
+            else:
+                click.echo(f"Round {number}: {name} ({time.monotonic() - started:.0f} s)", err=True)
+    return measured
 
 
 def load_when_quiet(
@@ -86,57 +138,28 @@ def load_when_quiet(
     The load average stays high for a while after the peers have been installed.
 
     Raises:
-        click.ClickException: If the machine is still busy after `QUIET_WITHIN_S`.
+        click.ClickException: If the machine is still busy after `IDLE_TIMEOUT_S`.
     """
     cores = len(os.sched_getaffinity(0))
     load = load_now()
-    if loaded and load > QUIET_LOAD * cores:
-        click.echo(
-            f"warning: load {load:.1f} on {cores} cores: only ratios within this run mean something", err=True
-        )
-    if loaded or load <= QUIET_LOAD * cores:
+    if loaded and load > IDLE_LOAD_PER_CORE * cores:
+        click.echo(f"warning: load {load:.1f} on {cores} cores: the rates are unreliable", err=True)
+    if loaded or load <= IDLE_LOAD_PER_CORE * cores:
         return load
     click.echo(
-        f"waiting up to {QUIET_WITHIN_S // 60} minutes for the load to fall from {load:.1f} to "
-        f"{QUIET_LOAD * cores:.1f}; --loaded measures now",
+        f"waiting up to {IDLE_TIMEOUT_S // 60} minutes for the load to fall from {load:.1f} to "
+        f"{IDLE_LOAD_PER_CORE * cores:.1f}; --loaded measures now",
         err=True,
     )
-    for _ in range(QUIET_WITHIN_S // LOOK_EVERY_S):
-        pause(LOOK_EVERY_S)
+    for _ in range(IDLE_TIMEOUT_S // POLL_INTERVAL_S):
+        pause(POLL_INTERVAL_S)
         load = load_now()
-        if load <= QUIET_LOAD * cores:
+        if load <= IDLE_LOAD_PER_CORE * cores:
             return load
     raise click.ClickException(
-        f"the machine has other work to do: load {load:.1f} on {cores} cores.\n"
-        "  fix: end it, or say --loaded and trust nothing but ratios"
+        f"the machine is busy: load {load:.1f} on {cores} cores.\n"
+        "  fix: stop the other processes, or pass --loaded and compare only CPU times"
     )
-
-
-def _measure(system: System, *, quick: bool, stored: bool) -> Figures:
-    extent = QUICK if quick else FULL
-    with tempfile.TemporaryDirectory(prefix="bench-", dir=FOLDERS) as folder:
-        figures = measure(system, Path(folder), extent, stored=stored)
-    if stored and system.nappers and extent.naps:
-        with tempfile.TemporaryDirectory(prefix="bench-", dir=FOLDERS) as folder:
-            figures |= measure_naps(system, Path(folder), extent)
-    return figures
-
-
-def _others() -> dict[str, Figures]:
-    """Take the measurements that are reported below the tables."""
-    with tempfile.TemporaryDirectory(prefix="bench-", dir=FOLDERS) as temporary:
-        folders = [Path(temporary) / each for each in ("depths", "groups", "limits", "rabbitmq")]
-        for each in folders:
-            each.mkdir()
-        others = {"depths": measure_depths(folders[0]), "groups": measure_groups(folders[1])}
-        with running(folders[2]) as app:
-            others["limits"] = measure_limits(app, rounds=3)
-        others["rabbitmq"] = measure_rabbitmq(folders[3])
-    return others
-
-
-def _line(figures: Figures) -> str:
-    return ", ".join(f"{name} {value:,.1f}" for name, value in figures.items())
 
 
 if __name__ == "__main__":

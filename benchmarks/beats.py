@@ -227,6 +227,15 @@ def _measured(beat: Beat, schedules: int) -> dict[str, float]:
         return measure_beat(beat, schedules, Path(folder))
 
 
+def write_beats(rows: list[tuple[str, int, dict[str, float]]]) -> Path:
+    """Write the measurements to a results file, and return its path."""
+    beats = [{"name": name, "schedules": schedules, **figures} for name, schedules, figures in rows]
+    environment = report.machine(os.getloadavg()[0])
+    return report.write_run(
+        "beats", {**environment, "unit": "seconds, MB, bytes; idle: share of a core", "beats": beats}
+    )
+
+
 @click.command()
 @click.option(
     "--only", default="", metavar="TEXT", help="Only beats whose name contains this; writes no result file."
@@ -235,7 +244,7 @@ def main(only: str) -> None:
     """Measure beats with many schedules."""
     rows = measure_beats(only)
     if not only:
-        click.echo(f"raw figures: {report.write_beats(rows, os.getloadavg()[0])}")
+        click.echo(f"raw figures: {write_beats(rows)}")
 
 
 if __name__ == "__main__":

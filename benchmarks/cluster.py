@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import statistics
 import sys
-import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -18,7 +17,8 @@ from tests.servers.redis_cluster import running_cluster
 from tests.servers.redis_server import running_redis
 
 from benchmarks.depths import measured
-from benchmarks.runner import Runner, processor_s
+from benchmarks.processes import cpu_time_s, scratch_directory
+from benchmarks.runner import Runner
 
 ROUNDS, TASKS = 3, 30_000
 # Two queues for each of the three masters.
@@ -35,7 +35,6 @@ prefetch = 100
 executor = "solo"
 replicas = 2
 """
-_FOLDERS = Path(__file__).resolve().parents[1] / "build"
 
 
 class Servers(NamedTuple):
@@ -95,9 +94,9 @@ def measure(layout: str, folder: Path, tasks: int, *, stored: bool) -> dict[str,
         with runner.workers(system.workers) as process_ids:
             # Exclude worker startup.
             begun, began = runner.wait(tasks // 10), _each(servers)
-            worked = processor_s(process_ids)
+            worked = cpu_time_s(process_ids)
             tally = runner.wait()
-            worked, ended = processor_s(process_ids) - worked, _each(servers)
+            worked, ended = cpu_time_s(process_ids) - worked, _each(servers)
         runner.check()
     drained = tally.finished - begun.finished
     # Each master's CPU time per task covers the enqueue, the delivery and the acknowledgement.
@@ -116,18 +115,17 @@ def measure(layout: str, folder: Path, tasks: int, *, stored: bool) -> dict[str,
 
 
 def _each(servers: Servers) -> list[float]:
-    return [processor_s([each]) for each in servers.process_ids]
+    return [cpu_time_s([each]) for each in servers.process_ids]
 
 
 def main(rounds: int, tasks: int) -> None:
     """Measure the layouts in turn, with results ignored and stored, and print the medians."""
-    _FOLDERS.mkdir(exist_ok=True)
     ways = [(layout, stored) for stored in (False, True) for layout in LAYOUTS]
     taken: dict[tuple[str, bool], list[dict[str, float]]] = {way: [] for way in ways}
-    with tempfile.TemporaryDirectory(prefix="bench-", dir=_FOLDERS) as temporary:
+    with scratch_directory() as scratch:
         for number in range(rounds):
             for place, (layout, stored) in enumerate(ways):
-                folder = Path(temporary) / f"{number}-{place}"
+                folder = scratch / f"{number}-{place}"
                 taken[layout, stored].append(measure(layout, folder, tasks, stored=stored))
     print("µs of processor time a task; tasks a second")
     for (layout, stored), some in taken.items():

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import statistics
 import sys
-import tempfile
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -19,6 +18,7 @@ from pathlib import Path
 from tests.servers.redis_server import RedisServer, running_redis
 
 from benchmarks.line import slow_line
+from benchmarks.processes import scratch_directory
 from benchmarks.runner import Runner
 from benchmarks.systems import STOCK, SYSTEMS, System, environ_of
 
@@ -27,7 +27,6 @@ SENDERS = 8
 # The time allowed for eight processes to start on two cores.
 _STARTED_WITHIN_S = 12.0
 _REQUESTS = 100
-_FOLDERS = Path(__file__).resolve().parents[1] / "build"
 _COMPARED = (
     STOCK.name, "taskiq, streams, 2 processes", "saq, 2 processes", "dramatiq, 2 × 8 threads", "huey, 2 processes",
     "Celeriac, solo × 2", "Celeriac, processes 2",
@@ -102,12 +101,11 @@ def main(rounds: int, scale: float) -> None:
     """Print a table of medians, with each rate's ratio to stock Celery's prefork."""
     systems = [system for system in SYSTEMS if system.name in _COMPARED]
     taken: dict[tuple[str, str], list[float]] = {}
-    _FOLDERS.mkdir(exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="bench-", dir=_FOLDERS) as temporary:
+    with scratch_directory() as scratch:
         for turn in range(rounds):
             for place, system in enumerate(systems):
                 for number, (what, measure) in enumerate(CONDITIONS.items()):
-                    folder = Path(temporary) / f"{turn}-{place}-{number}"
+                    folder = scratch / f"{turn}-{place}-{number}"
                     (folder / "redis").mkdir(parents=True)
                     with running_redis(folder / "redis") as redis:
                         figure = measure(system, folder, redis, int(system.tasks * scale))

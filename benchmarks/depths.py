@@ -1,4 +1,7 @@
-"""Compares the drain rate of a queue of 10,000 messages with that of a queue of a million."""
+"""Compares the drain rate of a queue of 10,000 messages with that of a queue of a million.
+
+Usage: python -m benchmarks.depths
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,7 @@ from redis import Redis
 from tests.servers.redis_server import running_redis
 
 from benchmarks import ticks
+from benchmarks.processes import scratch_directory
 from benchmarks.runner import Runner
 from benchmarks.systems import SYSTEMS, System, environ_of
 
@@ -61,7 +65,7 @@ def measure_depths(folder: Path) -> dict[str, float]:
         with runner.workers(system.workers):
             begun = runner.wait(runner.sent + SHALLOW)
             ended = runner.wait(begun.finished + _MEASURED)
-        if ticks.different(runner.ticks) != ticks.read(runner.ticks).finished:
+        if ticks.count_distinct(runner.ticks) != ticks.read(runner.ticks).finished:
             raise RuntimeError("a task of the deep queue ran twice")
     return {
         "shallow": statistics.median(rates),
@@ -71,7 +75,7 @@ def measure_depths(folder: Path) -> dict[str, float]:
     }
 
 
-def _rate(begun: ticks.Tally, ended: ticks.Tally) -> float:
+def _rate(begun: ticks.Progress, ended: ticks.Progress) -> float:
     return (ended.finished - begun.finished) / (ended.last - begun.last)
 
 
@@ -87,3 +91,18 @@ def _copies(like: bytes, first: int, count: int) -> Iterator[bytes]:
         own = b64encode(b"%b%d]%b" % (opening, number, rest))
         task_id = str(uuid4()).encode()
         yield head.replace(old_id, task_id) + own + tail.replace(old_id, task_id)
+
+
+def main() -> None:
+    """Print the deep queue's drain rate and memory per message."""
+    with scratch_directory() as directory:
+        depths = measure_depths(directory)
+    print(
+        f"A queue of {DEEP:,} messages drains at {depths['deep']:,.0f} tasks per second, which is "
+        f"{depths['deep'] / depths['shallow']:.0%} of the rate for {SHALLOW:,} messages. It uses "
+        f"{depths['deep_message_bytes']:,.0f} bytes per message."
+    )
+
+
+if __name__ == "__main__":
+    main()

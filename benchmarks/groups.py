@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import statistics
-import tempfile
 from pathlib import Path
 
 from tests.servers.redis_server import running_redis
 
-from benchmarks import report
 from benchmarks.depths import measured
+from benchmarks.processes import scratch_directory
 from benchmarks.runner import Runner
 from benchmarks.systems import STOCK, System, environ_of
 
 TASKS, ROUNDS = 10_000, 3
-_FOLDERS = Path(__file__).resolve().parents[1] / "build"
 
 
 def measure_groups(folder: Path, rounds: int = ROUNDS) -> dict[str, float]:
@@ -43,7 +41,16 @@ def _sent_in(system: System, folder: Path) -> float:
     return float(sent["ended"] - sent["started"])
 
 
+def main() -> None:
+    """Print the time to send the group, compared with stock Celery."""
+    with scratch_directory() as directory:
+        durations = measure_groups(directory)
+    celeriac_s, stock_s = durations["ours_s"], durations["stock_s"]
+    print(
+        f"Sending a group of {TASKS:,} tasks with results takes {celeriac_s:.2f} s. Stock Celery takes "
+        f"{stock_s:.2f} s, or {stock_s / celeriac_s:.1f} times as long."
+    )
+
+
 if __name__ == "__main__":
-    _FOLDERS.mkdir(exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="bench-", dir=_FOLDERS) as temporary:
-        print(report.groups_line(measure_groups(Path(temporary))))
+    main()

@@ -9,7 +9,6 @@ import os
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -21,10 +20,9 @@ import psutil
 from tests.servers.redis_server import running_redis
 
 import celeriac
-from benchmarks import report
+from benchmarks.processes import scratch_directory
 
 ROUNDS, TASKS, BACKLOG, KEYS = 5, 4000, 100_000, 100
-_FOLDERS = Path(__file__).resolve().parents[1] / "build"
 _PLAN = """\
 [celeriac]
 name = "bench"
@@ -126,12 +124,15 @@ def measure_limits(app: Any, rounds: int = ROUNDS) -> dict[str, float]:
 
 def main(rounds: int) -> None:
     """Print all figures."""
-    _FOLDERS.mkdir(exist_ok=True)
     with (
-        tempfile.TemporaryDirectory(prefix="bench-", dir=_FOLDERS) as temporary,
-        running(Path(temporary)) as app,
+        scratch_directory() as scratch,
+        running(scratch) as app,
     ):
-        print(report.limits_line(measure_limits(app, rounds)))
+        throughput = measure_limits(app, rounds)
+        print(
+            f"With a per-key concurrency limit, end-to-end throughput is {throughput['limited']:,.0f} tasks per "
+            f"second, which is {throughput['share']:.0%} of the {throughput['free']:,.0f} without a limit."
+        )
         free, limited, write, write_many = (
             app.tasks[f"bench.{each}"] for each in ("free", "limited", "write", "write_many")
         )

@@ -1,6 +1,8 @@
-"""`python -m benchmarks.publish [RESULTS]`: update the chart and the generated tables in the documentation.
+"""Writes a run's tables into the documentation, and deletes the results that the run supersedes.
 
-RESULTS is a file in results/. The default is the newest full run.
+Usage: python -m benchmarks.publish [RESULTS_FILE...]
+
+The default is the newest run of each kind.
 """
 
 from __future__ import annotations
@@ -10,91 +12,93 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from benchmarks import aims
-from benchmarks.drawing import draw
-from benchmarks.report import LINES, RESULTS, beats_table, markdown
-from benchmarks.systems import STOCK
+from benchmarks import tables
+from benchmarks.processes import ROOT
+from benchmarks.report import RESULTS
 
-ROOT = RESULTS.parents[1]
-PLOT = ROOT / "docs" / "images" / "benchmark.svg"
 #: The highest load average per core at which the machine counts as idle.
-QUIET_LOAD = 0.25
+IDLE_LOAD_PER_CORE = 0.25
+PERFORMANCE_PAGE = Path("docs/performance.md")
+# The software that is named below each kind of table.
+_SOFTWARE = {
+    "defaults": ("python", "redis-server", "celery", "redis", "hiredis", "dramatiq", "taskiq", "huey"),
+    "tuned": ("python", "redis-server", "celery", "redis", "hiredis", "dramatiq", "taskiq", "huey", "saq"),
+    "beats": ("celery", "celery-redbeat", "django-celery-beat"),
+}
 
 
-def publish(path: Path) -> None:
-    """Write the plot and the tables of one run."""
+def publish(path: Path, root: Path = ROOT) -> None:
+    """Update the pages under `root` from a results file, and delete the older files of its kind."""
+    for (page, marker), text in render_sections(path).items():
+        replace_section(root / page, marker, text)
+    for other in path.parent.glob(f"*-{_kind(path)}.json"):
+        if other.name < path.name:
+            other.unlink()
+
+
+def render_sections(path: Path) -> dict[tuple[Path, str], str]:
+    """Return the text that a results file contributes to the documentation, by page and marker."""
     run: dict[str, Any] = json.loads(path.read_text())
-    medians = run["medians"]
-    about = _about(run)
-    PLOT.write_text(draw(medians, about.replace("**", "")))
-    raw = f"../benchmarks/results/{path.name}"
-    versions = ", ".join(
-        f"{name.replace('beside', 'for')} {number}" for name, number in run["versions"].items()
-    )
-    # Older result files lack some measurements.
-    summaries = [line(run[what]) for what, line in LINES.items() if run.get(what)]
-    tables = "\n\n".join(
-        [markdown(medians), *summaries, f"Measured on {run['machine']['cpu']} with {versions}."]
-    )
-    _between(ROOT / "docs" / "performance.md", f"Medians of [one run]({raw}): {about}.\n\n{tables}")
-    _between(ROOT / "benchmarks" / "README.md", aims.table(medians, run["depths"]), "aims")
-    _between(ROOT / "README.md", headline(medians["stored"]))
-
-
-def _about(run: dict[str, Any]) -> str:
-    machine = run["machine"]
-    load = machine["load_before"]
-    about = f"{run['measured_at'][:10]}, {machine['cores']} cores, load {load:g} before the run"
-    if load > QUIET_LOAD * machine["cores"]:
-        about += "; **the machine was busy, so these figures are unreliable**"
-    return about
-
-
-def publish_beats(path: Path) -> None:
-    """Write the table of beats of one run."""
-    run: dict[str, Any] = json.loads(path.read_text())
-    raw = f"../benchmarks/results/{path.name}"
-    peers = ", ".join(f"{name} {run['versions'][name]}" for name in ("celery-redbeat", "django-celery-beat"))
-    about = f"[One run]({raw}), with {peers}: {_about(run)}."
-    _between(ROOT / "docs" / "performance.md", f"{about}\n\n{beats_table(run['beats'])}", "beats")
-
-
-def headline(figures: dict[str, dict[str, float]]) -> str:
-    """Return the README's summary: each executor's throughput, with the settings that it was measured with."""
-    lines = [
-        "Throughput depends on the executor. These figures are relative to stock Celery's `prefork`, for no-op tasks",
-        "on a local Redis, with two worker processes, `prefetch = 100`, results stored and task history off.",
-        "",
-        "| Executor | Send and run | Drain a full queue |",
-        "|---|---:|---:|",
-    ]
-    for label, system in (
-        ("`prefork` (the default, used in the quick start)", "Celeriac, prefork 2"),
-        ("`processes`", "Celeriac, processes 2"),
-        ("`solo`, two workers", "Celeriac, solo × 2"),
-    ):
-        sent, drained = (
-            figures[system][rate] / figures[STOCK.name][rate] for rate in ("end_to_end", "drain")
+    kind = _kind(path)
+    if kind == "beats":
+        table = tables.beats_table(run["beats"])
+    else:
+        table = (tables.defaults_table if kind == "defaults" else tables.tuned_table)(run["rounds"])
+    sections = {(PERFORMANCE_PAGE, kind): f"{table}\n\n{_describe_run(path, run)}"}
+    if kind == "defaults":
+        sections[Path("README.md"), "figures"] = (
+            "Every system here uses its default settings and stores results. The figures are end-to-end\n"
+            f"throughput on {run['machine']['cores']} cores, as multiples of stock Celery on Redis in the same run."
+            f"{_load_warning(run)}\n\n{table}\n\n"
+            "† Not at-least-once with these settings: killing a worker can lose tasks.\n"
+            "The last column is low for taskiq and huey because they poll for results.\n"
+            "[Performance](docs/performance.md) has the method, tuned results and tuning advice."
         )
-        lines.append(f"| {label} | {sent:.1f}× | {drained:.1f}× |")
-    lines += [
-        "",
-        "[Performance](docs/performance.md) has the full results, other task queues and tuning advice.",
-    ]
-    return "\n".join(lines)
+    return sections
 
 
-def _between(page: Path, text: str, what: str = "figures") -> None:
-    """Replace the text between two marker comments in a page."""
-    marks = f"<!-- {what} -->", f"<!-- end of {what} -->"
-    before, begin, rest = page.read_text().partition(marks[0])
-    _, end, after = rest.partition(marks[1])
-    if not (begin and end):
-        raise SystemExit(f"{page} has no markers for {what}: {marks[0]} … {marks[1]}")
-    page.write_text(f"{before}{begin}\n{text}\n{end}{after}")
+def replace_section(page: Path, marker: str, text: str) -> None:
+    """Replace the text between `<!-- marker -->` and `<!-- end of marker -->` in a page."""
+    start, end = f"<!-- {marker} -->", f"<!-- end of {marker} -->"
+    before, found_start, rest = page.read_text().partition(start)
+    _, found_end, after = rest.partition(end)
+    if not (found_start and found_end):
+        raise SystemExit(f"{page} has no section for the results. Add the lines {start} and {end}.")
+    page.write_text(f"{before}{start}\n{text}\n{end}{after}")
+
+
+def newest_runs() -> list[Path]:
+    """Return the newest results file of each kind that has one."""
+    return [max(paths) for kind in _SOFTWARE if (paths := list(RESULTS.glob(f"*-{kind}.json")))]
+
+
+def _kind(path: Path) -> str:
+    kind = path.stem.rpartition("-")[2]
+    if kind not in _SOFTWARE:
+        raise SystemExit(
+            f"{path} cannot be published. Its name must end with one of: {', '.join(_SOFTWARE)}."
+        )
+    return kind
+
+
+def _describe_run(path: Path, run: dict[str, Any]) -> str:
+    machine, versions = run["machine"], run["versions"]
+    rounds = max(map(len, run["rounds"].values())) if "rounds" in run else 1
+    software = ", ".join(f"{name} {versions[name]}" for name in _SOFTWARE[_kind(path)] if name in versions)
+    return (
+        f"[{f'Medians of {rounds} rounds' if rounds > 1 else 'One round'}](../benchmarks/results/{path.name}) on "
+        f"{run['measured_at'][:10]}, on {machine['cores']} cores ({machine['cpu']}), with {software}."
+        f"{_load_warning(run)}"
+    )
+
+
+def _load_warning(run: dict[str, Any]) -> str:
+    machine = run["machine"]
+    if machine["load_before"] <= IDLE_LOAD_PER_CORE * machine["cores"]:
+        return ""
+    return f" **The load average was {machine['load_before']:g} before the run, so these figures may be unreliable.**"
 
 
 if __name__ == "__main__":
-    publish(Path(sys.argv[1]) if len(sys.argv) > 1 else max(RESULTS.glob("*-peers.json")))
-    for newest in sorted(RESULTS.glob("*-beats.json"))[-1:]:
-        publish_beats(newest)
+    for results_file in map(Path, sys.argv[1:]) if len(sys.argv) > 1 else newest_runs():
+        publish(results_file)

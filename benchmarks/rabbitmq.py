@@ -9,19 +9,17 @@ from __future__ import annotations
 
 import statistics
 import sys
-import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
 from tests.servers.rabbitmq_server import Node, running_node
 from tests.servers.redis_server import running_redis
 
-from benchmarks.depths import measured
-from benchmarks.runner import Runner, processor_s
+from benchmarks.processes import cpu_time_s, scratch_directory
+from benchmarks.runner import Runner
 from benchmarks.systems import STOCK, SYSTEMS, System, environ_of
 
 ROUNDS = 3
-_FOLDERS = Path(__file__).resolve().parents[1] / "build"
 _NAMES = ("Celery, prefork 2", "Celery, solo × 2", "Celeriac, solo × 2", "Celeriac, processes 2")
 _RATES = ("bulk_enqueue", "drain", "end_to_end")
 # The components whose CPU time per task is reported, in µs.
@@ -70,10 +68,10 @@ def measure(arm: Arm, folder: Path, node: Node, scale: float = 1.0) -> dict[str,
             tally = runner.wait()
             figures["drain"] = (runner.sent - 1) / (tally.last - tally.first)
             watched = workers, [node.process.pid], [redis.pid]
-            before = [processor_s(each) for each in watched]
+            before = [cpu_time_s(each) for each in watched]
             sent = runner.send("in_bulk", count)
             figures["end_to_end"] = count / (runner.wait().last - sent["started"])
-            used = [processor_s(each) - was for each, was in zip(watched, before, strict=True)]
+            used = [cpu_time_s(each) - was for each, was in zip(watched, before, strict=True)]
             figures |= {
                 name: it / count * 1e6 for name, it in zip(_SHARES, [sent["processor_s"], *used], strict=True)
             }
@@ -81,24 +79,11 @@ def measure(arm: Arm, folder: Path, node: Node, scale: float = 1.0) -> dict[str,
     return figures
 
 
-def measure_rabbitmq(folder: Path) -> dict[str, float]:
-    """Measure stock prefork, and Celeriac's `solo` workers on a quorum queue, for `make bench`.
-
-    Returns:
-        The `drain`, `bulk_enqueue` and `end_to_end` rates, each prefixed with `stock_` and `ours_`.
-    """
-    compared = {"stock": Arm(STOCK, "classic"), "ours": Arm(measured(), "quorum")}
-    with running_node(folder, management=True) as node:
-        taken = {who: measure(arm, folder / who, node) for who, arm in compared.items()}
-    return {f"{who}_{rate}": figures[rate] for who, figures in taken.items() for rate in _RATES}
-
-
 def main(rounds: int, scale: float) -> None:
     """Print a table of medians, with each rate's ratio to stock Celery's prefork."""
     taken: dict[str, list[dict[str, float]]] = {arm.name: [] for arm in arms()}
-    _FOLDERS.mkdir(exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="bench-", dir=_FOLDERS) as temporary:
-        folder = Path(temporary)
+    with scratch_directory() as scratch:
+        folder = scratch
         (folder / "rabbitmq").mkdir()
         with running_node(folder / "rabbitmq", management=True) as node:
             for number in range(rounds):

@@ -3,26 +3,16 @@
 from __future__ import annotations
 
 import json
-import os
-import signal
 import subprocess
 import threading
-import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
-import psutil
-
 from benchmarks import ticks
+from benchmarks.processes import child_environ, log_tail, running_processes
 from benchmarks.systems import System
-
-STOPS_WITHIN_S = 15.0
-STARTS_WITHIN_S = 60.0
-# If no task finishes for this long, a task has been lost or a worker has died.
-STANDS_STILL_S = 20.0
-_ROOT = Path(__file__).resolve().parents[1]
 
 
 class Runner:
@@ -35,8 +25,7 @@ class Runner:
         self.ticks.mkdir()
         self.sent = 0
         self._lock = threading.Lock()
-        paths = os.pathsep.join((str(_ROOT), str(_ROOT / "src")))
-        self.environ = {**os.environ, "PYTHONPATH": paths, **environ}
+        self.environ = child_environ(environ)
 
     def send(
         self, how: str, count: int, *, kind: str = "noop", payload_bytes: int = 0, what: str = "send"
@@ -68,57 +57,22 @@ class Runner:
             self.sent += count
         return first
 
-    @contextmanager
-    def workers(self, commands: Sequence[tuple[str, ...]], **environ: str) -> Iterator[list[int]]:
+    def workers(
+        self, commands: Sequence[tuple[str, ...]], **environ: str
+    ) -> AbstractContextManager[list[int]]:
         """Run workers for the duration of the block, and yield their process IDs."""
-        log = (self.folder / "workers.log").open("ab")
-        started = [
-            subprocess.Popen(
-                command,
-                cwd=self.folder,
-                env={**self.environ, **environ},
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
-            for command in commands
-        ]
-        try:
-            yield [worker.pid for worker in started]
-        finally:
-            for worker in started:
-                worker.terminate()
-            deadline = time.monotonic() + STOPS_WITHIN_S
-            for worker in started:
-                with suppress(subprocess.TimeoutExpired):
-                    worker.wait(max(0.1, deadline - time.monotonic()))
-                # Kill the whole group, because an orphaned child would affect the next measurement.
-                with suppress(ProcessLookupError):
-                    os.killpg(worker.pid, signal.SIGKILL)
-                worker.wait()
-            log.close()
+        return running_processes(commands, self.folder, self.environ | environ)
 
-    def wait(self, finished: int | None = None) -> ticks.Tally:
+    def wait(self, finished: int | None = None) -> ticks.Progress:
         """Wait until `finished` tasks have run, or all sent tasks by default.
 
         Raises:
             TimeoutError: If the workers stall. The message includes the end of their log.
         """
-        target = self.sent if finished is None else finished
-        moved, seen = time.monotonic() + STARTS_WITHIN_S, 0
-        while (tally := ticks.read(self.ticks)).finished < target or (
-            # A duplicate run inflates the count, so also check the distinct tasks.
-            finished is None and ticks.different(self.ticks) < target
-        ):
-            if tally.finished != seen:
-                moved, seen = time.monotonic() + STANDS_STILL_S, tally.finished
-            if time.monotonic() > moved:
-                words = (self.folder / "workers.log").read_text(errors="replace")[-4000:]
-                raise TimeoutError(f"{self.system.name}: {seen} of {target} tasks ran, then none\n{words}")
-            # Poll slowly, because this process shares the two cores that are being measured.
-            time.sleep(0.03)
-        return tally
+        try:
+            return ticks.wait_for(self.ticks, finished or self.sent, distinct=finished is None)
+        except TimeoutError as error:
+            raise TimeoutError(f"{self.system.name}: {error}\n{log_tail(self.folder)}") from None
 
     def check(self) -> int:
         """Verify that every task ran, and return the number of duplicate runs.
@@ -126,33 +80,9 @@ class Runner:
         Raises:
             RuntimeError: If a task was lost, or if Celeriac ran one twice although no process crashed.
         """
-        ran, finished = ticks.different(self.ticks), ticks.read(self.ticks).finished
+        ran, finished = ticks.count_distinct(self.ticks), ticks.read(self.ticks).finished
         if ran != self.sent or (self.system.is_ours and finished != ran):
             raise RuntimeError(
                 f"{self.system.name}: {self.sent} tasks were sent, {ran} ran, {finished} times"
             )
         return finished - ran
-
-
-def memory_mb(process_ids: Sequence[int]) -> float:
-    """Return the proportional set size (PSS) of the process trees in MB."""
-    total = 0
-    for process_id in process_ids:
-        root = psutil.Process(process_id)
-        for each in (root, *root.children(recursive=True)):
-            with suppress(psutil.NoSuchProcess, FileNotFoundError):
-                lines = Path(f"/proc/{each.pid}/smaps_rollup").read_text().splitlines()
-                total += next(int(line.split()[1]) for line in lines if line.startswith("Pss:"))
-    return total / 1024
-
-
-def processor_s(process_ids: Sequence[int]) -> float:
-    """Return the CPU time that the process trees have used so far, in seconds."""
-    total = 0.0
-    for process_id in process_ids:
-        root = psutil.Process(process_id)
-        for each in (root, *root.children(recursive=True)):
-            for thread in Path(f"/proc/{each.pid}/task").iterdir():
-                # Read schedstat, because psutil's resolution is only 10 ms.
-                total += int((thread / "schedstat").read_text().split()[0]) / 1e9
-    return total

@@ -25,7 +25,6 @@ class System:
         workers: Worker commands for short tasks, with two slots in total or the system's default.
         tasks: The number of tasks per measurement, enough to take seconds to drain.
         nappers: Worker commands for I/O-bound tasks, with NAPS_AT_ONCE slots in total. Empty if unsuitable.
-        processes: The number of processes that `nappers` start.
         sends_in_bulk: Whether the system can send tasks in bulk.
         is_embedded: Whether the broker and the results use SQLite files instead of Redis.
         loses: How the system loses tasks when a process is killed. Empty if it does not.
@@ -36,7 +35,6 @@ class System:
     workers: tuple[tuple[str, ...], ...]
     tasks: int
     nappers: tuple[tuple[str, ...], ...] = ()
-    processes: int = 2
     sends_in_bulk: bool = False
     is_embedded: bool = False
     loses: str = ""
@@ -90,6 +88,7 @@ STOCK = System(
     "stock",
     (_stock("-P", "prefork", "-c", "2"),),
     4_000,
+    nappers=tuple(_stock("-P", "gevent", "-c", _PER_PROCESS, "-n", f"{name}@%h") for name in "ab"),
     sends_in_bulk=True,
     loses=_POPS,
 )
@@ -100,15 +99,6 @@ SYSTEMS = (
         "stock",
         (_stock("-P", "solo", "-n", "a@%h"), _stock("-P", "solo", "-n", "b@%h")),
         4_000,
-        sends_in_bulk=True,
-        loses=_POPS,
-    ),
-    System(
-        "Celery, gevent × 2",
-        "stock",
-        tuple(_stock("-P", "gevent", "-c", "20", "-n", f"{name}@%h") for name in "ab"),
-        4_000,
-        nappers=tuple(_stock("-P", "gevent", "-c", _PER_PROCESS, "-n", f"{name}@%h") for name in "ab"),
         sends_in_bulk=True,
         loses=_POPS,
     ),
@@ -141,8 +131,6 @@ SYSTEMS = (
         "with_huey",
         (_huey("-k", "process", "-w", "2"),),
         10_000,
-        nappers=(_huey("-k", "greenlet", "-w", str(NAPS_AT_ONCE)),),
-        processes=1,
         loses="a task popped by BRPOP is gone when its consumer dies",
     ),
     System(
@@ -152,16 +140,15 @@ SYSTEMS = (
         20_000,
         sends_in_bulk=True,
     ),
-    System("Celeriac, processes 2", "ours", (_celeriac("processes"),), 20_000, sends_in_bulk=True),
-    System("Celeriac, prefork 2", "ours", (_celeriac("prefork"),), 6_000, sends_in_bulk=True),
     System(
-        "Celeriac, asyncio × 2",
+        "Celeriac, processes 2",
         "ours",
-        (_celeriac("asyncio"), _celeriac("asyncio", 2)),
-        10_000,
+        (_celeriac("processes"),),
+        20_000,
         nappers=(_celeriac("asyncio"), _celeriac("asyncio", 2)),
         sends_in_bulk=True,
     ),
+    System("Celeriac, prefork 2", "ours", (_celeriac("prefork"),), 6_000, sends_in_bulk=True),
     System(
         "Celeriac without a server, solo × 2",
         "ours",
@@ -171,6 +158,9 @@ SYSTEMS = (
         is_embedded=True,
     ),
 )
+# The published table omits these to keep the run short. `--only` selects them.
+_OPTIONAL = ("Celery, solo × 2", "Celeriac, prefork 2", "Celeriac without a server, solo × 2")
+PUBLISHED = tuple(system for system in SYSTEMS if system.name not in _OPTIONAL)
 
 PLAN = """\
 [celeriac]

@@ -20,6 +20,8 @@ _RECORD = struct.Struct("<Qdd")
 # The size of the bitmap in bits.
 NUMBERS = 1 << 21
 _BYTES = _RECORD.size + NUMBERS // 8
+# The time allowed for workers to start, and then between two completions.
+START_TIMEOUT_S, STALL_TIMEOUT_S = 60.0, 30.0
 
 
 class _Page:
@@ -44,7 +46,7 @@ _pages: dict[int, _Page] = {}
 os.register_at_fork(after_in_child=_pages.clear)
 
 
-class Tally(NamedTuple):
+class Progress(NamedTuple):
     """A measurement's task count and its first and last completion times, which are 0.0 if it has none."""
 
     finished: int
@@ -61,23 +63,43 @@ def tick(number: int) -> None:
     page.add(number)
 
 
-def read(folder: Path) -> Tally:
+def read(directory: Path) -> Progress:
     """Sum the records of all threads."""
-    ran = [record for record in map(_record, folder.iterdir()) if record[0]]
-    if not ran:
-        return Tally(0, 0.0, 0.0)
-    return Tally(sum(r[0] for r in ran), min(r[1] for r in ran), max(r[2] for r in ran))
+    records = [record for record in map(_read_record, directory.iterdir()) if record[0]]
+    if not records:
+        return Progress(0, 0.0, 0.0)
+    counts, first_times, last_times = zip(*records, strict=True)
+    return Progress(sum(counts), min(first_times), max(last_times))
 
 
-def _record(path: Path) -> tuple[int, float, float]:
+def _read_record(path: Path) -> tuple[int, float, float]:
     with path.open("rb") as file:
         head = file.read(_RECORD.size)
     return _RECORD.unpack(head) if len(head) == _RECORD.size else (0, 0.0, 0.0)
 
 
-def different(folder: Path) -> int:
+def count_distinct(directory: Path) -> int:
     """Count the distinct task numbers that have finished."""
     bits = 0
-    for path in folder.iterdir():
+    for path in directory.iterdir():
         bits |= int.from_bytes(path.read_bytes()[_RECORD.size :], "little")
     return bits.bit_count()
+
+
+def wait_for(directory: Path, target: int, *, distinct: bool = True) -> Progress:
+    """Wait until `target` tasks have finished. With `distinct`, duplicate runs do not count.
+
+    Raises:
+        TimeoutError: If the workers stall, which means that a task was lost or a worker died.
+    """
+    deadline, finished = time.monotonic() + START_TIMEOUT_S, 0
+    while (progress := read(directory)).finished < target or (
+        distinct and count_distinct(directory) < target
+    ):
+        if progress.finished != finished:
+            deadline, finished = time.monotonic() + STALL_TIMEOUT_S, progress.finished
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"the workers stalled after {finished} of {target} tasks")
+        # Poll slowly, because this process shares the cores that are being measured.
+        time.sleep(0.03)
+    return read(directory)

@@ -2,21 +2,12 @@
 
 from __future__ import annotations
 
-import os
-
-if os.environ["BENCH_NAPPERS"]:
-    # Greenlets run concurrently only if the standard library is patched before other imports.
-    from gevent import monkey
-
-    monkey.patch_all()
-
-import time
 from collections.abc import Iterable
 from typing import Any
 
 from huey import RedisHuey
 
-from benchmarks.apps import NAP_S, redis_url, stores
+from benchmarks.apps import redis_url, stores
 from benchmarks.ticks import tick
 
 huey = RedisHuey("bench", url=redis_url(0), results=stores())
@@ -38,18 +29,11 @@ def load(number: int, text: str) -> int | None:
     return _said(number)
 
 
-@huey.task()
-def nap(number: int) -> int | None:
-    time.sleep(NAP_S)
-    tick(number)
-    return _said(number)
-
-
 def connect() -> None:
     huey.storage.conn.ping()
 
 
 def one_by_one(kind: str, arguments: Iterable[tuple[Any, ...]]) -> None:
-    task = {"noop": noop, "load": load, "nap": nap}[kind]
+    task = {"noop": noop, "load": load}[kind]
     for each in arguments:
         task(*each)

@@ -1,4 +1,4 @@
-"""`make bench` on a machine that is still busy, with the installing of the peers or with work of others."""
+"""`make bench` waits for an idle machine."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ import pytest
 from benchmarks.__main__ import load_when_quiet
 
 
-def test_the_load_that_installing_has_raised_is_waited_for(capsys):
+def test_waits_for_the_load_to_fall(capsys):
     loads = iter([90.0, 40.0, 0.0])
     assert load_when_quiet(loaded=False, load_now=lambda: next(loads), pause=lambda _: None) == 0.0
     assert "waiting" in capsys.readouterr().err
 
 
-def test_work_that_does_not_end_is_refused():
-    with pytest.raises(click.ClickException, match="other work to do"):
+def test_fails_if_the_machine_stays_busy():
+    with pytest.raises(click.ClickException, match="machine is busy"):
         load_when_quiet(loaded=False, load_now=lambda: 90.0, pause=lambda _: None)
 
 

@@ -1,0 +1,139 @@
+"""The sending process. It runs workloads against workers that are already starting, and prints JSON.
+
+Usage: python -m benchmarks.defaults.client APP SCALE WORKER_PID SERVER_PID WORKLOAD...
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import inspect
+import json
+import os
+import sys
+import time
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from benchmarks import ticks
+from benchmarks.defaults.workloads import WORKLOADS, Workload
+from benchmarks.processes import cpu_time_s
+
+WARM_UP_UNITS = 10
+# Some systems poll for results, so the sequential workload is limited by time as well as by count.
+SEQUENTIAL_LIMIT_S = 2.0
+# Workers count as idle when they use less than this share of a core for one interval.
+IDLE_SHARE, IDLE_INTERVAL_S, IDLE_TIMEOUT_S = 0.2, 0.15, 10.0
+
+
+class Client:
+    """Sends workloads through one app and verifies their results."""
+
+    def __init__(self, app: ModuleType, worker_pid: int, server_pid: int) -> None:
+        self.app = app
+        self.worker_pid = worker_pid
+        self.server_pid = server_pid
+        self.ticks = Path(os.environ["BENCH_TICKS"])
+        self.expected_runs = 0
+
+    async def warm_up(self, workloads: list[Workload]) -> None:
+        """Wait for the workers to start, and run each kind of task so that lazy imports are not measured."""
+        if hasattr(self.app, "connect"):
+            await self.app.connect()
+        for workload in workloads:
+            await self._send(
+                workload, self._make_arguments(workload, 1 if workload.is_sequential else WARM_UP_UNITS)
+            )
+            ticks.wait_for(self.ticks, self.expected_runs)
+        self._wait_until_idle()
+
+    async def measure(self, workload: Workload, units: int) -> dict[str, float]:
+        """Return the units per second, the CPU time per unit in µs, and the number of duplicate runs.
+
+        Raises:
+            RuntimeError: If a result is wrong.
+            TimeoutError: If a task does not run.
+        """
+        arguments = self._make_arguments(workload, units)
+        finished_before, expected_before = ticks.read(self.ticks).finished, self.expected_runs
+        worker_s, server_s = cpu_time_s([self.worker_pid]), cpu_time_s([self.server_pid])
+        sender_s, started = time.process_time(), time.monotonic()
+        outcomes = await self._send(workload, arguments)
+        sender_s, returned = time.process_time() - sender_s, time.monotonic()
+        last_run = ticks.wait_for(self.ticks, self.expected_runs).last
+        self._wait_until_idle()
+        worker_s, server_s = (
+            cpu_time_s([self.worker_pid]) - worker_s,
+            cpu_time_s([self.server_pid]) - server_s,
+        )
+        for argument, outcome in zip(arguments, outcomes, strict=False):
+            result = outcome if workload.is_sequential else await _resolve(self.app.read_result(outcome))
+            if result != (expected := workload.expected_result(argument)):
+                raise RuntimeError(f"{workload.sender} returned {result!r} instead of {expected!r}")
+        runs = ticks.read(self.ticks).finished - finished_before
+        return {
+            "rate": len(outcomes) / (max(last_run, returned) - started),
+            "sender_us": sender_s / len(outcomes) * 1e6,
+            "worker_us": worker_s / len(outcomes) * 1e6,
+            "server_us": server_s / len(outcomes) * 1e6,
+            "duplicates": runs - (self.expected_runs - expected_before),
+        }
+
+    def _make_arguments(self, workload: Workload, units: int) -> list[Any]:
+        return [
+            workload.make_argument(self.expected_runs + unit * workload.runs_per_unit)
+            for unit in range(units)
+        ]
+
+    async def _send(self, workload: Workload, arguments: list[Any]) -> list[Any]:
+        """Send one unit per argument. Return the handles, or the results if the workload is sequential."""
+        send, outcomes = getattr(self.app, workload.sender), []
+        deadline = time.monotonic() + SEQUENTIAL_LIMIT_S
+        for argument in arguments:
+            handle = await _resolve(send(argument))
+            outcomes.append(
+                await _resolve(self.app.read_result(handle)) if workload.is_sequential else handle
+            )
+            if workload.is_sequential and time.monotonic() > deadline:
+                break
+        self.expected_runs += len(outcomes) * workload.runs_per_unit
+        return outcomes
+
+    def _wait_until_idle(self) -> None:
+        """Wait for background work, such as writing history, so that its CPU time is counted."""
+        deadline, used_s = time.monotonic() + IDLE_TIMEOUT_S, cpu_time_s([self.worker_pid])
+        while time.monotonic() < deadline:
+            time.sleep(IDLE_INTERVAL_S)
+            previous_s, used_s = used_s, cpu_time_s([self.worker_pid])
+            if used_s - previous_s < IDLE_SHARE * IDLE_INTERVAL_S:
+                return
+
+
+async def _resolve(value: Any) -> Any:
+    return await value if inspect.iscoroutine(value) else value
+
+
+async def _run(app: ModuleType, scale: str, worker_pid: str, server_pid: str, *names: str) -> None:
+    client = Client(app, int(worker_pid), int(server_pid))
+    workloads = {name: WORKLOADS[name] for name in names if hasattr(app, WORKLOADS[name].sender)}
+    await client.warm_up(list(workloads.values()))
+    figures = {
+        name: await client.measure(workload, max(1, int(workload.units * float(scale))))
+        for name, workload in workloads.items()
+    }
+    print(json.dumps(figures))
+
+
+def main(module: str, *arguments: str) -> None:
+    """Run the workloads. Only an asynchronous app gets an event loop, which a synchronous one might detect."""
+    app = importlib.import_module(module)
+    run = _run(app, *arguments)
+    if inspect.iscoroutinefunction(app.read_result):
+        asyncio.run(run)
+    else:
+        next(run.__await__(), None)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,128 @@
+"""The systems in the comparison of defaults, and the measurement of one of them."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.servers.redis_server import free_port, running_redis
+
+from benchmarks import ticks
+from benchmarks.defaults.workloads import WORKLOADS
+from benchmarks.processes import child_environ, log_tail, running_processes, scratch_directory
+
+_APPS = "benchmarks.defaults.apps"
+_CLIENT_TIMEOUT_S = 600
+# The README's quick-start plan, without its [records] table.
+PLAN = f"""\
+[celeriac]
+imports = ["{_APPS}.with_celery"]
+{{broker}}
+
+[queues.default]
+
+[pools.web]
+queues = ["default"]
+"""
+_REDIS_PLAN = PLAN.format(broker='broker = "${BENCH_REDIS_URL}"')
+_HISTORY = '\n[records]\n\n[metrics]\naddress = "127.0.0.1:${BENCH_METRICS_PORT}"\n'
+
+#: Maps a workload's name to its figures, which `Client.measure` describes.
+Measurement = dict[str, dict[str, float]]
+
+
+@dataclass(frozen=True)
+class System:
+    """A task queue and the command that starts its workers.
+
+    Attributes:
+        key: The short name for `--only`.
+        app: The module in `benchmarks.defaults.apps`.
+        command: A program in the current environment, and its arguments.
+        plan: The text of celeriac.toml. It is empty for other task queues.
+        can_lose_tasks: Whether killing a worker can lose tasks with this configuration.
+    """
+
+    key: str
+    name: str
+    app: str
+    command: tuple[str, ...]
+    plan: str = ""
+    can_lose_tasks: bool = False
+
+
+STOCK = System(
+    "celery",
+    "Stock Celery",
+    "with_celery",
+    ("celery", "-A", f"{_APPS}.with_celery", "worker", "--loglevel=INFO"),
+    can_lose_tasks=True,
+)
+SYSTEMS = (
+    System("redis", "Celeriac on Redis", "with_celery", ("celeriac", "up"), _REDIS_PLAN),
+    System(
+        "history",
+        "Celeriac on Redis, with history and metrics",
+        "with_celery",
+        ("celeriac", "up"),
+        _REDIS_PLAN + _HISTORY,
+    ),
+    System("sqlite", "Celeriac on SQLite", "with_celery", ("celeriac", "up"), PLAN.format(broker="")),
+    STOCK,
+    System("dramatiq", "dramatiq", "with_dramatiq", ("dramatiq", f"{_APPS}.with_dramatiq")),
+    System("taskiq", "taskiq", "with_taskiq", ("taskiq", "worker", f"{_APPS}.with_taskiq:broker")),
+    System(
+        "huey",
+        "huey",
+        "with_huey",
+        ("huey_consumer", f"{_APPS}.with_huey.huey", "-k", "process", "-w", "4"),
+        can_lose_tasks=True,
+    ),
+)
+
+
+def measure(system: System, workloads: Sequence[str] = tuple(WORKLOADS), scale: float = 1.0) -> Measurement:
+    """Run the workloads that a system supports, with a new Redis server and directory.
+
+    Raises:
+        RuntimeError: If a task is lost or a result is wrong, or if Celeriac runs a task twice.
+    """
+    with scratch_directory() as directory, running_redis(directory) as redis:
+        (directory / "ticks").mkdir()
+        (directory / "attempts").write_bytes(bytes(ticks.NUMBERS))
+        if system.plan:
+            (directory / "celeriac.toml").write_text(system.plan)
+        environ = child_environ(
+            {
+                "BENCH_REDIS_URL": redis.url,
+                "BENCH_METRICS_PORT": str(free_port()),
+                "BENCH_TICKS": str(directory / "ticks"),
+                "BENCH_ATTEMPTS": str(directory / "attempts"),
+            }
+        )
+        program, *arguments = system.command
+        command = [str(Path(sys.executable).with_name(program)), *arguments]
+        with running_processes([command], directory, environ) as (worker_pid,):
+            client = [sys.executable, "-m", "benchmarks.defaults.client", f"{_APPS}.{system.app}"]
+            client += [str(scale), str(worker_pid), str(redis.pid), *workloads]
+            completed = subprocess.run(
+                client,
+                cwd=directory,
+                env=environ,
+                capture_output=True,
+                text=True,
+                check=False,
+                timeout=_CLIENT_TIMEOUT_S,
+            )
+            if completed.returncode:
+                raise RuntimeError(
+                    f"{system.name}: {completed.stderr[-4000:]}\nWorker log:\n{log_tail(directory)}"
+                )
+    measurement: Measurement = json.loads(completed.stdout.splitlines()[-1])
+    if system.plan and any(figures["duplicates"] for figures in measurement.values()):
+        raise RuntimeError(f"{system.name} ran a task twice although no process crashed: {measurement}")
+    return measurement

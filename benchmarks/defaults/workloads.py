@@ -1,0 +1,50 @@
+"""The five workloads, with their sizes and expected results."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from benchmarks.defaults.bodies import CHAIN_LENGTH, CHORD_SIZE, make_order, summarize
+
+
+@dataclass(frozen=True)
+class Workload:
+    """A kind of work that is sent repeatedly. One unit is a task, a chain or a chord.
+
+    Attributes:
+        heading: The column heading in the published table.
+        sender: The name of the app's function that sends one unit.
+        units: The number of units in one measurement. It is the same for every system.
+        runs_per_unit: The number of task runs in one unit.
+        make_argument: Returns the sender's argument from the number of the unit's first run.
+        expected_result: Returns the correct result from the sender's argument.
+        is_sequential: Whether the client waits for each result before it sends the next unit.
+    """
+
+    heading: str
+    sender: str
+    units: int
+    runs_per_unit: int
+    make_argument: Callable[[int], Any]
+    expected_result: Callable[[Any], object]
+    is_sequential: bool = False
+
+
+WORKLOADS = {
+    "delay": Workload("`delay()`, 1 KB of JSON", "send_order", 4000, 1, make_order, summarize),
+    "chain": Workload(
+        f"Chain of {CHAIN_LENGTH}", "send_chain", 1000, CHAIN_LENGTH, int, lambda first: first + CHAIN_LENGTH
+    ),
+    "chord": Workload(
+        f"Chord of {CHORD_SIZE}",
+        "send_chord",
+        150,
+        CHORD_SIZE + 1,
+        lambda first: range(first, first + CHORD_SIZE),
+        lambda members: sum(members) + len(members),
+    ),
+    "retry": Workload("One retry", "send_flaky", 1500, 2, int, int),
+    "get": Workload("`delay().get()`", "send_order", 1000, 1, make_order, summarize, is_sequential=True),
+}

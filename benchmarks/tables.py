@@ -1,0 +1,142 @@
+"""Formats measurements as Markdown tables."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from benchmarks import systems as tuned
+from benchmarks.defaults import systems as defaults
+from benchmarks.defaults.workloads import WORKLOADS
+
+#: Maps a system's name to its measurements, one per round. A measurement that failed is empty.
+Rounds = dict[str, list[dict[str, Any]]]
+
+# Each tuned measurement's column heading, and whether it is a rate.
+_TUNED_COLUMNS = {
+    "enqueue": ("Single sends", True),
+    "bulk_enqueue": ("Bulk sends", True),
+    "drain": ("Drain", True),
+    "end_to_end": ("End to end", True),
+    "end_to_end_100kb": ("100 KB arguments", True),
+    "naps": ("I/O-bound", True),
+    "idle_mb": ("Idle MB", False),
+    "message_bytes": ("Bytes per message", False),
+}
+_CAN_LOSE_TASKS = {system.name for system in defaults.SYSTEMS if system.can_lose_tasks} | {
+    system.name for system in tuned.SYSTEMS if system.loses
+}
+
+
+def defaults_table(rounds: Rounds) -> str:
+    """Return the median of each round's ratio to stock Celery, whose own row has its absolute rates."""
+    stock_rounds = rounds.get(defaults.STOCK.name, [])
+    workloads = _measured_workloads(rounds)
+    rows = []
+    for name, measurements in rounds.items():
+        cells = []
+        for workload in workloads:
+            rates = [measurement[workload]["rate"] for measurement in measurements if workload in measurement]
+            ratios = [
+                measurement[workload]["rate"] / stock[workload]["rate"]
+                for measurement, stock in zip(measurements, stock_rounds, strict=False)
+                if workload in measurement and workload in stock
+            ]
+            if not rates:
+                cells.append("not supported" if any(measurements) else "failed")
+            elif not ratios:
+                cells.append(f"{statistics.median(rates):,.0f}/s")
+            elif name == defaults.STOCK.name:
+                cells.append(f"1× ({statistics.median(rates):,.0f}/s)")
+            else:
+                cells.append(_format_ratio(statistics.median(ratios)))
+        rows.append([_label(name), *cells])
+    return _markdown(["Default settings", *(WORKLOADS[workload].heading for workload in workloads)], rows)
+
+
+def cpu_table(rounds: Rounds) -> str:
+    """Return the median CPU time of the sender, the workers and Redis, in µs per task, chain or chord."""
+    workloads = _measured_workloads(rounds)
+    rows = []
+    for name, measurements in rounds.items():
+        cells = []
+        for workload in workloads:
+            samples = [measurement[workload] for measurement in measurements if workload in measurement]
+            parts = ("sender_us", "worker_us", "server_us") if samples else ()
+            cells.append(" + ".join(f"{statistics.median(s[part] for s in samples):,.0f}" for part in parts))
+        rows.append([name, *cells])
+    headings = (WORKLOADS[workload].heading for workload in workloads)
+    return _markdown(["CPU µs: sender + workers + Redis", *headings], rows)
+
+
+def tuned_table(rounds: Rounds) -> str:
+    """Return each system's medians, with the ratio of each rate to stock Celery's."""
+    medians = {
+        name: {
+            column: statistics.median(values)
+            for column in _TUNED_COLUMNS
+            if (values := [measurement[column] for measurement in measurements if column in measurement])
+        }
+        for name, measurements in rounds.items()
+    }
+    stock = medians.get(tuned.STOCK.name, {})
+    rows = []
+    for name, figures in medians.items():
+        cells = []
+        for column, (_, is_rate) in _TUNED_COLUMNS.items():
+            if column not in figures:
+                cells.append("" if figures else "failed")
+            elif is_rate and column in stock:
+                cells.append(f"{figures[column]:,.0f} ({_format_ratio(figures[column] / stock[column])})")
+            else:
+                cells.append(f"{figures[column]:,.0f}")
+        rows.append([_label(name), *cells])
+    return _markdown(["Tuned settings", *(heading for heading, _ in _TUNED_COLUMNS.values())], rows)
+
+
+def beats_table(rows: Sequence[dict[str, Any]]) -> str:
+    """Return the scheduler measurements as Markdown, with speedups relative to Celery's beat."""
+    lines = [
+        "| scheduler | schedules | startup | startup CPU | 500 due together | idle CPU | bytes each | shutdown |",
+        "|---|---:|---:|---:|---:|---:|---:|---:|",
+    ]
+    baseline = rows[0] if rows[0]["name"].startswith("Celery's") else {}
+    for row in rows:
+        start, start_cpu, due = (
+            f"{row[figure]:.1f} s"
+            + (
+                f" ({baseline[figure] / row[figure]:.1f}×)"
+                if baseline.get("schedules") == row["schedules"]
+                else ""
+            )
+            for figure in ("start_s", "start_cpu_s", "due_s")
+        )
+        cells = (
+            start,
+            start_cpu,
+            due,
+            f"{row['idle']:.1%}",
+            f"{max(row['bytes_each'], 0):,.0f}",
+            f"{row['stop_s']:.1f} s",
+        )
+        lines.append(f"| {row['name']} | {row['schedules']:,} | {' | '.join(cells)} |")
+    return "\n".join(lines)
+
+
+def _measured_workloads(rounds: Rounds) -> list[str]:
+    measured = {workload for measurements in rounds.values() for taken in measurements for workload in taken}
+    return [workload for workload in WORKLOADS if workload in measured]
+
+
+def _label(name: str) -> str:
+    return f"{name} †" if name in _CAN_LOSE_TASKS else name
+
+
+def _format_ratio(ratio: float) -> str:
+    return f"{ratio:.1f}×" if ratio >= 0.095 else f"{ratio:.2f}×"
+
+
+def _markdown(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    header, *body = (f"| {' | '.join(cells)} |" for cells in (headings, *rows))
+    return "\n".join([header, "|---|" + "---:|" * (len(headings) - 1), *body])
