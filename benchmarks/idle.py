@@ -95,10 +95,10 @@ def copy_entries(flow: FlowControl, keys: Sequence[str]) -> None:
         ]
         if capacity:
             firsts = [it._replace(ticket=it.ticket.replace("second", "first")) for it in applicants]
-            permits.reserve(firsts, soon)
+            permits.reserve_permits(firsts, soon)
         messages = (stored.message.replace(_KEY.encode(), key.encode()) for key in keys)
         sweep_after = timedelta(days=30) if kind == "until" else soon
-        permits.park([ParkRequest(it, group, next(messages), sweep_after) for it in applicants])
+        permits.park_tasks([ParkRequest(it, group, next(messages), sweep_after) for it in applicants])
 
 
 def copy_rows(path: Path, keys: Sequence[str]) -> None:

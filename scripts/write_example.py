@@ -8,13 +8,13 @@ from __future__ import annotations
 from pathlib import Path
 
 from celeriac.scaffold import read_answers
-from celeriac.scaffold.files import render
+from celeriac.scaffold.files import render_project_files
 
 FOLDER = Path(__file__).resolve().parents[1] / "examples" / "worker-celery-etl"
 
 if __name__ == "__main__":
     answers, _ = read_answers(FOLDER)
-    for path, text in render(answers).items():
+    for path, text in render_project_files(answers).items():
         target = FOLDER / path
         target.parent.mkdir(parents=True, exist_ok=True)
         target.write_text(text)

@@ -30,7 +30,7 @@ POLICIES_SETTING = "celeriac_policies"
 class DeadLetterSink(Protocol):
     """Where tasks that fail for good go."""
 
-    def capture(
+    def publish_dead_letter(
         self,
         message: Message,
         *,
@@ -120,10 +120,12 @@ def runtime_of(app: Celery) -> Runtime:
 
 
 def release_waiting_tasks(app: Any, headers: Mapping[str, Any], how: Literal["failed", "revoked"]) -> None:
-    """Release the tasks that are waiting for one that will not run again. See `FlowControl.release_after_task_end`."""
+    """Release the tasks that are waiting for one that will not run again. See
+    `FlowControl.release_tasks_waiting_for`.
+    """
     flow = runtime_of(app).gate
     if flow is not None:
-        flow.release_after_task_end(headers, how)
+        flow.release_tasks_waiting_for(headers, how)
 
 
 def plan_with_only_policies(plan: Plan) -> Plan:

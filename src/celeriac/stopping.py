@@ -17,12 +17,12 @@ def make_stop_handler(stop: Callable[[], object]) -> Callable[[int, FrameType | 
     the first `stop`.
     """
 
-    def handle(_number: int, _frame: FrameType | None) -> None:
+    def on_stop_signal(_number: int, _frame: FrameType | None) -> None:
         # Threads cannot be started during interpreter shutdown, when `stop` is no longer needed.
         with suppress(RuntimeError):
             threading.Thread(target=stop, name="stop").start()
 
-    return handle
+    return on_stop_signal
 
 
 @contextmanager

@@ -52,9 +52,9 @@ from celeriac.observe.metrics.counts import CountsFile, CountsFolder
 
 counts = CountsFile(Path("counts"))
 for number in range(400):
-    counts.observe(("run", f"task-{number}"), 1.0, [0.1] * 20)
+    counts.add_to_histogram(("run", f"task-{number}"), 1.0, [0.1] * 20)
 if os.fork() == 0:
-    print(len(CountsFolder(Path("counts")).read()), counts.path.exists(), flush=True)
+    print(len(CountsFolder(Path("counts")).read_totals()), counts.path.exists(), flush=True)
     os._exit(0)
 os.wait()
 """

@@ -12,7 +12,13 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from celeriac.coordination import Coordination
-from celeriac.coordination.permits import ParkedMessage, ParkRequest, PermitRequest, PermitStore, Transfer
+from celeriac.coordination.permits import (
+    ParkedMessage,
+    ParkedTaskTransfer,
+    ParkRequest,
+    PermitRequest,
+    PermitStore,
+)
 
 Eventually = Callable[..., object]
 
@@ -42,14 +48,14 @@ def batch(limit: str, who: str = "all") -> ParkedMessage:
 
 def gather(permits: PermitStore, calls: list[ParkRequest], wait: timedelta) -> int:
     """Park calls, and return how many are waiting for the same batch."""
-    assert permits.park([each._replace(sweep_after=wait) for each in calls]) == ([], [])
+    assert permits.park_tasks([each._replace(sweep_after=wait) for each in calls]) == ([], [])
     return permits.read_limit_usage([calls[0].applicant.limit])[0].parked
 
 
 def bundle(
     permits: PermitStore, limit: str, calls: list[str], message: ParkedMessage, wait: timedelta
 ) -> bool:
-    return permits.transfer([Transfer(limit, calls, message)], wait)[0]
+    return permits.transfer_parked_tasks([ParkedTaskTransfer(limit, calls, message)], wait)[0]
 
 
 def waiting(permits: PermitStore, limit: str) -> list[str]:
@@ -65,24 +71,24 @@ def remove_leftovers(permits: PermitStore) -> Iterator[None]:
     """The tests reuse task ids, and an id can only be parked once."""
     yield
     for stored in list(permits.iter_parked_messages("shop/batch/")):
-        permits.withdraw(stored.limit, stored.ticket)
+        permits.remove_parked_task(stored.limit, stored.ticket)
 
 
 def test_calls_stay_parked_until_a_batch_replaces_them(permits: PermitStore, limit: str) -> None:
     assert gather(permits, [call(limit, "a", 1), call(limit, "c", 3)], LONG) == 2
     assert gather(permits, [call(limit, "b", 2)], LONG) == 3
-    assert permits.find("c") == (ParkedMessage(limit, "c", b"message of c"), 2)
+    assert permits.find_parked_task("c") == (ParkedMessage(limit, "c", b"message of c"), 2)
     assert waiting(permits, limit) == ["a", "b", "c"]
     assert bundle(permits, limit, ["a", "b"], batch(limit), LONG)
     assert waiting(permits, limit) == ["c"]
-    assert permits.find("a") is None
+    assert permits.find_parked_task("a") is None
     assert bundle(permits, limit, ["c"], batch(limit, "rest"), LONG)
     assert permits.active_limit_names(limit, 10) == [f"{limit}/sent"]
 
 
 def test_withdrawn_call_cannot_be_batched(permits: PermitStore, limit: str) -> None:
     gather(permits, [call(limit, who) for who in "abc"], LONG)
-    assert permits.withdraw(limit, "b")
+    assert permits.remove_parked_task(limit, "b")
     assert not bundle(permits, limit, ["a", "b", "c"], batch(limit), LONG)
     assert waiting(permits, limit) == ["a", "c"]
     assert bundle(permits, limit, ["a", "c"], batch(limit), LONG)
@@ -96,8 +102,8 @@ def test_batch_is_handed_off_until_it_is_confirmed(
     gather(permits, [call(limit, "a")], LONG)
     assert bundle(permits, limit, ["a"], batch(limit), LONG)
     assert eventually(lambda: due(permits, limit), within=60) == [batch(limit).limit]
-    assert permits.dispatch(batch(limit).limit) == [batch(limit)]
-    permits.confirm([(batch(limit), timedelta())])
+    assert permits.release_next_tasks(batch(limit).limit) == [batch(limit)]
+    permits.confirm_handoffs([(batch(limit), timedelta())])
     assert permits.active_limit_names(limit, 10) == []
 
 
@@ -141,7 +147,7 @@ def test_whatever_happens_each_call_is_in_one_place(
             assert bundle(permits, limit, some, batch(limit, f"batch {turn}"), LONG)
         elif what == "withdraw" and line:
             gone.append(line.pop(number % len(line)))
-            assert permits.withdraw(limit, gone[-1])
+            assert permits.remove_parked_task(limit, gone[-1])
         elif what == "stale" and gone and line:
             some = [line[0], gone[number % len(gone)]]
             assert not bundle(permits, limit, some, batch(limit, f"stale {turn}"), LONG)

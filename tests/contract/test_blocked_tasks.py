@@ -97,7 +97,7 @@ def test_tasks_are_counted_and_found_whichever_release_has_parked_them(scene: Sc
     assert held is not None
     assert (held.reason, held.holders) == ("duplicate", (scene.syncs[0],))
     assert scene.blocked.find(scene.imports[0]) is None
-    scene.flow.sweeper.sweep()
+    scene.flow.sweeper.sweep_due_limits()
     assert (
         sum(
             label.startswith(scene.plan.name)

@@ -16,7 +16,7 @@ import pytest
 from celeriac.coordination import open_coordination
 from celeriac.errors import BreakerOpen
 from celeriac.flow import FlowControl, SharedBreaker
-from celeriac.flow.breaker import BreakerTicket
+from celeriac.flow.breaker import AdmittedCall
 from celeriac.plan import Breaker, Plan, Policy
 from servers.loops import stopping_endless_loops
 from servers.waiting import eventually
@@ -47,21 +47,21 @@ def workers(make_breaker: MakeBreaker) -> list[SharedBreaker]:
     return [make_breaker(LONG) for _ in range(5)]
 
 
-def try_enter(breaker: SharedBreaker) -> BreakerTicket | None:
+def try_enter(breaker: SharedBreaker) -> AdmittedCall | None:
     try:
-        return breaker.enter()
+        return breaker.admit_call()
     except BreakerOpen:
         return None
 
 
 def trip(breaker: SharedBreaker) -> None:
-    for passage in [breaker.enter() for _ in range(3)]:
+    for passage in [breaker.admit_call() for _ in range(3)]:
         breaker.record_failure(passage)
 
 
 @on_each_store
 def test_failures_of_different_workers_open_the_breaker_for_all(workers: list[SharedBreaker]) -> None:
-    passages = [worker.enter() for worker in workers[:3]]
+    passages = [worker.admit_call() for worker in workers[:3]]
     for worker, passage in zip(workers, passages, strict=False):
         worker.record_failure(passage)
     assert not any(try_enter(worker) for worker in workers)
@@ -70,7 +70,7 @@ def test_failures_of_different_workers_open_the_breaker_for_all(workers: list[Sh
 @on_each_store
 def test_breaker_stays_closed_below_the_threshold(workers: list[SharedBreaker]) -> None:
     for worker in workers[:2]:
-        worker.record_failure(worker.enter())
+        worker.record_failure(worker.admit_call())
     assert workers[4].read_state().state == "closed"
 
 
@@ -121,7 +121,7 @@ def test_dead_probe_is_replaced_when_its_lease_expires(
     doomed = make_breaker(SHORT)
     trip(doomed)
     called_at, passage = eventually(lambda: (call := (time.monotonic(), try_enter(doomed)))[1] and call)
-    passage.probe.end()  # as if its process had been killed
+    passage.probe.stop_renewing()  # as if its process had been killed
     assert eventually(lambda: try_enter(workers[2])).probe is not None
     assert time.monotonic() - called_at >= SHORTEST_PROBE_LEASE_S * 0.9
 
@@ -140,7 +140,7 @@ def test_a_store_that_cannot_be_asked_lets_nobody_through(tmp_path: Path) -> Non
     ran = []
     with (
         pytest.raises(BreakerOpen, match="FLOW-002"),
-        flow.task_context(Policy(breaker=Breaker(name="smtp")), "mail", "1"),
+        flow.guard_task_run(Policy(breaker=Breaker(name="smtp")), "mail", "1"),
     ):
         ran.append(1)
     assert not ran

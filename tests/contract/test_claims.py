@@ -13,7 +13,13 @@ from hypothesis import strategies as st
 
 from celeriac.clock import Clock
 from celeriac.coordination import Coordination
-from celeriac.flow.claims import CallDecision, ClaimStore, DuplicateRule, NewCall, PublishedMessage
+from celeriac.flow.claims import (
+    DuplicateRule,
+    NewCall,
+    NewCallDecision,
+    PublishedMessage,
+    UniquenessClaimStore,
+)
 
 JOIN, DROP, REPLACE, AGAIN = (DuplicateRule(each) for each in ("join", "drop", "replace", "again"))
 
@@ -31,7 +37,7 @@ class Time:
 class Tasks:
     """Equal tasks at a broker that is a list, of messages (id, edition, arguments)."""
 
-    def __init__(self, claims: ClaimStore, rule: DuplicateRule) -> None:
+    def __init__(self, claims: UniquenessClaimStore, rule: DuplicateRule) -> None:
         self.claims, self.rule, self.name = claims, rule, f"shop/{uuid4()}"
         self.broker: list[tuple[str, int, Any]] = []
         self.ran: list[tuple[str, Any]] = []
@@ -39,8 +45,8 @@ class Tasks:
         self.ended: set[str] = set()
         self.is_silent = False
 
-    def ask(self, task_id: str, timeout_s: float = 30.0, **call: Any) -> CallDecision:
-        return self.claims.request(
+    def ask(self, task_id: str, timeout_s: float = 30.0, **call: Any) -> NewCallDecision:
+        return self.claims.request_claim(
             self.name, self.rule, NewCall(task_id, **call), has_ended=lambda claim: claim.task_id in self.ended,
             may_be_lost=lambda claim: self.is_silent, timeout_s=timeout_s,
         )  # fmt: skip
@@ -49,12 +55,14 @@ class Tasks:
         """Call the task as senders do, and return the id whose result the caller has."""
         action, who, edition, _ = self.ask(task_id or uuid4().hex, **call)
         if action == "recover":
-            self.take(self.claims.end(self.name, self.rule, who, "failed"))
+            self.take(self.claims.end_claim(self.name, self.rule, who, "failed"))
             self.is_silent = False
             return self.call(arguments, task_id, **call)
         if action == "hold":
             text = f"{who} %d {arguments}"
-            to_send, _ = self.claims.hold(self.name, self.rule, who, lambda number: (text % number).encode())
+            to_send, _ = self.claims.store_newest_message(
+                self.name, self.rule, who, lambda number: (text % number).encode()
+            )
             if to_send is None:
                 return who
             action, edition = "send", to_send
@@ -64,7 +72,7 @@ class Tasks:
 
     def arrive(self, who: str, edition: int, arguments: Any) -> None:
         self.broker.append((who, edition, arguments))
-        self.claims.confirm(self.name, PublishedMessage(who, edition, "default", 0.0))
+        self.claims.confirm_published(self.name, PublishedMessage(who, edition, "default", 0.0))
 
     def take(self, held: bytes) -> None:
         if held:
@@ -74,7 +82,7 @@ class Tasks:
     def begin(self) -> bool:
         """Deliver the next message; return whether it runs."""
         who, edition, arguments = self.broker.pop(0)
-        turn = self.claims.begin(self.name, self.rule, who, edition)
+        turn = self.claims.decide_run(self.name, self.rule, who, edition)
         self.take(turn.to_send)
         if turn.runs:
             self.running = who
@@ -84,7 +92,7 @@ class Tasks:
     def end(self, how: Any = "succeeded") -> None:
         who, self.running = self.running, None
         assert who is not None
-        self.take(self.claims.end(self.name, self.rule, who, how))
+        self.take(self.claims.end_claim(self.name, self.rule, who, how))
 
     def finish(self) -> None:
         """Run all there is."""
@@ -102,7 +110,7 @@ def time() -> Time:
 
 @pytest.fixture
 def tasks(coordination: Coordination, time: Time) -> Callable[[DuplicateRule], Tasks]:
-    return lambda rule: Tasks(ClaimStore(lambda: coordination, time.clock), rule)
+    return lambda rule: Tasks(UniquenessClaimStore(lambda: coordination, time.clock), rule)
 
 
 def test_duplicate_calls_join_the_task_until_it_ends(tasks: Callable[[DuplicateRule], Tasks]) -> None:
@@ -143,7 +151,7 @@ def test_a_task_that_has_begun_runs_again_with_the_newest_arguments(
     assert one.call(3) == later != first
     one.finish()
     assert one.ran == [(first, 1), (later, 3)]
-    assert one.claims.load(one.name) is None
+    assert one.claims.load_claim(one.name) is None
 
 
 @pytest.mark.parametrize("how", ["failed", "revoked"])
@@ -196,7 +204,7 @@ def test_a_replacement_that_is_never_published_leaves_the_original_valid(
     first = one.call(1)
     one.is_silent = True
     assert one.ask("refused")[:3] == ("send", first, 1)
-    one.claims.abandon(one.name, first)
+    one.claims.remove_unsent_claim(one.name, first)
     one.finish()
     assert one.ran == [(first, 1)]
 
@@ -236,7 +244,7 @@ def test_redelivery_publishes_the_held_call_of_a_dead_worker(
     one.begin()
     later = one.call(2)
     # Its worker dies after the claim has passed on, and before anything was sent.
-    one.claims.end(one.name, one.rule, first, "succeeded")
+    one.claims.end_claim(one.name, one.rule, first, "succeeded")
     one.broker.append((first, 0, 1))
     one.finish()
     assert one.ran[-1] == (later, 2)
@@ -290,7 +298,7 @@ def test_a_call_is_not_lost_whose_task_starts_while_it_is_written(
         one.finish()
         if others_come:
             one.call(3)
-        edition, _ = one.claims.hold(one.name, one.rule, first, lambda number: b"never")
+        edition, _ = one.claims.store_newest_message(one.name, one.rule, first, lambda number: b"never")
         assert edition is not None
         one.arrive(first, edition, 4)
         one.finish()

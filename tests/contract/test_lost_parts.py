@@ -118,7 +118,7 @@ def test_a_chord_whose_part_was_lost_fails_and_its_body_is_replayed_once_the_par
     assert f"1 of 3 parts of the chord were lost: {lost.headers['id']}" in str(whole.result)
     assert app.AsyncResult(lost.headers["id"]).state == "FAILURE"
     with closing(DeadLetterStore(app.celeriac.plan.state, app.celeriac.plan.folder)) as records:
-        DeadLetterRecorder(app, records).catch_up()
+        DeadLetterRecorder(app, records).record_queued_letters()
         (letter,) = records.find(LetterFilter())
         assert (letter.task, letter.task_id, letter.reason) == ("total", whole.id, "incomplete")
         replayer = DeadLetterReplayer(app, records)

@@ -18,7 +18,7 @@ from celeriac.coordination.permits import (
     Permit,
     PermitRequest,
     PermitStore,
-    alias_ticket,
+    make_alias_ticket,
 )
 
 Eventually = Callable[..., object]
@@ -51,10 +51,10 @@ class Queue:
         return ParkRequest(self.applicant(task), self.group, self.stored(task).message)
 
     def reserve(self, tasks: str, ttl: timedelta = LONG) -> list[bool]:
-        return self.permits.reserve([self.applicant(task) for task in tasks], ttl)
+        return self.permits.reserve_permits([self.applicant(task) for task in tasks], ttl)
 
     def park(self, tasks: str) -> list[ParkedMessage]:
-        conflicts, handoffs = self.permits.park([self.entry(task) for task in tasks])
+        conflicts, handoffs = self.permits.park_tasks([self.entry(task) for task in tasks])
         assert conflicts == []
         return handoffs
 
@@ -91,7 +91,7 @@ def test_only_as_many_are_published_as_may_run(queue: Queue) -> None:
     assert queue.park("bc") == []
     assert queue.read_limit_usage() == (0, 1, 2)
     assert queue.acquire("a")
-    assert queue.permits.holder_tickets(queue.name) == [queue.ticket("a")]
+    assert queue.permits.permit_holder_tickets(queue.name) == [queue.ticket("a")]
     assert queue.release("a") == [queue.stored("b")]
 
 
@@ -169,12 +169,12 @@ def test_a_task_behind_a_dead_holder_is_handed_off(queue: Queue, eventually: Eve
         return [
             each
             for due in queue.permits.limits_due_for_sweep([queue.name], 10)
-            for each in queue.permits.dispatch(due.limit)
+            for each in queue.permits.release_next_tasks(due.limit)
         ]
 
     assert (handoffs or eventually(sweep, within=60)) == [queue.stored("b")]
     assert queue.permits.handoffs(queue.name) == [queue.stored("b")]
-    assert queue.permits.confirm([(queue.stored("b"), LONG)]) == []
+    assert queue.permits.confirm_handoffs([(queue.stored("b"), LONG)]) == []
     assert queue.permits.handoffs(queue.name) == []
     assert queue.acquire("b")
 
@@ -190,10 +190,10 @@ def test_an_expired_reservation_stays_until_the_sweeper_gives_it_up(
         ],
         within=60,
     )
-    assert queue.permits.dispatch(queue.name) == []
+    assert queue.permits.release_next_tasks(queue.name) == []
     queue.permits.postpone_sweeps({queue.name: LONG})
     assert queue.permits.limits_due_for_sweep([queue.name], 10) == []
-    assert queue.permits.dispatch(queue.name, expire=True) == [queue.stored("b")]
+    assert queue.permits.release_next_tasks(queue.name, expire=True) == [queue.stored("b")]
 
 
 def test_a_late_confirmation_does_not_erase_a_task_that_was_parked_again(
@@ -201,13 +201,13 @@ def test_a_late_confirmation_does_not_erase_a_task_that_was_parked_again(
 ) -> None:
     assert queue.acquire("a")
     queue.park("b")
-    assert permits.dispatch(queue.name, 2) == [queue.stored("b")]
+    assert permits.release_next_tasks(queue.name, 2) == [queue.stored("b")]
     assert not queue.acquire("b")
     newer = queue.stored("b")._replace(message=b"deferred " + queue.stored("b").message)
-    permits.park([queue.entry("b")._replace(message=newer.message)])
-    permits.confirm([(queue.stored("b"), LONG)])
+    permits.park_tasks([queue.entry("b")._replace(message=newer.message)])
+    permits.confirm_handoffs([(queue.stored("b"), LONG)])
     assert queue.release("a") == [newer]
-    permits.confirm([(queue.stored("b"), LONG)])
+    permits.confirm_handoffs([(queue.stored("b"), LONG)])
     assert permits.handoffs(queue.name) == [newer]
 
 
@@ -218,11 +218,14 @@ def test_a_second_message_with_the_same_id_does_not_overwrite_the_first(
     queue.park("b")
     queue.park("b")
     second = ParkRequest(queue.applicant("b")._replace(place=5000), queue.group, b"second")
-    assert permits.park([second]).conflicts == [0]
-    alias = alias_ticket(queue.ticket("b"), "second")
-    assert permits.park([second._replace(applicant=second.applicant._replace(ticket=alias))]).conflicts == []
-    assert permits.withdraw(queue.name, queue.ticket("b"))
-    assert permits.find(queue.ticket("b")) == (ParkedMessage(queue.name, alias, b"second"), 0)
+    assert permits.park_tasks([second]).conflicts == [0]
+    alias = make_alias_ticket(queue.ticket("b"), "second")
+    assert (
+        permits.park_tasks([second._replace(applicant=second.applicant._replace(ticket=alias))]).conflicts
+        == []
+    )
+    assert permits.remove_parked_task(queue.name, queue.ticket("b"))
+    assert permits.find_parked_task(queue.ticket("b")) == (ParkedMessage(queue.name, alias, b"second"), 0)
 
 
 def test_a_deferred_task_keeps_the_others_waiting(queue: Queue) -> None:
@@ -235,7 +238,7 @@ def test_a_deferred_task_keeps_the_others_waiting(queue: Queue) -> None:
 def test_a_task_that_arrives_too_early_keeps_its_turn(queue: Queue, permits: PermitStore) -> None:
     assert queue.acquire("a")
     queue.park("bc")
-    assert permits.dispatch(queue.name, 2) == [queue.stored("b")]
+    assert permits.release_next_tasks(queue.name, 2) == [queue.stored("b")]
     assert not queue.acquire("b")
     assert queue.release("a") == []
     assert queue.reserve("b") == [True]
@@ -248,7 +251,7 @@ def test_a_task_that_arrives_too_early_is_parked_ahead_of_the_others(
 ) -> None:
     assert queue.acquire("a")
     queue.park("bc")
-    permits.dispatch(queue.name, 2)
+    permits.release_next_tasks(queue.name, 2)
     assert not queue.acquire("b")
     assert queue.reserve("b") == [False]
     assert queue.park("b") == []
@@ -259,8 +262,10 @@ def test_a_task_that_arrives_too_early_is_parked_ahead_of_the_others(
 def test_a_cancelled_reservation_makes_room_for_the_next_task(queue: Queue, permits: PermitStore) -> None:
     queue.reserve("a")
     queue.park("b")
-    assert permits.cancel(queue.name, queue.ticket("a"), queue.applicant("a").place) == [queue.stored("b")]
-    assert permits.cancel(queue.name, queue.ticket("b"), queue.applicant("b").place) == []
+    assert permits.cancel_reservation(queue.name, queue.ticket("a"), queue.applicant("a").place) == [
+        queue.stored("b")
+    ]
+    assert permits.cancel_reservation(queue.name, queue.ticket("b"), queue.applicant("b").place) == []
     assert permits.active_limit_names(queue.name, 10) == []
 
 
@@ -277,8 +282,8 @@ def test_parked_tasks_can_be_found_counted_and_withdrawn(queue: Queue, permits: 
 
     queue.reserve("a")
     queue.park("cb")
-    assert permits.find(queue.ticket("a")) is None
-    assert permits.find(queue.ticket("c")) == (queue.stored("c"), 1)
+    assert permits.find_parked_task(queue.ticket("a")) is None
+    assert permits.find_parked_task(queue.ticket("c")) == (queue.stored("c"), 1)
     assert (
         permits.first_parked_messages(queue.name, 10)
         == list(permits.iter_parked_messages(queue.name))
@@ -287,10 +292,10 @@ def test_parked_tasks_can_be_found_counted_and_withdrawn(queue: Queue, permits: 
     place = queue.applicant("b").place
     assert permits.summarize_parked_groups(queue.name, place, classify) == [(queue.group, 2, place, 1)]
     assert queue.group in permits.groups_with_parked_tasks()
-    assert permits.limits_of_group(queue.group, 10) == [queue.name]
-    assert [permits.withdraw(queue.name, queue.ticket("b")) for _ in range(2)] == [True, False]
-    assert permits.find(queue.ticket("c")) == (queue.stored("c"), 0)
-    assert permits.count([queue.group]) == 1
+    assert permits.limits_of_parked_group(queue.group, 10) == [queue.name]
+    assert [permits.remove_parked_task(queue.name, queue.ticket("b")) for _ in range(2)] == [True, False]
+    assert permits.find_parked_task(queue.ticket("c")) == (queue.stored("c"), 0)
+    assert permits.count_parked_tasks([queue.group]) == 1
 
 
 def test_an_unused_limit_is_deleted(queue: Queue, permits: PermitStore) -> None:
@@ -378,8 +383,8 @@ def test_no_sequence_of_operations_loses_a_task_or_exceeds_the_limit(
             running.remove(task)
             publish(queue.release(task))
         elif action == "confirm":
-            publish(permits.confirm([(queue.stored(task), LONG)]))
+            publish(permits.confirm_handoffs([(queue.stored(task), LONG)]))
         assert len(running) <= capacity
         assert not parked or len(running) + len(at_broker) >= capacity
         assert {each.ticket[-1] for each in permits.first_parked_messages(queue.name, 100)} == parked
-        assert permits.count([queue.group]) == len(parked)
+        assert permits.count_parked_tasks([queue.group]) == len(parked)

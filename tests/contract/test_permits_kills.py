@@ -44,8 +44,10 @@ def take_one(permits: PermitStore, folder: Path, lease: timedelta) -> None:
     limit, who = f"kills/{number}", str(uuid4())
     applicant = PermitRequest(limit, MOST, who, time.time_ns() // 1000)
     tickets = [who]
-    if permits.reserve([applicant], LEASE) == [False]:
-        tickets = [it.ticket for it in permits.park([ParkRequest(applicant, limit, who.encode())]).handoffs]
+    if permits.reserve_permits([applicant], LEASE) == [False]:
+        tickets = [
+            it.ticket for it in permits.park_tasks([ParkRequest(applicant, limit, who.encode())]).handoffs
+        ]
     for ticket in tickets:
         if permit := permits.acquire(PermitRequest(limit, MOST, ticket, 0), str(uuid4()), lease).permit:
             with Locked(folder, str(number), MOST):

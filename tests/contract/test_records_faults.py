@@ -73,8 +73,8 @@ def test_audit_log_is_paged_newest_first(records_url):
         for at in range(5)
     ]
     for line in lines:
-        log.keep(line)
-    log.keep(
+        log.add_entry(line)
+    log.add_entry(
         AuditEntry(
             at=9.0, who="bo\x00b", via="console", verb="purge", about="x" * 9000, outcome="", failed=True
         )

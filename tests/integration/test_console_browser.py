@@ -64,7 +64,7 @@ class Site(NamedTuple):
 
     def add_dead_task(self, number: int) -> None:
         keep(self.plan, letter(number))
-        self.context.invalidate()
+        self.context.invalidate_cache()
 
 
 @pytest.fixture(scope="module")
@@ -142,7 +142,7 @@ def test_failure_group_is_found_checked_and_replayed(site: Site, browser: Browse
     refresh_until(page, "30 of 30 tasks can be replayed")
     follow(page, "text=Replay 30 tasks")
     refresh_until(page, "Replayed 30( of 30)? tasks")
-    site.context.invalidate()
+    site.context.invalidate_cache()
     page.goto(f"{site.url}/failures")
     assert summary(page) == "1 dead task in 1 group."
     with open_searchable_admin(site.plan) as view:
@@ -228,7 +228,7 @@ def test_open_confirmation_keeps_its_queue_when_the_rows_are_reordered(site: Sit
     page.locator("tr", has_text="low").get_by_text("Purge…").click()
     assert 'Purge queue "low"? Its 1 waiting task' in page.locator("details[open]").inner_text()
     app.send_task("shop.import_row", [{}], queue="default")
-    site.context.invalidate()
+    site.context.invalidate_cache()
     with page.expect_response("**/queues") as update:
         refresh(page)
     assert "2 tasks are waiting" in update.value.text()

@@ -70,7 +70,7 @@ def post_letters(app):
         for number in range(LETTERS):
             app.send_task("shop.add", [number])
             message = reading.default_channel.basic_get("celery")
-            ids.append(post.capture(message, reason="failed", queue="celery"))
+            ids.append(post.publish_dead_letter(message, reason="failed", queue="celery"))
             message.ack()
     post.close()
     return ids
@@ -85,7 +85,9 @@ def test_killed_recorders_lose_no_letter_and_killed_replays_send_none_twice(brok
         assert run(RECORD, broker, tmp_path, draw.uniform(0.01, 0.1)) == -signal.SIGALRM
     recorder = DeadLetterRecorder(app, records)
     # What a killed recorder held comes back once its lease is seen to be broken.
-    assert eventually(lambda: recorder.catch_up() + records.count(LetterFilter()) >= LETTERS, within=60)
+    assert eventually(
+        lambda: recorder.record_queued_letters() + records.count(LetterFilter()) >= LETTERS, within=60
+    )
     assert sorted(records.ids(LetterFilter())) == sorted(ids)
 
     for _ in range(KILLS):

@@ -30,7 +30,7 @@ class Counter:
 
     def die(self, number):
         self.app.send_task("shop.add", [number])
-        return self.post.capture(self.take(), reason="failed", queue="celery")
+        return self.post.publish_dead_letter(self.take(), reason="failed", queue="celery")
 
 
 @pytest.fixture
@@ -45,8 +45,8 @@ def counter(redis_server, tmp_path):
 
 def test_a_letter_is_recorded_and_replayed_once_on_redis_too(counter):
     letter_id = counter.die(1)
-    assert counter.recorder.catch_up() == 1
-    assert counter.recorder.catch_up() == 0, "the queue is gone from Redis, which is no error"
+    assert counter.recorder.record_queued_letters() == 1
+    assert counter.recorder.record_queued_letters() == 0, "the queue is gone from Redis, which is no error"
     counter.replayer.replay(letter_id)
     with pytest.raises(LetterError, match="LETTER-002"):
         counter.replayer.replay(letter_id)
@@ -58,7 +58,7 @@ def test_a_letter_is_recorded_and_replayed_once_on_redis_too(counter):
 
 def test_interrupted_replay_is_repeated_only_with_force(counter):
     letter_id = counter.die(1)
-    counter.recorder.catch_up()
+    counter.recorder.record_queued_letters()
     counter.records.claim(letter_id, "a-host-that-died:1:x", "celery")
     later = counter.records.get(letter_id).claimed_at + 60
     replayer = DeadLetterReplayer(counter.app, counter.records, Clock(wall=lambda: later))

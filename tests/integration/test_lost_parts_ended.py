@@ -8,7 +8,7 @@ import pytest
 from celery import chord
 
 from celeriac import create_app
-from celeriac.control.workflows import Node, Workflow, with_live_state
+from celeriac.control.workflows import Node, Workflow, add_queued_and_lost_tasks
 from servers.waiting import eventually
 
 PLAN = """\
@@ -111,7 +111,7 @@ def test_chord_fails_when_a_part_was_purged(shop, app):
         states={"succeeded": 1}, after=(), depth=0, is_over=True, has_failed=False,
     )  # fmt: skip
     drawn = Workflow(root_id="root", nodes=(node,), count=1, is_cut=False, began_at=0.0, seen_at=0.0)
-    assert lost in eventually(lambda: with_live_state(app.celeriac.plan, app, drawn).lost)[0]
+    assert lost in eventually(lambda: add_queued_and_lost_tasks(app.celeriac.plan, app, drawn).lost)[0]
 
     recorder = shop.start_celeriac("recorder")
     eventually(lambda: whole.state == "FAILURE", within=60)

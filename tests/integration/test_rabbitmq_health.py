@@ -97,7 +97,7 @@ def test_status_shows_the_other_queues_while_one_is_unavailable(url, tmp_path, m
     monkeypatch.setattr(Channel, "send_method", fail_for_jobs)
     plan = Plan(broker=url, queues=QUEUES, folder=tmp_path)
 
-    overview = broker.read_partial_overview(plan)
+    overview = broker.read_overview_of_available_queues(plan)
     assert [(queue.name, queue.ready) for queue in overview.queues] == [("thumbs", 0), ("celeriac.dead", 0)]
     assert [gap.error.code for gap in overview.census.gaps] == ["BROKER-649"]
     assert 'queue "jobs" does not respond' in overview.queues[0].unseen[0]

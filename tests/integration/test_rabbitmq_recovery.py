@@ -232,7 +232,7 @@ def test_letters_outlast_the_delivery_limit_while_the_database_is_down(
         for _ in range(5):
             eventually(lambda: host.count("celeriac.dead") >= 2)
             with pytest.raises(RecordsUnavailable):
-                DeadLetterRecorder(app, records).catch_up(timeout_s=60)
+                DeadLetterRecorder(app, records).record_queued_letters(timeout_s=60)
     eventually(lambda: host.count("celeriac.dead") >= 2)
 
 

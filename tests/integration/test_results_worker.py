@@ -172,7 +172,7 @@ def test_failed_chord_completes_after_its_dead_letter_is_replayed(
     (shop.folder / "mended").touch()
     records = DeadLetterStore(f"sqlite:///{shop.folder / 'records.db'}")
     recorder = DeadLetterRecorder(app, records)
-    eventually(recorder.catch_up, within=60)
+    eventually(recorder.record_queued_letters, within=60)
     (letter,) = records.find(LetterFilter())
     DeadLetterReplayer(app, records).replay(letter.id)
     failed = letter.task_id

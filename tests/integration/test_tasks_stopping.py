@@ -170,11 +170,11 @@ class Unreliable:
         self.post = post
         self.failures = failures
 
-    def capture(self, message: Any, **death: Any) -> str:
+    def publish_dead_letter(self, message: Any, **death: Any) -> str:
         if self.failures:
             self.failures -= 1
             raise ConnectionError("the broker is gone")
-        return self.post.capture(message, **death)
+        return self.post.publish_dead_letter(message, **death)
 
 
 @pytest.mark.parametrize("kind", ["failed", "malformed", "unknown-task"])

@@ -7,7 +7,7 @@ from rich.console import Console
 
 from celeriac import create_app
 from celeriac.errors import TutorialError
-from celeriac.tutorial import Screen, Session, TaskCall, TaskRoles, run_steps, select_steps
+from celeriac.tutorial import Screen, Session, TaskCall, TutorialTasks, run_steps, select_steps
 
 
 @pytest.fixture
@@ -22,7 +22,7 @@ def stage_on(project):
         part = TaskCall("shop.add", (1, 2))
         session = Session(
             app,
-            TaskRoles(light=part, heavy=part),
+            TutorialTasks(light=part, heavy=part),
             Screen(Console(file=paper, width=80)),
             environ=place.environ,
             logs=place.folder,
@@ -51,19 +51,19 @@ def test_false_claim_stops_the_tutorial_with_the_actual_value(stage_on):
 def test_timeout_reports_the_queue_counts(stage_on, monkeypatch):
     monkeypatch.setattr("celeriac.tutorial.session.PATIENCE_S", 0.3)
     session = stage_on()
-    session.send(session.roles.light)
+    session.send_task(session.roles.light)
     with pytest.raises(TutorialError) as caught:
-        session.wait_until("the task to end", lambda: session.all_succeeded(*session.sent))
+        session.wait_until("the task to end", lambda: session.have_all_succeeded(*session.sent))
     assert caught.value.code == "TUTOR-011"
     assert "default has 1 waiting and 0 with workers" in caught.value.message
 
 
 def test_a_task_that_fails_is_not_waited_for(stage_on):
     session = stage_on()
-    sent = session.send(session.roles.light)
+    sent = session.send_task(session.roles.light)
     session.app.backend.store_result(sent, ValueError("no"), "FAILURE")
     with pytest.raises(TutorialError) as caught:
-        session.wait_until("the task to end", lambda: session.all_succeeded(sent))
+        session.wait_until("the task to end", lambda: session.have_all_succeeded(sent))
     assert caught.value.code == "TUTOR-013"
     assert f"{sent} failed: ValueError: no" in caught.value.message
 
@@ -71,7 +71,7 @@ def test_a_task_that_fails_is_not_waited_for(stage_on):
 def test_worker_startup_failure_shows_its_output(stage_on):
     session = stage_on(tasks="import no_such_module\n")
     with pytest.raises(TutorialError) as caught:
-        session.worker("web")
+        session.ensure_worker("web")
     assert caught.value.code == "TUTOR-012"
     assert "no_such_module" in caught.value.message
 
@@ -83,7 +83,7 @@ def test_retry_step_fails_if_the_task_is_not_retried(stage_on):
         '[pools.web]\nqueues = ["default"]\nexecutor = "solo"\n'
     )
     asked = iter(range(100))
-    session.roles = TaskRoles(
+    session.roles = TutorialTasks(
         light=session.roles.light,
         heavy=session.roles.heavy,
         flaky=session.roles.light,

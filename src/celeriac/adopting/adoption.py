@@ -227,11 +227,11 @@ def adopt_project(
     launched = [line for line in lines if line.launcher]
 
     def draft_and_snapshot(pins: Mapping[str, Any]) -> tuple[str, Snapshot]:
-        beats = int(_has_beat(before, lines))
+        beats = int(_project_uses_beat(before, lines))
         text = render_plan_toml(
             before, place.path, pools, pins, beats=beats, imports=request.includes, environ=variables
         )
-        return text, _snapshot_with_plan(text, place.root, request, before, timeout_s)
+        return text, _take_snapshot_with_plan(text, place.root, request, before, timeout_s)
 
     _, unpinned = draft_and_snapshot({})
     pins = settings_to_pin(
@@ -241,7 +241,7 @@ def adopt_project(
         name: value for name, value in _settings_from_options(lines).items() if name not in before.own
     }
     text, after = draft_and_snapshot(pins | from_options)
-    sender_line, sender_file = _sender_setup_statement(before, is_launched=bool(launched))
+    sender_line, sender_file = _plan_setup_code_for_senders(before, is_launched=bool(launched))
     return AdoptionResult(
         text=text,
         folder=place.root,
@@ -252,7 +252,7 @@ def adopt_project(
         tasks=len(before.tasks),
         schedules=len(before.schedules),
         differences=[
-            *_launcher_differences(before, launched, app_path),
+            *_find_launcher_differences(before, launched, app_path),
             *(
                 difference
                 for difference in snapshot_differences(before, after, place.root)
@@ -299,7 +299,7 @@ def _broker_and_result_urls(snapshot: Snapshot) -> list[tuple[str, str]]:
     return [("CELERY_BROKER_URL", snapshot.broker), ("CELERY_RESULT_BACKEND", snapshot.results)]
 
 
-def _launcher_differences(
+def _find_launcher_differences(
     snapshot: Snapshot, launched: Sequence[CommandLine], app_path: str | None
 ) -> list[Difference]:
     """Return a difference for each launcher, unless `-A` names a module of the project that can replace it."""
@@ -314,7 +314,7 @@ def _is_in_site_packages(snapshot: Snapshot) -> bool:
     return snapshot.file is not None and "site-packages" in Path(snapshot.file).parts
 
 
-def _sender_setup_statement(snapshot: Snapshot, *, is_launched: bool) -> tuple[str | None, str | None]:
+def _plan_setup_code_for_senders(snapshot: Snapshot, *, is_launched: bool) -> tuple[str | None, str | None]:
     """Return the statement that applies the plan in senders, and the project's file to add it to."""
     if snapshot.has_plan:
         return None, None
@@ -355,7 +355,7 @@ def _require_known_broker(snapshot: Snapshot, place: AppLocation) -> None:
     )
 
 
-def _snapshot_with_plan(
+def _take_snapshot_with_plan(
     text: str, root: Path, request: SnapshotRequest, before: Snapshot, timeout_s: float
 ) -> Snapshot:
     # Plans never contain passwords. If the project's code has one in a URL, pass that URL in the environment.
@@ -371,6 +371,6 @@ def _snapshot_with_plan(
         return snapshot_app_in_subprocess(root, with_plan, environ=environ, deadline_s=timeout_s)
 
 
-def _has_beat(snapshot: Snapshot, lines: list[CommandLine]) -> bool:
+def _project_uses_beat(snapshot: Snapshot, lines: list[CommandLine]) -> bool:
     is_started = any(line.kind == "beat" or "beat" in line.options for line in lines)
     return is_started or bool(snapshot.schedules) or snapshot.has_database_schedules

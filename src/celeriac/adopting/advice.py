@@ -46,20 +46,20 @@ def collect_advice(
 ) -> list[Advice]:
     """Return the suggested improvements, most important first."""
     return [
-        *_launcher_advice(snapshot, lines),
-        *_import_advice(snapshot),
+        *_advice_on_launcher_programs(snapshot, lines),
+        *_advice_on_import_problems(snapshot),
         *_broken_setting_advice(snapshot),
-        *_safety_advice(snapshot),
+        *_advice_on_unsafe_settings(snapshot),
         *_time_limit_advice(snapshot, pools),
-        *_redis_advice(snapshot, pins),
-        *_worker_advice(lines, pools),
-        *_kept_setting_advice(
+        *_advice_on_redis_broker(snapshot, pins),
+        *_advice_on_worker_options(lines, pools),
+        *_advice_on_pinned_settings(
             pins, has_beat=bool(snapshot.schedules) or any(line.kind == "beat" for line in lines)
         ),
     ]
 
 
-def _launcher_advice(snapshot: Snapshot, lines: Sequence[CommandLine]) -> Iterator[Advice]:
+def _advice_on_launcher_programs(snapshot: Snapshot, lines: Sequence[CommandLine]) -> Iterator[Advice]:
     launchers = {line.launcher: line.at for line in reversed(lines) if line.launcher}
     if snapshot.has_celery_command and not launchers:
         launchers["the `celery` management command"] = "INSTALLED_APPS"
@@ -72,7 +72,7 @@ def _launcher_advice(snapshot: Snapshot, lines: Sequence[CommandLine]) -> Iterat
         )
 
 
-def _import_advice(snapshot: Snapshot) -> Iterator[Advice]:
+def _advice_on_import_problems(snapshot: Snapshot) -> Iterator[Advice]:
     if snapshot.unimported:
         yield make_advice(
             "ADOPT-105",
@@ -124,7 +124,7 @@ def _broken_setting_advice(snapshot: Snapshot) -> Iterator[Advice]:
             )
 
 
-def _safety_advice(snapshot: Snapshot) -> Iterator[Advice]:
+def _advice_on_unsafe_settings(snapshot: Snapshot) -> Iterator[Advice]:
     settings = snapshot.settings
     unsafe = {"pickle", "application/x-python-serialize", "yaml"} & set(
         map(str, settings["accept_content"] or ())
@@ -178,7 +178,7 @@ def _time_limit_advice(snapshot: Snapshot, pools: Sequence[PoolDraft]) -> Iterat
         )
 
 
-def _redis_advice(snapshot: Snapshot, pins: Mapping[str, Any]) -> Iterator[Advice]:
+def _advice_on_redis_broker(snapshot: Snapshot, pins: Mapping[str, Any]) -> Iterator[Advice]:
     if not uses_redis_broker(snapshot):
         return
     if "broker_transport" not in {*pins, *snapshot.own}:
@@ -212,7 +212,7 @@ def _redis_advice(snapshot: Snapshot, pins: Mapping[str, Any]) -> Iterator[Advic
         )
 
 
-def _worker_advice(lines: Sequence[CommandLine], pools: Sequence[PoolDraft]) -> Iterator[Advice]:
+def _advice_on_worker_options(lines: Sequence[CommandLine], pools: Sequence[PoolDraft]) -> Iterator[Advice]:
     for pool in pools:
         if pool.values.get("replicas") == "0":
             yield make_advice(
@@ -252,7 +252,7 @@ def _worker_advice(lines: Sequence[CommandLine], pools: Sequence[PoolDraft]) -> 
             )
 
 
-def _kept_setting_advice(pins: Mapping[str, Any], *, has_beat: bool) -> Iterator[Advice]:
+def _advice_on_pinned_settings(pins: Mapping[str, Any], *, has_beat: bool) -> Iterator[Advice]:
     why = {setting.name: setting.why for setting in SETTINGS}
     if "broker_transport" in pins:
         yield make_advice(

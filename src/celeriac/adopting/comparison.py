@@ -60,11 +60,13 @@ def settings_to_pin(before: Snapshot, after: Snapshot, *, has_pool_limits: bool)
             into each message.
     """
     pins = {
-        difference.what: _effective_value(before, difference.what)
+        difference.what: _effective_setting_value(before, difference.what)
         for difference in _setting_differences(before, after)
         if difference.what not in before.own
-        and _effective_value(before, difference.what) is not None
-        and not _is_same_value(difference.what, _effective_value(before, difference.what), difference.after)
+        and _effective_setting_value(before, difference.what) is not None
+        and not _is_same_value(
+            difference.what, _effective_setting_value(before, difference.what), difference.after
+        )
     }
     if before.settings.get(_NO_LIMIT) is None and not has_pool_limits:
         pins[_NO_LIMIT] = 0
@@ -90,8 +92,10 @@ def uses_kombu_redis(snapshot: Snapshot) -> bool:
     )
 
 
-def queue_order(snapshot: Snapshot) -> str | None:
-    """Return the `queue_order` that pools need to keep kombu's default, or None if the app's own order applies."""
+def queue_order_to_preserve(snapshot: Snapshot) -> str | None:
+    """Return the `queue_order_to_preserve` that pools need to keep kombu's default, or None if the app's own
+    order applies.
+    """
     is_default = uses_kombu_redis(snapshot) and "queue_order_strategy" not in _transport_options(snapshot)
     return "round_robin" if is_default else None
 
@@ -127,7 +131,9 @@ def snapshot_differences(before: Snapshot, after: Snapshot, root: Path) -> list[
     found = [
         difference
         for difference in _setting_differences(before, after)
-        if not _is_same_value(difference.what, _effective_value(before, difference.what), difference.after)
+        if not _is_same_value(
+            difference.what, _effective_setting_value(before, difference.what), difference.after
+        )
     ]
     found += [
         Difference(what=what, before=old_value, after=other)
@@ -170,7 +176,7 @@ def _setting_differences(before: Snapshot, after: Snapshot) -> list[Difference]:
     ]
 
 
-def _effective_value(before: Snapshot, name: str) -> Any:
+def _effective_setting_value(before: Snapshot, name: str) -> Any:
     """Return the effective value of a setting without the plan, resolving None to its fallback."""
     value = before.settings.get(name)
     if value is None and name in _MEANWHILE:

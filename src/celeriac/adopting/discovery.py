@@ -64,7 +64,7 @@ def find_celery_command_lines(folder: Path) -> list[CommandLine]:
     for path, text in _read_files(_find_scripts(folder)):
         if "celery" not in text:
             continue
-        services = _compose_services(text) if path.suffix in (".yml", ".yaml") else []
+        services = _read_compose_services(text) if path.suffix in (".yml", ".yaml") else []
         for number, line, replicas in services or _join_continued_lines(text):
             for command in _parse_commands(line, f"{path.relative_to(folder)}:{number}", replicas):
                 options = (*command.options.items(), *command.unknown.items())
@@ -88,7 +88,7 @@ def _join_continued_lines(text: str) -> Iterator[tuple[int, str, None]]:
         yield begun, "  ".join(parts), None
 
 
-def _compose_services(text: str) -> list[tuple[int, str, str | None]]:
+def _read_compose_services(text: str) -> list[tuple[int, str, str | None]]:
     """Return the line number, command and replicas of each service in a Compose file, or [] for other YAML."""
     found: list[tuple[int, str, str | None]] = []
     try:
@@ -139,14 +139,14 @@ def _find_scripts(folder: Path) -> Iterator[Path]:
 
 def _parse_commands(line: str, at: str, replicas: str | None) -> Iterator[CommandLine]:
     for prefix, words in find_celery_commands(line):
-        position = _subcommand_position(words)
+        position = _find_celery_subcommand_index(words)
         if position is None:
             continue
         kind, before, after = words[position], words[:position], words[position + 1 :]
         options = _parse_options(after, kind)
         unknown = {name: value for name, value in options.items() if _VARIABLE.search(value or name)}
         known = {name: value for name, value in options.items() if name not in unknown}
-        app = _option_value(before, "-A", "--app") or _option_value(after, "-A", "--app")
+        app = _find_cli_option_value(before, "-A", "--app") or _find_cli_option_value(after, "-A", "--app")
         app = None if app is None or _VARIABLE.search(app) else expand_variable_defaults(app)
         launcher = find_launcher(prefix)
         yield CommandLine(
@@ -154,7 +154,7 @@ def _parse_commands(line: str, at: str, replicas: str | None) -> Iterator[Comman
         )
 
 
-def _subcommand_position(words: list[str]) -> int | None:
+def _find_celery_subcommand_index(words: list[str]) -> int | None:
     """Return the index of the subcommand, or None if it is neither `worker` nor `beat`."""
     for index, word in enumerate(words):
         is_value = index > 0 and words[index - 1] in _GLOBAL_OPTIONS
@@ -189,7 +189,7 @@ def expand_variable_defaults(text: str) -> str:
     return _DEFAULT.sub(r"\2", text)
 
 
-def _option_value(words: list[str], short: str, long: str) -> str | None:
+def _find_cli_option_value(words: list[str], short: str, long: str) -> str | None:
     for at, word in enumerate(words):
         if word.startswith(f"{long}="):
             return word.partition("=")[2]
@@ -221,12 +221,12 @@ def find_app_location(folder: Path, named: str | None, lines: Sequence[CommandLi
         AdoptError: ADOPT-001 if no app is found, or ADOPT-002 if there are several.
     """
     if named is not None:
-        return AppLocation(root=_import_root(folder, named) or folder, path=named, at="-A")
+        return AppLocation(root=_find_import_root(folder, named) or folder, path=named, at="-A")
     by_lines: dict[str, AppLocation] = {}
     for line in lines:
         if line.app is None:
             continue
-        root = _import_root(folder, line.app) or (folder if _is_package_installed(line.app) else None)
+        root = _find_import_root(folder, line.app) or (folder if _is_package_installed(line.app) else None)
         if root is not None:
             by_lines.setdefault(line.app, AppLocation(root=root, path=line.app, at=line.at))
     found = list(by_lines.values()) or list(find_created_apps(folder))
@@ -264,7 +264,7 @@ def _is_package_installed(app_path: str) -> bool:
     return package.isidentifier() and find_spec(package) is not None
 
 
-def _import_root(folder: Path, app_path: str) -> Path | None:
+def _find_import_root(folder: Path, app_path: str) -> Path | None:
     """Return the nearest directory from which the app's module can be imported."""
     module = app_path.partition(":")[0].split(".")
     if not all(module):

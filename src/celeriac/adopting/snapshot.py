@@ -114,7 +114,7 @@ def intercept_network_connections(*, allow: bool) -> list[str]:
     """Return a list to which each attempted connection is added. Unless `allow` is set, the attempts fail."""
     attempts: list[str] = []
 
-    def audit(event: str, arguments: tuple[Any, ...]) -> None:
+    def on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
         if event in _NETWORK_EVENTS:
             address = str(arguments[1] if event == "socket.connect" else arguments[:2])
             if address not in attempts:
@@ -122,7 +122,7 @@ def intercept_network_connections(*, allow: bool) -> list[str]:
             if not allow:
                 raise ConnectionRefusedError(111, "celeriac adopt blocks connections during the import")
 
-    sys.addaudithook(audit)
+    sys.addaudithook(on_audit_event)
     return attempts
 
 

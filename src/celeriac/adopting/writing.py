@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from celeriac.adopting.comparison import queue_order
+from celeriac.adopting.comparison import queue_order_to_preserve
 from celeriac.adopting.discovery import CommandLine, expand_variable_defaults
 from celeriac.adopting.snapshot import Snapshot
 from celeriac.errors import redacted
@@ -83,7 +83,7 @@ def draft_pools(snapshot: Snapshot, lines: Sequence[CommandLine]) -> list[PoolDr
             )
         )
     drafts = [
-        _with_time_limit(draft) if _must_disable_time_limit(draft, drafts, snapshot) else draft
+        _with_unlimited_run_time(draft) if _must_disable_time_limit(draft, drafts, snapshot) else draft
         for draft in drafts
     ]
     if not drafts:
@@ -106,7 +106,7 @@ def draft_pools(snapshot: Snapshot, lines: Sequence[CommandLine]) -> list[PoolDr
                 at="no worker command was found for these queues",
             )
         )
-    if order := queue_order(snapshot):
+    if order := queue_order_to_preserve(snapshot):
         for draft in drafts:
             if len(draft.queues) > 1:
                 draft.values["queue_order"] = json.dumps(order)
@@ -229,7 +229,7 @@ def _must_disable_time_limit(draft: PoolDraft, drafts: Sequence[PoolDraft], snap
     return has_none and any("time_limit" in other.values for other in drafts)
 
 
-def _with_time_limit(draft: PoolDraft) -> PoolDraft:
+def _with_unlimited_run_time(draft: PoolDraft) -> PoolDraft:
     return msgspec.structs.replace(draft, values={**draft.values, "time_limit": '"3650d"'})
 
 

@@ -46,7 +46,7 @@ class Autoscaler(CeleryAutoscaler):
         """Scale according to the latest sample. Calls for an incoming message (`req`) are ignored."""
         if req is None:
             self._watcher.start()
-            self._scale()
+            self._apply_scaling_decision()
             self._match_prefetch_to_pool_size()
 
     def update(self, max: int | None = None, min: int | None = None) -> tuple[int, int]:  # noqa: A002
@@ -68,7 +68,7 @@ class Autoscaler(CeleryAutoscaler):
         self._watcher.stop()
         super().stop()
 
-    def _scale(self) -> None:
+    def _apply_scaling_decision(self) -> None:
         seen = self._watcher.latest_snapshot()
         if seen is None or seen.at == self._acted_on:
             return

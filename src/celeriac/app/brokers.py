@@ -11,7 +11,7 @@ from typing import Any
 from celery import Celery, signals
 
 from celeriac.app import choice as choices
-from celeriac.app.choice import BrokerSelection, new_selection
+from celeriac.app.choice import BrokerSelection, new_broker_selection
 from celeriac.errors import AppError, redacted
 from celeriac.events import emit
 from celeriac.plan import Plan
@@ -49,12 +49,14 @@ def select_broker(
     if key not in _made:
         override = (os.environ if environ is None else environ).get(VARIABLE)
         if hold:
-            _made[key] = _hold_selection(plan, key[0], override, try_url)
+            _made[key] = _select_and_lock_broker(plan, key[0], override, try_url)
         elif override:
             _made[key] = _explicit_broker_choice(override)
         else:
-            _made[key] = choices.active_selection(key[0]) or _select_first_reachable(plan, None, try_url)
-            _warn_of_other_selection(plan, _made[key])
+            _made[key] = choices.active_broker_selection(key[0]) or _select_first_reachable(
+                plan, None, try_url
+            )
+            _warn_if_running_processes_use_other_broker(plan, _made[key])
     selection = _made[key]
     broker = selection.find_selected_broker(plan.brokers)
     if broker is None:
@@ -70,17 +72,19 @@ def select_broker(
 
 
 def _explicit_broker_choice(broker: str) -> BrokerSelection:
-    return new_selection(broker, f"{VARIABLE} says so")
+    return new_broker_selection(broker, f"{VARIABLE} says so")
 
 
-def _hold_selection(plan: Plan, folder: Path, override: str | None, try_url: Probe | None) -> BrokerSelection:
+def _select_and_lock_broker(
+    plan: Plan, folder: Path, override: str | None, try_url: Probe | None
+) -> BrokerSelection:
     try:
-        held = choices.hold_selection(
+        held = choices.lock_broker_selection(
             folder,
             lambda: (
                 _explicit_broker_choice(override)
                 if override
-                else _select_first_reachable(plan, choices.last_selection(folder), try_url)
+                else _select_first_reachable(plan, choices.last_broker_selection(folder), try_url)
             ),
         )
     except OSError as error:
@@ -126,7 +130,7 @@ def _select_first_reachable(
         if reason is None:
             place = f"{number} of {len(plan.brokers)}"
             because = f"{place}; {'; '.join(refused)}" if refused else f"{place}, it answers"
-            selection = new_selection(url, because)
+            selection = new_broker_selection(url, because)
             emit(
                 "app",
                 "broker.fell_back" if refused else "broker.chosen",
@@ -146,23 +150,23 @@ def _select_first_reachable(
     )
 
 
-def _warn_of_other_selection(plan: Plan, selection: BrokerSelection) -> None:
+def _warn_if_running_processes_use_other_broker(plan: Plan, selection: BrokerSelection) -> None:
     """Warn before a task is sent if the project's running processes use another broker."""
     folder = plan.state_folder.absolute()
     checked_at = time.monotonic()
     reported: set[str] = set()
 
-    def check_selection(**_: object) -> None:
+    def compare_broker_selections(**_: object) -> None:
         nonlocal checked_at
         if time.monotonic() - checked_at < _CHECK_INTERVAL_S:
             return
         checked_at = time.monotonic()
-        theirs = choices.active_selection(folder)
+        theirs = choices.active_broker_selection(folder)
         if theirs is not None and theirs.broker not in (selection.broker, *reported):
             reported.add(theirs.broker)
             emit("app", "broker.differs", broker=selection.broker, theirs=theirs.broker, pid=theirs.pid)
 
-    signals.before_task_publish.connect(check_selection, weak=False)
+    signals.before_task_publish.connect(compare_broker_selections, weak=False)
 
 
 def broker_unreachable_reason(

@@ -44,7 +44,7 @@ class BrokerSelection(msgspec.Struct, frozen=True, kw_only=True):
         return next((url for url in brokers if redacted(url) == self.broker), None)
 
 
-def new_selection(broker: str, because: str) -> BrokerSelection:
+def new_broker_selection(broker: str, because: str) -> BrokerSelection:
     """Write down a choice made now, by this process."""
     return BrokerSelection(broker=redacted(broker), because=because, since=time.time(), pid=os.getpid())
 
@@ -53,7 +53,7 @@ def new_selection(broker: str, because: str) -> BrokerSelection:
 _held: dict[Path, int] = {}
 
 
-def active_selection(folder: Path) -> BrokerSelection | None:
+def active_broker_selection(folder: Path) -> BrokerSelection | None:
     """Return the choice that running processes of the project work on; None if there are none.
 
     folder: the project's `.celeriac/`. Waits while somebody is choosing.
@@ -67,10 +67,10 @@ def active_selection(folder: Path) -> BrokerSelection | None:
         deadline = time.monotonic() + _CHOOSING_S
         while not lock_file(descriptor, shared=True) and time.monotonic() < deadline:
             time.sleep(_LOOK_AGAIN_S)
-        return last_selection(folder)
+        return last_broker_selection(folder)
 
 
-def last_selection(folder: Path) -> BrokerSelection | None:
+def last_broker_selection(folder: Path) -> BrokerSelection | None:
     """Return the choice that was made last, in force or not."""
     try:
         return msgspec.json.decode((folder / FILE).read_bytes(), type=BrokerSelection)
@@ -78,7 +78,7 @@ def last_selection(folder: Path) -> BrokerSelection | None:
         return None
 
 
-def hold_selection(folder: Path, choose: Callable[[], BrokerSelection]) -> BrokerSelection:
+def lock_broker_selection(folder: Path, choose: Callable[[], BrokerSelection]) -> BrokerSelection:
     """Hold the choice in force until this process ends; where there is none, `choose` it.
 
     Raises: what `choose` raises; nothing is held then. OSError if the folder cannot be written.
@@ -90,15 +90,15 @@ def hold_selection(folder: Path, choose: Callable[[], BrokerSelection]) -> Broke
     try:
         for _ in range(_LOOKS):
             if lock_file(descriptor):
-                _write_selection(folder, choose())
+                _write_selection_file(folder, choose())
                 break
             time.sleep(_LOOK_AGAIN_S)
         # Nobody can have chosen otherwise between the two locks unless everybody here now takes that choice.
         lock_file(descriptor, shared=True, waits=True)
-        choice = last_selection(folder)
+        choice = last_broker_selection(folder)
         if choice is None:  # somebody has removed the file under us
             choice = choose()
-            _write_selection(folder, choice)
+            _write_selection_file(folder, choice)
     except BaseException:
         os.close(descriptor)
         _held.pop(folder, None)
@@ -107,7 +107,7 @@ def hold_selection(folder: Path, choose: Callable[[], BrokerSelection]) -> Broke
     return choice
 
 
-def _write_selection(folder: Path, choice: BrokerSelection) -> None:
+def _write_selection_file(folder: Path, choice: BrokerSelection) -> None:
     private_files.replace_file(folder / FILE, msgspec.json.encode(choice))
 
 

@@ -52,7 +52,7 @@ from celeriac.plan.effective import register_settings
 from celeriac.publish.amqp import AMQP, drain_spool_in_workers
 from celeriac.publish.shared import SharedPublisher
 from celeriac.runtime import POLICIES_SETTING, Runtime, attach_runtime, plan_with_only_policies, runtime_of
-from celeriac.security import install_guard
+from celeriac.security import install_message_guard
 from celeriac.tasks.policy import (
     apply_policies,
     apply_policy_to_bound_tasks,
@@ -181,7 +181,7 @@ def _resolve_plan(plan: Plan | Path | str | None) -> Plan:
 def _prepare_flow_control(sender: Any, **_: Any) -> None:
     gate = getattr(getattr(sender.app, "celeriac", None), "gate", None)
     if isinstance(gate, FlowControl):
-        gate.prepare()
+        gate.preload_store_driver()
 
 
 def _enable_transactional_sending(app: Celery) -> None:
@@ -189,7 +189,7 @@ def _enable_transactional_sending(app: Celery) -> None:
     symbol_by_name("celeriac.publish.outbox.relay:relay_outbox_in_workers")(app)
 
 
-def _prepare_worker(**kwargs: Any) -> None:
+def _prepare_worker_on_init(**kwargs: Any) -> None:
     # Only workers import the executors.
     symbol_by_name("celeriac.pools.startup:prepare_worker")(**kwargs)
 
@@ -238,7 +238,7 @@ def _install_runtime(app: Celery, plan: Plan) -> Celery:
     signals.worker_init.connect(select_consumer_class, weak=False, dispatch_uid="celeriac.app.factory")
     signals.worker_init.connect(_prepare_live_inspection, weak=False, dispatch_uid="celeriac.app.live")
     signals.worker_init.connect(_prepare_flow_control, weak=False, dispatch_uid="celeriac.app.flow")
-    signals.worker_init.connect(_prepare_worker, weak=False, dispatch_uid="celeriac.app.startup")
+    signals.worker_init.connect(_prepare_worker_on_init, weak=False, dispatch_uid="celeriac.app.startup")
     install_pause_watcher(app)
     install_sweeper(app)
     app.steps["worker"].add("celeriac.app.pending.predecessors:PredecessorStep")
@@ -246,20 +246,20 @@ def _install_runtime(app: Celery, plan: Plan) -> Celery:
         enable_task_events(app)
 
     # Celery reads the team's own configuration at first use, perhaps long after this; what it says is known only then.
-    def complete(**_: Any) -> None:
+    def complete_configuration(**_: Any) -> None:
         _finish_configuration(app, plan)
         apply_policy_to_new_tasks(app)
 
-    def register(**_: Any) -> None:
+    def on_app_finalized(**_: Any) -> None:
         apply_policies(app)
 
     events: Any = app
-    events.on_after_configure.connect(complete, weak=False)
-    events.on_after_finalize.connect(register, weak=False)
+    events.on_after_configure.connect(complete_configuration, weak=False)
+    events.on_after_finalize.connect(on_app_finalized, weak=False)
     if app.configured:
-        complete()
+        complete_configuration()
     if app.finalized:
-        register()
+        on_app_finalized()
         _warn_of_tasks_bound_before_adoption(app)
     return app
 
@@ -401,7 +401,7 @@ def enable_security(app: Any, plan: Plan) -> None:
         own = getattr(app.tasks.get(name), "policy", None)
         return own if isinstance(own, Policy) else policy_for(plan, name)
 
-    install_guard(app, plan, policy_of)
+    install_message_guard(app, plan, policy_of)
 
 
 class Router:
@@ -414,9 +414,9 @@ class Router:
         self, name: str, args: Any, kwargs: Any, options: dict[str, Any], task: Any = None, **_: Any
     ) -> dict[str, Any] | None:
         """Return the queue and priority of a task; None leaves it to the next router, or the default queue."""
-        return self.by_task(name, task)
+        return self.route_from_policy(name, task)
 
-    def by_task(self, name: str, task: Any) -> dict[str, Any] | None:
+    def route_from_policy(self, name: str, task: Any) -> dict[str, Any] | None:
         """Return the route for a task. It depends only on the task's name and policy, not on its arguments."""
         declared = getattr(task, "policy", None)
         policy = merge_policy(self._plan, name, declared if isinstance(declared, Policy) else None)

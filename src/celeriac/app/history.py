@@ -34,7 +34,10 @@ def recording_history(plan: Plan, app: Celery) -> Iterator[Callable[[], object]]
         threads = [
             threading.Thread(target=recorder.run, args=(is_listening.set,), name="runs", daemon=True),
             threading.Thread(
-                target=_sample_depths, args=(plan, app, stats, is_stopping), name="depths", daemon=True
+                target=_record_queue_depths_periodically,
+                args=(plan, app, stats, is_stopping),
+                name="depths",
+                daemon=True,
             ),
         ]
         for thread in threads:
@@ -48,7 +51,9 @@ def recording_history(plan: Plan, app: Celery) -> Iterator[Callable[[], object]]
                 thread.join(_TIMEOUT_S)
 
 
-def _sample_depths(plan: Plan, app: Celery, stats: StatsStore, is_stopping: threading.Event) -> None:
+def _record_queue_depths_periodically(
+    plan: Plan, app: Celery, stats: StatsStore, is_stopping: threading.Event
+) -> None:
     while not is_stopping.is_set():
         try:
             with PendingTasks(plan, lambda: app) as pending:

@@ -54,7 +54,7 @@ class QueueWatcher:
         self._latest: QueueSnapshot | None = None
         self._loop = BackgroundLoop(
             "queue watcher",
-            self._refresh,
+            self._poll_queues,
             LOOK_EVERY_S,
             first_delay_s=LOOK_EVERY_S,
             on_error=lambda error: emit(
@@ -76,7 +76,7 @@ class QueueWatcher:
         latest = self._latest
         return latest if latest is not None and time.monotonic() - latest.at <= STALE_S else None
 
-    def _refresh(self) -> None:
+    def _poll_queues(self) -> None:
         plan = runtime_of(self._app).plan
         if self._admin is None:
             self._admin = open_admin(BrokerSettings.from_app(self._app, plan))

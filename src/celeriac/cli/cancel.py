@@ -85,7 +85,7 @@ def cancel_command(
         return 1 if cancelled.ended or cancelled.unknown else 0
     choice = cancelling.task_filter(task=task, older_than=older_than, newer_than=newer_than)
     if dry_run or not yes:
-        matches = cancelling.find_matching(app, choice, queue, running=running)
+        matches = cancelling.find_cancellable_tasks(app, choice, queue, running=running)
         _print_warnings(matches.unseen)
         if dry_run and as_json:
             print_json({"dry_run": True, "tasks": matches.ids, "unseen": matches.unseen})

@@ -43,11 +43,11 @@ def complete_pool_names(ctx: click.Context, param: click.Parameter, incomplete: 
 def complete_task_names(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
     """Complete the task names in the plan's schedules and policies. Importing the app would be too slow."""
 
-    def named(plan: Plan) -> Iterable[str]:
+    def task_names_in_plan(plan: Plan) -> Iterable[str]:
         exact = (name for name in plan.tasks if "*" not in name and "?" not in name and "[" not in name)
         return {*exact, *(schedule.task for schedule in plan.schedules.values())}
 
-    return _matching_names(incomplete, ctx, named)
+    return _matching_names(incomplete, ctx, task_names_in_plan)
 
 
 def complete_queue_names(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:

@@ -45,7 +45,7 @@ def console_command(project: Project, address: str | None) -> None:
     listener = open_listening_socket(*parts, is_asked_for=address is not None or plan.console is not None)
     host, port = f"[{parts[0]}]" if ":" in parts[0] else parts[0], listener.getsockname()[1]
 
-    def ready() -> None:
+    def on_ready() -> None:
         taken = f" ({parts[1]} is in use)" if port != parts[1] else ""
         echo(f"console: http://{host}:{port}{taken}")
         notify_ready()
@@ -55,4 +55,4 @@ def console_command(project: Project, address: str | None) -> None:
             # Without a plan there is no recorder process.
             wait_until_listening = stack.enter_context(recording_history(plan, project.app()))
             wait_until_listening()
-        serve(asgi(plan, project.app), listener, ready)
+        serve(asgi(plan, project.app), listener, on_ready)

@@ -230,12 +230,12 @@ class Project:
 
 
 def _make_option_callback(field: str) -> Callable[[click.Context, click.Parameter, Any], None]:
-    def keep(ctx: click.Context, _param: click.Parameter, value: Any) -> None:
+    def store_option_value(ctx: click.Context, _param: click.Parameter, value: Any) -> None:
         project = ctx.find_root().ensure_object(Project)
         if value is not None:
             setattr(project, field, value)
 
-    return keep
+    return store_option_value
 
 
 def _load_env_file(_ctx: click.Context, _param: click.Parameter, path: Path | None) -> None:
@@ -253,7 +253,7 @@ def project_options(*, environment: bool = False) -> Callable[[F], F]:
         variable never wins over what was typed.
     """
 
-    def add(function: F) -> F:
+    def add_options(function: F) -> F:
         function = click.option(
             "--env-file",
             type=click.Path(dir_okay=False, path_type=Path),
@@ -302,30 +302,30 @@ def project_options(*, environment: bool = False) -> Callable[[F], F]:
             )(function)
         return function
 
-    return add
+    return add_options
 
 
 def pass_project(function: F) -> F:
     """Add the options of `project_options` to a command, and pass it the Project as its first argument."""
 
-    def with_project(*args: Any, **kwargs: Any) -> Any:
+    def call_with_project(*args: Any, **kwargs: Any) -> Any:
         ctx = click.get_current_context()
         return ctx.invoke(function, ctx.find_root().ensure_object(Project), *args, **kwargs)
 
-    wrapped: Any = update_wrapper(with_project, function)
+    wrapped: Any = update_wrapper(call_with_project, function)
     return project_options()(wrapped)
 
 
 def pass_observing_project(function: F) -> F:
     """Like `pass_project`, for a command that can also observe a broker without a plan or an app."""
 
-    def with_broker(
+    def call_with_broker_options(
         project: Project, *args: Any, broker: str | None, broker_option: Any, **kwargs: Any
     ) -> Any:
         project.can_observe, project.broker_url, project.broker_options = True, broker, broker_option
         return function(project, *args, **kwargs)
 
-    wrapped: Any = update_wrapper(with_broker, function)
+    wrapped: Any = update_wrapper(call_with_broker_options, function)
     wrapped = click.option(
         "--broker-option",
         multiple=True,

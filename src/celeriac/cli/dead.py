@@ -18,7 +18,7 @@ from celeriac.cli.letters import (
     add_state_option,
     edit_interactively,
     filter_from_options,
-    open_letters,
+    open_dead_letter_service,
     print_letter,
     print_letters,
     select_letter_ids,
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 def list_(project: Project, limit: int, as_json: bool, **options: Any) -> None:
     """List dead letters, newest first."""
     criteria = filter_from_options(**options)
-    with open_letters(project) as letters:
+    with open_dead_letter_service(project) as letters:
         page = letters.page(criteria, limit)
         if as_json:
             print_json([letters.document(letter) for letter in page])
@@ -77,7 +77,7 @@ def count(project: Project, as_json: bool, **options: Any) -> None:
     """Count dead letters by state, reason, task and queue."""
     import time
 
-    with open_letters(project) as letters:
+    with open_dead_letter_service(project) as letters:
         counts = letters.counts(filter_from_options(**options))
     if as_json:
         print_json(counts)
@@ -108,7 +108,7 @@ def count(project: Project, as_json: bool, **options: Any) -> None:
 @pass_project
 def show(project: Project, letter_id: str, as_json: bool) -> None:
     """Show a dead letter's arguments, traceback and history."""
-    with open_letters(project) as letters:
+    with open_dead_letter_service(project) as letters:
         view = letters.show(letters.resolve(letter_id))
         if as_json:
             extra = {"unreadable": view.unreadable, "children": list(view.children)}
@@ -133,7 +133,7 @@ def export(project: Project, output: Path | None, **options: Any) -> None:
     Each line has all fields of one letter, newest first. The body is in base64, and is also decoded as "call" if
     possible.
     """
-    with open_letters(project) as letters:
+    with open_dead_letter_service(project) as letters:
         lines = (redaction.as_json(document) for document in letters.export(filter_from_options(**options)))
         if output is None:
             for line in lines:
@@ -199,7 +199,7 @@ def replay(
     Select letters by ID or with filters. Each letter is replayed only once. The task keeps its ID, so its chain, group
     or chord continues. The exit code is 1 if any letter could not be replayed.
     """
-    with open_letters(project) as letters:
+    with open_dead_letter_service(project) as letters:
         selected = select_letter_ids(
             letters, ids, options, everything=everything, states=("waiting", "replaying")
         )
@@ -237,7 +237,7 @@ def discard(
     Select letters by ID or with filters. You can still list them with --state discarded. The exit code is 1 if any
     letter could not be discarded.
     """
-    with open_letters(project) as letters:
+    with open_dead_letter_service(project) as letters:
         selected = select_letter_ids(letters, ids, options, everything=everything, states=("waiting",))
         if (
             not ids
@@ -272,7 +272,7 @@ def edit(
     is preserved.
     """
     change = edit_from_options(args_json, kwargs_json, values, task)
-    with open_letters(project, with_tasks=True) as letters:
+    with open_dead_letter_service(project, with_tasks=True) as letters:
         full_id = letters.resolve(letter_id)
         if change is None:
             with edit_interactively(letters, full_id) as manual_change:

@@ -64,17 +64,19 @@ def doctor_command(
         return _run_checklist(project, rules, as_json)
     wanted = select_rules(rules)
     problems = (
-        [] if project.declared.observing else _plan_problems(project, import_timeout_s or IMPORTS_WITHIN_S)
+        []
+        if project.declared.observing
+        else _find_plan_problems(project, import_timeout_s or IMPORTS_WITHIN_S)
     )
     broken = [problem for problem in problems if isinstance(problem, AppError)]
 
-    def load() -> Celery:
+    def load_app_with_timeout() -> Celery:
         if broken:
             raise broken[0]
         return project.app(with_tasks=True)
 
     plan = project.find_broker()
-    found = run_rules(plan, load, problems, wanted)
+    found = run_rules(plan, load_app_with_timeout, problems, wanted)
     # The fast paths of this process are irrelevant for an application that is only observed.
     fast_paths = {} if rules or plan.observing else fast_path_states()
     active = [name for name, reason in fast_paths.items() if reason is None]
@@ -112,7 +114,7 @@ def _run_checklist(project: Project, rules: Sequence[str], as_json: bool) -> int
     return 0
 
 
-def _plan_problems(project: Project, timeout_s: float) -> list[CeleriacError]:
+def _find_plan_problems(project: Project, timeout_s: float) -> list[CeleriacError]:
     """Return the errors of the plan and its app. Raise `PlanError` if the plan cannot be read at all."""
     from celeriac.cli.plan import find_problems
     from celeriac.plan import check
@@ -120,7 +122,7 @@ def _plan_problems(project: Project, timeout_s: float) -> list[CeleriacError]:
 
     plan = project.declared
     try:
-        with _time_limit(timeout_s):
+        with _interrupt_after_timeout(timeout_s):
             return find_problems(project, no_app=False)
     except _Overdue as overdue:
         # Connect with the plan's settings, instead of importing the app again for its own.
@@ -190,7 +192,7 @@ class _Overdue(BaseException):
 
 
 @contextmanager
-def _time_limit(seconds: float) -> Iterator[None]:
+def _interrupt_after_timeout(seconds: float) -> Iterator[None]:
     """Interrupt the block after a timeout. This only works in the main thread."""
     if threading.current_thread() is not threading.main_thread():
         yield

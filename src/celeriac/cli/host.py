@@ -42,7 +42,7 @@ def drain_command(project: Project, worker: str | None, within: str | None, fold
             raise CommandError(
                 "UP-051", str(error), at="--within", fix='use a duration such as "60s"'
             ) from error
-    home = folder or _project_folder(project)
+    home = folder or _find_project_folder(project)
     _require_no_supervisor(home)
     left = drain_local_workers(home, worker, span, lambda name: echo(f"{name}: asked to finish"))
     for name in left:
@@ -52,7 +52,7 @@ def drain_command(project: Project, worker: str | None, within: str | None, fold
     return 1 if left else 0
 
 
-def _project_folder(project: Project) -> Path:
+def _find_project_folder(project: Project) -> Path:
     from celeriac_probe.probe import nearest_project
 
     file = project.plan_file

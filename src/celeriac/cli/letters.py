@@ -90,7 +90,7 @@ def filter_from_options(state: str | None = None, **options: Any) -> LetterFilte
 
 
 @contextmanager
-def open_letters(project: Project, *, with_tasks: bool = False) -> Iterator[DeadLetterService]:
+def open_dead_letter_service(project: Project, *, with_tasks: bool = False) -> Iterator[DeadLetterService]:
     """Open a project's dead letters, after recording those that are still queued."""
     from celeriac.control.letters import DeadLetterService
 

@@ -164,7 +164,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
         return INTERRUPTED
     except CeleriacError as error:
         echo(str(error), err=True, fg="red" if sys.stderr.isatty() else None)
-        return exit_code(error)
+        return exit_code_for_error(error)
     except BrokenPipeError:
         # The reader of our output (head, less) has gone; whatever is still buffered has nowhere to go.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -188,7 +188,7 @@ def _to_coded_file_error(error: OSError) -> CommandError:
     return CommandError("UP-072", f"a file cannot be used: {error.strerror}", at=str(error.filename), fix=fix)
 
 
-def exit_code(error: CeleriacError) -> int:
+def exit_code_for_error(error: CeleriacError) -> int:
     """Return the process exit code for an error."""
     if isinstance(error, AlreadyRunning):
         return ALREADY_RUNNING

@@ -44,7 +44,7 @@ def pause_command(project: Project, what: Sequence[str], until: float | None, as
     from celeriac.control import pausing
 
     changed = pausing.pause(project.plan, project.app, what, until)
-    _print_changes("paused", "paused already", what, changed, as_json=as_json)
+    _print_pause_changes("paused", "paused already", what, changed, as_json=as_json)
 
 
 @click.command()
@@ -56,10 +56,10 @@ def resume_command(project: Project, what: Sequence[str], as_json: bool) -> None
     from celeriac.control import pausing
 
     changed = pausing.resume(project.plan, project.app, what)
-    _print_changes("resumed", "not paused", what, changed, as_json=as_json)
+    _print_pause_changes("resumed", "not paused", what, changed, as_json=as_json)
 
 
-def _print_changes(
+def _print_pause_changes(
     done: str, before: str, targets: Sequence[str], changed: Sequence[str], *, as_json: bool
 ) -> None:
     targets = list(dict.fromkeys(targets))

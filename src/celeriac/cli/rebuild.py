@@ -21,12 +21,12 @@ def rebuild_command(project: Project, queue: str, *, as_json: bool) -> None:
     """
     from celeriac.control import rebuilding
 
-    def report_wait(held: int) -> None:
+    def report_waiting_for_idle_queue(held: int) -> None:
         echo(f"waiting for workers to finish {format_count(held, 'task')} from this queue", err=True)
 
     with progress_reporter("moving") as advance:
         moved = rebuilding.rebuild_queue(
-            project.plan, project.app(with_tasks=True), queue, report_wait, advance
+            project.plan, project.app(with_tasks=True), queue, report_waiting_for_idle_queue, advance
         )
     if as_json:
         print_json({"queue": queue, "rebuilt": moved is not None, "moved": moved or 0})

@@ -56,7 +56,7 @@ def schedule_command() -> None:
 def list_(project: Project, names: Sequence[str], as_json: bool) -> None:
     """List schedules with their next run time and their counts of sent, missed and skipped runs."""
     with _open_schedules(project) as schedules:
-        reports, leader = schedules.reports(names), schedules.leader()
+        reports, leader = schedules.reports(names), schedules.leader_lease()
     if as_json:
         print_json({"leader": leader._asdict() if leader else None, "schedules": reports})
         return
@@ -113,7 +113,7 @@ def list_(project: Project, names: Sequence[str], as_json: bool) -> None:
 def next_(project: Project, names: Sequence[str], count: int, as_json: bool) -> None:
     """Show the next run times of schedules, each in its own time zone."""
     with _open_schedules(project) as schedules:
-        found = schedules.upcoming(names, count)
+        found = schedules.upcoming_runs(names, count)
     if as_json:
         print_json(
             [
@@ -147,7 +147,7 @@ def next_(project: Project, names: Sequence[str], count: int, as_json: bool) -> 
 def run(project: Project, name: str, force: bool, as_json: bool) -> None:
     """Send the task of the schedule NAME now, in addition to its scheduled runs."""
     with _open_schedules(project) as schedules:
-        task_id = schedules.run(name, force=force)
+        task_id = schedules.run_now(name, force=force)
     if as_json:
         print_json({"schedule": name, "task_id": task_id})
     else:
@@ -161,7 +161,7 @@ def run(project: Project, name: str, force: bool, as_json: bool) -> None:
 def skip(project: Project, name: str, as_json: bool) -> None:
     """Skip the next run of the schedule NAME. Repeat the command to skip more runs."""
     with _open_schedules(project) as schedules:
-        slot = schedules.skip(name)
+        slot = schedules.skip_next_run(name)
         (following,) = schedules.reports([name])
     if as_json:
         print_json({"schedule": name, "skipped": slot, "next_slot": following.next_slot})
@@ -185,7 +185,7 @@ def pause(project: Project, names: Sequence[str], until: float | None, as_json: 
     """
     with _open_schedules(project) as schedules:
         paused = schedules.pause(names, until)
-    _print_changes("paused", names, paused, as_json=as_json)
+    _print_schedule_changes("paused", names, paused, as_json=as_json)
 
 
 @schedule_command.command()
@@ -199,7 +199,7 @@ def resume(project: Project, names: Sequence[str], as_json: bool) -> None:
     """
     with _open_schedules(project) as schedules:
         resumed = schedules.resume(names)
-    _print_changes("resumed", names, resumed, as_json=as_json)
+    _print_schedule_changes("resumed", names, resumed, as_json=as_json)
 
 
 def _open_schedules(project: Project) -> AbstractContextManager[ScheduleService]:
@@ -208,7 +208,9 @@ def _open_schedules(project: Project) -> AbstractContextManager[ScheduleService]
     return open_schedules(project.app(with_tasks=True))
 
 
-def _print_changes(done: str, names: Sequence[str], changed: Sequence[str], *, as_json: bool) -> None:
+def _print_schedule_changes(
+    done: str, names: Sequence[str], changed: Sequence[str], *, as_json: bool
+) -> None:
     if as_json:
         print_json({done: changed, "unchanged": [name for name in names if name not in changed]})
         return

@@ -87,7 +87,7 @@ def send_command(
     if wait is not None:
         require_result_storage(app, task)
     try:
-        sent = send(
+        sent = send_task(
             app,
             task,
             [parse_json_or_text(text) for text in args],
@@ -132,7 +132,7 @@ def parse_kwargs(pairs: Sequence[str]) -> dict[str, Any]:
     return read
 
 
-def send(
+def send_task(
     app: Celery,
     task: str,
     args: list[Any],
@@ -213,7 +213,7 @@ def await_result(project: Project, sent: Any, timeout_s: float | None, *, as_jso
     try:
         outcome = sent.get(timeout=timeout_s, propagate=False)
     except TooLate:
-        return report_timeout(project, sent.id, as_json=as_json)
+        return print_timeout_explanation(project, sent.id, as_json=as_json)
     succeeded = sent.state == "SUCCESS"
     letter = None if succeeded or sent.state != "FAILURE" else find_dead_letter(project, sent.id)
     if as_json:
@@ -267,7 +267,7 @@ def find_dead_letter(project: Project, task_id: str) -> str | None:
         letters.close()
 
 
-def report_timeout(project: Project, task_id: str, *, as_json: bool) -> int:
+def print_timeout_explanation(project: Project, task_id: str, *, as_json: bool) -> int:
     """Return where a task is that did not end in time."""
     from celeriac.control.why import explain
 

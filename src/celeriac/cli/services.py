@@ -48,7 +48,7 @@ def recorder_command(project: Project) -> None:
         recording_history(plan, project.app()) as await_runs,
     ):
 
-        def ready() -> None:
+        def on_ready() -> None:
             await_runs()
             notify_ready()
 
@@ -67,7 +67,7 @@ def recorder_command(project: Project) -> None:
         ):
             queues: Any = app.amqp.queues
             delays.start_keep_alive(lambda: list(queues.values()))
-        recorder.run(on_ready=ready)
+        recorder.run(on_ready=on_ready)
         lost_parts.stop()
         looking.join(_TIMEOUT_S)
 
@@ -103,10 +103,10 @@ def beat_command(project: Project) -> None:
     if not is_celeriac_scheduler(scheduler):
         remove_unsupported_schedules(app, scheduler)
 
-    def ready(**_: Any) -> None:
+    def on_ready(**_: Any) -> None:
         notify_ready()
 
-    class Stopping(Beat):
+    class GracefulBeat(Beat):
         def install_sync_handler(self, service: Any) -> None:
             # Celery's own would end us between a publish and its mark; the loop ends within half a second by itself.
             stop_service = make_stop_handler(service.stop)
@@ -119,8 +119,8 @@ def beat_command(project: Project) -> None:
 
             platforms.signals.update(SIGTERM=stop, SIGINT=stop)
 
-    signals.beat_init.connect(ready, weak=False)
-    Stopping(
+    signals.beat_init.connect(on_ready, weak=False)
+    GracefulBeat(
         app=app,
         scheduler=scheduler,
         schedule=os.environ.get("CELERY_BEAT_SCHEDULE"),
@@ -161,13 +161,13 @@ def flower_command(project: Project, name: str | None, address: str | None, requ
         flower = with_listen_address(flower, address)
     shown = f"http://{flower.address}/{flower.url_prefix.strip('/')}"
 
-    def ready() -> None:
+    def on_ready() -> None:
         echo(f"Flower listens at {shown}")
         notify_ready()
 
     app = project.app()
 
-    def read_queues() -> list[dict[str, object]]:
+    def read_queue_lengths() -> list[dict[str, object]]:
         return [
             {
                 "name": queue.name,
@@ -179,7 +179,7 @@ def flower_command(project: Project, name: str | None, address: str | None, requ
             for queue in queues_without_letters(plan, lambda: app)
         ]
 
-    return run_flower(app, plan, flower, ready, require_auth=require_auth, read_queues=read_queues)
+    return run_flower(app, plan, flower, on_ready, require_auth=require_auth, read_queues=read_queue_lengths)
 
 
 def with_listen_address(flower: Flower, address: str) -> Flower:

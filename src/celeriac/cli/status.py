@@ -43,13 +43,13 @@ def status_command(project: Project, as_json: bool) -> None:
 
     plan = project.plan
     up = processes.read_supervisor_state(plan)
-    letters, records_error = _read_or_error(lambda: broker.count_dead_letters(plan))
-    overview = broker.read_partial_overview(plan, project.app, letters)
+    letters, records_error = _call_or_return_error(lambda: broker.count_dead_letters(plan))
+    overview = broker.read_overview_of_available_queues(plan, project.app, letters)
     consumers, broker_error = None, None if overview.broker_error is None else str(overview.broker_error)
     if broker_error is None:
-        consumers, broker_error = _read_or_error(lambda: broker.consumers(plan, project.app))
-    spool_report, spool_error = _read_or_error(lambda: spool.spool_report(plan))
-    outbox_report, outbox_error = _read_or_error(lambda: outbox.outbox_report(plan, project.app))
+        consumers, broker_error = _call_or_return_error(lambda: broker.consumers(plan, project.app))
+    spool_report, spool_error = _call_or_return_error(lambda: spool.spool_report(plan))
+    outbox_report, outbox_error = _call_or_return_error(lambda: outbox.outbox_report(plan, project.app))
     if as_json:
         print_json(
             {
@@ -87,7 +87,7 @@ def status_command(project: Project, as_json: bool) -> None:
         echo(f"\n{error}", err=True)
 
 
-def _read_or_error(read: Callable[[], T]) -> tuple[T | None, str | None]:
+def _call_or_return_error(read: Callable[[], T]) -> tuple[T | None, str | None]:
     """Return a reading, or the error that prevented it."""
     try:
         return read(), None
@@ -158,8 +158,8 @@ def queues_command(project: Project, as_json: bool) -> None:
     from celeriac.control import broker
 
     plan = project.plan
-    letters, records_error = _read_or_error(lambda: broker.count_dead_letters(plan))
-    overview = broker.read_overview(plan, project.app, letters)
+    letters, records_error = _call_or_return_error(lambda: broker.count_dead_letters(plan))
+    overview = broker.read_queue_overview(plan, project.app, letters)
     if overview.broker_error is not None:
         raise overview.broker_error
     if as_json:

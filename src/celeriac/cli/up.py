@@ -73,7 +73,7 @@ def up_command(
 
     current: list[Plan] = []
 
-    def processes() -> tuple[Process, ...]:
+    def list_processes_to_run() -> tuple[Process, ...]:
         plan = apply_scale_options(project.read_plan(), scale)
         verify(plan)
         check_broker_unchanged(plan, project)
@@ -83,19 +83,19 @@ def up_command(
             found += (console_process(plan),)
         return found
 
-    def elastic() -> PoolAutoscaler | None:
+    def build_autoscaler() -> PoolAutoscaler | None:
         read = current[-1]
         # Keep the selected broker, even if the edited plan would select another.
         return create_autoscaler(
             replace(read, broker=plan.broker, brokers=()), select_autoscaled_pools(read, only)
         )
 
-    wanted = processes()
+    wanted = list_processes_to_run()
     wait_for_services(project.declared)
     plan = project.lock_broker_choice()
     environ = {**os.environ, **project.child_environ}
 
-    async def supervise(instance: SupervisorLock, output: PrefixedOutput) -> int:
+    async def run_supervisor(instance: SupervisorLock, output: PrefixedOutput) -> int:
         return await Supervisor(
             wanted,
             folder=plan.folder,
@@ -103,9 +103,9 @@ def up_command(
             output=output,
             broker=plan.broker,
             environ={**environ, "PYTHONUNBUFFERED": "1"},
-            reload=ReloadSettings(plan=plan.source, processes=processes) if reload else None,
+            reload=ReloadSettings(plan=plan.source, processes=list_processes_to_run) if reload else None,
             companion=CompanionCommand(argv, environ) if argv else None,
-            elastic=elastic,
+            elastic=build_autoscaler,
             worker=lambda pool, replica: worker_process(current[-1], pool, replica),
         ).run()
 
@@ -126,7 +126,7 @@ def up_command(
             from celeriac.control.cancelling import purge_at_start
 
             purge_at_start(plan, project.app)
-        return asyncio.run(supervise(instance, output))
+        return asyncio.run(run_supervisor(instance, output))
 
 
 @click.command()
@@ -179,7 +179,7 @@ def restart_command(project: Project, pool: str | None, timeout: float, delay: f
             fix="start them with `celeriac up`; under systemd, Compose or Kubernetes, restart them with that tool",
         )
     request = RestartRequest(supervisor_pid=state.pid, pool=pool, timeout_s=timeout, delay_s=delay)
-    RestartFiles(plan.state_folder).submit(request, echo)
+    RestartFiles(plan.state_folder).request_restart_and_wait(request, echo)
 
 
 def check_broker_unchanged(edited: Plan, project: Project) -> None:

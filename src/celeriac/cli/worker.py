@@ -141,14 +141,14 @@ def warn_if_root() -> None:
 
     from celeriac.events import emit
 
-    def warn(**_: Any) -> None:
+    def log_root_warning(**_: Any) -> None:
         emit("worker", "worker.is_root")
 
     warnings.filterwarnings(
         "ignore", message="You're running the worker with superuser", category=SecurityWarning
     )
     if os.geteuid() == 0:
-        signals.worker_ready.connect(warn, weak=False)
+        signals.worker_ready.connect(log_root_warning, weak=False)
 
 
 def warn_if_autoscale_disabled(pool: str, declared: Pool) -> None:
@@ -160,10 +160,10 @@ def warn_if_autoscale_disabled(pool: str, declared: Pool) -> None:
     fixed, scale = os.environ.get("CELERY_CONCURRENCY", "").strip(), declared.autoscale
     if fixed and scale is not None:
 
-        def warn(**_: Any) -> None:
+        def log_autoscale_warning(**_: Any) -> None:
             emit("worker", "worker.fixed_size", pool=pool, slots=fixed, least=scale.min, most=scale.max)
 
-        signals.worker_ready.connect(warn, weak=False)
+        signals.worker_ready.connect(log_autoscale_warning, weak=False)
 
 
 def warn_if_no_recorder(plan: Plan, app: Celery) -> None:
@@ -216,21 +216,21 @@ def install_lifecycle_handlers(app: Celery) -> list[Any]:
 
     workers: list[Any] = []
 
-    def keep(sender: Any, **_: Any) -> None:
+    def remember_worker(sender: Any, **_: Any) -> None:
         workers.append(sender)
 
-    def ready(**_: Any) -> None:
+    def on_worker_ready(**_: Any) -> None:
         notify_ready()
 
-    def stopping(**_: Any) -> None:
+    def on_worker_shutting_down(**_: Any) -> None:
         # The grace period has started, so a later SIGQUIT must cancel tasks without waiting again.
         app.conf.worker_soft_shutdown_timeout = 0
         # `Thread.start` blocks until the thread runs, which gevent forbids in a signal handler.
         start_new_thread(log_running_tasks, ())
 
-    signals.worker_init.connect(keep, weak=False)
-    signals.worker_ready.connect(ready, weak=False)
-    signals.worker_shutting_down.connect(stopping, weak=False)
+    signals.worker_init.connect(remember_worker, weak=False)
+    signals.worker_ready.connect(on_worker_ready, weak=False)
+    signals.worker_shutting_down.connect(on_worker_shutting_down, weak=False)
     return workers
 
 

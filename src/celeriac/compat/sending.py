@@ -295,7 +295,7 @@ def _has_plain_repr(value: Any) -> bool:
 class Router(stock.Router):
     """Celery's router, with a fast path for calls that do not specify a queue.
 
-    The fast path requires a single router with a `by_task(name, task)` method, whose result depends only on those
+    The fast path requires a single router with a `route_from_policy` method, whose result depends only on those
     arguments.
     """
 
@@ -303,7 +303,7 @@ class Router(stock.Router):
         super().__init__(*args, **kwargs)
         self._default_queue = SettingReader(self.app, "task_default_queue")
         self._by_task: Callable[[str, Any], dict[str, Any] | None] | None = (
-            getattr(self.routes[0], "by_task", None) if len(self.routes) == 1 else None
+            getattr(self.routes[0], "route_from_policy", None) if len(self.routes) == 1 else None
         )
         self._known: dict[str, tuple[Any, dict[str, Any]]] = {}
 

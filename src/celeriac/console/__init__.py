@@ -41,11 +41,11 @@ def asgi(
 
     read = plan if isinstance(plan, Plan) else read_plan(plan)
 
-    def load() -> Any:
+    def load_celery_app() -> Any:
         if app is None:
             from celeriac.app import load_app
 
             return load_app(read)
         return app() if callable(app) and not hasattr(app, "tasks") else app
 
-    return build_application(read, load, who)
+    return build_application(read, load_celery_app, who)

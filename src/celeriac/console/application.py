@@ -71,9 +71,13 @@ def build_application(plan: Plan, load: Callable[[], Celery], who: Authenticator
     """Return the console for a plan. `load` returns the Celery app. See `celeriac.console.asgi` for `who`."""
     site = RequestHandlers(ConsoleContext(plan, load))
     routes = [
-        *(_build_route(page.path, site.page(page), "GET") for section in SECTIONS for page in section.pages),
         *(
-            _build_route(action.path, site.action(action), "POST")
+            _build_route(page.path, site.make_page_handler(page), "GET")
+            for section in SECTIONS
+            for page in section.pages
+        ),
+        *(
+            _build_route(action.path, site.make_action_handler(action), "POST")
             for section in SECTIONS
             for action in section.actions
         ),
@@ -86,7 +90,7 @@ def build_application(plan: Plan, load: Callable[[], Celery], who: Authenticator
         yield
         site.close()
 
-    async def describe(request: Request) -> Response:
+    async def serve_openapi_document(request: Request) -> Response:
         # Not redacted: the document describes fields with names such as "password".
         document = openapi.openapi_document(plan.name, request.scope.get("root_path", ""), SECTIONS)
         return Response(json.dumps(document), media_type="application/json")
@@ -94,9 +98,14 @@ def build_application(plan: Plan, load: Callable[[], Celery], who: Authenticator
     console = plan.console or Console()
     sign_in_routes, sessions = _sign_in_routes(console) if who is None else ([], [])
     app = Starlette(
-        routes=[*sign_in_routes, Route(openapi.PATH, describe), Mount("/static", _StaticAssets()), *routes],
+        routes=[
+            *sign_in_routes,
+            Route(openapi.PATH, serve_openapi_document),
+            Mount("/static", _StaticAssets()),
+            *routes,
+        ],
         middleware=[*sessions, Middleware(AccessMiddleware, console=console, who=who)],
-        exception_handlers={404: site.not_found, 405: site.not_found},
+        exception_handlers={404: site.respond_not_found, 405: site.respond_not_found},
         lifespan=lifespan,
     )
     app.state.site = site
@@ -112,14 +121,14 @@ def _sign_in_routes(console: Console) -> tuple[list[Route], list[Middleware]]:
     if console.oidc is None or not console.oidc.issuer:
         return [], []
     try:
-        from celeriac.console.signin import SignIn, session_middleware  # noqa: PLC0415 - needs the `oidc` extra
+        from celeriac.console.signin import OidcSignIn, session_middleware  # noqa: PLC0415 - needs the `oidc` extra
     except ModuleNotFoundError as missing:
         raise ConsoleError(
             "CONSOLE-024",
             f"Single sign-on requires the package {missing.name}, which is not installed.",
             fix=install_command("oidc"),
         ) from missing
-    return SignIn(console, console.oidc).routes, [session_middleware(console.oidc)]
+    return OidcSignIn(console, console.oidc).routes, [session_middleware(console.oidc)]
 
 
 class RequestHandlers:
@@ -134,34 +143,34 @@ class RequestHandlers:
         """Close all connections."""
         self.context.close()
 
-    def page(self, page: Page) -> Handler:
+    def make_page_handler(self, page: Page) -> Handler:
         """Return the GET handler of a page."""
 
-        async def handle(request: Request) -> Response:
+        async def handle_get(request: Request) -> Response:
             try:
-                return await self._runner.run(
+                return await self._runner.run_with_timeout(
                     page.path, lambda: self._render_page(request, page), is_action=False
                 )
             except CeleriacError as error:
                 return await run_in_threadpool(self._error_response, request, error, page)
 
-        return handle
+        return handle_get
 
-    def action(self, action: Action) -> Handler:
+    def make_action_handler(self, action: Action) -> Handler:
         """Return the POST handler of an action."""
 
-        async def handle(request: Request) -> Response:
+        async def handle_post(request: Request) -> Response:
             try:
                 body = await _read_body(request)
-                return await self._runner.run(
+                return await self._runner.run_with_timeout(
                     f"POST {action.path}", lambda: self._perform_action(request, action, body), is_action=True
                 )
             except CeleriacError as error:
                 return await run_in_threadpool(self._error_response, request, error)
 
-        return handle
+        return handle_post
 
-    async def not_found(self, request: Request, _: Exception) -> Response:
+    async def respond_not_found(self, request: Request, _: Exception) -> Response:
         """Respond to a URL that has no route."""
         error = not_found_error("This page", "overview")
         return await run_in_threadpool(self._error_response, request, error)
@@ -179,7 +188,7 @@ class RequestHandlers:
             if page.query:
                 _reject_unknown_parameters(request.query, page.query)
             if not wants_json(http.headers):
-                self.context.prefetch(lambda context: menu.menu_items(context, page.menu))
+                self.context.prefetch_reads(lambda context: menu.menu_items(context, page.menu))
             view = page.read(self.context, request)
         if wants_json(http.headers):
             return _json_response(view.data, view.status)
@@ -218,12 +227,12 @@ class RequestHandlers:
             try:
                 result = action.run(self.context, request._replace(form=form))
             finally:
-                self.context.invalidate()
+                self.context.invalidate_cache()
         if is_api:
             return _json_response(
                 {"said": result.message, "at": f"{request.root}{result.redirect}", "data": result.data}
             )
-        return _redirect(result, request.root)
+        return _redirect_after_action(result, request.root)
 
     def _error_response(self, http: Request, error: CeleriacError, page: Page | None = None) -> Response:
         status = http_status_for_error(error)
@@ -354,7 +363,7 @@ def _json_response(document: Any, status: int = 200) -> Response:
     return Response(as_json(plain), status, media_type="application/json")
 
 
-def _redirect(result: ActionResult, root: str) -> Response:
+def _redirect_after_action(result: ActionResult, root: str) -> Response:
     response = RedirectResponse(f"{root}{result.redirect}", HTTPStatus.SEE_OTHER)
     flash = quote(result.message[:_FLASH_MAX_CHARS].encode("utf-8", "replace"), safe="")
     response.set_cookie(_FLASH_COOKIE, flash, 60, httponly=True, samesite="strict")

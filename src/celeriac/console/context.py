@@ -16,7 +16,7 @@ from celery import Celery
 from celeriac.console.trends import QueueTrends
 from celeriac.control.acting import Actor
 from celeriac.control.letters import DeadLetterService
-from celeriac.control.operations import Operations
+from celeriac.control.operations import BulkOperationService
 from celeriac.control.privacy import PrivacyRules
 from celeriac.control.runs import History
 from celeriac.control.search import TaskSearch
@@ -60,7 +60,7 @@ class _CacheEntry:
         self.previous = previous
         self.finished_at: float | None = None
 
-    def run(self, read: Callable[[], Any]) -> None:
+    def perform_read(self, read: Callable[[], Any]) -> None:
         try:
             value = read()
         except BaseException as error:
@@ -125,15 +125,15 @@ class ConsoleContext:
         return TaskSearch(self.plan, self.app, self.history, self.letters)
 
     @cached_property
-    def operations(self) -> Operations:
+    def operations(self) -> BulkOperationService:
         """The bulk operations."""
-        return Operations(self.plan)
+        return BulkOperationService(self.plan)
 
-    def privacy(self, actor: Actor) -> PrivacyRules:
+    def privacy_rules_for(self, actor: Actor) -> PrivacyRules:
         """Return the rules for which task data this user may see."""
         return PrivacyRules(self.plan, self.app, actor)
 
-    def fetch(
+    def cached_read(
         self,
         key: Hashable,
         read: Callable[[], T],
@@ -169,7 +169,7 @@ class ConsoleContext:
         except Exception as error:  # brokers, backends and the application's own code can raise anything
             return ReadResult(None, sanitize(f"{type(error).__name__}: {error}"))
 
-    def prefetch(self, *reads: Callable[[ConsoleContext], object]) -> None:
+    def prefetch_reads(self, *reads: Callable[[ConsoleContext], object]) -> None:
         """Start these cached reads without waiting for them, so that they run while the page does other work."""
         token = _is_prefetching.set(True)
         try:
@@ -192,7 +192,7 @@ class ConsoleContext:
             is_usable = current is not None and current.future.exception() is None
             entry = self._cache[key] = _CacheEntry(max(ttl_s, stale_s), current if is_usable else None)
         # Not a pool: a read that hangs must not delay other reads or keep the process from exiting.
-        threading.Thread(target=entry.run, args=(read,), daemon=True, name="console-read").start()
+        threading.Thread(target=entry.perform_read, args=(read,), daemon=True, name="console-read").start()
         return entry
 
     def is_first_in_period(self, key: Hashable, period_s: float) -> bool:
@@ -204,7 +204,7 @@ class ConsoleContext:
             self._seen_until.setdefault(key, now + period_s)
             return is_new
 
-    def invalidate(self) -> None:
+    def invalidate_cache(self) -> None:
         """Discard all cached reads, including those in progress, which may predate an action."""
         with self._cache_lock:
             self._cache = {}

@@ -26,7 +26,7 @@ class RequestRunner:
     def __init__(self) -> None:
         self._blocked: defaultdict[str, set[threading.Thread]] = defaultdict(set)
 
-    async def run(self, route: str, handler: Callable[[], T], *, is_action: bool) -> T:
+    async def run_with_timeout(self, route: str, handler: Callable[[], T], *, is_action: bool) -> T:
         """Return the handler's result.
 
         Raises:
@@ -38,14 +38,14 @@ class RequestRunner:
         future: Future[T] = Future()
         future.set_running_or_notify_cancel()
 
-        def work() -> None:
+        def call_handler() -> None:
             try:
                 future.set_result(handler())
             except BaseException as error:
                 future.set_exception(error)
 
         thread = threading.Thread(
-            target=copy_context().run, args=(work,), daemon=True, name="console-request"
+            target=copy_context().run, args=(call_handler,), daemon=True, name="console-request"
         )
         thread.start()
         waiting = asyncio.wrap_future(future)

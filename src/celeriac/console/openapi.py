@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from celeriac import __version__
-from celeriac.console.page import Action, Page, Section
+from celeriac.console.page import Action, ConsoleSection, Page
 
 PATH = "/openapi.json"
 _NAMED = re.compile(r"{(\w+)}")
@@ -39,7 +39,7 @@ _DONE = {
 }
 
 
-def openapi_document(name: str, root: str, sections: Iterable[Section]) -> dict[str, Any]:
+def openapi_document(name: str, root: str, sections: Iterable[ConsoleSection]) -> dict[str, Any]:
     """Return the OpenAPI 3.1 document for the plan `name`, served under the path prefix `root`."""
     every = list(sections)
     pages = [page for section in every for page in section.pages]

@@ -46,7 +46,7 @@ class PageRequest(NamedTuple):
     root: str = ""
     zone: tzinfo | None = None
 
-    def number(self, name: str, default: int | None = None, maximum: int = 10**6) -> int | None:
+    def int_parameter(self, name: str, default: int | None = None, maximum: int = 10**6) -> int | None:
         """Return a positive integer field or query parameter, capped at `maximum`."""
         text = (self.form.get(name) or self.query.get(name) or "").strip()
         if not text:
@@ -68,7 +68,7 @@ class PageRequest(NamedTuple):
             )
         return text in ("true", "1")
 
-    def json(self, name: str, kind: type[Container]) -> Container | None:
+    def json_parameter(self, name: str, kind: type[Container]) -> Container | None:
         """Return a field that holds a JSON list or object, or None if it is missing or empty."""
         text = self.form.get(name, "").strip()
         if not text:
@@ -145,7 +145,7 @@ def parse_time(text: str, zone: tzinfo | None, *, direction: int) -> float | Non
         return None
 
 
-class View(NamedTuple):
+class PageContent(NamedTuple):
     """The content of a page.
 
     Attributes:
@@ -190,7 +190,7 @@ class Page(NamedTuple):
 
     path: str
     template: str
-    read: Callable[[ConsoleContext, PageRequest], View]
+    read: Callable[[ConsoleContext, PageRequest], PageContent]
     summary: str
     data: type[msgspec.Struct]
     menu: str
@@ -217,7 +217,7 @@ class Action(NamedTuple):
     fields: Mapping[str, str] = {}
 
 
-class Section(NamedTuple):
+class ConsoleSection(NamedTuple):
     """The pages and actions of one module."""
 
     pages: Sequence[Page]

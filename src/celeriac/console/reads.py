@@ -15,7 +15,7 @@ from celeriac.control.failures import FailureGroup, group_failures
 from celeriac.control.letters import OPEN
 from celeriac.control.schedules import ScheduleReport, open_schedules
 from celeriac.control.workers import live_workers
-from celeriac.coordination import open_reader
+from celeriac.coordination import open_document_reader
 from celeriac.doctor import DoctorReport, run_rules
 from celeriac.flow.overrides import Pause, active_pauses, pauses_key
 from celeriac.pending import PendingCounts
@@ -27,7 +27,7 @@ _MAX_FAULTS = 50
 _SPARKLINE_HOURS = 12
 
 
-class Faults(msgspec.Struct, frozen=True, kw_only=True):
+class FailureGroups(msgspec.Struct, frozen=True, kw_only=True):
     """Unresolved dead letters grouped by error, most recent first.
 
     Attributes:
@@ -51,30 +51,30 @@ def count_unresolved_letters(
 ) -> ReadResult[int]:
     """Return the number of unresolved dead letters, which is much faster than grouping them."""
     unresolved = LetterFilter(states=OPEN)
-    return context.fetch(
+    return context.cached_read(
         "dead", lambda: context.letters.count(unresolved), timeout_s=timeout_s, stale_s=stale_s
     )
 
 
-def letters_by_error(context: ConsoleContext) -> ReadResult[Faults]:
+def letters_by_error(context: ConsoleContext) -> ReadResult[FailureGroups]:
     """Return the dead letters grouped by error."""
 
-    def read() -> Faults:
+    def read_failure_groups() -> FailureGroups:
         listed, groups = context.letters.faults(_MAX_FAULTS, steps=_SPARKLINE_HOURS, step_s=3600.0)
         more = groups - len(listed)
         total = context.letters.count(LetterFilter(states=OPEN)) if more else 0
-        return Faults(
+        return FailureGroups(
             faults=tuple(listed),
             more=more,
             more_letters=max(total - sum(fault.letters for fault in listed), 0),
         )
 
-    return context.fetch("faults", read, ttl_s=3.0)
+    return context.cached_read("faults", read_failure_groups, ttl_s=3.0)
 
 
 def recorded_failures(context: ConsoleContext) -> ReadResult[list[FailureGroup]]:
     """Return the recent failures that have no dead letter, grouped by error."""
-    return context.fetch("failures", lambda: group_failures(context.history), ttl_s=2.0, stale_s=10.0)
+    return context.cached_read("failures", lambda: group_failures(context.history), ttl_s=2.0, stale_s=10.0)
 
 
 def read_queue_reports(
@@ -82,24 +82,24 @@ def read_queue_reports(
 ) -> ReadResult[list[QueueReport]]:
     """Return the queues, with those that need attention first."""
 
-    def read() -> list[QueueReport]:
+    def read_queues() -> list[QueueReport]:
         reports = queues_without_letters(context.plan, context.app)
         context.trends.record_lengths(reports)
         return sorted(reports, key=lambda queue: not (queue.is_late or queue.is_unread or queue.paused_at))
 
-    return context.fetch("queues", read, timeout_s=timeout_s, stale_s=stale_s)
+    return context.cached_read("queues", read_queues, timeout_s=timeout_s, stale_s=stale_s)
 
 
 def read_worker_consumers(context: ConsoleContext) -> ReadResult[list[ConsumerState]]:
     """Return the workers' consumers. A worker can have several."""
-    return context.fetch("workers", lambda: live_workers(context.plan, context.app()), stale_s=5.0)
+    return context.cached_read("workers", lambda: live_workers(context.plan, context.app()), stale_s=5.0)
 
 
 def workers_without_events(context: ConsoleContext) -> list[str]:
     """In observe mode, return the workers from which no task events have been received."""
     if not context.plan.observing:
         return []
-    heard = context.fetch("heard", context.history.recent_workers).value
+    heard = context.cached_read("heard", context.history.recent_workers).value
     return (
         []
         if heard is None
@@ -110,42 +110,42 @@ def workers_without_events(context: ConsoleContext) -> list[str]:
 def pending_counts(context: ConsoleContext) -> ReadResult[PendingCounts]:
     """Return the number of pending tasks by queue and state."""
 
-    def read() -> PendingCounts:
+    def count_pending_tasks() -> PendingCounts:
         with PendingTasks(context.plan, context.app) as pending:
             return pending.count()
 
-    return context.fetch("census", read)
+    return context.cached_read("census", count_pending_tasks)
 
 
 def read_schedule_reports(context: ConsoleContext) -> ReadResult[list[ScheduleReport]]:
     """Return the schedules."""
 
-    def read() -> list[ScheduleReport]:
+    def read_schedules() -> list[ScheduleReport]:
         with open_schedules(context.app()) as service:
             return service.reports()
 
-    return context.fetch("schedules", read)
+    return context.cached_read("schedules", read_schedules)
 
 
 def read_breaker_reports(context: ConsoleContext) -> ReadResult[list[BreakerReport]]:
     """Return the circuit breakers."""
-    return context.fetch("breakers", lambda: read_breakers(context.plan))
+    return context.cached_read("breakers", lambda: read_breakers(context.plan))
 
 
 def read_active_pauses(context: ConsoleContext) -> ReadResult[dict[str, Pause]]:
     """Return the active pauses by target, such as "task:shop.*"."""
 
-    def read() -> dict[str, Pause]:
-        with closing(open_reader(context.plan.coordination, context.plan.folder)) as reader:
+    def read_pauses() -> dict[str, Pause]:
+        with closing(open_document_reader(context.plan.coordination, context.plan.folder)) as reader:
             return active_pauses(reader.read(pauses_key(context.plan.name)))
 
-    return context.fetch("pauses", read)
+    return context.cached_read("pauses", read_pauses)
 
 
 def doctor_findings(context: ConsoleContext, timeout_s: float) -> ReadResult[DoctorReport]:
     """Return the findings of `celeriac doctor`. It queries every server, so the result is reused for a while."""
 
-    def read() -> DoctorReport:
+    def run_doctor_rules() -> DoctorReport:
         return run_rules(context.plan, context.app, check(context.plan, installed=True), within_s=5.0)
 
-    return context.fetch("doctor", read, timeout_s=timeout_s, ttl_s=10.0, stale_s=25.0)
+    return context.cached_read("doctor", run_doctor_rules, timeout_s=timeout_s, ttl_s=10.0, stale_s=25.0)

@@ -90,10 +90,10 @@ class _Server(uvicorn.Server):
     def capture_signals(self) -> Iterator[None]:
         """Exit with code 0 on SIGTERM and SIGINT, like the plan's other processes."""
 
-        def end(*_: Any) -> None:
+        def request_exit(*_: Any) -> None:
             self.should_exit = True
 
-        before = {number: signal.signal(number, end) for number in (signal.SIGTERM, signal.SIGINT)}
+        before = {number: signal.signal(number, request_exit) for number in (signal.SIGTERM, signal.SIGINT)}
         try:
             yield
         finally:

@@ -45,7 +45,7 @@ def session_middleware(oidc: Oidc) -> Middleware:
     )
 
 
-class SignIn:
+class OidcSignIn:
     """The sign-in and sign-out routes."""
 
     def __init__(self, console: Console, oidc: Oidc) -> None:

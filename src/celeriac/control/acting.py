@@ -167,7 +167,7 @@ def _write_audit_entry(plan: Plan, verb: str, about: str, outcome: str, *, faile
     )
     try:
         with closing(AuditLog(plan.state, plan.folder)) as log:
-            log.keep(entry)
+            log.add_entry(entry)
     except CeleriacError as error:
         emit("control", "audit.unwritten", who=actor.name, verb=verb, about=about, error=error.message)
 

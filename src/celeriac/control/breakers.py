@@ -73,7 +73,7 @@ def _breaker_report(plan: Plan, breaker: SharedBreaker) -> BreakerReport:
     return BreakerReport(
         name=settings.name,
         state=state.state,
-        failures=breaker.failures(state),
+        failures=breaker.recent_failure_count(state),
         of=settings.failures,
         cool_down_s=settings.cool_down.total_seconds(),
         since=state.since or None,

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 __all__ = [
     "NO_VIEW",
     "LoadApp",
-    "Overview",
+    "QueueOverview",
     "QueueReport",
     "all_consumers",
     "called",
@@ -57,8 +57,8 @@ __all__ = [
     "queue_states",
     "queues",
     "queues_without_letters",
-    "read_overview",
-    "read_partial_overview",
+    "read_overview_of_available_queues",
+    "read_queue_overview",
     "require_celeriac_workers",
     "viewing",
 ]
@@ -121,7 +121,7 @@ class QueueReport(msgspec.Struct, frozen=True, kw_only=True):
         return self.ready + (self.delayed or 0) + sum(self.blocked_by.values()) + sum(self.staged_in.values())
 
 
-class Overview(msgspec.Struct, frozen=True):
+class QueueOverview(msgspec.Struct, frozen=True):
     """The counts of all stores, and the report for each queue.
 
     Attributes:
@@ -148,9 +148,9 @@ def open_searchable_admin(plan: Plan) -> Iterator[BrokerAdmin]:
         yield admin
 
 
-def read_overview(
+def read_queue_overview(
     plan: Plan, load: LoadApp | None = None, letters: Mapping[str, int] | None = None
-) -> Overview:
+) -> QueueOverview:
     """Count the tasks of all stores. Unlike `queues`, this also returns a result if the broker is unavailable.
 
     Args:
@@ -166,7 +166,7 @@ def read_overview(
                     raise gap.error
             states = {state.name: state for state in queue_states(plan, pending.broker, load)}
         except BrokerError as error:
-            return Overview(census, [], error)
+            return QueueOverview(census, [], error)
     pauses = paused_queues(plan) or {}
     names = dict.fromkeys([*plan.queues, plan.letters.queue, *sorted({*states, *census.queues})])
     if plan.observing:
@@ -178,17 +178,18 @@ def read_overview(
         )
         dead = None if letters is None else letters.get(name, 0)
         reports.append(_queue_report(plan, state, census, dead, pauses.get(name)))
-    return Overview(census, reports)
+    return QueueOverview(census, reports)
 
 
-def read_partial_overview(
+def read_overview_of_available_queues(
     plan: Plan, load: LoadApp | None = None, letters: Mapping[str, int] | None = None
-) -> Overview:
-    """Return the same as `read_overview`, but if only some queues are unavailable, report the plan's other queues.
+) -> QueueOverview:
+    """Return the same as `read_queue_overview`, but if only some queues are unavailable, report the plan's other
+    queues.
 
     Each unavailable queue is omitted from the reports, and becomes a gap in the census.
     """
-    complete = read_overview(plan, load, letters)
+    complete = read_queue_overview(plan, load, letters)
     if not isinstance(complete.broker_error, QueueUnavailable):
         return complete
     gaps = [gap for gap in complete.census.gaps if gap.store != BrokerStore.name]
@@ -216,7 +217,7 @@ def read_partial_overview(
         )
         for state in states
     ]
-    return Overview(census, reports) if reports else complete
+    return QueueOverview(census, reports) if reports else complete
 
 
 def queues(
@@ -233,7 +234,7 @@ def queues(
         BrokerError: If the broker is unreachable.
         RecordsError: If the dead letters cannot be counted.
     """
-    result = read_overview(plan, load, {})
+    result = read_queue_overview(plan, load, {})
     if result.broker_error is not None:
         raise result.broker_error
     counts = count_dead_letters(plan) if letters is None else letters

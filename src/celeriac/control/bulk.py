@@ -44,15 +44,15 @@ def replay_or_discard_letters(
         queue: Replay to this queue instead of the original one.
     """
 
-    def work(progress: Progress) -> None:
+    def process_letter_batches(progress: Progress) -> None:
         with nullcontext() if dry_run else _audit_operation(plan, progress):
             for batch in _batches_until_stopped(letters.matching(wanted), progress):
                 if verb == "replay":
-                    _record_outcome(letters.replay(batch, queue=queue, dry_run=dry_run), progress)
+                    _add_outcome_to_progress(letters.replay(batch, queue=queue, dry_run=dry_run), progress)
                 else:
-                    _record_outcome(letters.discard(batch, dry_run=dry_run), progress)
+                    _add_outcome_to_progress(letters.discard(batch, dry_run=dry_run), progress)
 
-    return work
+    return process_letter_batches
 
 
 def replay_or_discard_tasks(
@@ -60,7 +60,7 @@ def replay_or_discard_tasks(
 ) -> Work:
     """Return an operation that replays or discards the unresolved dead letters of the selected tasks."""
 
-    def work(progress: Progress) -> None:
+    def process_task_batches(progress: Progress) -> None:
         with _audit_operation(plan, progress):
             task_ids = _collect_selected_ids(select, progress)
             ids = [
@@ -69,25 +69,27 @@ def replay_or_discard_tasks(
                 for letter_id in letters.open_of(task_ids[start : start + _BATCH])
             ]
             for batch in _batches_until_stopped(ids, progress):
-                _record_outcome(
+                _add_outcome_to_progress(
                     letters.replay(batch) if verb == "replay" else letters.discard(batch), progress
                 )
 
-    return work
+    return process_task_batches
 
 
 def cancel_tasks(plan: Plan, load: Callable[[], Celery], select: Selection) -> Work:
     """Return an operation that cancels the selected tasks."""
 
-    def work(progress: Progress) -> None:
+    def cancel_in_batches(progress: Progress) -> None:
         with _audit_operation(plan, progress):
             for batch in _batches_until_stopped(_collect_selected_ids(select, progress), progress):
                 cancelled = cancelling.cancel(plan, load(), batch)
                 progress.advance(cancelled.count - len(cancelled.told))
                 for task_id in cancelled.told:
-                    progress.fail(f"Task {task_id} was revoked, but has not been confirmed as stopped.")
+                    progress.record_failure(
+                        f"Task {task_id} was revoked, but has not been confirmed as stopped."
+                    )
 
-    return work
+    return cancel_in_batches
 
 
 @contextmanager
@@ -112,7 +114,7 @@ def _audit_operation(plan: Plan, progress: Progress) -> Iterator[None]:
 def _collect_selected_ids(select: Selection, progress: Progress) -> list[str]:
     ids, gaps = select()
     for gap in gaps:
-        progress.fail(gap)
+        progress.record_failure(gap)
     return ids
 
 
@@ -123,7 +125,7 @@ def _batches_until_stopped(ids: Sequence[str], progress: Progress) -> Iterator[S
         yield ids[start : start + _BATCH]
 
 
-def _record_outcome(outcome: Outcome, progress: Progress) -> None:
+def _add_outcome_to_progress(outcome: Outcome, progress: Progress) -> None:
     progress.advance(len(outcome.done))
     for failure in outcome.failed:
-        progress.fail(failure.error)
+        progress.record_failure(failure.error)

@@ -14,7 +14,7 @@ from celeriac.app.brokers import supports_remote_control
 from celeriac.app.pending import PendingTasks
 from celeriac.control.acting import audited, describe_items, format_count
 from celeriac.control.broker import QueueReport, is_internal, queues_without_letters
-from celeriac.control.results import read_outcome
+from celeriac.control.results import read_backend_result
 from celeriac.control.worker_queries import query_running_and_reserved_tasks, remote_control
 from celeriac.errors import BrokerError
 from celeriac.events import emit
@@ -160,7 +160,7 @@ def _cancel_ids(plan: Plan, app: Celery, pending: PendingTasks, ids: Sequence[st
     )
 
 
-def find_matching(
+def find_cancellable_tasks(
     app: Celery, choice: TaskFilter, queue: str | None = None, *, running: bool = False
 ) -> MatchingIds:
     """Return the tasks that `cancel_matching` would cancel now, and the stores that could not be searched."""
@@ -169,10 +169,10 @@ def find_matching(
     with PendingTasks(plan, lambda: app) as pending:
         listing = pending.scan(choice, queue)
         ids = [task.id for task in listing.tasks]
-        _require_broker_searched(
+        _raise_if_broker_not_searched(
             app, _find_unsearched_store(pending.broker.name, listing.gaps), ids, running=running
         )
-    held = _matching_held_tasks(plan, app, choice, queue) if running else []
+    held = _matching_tasks_on_workers(plan, app, choice, queue) if running else []
     return MatchingIds(list(dict.fromkeys([*ids, *held])), tuple(map(str, listing.gaps)))
 
 
@@ -180,7 +180,7 @@ def find_cancellable_task_ids(
     app: Celery, choice: TaskFilter, queue: str | None = None, *, running: bool = False
 ) -> list[str]:
     """Return the ids of the tasks that `cancel_matching` would cancel now."""
-    return find_matching(app, choice, queue, running=running).ids
+    return find_cancellable_tasks(app, choice, queue, running=running).ids
 
 
 def cancel_matching(
@@ -211,10 +211,10 @@ def cancel_matching(
         # With an empty filter, RabbitMQ would drain tasks that `find_cancellable_task_ids` cannot list for the
         # confirmation.
         removal = pending.remove(choice._replace(task=choice.task or "*"), queue, on_progress)
-        _require_broker_searched(
+        _raise_if_broker_not_searched(
             app, _find_unsearched_store(pending.broker.name, removal.gaps), removal.ids, running=running
         )
-        held = _matching_held_tasks(plan, app, choice, queue) if running else []
+        held = _matching_tasks_on_workers(plan, app, choice, queue) if running else []
         cancelled = _cancel_ids(plan, app, pending, held) if held else CancelResult()
         cancelled = msgspec.structs.replace(
             cancelled,
@@ -309,7 +309,7 @@ def _require_queue(plan: Plan, app: Celery, queue: str | None) -> None:
         _find_queue_report(plan, app, queue)
 
 
-def _require_broker_searched(
+def _raise_if_broker_not_searched(
     app: Celery, gap: UnavailableStore | None, found: Sequence[str], *, running: bool
 ) -> None:
     """Raise an error instead of reporting "no matches" when the broker could not be searched."""
@@ -331,7 +331,7 @@ def _may_be_pending(lookup: LookupResult, pending: PendingTasks) -> bool:
 
 
 def _read_result_state(app: Celery, task_id: str) -> str:
-    return read_outcome(app, task_id).state
+    return read_backend_result(app, task_id).state
 
 
 def _wait_until_tasks_end(
@@ -353,7 +353,7 @@ def _wait_until_tasks_end(
         time.sleep(_POLL_S)
 
 
-def _matching_held_tasks(plan: Plan, app: Celery, choice: TaskFilter, queue: str | None) -> list[str]:
+def _matching_tasks_on_workers(plan: Plan, app: Celery, choice: TaskFilter, queue: str | None) -> list[str]:
     if not supports_remote_control(app):
         return []
     return [

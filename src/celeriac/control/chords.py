@@ -14,8 +14,8 @@ from celeriac.control.broker import open_searchable_admin
 from celeriac.control.verdict import Worded
 from celeriac.deadletters.lost_parts import (
     TaskLocator,
-    describe_lost_parts,
-    missing_parts,
+    describe_lost_header_tasks,
+    missing_header_tasks,
     read_unfinished_chord,
 )
 from celeriac.errors import BrokerError, SecurityError
@@ -63,7 +63,7 @@ def find_chords_with_lost_tasks(plan: Plan, app: Celery, at_most: int = 10) -> l
     with open_searchable_admin(plan) as view:
         places = TaskLocator(app, view)
         for chord in old:
-            lost = _as_lost_chord(app, places, chord)
+            lost = _report_chord_if_parts_lost(app, places, chord)
             if lost is not None:
                 found.append(lost)
             if len(found) >= at_most:
@@ -81,7 +81,7 @@ def find_lost_chord(plan: Plan, app: Celery, name: str) -> LostChord | None:
         return None
     try:
         with open_searchable_admin(plan) as view:
-            return _as_lost_chord(app, TaskLocator(app, view), chord)
+            return _report_chord_if_parts_lost(app, TaskLocator(app, view), chord)
     except BrokerError:
         return None
 
@@ -122,8 +122,8 @@ def _chord_contains(chord: ChordManifest, name: str) -> bool:
     return name in (chord.group_id, chord.body.id) or any(name in ids for ids in chord.parts)
 
 
-def _as_lost_chord(app: Any, places: TaskLocator, chord: ChordManifest) -> LostChord | None:
-    missing = missing_parts(app.backend, chord)
+def _report_chord_if_parts_lost(app: Any, places: TaskLocator, chord: ChordManifest) -> LostChord | None:
+    missing = missing_header_tasks(app.backend, chord)
     if places.any_task_exists(chord, missing):
         return None
     return LostChord(
@@ -131,6 +131,6 @@ def _as_lost_chord(app: Any, places: TaskLocator, chord: ChordManifest) -> LostC
         task=chord.body.task,
         task_id=chord.body.id or "",
         lost=tuple(part.ids[0] for part in missing),
-        sentence=describe_lost_parts(chord, missing),
+        sentence=describe_lost_header_tasks(chord, missing),
         sent_at=chord.sent_at,
     )

@@ -49,10 +49,10 @@ def describe_recorded_state(seen: RunRecord, *, is_broker_seen: bool) -> Worded:
         case "expired":
             return "expired", f"{name} expired at {when}: no worker had started it in time.", None
         case _:
-            return _describe_unfinished(name, seen, is_broker_seen=is_broker_seen)
+            return _describe_unfinished_run(name, seen, is_broker_seen=is_broker_seen)
 
 
-def _describe_unfinished(name: str, seen: RunRecord, *, is_broker_seen: bool) -> Worded:
+def _describe_unfinished_run(name: str, seen: RunRecord, *, is_broker_seen: bool) -> Worded:
     since = format_local_time(state_since(seen))
     worker = seen.outcome.worker or "a worker"
     state: RunState = seen.outcome.state

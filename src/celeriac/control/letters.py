@@ -21,7 +21,7 @@ from celeriac.deadletters import (
     Unreadable,
     already_resolved_error,
     decode_call,
-    edit,
+    edit_letter_call,
     editable_call,
     require_letter,
 )
@@ -119,7 +119,7 @@ class DeadLetterService:
             on_new=dead_letter_callback(self._app),
         )
         try:
-            return recorder.catch_up(timeout_s)
+            return recorder.record_queued_letters(timeout_s)
         except (OperationalError, OSError) as error:
             raise BrokerError(
                 "BROKER-020",
@@ -214,7 +214,7 @@ class DeadLetterService:
         """
         with audited(self._plan, "edit", f"letter {letter_id}"):
             letter = self._require_unresolved_letter(letter_id)
-            if not self._records.amend(edit(letter, change, self._app), letter.edited_at):
+            if not self._records.amend(edit_letter_call(letter, change, self._app), letter.edited_at):
                 raise LetterError(
                     "LETTER-016",
                     f"dead letter {letter.id} was changed by another process during this edit.",
@@ -248,7 +248,7 @@ class DeadLetterService:
         try:
             if dry_run:
                 return _apply_to_each_letter(
-                    ids, lambda letter_id: replayer.check(letter_id, force=force), on_progress
+                    ids, lambda letter_id: replayer.get_replayable_letter(letter_id, force=force), on_progress
                 )
             with audited(self._plan, "replay", describe_items(tuple(ids), "letter")) as entry:
                 outcomes = zip(ids, replayer.replay_all(ids, queue=queue, force=force), strict=True)

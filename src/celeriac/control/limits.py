@@ -56,10 +56,10 @@ def limit_reports(plan: Plan) -> list[LimitReport]:
     """
     declared = _declared_limits(plan)
     with closing(open_coordination(plan.coordination, plan.folder)) as store:
-        changes = OverrideStore(plan.name, store).changes() if declared else {}
+        changes = OverrideStore(plan.name, store).limit_overrides() if declared else {}
         used = _active_limits(plan, store) if any(policy.concurrency for policy in declared.values()) else []
 
-    def report(entry: str | None, usage: LimitUsage | None) -> LimitReport:
+    def build_limit_report(entry: str | None, usage: LimitUsage | None) -> LimitReport:
         policy = declared.get(entry or "") or Policy()
         declared_values = policy.concurrency, policy.rate
         concurrency, rate = apply_override(declared_values, changes.get(entry or ""))
@@ -74,9 +74,9 @@ def limit_reports(plan: Plan) -> list[LimitReport]:
             waiting=usage.parked if usage else 0,
         )
 
-    entries = {usage.limit: _plan_table_of_limit(plan, usage.limit) for usage in used}
-    reports = [report(entries[usage.limit], usage) for usage in used]
-    reports += [report(name, None) for name in declared if name not in entries.values()]
+    entries = {usage.limit: _plan_table_declaring_limit(plan, usage.limit) for usage in used}
+    reports = [build_limit_report(entries[usage.limit], usage) for usage in used]
+    reports += [build_limit_report(name, None) for name in declared if name not in entries.values()]
     return sorted(reports, key=lambda usage: (-usage.waiting, -usage.running, usage.name, usage.key or ""))
 
 
@@ -127,8 +127,8 @@ def override_limit(
         closing(open_coordination(plan.coordination, plan.folder)) as store,
     ):
         if rate is not None:
-            FlowControl(plan, store).rules.rate(name, rate)  # validates the rate
-        OverrideStore(plan.name, store).limit(name, declared_values)
+            FlowControl(plan, store).rules.build_rate_limiter(name, rate)  # validates the rate
+        OverrideStore(plan.name, store).override_limit(name, declared_values)
         now = apply_override((settings.concurrency, settings.rate), declared_values)
         entry.outcome = ", ".join(
             f"{what} {value}" for what, value in zip(("concurrency", "rate"), now, strict=True) if value
@@ -138,13 +138,13 @@ def override_limit(
             active = [
                 usage
                 for usage in _active_limits(plan, store)
-                if _plan_table_of_limit(plan, usage.limit) == name
+                if _plan_table_declaring_limit(plan, usage.limit) == name
             ]
             if any(usage.parked for usage in active):
                 # A worker that still has the old value would block the released tasks again.
                 time.sleep(READ_EVERY_S)
             for usage in active:
-                dispatcher.complete(store.permits.dispatch(usage.limit, now[0]))
+                dispatcher.publish_handoffs(store.permits.release_next_tasks(usage.limit, now[0]))
 
 
 def _declared_limits(plan: Plan) -> dict[str, Policy | SharedLimit]:
@@ -157,7 +157,10 @@ def _declared_limits(plan: Plan) -> dict[str, Policy | SharedLimit]:
 
 
 def _active_limits(plan: Plan, store: Coordination) -> list[LimitUsage]:
-    kinds = KeyNames(plan.name).limit("task", ""), KeyNames(plan.name).limit("limit", "")
+    kinds = (
+        KeyNames(plan.name).permit_queue_name("task", ""),
+        KeyNames(plan.name).permit_queue_name("limit", ""),
+    )
     found = [name for kind in kinds for name in store.permits.active_limit_names(kind, _LOOKED_AT)]
     return store.permits.read_limit_usage(found)
 
@@ -169,7 +172,7 @@ def _parse_limit_name(plan: Plan, lane: str) -> tuple[str, str | None]:
     return (name, key) if is_by_key and kind == "task" else (counted, None)
 
 
-def _plan_table_of_limit(plan: Plan, lane: str) -> str | None:
+def _plan_table_declaring_limit(plan: Plan, lane: str) -> str | None:
     """Return the [limits] or [tasks] table that declares an active limit, or None if it is declared only in code."""
     name = _parse_limit_name(plan, lane)[0]
     return (

@@ -90,7 +90,7 @@ def resume(plan: Plan, load: Callable[[], Celery], targets: Sequence[str]) -> li
     for target in targets:
         if not target.startswith("queue:"):
             # Release the tasks even if the target was no longer paused, because its pause may have expired.
-            get_flow_control(load()).resume(target)
+            get_flow_control(load()).release_paused_tasks(target)
     return changed
 
 

@@ -43,7 +43,7 @@ class PrivacyRules:
         self._actor = actor
         self.can_reveal = actor.allows("reveal")
 
-    def level(self, task: str | Letter | None) -> Arguments:
+    def argument_visibility(self, task: str | Letter | None) -> Arguments:
         """Return how much of a task's arguments is shown unless the user reveals them."""
         if self._is_encrypted(task):
             return "none"
@@ -52,7 +52,7 @@ class PrivacyRules:
 
     def forbids_revealing_arguments(self, task: str | Letter | None = None) -> bool:
         """Return whether a task's arguments are hidden and this user cannot reveal them."""
-        return not self.can_reveal and self.level(task) != "full"
+        return not self.can_reveal and self.argument_visibility(task) != "full"
 
     def hides_errors(self, task: str | Letter | None = None) -> bool:
         """Return whether exception messages are hidden. Users who repair tasks need them, unless they are encrypted."""
@@ -60,27 +60,27 @@ class PrivacyRules:
             self._is_encrypted(task) or not self._actor.allows("edit")
         )
 
-    def arguments(self, task: str | Letter | None, call: DecodedCall) -> dict[str, str]:
+    def format_arguments(self, task: str | Letter | None, call: DecodedCall) -> dict[str, str]:
         """Format each argument of a call, by position or name."""
-        return format_argument_values(call, self.level(task))
+        return format_argument_values(call, self.argument_visibility(task))
 
     def mask_recorded_value(self, task: str | Letter | None, text: str | None) -> str | None:
         """Mask recorded arguments or a result. They may have been stored under a more permissive plan."""
-        return arguments_to_store(text, self.level(task))
+        return arguments_to_store(text, self.argument_visibility(task))
 
     def format_recorded_call(self, task: str | None, description: Description | Preview) -> str:
         """Format the arguments of a recorded run or a pending task on one line."""
         texts = (self.mask_recorded_value(task, text) for text in (description.args, description.kwargs))
         return ", ".join(text[1:-1].rstrip(",") for text in texts if text and len(text) > 2)
 
-    def error(self, task: str | Letter | None, error: str | None) -> str | None:
+    def redact_error(self, task: str | Letter | None, error: str | None) -> str | None:
         """Return an exception with its message, or only its class name."""
         if error is None or not self.hides_errors(task):
             return error
         name = _EXCEPTION_NAME.match(error)
         return name[0].removeprefix("builtins.") if name else HIDDEN
 
-    def traceback(self, task: str | Letter | None, traceback: str | None) -> str | None:
+    def redact_traceback(self, task: str | Letter | None, traceback: str | None) -> str | None:
         """Return a traceback, or only its stack frames."""
         if not traceback or not self.hides_errors(task):
             return traceback

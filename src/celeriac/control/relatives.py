@@ -11,7 +11,7 @@ import msgspec
 from celery.states import READY_STATES
 
 from celeriac.control.broker import open_searchable_admin
-from celeriac.control.results import read_outcome
+from celeriac.control.results import read_backend_result
 from celeriac.control.verdict import Verdict, Worded, replay_hint
 from celeriac.errors import BrokerError
 from celeriac.plan import Plan
@@ -62,7 +62,7 @@ def find_related_tasks(plan: Plan, name: str) -> RelatedTasks:
             return
         if group == name:
             members.setdefault(task_id, letter)
-        place = _position_in_canvas(body, name)
+        place = _canvas_part_containing_id(body, name)
         if place is not None:
             before.setdefault(task_id, place == "errbacks")
 
@@ -112,12 +112,12 @@ def describe_group(plan: Plan, app: Celery, members: dict[str, Letter | None]) -
 def _group_member_state(app: Any, task_id: str, letter: Letter | None) -> str:
     if letter is not None:
         return "dead"
-    state = read_outcome(app, task_id).state
+    state = read_backend_result(app, task_id).state
     over = {"SUCCESS": "done", "FAILURE": "failed", "REVOKED": "revoked"}
     return over.get(state, "over") if state in READY_STATES else "unfinished"
 
 
-def _position_in_canvas(body: bytes, name: str) -> str | None:
+def _canvas_part_containing_id(body: bytes, name: str) -> str | None:
     """Return the part of a message's canvas that contains an id, or None if there is none or it is encrypted."""
     try:
         canvas = json.loads(body)[2]

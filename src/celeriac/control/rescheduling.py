@@ -13,7 +13,7 @@ from celeriac.compat.sending import argument_mismatch
 from celeriac.control.acting import audited
 from celeriac.control.cancelling import unsupported_operation_error
 from celeriac.control.verdict import format_local_time
-from celeriac.deadletters import CallEdit, Unreadable, decode_call, edit
+from celeriac.deadletters import CallEdit, Unreadable, decode_call, edit_letter_call
 from celeriac.deadletters.call import decrypt_letter, encrypt_letter
 from celeriac.deadletters.letter import body_bytes
 from celeriac.errors import BrokerError
@@ -70,11 +70,11 @@ def reschedule(
     with audited(plan, "reschedule", f"task {task_id}") as entry:
         written: list[RewrittenMessage] = []
 
-        def rewrite_and_record(message: Any) -> RewrittenMessage:
+        def rewrite_and_remember_message(message: Any) -> RewrittenMessage:
             written.append(_rewrite_message(app, message, due_at, change))
             return written[-1]
 
-        message = rewrite_delayed_task(app, task_id, rewrite_and_record)
+        message = rewrite_delayed_task(app, task_id, rewrite_and_remember_message)
         if message is None:
             raise BrokerError(
                 "BROKER-025",
@@ -147,7 +147,7 @@ def _rewrite_message(
                 f"the call of task {headers['id']} cannot be changed: {error}. Nothing was changed.",
                 fix="cancel it, and send it again",
             ) from error
-        letter = edit(letter, change, app, fate=fate)
+        letter = edit_letter_call(letter, change, app, fate=fate)
         _require_valid_arguments(app, letter)
     return RewrittenMessage(letter.headers, due, letter.body, letter.content_type, letter.content_encoding)
 

@@ -12,7 +12,7 @@ from celeriac.errors import CeleriacError
 from celeriac.transports.generic import summarize_error
 
 
-class Outcome(msgspec.Struct, frozen=True, kw_only=True):
+class BackendResult(msgspec.Struct, frozen=True, kw_only=True):
     """A task's entry in the result backend.
 
     Attributes:
@@ -33,11 +33,11 @@ def has_result_backend(app: Any) -> bool:
     return not isinstance(app.backend, DisabledBackend)
 
 
-def read_outcome(app: Any, task_id: str) -> Outcome:
+def read_backend_result(app: Any, task_id: str) -> BackendResult:
     """Return a task's result. An unavailable backend is reported in `unseen` and is not retried."""
     try:
         if not has_result_backend(app):
-            return Outcome()
+            return BackendResult()
         backend = app.backend
         # Celery creates one backend per thread, so no other thread sees this change.
         retries, backend.always_retry = backend.always_retry, False
@@ -46,11 +46,11 @@ def read_outcome(app: Any, task_id: str) -> Outcome:
         finally:
             backend.always_retry = retries
     except CeleriacError as error:
-        return Outcome(unseen=error.message.rstrip("."))
+        return BackendResult(unseen=error.message.rstrip("."))
     except Exception as error:  # Each result backend has its own exception classes.
-        return Outcome(unseen=summarize_error(error).rstrip("."))
+        return BackendResult(unseen=summarize_error(error).rstrip("."))
     done = meta.get("date_done")
-    return Outcome(
+    return BackendResult(
         state=str(meta.get("status") or PENDING),
         result=meta.get("result"),
         done=None if done is None else str(done),

@@ -111,7 +111,7 @@ class ScheduleService:
         """Close the coordination store."""
         self._store.close()
 
-    def leader(self) -> LeaseTerm | None:
+    def leader_lease(self) -> LeaseTerm | None:
         """Return the term of the beat process that is the leader, or None if there is no leader."""
         return self._store.current(self._lease)
 
@@ -125,7 +125,7 @@ class ScheduleService:
             reports += [self._schedule_report(declared, pages.get(declared.name), now) for declared in some]
         return reports
 
-    def upcoming(self, names: Iterable[str] = (), count: int = 5) -> list[UpcomingRuns]:
+    def upcoming_runs(self, names: Iterable[str] = (), count: int = 5) -> list[UpcomingRuns]:
         """Return the next occurrences of the named schedules, or of all schedules, even if they are paused."""
         now = self._clock.wall()
         return [
@@ -138,7 +138,7 @@ class ScheduleService:
             for declared in self._resolve_names(names)
         ]
 
-    def run(self, name: str, *, force: bool = False) -> str:
+    def run_now(self, name: str, *, force: bool = False) -> str:
         """Send a schedule's task now, in addition to its regular occurrences, and return the task id.
 
         With overlap "skip" or "queue", the previous run must have finished unless `force` is set.
@@ -205,7 +205,7 @@ class ScheduleService:
 
         return self._change_schedules("pause", names, mark_paused)
 
-    def skip(self, name: str) -> float:
+    def skip_next_run(self, name: str) -> float:
         """Skip a schedule's next occurrence, and return its time in epoch seconds.
 
         Raises:
@@ -327,7 +327,7 @@ def _next_occurrence_to_send(declared: DeclaredSchedule, entry: ScheduleState, n
     if declared.slots is None or (is_paused and entry.paused_until is None):
         return None
     settled = entry.settled if entry.text == declared.slots.text else 0.0
-    return declared.slots.next_slot_after(max(now, settled, entry.paused_until or 0.0))
+    return declared.slots.next_occurrence_after(max(now, settled, entry.paused_until or 0.0))
 
 
 def _overdue_occurrence(declared: DeclaredSchedule, entry: ScheduleState, now: float) -> float | None:
@@ -337,13 +337,13 @@ def _overdue_occurrence(declared: DeclaredSchedule, entry: ScheduleState, now: f
     # If the schedule's timing has changed, its past occurrences are not due.
     if slots is None or entry.text != slots.text:
         return None
-    following = slots.next_slot_after(max(entry.settled, declared.since or 0.0))
+    following = slots.next_occurrence_after(max(entry.settled, declared.since or 0.0))
     return following if following is not None and following <= now else None
 
 
 def _next_occurrences(declared: DeclaredSchedule, moment: float, count: int) -> Iterator[float]:
     for _ in range(count):
-        following = declared.slots.next_slot_after(moment) if declared.slots is not None else None
+        following = declared.slots.next_occurrence_after(moment) if declared.slots is not None else None
         if following is None:
             return
         yield following

@@ -1,7 +1,7 @@
 """Finds tasks in every state, by combining the pending stores, the history and the dead letters.
 
-`TaskSearch.page` lists the matches and `TaskSearch.ids` selects them for a bulk action. Both use the same sources and
-conditions, so an action applies to the tasks that the list showed.
+`TaskSearch.search_page` lists the matches and `TaskSearch.matching_ids` selects them for a bulk action. Both use the
+same sources and conditions, so an action applies to the tasks that the list showed.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class TaskQuery(msgspec.Struct, frozen=True, kw_only=True):
     searches_errors: bool = True
 
 
-class Match(msgspec.Struct, frozen=True, kw_only=True):
+class TaskMatch(msgspec.Struct, frozen=True, kw_only=True):
     """A task that a search found, with what each source has about it. `state` is a lifecycle state."""
 
     id: str
@@ -121,7 +121,7 @@ class Match(msgspec.Struct, frozen=True, kw_only=True):
         return tags_of_task(self.pending, self.letter, self.recorded)
 
 
-class Matches(msgspec.Struct, frozen=True, kw_only=True):
+class TaskSearchPage(msgspec.Struct, frozen=True, kw_only=True):
     """One page of a search.
 
     Attributes:
@@ -132,7 +132,7 @@ class Matches(msgspec.Struct, frozen=True, kw_only=True):
         gaps: A sentence for each store that could not be searched.
     """
 
-    tasks: tuple[Match, ...]
+    tasks: tuple[TaskMatch, ...]
     count: int
     is_exact: bool
     window: int | None = None
@@ -144,7 +144,7 @@ class Matches(msgspec.Struct, frozen=True, kw_only=True):
 class _UnrecordedMatches(msgspec.Struct):
     """The matches from sources other than the history."""
 
-    matches: dict[str, Match] = {}
+    matches: dict[str, TaskMatch] = {}
     is_truncated: bool = False
     gaps: list[str] = []
     #: The states for which these sources are complete, so that the history is not needed.
@@ -185,12 +185,16 @@ class TaskSearch:
         self._history = history
         self._letters = letters
 
-    def page(self, query: TaskQuery, limit: int, *, after: str | None = None, skip: int = 0) -> Matches:
+    def search_page(
+        self, query: TaskQuery, limit: int, *, after: str | None = None, skip: int = 0
+    ) -> TaskSearchPage:
         """Return a page of matches. Pass the previous page's `after` or `skip` to get the next one."""
-        query = self._resolve_ids(query)
+        query = self._resolve_text_to_task_ids(query)
         if query.ids is not None:
             matches, gaps = self._search_by_id(query)
-            return Matches(tasks=tuple(matches[:limit]), count=len(matches), is_exact=True, gaps=tuple(gaps))
+            return TaskSearchPage(
+                tasks=tuple(matches[:limit]), count=len(matches), is_exact=True, gaps=tuple(gaps)
+            )
         cursor = self._history.get(after) if after else None
         # A search for text reads many rows of both sources, and neither covers a state of the other.
         early = (
@@ -216,7 +220,7 @@ class TaskSearch:
             if runs and unlisted
             else 0
         )
-        return Matches(
+        return TaskSearchPage(
             tasks=tuple(shown),
             count=(COUNTED_MAX if found.count is None else found.count) + len(unlisted) - duplicates,
             is_exact=found.count is not None and not others.is_truncated,
@@ -226,7 +230,7 @@ class TaskSearch:
             gaps=tuple(others.gaps),
         )
 
-    def ids(
+    def matching_ids(
         self, query: TaskQuery, states: Collection[str], sent_before: float | None = None
     ) -> tuple[list[str], list[str]]:
         """Return the ids of all matches that are in one of `states`, and the stores that could not be searched.
@@ -236,7 +240,7 @@ class TaskSearch:
             states: The lifecycle states that the action applies to.
             sent_before: Exclude tasks that were sent after this time, when the user saw the list.
         """
-        query = self._resolve_ids(query)
+        query = self._resolve_text_to_task_ids(query)
         if query.ids is not None:
             matches, gaps = self._search_by_id(query)
         else:
@@ -264,7 +268,7 @@ class TaskSearch:
         ]
         return selected, gaps
 
-    def _resolve_ids(self, query: TaskQuery) -> TaskQuery:
+    def _resolve_text_to_task_ids(self, query: TaskQuery) -> TaskQuery:
         """Turn the search text into ids if it identifies any tasks."""
         text = query.text
         if text is None or query.ids is not None:
@@ -278,8 +282,8 @@ class TaskSearch:
                 ids = [text] if pending.find(text).task else []
         return replace(query, text=None, ids=tuple(ids)) if ids else query
 
-    def _search_by_id(self, query: TaskQuery) -> tuple[list[Match], list[str]]:
-        matches: list[Match] = []
+    def _search_by_id(self, query: TaskQuery) -> tuple[list[TaskMatch], list[str]]:
+        matches: list[TaskMatch] = []
         gaps: dict[str, str] = {}
         with PendingTasks(self._plan, self._load) as pending:
             for task_id in query.ids or ():
@@ -341,7 +345,7 @@ class TaskSearch:
         if query.text is None:
             found.covered = set[str](states).difference(*(gap.states for gap in listing.gaps))
 
-    def _dead_letter_matches(self, query: TaskQuery) -> Iterator[Match]:
+    def _dead_letter_matches(self, query: TaskQuery) -> Iterator[TaskMatch]:
         wanted = LetterFilter(
             states=OPEN, task=query.task, queue=query.queue, died_after=query.since, died_before=query.until
         )
@@ -356,7 +360,7 @@ class TaskSearch:
             yield from page
             page = self._history.search(run_filter, _BATCH, page[-1]).runs
 
-    def _attach_run_records(self, matches: list[Match]) -> list[Match]:
+    def _attach_run_records(self, matches: list[TaskMatch]) -> list[TaskMatch]:
         ids = tuple(match.id for match in matches)
         runs = (
             {run.run.task_id: run for run in self._history.page(RunFilter(task_ids=ids), len(ids))}
@@ -369,14 +373,14 @@ class TaskSearch:
 def _run_in_background(search: Callable[[], SearchPage]) -> Future[SearchPage]:
     future: Future[SearchPage] = Future()
 
-    def run() -> None:
+    def run_search() -> None:
         try:
             future.set_result(search())
         except BaseException as error:
             future.set_exception(error)
 
     # A thread pool would keep the process from exiting while a store is frozen.
-    threading.Thread(target=run, daemon=True, name="history-search").start()
+    threading.Thread(target=run_search, daemon=True, name="history-search").start()
     return future
 
 
@@ -405,7 +409,7 @@ def _to_run_filter(query: TaskQuery, covered: Collection[str]) -> RunFilter:
     )
 
 
-def _matches_query(match: Match, query: TaskQuery) -> bool:
+def _matches_query(match: TaskMatch, query: TaskQuery) -> bool:
     """Apply a query to a task that did not come from the history's own search."""
     outcome = match.recorded.outcome if match.recorded else None
     source = match.pending or match.letter or outcome
@@ -428,15 +432,15 @@ def _matches_query(match: Match, query: TaskQuery) -> bool:
     )
 
 
-def _first_seen_time(match: Match) -> float:
+def _first_seen_time(match: TaskMatch) -> float:
     if match.recorded is not None and match.state != "dead":
         return match.recorded.outcome.began_at
     return match.at or 0.0
 
 
-def _match_from_run(run: RunRecord) -> Match:
+def _match_from_run(run: RunRecord) -> TaskMatch:
     description = run.run.description
-    return Match(
+    return TaskMatch(
         id=run.run.task_id,
         task=description.task,
         state=lifecycle_state(run),
@@ -446,14 +450,14 @@ def _match_from_run(run: RunRecord) -> Match:
     )
 
 
-def _match_from_pending_task(task: PendingTask) -> Match:
-    return Match(
+def _match_from_pending_task(task: PendingTask) -> TaskMatch:
+    return TaskMatch(
         id=task.id, task=task.task, state=task.state, queue=task.queue, at=task.sent_at, pending=task
     )
 
 
-def _match_from_letter(letter: Letter) -> Match:
-    return Match(
+def _match_from_letter(letter: Letter) -> TaskMatch:
+    return TaskMatch(
         id=letter.task_id or letter.id,
         task=letter.task,
         state="dead",

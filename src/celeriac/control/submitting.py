@@ -34,7 +34,7 @@ def task_names(app: Celery) -> list[str]:
     return sorted(name for name in app.tasks if not name.startswith("celery."))
 
 
-def enqueue(plan: Plan, app: Celery, call: TaskCall, countdown_s: float | None = None) -> str:
+def send_new_task(plan: Plan, app: Celery, call: TaskCall, countdown_s: float | None = None) -> str:
     """Send a new task and return its id.
 
     Raises:

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Literal
 
 from celeriac.alive import may_be_alive
-from celeriac.control.results import Outcome
+from celeriac.control.results import BackendResult
 from celeriac.pending import PendingTask
 from celeriac.redaction import shell_quote
 from celeriac.transports.payload import parse_timestamp
@@ -45,13 +45,13 @@ def describe_unpublished_task(task: PendingTask) -> Worded:
     )
 
 
-def describe_blocked(task: PendingTask) -> Worded:
+def describe_blocked_task(task: PendingTask) -> Worded:
     """Describe a task that is waiting for flow control, with its position and the tasks that it is waiting for."""
     name, subject = task.task or "The task", task.blocked_by or ""
     key = f" for key {task.key}" if task.key else ""
     until = f" until {format_local_time(task.due_at)}" if task.due_at is not None else ""
     timeout = f" It times out at {format_local_time(task.due_at)}." if task.due_at is not None else ""
-    position = "" if task.position is None else f" It is {_describe_position(task.position)}."
+    position = "" if task.position is None else f" It is {_describe_queue_position(task.position)}."
     first_holder = f"celeriac why {shell_quote(task.holders[0])}" if task.holders else None
     next_step: str | None
     match task.reason:
@@ -87,7 +87,7 @@ def describe_blocked(task: PendingTask) -> Worded:
     return "waiting", sentence, next_step
 
 
-def _describe_position(ahead: int) -> str:
+def _describe_queue_position(ahead: int) -> str:
     return f"behind {ahead} other{'s' * (ahead > 1)}" if ahead else "next in line"
 
 
@@ -106,9 +106,9 @@ def _describe_batch_progress(task: PendingTask) -> str:
     return progress + ("" if task.due_at is None else f" The batch runs by {format_local_time(task.due_at)}.")
 
 
-def describe_queued(
+def describe_queued_task(
     task: PendingTask,
-    outcome: Outcome,
+    outcome: BackendResult,
     *,
     has_consumer: bool = True,
     place: RateReservation | None = None,
@@ -154,7 +154,7 @@ def describe_queued(
     verdict: Verdict = "waiting" if task.state == "ready" else "delayed"
     due = f"until {format_local_time(task.due_at)}" if task.due_at else "for its time"
     if task.state == "ready":
-        sentence = f"{name} is waiting in queue {queue}, {_describe_position(task.position or 0)}."
+        sentence = f"{name} is waiting in queue {queue}, {_describe_queue_position(task.position or 0)}."
     elif place is not None and place.due_at is not None:
         sentence = (
             f"{name} is waiting until {format_local_time(place.due_at)} for the rate limit of {place.rate}."
@@ -174,7 +174,7 @@ def describe_task_on_worker(name: str, worker: str, *, is_running: bool) -> Word
     return "fetched", f"{name} is reserved by {worker} and has not started yet.", None
 
 
-def describe_dead(letter: Letter) -> Worded:
+def describe_dead_task(letter: Letter) -> Worded:
     """Describe why a task became a dead letter."""
     name = letter.task or "The task"
     because = {
@@ -205,7 +205,9 @@ def replay_hint(letter_id: str) -> str:
     return f"see celeriac dead show {letter}, then replay it: celeriac dead replay {letter}"
 
 
-def describe_outcome(outcome: Outcome, letters: list[Letter], *, is_search_complete: bool) -> Worded:
+def describe_finished_task(
+    outcome: BackendResult, letters: list[Letter], *, is_search_complete: bool
+) -> Worded:
     """Describe a task that is neither pending nor dead.
 
     Args:
@@ -229,7 +231,9 @@ def describe_outcome(outcome: Outcome, letters: list[Letter], *, is_search_compl
     return _describe_unknown_task(outcome, letters, is_search_complete=is_search_complete)
 
 
-def _describe_unknown_task(outcome: Outcome, letters: list[Letter], *, is_search_complete: bool) -> Worded:
+def _describe_unknown_task(
+    outcome: BackendResult, letters: list[Letter], *, is_search_complete: bool
+) -> Worded:
     if not is_search_complete or outcome.unseen is not None:
         last = f"was last seen {outcome.state.lower()}" if outcome.state != "PENDING" else "was not found"
         return "unknown", f"It {last}, but not every store could be searched.", None

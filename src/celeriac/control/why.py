@@ -23,14 +23,14 @@ from celeriac.control.delay_reasons import (
 from celeriac.control.last_recorded import describe_recorded_state, explanation_facts_from_history
 from celeriac.control.progress import Progress, parse_progress
 from celeriac.control.relatives import RelatedTasks, describe_group, find_letter_by_prefix, find_related_tasks
-from celeriac.control.results import Outcome, has_result_backend, read_outcome
+from celeriac.control.results import BackendResult, has_result_backend, read_backend_result
 from celeriac.control.verdict import (
     Verdict,
     Worded,
-    describe_blocked,
-    describe_dead,
-    describe_outcome,
-    describe_queued,
+    describe_blocked_task,
+    describe_dead_task,
+    describe_finished_task,
+    describe_queued_task,
     describe_task_on_worker,
     describe_unpublished_task,
     format_error,
@@ -140,14 +140,14 @@ class _TaskExplainer:
         if relatives.members:
             return _replace_verdict_text(answer, describe_group(self._plan, self._app, relatives.members))
         if relatives.before:
-            return _explain_later_step(
+            return _explain_unsent_workflow_step(
                 answer, self._search_workers_for_task(self._explain_task(relatives.before[0])), relatives
             )
         return None
 
     def _explain_task(self, task_id: str) -> Explanation:
         lookup = self._pending.find(task_id)
-        outcome = read_outcome(self._app, task_id)
+        outcome = read_backend_result(self._app, task_id)
         facts = _describe_pending_task(lookup) | _describe_task_result(outcome)
         looked_at = [
             _QUEUES if name == self._pending.broker.name else f"the {name}" for name in lookup.searched
@@ -169,11 +169,13 @@ class _TaskExplainer:
 
         task = lookup.task
         if task is not None and task.state == "reserved" and task.worker is None:
-            task = self._add_holding_worker(task)
+            task = self._add_worker_that_reserved_task(task)
         if task is not None:
-            verdict, sentence, next_step = self._describe_pending(task, outcome, facts)
+            verdict, sentence, next_step = self._describe_pending_task_and_delays(task, outcome, facts)
         else:
-            verdict, sentence, next_step = self._describe_finished(task_id, lookup, outcome, letters, run)
+            verdict, sentence, next_step = self._describe_finished_task(
+                task_id, lookup, outcome, letters, run
+            )
         # Reported progress outlives a killed worker, so only show it for a running task.
         progress = parse_progress(outcome.state, outcome.result) if verdict == "running" else None
         if progress is not None:
@@ -200,13 +202,15 @@ class _TaskExplainer:
             letters = records.find(LetterFilter(task_id=task_id), limit=_MAX_LETTERS)
             return sorted(letters, key=lambda letter: (letter.generation, letter.died_at)), runs.get(task_id)
 
-    def _describe_pending(self, task: PendingTask, outcome: Outcome, facts: dict[str, str]) -> Worded:
+    def _describe_pending_task_and_delays(
+        self, task: PendingTask, outcome: BackendResult, facts: dict[str, str]
+    ) -> Worded:
         """Describe a pending task, and add the policies that delay it to `facts`."""
         if task.state == "staged":
             return describe_unpublished_task(task)
         if task.state == "blocked":
             if task.store != self._pending.broker.name:
-                return describe_blocked(task)
+                return describe_blocked_task(task)
             # A rate or a breaker has deferred it, so it also waits for a time and for a consumer.
             task = replace(task, state="scheduled")
         plan, app = self._plan, self._app
@@ -215,7 +219,7 @@ class _TaskExplainer:
             if task.state == "scheduled"
             else None
         )
-        verdict, sentence, next_step = describe_queued(
+        verdict, sentence, next_step = describe_queued_task(
             task,
             outcome,
             has_consumer=self._has_consumer(task.queue),
@@ -240,11 +244,11 @@ class _TaskExplainer:
             )
         return verdict, sentence, next_step
 
-    def _describe_finished(
+    def _describe_finished_task(
         self,
         task_id: str,
         lookup: LookupResult,
-        outcome: Outcome,
+        outcome: BackendResult,
         letters: list[Letter],
         run: RunRecord | None,
     ) -> Worded:
@@ -255,8 +259,8 @@ class _TaskExplainer:
         proven = [letter for letter in letters if letter.reason not in UNPROVEN]
         own = proven if proven or outcome.state in READY_STATES else letters
         if own and own[-1].state in ("waiting", "discarded"):
-            return describe_dead(own[-1])
-        worded = describe_outcome(outcome, own, is_search_complete=not lookup.gaps)
+            return describe_dead_task(own[-1])
+        worded = describe_finished_task(outcome, own, is_search_complete=not lookup.gaps)
         if run is None or worded[0] not in ("unknown", "lost-sight") or (own and run.outcome.state == "dead"):
             return worded
         return describe_recorded_state(run, is_broker_seen=not lookup.gaps)
@@ -276,7 +280,7 @@ class _TaskExplainer:
             return True
         return all(state.consumers != 0 for state in states if state.name == queue)
 
-    def _add_holding_worker(self, task: PendingTask) -> PendingTask:
+    def _add_worker_that_reserved_task(self, task: PendingTask) -> PendingTask:
         """Add the worker to a task that a stock Celery worker holds. The broker does not record it."""
         with suppress(BrokerError):
             if (held := find_task_on_workers(self._plan, self._app, task.id)) is not None:
@@ -301,7 +305,7 @@ class _TaskExplainer:
         if held is None:
             has_history = self._plan.records is not None and self._plan.celery.get("task_send_sent_event")
             return replace(answer, next_step=None if has_history else _ENABLE_HISTORY)
-        outcome = read_outcome(self._app, answer.task_id)
+        outcome = read_backend_result(self._app, answer.task_id)
         progress = parse_progress(outcome.state, outcome.result) if held.is_running else None
         return replace(
             _replace_verdict_text(
@@ -316,7 +320,7 @@ class _TaskExplainer:
         if letter.task_id is not None and letter.reason not in UNPROVEN:
             answer = self._explain_task(letter.task_id)
             return replace(answer, facts={"task id": letter.task_id, **answer.facts})
-        verdict, sentence, next_step = describe_dead(letter)
+        verdict, sentence, next_step = describe_dead_task(letter)
         return Explanation(
             task_id="",
             verdict=verdict,
@@ -369,7 +373,9 @@ def _explain_batched_call(call: Explanation, batch: Explanation) -> Explanation:
     )
 
 
-def _explain_later_step(answer: Explanation, first: Explanation, relatives: RelatedTasks) -> Explanation:
+def _explain_unsent_workflow_step(
+    answer: Explanation, first: Explanation, relatives: RelatedTasks
+) -> Explanation:
     """Explain a task that will be sent by another task, which is unfinished or dead."""
     others = len(relatives.before) - 1
     also = f" and {others} other{'s' * (others > 1)}" if others else ""
@@ -402,7 +408,7 @@ def _describe_pending_task(lookup: LookupResult) -> dict[str, str]:
     return facts | {gap.store: f"could not be searched: {gap.message}" for gap in lookup.gaps}
 
 
-def _describe_task_result(outcome: Outcome) -> dict[str, str]:
+def _describe_task_result(outcome: BackendResult) -> dict[str, str]:
     if outcome.unseen is not None:
         return {"result backend": f"could not be searched: {outcome.unseen}"}
     facts = {} if outcome.state == "PENDING" else {"result": outcome.state}

@@ -11,7 +11,7 @@ from celeriac.app.pending.demand import count_runnable_tasks
 from celeriac.app.pending.monitor import PendingMonitor
 from celeriac.control.broker import LoadApp, consumers, queue_states
 from celeriac.control.worker_queries import live_heartbeats, pool_of_worker
-from celeriac.observe.metrics.scaling import WorkReading
+from celeriac.observe.metrics.scaling import WorkloadReading
 from celeriac.observe.metrics.sources import BrokerReading
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
@@ -37,21 +37,21 @@ class BrokerReader:
 
 
 class WorkReader:
-    """A `WorkSource` that counts the runnable tasks of all stores, and the running tasks of each pool."""
+    """A `WorkloadSource` that counts the runnable tasks of all stores, and the running tasks of each pool."""
 
     def __init__(self, plan: Plan, load: LoadApp) -> None:
         self._plan = plan
         self._load = load
         self._monitor = PendingMonitor(plan, load, _STORE_TIMEOUT_S)
 
-    def __call__(self) -> WorkReading:
+    def __call__(self) -> WorkloadReading:
         runnable = count_runnable_tasks(self._plan, self._monitor.count())
         running: Counter[str] = Counter()
-        for worker, count in self._running_by_worker():
+        for worker, count in self._count_running_tasks_by_worker():
             running[pool_of_worker(worker)] += count
-        return WorkReading(runnable, running)
+        return WorkloadReading(runnable, running)
 
-    def _running_by_worker(self) -> list[tuple[str, int]]:
+    def _count_running_tasks_by_worker(self) -> list[tuple[str, int]]:
         if capabilities_of(self._plan.broker).has_view:
             return [(consumer.name, consumer.running) for consumer in consumers(self._plan)]
         app = self._load()

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 _REPLY_TIMEOUT_S = 1.5
 
 
-class HeldTask(msgspec.Struct, frozen=True, kw_only=True):
+class TaskOnWorker(msgspec.Struct, frozen=True, kw_only=True):
     """A task that a worker has reserved or is running."""
 
     id: str
@@ -109,12 +109,12 @@ def find_workers_without_celeriac(plan: Plan, app: Celery, names: Sequence[str])
     )
 
 
-def find_task_on_workers(plan: Plan, app: Celery, task_id: str) -> HeldTask | None:
+def find_task_on_workers(plan: Plan, app: Celery, task_id: str) -> TaskOnWorker | None:
     """Ask all workers for a task, and return None if none of them has it."""
     with remote_control(plan, app) as control:
         replies: dict[str, Any] = _make_inspector(control).query_task(task_id) or {}
     found = [
-        _to_held_task(info, worker, is_running=state == "active")
+        _to_task_on_worker(info, worker, is_running=state == "active")
         for worker, tasks in sorted(replies.items())
         for state, info in tasks.values()
     ]
@@ -122,12 +122,12 @@ def find_task_on_workers(plan: Plan, app: Celery, task_id: str) -> HeldTask | No
     return max(found, key=lambda task: task.is_running, default=None)
 
 
-def query_running_and_reserved_tasks(plan: Plan, app: Celery) -> list[HeldTask]:
+def query_running_and_reserved_tasks(plan: Plan, app: Celery) -> list[TaskOnWorker]:
     """Ask all workers for their running and reserved tasks."""
     with remote_control(plan, app) as control:
         replies = ((True, _make_inspector(control).active()), (False, _make_inspector(control).reserved()))
     return [
-        _to_held_task(info, worker, is_running=is_running)
+        _to_task_on_worker(info, worker, is_running=is_running)
         for is_running, reply in replies
         for worker, tasks in (reply or {}).items()
         for info in tasks
@@ -150,9 +150,9 @@ def _make_inspector(control: Any, names: Sequence[str] | None = None) -> Any:
     return control.inspect(destination=list(names), limit=len(names), timeout=_REPLY_TIMEOUT_S)
 
 
-def _to_held_task(info: dict[str, Any], worker: str, *, is_running: bool) -> HeldTask:
+def _to_task_on_worker(info: dict[str, Any], worker: str, *, is_running: bool) -> TaskOnWorker:
     delivery = info.get("delivery_info") or {}
-    return HeldTask(
+    return TaskOnWorker(
         id=info["id"],
         task=info["name"],
         worker=worker,

@@ -119,7 +119,7 @@ def build_workflow(history: History, member_id: str) -> Workflow:
         is_cut=len(runs) >= _MAX_RUNS,
         began_at=ordered[0].outcome.began_at,
         seen_at=max(run.outcome.seen_at for run in ordered),
-        waiting_for=_first_blocking_step(nodes),
+        waiting_for=_first_failed_or_unfinished_step(nodes),
     )
 
 
@@ -130,7 +130,7 @@ def is_awaiting_steps(history: History, run: RunRecord) -> bool:
     return run.outcome.state == "succeeded" and last_id is not None and history.get(last_id) is None
 
 
-def with_live_state(plan: Plan, app: Celery, recorded: Workflow) -> Workflow:
+def add_queued_and_lost_tasks(plan: Plan, app: Celery, recorded: Workflow) -> Workflow:
     """Add the tasks that are waiting in a queue, and the chords whose header tasks are lost.
 
     Raises:
@@ -154,7 +154,7 @@ def with_live_state(plan: Plan, app: Celery, recorded: Workflow) -> Workflow:
     return replace(
         recorded,
         nodes=tuple(nodes),
-        waiting_for=_first_blocking_step(nodes),
+        waiting_for=_first_failed_or_unfinished_step(nodes),
         lost=tuple(chord.sentence for chord in chords if chord is not None),
     )
 
@@ -267,6 +267,6 @@ def _build_node(number: int, step: _Step, depth: int) -> Node:
     )
 
 
-def _first_blocking_step(nodes: Iterable[Node]) -> int | None:
+def _first_failed_or_unfinished_step(nodes: Iterable[Node]) -> int | None:
     blocking = [node for node in nodes if node.has_failed or not node.is_over]
     return min(blocking, key=lambda node: (node.depth, not node.has_failed)).number if blocking else None

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from celeriac.coordination.protocol import ABSENT, ConditionalWrite, Coordination, LeaseTerm, VersionedValue
 from celeriac.coordination.rate_limit import RateSpec
-from celeriac.coordination.reading import DocumentReader, FileReader, StoreReader
+from celeriac.coordination.reading import DocumentReader, ServerDocumentReader, SQLiteDocumentReader
 from celeriac.errors import CoordinationError, CoordinationUnavailable, redacted
 from celeriac.stores import REDIS_SCHEMES, SQL_SCHEMES
 
@@ -22,7 +22,7 @@ __all__ = [
     "RateSpec",
     "VersionedValue",
     "open_coordination",
-    "open_reader",
+    "open_document_reader",
     "tables_exist",
 ]
 
@@ -59,12 +59,12 @@ def open_coordination(url: str, folder: Path = Path()) -> Coordination:
     )
 
 
-def open_reader(url: str, folder: Path = Path()) -> DocumentReader:
+def open_document_reader(url: str, folder: Path = Path()) -> DocumentReader:
     """Return a document reader that never creates the store. Arguments and errors are those of `open_coordination`."""
     scheme, _, path = url.partition("://")
     if scheme.partition("+")[0] == "sqlite":
-        return FileReader((folder / path.removeprefix("/")).absolute())
-    return StoreReader(open_coordination(url, folder))
+        return SQLiteDocumentReader((folder / path.removeprefix("/")).absolute())
+    return ServerDocumentReader(open_coordination(url, folder))
 
 
 def tables_exist(url: str, folder: Path = Path()) -> bool:

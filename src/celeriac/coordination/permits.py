@@ -71,7 +71,7 @@ class ParkedMessage(NamedTuple):
 
 
 class ParkResult(NamedTuple):
-    """The result of `PermitStore.park`.
+    """The result of `PermitStore.park_tasks`.
 
     Attributes:
         conflicts: The indexes of entries that were not stored, because another message has their ticket.
@@ -82,7 +82,7 @@ class ParkResult(NamedTuple):
     handoffs: list[ParkedMessage]
 
 
-class Transfer(NamedTuple):
+class ParkedTaskTransfer(NamedTuple):
     """Replaces parked tasks of one limit by a single hand-off in another."""
 
     limit: str
@@ -120,7 +120,7 @@ class LimitUsage(NamedTuple):
     parked: int
 
 
-class DueLimit(NamedTuple):
+class LimitDueForSweep(NamedTuple):
     """A limit whose sweep time has come.
 
     Attributes:
@@ -137,7 +137,7 @@ class DueLimit(NamedTuple):
     overdue_s: float | None
 
 
-class GroupSummary(NamedTuple):
+class ParkedGroupSummary(NamedTuple):
     """The parked tasks of one group. `reached` counts those whose place is not later than a given one."""
 
     group: str
@@ -157,20 +157,22 @@ class PermitStore(Protocol):
     for other failures.
     """
 
-    def reserve(self, applicants: Sequence[PermitRequest], ttl: timedelta) -> list[bool]:
+    def reserve_permits(self, applicants: Sequence[PermitRequest], ttl: timedelta) -> list[bool]:
         """Reserve a permit for each applicant that has no parked task ahead of it, while capacity lasts."""
 
-    def park(self, entries: Sequence[ParkRequest], *, is_new: bool = True) -> ParkResult:
+    def park_tasks(self, entries: Sequence[ParkRequest], *, is_new: bool = True) -> ParkResult:
         """Store tasks, then start hand-offs for free permits. Parking the same message again changes nothing.
 
         Args:
             is_new: Whether the tasks are new work, which a store without free memory may refuse.
         """
 
-    def transfer(self, transfers: Sequence[Transfer], sweep_after: timedelta) -> list[bool]:
+    def transfer_parked_tasks(
+        self, transfers: Sequence[ParkedTaskTransfer], sweep_after: timedelta
+    ) -> list[bool]:
         """Apply each transfer whose tasks are all still parked. The rest of their limit is swept after a delay."""
 
-    def confirm(self, handoffs: Sequence[tuple[ParkedMessage, timedelta]]) -> list[ParkedMessage]:
+    def confirm_handoffs(self, handoffs: Sequence[tuple[ParkedMessage, timedelta]]) -> list[ParkedMessage]:
         """Complete hand-offs, and return further ones.
 
         Each becomes a reservation for the given time, or is removed if that is zero. A confirmation only applies
@@ -192,10 +194,10 @@ class PermitStore(Protocol):
     def release(self, permit: Permit, reserve_for: timedelta = timedelta()) -> list[ParkedMessage]:
         """Release a permit, optionally keeping it reserved for the same task, and return the next hand-offs."""
 
-    def cancel(self, limit: str, ticket: str, place: int) -> list[ParkedMessage]:
+    def cancel_reservation(self, limit: str, ticket: str, place: int) -> list[ParkedMessage]:
         """Remove a task's reservation, and return the next hand-offs."""
 
-    def dispatch(
+    def release_next_tasks(
         self, limit: str, capacity: int | None = None, *, expire: bool = False
     ) -> list[ParkedMessage]:
         """Expire leases, and return the hand-offs that are due or have become possible.
@@ -205,7 +207,7 @@ class PermitStore(Protocol):
             expire: Whether to remove expired reservations.
         """
 
-    def limits_due_for_sweep(self, prefixes: Sequence[str], count: int) -> list[DueLimit]:
+    def limits_due_for_sweep(self, prefixes: Sequence[str], count: int) -> list[LimitDueForSweep]:
         """Return up to `count` limits with one of these prefixes whose sweep time has come."""
 
     def postpone_sweeps(self, delays: Mapping[str, timedelta]) -> None:
@@ -214,7 +216,7 @@ class PermitStore(Protocol):
     def read_limit_usage(self, limits: Sequence[str]) -> list[LimitUsage]:
         """Return the occupancy of each limit."""
 
-    def holder_tickets(self, limit: str) -> list[str]:
+    def permit_holder_tickets(self, limit: str) -> list[str]:
         """Return the tickets of the running tasks, followed by those of the reserved ones."""
 
     def active_limit_names(self, prefix: str, count: int) -> list[str]:
@@ -223,7 +225,7 @@ class PermitStore(Protocol):
     def count_limits(self) -> int:
         """Return the number of limits in use."""
 
-    def find(self, task_id: str) -> tuple[ParkedMessage, int] | None:
+    def find_parked_task(self, task_id: str) -> tuple[ParkedMessage, int] | None:
         """Return a parked task and the number of tasks ahead of it."""
 
     def first_parked_messages(self, limit: str, count: int) -> list[ParkedMessage]:
@@ -235,39 +237,41 @@ class PermitStore(Protocol):
     def handoffs(self, prefix: str) -> list[ParkedMessage]:
         """Return the unconfirmed hand-offs."""
 
-    def withdraw(self, limit: str, ticket: str) -> bool:
+    def remove_parked_task(self, limit: str, ticket: str) -> bool:
         """Remove a parked task. Return False if it is not parked."""
 
     def groups_with_parked_tasks(self) -> list[str]:
         """Return the groups that have parked tasks."""
 
-    def limits_of_group(self, group: str, count: int) -> list[str]:
+    def limits_of_parked_group(self, group: str, count: int) -> list[str]:
         """Return the limits of a group's first `count` tasks."""
 
-    def summarize_parked_groups(self, prefix: str, place: int, classify: Classify) -> list[GroupSummary]:
+    def summarize_parked_groups(
+        self, prefix: str, place: int, classify: Classify
+    ) -> list[ParkedGroupSummary]:
         """Count the parked tasks by group, without reading their messages. Group and limit share the prefix."""
 
-    def count(self, groups: Sequence[str]) -> int:
+    def count_parked_tasks(self, groups: Sequence[str]) -> int:
         """Return the number of parked tasks in these groups."""
 
-    def update_group_index(self, prefix: str, classify: Classify) -> None:
+    def rebuild_parked_group_index(self, prefix: str, classify: Classify) -> None:
         """Bring the groups up to date with changes made by an earlier release. This is quick if there are none."""
 
 
-def summarize_positions(places: Mapping[str, Sequence[int]], reached: int) -> list[GroupSummary]:
+def summarize_parked_positions(places: Mapping[str, Sequence[int]], reached: int) -> list[ParkedGroupSummary]:
     """Summarize the places of each group's tasks."""
     return [
-        GroupSummary(group, len(found), min(found), sum(place <= reached for place in found))
+        ParkedGroupSummary(group, len(found), min(found), sum(place <= reached for place in found))
         for group, found in places.items()
     ]
 
 
-def alias_ticket(ticket: str, unique: str) -> str:
+def make_alias_ticket(ticket: str, unique: str) -> str:
     """Return a second ticket for the same task id. `unique` tells it apart from other aliases."""
     digest = hashlib.sha256(unique.encode()).hexdigest()[:12]
-    return f"{task_id_of(ticket)}{ALIAS_SEPARATOR}{digest}"
+    return f"{task_id_of_ticket(ticket)}{ALIAS_SEPARATOR}{digest}"
 
 
-def task_id_of(ticket: str) -> str:
+def task_id_of_ticket(ticket: str) -> str:
     """Return the task id that a ticket stands for."""
     return _ALIAS_SUFFIX.sub("", ticket)

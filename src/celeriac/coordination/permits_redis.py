@@ -13,17 +13,17 @@ from typing import Any, NamedTuple, TypeVar
 from celeriac.coordination.permits import (
     AcquireResult,
     Classify,
-    DueLimit,
-    GroupSummary,
+    LimitDueForSweep,
     LimitUsage,
+    ParkedGroupSummary,
     ParkedMessage,
+    ParkedTaskTransfer,
     ParkRequest,
     ParkResult,
     Permit,
     PermitRequest,
-    Transfer,
-    alias_ticket,
-    summarize_positions,
+    make_alias_ticket,
+    summarize_parked_positions,
 )
 from celeriac.coordination.permits_scripts import LIMIT_KEYS, SCRIPTS, SHARED_KEYS, to_ms
 from celeriac.stores.scripts import PackedKeys, Script
@@ -33,7 +33,7 @@ T = TypeVar("T")
 _CHUNK = 500
 
 
-class _IndexMember(NamedTuple):
+class _GroupIndexMember(NamedTuple):
     """A member of the index. Its encoding sorts by group, then by place."""
 
     group: str
@@ -45,7 +45,7 @@ class _IndexMember(NamedTuple):
         return f"{self.group}\0{self.place:020d}\0{self.ticket}\0{self.limit}"
 
     @classmethod
-    def decode(cls, member: str) -> _IndexMember:
+    def decode(cls, member: str) -> _GroupIndexMember:
         group, place, ticket, limit = member.split("\0", 3)
         return cls(group, int(place), ticket, limit)
 
@@ -66,37 +66,41 @@ class RedisPermits:
         self._cached_keys = lru_cache(maxsize=1000)(self._script_keys)
         self._shared_keys = [key("permits", name) for name in SHARED_KEYS]
 
-    def reserve(self, applicants: Sequence[PermitRequest], ttl: timedelta) -> list[bool]:
+    def reserve_permits(self, applicants: Sequence[PermitRequest], ttl: timedelta) -> list[bool]:
         granted: list[bool] = []
         for chunk in _chunks(applicants):
             limits = [applicant.limit for applicant in chunk]
-            granted += map(bool, self._run("reserve", limits, to_ms(ttl), *_flatten(chunk)))
+            granted += map(bool, self._run_permit_script("reserve", limits, to_ms(ttl), *_flatten(chunk)))
         return granted
 
-    def park(self, entries: Sequence[ParkRequest], *, is_new: bool = True) -> ParkResult:
+    def park_tasks(self, entries: Sequence[ParkRequest], *, is_new: bool = True) -> ParkResult:
         result = ParkResult([], [])
         for number, chunk in enumerate(_chunks(entries)):
             arguments: list[Any] = []
             for applicant, group, message, sweep_after in chunk:
-                member = _IndexMember(group, applicant.place, applicant.ticket, applicant.limit)
+                member = _GroupIndexMember(group, applicant.place, applicant.ticket, applicant.limit)
                 arguments += (*applicant, member.encode(), message, to_ms(sweep_after))
             limits = [entry.applicant.limit for entry in chunk]
-            conflicts, handoffs = self._run("park" if is_new else "park_accepted", limits, *arguments)
+            conflicts, handoffs = self._run_permit_script(
+                "park" if is_new else "park_accepted", limits, *arguments
+            )
             result.conflicts.extend(number * _CHUNK + index for index in conflicts)
             result.handoffs.extend(_parse_messages(handoffs))
         return result
 
-    def transfer(self, transfers: Sequence[Transfer], sweep_after: timedelta) -> list[bool]:
+    def transfer_parked_tasks(
+        self, transfers: Sequence[ParkedTaskTransfer], sweep_after: timedelta
+    ) -> list[bool]:
         applied: list[bool] = []
         for chunk in _chunks(transfers):
             limits = _flatten((move.limit, move.handoff.limit) for move in chunk)
             arguments = _flatten(
                 (move.limit, *move.handoff, len(move.tickets), *move.tickets) for move in chunk
             )
-            applied += map(bool, self._run("transfer", limits, to_ms(sweep_after), *arguments))
+            applied += map(bool, self._run_permit_script("transfer", limits, to_ms(sweep_after), *arguments))
         return applied
 
-    def confirm(self, handoffs: Sequence[tuple[ParkedMessage, timedelta]]) -> list[ParkedMessage]:
+    def confirm_handoffs(self, handoffs: Sequence[tuple[ParkedMessage, timedelta]]) -> list[ParkedMessage]:
         further: list[ParkedMessage] = []
         for chunk in _chunks(handoffs):
             arguments = _flatten(
@@ -104,15 +108,17 @@ class RedisPermits:
                 for (limit, ticket, message), ttl in chunk
             )
             further += _parse_messages(
-                self._run("confirm", [handoff.limit for handoff, _ in chunk], *arguments)
+                self._run_permit_script("confirm", [handoff.limit for handoff, _ in chunk], *arguments)
             )
         return further
 
     def acquire(
         self, applicant: PermitRequest, run: str, ttl: timedelta, dead_run: str = ""
     ) -> AcquireResult:
-        alias = alias_ticket(applicant.ticket, run)
-        ticket, rival = self._run("acquire", [applicant.limit], *applicant, run, to_ms(ttl), dead_run, alias)
+        alias = make_alias_ticket(applicant.ticket, run)
+        ticket, rival = self._run_permit_script(
+            "acquire", [applicant.limit], *applicant, run, to_ms(ttl), dead_run, alias
+        )
         return AcquireResult(
             Permit(applicant.limit, ticket.decode(), run) if ticket else None, rival.decode()
         )
@@ -122,123 +128,136 @@ class RedisPermits:
         for chunk in _chunks(permits):
             arguments = _flatten((permit.ticket, permit.run) for permit in chunk)
             renewed += map(
-                bool, self._run("renew", [permit.limit for permit in chunk], to_ms(ttl), *arguments)
+                bool,
+                self._run_permit_script("renew", [permit.limit for permit in chunk], to_ms(ttl), *arguments),
             )
         return renewed
 
     def release(self, permit: Permit, reserve_for: timedelta = timedelta()) -> list[ParkedMessage]:
-        return _parse_messages(self._run("release", [permit.limit], *permit, _ms_or_zero(reserve_for)))
+        return _parse_messages(
+            self._run_permit_script("release", [permit.limit], *permit, _ms_or_zero(reserve_for))
+        )
 
-    def cancel(self, limit: str, ticket: str, place: int) -> list[ParkedMessage]:
-        return _parse_messages(self._run("cancel", [limit], limit, ticket, place))
+    def cancel_reservation(self, limit: str, ticket: str, place: int) -> list[ParkedMessage]:
+        return _parse_messages(self._run_permit_script("cancel", [limit], limit, ticket, place))
 
-    def dispatch(
+    def release_next_tasks(
         self, limit: str, capacity: int | None = None, *, expire: bool = False
     ) -> list[ParkedMessage]:
         return _parse_messages(
-            self._run("dispatch", [limit], limit, "" if capacity is None else capacity, int(expire))
+            self._run_permit_script(
+                "dispatch", [limit], limit, "" if capacity is None else capacity, int(expire)
+            )
         )
 
-    def limits_due_for_sweep(self, prefixes: Sequence[str], count: int) -> list[DueLimit]:
-        due: list[DueLimit] = []
+    def limits_due_for_sweep(self, prefixes: Sequence[str], count: int) -> list[LimitDueForSweep]:
+        due: list[LimitDueForSweep] = []
         for names in _chunks(self._due_limit_names(prefixes, count)):
             for name, (member, place, has_work, overdue_ms) in zip(
-                names, self._run("inspect", names), strict=True
+                names, self._run_permit_script("inspect", names), strict=True
             ):
                 first_place = int(float(place)) if place else None
                 overdue_s = None if overdue_ms < 0 else overdue_ms / 1000
                 group = member.decode().partition("\0")[0]
-                due.append(DueLimit(name, group, first_place, bool(has_work), overdue_s))
+                due.append(LimitDueForSweep(name, group, first_place, bool(has_work), overdue_s))
         return due
 
     def postpone_sweeps(self, delays: Mapping[str, timedelta]) -> None:
         if delays:
-            self._run("postpone", [], *_flatten((name, to_ms(delay)) for name, delay in delays.items()))
+            self._run_permit_script(
+                "postpone", [], *_flatten((name, to_ms(delay)) for name, delay in delays.items())
+            )
 
     def read_limit_usage(self, limits: Sequence[str]) -> list[LimitUsage]:
         return [
             LimitUsage(limit, *map(int, counts))
             for chunk in _chunks(limits)
-            for limit, counts in zip(chunk, self._run("occupancy", chunk), strict=True)
+            for limit, counts in zip(chunk, self._run_permit_script("occupancy", chunk), strict=True)
         ]
 
-    def holder_tickets(self, limit: str) -> list[str]:
-        return [ticket.decode() for ticket in _flatten(self._run("holders", [limit]))]
+    def permit_holder_tickets(self, limit: str) -> list[str]:
+        return [ticket.decode() for ticket in _flatten(self._run_permit_script("holders", [limit]))]
 
     def active_limit_names(self, prefix: str, count: int) -> list[str]:
         return self._limit_names(prefix)[:count]
 
     def count_limits(self) -> int:
-        return int(self._run("count_limits", []))
+        return int(self._run_permit_script("count_limits", []))
 
-    def find(self, task_id: str) -> tuple[ParkedMessage, int] | None:
-        located = self._run("locate", [], task_id)
+    def find_parked_task(self, task_id: str) -> tuple[ParkedMessage, int] | None:
+        located = self._run_permit_script("locate", [], task_id)
         if located is None:
             return None
         found = self._load_messages([(located[0].decode(), located[1].decode())])
         return next(((stored, rank) for stored, rank in found if rank >= 0), None)
 
     def first_parked_messages(self, limit: str, count: int) -> list[ParkedMessage]:
-        (tickets,) = self._run("tickets", [limit], count - 1)
-        return list(self._load_parked((limit, ticket.decode()) for ticket in tickets))
+        (tickets,) = self._run_permit_script("tickets", [limit], count - 1)
+        return list(self._load_parked_messages((limit, ticket.decode()) for ticket in tickets))
 
     def iter_parked_messages(self, prefix: str) -> Iterator[ParkedMessage]:
         for names in _chunks(self._limit_names(prefix)):
-            yield from self._load_parked(_pair_limits_with_tickets(names, self._run("tickets", names, -1)))
+            yield from self._load_parked_messages(
+                _pair_limits_with_tickets(names, self._run_permit_script("tickets", names, -1))
+            )
 
     def handoffs(self, prefix: str) -> list[ParkedMessage]:
         candidates = set(self._read_handoff_list())
         # Release e689fc88 does not list its hand-offs, but an abandoned one makes its limit due.
         if names := self._due_limit_names([prefix], _CHUNK):
-            candidates.update(_pair_limits_with_tickets(names, self._run("reserved", names)))
+            candidates.update(_pair_limits_with_tickets(names, self._run_permit_script("reserved", names)))
         found = self._load_messages(sorted(pair for pair in candidates if pair[0].startswith(prefix)))
         return [stored for stored, rank in found if rank < 0]
 
-    def withdraw(self, limit: str, ticket: str) -> bool:
-        return bool(self._run("withdraw", [limit], limit, ticket))
+    def remove_parked_task(self, limit: str, ticket: str) -> bool:
+        return bool(self._run_permit_script("withdraw", [limit], limit, ticket))
 
     def groups_with_parked_tasks(self) -> list[str]:
-        return [group.decode() for group in self._run("groups", [])]
+        return [group.decode() for group in self._run_permit_script("groups", [])]
 
-    def limits_of_group(self, group: str, count: int) -> list[str]:
-        members = self._run("members", [], group, count)
-        return list(dict.fromkeys(_IndexMember.decode(member.decode()).limit for member in members))
+    def limits_of_parked_group(self, group: str, count: int) -> list[str]:
+        members = self._run_permit_script("members", [], group, count)
+        return list(dict.fromkeys(_GroupIndexMember.decode(member.decode()).limit for member in members))
 
-    def summarize_parked_groups(self, prefix: str, place: int, classify: Classify) -> list[GroupSummary]:
-        is_complete, groups = self._run("summarize", [], prefix, f"{place:020d}")
+    def summarize_parked_groups(
+        self, prefix: str, place: int, classify: Classify
+    ) -> list[ParkedGroupSummary]:
+        is_complete, groups = self._run_permit_script("summarize", [], prefix, f"{place:020d}")
         if is_complete:
             firsts = [
-                (_IndexMember.decode(member.decode()), count, reached) for member, count, reached in groups
+                (_GroupIndexMember.decode(member.decode()), count, reached)
+                for member, count, reached in groups
             ]
             return [
-                GroupSummary(first.group, count, first.place, reached) for first, count, reached in firsts
+                ParkedGroupSummary(first.group, count, first.place, reached)
+                for first, count, reached in firsts
             ]
         valid, missing, _ = self._find_index_discrepancies(prefix, classify)
         places: dict[str, list[int]] = defaultdict(list)
         for member in (*valid, *missing):
             places[member.group].append(member.place)
-        return summarize_positions(places, place)
+        return summarize_parked_positions(places, place)
 
-    def count(self, groups: Sequence[str]) -> int:
-        return int(self._run("count", [], *groups)) if groups else 0
+    def count_parked_tasks(self, groups: Sequence[str]) -> int:
+        return int(self._run_permit_script("count", [], *groups)) if groups else 0
 
-    def update_group_index(self, prefix: str, classify: Classify) -> None:
+    def rebuild_parked_group_index(self, prefix: str, classify: Classify) -> None:
         for pairs in _chunks(self._read_handoff_list()):
-            self._run("prune_handoffs", [limit for limit, _ in pairs], *_flatten(pairs))
-        is_complete, _ = self._run("summarize", [], prefix, 0)
+            self._run_permit_script("prune_handoffs", [limit for limit, _ in pairs], *_flatten(pairs))
+        is_complete, _ = self._run_permit_script("summarize", [], prefix, 0)
         if is_complete:
             return
         _, missing, stale = self._find_index_discrepancies(prefix, classify)
         changes = [(member.ticket, member.limit, member.encode()) for member in missing]
         for chunk in _chunks([*changes, *((ticket, "", "") for ticket in stale)]):
-            self._run("reindex", [], *_flatten(chunk))
+            self._run_permit_script("reindex", [], *_flatten(chunk))
 
     def _find_index_discrepancies(
         self, prefix: str, classify: Classify
-    ) -> tuple[list[_IndexMember], list[_IndexMember], list[str]]:
+    ) -> tuple[list[_GroupIndexMember], list[_GroupIndexMember], list[str]]:
         """Return the index's valid members, its missing members, and the tickets that are no longer parked."""
         indexed = {
-            ticket: _IndexMember.decode(member) for ticket, member in self._read_hash("indexed").items()
+            ticket: _GroupIndexMember.decode(member) for ticket, member in self._read_hash("indexed").items()
         }
         parked = self._read_hash("places")
         valid, unknown = [], []
@@ -250,8 +269,8 @@ class RedisPermits:
             else:
                 unknown.append((limit, ticket))
         missing = [
-            _IndexMember(*classify(parked), parked.ticket, parked.limit)
-            for parked in self._load_parked(unknown)
+            _GroupIndexMember(*classify(parked), parked.ticket, parked.limit)
+            for parked in self._load_parked_messages(unknown)
         ]
         return valid, missing, [ticket for ticket in indexed if ticket not in parked]
 
@@ -259,23 +278,27 @@ class RedisPermits:
         found: dict[str, str] = {}
         cursor = b"0"
         while True:
-            cursor, items = self._run("scan_hash", [], SHARED_KEYS.index(name) + 1, cursor)
+            cursor, items = self._run_permit_script("scan_hash", [], SHARED_KEYS.index(name) + 1, cursor)
             found.update(zip(map(bytes.decode, items[::2]), map(bytes.decode, items[1::2]), strict=True))
             if cursor == b"0":
                 return found
 
     def _read_handoff_list(self) -> list[tuple[str, str]]:
-        members = (member.decode().rpartition("\0") for member in self._run("handoffs", []))
+        members = (member.decode().rpartition("\0") for member in self._run_permit_script("handoffs", []))
         return [(limit, ticket) for limit, _, ticket in members]
 
     def _limit_names(self, prefix: str) -> list[str]:
-        return sorted(name for name in map(bytes.decode, self._run("names", [])) if name.startswith(prefix))
+        return sorted(
+            name
+            for name in map(bytes.decode, self._run_permit_script("names", []))
+            if name.startswith(prefix)
+        )
 
     def _due_limit_names(self, prefixes: Sequence[str], count: int) -> list[str]:
         names: list[str] = []
         offset = 0
         while len(names) < count:
-            page = self._run("due", [], offset, _CHUNK)
+            page = self._run_permit_script("due", [], offset, _CHUNK)
             names += (name for name in map(bytes.decode, page) if name.startswith(tuple(prefixes)))
             if len(page) < _CHUNK:
                 break
@@ -285,15 +308,17 @@ class RedisPermits:
     def _load_messages(self, pairs: Iterable[tuple[str, str]]) -> Iterator[tuple[ParkedMessage, int]]:
         """Yield the stored message and rank for each limit and ticket. The rank of a hand-off is negative."""
         for chunk in _chunks(pairs):
-            replies = self._run("messages", [limit for limit, _ in chunk], *(ticket for _, ticket in chunk))
+            replies = self._run_permit_script(
+                "messages", [limit for limit, _ in chunk], *(ticket for _, ticket in chunk)
+            )
             for (limit, ticket), (message, rank) in zip(chunk, replies, strict=True):
                 if message:
                     yield ParkedMessage(limit, ticket, message), rank
 
-    def _load_parked(self, pairs: Iterable[tuple[str, str]]) -> Iterator[ParkedMessage]:
+    def _load_parked_messages(self, pairs: Iterable[tuple[str, str]]) -> Iterator[ParkedMessage]:
         return (stored for stored, rank in self._load_messages(pairs) if rank >= 0)
 
-    def _run(self, script: str, limits: Sequence[str], *arguments: Any) -> Any:
+    def _run_permit_script(self, script: str, limits: Sequence[str], *arguments: Any) -> Any:
         keys = self._cached_keys(*limits) if len(limits) <= 1 else self._script_keys(*limits)
         return self._run_script(SCRIPTS[script], keys, arguments)
 

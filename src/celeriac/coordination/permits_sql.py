@@ -18,17 +18,17 @@ from celeriac.coordination.permits import (
     RESEND_AFTER,
     AcquireResult,
     Classify,
-    DueLimit,
-    GroupSummary,
+    LimitDueForSweep,
     LimitUsage,
+    ParkedGroupSummary,
     ParkedMessage,
+    ParkedTaskTransfer,
     ParkRequest,
     ParkResult,
     Permit,
     PermitRequest,
-    Transfer,
-    alias_ticket,
-    summarize_positions,
+    make_alias_ticket,
+    summarize_parked_positions,
 )
 from celeriac.coordination.tables import IS_HANDOFF, IS_PARKED, limits, permits
 
@@ -63,7 +63,7 @@ class Database(NamedTuple):
     insert: Callable[..., Any]
 
 
-class _ActiveRow(NamedTuple):
+class _CapacityHoldingRow(NamedTuple):
     """A row that counts against the capacity: a permit, a reservation or a hand-off."""
 
     ticket: str
@@ -109,7 +109,7 @@ class _LockedLimit:
         self.capacity, self._sweep_at, self.now = self._execute(
             locked.returning(limits.c.most, limits.c.look_at, database.clock().label("now"))
         ).one()
-        rows = [_ActiveRow(*row) for row in self._execute(_LOAD_ACTIVE, {"name": name})]
+        rows = [_CapacityHoldingRow(*row) for row in self._execute(_LOAD_ACTIVE, {"name": name})]
         self.running = {row.ticket: row for row in rows if row.is_running}
         self.reserved = {row.ticket: row for row in rows if not row.is_running}
 
@@ -124,7 +124,7 @@ class _LockedLimit:
     def read_parked_message(self, ticket: str) -> bytes:
         return bytes(self._execute(_LOAD_MESSAGE, self._row_key(ticket, is_running=False)).scalar_one())
 
-    def write(self, rows: Sequence[Mapping[str, Any]]) -> None:
+    def upsert_rows(self, rows: Sequence[Mapping[str, Any]]) -> None:
         """Insert or replace rows. Omitted columns become NULL."""
         if not rows:
             return
@@ -137,18 +137,20 @@ class _LockedLimit:
         defaults = {**dict.fromkeys(columns), "limit_name": self.name, "is_running": False}
         self._execute(replace, [{**defaults, **row} for row in rows])
 
-    def reserve(self, tickets: Iterable[str], ttl: timedelta, run: str | None = None) -> None:
+    def add_reservations(self, tickets: Iterable[str], ttl: timedelta, run: str | None = None) -> None:
         until = self.now + ttl.total_seconds()
-        rows = {ticket: _ActiveRow(ticket, False, run, None, until, False) for ticket in tickets}
-        self.write([{"who": ticket, "run": run, "lapses_at": until} for ticket in rows])
+        rows = {ticket: _CapacityHoldingRow(ticket, False, run, None, until, False) for ticket in tickets}
+        self.upsert_rows([{"who": ticket, "run": run, "lapses_at": until} for ticket in rows])
         self.reserved.update(rows)
 
-    def lease(self, ticket: str, run: str | None, seconds: float, grace_ms: int | None) -> None:
+    def lease_permit(self, ticket: str, run: str | None, seconds: float, grace_ms: int | None) -> None:
         until = self.now + seconds
-        self.write([{"who": ticket, "is_running": True, "run": run, "place": grace_ms, "lapses_at": until}])
-        self.running[ticket] = _ActiveRow(ticket, True, run, grace_ms, until, False)
+        self.upsert_rows(
+            [{"who": ticket, "is_running": True, "run": run, "place": grace_ms, "lapses_at": until}]
+        )
+        self.running[ticket] = _CapacityHoldingRow(ticket, True, run, grace_ms, until, False)
 
-    def delete(self, row: _ActiveRow) -> None:
+    def delete_row(self, row: _CapacityHoldingRow) -> None:
         self._execute(_DELETE_ROW, self._row_key(row.ticket, is_running=row.is_running))
         del (self.running if row.is_running else self.reserved)[row.ticket]
 
@@ -157,17 +159,17 @@ class _LockedLimit:
         row = self.reserved.get(ticket)
         if row is None or (row.has_message and str(place).encode() not in self.read_parked_message(ticket)):
             return False
-        self.delete(row)
+        self.delete_row(row)
         return True
 
     def expire_leases(self) -> None:
         for row in [row for row in self.running.values() if row.expires_at <= self.now]:
             if row.place is None:
-                self.delete(row)
+                self.delete_row(row)
             else:
-                self.lease(row.ticket, row.run, row.place / 1000, None)
+                self.lease_permit(row.ticket, row.run, row.place / 1000, None)
 
-    def dispatch(self, *, expire: bool = False) -> list[ParkedMessage]:
+    def hand_off_next_tasks(self, *, expire: bool = False) -> list[ParkedMessage]:
         self.expire_leases()
         handoffs: list[ParkedMessage] = []
         for row in [row for row in self.reserved.values() if row.expires_at <= self.now]:
@@ -177,15 +179,17 @@ class _LockedLimit:
                         ParkedMessage(self.name, row.ticket, self.read_parked_message(row.ticket))
                     )
             elif expire or row.run == REFUSED:
-                self.delete(row)
+                self.delete_row(row)
         available = min(self.free_permit_count, MAX_HANDOFFS - len(handoffs))
         if available > 0:
-            handoffs += _parse_messages(self._execute(_first_parked(self.name, available)))
+            handoffs += _parse_messages(self._execute(_first_parked_query(self.name, available)))
         if handoffs:
             until, tickets = self.now + RESEND_AFTER.total_seconds(), [item.ticket for item in handoffs]
             those = _row.limit_name == self.name, _row.who.in_(tickets), _NOT_RUNNING
             self._execute(permits.update().where(*those).values(lapses_at=until))
-            self.reserved.update({item: _ActiveRow(item, False, None, None, until, True) for item in tickets})
+            self.reserved.update(
+                {item: _CapacityHoldingRow(item, False, None, None, until, True) for item in tickets}
+            )
         active = [*self.running.values(), *self.reserved.values()]
         if not active:
             self.delete_if_unused()
@@ -220,7 +224,7 @@ class SqlPermits:
     def __init__(self, database: Database) -> None:
         self._database = database
 
-    def reserve(self, applicants: Sequence[PermitRequest], ttl: timedelta) -> list[bool]:
+    def reserve_permits(self, applicants: Sequence[PermitRequest], ttl: timedelta) -> list[bool]:
         granted: list[bool] = []
         for chunk in _chunks(applicants):
             with self._locking_transaction({applicant.limit: applicant.capacity for applicant in chunk}) as (
@@ -243,13 +247,15 @@ class SqlPermits:
                     granted.append((is_reserved or is_next) and (name, ticket) not in taken)
                     if granted[-1]:
                         tickets[name].append(ticket)
-                        limit.reserved[ticket] = _ActiveRow(ticket, False, None, None, limit.now, False)
+                        limit.reserved[ticket] = _CapacityHoldingRow(
+                            ticket, False, None, None, limit.now, False
+                        )
                 for name, limit in locked.items():
-                    limit.reserve(tickets[name], ttl)
+                    limit.add_reservations(tickets[name], ttl)
                     limit.delete_if_unused()
         return granted
 
-    def park(self, entries: Sequence[ParkRequest], *, is_new: bool = True) -> ParkResult:
+    def park_tasks(self, entries: Sequence[ParkRequest], *, is_new: bool = True) -> ParkResult:
         result = ParkResult([], [])
         for number, chunk in enumerate(_chunks(entries)):
             capacities = {entry.applicant.limit: entry.applicant.capacity for entry in chunk}
@@ -279,11 +285,13 @@ class SqlPermits:
                     limit.schedule_sweep_within(sweep_after)
                     limit.reserved.pop(ticket, None)
                 for name, limit in locked.items():
-                    limit.write(list(rows[name].values()))
-                    result.handoffs.extend(limit.dispatch())
+                    limit.upsert_rows(list(rows[name].values()))
+                    result.handoffs.extend(limit.hand_off_next_tasks())
         return result
 
-    def transfer(self, transfers: Sequence[Transfer], sweep_after: timedelta) -> list[bool]:
+    def transfer_parked_tasks(
+        self, transfers: Sequence[ParkedTaskTransfer], sweep_after: timedelta
+    ) -> list[bool]:
         applied: list[bool] = []
         for chunk in _chunks(transfers):
             sources = dict.fromkeys(move.limit for move in chunk)
@@ -298,15 +306,15 @@ class SqlPermits:
                         connection.execute(permits.delete().where(*those))
                         limit = locked[target]
                         until = limit.now + RESEND_AFTER.total_seconds()
-                        limit.write([{"who": ticket, "lapses_at": until, "message": message}])
-                        limit.reserved[ticket] = _ActiveRow(ticket, False, None, None, until, True)
+                        limit.upsert_rows([{"who": ticket, "lapses_at": until, "message": message}])
+                        limit.reserved[ticket] = _CapacityHoldingRow(ticket, False, None, None, until, True)
                         limit.schedule_sweep_within(RESEND_AFTER)
                         locked[source].schedule_sweep_at(limit.now + sweep_after.total_seconds())
                 for limit in locked.values():
                     limit.delete_if_unused()
         return applied
 
-    def confirm(self, handoffs: Sequence[tuple[ParkedMessage, timedelta]]) -> list[ParkedMessage]:
+    def confirm_handoffs(self, handoffs: Sequence[tuple[ParkedMessage, timedelta]]) -> list[ParkedMessage]:
         further: list[ParkedMessage] = []
         for chunk in _chunks(handoffs):
             with self._locking_transaction(dict.fromkeys(handoff.limit for handoff, _ in chunk)) as (
@@ -319,11 +327,11 @@ class SqlPermits:
                     if row is None or not row.has_message or limit.read_parked_message(ticket) != message:
                         continue
                     if ttl:
-                        limit.reserve([ticket], ttl)
+                        limit.add_reservations([ticket], ttl)
                     else:
-                        limit.delete(row)
+                        limit.delete_row(row)
                 for limit in locked.values():
-                    further += limit.dispatch()
+                    further += limit.hand_off_next_tasks()
         return further
 
     def acquire(
@@ -337,7 +345,7 @@ class SqlPermits:
             holder = limit.running.get(ticket)
             takes_over = holder is not None and holder.run == dead_run
             if holder is not None and takes_over:
-                limit.delete(holder)
+                limit.delete_row(holder)
             rival = "" if holder is None or takes_over else holder.run or ""
             is_next = (
                 was_reserved
@@ -347,11 +355,11 @@ class SqlPermits:
             )
             if not is_next or len(limit.running) >= capacity:
                 if was_reserved and not rival:
-                    limit.reserve([ticket], RESEND_AFTER, REFUSED)
+                    limit.add_reservations([ticket], RESEND_AFTER, REFUSED)
                 limit.delete_if_unused()
                 return AcquireResult(None, rival)
-            permit = Permit(name, alias_ticket(ticket, run) if rival else ticket, run)
-            limit.lease(permit.ticket, run, ttl.total_seconds(), _grace_ms(ttl))
+            permit = Permit(name, make_alias_ticket(ticket, run) if rival else ticket, run)
+            limit.lease_permit(permit.ticket, run, ttl.total_seconds(), _grace_ms(ttl))
             limit.schedule_sweep_within(ttl)
             return AcquireResult(permit, rival)
 
@@ -362,7 +370,7 @@ class SqlPermits:
                 row = locked[name].running.get(ticket)
                 renewed.append(row is not None and row.run == run)
                 if renewed[-1]:
-                    locked[name].lease(ticket, run, ttl.total_seconds(), _grace_ms(ttl))
+                    locked[name].lease_permit(ticket, run, ttl.total_seconds(), _grace_ms(ttl))
             for limit in locked.values():
                 limit.delete_if_unused()
         return renewed
@@ -373,24 +381,24 @@ class SqlPermits:
             limit = locked[name]
             row = limit.running.get(ticket)
             if row is not None and row.run == run:
-                limit.delete(row)
+                limit.delete_row(row)
                 stored = _STORED.where(_row.limit_name == name, _row.who == ticket, _row.message.is_not(None))
                 if reserve_for and connection.execute(stored).first() is None:
-                    limit.reserve([ticket], reserve_for)
-            return limit.dispatch()
+                    limit.add_reservations([ticket], reserve_for)
+            return limit.hand_off_next_tasks()
 
-    def cancel(self, limit: str, ticket: str, place: int) -> list[ParkedMessage]:
+    def cancel_reservation(self, limit: str, ticket: str, place: int) -> list[ParkedMessage]:
         with self._locking_transaction({limit: None}) as (_, locked):
             locked[limit].remove_reservation(ticket, place)
-            return locked[limit].dispatch()
+            return locked[limit].hand_off_next_tasks()
 
-    def dispatch(
+    def release_next_tasks(
         self, limit: str, capacity: int | None = None, *, expire: bool = False
     ) -> list[ParkedMessage]:
         with self._locking_transaction({limit: capacity}) as (_, locked):
-            return locked[limit].dispatch(expire=expire)
+            return locked[limit].hand_off_next_tasks(expire=expire)
 
-    def limits_due_for_sweep(self, prefixes: Sequence[str], count: int) -> list[DueLimit]:
+    def limits_due_for_sweep(self, prefixes: Sequence[str], count: int) -> list[LimitDueForSweep]:
         first = (
             select(_row.place).where(_row.limit_name == limits.c.name, _PARKED).order_by(_row.place).limit(1)
         )
@@ -411,14 +419,14 @@ class SqlPermits:
                 .order_by(limits.c.look_at)
                 .limit(count)
             ).all()
-            active: dict[str, list[tuple[_ActiveRow, bool]]] = defaultdict(list)
+            active: dict[str, list[tuple[_CapacityHoldingRow, bool]]] = defaultdict(list)
             for names in _chunks([row[0] for row in found]):
                 for state in (_RUNNING, _RESERVED):
                     rows = select(_row.limit_name, is_parked_elsewhere, *_ACTIVE_COLUMNS)
                     for name, is_parked, *row in connection.execute(
                         rows.where(_row.limit_name.in_(names), state)
                     ):
-                        active[name].append((_ActiveRow(*row), is_parked))
+                        active[name].append((_CapacityHoldingRow(*row), is_parked))
         due = []
         for name, capacity, group, first_place in found:
             expired = [(row, is_parked) for row, is_parked in active[name] if row.expires_at <= now]
@@ -428,7 +436,7 @@ class SqlPermits:
             ages = [
                 now - row.expires_at for row, is_parked in expired if not row.is_running and not is_parked
             ]
-            due.append(DueLimit(name, group or "", first_place, has_work, max(ages, default=None)))
+            due.append(LimitDueForSweep(name, group or "", first_place, has_work, max(ages, default=None)))
         return due
 
     def postpone_sweeps(self, delays: Mapping[str, timedelta]) -> None:
@@ -456,9 +464,9 @@ class SqlPermits:
         found = {row[0]: LimitUsage(*row) for row in rows}
         return [found.get(name, LimitUsage(name, 0, 0, 0, 0)) for name in names]
 
-    def holder_tickets(self, limit: str) -> list[str]:
+    def permit_holder_tickets(self, limit: str) -> list[str]:
         with self._database.reading() as connection:
-            rows = [_ActiveRow(*row) for row in connection.execute(_LOAD_ACTIVE, {"name": limit})]
+            rows = [_CapacityHoldingRow(*row) for row in connection.execute(_LOAD_ACTIVE, {"name": limit})]
         return [row.ticket for row in sorted(rows, key=lambda row: (not row.is_running, row.expires_at))]
 
     def active_limit_names(self, prefix: str, count: int) -> list[str]:
@@ -468,7 +476,7 @@ class SqlPermits:
     def count_limits(self) -> int:
         return int(self._fetch_rows(select(func.count()).select_from(limits))[0][0])
 
-    def find(self, task_id: str) -> tuple[ParkedMessage, int] | None:
+    def find_parked_task(self, task_id: str) -> tuple[ParkedMessage, int] | None:
         # An alias has a suffix of hexadecimal digits, so it is in this range under every collation.
         alias = task_id + ALIAS_SEPARATOR
         is_alias = _row.who.between(alias, alias + "g") & _has_prefix(_row.who, alias)
@@ -486,7 +494,7 @@ class SqlPermits:
             return ParkedMessage(limit, ticket, bytes(message)), connection.execute(ahead).scalar_one()
 
     def first_parked_messages(self, limit: str, count: int) -> list[ParkedMessage]:
-        return _parse_messages(self._fetch_rows(_first_parked(limit, count)))
+        return _parse_messages(self._fetch_rows(_first_parked_query(limit, count)))
 
     def iter_parked_messages(self, prefix: str) -> Iterator[ParkedMessage]:
         return self._iter_parked_matching(_has_prefix(_row.limit_name, prefix))
@@ -496,7 +504,7 @@ class SqlPermits:
             self._fetch_rows(_STORED.where(IS_HANDOFF, _has_prefix(_row.limit_name, prefix)))
         )
 
-    def withdraw(self, limit: str, ticket: str) -> bool:
+    def remove_parked_task(self, limit: str, ticket: str) -> bool:
         with self._locking_transaction({limit: None}) as (connection, locked):
             delete = permits.delete().where(_row.limit_name == limit, _row.who == ticket, _PARKED)
             was_parked = connection.execute(delete).rowcount == 1
@@ -512,35 +520,37 @@ class SqlPermits:
                 groups.append(group)
         return groups[1:]
 
-    def limits_of_group(self, group: str, count: int) -> list[str]:
+    def limits_of_parked_group(self, group: str, count: int) -> list[str]:
         query = select(_row.limit_name).where(IS_PARKED, _row.task_group == group)
         return list(
             dict.fromkeys(name for (name,) in self._fetch_rows(query.order_by(_row.place).limit(count)))
         )
 
-    def summarize_parked_groups(self, prefix: str, place: int, classify: Classify) -> list[GroupSummary]:
+    def summarize_parked_groups(
+        self, prefix: str, place: int, classify: Classify
+    ) -> list[ParkedGroupSummary]:
         totals = select(
             _row.task_group, func.count(), func.min(_row.place), func.count().filter(_row.place <= place)
         )
         rows = self._fetch_rows(totals.where(IS_PARKED).group_by(_row.task_group))
         places: dict[str, list[int]] = defaultdict(list)
         if any(row[0] is None for row in rows):
-            for group, its_place in map(classify, self._parked_without_group(prefix)):
+            for group, its_place in map(classify, self._parked_rows_without_group(prefix)):
                 places[group].append(its_place)
-        summaries = {item.group: item for item in summarize_positions(places, place)}
+        summaries = {item.group: item for item in summarize_parked_positions(places, place)}
         for group, parked, first_place, reached in rows:
             if group is not None and group.startswith(prefix):
-                other = summaries.get(group, GroupSummary(group, 0, first_place, 0))
-                summaries[group] = GroupSummary(
+                other = summaries.get(group, ParkedGroupSummary(group, 0, first_place, 0))
+                summaries[group] = ParkedGroupSummary(
                     group, parked + other.parked, min(first_place, other.first_place), reached + other.reached
                 )
         return list(summaries.values())
 
-    def count(self, groups: Sequence[str]) -> int:
+    def count_parked_tasks(self, groups: Sequence[str]) -> int:
         return int(self._fetch_rows(select(func.count()).where(IS_PARKED, _row.task_group.in_(groups)))[0][0])
 
-    def update_group_index(self, prefix: str, classify: Classify) -> None:
-        for chunk in _chunks(list(self._parked_without_group(prefix))):
+    def rebuild_parked_group_index(self, prefix: str, classify: Classify) -> None:
+        for chunk in _chunks(list(self._parked_rows_without_group(prefix))):
             with self._locking_transaction(dict.fromkeys(item.limit for item in chunk)) as (
                 connection,
                 locked,
@@ -552,7 +562,7 @@ class SqlPermits:
                 for limit in locked.values():
                     limit.delete_if_unused()
 
-    def _parked_without_group(self, prefix: str) -> Iterator[ParkedMessage]:
+    def _parked_rows_without_group(self, prefix: str) -> Iterator[ParkedMessage]:
         return self._iter_parked_matching(_row.task_group.is_(None) & _has_prefix(_row.limit_name, prefix))
 
     def _iter_parked_matching(self, condition: ColumnElement[bool]) -> Iterator[ParkedMessage]:
@@ -591,7 +601,7 @@ def _chunks(items: Sequence[T]) -> Iterator[Sequence[T]]:
     return (items[start : start + _CHUNK] for start in range(0, len(items), _CHUNK))
 
 
-def _first_parked(limit: str, count: int) -> Any:
+def _first_parked_query(limit: str, count: int) -> Any:
     return _STORED.where(_row.limit_name == limit, _PARKED).order_by(_row.place, _row.who).limit(count)
 
 

@@ -109,13 +109,13 @@ def decide_rate_request(
     soonest = free - slack // 2
     given, after = _reserve_spare_slot(line, soonest) if place is not None else (None, line)
     if given is None:
-        given, after = _reserve_at_end(line, soonest)
+        given, after = _reserve_slot_at_queue_end(line, soonest)
     if patience is not None and given - now > to_microseconds(patience):
         return RateDecision(given - now, None, line)
     return RateDecision(given - now, given, after)
 
 
-def _reserve_at_end(line: RateState, soonest: int) -> tuple[int, RateState]:
+def _reserve_slot_at_queue_end(line: RateState, soonest: int) -> tuple[int, RateState]:
     """Reserve the next place at the end of the queue."""
     given = line.last + line.apart
     if given < soonest:

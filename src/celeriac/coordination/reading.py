@@ -22,14 +22,14 @@ class DocumentReader(Protocol):
     def read(self, key: str) -> bytes | None:
         """Return a document's value, or None if it does not exist. Raise `CoordinationError` on failure."""
 
-    def may_have_limits(self) -> bool:
+    def may_have_permit_queues(self) -> bool:
         """Return False if the store certainly has no permit queues. Raise `CoordinationError` on failure."""
 
     def close(self) -> None:
         """Close all connections."""
 
 
-class FileReader:
+class SQLiteDocumentReader:
     """Reads an SQLite coordination store without creating it. It avoids SQLAlchemy, which costs 14 MB per process."""
 
     def __init__(self, path: Path) -> None:
@@ -39,7 +39,7 @@ class FileReader:
         row = self._first_row(_VALUE, key)
         return None if row is None else bytes(row[0])
 
-    def may_have_limits(self) -> bool:
+    def may_have_permit_queues(self) -> bool:
         return self._first_row("SELECT 1 FROM celeriac_limits LIMIT 1") is not None
 
     def _first_row(self, query: str, *parameters: str) -> Any:
@@ -68,7 +68,7 @@ class FileReader:
         """Do nothing, because no connection stays open."""
 
 
-class StoreReader:
+class ServerDocumentReader:
     """Reads from a Redis or PostgreSQL coordination store."""
 
     def __init__(self, store: Coordination) -> None:
@@ -78,7 +78,7 @@ class StoreReader:
         found = self._store.load(key)
         return None if found is None else found.value
 
-    def may_have_limits(self) -> bool:
+    def may_have_permit_queues(self) -> bool:
         return True
 
     def close(self) -> None:

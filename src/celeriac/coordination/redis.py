@@ -266,7 +266,7 @@ class RedisCoordination:
         return bool(self._run_named_script("unclaim", [self._key("claim", key)], owner))
 
     def load(self, key: str) -> VersionedValue | None:
-        with self._coded_errors():
+        with self._translate_errors():
             read: Any = self._client.hmget(self._key("document", key), ["value", "version"])
         return None if read[1] is None else VersionedValue(read[0], int(read[1]))
 
@@ -286,7 +286,7 @@ class RedisCoordination:
 
     def document_keys(self, prefix: str) -> list[str]:
         pattern = re.sub(r"[][*?\\]", r"\\\g<0>", self._key("document", prefix)) + "*"
-        with self._coded_errors():
+        with self._translate_errors():
             found = {key.decode() for key in self._client.scan_iter(match=pattern, count=5000)}
         return sorted(key.removeprefix(self._key("document", "")) for key in found)
 
@@ -316,7 +316,7 @@ class RedisCoordination:
         return int(self._run_named_script("add", [self._key("count", key)], to_ms(span), amount))
 
     def clear(self, key: str) -> None:
-        with self._coded_errors():
+        with self._translate_errors():
             self._client.delete(self._key("count", key))
 
     def request_rate_slot(
@@ -343,11 +343,11 @@ class RedisCoordination:
         return self._run_script(self._scripts[name], keys, args)
 
     def _run_script(self, script: Script, keys: Sequence[str] | PackedKeys, arguments: Sequence[Any]) -> Any:
-        with self._coded_errors():
+        with self._translate_errors():
             return self._runner.run(script, keys, arguments)
 
     @contextmanager
-    def _coded_errors(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             yield
         except RedisError as error:

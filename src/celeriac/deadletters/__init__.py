@@ -7,7 +7,7 @@ after the destination has confirmed it, so a crash can repeat a step but cannot 
 """
 
 from celeriac.deadletters.call import DecodedCall, Unreadable, decode_call
-from celeriac.deadletters.edit import CallEdit, edit, editable_call, parse_assignments
+from celeriac.deadletters.edit import CallEdit, edit_letter_call, editable_call, parse_assignments
 from celeriac.deadletters.letter import letter_from_message
 from celeriac.deadletters.lost_parts import LostChordMonitor
 from celeriac.deadletters.publisher import LetterPublisher
@@ -32,7 +32,7 @@ __all__ = [
     "Unreadable",
     "already_resolved_error",
     "decode_call",
-    "edit",
+    "edit_letter_call",
     "editable_call",
     "letter_from_message",
     "parse_assignments",

@@ -65,7 +65,7 @@ def decode_call(letter: Letter, accept_content: list[str], guard: MessageGuard |
         raise Unreadable("neither the headers nor the body name a task")
     task: Any = body.get("task")
     args, kwargs = body.get("args") or [], body.get("kwargs") or {}
-    if not (_is_name(task) and _is_name(body.get("id"))):
+    if not (_is_nonempty_string(task) and _is_nonempty_string(body.get("id"))):
         raise Unreadable("neither the headers nor the body name a task and its id")
     if not (isinstance(args, list) and isinstance(kwargs, dict)):
         raise Unreadable("its args are not a list, or its kwargs are not an object")
@@ -87,7 +87,7 @@ def _decode_body(letter: Letter, accept_content: list[str]) -> Any:
 
 
 def _read_protocol_2(headers: Mapping[str, Any], body: Any) -> DecodedCall:
-    if not (_is_name(headers.get("task")) and _is_name(headers.get("id"))):
+    if not (_is_nonempty_string(headers.get("task")) and _is_nonempty_string(headers.get("id"))):
         raise Unreadable("its headers lack the task name or the task id")
     if not (isinstance(body, list) and len(body) == 3):
         raise Unreadable("its body is not [args, kwargs, embed]")
@@ -119,7 +119,7 @@ def _is_timelimit(value: object) -> bool:
     )
 
 
-def _is_name(value: object) -> bool:
+def _is_nonempty_string(value: object) -> bool:
     return isinstance(value, str) and bool(value)
 
 

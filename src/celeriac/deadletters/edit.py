@@ -58,7 +58,7 @@ def editable_call(letter: Letter, app: Celery) -> DecodedCall:
 _REPLAY_HEADERS = {"retries": 0, "eta": None, "expires": None}
 
 
-def edit(
+def edit_letter_call(
     letter: Letter, change: CallEdit, app: Celery, *, fate: Mapping[str, Any] = _REPLAY_HEADERS
 ) -> Letter:
     """Return the letter with a changed call, encoded as JSON, and with a copy of its original message.
@@ -97,7 +97,7 @@ def edit(
         body = [edited_call.args, edited_call.kwargs, edited_call.embed]
         guard.hide_arguments(task, (edited.headers, {}, body, None))
         edited = encrypt_letter(edited, guard)
-    return replace(edited, original=letter.original or _snapshot_message(letter))
+    return replace(edited, original=letter.original or _copy_original_message(letter))
 
 
 def _set_value_at_path(document: dict[str, Any], path: str, value: Any) -> None:
@@ -174,7 +174,7 @@ def _recover_canvas_fields(letter: Letter) -> dict[str, Any]:
     return dict(body[2]) if is_embed else dict(_EMPTY_EMBED)
 
 
-def _snapshot_message(letter: Letter) -> dict[str, Any]:
+def _copy_original_message(letter: Letter) -> dict[str, Any]:
     return {
         "body": base64.b64encode(letter.body).decode(),
         "content_type": letter.content_type,

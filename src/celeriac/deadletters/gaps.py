@@ -10,7 +10,7 @@ from celery import states
 from kombu.utils import json as kombu_json
 
 from celeriac.deadletters.call import DecodedCall, decode_call
-from celeriac.deadletters.edit import CallEdit, edit
+from celeriac.deadletters.edit import CallEdit, edit_letter_call
 from celeriac.errors import LetterError
 from celeriac.records import Letter
 from celeriac.redaction import shell_quote
@@ -50,7 +50,7 @@ def fill_placeholders(letter: Letter, app: Celery) -> Letter:
     change = CallEdit(
         args=_replace_placeholders(call.args, value_of), kwargs=_replace_placeholders(call.kwargs, value_of)
     )
-    return edit(letter, change, app)
+    return edit_letter_call(letter, change, app)
 
 
 def _successful_result(app: Any, task_id: str) -> dict[str, Any] | None:
@@ -61,7 +61,7 @@ def _successful_result(app: Any, task_id: str) -> dict[str, Any] | None:
 def _missing_results_error(letter: Letter, call: DecodedCall, absent: list[str]) -> LetterError:
     listed = ", ".join(absent[:_MAX_LISTED_IDS])
     others = f" and {len(absent) - _MAX_LISTED_IDS} others" if len(absent) > _MAX_LISTED_IDS else ""
-    path = next(_placeholder_paths({"args": call.args, "kwargs": call.kwargs}, absent[0]))
+    path = next(_find_placeholder_paths({"args": call.args, "kwargs": call.kwargs}, absent[0]))
     return LetterError(
         "LETTER-021",
         f"dead letter {letter.id} is missing the results of {listed}{others}.",
@@ -82,13 +82,13 @@ def _find_placeholders(value: Any) -> Iterator[str]:
             yield from _find_placeholders(item)
 
 
-def _placeholder_paths(value: Any, task_id: str) -> Iterator[str]:
+def _find_placeholder_paths(value: Any, task_id: str) -> Iterator[str]:
     """Yield the paths of a task's placeholders, in the form that `celeriac dead edit` accepts."""
     if value == result_placeholder(task_id):
         yield ""
     elif isinstance(value, dict | list):
         for name, item in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from (f"{name}.{path}".rstrip(".") for path in _placeholder_paths(item, task_id))
+            yield from (f"{name}.{path}".rstrip(".") for path in _find_placeholder_paths(item, task_id))
 
 
 def _replace_placeholders(value: Any, value_of: Callable[[str], Any]) -> Any:

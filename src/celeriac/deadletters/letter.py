@@ -29,29 +29,29 @@ def letter_from_message(message: Any, clock: Clock = SYSTEM) -> Letter:
     headers = dict(message.headers) if isinstance(message.headers, Mapping) else {}
     headers.pop(wire.ONCE, None)
     properties = dict(message.properties) if isinstance(message.properties, Mapping) else {}
-    death = _parse_death_header(headers.pop(wire.DEATH, None))
+    death = _parse_failure_header(headers.pop(wire.DEATH, None))
     body = body_bytes(message.body)
     info = read_task_info(headers, body, message.content_type)
     generation = _parse_count(wire.replay_generation_of(headers))
     return Letter(
         id=_name_if_short_enough(death.get("letter")) or letter_id_of(message, headers, info),
         reason=_name_if_short_enough(death.get("reason")) or "malformed",
-        queue=to_name_column(death.get("queue")) or "",
+        queue=to_storable_name(death.get("queue")) or "",
         died_at=_parse_time(death.get("died_at")) or clock.wall(),
         body=body,
-        content_type=to_name_column(message.content_type),
-        content_encoding=to_name_column(message.content_encoding),
+        content_type=to_storable_name(message.content_type),
+        content_encoding=to_storable_name(message.content_encoding),
         headers=headers,
         properties={key: value for key, value in properties.items() if key not in _DELIVERY_PROPERTIES},
         generation=generation,
         replay_of=_name_if_short_enough(headers.get(wire.LETTER)),
-        exception=to_name_column(death.get("exception")),
-        message=to_text_column(death.get("message")),
-        traceback=to_text_column(death.get("traceback")),
+        exception=to_storable_name(death.get("exception")),
+        message=to_storable_text(death.get("message")),
+        traceback=to_storable_text(death.get("traceback")),
         attempts=_parse_count(death.get("attempts"), 1),
         deliveries=_parse_count(death.get("deliveries")),
-        host=to_name_column(death.get("host")),
-        worker=to_name_column(death.get("worker")),
+        host=to_storable_name(death.get("host")),
+        worker=to_storable_name(death.get("worker")),
         digest=hashlib.sha256(body).hexdigest(),
         task=info.task,
         task_id=info.task_id,
@@ -107,7 +107,7 @@ def read_task_info(headers: Mapping[str, Any], body: bytes, content_type: object
             {**decoded, **headers, "group": decoded.get("taskset")} if isinstance(decoded, dict) else headers
         )
     info = TaskInfo(
-        *(to_name_column(source.get(key)) for key in ("task", "id", "root_id", "parent_id", "group"))
+        *(to_storable_name(source.get(key)) for key in ("task", "id", "root_id", "parent_id", "group"))
     )
     # A retry is sent by the task itself, and Celery names the sender as its parent.
     return info._replace(parent_id=None) if info.parent_id == info.task_id else info
@@ -128,7 +128,7 @@ def body_bytes(body: object) -> bytes:
     return b"" if body is None else str(body).encode("utf-8", "surrogatepass")
 
 
-def to_name_column(value: object) -> str | None:
+def to_storable_name(value: object) -> str | None:
     """Return a value as a string that fits a name column, or None if it is not a non-empty string."""
     if not isinstance(value, str) or not value:
         return None
@@ -137,16 +137,16 @@ def to_name_column(value: object) -> str | None:
 
 
 def _name_if_short_enough(value: object) -> str | None:
-    cleaned = to_name_column(value)
+    cleaned = to_storable_name(value)
     return cleaned if cleaned is not None and len(cleaned) <= ID_CHARS_MAX else None
 
 
-def to_text_column(value: object) -> str | None:
+def to_storable_text(value: object) -> str | None:
     """Return a value as a string that fits a text column, or None if it is not a string."""
     return escape_for_storage(value[:TEXT_CHARS_MAX]) if isinstance(value, str) else None
 
 
-def _parse_death_header(header: object) -> dict[str, Any]:
+def _parse_failure_header(header: object) -> dict[str, Any]:
     if isinstance(header, str | bytes):
         header = read_json(body_bytes(header))
     return header if isinstance(header, dict) else {}

@@ -45,7 +45,7 @@ _MAX_CHORDS_PER_CHECK, _MAX_LISTED_IDS = 100, 10
 _NOT_SEARCHABLE = "BROKER-012"
 
 
-class MissingPart(NamedTuple):
+class MissingHeaderTask(NamedTuple):
     """A header entry whose result has not arrived.
 
     Attributes:
@@ -120,8 +120,8 @@ class LostChordMonitor:
         chord = read_unfinished_chord(self._app, group_id)
         if chord is None:
             return
-        missing = missing_parts(backend, chord)
-        if _complete_from_results(backend, chord, missing):
+        missing = missing_header_tasks(backend, chord)
+        if _complete_chord_from_stored_results(backend, chord, missing):
             return
         seen = self._progress[group_id]
         if places.any_task_exists(chord, missing):
@@ -132,10 +132,10 @@ class LostChordMonitor:
         else:
             self._fail_lost_chord(backend, chord, missing)
 
-    def _fail_lost_chord(self, backend: Any, chord: ChordManifest, missing: list[MissingPart]) -> None:
-        summary = describe_lost_parts(chord, missing)
+    def _fail_lost_chord(self, backend: Any, chord: ChordManifest, missing: list[MissingHeaderTask]) -> None:
+        summary = describe_lost_header_tasks(chord, missing)
         # Publish first. After a crash here, the chord is still open and the same letter is published again.
-        self._dead_letter_body(backend, chord, missing, summary)
+        self._dead_letter_chord_body(backend, chord, missing, summary)
         lost = TaskError(
             "TASK-003", "the task was lost: no queue and no worker has it, and it left no result."
         )
@@ -144,8 +144,8 @@ class LostChordMonitor:
                 backend.store_result(task_id, lost, states.FAILURE)
         backend.fail_chord(chord.group_id, chord.body, ChordError(summary))
 
-    def _dead_letter_body(
-        self, backend: Any, chord: ChordManifest, missing: list[MissingPart], summary: str
+    def _dead_letter_chord_body(
+        self, backend: Any, chord: ChordManifest, missing: list[MissingHeaderTask], summary: str
     ) -> None:
         """Publish the body as a dead letter, with a placeholder for each missing result."""
         app: Any = self._app
@@ -193,10 +193,10 @@ def read_unfinished_chord(app: Any, group_id: str) -> ChordManifest | None:
     return None if note is None else decode_manifest(app, group_id, note)
 
 
-def missing_parts(backend: Any, chord: ChordManifest) -> list[MissingPart]:
+def missing_header_tasks(backend: Any, chord: ChordManifest) -> list[MissingHeaderTask]:
     """Return the header entries whose results have not arrived."""
     arrived = {part.task_id for part in backend.chords.finished_parts(chord.group_id)}
-    return [MissingPart(place, ids) for place, ids in enumerate(chord.parts) if ids[0] not in arrived]
+    return [MissingHeaderTask(place, ids) for place, ids in enumerate(chord.parts) if ids[0] not in arrived]
 
 
 class TaskLocator:
@@ -211,7 +211,7 @@ class TaskLocator:
         replies = [*(inspect.active() or {}).values(), *(inspect.reserved() or {}).values()]
         return {task["id"] for tasks in replies for task in tasks}
 
-    def any_task_exists(self, chord: ChordManifest, missing: Sequence[MissingPart]) -> bool:
+    def any_task_exists(self, chord: ChordManifest, missing: Sequence[MissingHeaderTask]) -> bool:
         """Return whether any task that the chord is waiting for still exists."""
         if chord.may_be_unsent and len(missing) == len(chord.parts):
             # The tasks are in the outbox or were rolled back. Either way, nothing was lost.
@@ -229,7 +229,7 @@ class TaskLocator:
         return any(task_id in self._reserved_task_ids for part in missing for task_id in part.ids)
 
 
-def describe_lost_parts(chord: ChordManifest, missing: Sequence[MissingPart]) -> str:
+def describe_lost_header_tasks(chord: ChordManifest, missing: Sequence[MissingHeaderTask]) -> str:
     """Describe a chord's lost header tasks."""
     listed = ", ".join(part.ids[0] for part in missing[:_MAX_LISTED_IDS])
     others = f" and {len(missing) - _MAX_LISTED_IDS} others" if len(missing) > _MAX_LISTED_IDS else ""
@@ -237,7 +237,9 @@ def describe_lost_parts(chord: ChordManifest, missing: Sequence[MissingPart]) ->
     return f"{len(missing) or 'some'} of {len(chord.parts)} parts of the chord were lost{which}"
 
 
-def _complete_from_results(backend: Any, chord: ChordManifest, missing: list[MissingPart]) -> bool:
+def _complete_chord_from_stored_results(
+    backend: Any, chord: ChordManifest, missing: list[MissingHeaderTask]
+) -> bool:
     """Complete a chord from stored results. Return False if any are missing."""
     ended = {part: backend.get_task_meta(part.ids[0], cache=False) for part in missing}
     if any(meta["status"] not in states.READY_STATES for meta in ended.values()):

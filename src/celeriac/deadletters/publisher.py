@@ -42,7 +42,7 @@ class LetterPublisher:
         self._clock = clock
         self._publisher = SharedPublisher(app, timeout_s)
 
-    def capture(
+    def publish_dead_letter(
         self,
         message: Any,
         *,
@@ -112,7 +112,7 @@ class LetterPublisher:
         return letter
 
     def close(self) -> None:
-        """Close the connection. The next `capture` reconnects."""
+        """Close the connection. The next `publish_dead_letter` reconnects."""
         self._publisher.close()
 
 

@@ -101,7 +101,7 @@ class DeadLetterRecorder:
         """Make `run` return after the current batch. Safe to call from a signal handler or another thread."""
         self._stopping.set()
 
-    def catch_up(self, timeout_s: float = 5.0) -> int:
+    def record_queued_letters(self, timeout_s: float = 5.0) -> int:
         """Record the letters that are currently queued, for up to `timeout_s`, and return their number.
 
         Letters that another recorder is holding are left to it.
@@ -149,12 +149,16 @@ class DeadLetterRecorder:
                 self._commit_and_ack_batch(batch)
 
     def _create_consumer(self, channel: Any, batch: list[Any]) -> Consumer:
-        def receive(message: Any, *_: Any) -> None:
+        def on_message(message: Any, *_: Any) -> None:
             if not self._republish_if_redelivered(message):
                 batch.append(message)
 
         return Consumer(
-            channel, [self._queue], on_message=receive, on_decode_error=receive, prefetch_count=BATCH_MAX
+            channel,
+            [self._queue],
+            on_message=on_message,
+            on_decode_error=on_message,
+            prefetch_count=BATCH_MAX,
         )
 
     def _republish_if_redelivered(self, message: Any) -> bool:
@@ -236,7 +240,7 @@ class DeadLetterRecorder:
         except RecordsUnavailable:
             raise
         except RecordsError:
-            return self._records.insert_letters([_minimal_letter(letter)])
+            return self._records.insert_letters([_reduce_to_storable_fields(letter)])
 
     def _delete_expired_letters(self) -> None:
         """Delete one batch of letters whose retention period has ended."""
@@ -250,7 +254,7 @@ class DeadLetterRecorder:
         self._prune_at = self._clock.steady() + _PRUNE_EVERY_S
 
 
-def _minimal_letter(letter: Letter) -> Letter:
+def _reduce_to_storable_fields(letter: Letter) -> Letter:
     """Reduce a letter to the fields that any database accepts."""
     return Letter(
         id=letter.id,

@@ -100,7 +100,7 @@ class DeadLetterReplayer:
         # Read the letters again, because they could be edited until they were claimed.
         found = self._records.get_all(list(claimed))
         letters = {letter_id: found[letter_id] for letter_id in ids if letter_id in found}
-        outcomes |= self._send(letters, token)
+        outcomes |= self._publish_claimed_letters(letters, token)
         settled = self._records.settle_all(
             [letter_id for letter_id in letters if letter_id not in outcomes], token
         )
@@ -145,7 +145,7 @@ class DeadLetterReplayer:
             claimed |= self._records.claim_all(letter_ids, token, target)
         return claimed
 
-    def check(self, letter_id: str, *, force: bool = False) -> Letter:
+    def get_replayable_letter(self, letter_id: str, *, force: bool = False) -> Letter:
         """Return a letter if it can be replayed now.
 
         Raises:
@@ -159,7 +159,7 @@ class DeadLetterReplayer:
         if letter.state in ("replayed", "discarded"):
             raise already_resolved_error(letter)
         if letter.state == "replaying":
-            self._check_claim(letter, force=force)
+            self._require_no_replay_in_progress(letter, force=force)
         try:
             decode_call(letter, self._app.conf.accept_content, guard_of(self._app))
             fill_placeholders(letter, self._app)
@@ -192,7 +192,7 @@ class DeadLetterReplayer:
         """Close the connection."""
         self._publisher.close()
 
-    def _check_claim(self, letter: Letter, *, force: bool) -> None:
+    def _require_no_replay_in_progress(self, letter: Letter, *, force: bool) -> None:
         claimed_s = self._clock.wall() - (letter.claimed_at or 0.0)
         if claimed_s < CLAIM_HELD_S and letter.claim is not None and holder_may_be_alive(letter.claim):
             raise LetterError(
@@ -232,7 +232,7 @@ class DeadLetterReplayer:
             fix="start a worker that consumes from it, or specify another queue with --to",
         )
 
-    def _send(self, letters: dict[str, Letter], token: str) -> dict[str, LetterError]:
+    def _publish_claimed_letters(self, letters: dict[str, Letter], token: str) -> dict[str, LetterError]:
         """Publish claimed letters. Return an error for each that was not sent or not confirmed."""
         failed: dict[str, LetterError] = {}
         messages: dict[str, RawMessage] = {}
@@ -240,31 +240,37 @@ class DeadLetterReplayer:
             try:
                 messages[letter_id] = self._build_raw_message(letter)
             except _NOT_SENT_ERRORS as error:
-                failed[letter_id] = self._release_unsent(letter_id, token, str(error))
+                failed[letter_id] = self._release_claim_of_unsent_letter(letter_id, token, str(error))
         if messages and self._publisher.capabilities.batches:
-            return failed | self._publish(messages, token)
+            return failed | self._publish_message_batch(messages, token)
         # Skip a queue after one unconfirmed message. Each further one would time out and be left in doubt.
         unconfirmed: dict[str, str] = {}
         for letter_id, message in messages.items():
             if message.queue in unconfirmed:
-                failed[letter_id] = self._release_unsent(letter_id, token, unconfirmed[message.queue])
+                failed[letter_id] = self._release_claim_of_unsent_letter(
+                    letter_id, token, unconfirmed[message.queue]
+                )
                 continue
-            failed |= self._publish({letter_id: message}, token)
+            failed |= self._publish_message_batch({letter_id: message}, token)
             if letter_id in failed and failed[letter_id].code == "LETTER-011":
                 unconfirmed[message.queue] = failed[letter_id].message
         return failed
 
-    def _publish(self, messages: dict[str, RawMessage], token: str) -> dict[str, LetterError]:
+    def _publish_message_batch(self, messages: dict[str, RawMessage], token: str) -> dict[str, LetterError]:
         """Publish messages as one batch. Return an error for each letter that failed."""
         try:
             self._publisher.publish_all(list(messages.values()))
         except _NOT_SENT_ERRORS as error:
             if len(messages) == 1:
                 return {
-                    letter_id: self._release_unsent(letter_id, token, str(error)) for letter_id in messages
+                    letter_id: self._release_claim_of_unsent_letter(letter_id, token, str(error))
+                    for letter_id in messages
                 }
             # Nothing was sent. Publish individually to find the messages that fail.
-            failed = [self._publish({letter_id: message}, token) for letter_id, message in messages.items()]
+            failed = [
+                self._publish_message_batch({letter_id: message}, token)
+                for letter_id, message in messages.items()
+            ]
             return {letter_id: error for errors in failed for letter_id, error in errors.items()}
         except self._publisher.errors as error:
             return {
@@ -277,7 +283,7 @@ class DeadLetterReplayer:
             }
         return {}
 
-    def _release_unsent(self, letter_id: str, token: str, reason: str) -> LetterError:
+    def _release_claim_of_unsent_letter(self, letter_id: str, token: str, reason: str) -> LetterError:
         self._records.release(letter_id, token)
         return LetterError(
             "LETTER-010",
@@ -293,7 +299,7 @@ class DeadLetterReplayer:
             and (gate := runtime_of(self._app).gate) is not None
             and gate.unique is not None
         ):
-            gate.unique.adopt(headers, letter.replayed_to or letter.queue)
+            gate.unique.claim_for_replay(headers, letter.replayed_to or letter.queue)
         if self._publisher.capabilities.stores_once:
             # If the chord has completed in the meantime, it has published its body with this key.
             headers[wire.ONCE] = letter.headers.get(wire.CHORD) or f"replay:{letter.id}"

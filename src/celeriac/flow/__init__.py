@@ -16,6 +16,6 @@
 
 from celeriac.flow.breaker import BreakerState, SharedBreaker
 from celeriac.flow.control import FlowControl, get_flow_control
-from celeriac.flow.rates import SharedRate
+from celeriac.flow.rates import SharedRateLimiter
 
-__all__ = ["BreakerState", "FlowControl", "SharedBreaker", "SharedRate", "get_flow_control"]
+__all__ = ["BreakerState", "FlowControl", "SharedBreaker", "SharedRateLimiter", "get_flow_control"]

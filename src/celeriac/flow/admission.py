@@ -18,10 +18,10 @@ from typing import Any, TypeVar
 from celeriac import wire
 from celeriac.errors import CeleriacError, CoordinationError, QueueFull
 from celeriac.events import emit
-from celeriac.flow.claims import CallDecision
+from celeriac.flow.claims import NewCallDecision
 from celeriac.flow.context import FlowContext
 from celeriac.flow.deadline import StoreDeadline
-from celeriac.flow.declarations import has_sweeping_worker
+from celeriac.flow.declarations import is_any_worker_sweeping_store
 from celeriac.flow.dependencies import Dependencies
 from celeriac.flow.dispatcher import Dispatcher, RoutingDecision
 from celeriac.flow.messages import (
@@ -164,30 +164,34 @@ class FlowAdmission:
         if not is_new_call:
             return headers, None
         task = headers["task"]
-        headers[wire.EQUAL] += self._context.application_headers.suffix(task, headers[wire.EQUAL], headers)
-        headers[wire.CLAIM] = self._rules.claim_name(self._context.policy(task), task, headers)
+        headers[wire.EQUAL] += self._context.application_headers.dedup_key_suffix(
+            task, headers[wire.EQUAL], headers
+        )
+        headers[wire.CLAIM] = self._rules.uniqueness_claim_name(
+            self._context.policy_for_task(task), task, headers
+        )
         headers[wire.EDITION] = 0
         if unsent is None or wire.AFTER in headers or not self._is_store_visible_to_workers([headers]):
             return headers, None
         snapshot = dict(headers)
         try:
-            decision = self._with_deadline(
-                lambda: self._unique.request(
+            decision = self._run_with_store_deadline(
+                lambda: self._unique.request_claim(
                     snapshot, lambda item: unsent(item.task_id), self._deadline_s / 4
                 )
             )
         except Exception as error:  # The result backend is involved too. Equal calls still run one at a time.
             emit("flow", "limit.blind", task=task, error=str(error))
             return headers, None
-        return _apply_decision(decision, headers, properties)
+        return _apply_duplicate_decision(decision, headers, properties)
 
     def abandon(self, messages: Sequence[Headers]) -> None:
         """Give back the claims and reservations of calls that were not sent."""
 
-        def release() -> None:
+        def release_claims_and_reservations() -> None:
             for headers in messages:
-                if wire.CLAIM in headers and not _is_continuation(headers):
-                    self._unique.abandon(headers)
+                if wire.CLAIM in headers and not _is_retry_or_deferral(headers):
+                    self._unique.remove_unsent_claim(headers)
             for headers in messages:
                 self._dispatcher.cancel_reservations(headers, reserved_limits(headers))
 
@@ -195,7 +199,7 @@ class FlowAdmission:
         if messages and self._is_store_visible_to_workers(messages):
             # Both are only hints: the next call takes over an unconfirmed claim, and a reservation expires.
             with suppress(CoordinationError):
-                self._with_deadline(release, len(messages))
+                self._run_with_store_deadline(release_claims_and_reservations, len(messages))
 
     def counts_blocked_tasks(self, messages: Sequence[EncodedMessage]) -> bool:
         """Return whether blocked tasks take up room in a queue that one of these plain messages goes to."""
@@ -208,11 +212,15 @@ class FlowAdmission:
             try:
                 # The reader neither creates the store nor imports its driver.
                 reader = self._context.steering.reader.get()
-                labels = self._with_deadline(self._blocked_group_labels) if reader.may_have_limits() else []
+                labels = (
+                    self._run_with_store_deadline(self._blocked_group_labels)
+                    if reader.may_have_permit_queues()
+                    else []
+                )
                 pause_s = _BLOCKED_CHECK_S
             except CeleriacError:
                 labels, pause_s = [], _BLOCKED_CHECK_RETRY_S
-            self._queues_with_blocked = {self._context.names.parse_group(item).queue for item in labels}
+            self._queues_with_blocked = {self._context.names.parse_group_label(item).queue for item in labels}
             self._next_blocked_check = time.monotonic() + pause_s
         return not queues.isdisjoint(self._queues_with_blocked)
 
@@ -225,29 +233,33 @@ class FlowAdmission:
         others = [message for message in messages if message.headers.get(wire.MERGE) != "held"]
         progress = _SendProgress(delivery)
         try:
-            routing = self._reserve_and_route(self._enforce_max_length(others, progress))
+            routing = self._reserve_permits_and_route(self._enforce_max_length(others, progress))
             progress.publish(routing.ready)
-            self._park_blocked(routing, progress)
-            self._confirm_claims(progress.pop_newly_accepted())
-            self._hold_in_claims(held, progress)
+            self._park_blocked_messages(routing, progress)
+            self._confirm_uniqueness_claims(progress.pop_newly_accepted())
+            self._store_duplicates_in_claims(held, progress)
         except Exception as error:
-            self._confirm_claims(progress.pop_newly_accepted())
+            self._confirm_uniqueness_claims(progress.pop_newly_accepted())
             unsent = progress.unsent_messages(messages)
             self.abandon([message.headers for message in unsent])
             if (partial := progress.partial_send_error(error, unsent)) is not None:
                 raise partial from error
             raise
 
-    def _reserve_and_route(self, messages: Sequence[EncodedMessage]) -> RoutingDecision:
+    def _reserve_permits_and_route(self, messages: Sequence[EncodedMessage]) -> RoutingDecision:
         # The helper thread gets copies, because it may still be changing them after a timeout.
         copies = [message._replace(headers=dict(message.headers)) for message in messages]
 
-        def route() -> RoutingDecision:
-            self._dependencies.watch_predecessors(copies)
-            return self._dispatcher.route(copies)
+        def route_messages() -> RoutingDecision:
+            self._dependencies.request_predecessor_outcomes(copies)
+            return self._dispatcher.reserve_permits_and_route(copies)
 
         try:
-            routing = self._with_deadline(route, len(messages)) if messages else RoutingDecision()
+            routing = (
+                self._run_with_store_deadline(route_messages, len(messages))
+                if messages
+                else RoutingDecision()
+            )
         except CoordinationError as error:
             self._report_outage(messages, error)
             return RoutingDecision(list(messages))
@@ -255,16 +267,16 @@ class FlowAdmission:
             message.headers.update(copy.headers)
         return routing
 
-    def _park_blocked(self, routing: RoutingDecision, progress: _SendProgress) -> None:
+    def _park_blocked_messages(self, routing: RoutingDecision, progress: _SendProgress) -> None:
         if not routing.blocked:
             return
         messages = [message for message, _ in routing.blocked]
         blocked = [blocked._replace(message=with_handoff_key(blocked.message)) for blocked in routing.blocked]
-        is_new = not any(_is_continuation(message.headers) for message in messages)
+        is_new = not any(_is_retry_or_deferral(message.headers) for message in messages)
         was_skipping = self._store_deadline.is_failing_fast
         try:
-            handoffs = self._with_deadline(
-                lambda: self._dispatcher.park(blocked, is_new=is_new), len(blocked)
+            handoffs = self._run_with_store_deadline(
+                lambda: self._dispatcher.park_blocked_messages(blocked, is_new=is_new), len(blocked)
             )
         except CoordinationError as error:
             self._report_outage(messages, error)
@@ -276,17 +288,19 @@ class FlowAdmission:
         else:
             progress.mark_accepted(messages)
             self._queues_with_blocked.update(message.queue for message in messages)
-            self._dispatcher.complete(handoffs)
+            self._dispatcher.publish_handoffs(handoffs)
 
-    def _hold_in_claims(self, messages: Sequence[EncodedMessage], progress: _SendProgress) -> None:
+    def _store_duplicates_in_claims(
+        self, messages: Sequence[EncodedMessage], progress: _SendProgress
+    ) -> None:
         for message in messages:
             copy = message._replace(headers=dict(message.headers))
             try:
-                if self._with_deadline(lambda copy=copy: self._unique.hold(copy)):  # type: ignore[misc]
+                if self._run_with_store_deadline(lambda copy=copy: self._unique.store_call_in_claim(copy)):  # type: ignore[misc]
                     progress.accepted.append(message.headers["id"])
                     self._queues_with_blocked.add(message.queue)
                     continue
-                routing = self._reserve_and_route([copy])
+                routing = self._reserve_permits_and_route([copy])
             except CoordinationError as error:
                 self._report_outage([message], error)
                 message.headers[wire.MERGE] = "claimed"
@@ -295,18 +309,18 @@ class FlowAdmission:
             else:
                 message.headers.update(copy.headers)
                 progress.publish(routing.ready)
-                self._park_blocked(routing, progress)
-                self._confirm_claims(progress.pop_newly_accepted())
+                self._park_blocked_messages(routing, progress)
+                self._confirm_uniqueness_claims(progress.pop_newly_accepted())
 
-    def _confirm_claims(self, messages: Sequence[EncodedMessage]) -> None:
-        def confirm() -> None:
+    def _confirm_uniqueness_claims(self, messages: Sequence[EncodedMessage]) -> None:
+        def confirm_all() -> None:
             for message in unique:
-                self._unique.confirm(message)
+                self._unique.confirm_published(message)
 
         unique = [message for message in messages if wire.EQUAL in message.headers]
         if unique:
             try:
-                self._with_deadline(confirm, len(unique))
+                self._run_with_store_deadline(confirm_all, len(unique))
             except CoordinationError as error:
                 emit("flow", "limit.blind", task=unique[0].headers["task"], error=error.message)
 
@@ -337,18 +351,18 @@ class FlowAdmission:
         return messages
 
     def _count_blocked_tasks(self, queue: str) -> int:
-        def count() -> int:
+        def count_in_store() -> int:
             own = [
                 label
                 for label in self._blocked_group_labels()
-                if self._context.names.parse_group(label).queue == queue
+                if self._context.names.parse_group_label(label).queue == queue
             ]
-            return self._context.permits.count(own) + (
+            return self._context.permits.count_parked_tasks(own) + (
                 self._context.queue_length(queue, as_bounded=True) or 0
             )
 
         try:
-            return self._with_deadline(count)
+            return self._run_with_store_deadline(count_in_store)
         except CoordinationError:
             return 0  # The broker still enforces the bound on ready tasks.
 
@@ -360,13 +374,15 @@ class FlowAdmission:
             for label in self._context.permits.groups_with_parked_tasks()
             if label.startswith(names.prefix)
         )
-        return [label for label in labels if names.parse_group(label).kind in REASONS]
+        return [label for label in labels if names.parse_group_label(label).kind in REASONS]
 
     def _is_store_visible_to_workers(self, messages: Sequence[Headers]) -> bool:
         """Return False if no worker would find what this process stores."""
-        if not self._context.store_may_be_private or any(wire.BLOCKED in headers for headers in messages):
+        if not self._context.store_may_be_unreachable_for_workers or any(
+            wire.BLOCKED in headers for headers in messages
+        ):
             return True
-        return has_sweeping_worker(self._context)
+        return is_any_worker_sweeping_store(self._context)
 
     def _report_outage(self, messages: Sequence[EncodedMessage], error: CoordinationError) -> None:
         emit("flow", "limit.blind", task=messages[0].headers["task"], error=error.message)
@@ -374,20 +390,20 @@ class FlowAdmission:
             # A deferred task would come straight back to the worker, which sends it with a delay instead.
             raise error
 
-    def _with_deadline(self, operation: Callable[[], T], messages: int = 1) -> T:
+    def _run_with_store_deadline(self, operation: Callable[[], T], messages: int = 1) -> T:
         _ = self._context.store  # Importing the driver does not count against the deadline.
-        return self._store_deadline.run(operation, messages)
+        return self._store_deadline.run_with_timeout(operation, messages)
 
     @cached_property
     def _store_deadline(self) -> StoreDeadline:
-        if self._context.store_is_file:
+        if self._context.store_is_sqlite_file:
             # A file does not stop responding, but a busy machine can keep it locked for seconds.
             return StoreDeadline(self._deadline_s * 0.9, is_file=True)
         return StoreDeadline(self._deadline_s / 2)  # The other half is the broker's.
 
 
-def _apply_decision(
-    decision: CallDecision, headers: dict[str, Any], properties: dict[str, Any]
+def _apply_duplicate_decision(
+    decision: NewCallDecision, headers: dict[str, Any], properties: dict[str, Any]
 ) -> tuple[dict[str, Any] | None, Merged | None]:
     action, task_id, edition, not_after = decision
     if action in ("join", "drop"):
@@ -410,7 +426,7 @@ def _task_ids(messages: Sequence[EncodedMessage]) -> list[str]:
     return [message.task_id or "" for message in messages]
 
 
-def _is_continuation(headers: Headers) -> bool:
+def _is_retry_or_deferral(headers: Headers) -> bool:
     """Return whether a message continues a task that was accepted earlier."""
     return bool(headers.get("retries")) or wire.HELD in headers or wire.GENERATION in headers
 
@@ -418,7 +434,7 @@ def _is_continuation(headers: Headers) -> bool:
 def _may_be_refused_when_full(message: EncodedMessage) -> bool:
     """Return whether a full queue may refuse a message."""
     is_repeated = not str(message.headers.get(wire.ONCE, wire.SEND_ONCE)).startswith(wire.SEND_ONCE)
-    return message.is_task and not (is_repeated or _is_continuation(message.headers))
+    return message.is_task and not (is_repeated or _is_retry_or_deferral(message.headers))
 
 
 def _is_out_of_memory(error: CoordinationError) -> bool:

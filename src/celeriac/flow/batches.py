@@ -17,7 +17,7 @@ from kombu.utils.uuid import uuid
 
 from celeriac import wire
 from celeriac.coordination import ABSENT, ConditionalWrite, Coordination
-from celeriac.coordination.permits import UNLIMITED, ParkedMessage, Transfer
+from celeriac.coordination.permits import UNLIMITED, ParkedMessage, ParkedTaskTransfer
 from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
@@ -52,73 +52,75 @@ class BatchCollector:
         self._context = context
         self._names = context.names
 
-    def batch_queue_for(self, policy: Policy, message: EncodedMessage) -> Limit | None:
+    def batch_queue_for_message(self, policy: Policy, message: EncodedMessage) -> Limit | None:
         """Return the queue in which a call waits for its batch, or None if the message is not such a call."""
         headers = message.headers
         if policy.batch is None or wire.CALLS in headers or wire.ALONE in headers:
             return None
         task = headers["task"]
         subject = f"{task}={headers[wire.KEY]} {message.queue} {message.priority}"
-        subject += self._context.application_headers.suffix(task, subject, headers)
-        return Limit(self._names.limit("batch", subject), "batch", 0, task, policy.batch.wait)
+        subject += self._context.application_headers.dedup_key_suffix(task, subject, headers)
+        return Limit(self._names.permit_queue_name("batch", subject), "batch", 0, task, policy.batch.wait)
 
-    def close_full_batches(self, limit: Limit) -> list[ParkedMessage]:
+    def emit_full_batches(self, limit: Limit) -> list[ParkedMessage]:
         """Replace calls by as many full batches as they make, and return the hand-offs."""
-        batch = self._context.policy(limit.family).batch
+        batch = self._context.policy_for_task(limit.family).batch
         assert batch is not None
         parked = self._context.permits.read_limit_usage([limit.name])[0].parked
-        return self._close_batches(limit.name, batch, parked // batch.size, min_size=batch.size)
+        return self._emit_batches(limit.name, batch, parked // batch.size, min_size=batch.size)
 
-    def close_due_batches(self, limit: str) -> list[ParkedMessage]:
+    def emit_due_batches(self, limit: str) -> list[ParkedMessage]:
         """Close a queue's first batch, however small, and its other full ones. Return the hand-offs."""
         permits = self._context.permits
         first = permits.first_parked_messages(limit, 1)
         batch = (
-            self._context.policy(decode_stored_message(first[0].message).headers["task"]).batch
+            self._context.policy_for_task(decode_stored_message(first[0].message).headers["task"]).batch
             if first
             else None
         )
         if batch is None:
             # The plan has changed, so each call runs by itself.
-            return permits.dispatch(limit, UNLIMITED)
+            return permits.release_next_tasks(limit, UNLIMITED)
         count = max(permits.read_limit_usage([limit])[0].parked // batch.size, 1)
-        return self._close_batches(limit, batch, count, min_size=1)
+        return self._emit_batches(limit, batch, count, min_size=1)
 
     def shortest_batch_wait(self) -> timedelta | None:
         """Return the shortest `wait` of the imported batch tasks, or None if there are none."""
         policies = self._context.registered_policies().values()
         return min((policy.batch.wait for policy in policies if policy.batch is not None), default=None)
 
-    def _close_batches(self, limit: str, batch: Batch, count: int, min_size: int) -> list[ParkedMessage]:
+    def _emit_batches(self, limit: str, batch: Batch, count: int, min_size: int) -> list[ParkedMessage]:
         handoffs: list[ParkedMessage] = []
         for _ in range(count):
             stored = self._context.permits.first_parked_messages(limit, batch.size)
             if len(stored) < min_size:
                 break
             # If another process closes the same batch first, the transfer fails and changes nothing.
-            for calls, message in self._merge([decode_stored_message(parked.message) for parked in stored]):
+            for calls, message in self._merge_calls_into_batches(
+                [decode_stored_message(parked.message) for parked in stored]
+            ):
                 task, task_id = message.headers["task"], message.headers["id"]
                 handoff = ParkedMessage(
-                    self._names.limit("sent", task),
+                    self._names.permit_queue_name("sent", task),
                     permit_ticket(message.headers),
                     encode_stored_message(message),
                 )
-                transfer = Transfer(limit, [permit_ticket(call.headers) for call in calls], handoff)
-                if self._context.permits.transfer([transfer], batch.wait) == [True]:
+                transfer = ParkedTaskTransfer(limit, [permit_ticket(call.headers) for call in calls], handoff)
+                if self._context.permits.transfer_parked_tasks([transfer], batch.wait) == [True]:
                     handoffs.append(handoff)
-                    self._remember_batch(message.headers.get(wire.CALLS) or (), task_id)
+                    self._record_batch_of_calls(message.headers.get(wire.CALLS) or (), task_id)
         return handoffs
 
-    def _remember_batch(self, call_ids: Sequence[str], batch_id: str) -> None:
+    def _record_batch_of_calls(self, call_ids: Sequence[str], batch_id: str) -> None:
         # Only `celeriac why` needs this.
         with suppress(CoordinationError):
             changes = [
-                ConditionalWrite(_lookup_key(call_id), ABSENT, batch_id.encode())
+                ConditionalWrite(_batch_lookup_key(call_id), ABSENT, batch_id.encode())
                 for call_id in dict.fromkeys(call_ids)
             ]
             self._context.store.swap_many(changes, _LOOKUP_TTL)
 
-    def _merge(
+    def _merge_calls_into_batches(
         self, calls: Sequence[EncodedMessage]
     ) -> Iterator[tuple[Sequence[EncodedMessage], EncodedMessage]]:
         """Yield each resulting message with the calls that it replaces. An expired call stays by itself."""
@@ -171,7 +173,7 @@ class BatchCollector:
             wire.TICKET: batch_id,
         }
         task = app.tasks.get(headers["task"])
-        return self._context.prepare(
+        return self._context.encode_message(
             ([arguments], {}, {"callbacks": None, "errbacks": None, "chain": None, "chord": None}),
             exchange=first.exchange,
             routing_key=first.routing_key,
@@ -210,9 +212,9 @@ def _mark_to_run_alone(call: EncodedMessage) -> EncodedMessage:
 
 def batch_id_of(store: Coordination, call_id: str) -> str | None:
     """Return the id of the batch that a call has joined, if it has."""
-    found = store.load(_lookup_key(call_id))
+    found = store.load(_batch_lookup_key(call_id))
     return None if found is None else found.value.decode()
 
 
-def _lookup_key(call_id: str) -> str:
+def _batch_lookup_key(call_id: str) -> str:
     return f"batched:{digest_if_too_long(call_id)}"

@@ -67,15 +67,17 @@ class breaker:  # noqa: N801 - used as a decorator and in `with`, like contextli
     def __call__(self, function: F) -> F:
         """Return the function with every call of it guarded; it may be a coroutine function."""
 
-        async def wait_for(*args: Any, **kwargs: Any) -> Any:
+        async def guarded_coroutine(*args: Any, **kwargs: Any) -> Any:
             with self:
                 return await function(*args, **kwargs)
 
-        def call(*args: Any, **kwargs: Any) -> Any:
+        def guarded_function(*args: Any, **kwargs: Any) -> Any:
             with self:
                 return function(*args, **kwargs)
 
-        whole: Any = wraps(function)(wait_for if inspect.iscoroutinefunction(function) else call)
+        whole: Any = wraps(function)(
+            guarded_coroutine if inspect.iscoroutinefunction(function) else guarded_function
+        )
         return whole
 
 

@@ -28,7 +28,7 @@ _BLIND_WAIT = timedelta(seconds=5)
 _LONGEST_LOOK_S, _SHORTEST_LOOK_S = 10.0, 0.2
 
 
-class BreakerTicket(NamedTuple):
+class AdmittedCall(NamedTuple):
     """A call that a breaker has admitted.
 
     Attributes:
@@ -39,7 +39,7 @@ class BreakerTicket(NamedTuple):
 
     standing: BreakerState
     version: int
-    probe: ProbeTimer | None = None
+    probe: HalfOpenProbeLease | None = None
 
 
 class SharedBreaker:
@@ -54,7 +54,7 @@ class SharedBreaker:
         self._clock = clock
         self._key = f"breaker:{settings.name}"
 
-    def enter(self) -> BreakerTicket:
+    def admit_call(self) -> AdmittedCall:
         """Admit a call.
 
         Raises:
@@ -64,47 +64,47 @@ class SharedBreaker:
             for _ in range(_TRIES):
                 state, version = self._load_state()
                 if state.state == "closed":
-                    return BreakerTicket(state, version)
-                if self._store.load(self._timer(state)) is not None:
+                    return AdmittedCall(state, version)
+                if self._store.load(self._state_timer_key(state)) is not None:
                     raise self._breaker_open_error(state)
                 probing = state.with_new_state("probing", self._clock.wall())
-                probe = ProbeTimer(self._store, self._timer(probing), self._probe_ttl)
+                probe = HalfOpenProbeLease(self._store, self._state_timer_key(probing), self._probe_ttl)
                 version = self._store_state(version, probing)
                 if version:
-                    probe.begin()
+                    probe.start_renewing()
                     emit("flow", "breaker.probing", breaker=self.settings.name)
-                    return BreakerTicket(probing, version, probe)
+                    return AdmittedCall(probing, version, probe)
         except CoordinationError as error:
             raise self._log_store_outage(error) from error
         raise self._breaker_open_error(state)
 
-    def record_success(self, passage: BreakerTicket) -> None:
+    def record_success(self, passage: AdmittedCall) -> None:
         """Record a success. That of a probe closes the breaker."""
         if passage.probe is not None and self._finish_probe(passage, "closed"):
             emit("flow", "breaker.closed", breaker=self.settings.name)
 
-    def record_failure(self, passage: BreakerTicket) -> None:
+    def record_failure(self, passage: AdmittedCall) -> None:
         """Record a failure. That of a probe reopens the breaker."""
         if passage.probe is not None:
             if self._finish_probe(passage, "open"):
-                self._log_opened(1)
+                self._log_breaker_opened(1)
             return
         settings = self.settings
-        with self._logging_outages():
+        with self._suppress_store_outages():
             failures = self._store.add(f"{self._key}:{passage.standing.turn}", settings.window)
             if failures < settings.failures:
                 return
             state, version = self._load_state()
             # Calls that began before the breaker last changed say nothing about it now.
             if state.turn == passage.standing.turn and self._replace(state, version, "open"):
-                self._log_opened(failures)
+                self._log_breaker_opened(failures)
 
-    def record_inconclusive(self, passage: BreakerTicket) -> None:
+    def record_inconclusive(self, passage: AdmittedCall) -> None:
         """Record a call that showed nothing about the service. If it was the probe, the next call probes."""
         if passage.probe is None:
             return
-        with self._logging_outages():
-            passage.probe.end()
+        with self._suppress_store_outages():
+            passage.probe.stop_renewing()
             # Open, with a timer that the store has never known: cooled down.
             self._store_state(passage.version, passage.standing.with_new_state("open", self._clock.wall()))
 
@@ -112,7 +112,7 @@ class SharedBreaker:
         """Return the breaker's state."""
         return self._load_state()[0]
 
-    def failures(self, standing: BreakerState) -> int:
+    def recent_failure_count(self, standing: BreakerState) -> int:
         """Return the number of failures within the window since the breaker entered this state."""
         return self._store.add(f"{self._key}:{standing.turn}", self.settings.window, 0)
 
@@ -128,11 +128,11 @@ class SharedBreaker:
         # A probe that dies is replaced after this; one that lives counts it anew for as long as it takes.
         return max(self.settings.cool_down, timedelta(seconds=1))
 
-    def _finish_probe(self, passage: BreakerTicket, state: str) -> bool:
+    def _finish_probe(self, passage: AdmittedCall, state: str) -> bool:
         """End a probe. Return False if it took so long that another probe has replaced it."""
         assert passage.probe is not None
-        passage.probe.end()
-        with self._logging_outages():
+        passage.probe.stop_renewing()
+        with self._suppress_store_outages():
             return self._replace(passage.standing, passage.version, state)
         return False
 
@@ -140,7 +140,7 @@ class SharedBreaker:
         after = current.with_new_state("open" if state == "open" else "closed", self._clock.wall())
         if state == "open":
             # The timer runs before anybody can read of it: an open breaker without one would let a probe in at once.
-            self._store.swap(self._timer(after), ABSENT, b"", self.settings.cool_down)
+            self._store.swap(self._state_timer_key(after), ABSENT, b"", self.settings.cool_down)
         return bool(self._store_state(version, after))
 
     def _load_state(self) -> tuple[BreakerState, int]:
@@ -158,7 +158,7 @@ class SharedBreaker:
             self._key, version, encode_state(state), max(_KEPT, self.settings.cool_down * 10)
         )
 
-    def _timer(self, state: BreakerState) -> str:
+    def _state_timer_key(self, state: BreakerState) -> str:
         return f"{self._key}:{state.timer}"
 
     def _breaker_open_error(self, state: BreakerState) -> BreakerOpen:
@@ -188,10 +188,10 @@ class SharedBreaker:
             fix=error.fix,
         )
 
-    def _logging_outages(self) -> suppress:
-        return _LoggedOutage(self.settings.name)
+    def _suppress_store_outages(self) -> suppress:
+        return _StoreOutageSuppressor(self.settings.name)
 
-    def _log_opened(self, failures: int) -> None:
+    def _log_breaker_opened(self, failures: int) -> None:
         emit(
             "flow",
             "breaker.opened",
@@ -201,7 +201,7 @@ class SharedBreaker:
         )
 
 
-class _LoggedOutage(suppress):
+class _StoreOutageSuppressor(suppress):
     """Logs a store error instead of raising it, because the guarded call already has its outcome."""
 
     def __init__(self, breaker: str) -> None:
@@ -247,7 +247,7 @@ def decode_state(value: bytes) -> BreakerState:
     return msgspec.json.decode(value, type=BreakerState)
 
 
-class ProbeTimer:
+class HalfOpenProbeLease:
     """The timer of a probing call. While it exists, no other call probes."""
 
     def __init__(self, store: Coordination, timer: str, ttl: timedelta) -> None:
@@ -259,11 +259,11 @@ class ProbeTimer:
         interval_s = ttl.total_seconds() / 3
         self._loop = BackgroundLoop("breaker-probe", self._renew, interval_s, first_delay_s=interval_s)
 
-    def begin(self) -> None:
+    def start_renewing(self) -> None:
         """Start renewing the timer."""
         self._loop.start()
 
-    def end(self) -> None:
+    def stop_renewing(self) -> None:
         """Let the timer expire."""
         self._loop.stop()
 
@@ -271,7 +271,7 @@ class ProbeTimer:
         self._version = self._store.swap(self._timer, self._version, b"", self._ttl)
         if not self._version:
             # It expired while this process was stalled. Another call may probe, and this one no longer counts.
-            self.end()
+            self.stop_renewing()
 
 
 @lru_cache(maxsize=256)

@@ -50,14 +50,14 @@ class DuplicateRule(NamedTuple):
     at_most_s: float = float("inf")
 
 
-class HeldCall(NamedTuple):
+class DeferredDuplicateCall(NamedTuple):
     """A message that is stored in a claim."""
 
     edition: int
     message: bytes
 
 
-class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
+class UniquenessClaim(msgspec.Struct, frozen=True, omit_defaults=True):
     """The state of one set of equal calls. Times are epoch seconds. The encoded field names are a stored format.
 
     Attributes:
@@ -95,14 +95,14 @@ class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
     expires_at: float = 0.0
     to_send: bytes = b""
     next_id: str = ""
-    held: dict[str, HeldCall] = msgspec.field(name="kept", default_factory=dict)
+    held: dict[str, DeferredDuplicateCall] = msgspec.field(name="kept", default_factory=dict)
     ran_before: bool = False
     ends_at: float = 0.0
 
     def next_revision(self, task_id: str) -> int:
         """Return an edition that is newer than every known one of a task."""
         known = (self.edition, self.issued) if task_id == self.task_id else (-1,)
-        return max(*known, self.held.get(task_id, HeldCall(-1, b"")).edition) + 1
+        return max(*known, self.held.get(task_id, DeferredDuplicateCall(-1, b"")).edition) + 1
 
 
 class NewCall(NamedTuple):
@@ -120,7 +120,7 @@ class NewCall(NamedTuple):
     due: float = 0.0
 
 
-class CallDecision(NamedTuple):
+class NewCallDecision(NamedTuple):
     """What to do with a call.
 
     Attributes:
@@ -155,7 +155,7 @@ class PublishedMessage(NamedTuple):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-decode_claim = msgspec.msgpack.Decoder(Claim).decode
+decode_claim = msgspec.msgpack.Decoder(UniquenessClaim).decode
 
 
 def claim_key(name: str) -> str:
@@ -163,24 +163,24 @@ def claim_key(name: str) -> str:
     return f"claim:{name}"
 
 
-class ClaimStore:
+class UniquenessClaimStore:
     """The claims in one coordination store. Every method raises `CoordinationError` if it is unavailable."""
 
     def __init__(self, store: Callable[[], Coordination], clock: Clock = SYSTEM) -> None:
         self._store = store
         self._clock = clock
 
-    def request(
+    def request_claim(
         self,
         name: str,
         rule: DuplicateRule,
         call: NewCall,
         *,
-        has_ended: Callable[[Claim], bool],
-        may_be_lost: Callable[[Claim], bool],
-        is_own: Callable[[Claim], bool] = lambda claim: False,
+        has_ended: Callable[[UniquenessClaim], bool],
+        may_be_lost: Callable[[UniquenessClaim], bool],
+        is_own: Callable[[UniquenessClaim], bool] = lambda claim: False,
         timeout_s: float,
-    ) -> CallDecision:
+    ) -> NewCallDecision:
         """Claim a name for a call, or decide what else to do with the call.
 
         Args:
@@ -190,37 +190,41 @@ class ClaimStore:
             timeout_s: How long to wait for another sender to publish. A call must not join a task that is never sent.
         """
         now = self._clock.wall()
-        fresh = Claim(call.task_id, is_exclusive=call.is_exclusive, since=now, newest_at=now, due=now)
+        fresh = UniquenessClaim(
+            call.task_id, is_exclusive=call.is_exclusive, since=now, newest_at=now, due=now
+        )
         awaited, give_up_at = None, 0.0
 
-        def decide(claim: Claim | None) -> tuple[Claim | None, CallDecision]:  # noqa: PLR0911
-            if claim is None or (not call.is_exclusive and _has_released_name(claim, rule)):
-                return fresh, CallDecision("send", call.task_id)
+        def compute_claim_update(  # noqa: PLR0911
+            claim: UniquenessClaim | None,
+        ) -> tuple[UniquenessClaim | None, NewCallDecision]:
+            if claim is None or (not call.is_exclusive and _has_released_unique_key(claim, rule)):
+                return fresh, NewCallDecision("send", call.task_id)
             if call.is_exclusive:
-                return claim, CallDecision("send", call.task_id)
+                return claim, NewCallDecision("send", call.task_id)
             if claim.ends_at or is_own(claim):
-                return _resolve_conflict(claim, rule, call, now)
+                return _resolve_duplicate_call(claim, rule, call, now)
             is_accepted = claim.is_sent or bool(claim.to_send)
             if not is_accepted and (
                 awaited != (claim.task_id, claim.issued) or time.monotonic() < give_up_at
             ):
-                return claim, CallDecision("wait", claim.task_id, claim.issued)
+                return claim, NewCallDecision("wait", claim.task_id, claim.issued)
             is_over = claim.is_sent and has_ended(claim)
             if is_accepted and not is_over and not may_be_lost(claim):
-                return _resolve_conflict(claim, rule, call, now)
+                return _resolve_duplicate_call(claim, rule, call, now)
             if claim.next_id in claim.held or (is_over and claim.held):
-                return claim, CallDecision("recover", claim.task_id)
+                return claim, NewCallDecision("recover", claim.task_id)
             if is_over or claim.is_exclusive:
-                return fresh, CallDecision("send", call.task_id)
+                return fresh, NewCallDecision("send", call.task_id)
             return _resend_as_new_revision(replace(claim, due=now, has_begun=False))
 
-        while (decision := self._update_claim(name, decide)).action == "wait":
+        while (decision := self._update_claim(name, compute_claim_update)).action == "wait":
             if awaited != decision[1:3]:
                 awaited, give_up_at = decision[1:3], time.monotonic() + timeout_s
             time.sleep(_POLL_S)
         return decision
 
-    def hold(
+    def store_newest_message(
         self, name: str, rule: DuplicateRule, task_id: str, encode: Callable[[int], bytes]
     ) -> tuple[int | None, bool]:
         """Store the newest message of a task.
@@ -234,28 +238,30 @@ class ClaimStore:
         """
         now = self._clock.wall()
 
-        def decide(claim: Claim | None) -> tuple[Claim | None, tuple[int | None, bool]]:
+        def compute_claim_update(
+            claim: UniquenessClaim | None,
+        ) -> tuple[UniquenessClaim | None, tuple[int | None, bool]]:
             is_known = claim is not None and (claim.task_id == task_id or task_id in claim.held)
             edition = (
                 claim.next_revision(task_id)
                 if claim and is_known
                 else self._revision_after_claim_end(task_id)
             )
-            if claim is None or claim.ends_at or _has_released_name(claim, rule):
-                fresh = Claim(task_id, edition, since=now, newest_at=now, due=now, ran_before=True)
+            if claim is None or claim.ends_at or _has_released_unique_key(claim, rule):
+                fresh = UniquenessClaim(task_id, edition, since=now, newest_at=now, due=now, ran_before=True)
                 return fresh, (edition, False)
             if rule.ends_at_start and claim.task_id != task_id and not claim.is_exclusive:
                 # Its task has started, and nothing would send a message after the claim's current one.
                 return claim, (edition, False)
-            held = {**claim.held, task_id: HeldCall(edition, encode(edition))}
+            held = {**claim.held, task_id: DeferredDuplicateCall(edition, encode(edition))}
             return replace(claim, held=held, newest_at=now), (None, not is_known)
 
-        return self._update_claim(name, decide)
+        return self._update_claim(name, compute_claim_update)
 
-    def confirm(self, name: str, published: PublishedMessage) -> None:
+    def confirm_published(self, name: str, published: PublishedMessage) -> None:
         """Record that a message has been accepted. This also applies to retries."""
 
-        def decide(claim: Claim | None) -> tuple[Claim | None, None]:
+        def compute_claim_update(claim: UniquenessClaim | None) -> tuple[UniquenessClaim | None, None]:
             if claim is None or claim.task_id != published.task_id or published.edition < claim.edition:
                 return claim, None
             return replace(
@@ -267,29 +273,29 @@ class ClaimStore:
                 has_countdown=published.has_countdown,
             ), None
 
-        self._update_claim(name, decide)
+        self._update_claim(name, compute_claim_update)
 
-    def abandon(self, name: str, task_id: str) -> None:
+    def remove_unsent_claim(self, name: str, task_id: str) -> None:
         """Remove the claim of a call that could not be sent, unless another call now relies on it."""
 
-        def decide(claim: Claim | None) -> tuple[Claim | None, None]:
+        def compute_claim_update(claim: UniquenessClaim | None) -> tuple[UniquenessClaim | None, None]:
             if claim is None or claim.task_id != task_id:
                 return claim, None
             return (claim if claim.is_sent or claim.issued or claim.to_send or claim.held else None), None
 
-        self._update_claim(name, decide)
+        self._update_claim(name, compute_claim_update)
 
-    def adopt(self, name: str, task_id: str, edition: int, queue: str) -> None:
+    def claim_for_replay(self, name: str, task_id: str, edition: int, queue: str) -> None:
         """Claim a name for a replayed task, unless another task has it."""
         now = self._clock.wall()
-        replayed = Claim(
+        replayed = UniquenessClaim(
             task_id, edition, is_sent=True, since=now, newest_at=now, due=now, queue=queue, ran_before=True
         )
         self._update_claim(
             name, lambda claim: (claim if claim and claim.task_id != task_id else replayed, None)
         )
 
-    def begin(
+    def decide_run(
         self, name: str, rule: DuplicateRule, task_id: str, edition: int | None, *, starts: bool = True
     ) -> RunDecision:
         """Decide whether a delivered message runs.
@@ -300,7 +306,7 @@ class ClaimStore:
         """
         now = self._clock.wall()
 
-        def decide(claim: Claim | None) -> tuple[Claim | None, RunDecision]:  # noqa: PLR0911
+        def compute_claim_update(claim: UniquenessClaim | None) -> tuple[UniquenessClaim | None, RunDecision]:  # noqa: PLR0911
             if claim is None or claim.task_id != task_id or (edition is None and not claim.is_exclusive):
                 is_outdated = edition is not None and edition < self.oldest_runnable_revision(task_id)
                 return claim, RunDecision(not is_outdated, claim.to_send if claim else b"")
@@ -323,13 +329,13 @@ class ClaimStore:
                 return None, RunDecision(True, is_holder=True)
             return replace(claim, has_begun=rule.on_conflict == "replace"), RunDecision(True, is_holder=True)
 
-        return self._update_claim(name, decide)
+        return self._update_claim(name, compute_claim_update)
 
-    def end(self, name: str, rule: DuplicateRule, task_id: str, ending: Ending) -> bytes:
+    def end_claim(self, name: str, rule: DuplicateRule, task_id: str, ending: Ending) -> bytes:
         """End the claim of a finished task. Return the held message that must be published now, if there is one."""
         now = self._clock.wall()
 
-        def decide(claim: Claim | None) -> tuple[Claim | None, bytes]:
+        def compute_claim_update(claim: UniquenessClaim | None) -> tuple[UniquenessClaim | None, bytes]:
             if claim is None or claim.task_id != task_id or claim.ends_at:
                 return claim, claim.to_send if claim else b""
             self._supersede_older_claim_revisions(claim)
@@ -340,41 +346,43 @@ class ClaimStore:
             ends_at = claim.since + rule.lasts_s
             return (replace(claim, ends_at=ends_at) if ending == "succeeded" and ends_at > now else None), b""
 
-        return self._update_claim(name, decide)
+        return self._update_claim(name, compute_claim_update)
 
-    def withdraw(self, name: str, task_id: str) -> bytes | None:
+    def withdraw_held_call(self, name: str, task_id: str) -> bytes | None:
         """Remove the task that is to run next, and return its message. Return None if it is not held."""
 
-        def decide(claim: Claim | None) -> tuple[Claim | None, bytes | None]:
+        def compute_claim_update(
+            claim: UniquenessClaim | None,
+        ) -> tuple[UniquenessClaim | None, bytes | None]:
             if claim is None or claim.task_id == task_id or task_id not in claim.held:
                 return claim, None
             others = {held_id: call for held_id, call in claim.held.items() if held_id != task_id}
             next_id = "" if claim.next_id == task_id else claim.next_id
             return replace(claim, held=others, next_id=next_id), claim.held[task_id].message
 
-        return self._update_claim(name, decide)
+        return self._update_claim(name, compute_claim_update)
 
-    def is_outdated(self, name: str, task_id: str, edition: int) -> bool:
+    def has_newer_message(self, name: str, task_id: str, edition: int) -> bool:
         """Return whether a newer message of the same task exists."""
-        claim = self.load(name)
+        claim = self.load_claim(name)
         if claim is None or claim.task_id != task_id:
             return edition < self.oldest_runnable_revision(task_id)
         return edition < claim.edition or (task_id in claim.held and not claim.has_begun)
 
-    def load(self, name: str) -> Claim | None:
+    def load_claim(self, name: str) -> UniquenessClaim | None:
         """Return a claim, if it exists."""
         found = self._store().load(claim_key(name))
         return decode_claim(found.value) if found is not None and found.value else None
 
-    def create(self, name: str, claim: Claim) -> bool:
+    def import_claim(self, name: str, claim: UniquenessClaim) -> bool:
         """Store a claim from another store. Return False if a different task holds the name here."""
 
-        def decide(existing: Claim | None) -> tuple[Claim | None, bool]:
+        def compute_claim_update(existing: UniquenessClaim | None) -> tuple[UniquenessClaim | None, bool]:
             return existing or claim, existing is None or existing.task_id == claim.task_id
 
-        return self._update_claim(name, decide)
+        return self._update_claim(name, compute_claim_update)
 
-    def delete(self, name: str, claim: Claim) -> bool:
+    def delete_exported_claim(self, name: str, claim: UniquenessClaim) -> bool:
         """Remove a claim that has moved to another store. Return False if it has changed in the meantime."""
         return self._update_claim(
             name, lambda existing: (None, True) if existing == claim else (existing, False)
@@ -387,7 +395,7 @@ class ClaimStore:
         found = store.load(key)
         store.swap(key, ABSENT if found is None else found.version, str(edition).encode(), ttl)
 
-    def record_start(self, name: str, task_id: str, place: int, *, is_holder: bool) -> str | None:
+    def record_started_call(self, name: str, task_id: str, place: int, *, is_holder: bool) -> str | None:
         """Record the newest call that has started. If a newer one already has, return its id instead.
 
         Between two holders of the claim, the later holder is the newer call, whatever the senders' clocks say.
@@ -405,7 +413,7 @@ class ClaimStore:
             if store.swap(key, found.version if found else ABSENT, value, _HISTORY_TTL) != ABSENT:
                 return None
 
-    def _supersede_older_claim_revisions(self, claim: Claim) -> None:
+    def _supersede_older_claim_revisions(self, claim: UniquenessClaim) -> None:
         if claim.edition:
             self.supersede_older_revisions(claim.task_id, claim.edition, claim.latest_due)
 
@@ -418,12 +426,16 @@ class ClaimStore:
         last = self.oldest_runnable_revision(task_id)
         return last and last + 1
 
-    def _update_claim(self, name: str, decide: Callable[[Claim | None], tuple[Claim | None, T]]) -> T:
+    def _update_claim(
+        self,
+        name: str,
+        compute_claim_update: Callable[[UniquenessClaim | None], tuple[UniquenessClaim | None, T]],
+    ) -> T:
         store, key = self._store(), claim_key(name)
         for attempt in range(_MAX_ATTEMPTS):
             found = store.load(key)
             claim = decode_claim(found.value) if found is not None and found.value else None
-            wanted, answer = decide(claim)
+            wanted, answer = compute_claim_update(claim)
             if wanted == claim:
                 return answer
             ttl: timedelta | None = _DELETE
@@ -444,37 +456,37 @@ def _revision_key(task_id: str) -> str:
     return f"edition:{digest_if_too_long(task_id)}"
 
 
-def _has_released_name(claim: Claim, rule: DuplicateRule) -> bool:
+def _has_released_unique_key(claim: UniquenessClaim, rule: DuplicateRule) -> bool:
     """Return whether a claim that ends at the start of its task has already published its final message."""
     return rule.ends_at_start and claim.has_begun and claim.is_sent and not claim.held
 
 
-def _resolve_conflict(
-    claim: Claim, rule: DuplicateRule, call: NewCall, now: float
-) -> tuple[Claim, CallDecision]:
+def _resolve_duplicate_call(
+    claim: UniquenessClaim, rule: DuplicateRule, call: NewCall, now: float
+) -> tuple[UniquenessClaim, NewCallDecision]:
     # A task that sends its own next run must not join itself.
     is_from_holder = call.parent_id == claim.task_id and not claim.ends_at
     if rule.on_conflict in ("join", "drop") and not is_from_holder:
-        return claim, CallDecision(
+        return claim, NewCallDecision(
             rule.on_conflict, claim.task_id if rule.on_conflict == "join" else call.task_id
         )
     if rule.on_conflict == "replace" and not (claim.has_begun or claim.is_exclusive or claim.ends_at):
         if claim.has_countdown and not rule.quiet_s and max(call.due, now) < claim.due:
             return _resend_as_new_revision(claim)
         edition = claim.next_revision(claim.task_id)
-        return claim, CallDecision("hold", claim.task_id, edition, claim.since + rule.at_most_s)
+        return claim, NewCallDecision("hold", claim.task_id, edition, claim.since + rule.at_most_s)
     # All calls from now on share the next run.
     claim = claim if claim.next_id else replace(claim, next_id=call.task_id)
-    return claim, CallDecision("hold", claim.next_id, claim.next_revision(claim.next_id))
+    return claim, NewCallDecision("hold", claim.next_id, claim.next_revision(claim.next_id))
 
 
-def _resend_as_new_revision(claim: Claim) -> tuple[Claim, CallDecision]:
+def _resend_as_new_revision(claim: UniquenessClaim) -> tuple[UniquenessClaim, NewCallDecision]:
     """Have a call published as a new edition of the claim's task."""
     edition = claim.next_revision(claim.task_id)
-    return replace(claim, issued=edition), CallDecision("send", claim.task_id, edition)
+    return replace(claim, issued=edition), NewCallDecision("send", claim.task_id, edition)
 
 
-def _claim_with_revision(claim: Claim, edition: int) -> Claim:
+def _claim_with_revision(claim: UniquenessClaim, edition: int) -> UniquenessClaim:
     """Return a claim whose task's current message has this edition. An older held message is discarded."""
     held = {
         held_id: call
@@ -484,10 +496,10 @@ def _claim_with_revision(claim: Claim, edition: int) -> Claim:
     return replace(claim, edition=edition, is_sent=True, to_send=b"", held=held)
 
 
-def _promote_held_call(claim: Claim, task_id: str, due: float) -> Claim:
+def _promote_held_call(claim: UniquenessClaim, task_id: str, due: float) -> UniquenessClaim:
     """Return the claim after a held message has become the current one."""
     is_same_task = task_id == claim.task_id
-    return Claim(
+    return UniquenessClaim(
         task_id,
         edition=claim.held[task_id].edition,
         since=claim.since if is_same_task else claim.newest_at,

@@ -75,18 +75,18 @@ class FlowContext:
         return ApplicationHeaders(self.plan.sending.ignore_headers)
 
     @cached_property
-    def store_is_file(self) -> bool:
+    def store_is_sqlite_file(self) -> bool:
         """Whether the coordination store is a SQLite file."""
         return self.plan.coordination.startswith("sqlite")
 
     @cached_property
-    def store_may_be_private(self) -> bool:
+    def store_may_be_unreachable_for_workers(self) -> bool:
         """Whether workers on other machines can reach the broker, but not the coordination store."""
         broker = str(self.app.conf.broker_write_url or "")
         is_local = broker.startswith(_IN_PROCESS_BROKERS) or capabilities_of(broker).is_file
-        return self.store_is_file and not is_local
+        return self.store_is_sqlite_file and not is_local
 
-    def policy(self, task: str) -> Policy:
+    def policy_for_task(self, task: str) -> Policy:
         """Return the policy of a task by its name."""
         return policy_for(self.plan, task) if self._app is None else policy_of(self.plan, self._app, task)
 
@@ -102,7 +102,7 @@ class FlowContext:
             with self._publisher.publisher() as publisher:
                 publisher.deliver_batches(split_into_batches(messages), True, {})
 
-    def prepare(self, body: Any, **options: Any) -> EncodedMessage:
+    def encode_message(self, body: Any, **options: Any) -> EncodedMessage:
         """Encode and protect a message without publishing it. The arguments are those of `Publisher.publish`."""
         with self._publisher.publisher() as publisher:
             return publisher.encode_message(body, **options)
@@ -128,13 +128,13 @@ class FlowContext:
             return None
 
     @property
-    def has_results(self) -> bool:
+    def has_result_backend(self) -> bool:
         """Whether the app has a result backend."""
         return not isinstance(self.app.backend, DisabledBackend)
 
     def result_state(self, task_id: str) -> str:
         """Return a task's state in the result backend, whose errors propagate."""
-        return str(self.app.backend.get_state(task_id)) if self.has_results else states.PENDING
+        return str(self.app.backend.get_state(task_id)) if self.has_result_backend else states.PENDING
 
     @cached_property
     def _publisher(self) -> SharedPublisher:

@@ -25,7 +25,7 @@ from celeriac.flow.execution import ExecutionGuard
 from celeriac.flow.identity import has_flow_control, is_unique_or_debounced
 from celeriac.flow.messages import Headers, default_ticket, reserved_limits
 from celeriac.flow.outcomes import OutcomeReporter
-from celeriac.flow.rates import SharedRate
+from celeriac.flow.rates import SharedRateLimiter
 from celeriac.flow.rules import LimitRules
 from celeriac.flow.sweeper import Sweeper
 from celeriac.flow.unique import UniqueTasks
@@ -70,13 +70,13 @@ class FlowControl:
         """The coordination store."""
         return self.context.store
 
-    def prepare(self) -> None:
+    def preload_store_driver(self) -> None:
         """Import the store's driver before the pool forks, if the plan needs it."""
         if any(map(has_flow_control, self.context.plan.tasks.values())):
             with suppress(CeleriacError):  # The first user of the store reports the problem.
                 _ = self.store
 
-    def task_context(
+    def guard_task_run(
         self,
         policy: Policy,
         task: str,
@@ -85,15 +85,15 @@ class FlowControl:
         headers: Headers = _NO_HEADERS,
         held: Collection[str] = (),
     ) -> AbstractContextManager[None]:
-        """Return the block in which a task runs. See `ExecutionGuard.running`."""
-        return self._execution.running(policy, {**headers, "task": task, "id": task_id}, expires_in, held)
+        """Return the block in which a task runs. See `ExecutionGuard.guard_run`."""
+        return self._execution.guard_run(policy, {**headers, "task": task, "id": task_id}, expires_in, held)
 
     def held_limit_names(self, policy: Policy, task: str, headers: Headers) -> list[str]:
         """Return the names of the limits in which a running task holds a permit."""
         key = str(headers.get(wire.KEY) or "")
         limits = (
-            *self.rules.duplicate_limit(policy, task, headers),
-            *self.rules.concurrency(policy, task, key),
+            *self.rules.uniqueness_limit_for(policy, task, headers),
+            *self.rules.concurrency_limits_for(policy, task, key),
         )
         return [limit.name for limit in limits]
 
@@ -116,7 +116,7 @@ class FlowControl:
         breaker = self.breaker(settings)
         if kinds is None or settings.name in self._breakers:
             kinds = import_failure_classes(breaker.settings.on)
-        passage = breaker.enter()
+        passage = breaker.admit_call()
         try:
             yield
         except BaseException as error:
@@ -129,7 +129,7 @@ class FlowControl:
             raise
         breaker.record_success(passage)
 
-    def task_rate_limits(self, policy: Policy, task: str, key: str) -> list[SharedRate]:
+    def task_rate_limits(self, policy: Policy, task: str, key: str) -> list[SharedRateLimiter]:
         """Return a task's own rate and its shared one, as far as it has them."""
         return [
             rate
@@ -141,9 +141,9 @@ class FlowControl:
         """Release the dependents of a task whose result is stored. This happens in the background."""
         has_result = not headers.get("ignore_result")
         for task_id in (headers.get("id"), *(headers.get(wire.CALLS) or ())):
-            self.outcomes.add(str(task_id), states.SUCCESS, has_result=has_result)
+            self.outcomes.add_finished_task(str(task_id), states.SUCCESS, has_result=has_result)
 
-    def release_after_task_end(
+    def release_tasks_waiting_for(
         self,
         headers: Headers,
         ending: Literal["failed", "revoked", "expired"],
@@ -158,44 +158,48 @@ class FlowControl:
         state = states.FAILURE if ending == "failed" else states.REVOKED
         self.outcomes.record_outcomes_now(task_ids, state)
         for task_id in task_ids:
-            self.outcomes.add(task_id, state, has_result=not headers.get("ignore_result"))
+            self.outcomes.add_finished_task(task_id, state, has_result=not headers.get("ignore_result"))
         if wire.KEY not in headers or not all(isinstance(headers.get(name), str) for name in ("task", "id")):
             return
-        current = self.held_limit_names(self.context.policy(headers["task"]), headers["task"], headers)
+        current = self.held_limit_names(
+            self.context.policy_for_task(headers["task"]), headers["task"], headers
+        )
         names = dict.fromkeys([*reserved_limits(headers), *current])
         self.dispatcher.cancel_reservations(headers, list(names))
-        self.unique.release(headers, "revoked" if ending == "revoked" else "failed")
+        self.unique.release_claim(headers, "revoked" if ending == "revoked" else "failed")
 
     def record_revoked(self, task_ids: Sequence[str]) -> None:
         """Keep new calls from joining unique tasks that have just been revoked."""
         policies = (*self.context.plan.tasks.values(), *self.context.registered_policies().values())
-        if any(map(is_unique_or_debounced, policies)) and self.has_store():
+        if any(map(is_unique_or_debounced, policies)) and self.store_exists():
             self.unique.record_revoked(task_ids)
 
     def emit_event(self, event: str) -> int:
         """Release the tasks that are waiting for an event, and return their number."""
-        return self.dispatcher.release_all(self.dependencies.record_event(event))
+        return self.dispatcher.release_all_parked_tasks(self.dependencies.record_event(event))
 
-    def resume(self, target: str) -> None:
+    def release_paused_tasks(self, target: str) -> None:
         """Release the tasks that a pause has held back."""
         self.steering.refresh()
-        self.dispatcher.release_all(self.context.names.limit("paused", target))
+        self.dispatcher.release_all_parked_tasks(self.context.names.permit_queue_name("paused", target))
 
-    def flush(self) -> None:
+    def flush_batch_calls(self) -> None:
         """Publish every waiting call of a batch task now, however few there are."""
         if self.batches.shortest_batch_wait() is not None:
             for limit in self.context.permits.active_limit_names(
-                self.context.names.limit("batch", ""), UNLIMITED
+                self.context.names.permit_queue_name("batch", ""), UNLIMITED
             ):
-                self.dispatcher.complete(self.batches.close_due_batches(limit))
+                self.dispatcher.publish_handoffs(self.batches.emit_due_batches(limit))
 
-    def has_store(self) -> bool:
+    def store_exists(self) -> bool:
         """Return whether the coordination store exists, without creating it."""
         return tables_exist(self.context.plan.coordination, self.context.plan.folder)
 
     def is_task_blocked(self, task_id: str) -> bool:
         """Return whether a task is blocked in the coordination store."""
-        return self.has_store() and self.context.permits.find(default_ticket(task_id)) is not None
+        return (
+            self.store_exists() and self.context.permits.find_parked_task(default_ticket(task_id)) is not None
+        )
 
 
 def get_flow_control(app: Celery) -> FlowControl:

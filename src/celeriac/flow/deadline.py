@@ -35,12 +35,12 @@ class _DaemonThreads:
         if inbox is None:
             inbox = queue.Queue()
             threading.Thread(
-                target=self._serve, args=(inbox,), name="celeriac-admission", daemon=True
+                target=self._run_submitted_calls, args=(inbox,), name="celeriac-admission", daemon=True
             ).start()
         inbox.put((function, future))
         return future
 
-    def _serve(self, inbox: queue.Queue[_Job]) -> None:
+    def _run_submitted_calls(self, inbox: queue.Queue[_Job]) -> None:
         while True:
             try:
                 function, future = inbox.get(timeout=_IDLE_EXIT_S)
@@ -79,10 +79,10 @@ class StoreDeadline:
 
     @property
     def is_failing_fast(self) -> bool:
-        """Whether a recent timeout makes `run` fail without trying."""
+        """Whether a recent timeout makes `run_with_timeout` fail without trying."""
         return time.monotonic() < self._skip_until
 
-    def run(self, operation: Callable[[], T], messages: int = 1) -> T:
+    def run_with_timeout(self, operation: Callable[[], T], messages: int = 1) -> T:
         """Return the result of an operation. One that handles many messages is given more time.
 
         Raises:

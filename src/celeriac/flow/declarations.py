@@ -20,7 +20,7 @@ _TTL_S = 30.0
 _ANY_WORKER = "worker"
 
 
-def declare_limits(context: FlowContext, families: Collection[str]) -> set[str]:
+def announce_worker_limits(context: FlowContext, families: Collection[str]) -> set[str]:
     """Renew this worker's declarations when they are half expired, and return those of all live workers."""
     key, now = context.names.document_key("declared"), time.time()
     found = context.store.load(key)
@@ -33,7 +33,7 @@ def declare_limits(context: FlowContext, families: Collection[str]) -> set[str]:
     return set(live)
 
 
-def has_sweeping_worker(context: FlowContext) -> bool:
+def is_any_worker_sweeping_store(context: FlowContext) -> bool:
     """Return whether a worker is sweeping this process's coordination store."""
     with suppress(CoordinationError):
         value = context.steering.reader.get().read(context.names.document_key("declared"))

@@ -19,9 +19,9 @@ from celeriac.coordination.permits import (
     RESEND_AFTER,
     UNLIMITED,
     ParkedMessage,
+    ParkedTaskTransfer,
     ParkRequest,
     PermitRequest,
-    Transfer,
 )
 from celeriac.coordination.protocol import MARKER
 from celeriac.flow.context import FlowContext
@@ -63,7 +63,7 @@ def wait_deadline(headers: Headers) -> float:
     return min(filter(None, deadlines), default=0.0)
 
 
-def outcome_key(task_id: str) -> str:
+def awaited_task_key(task_id: str) -> str:
     """Return the key of an awaited task's document. Its value is empty until the task has finished."""
     return f"outcome:{digest_if_too_long(task_id)}"
 
@@ -82,9 +82,9 @@ class Dependencies:
         if not waits:
             return None
         kind, subject = parse_dependency(waits[0])
-        return Limit(self._names.limit(kind, subject), kind)
+        return Limit(self._names.permit_queue_name(kind, subject), kind)
 
-    def watch_predecessors(self, messages: Sequence[EncodedMessage]) -> None:
+    def request_predecessor_outcomes(self, messages: Sequence[EncodedMessage]) -> None:
         """Ask workers to record the outcomes of the tasks that these messages depend on."""
         waits = [
             parse_dependency(wait) for message in messages for wait in message.headers.get(wire.AFTER) or ()
@@ -97,7 +97,7 @@ class Dependencies:
             chunk = task_ids[start : start + _CHUNK]
             changes = []
             for task_id, found in zip(
-                chunk, self._context.store.load_many(list(map(outcome_key, chunk))), strict=True
+                chunk, self._context.store.load_many(list(map(awaited_task_key, chunk))), strict=True
             ):
                 state = self._stored_state(task_id)
                 # A known state that is not final means that the task is running again, after a replay.
@@ -105,11 +105,13 @@ class Dependencies:
                     value = state.encode() if state in states.READY_STATES else b""
                     if found is None or value != found.value:
                         changes.append(
-                            ConditionalWrite(outcome_key(task_id), found.version if found else ABSENT, value)
+                            ConditionalWrite(
+                                awaited_task_key(task_id), found.version if found else ABSENT, value
+                            )
                         )
             self._context.store.swap_many(changes, OUTCOME_TTL)
 
-    def record(self, outcomes: Mapping[str, str | None]) -> list[ParkedMessage]:
+    def record_outcomes(self, outcomes: Mapping[str, str | None]) -> list[ParkedMessage]:
         """Record the outcomes that any task is waiting for, and return the hand-offs of the dependents.
 
         Args:
@@ -120,9 +122,9 @@ class Dependencies:
         for start in range(0, len(task_ids), _CHUNK):
             chunk = task_ids[start : start + _CHUNK]
             queues = store.permits.read_limit_usage(
-                [self._names.limit("after", task_id) for task_id in chunk]
+                [self._names.permit_queue_name("after", task_id) for task_id in chunk]
             )
-            documents = store.load_many(list(map(outcome_key, chunk)))
+            documents = store.load_many(list(map(awaited_task_key, chunk)))
             for task_id, queue, found in zip(chunk, queues, documents, strict=True):
                 if found is None and not queue.parked:
                     continue
@@ -130,12 +132,12 @@ class Dependencies:
                 if state in states.READY_STATES:
                     if found is None or found.value != state.encode():
                         self._store_outcome(task_id, state)
-                    handoffs += store.permits.dispatch(queue.limit, UNLIMITED)
+                    handoffs += store.permits.release_next_tasks(queue.limit, UNLIMITED)
         return handoffs
 
     def record_event(self, event: str) -> str:
         """Remember that an event has happened, and return the name of its queue."""
-        limit = self._names.limit("event", event)
+        limit = self._names.permit_queue_name("event", event)
         self._context.store.acquire(f"told:{limit}", MARKER, _EVENT_TTL)
         return limit
 
@@ -148,13 +150,14 @@ class Dependencies:
         if self._names.parse_permit_queue_name(limit)[0] == "event":
             return self._context.store.current(f"told:{limit}") is not None
         return any(
-            self._read_final_state(parse_dependency(wait)[1]) for wait in self._waits_in_limit(limit, headers)
+            self._read_final_state(parse_dependency(wait)[1])
+            for wait in self._dependencies_in_wait_queue(limit, headers)
         )
 
-    def resolve(self, message: EncodedMessage, limit: str) -> None:
+    def remove_finished_wait(self, message: EncodedMessage, limit: str) -> None:
         """Remove a finished wait from a message that is leaving its queue, and note whether it has failed."""
         headers = message.headers
-        finished = self._waits_in_limit(limit, headers)
+        finished = self._dependencies_in_wait_queue(limit, headers)
         if not finished:
             return
         kind, subject = parse_dependency(finished[0])
@@ -163,17 +166,17 @@ class Dependencies:
             headers[wire.UNMET] = f"its dependency, the task {subject}, ended as {state}"
         headers[wire.AFTER] = [wait for wait in headers[wire.AFTER] if wait not in finished]
         if wire.UNMET in headers or not headers[wire.AFTER]:
-            self.cancel_timer(headers)
+            self.cancel_timeout_timer(headers)
             del headers[wire.AFTER]
             headers.pop(wire.UNTIL, None)
 
-    def timeout_entry_for(self, message: EncodedMessage, limit: Limit) -> ParkRequest | None:
+    def timeout_timer_for(self, message: EncodedMessage, limit: Limit) -> ParkRequest | None:
         """Return the entry that ends a message's wait at its timeout or expiry, if it has one."""
         deadline = wait_deadline(message.headers)
         if limit.kind not in ("after", "event") or not deadline:
             return None
         name, ticket = self._timer_limit_and_ticket(message.headers)
-        group = self._names.group(ParkedGroup("until", "", message.queue))
+        group = self._names.parked_group_label(ParkedGroup("until", "", message.queue))
         delay = timedelta(seconds=max(deadline - time.time(), 0.001))
         return ParkRequest(
             PermitRequest(name, 0, ticket, int(deadline * 1e6)),
@@ -182,14 +185,14 @@ class Dependencies:
             delay,
         )
 
-    def cancel_timer(self, headers: Headers) -> None:
+    def cancel_timeout_timer(self, headers: Headers) -> None:
         """Remove the timer of a task that is no longer waiting."""
         if wait_deadline(headers):
-            self._context.permits.withdraw(*self._timer_limit_and_ticket(headers))
+            self._context.permits.remove_parked_task(*self._timer_limit_and_ticket(headers))
 
     def release_timed_out_task(self, timer: EncodedMessage) -> list[ParkedMessage]:
         """Take a task whose timer has fired out of its queue, and return its hand-off."""
-        found = self._context.permits.find(default_ticket(timer.headers["id"]))
+        found = self._context.permits.find_parked_task(default_ticket(timer.headers["id"]))
         if found is None or self._names.parse_permit_queue_name(found[0].limit)[0] not in ("after", "event"):
             return []
         return self._remove_from_wait_queue(
@@ -198,7 +201,9 @@ class Dependencies:
 
     def awaited_task_id(self, limit: str, headers: Headers) -> str | None:
         """Return the id of the task that a queue is waiting for. The arguments are those of `is_wait_finished`."""
-        return next((parse_dependency(wait)[1] for wait in self._waits_in_limit(limit, headers)), None)
+        return next(
+            (parse_dependency(wait)[1] for wait in self._dependencies_in_wait_queue(limit, headers)), None
+        )
 
     def release_orphaned_dependents(self, limit: str, task_id: str) -> list[ParkedMessage]:
         """Take out the first dependents of a task whose outcome will never be known, so that a worker fails them."""
@@ -213,7 +218,7 @@ class Dependencies:
                 "That task was never sent, or it ended earlier and its result was ignored or has expired"
             )
             handoffs += self._remove_from_wait_queue(stored, message._replace(headers=headers))
-            self.cancel_timer(message.headers)
+            self.cancel_timeout_timer(message.headers)
         return handoffs
 
     def _remove_from_wait_queue(
@@ -221,23 +226,29 @@ class Dependencies:
     ) -> list[ParkedMessage]:
         limit, ticket, _ = parked
         handoff = ParkedMessage(
-            self._names.limit("sent", replacement.headers["task"]), ticket, encode_stored_message(replacement)
+            self._names.permit_queue_name("sent", replacement.headers["task"]),
+            ticket,
+            encode_stored_message(replacement),
         )
-        (is_taken,) = self._context.permits.transfer([Transfer(limit, [ticket], handoff)], RESEND_AFTER)
+        (is_taken,) = self._context.permits.transfer_parked_tasks(
+            [ParkedTaskTransfer(limit, [ticket], handoff)], RESEND_AFTER
+        )
         return [handoff] if is_taken else []
 
     def _timer_limit_and_ticket(self, headers: Headers) -> tuple[str, str]:
-        return self._names.limit("until", headers["id"]), f"until:{digest_if_too_long(headers['id'])}"
+        return self._names.permit_queue_name(
+            "until", headers["id"]
+        ), f"until:{digest_if_too_long(headers['id'])}"
 
-    def _waits_in_limit(self, limit: str, headers: Headers) -> list[str]:
+    def _dependencies_in_wait_queue(self, limit: str, headers: Headers) -> list[str]:
         return [
             wait
             for wait in headers.get(wire.AFTER) or ()
-            if self._names.limit(*parse_dependency(wait)) == limit
+            if self._names.permit_queue_name(*parse_dependency(wait)) == limit
         ]
 
     def _read_final_state(self, task_id: str) -> str | None:
-        found = self._context.store.load(outcome_key(task_id))
+        found = self._context.store.load(awaited_task_key(task_id))
         if found is not None and found.value:
             return found.value.decode()
         state = self._context.result_state(task_id)
@@ -250,7 +261,7 @@ class Dependencies:
             return str(states.PENDING)
 
     def _store_outcome(self, task_id: str, state: str) -> None:
-        store, key = self._context.store, outcome_key(task_id)
+        store, key = self._context.store, awaited_task_key(task_id)
         while True:
             found = store.load(key)
             if store.swap(key, found.version if found else ABSENT, state.encode(), OUTCOME_TTL) != ABSENT:

@@ -13,7 +13,13 @@ from datetime import timedelta
 from typing import NamedTuple
 
 from celeriac import wire
-from celeriac.coordination.permits import UNLIMITED, ParkedMessage, ParkRequest, PermitRequest, alias_ticket
+from celeriac.coordination.permits import (
+    UNLIMITED,
+    ParkedMessage,
+    ParkRequest,
+    PermitRequest,
+    make_alias_ticket,
+)
 from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.flow.batches import BatchCollector
@@ -76,7 +82,9 @@ class Dispatcher:
         self._batches = batches
         self._dependencies = dependencies
 
-    def route(self, messages: Sequence[EncodedMessage], sources: Sequence[str] = ()) -> RoutingDecision:
+    def reserve_permits_and_route(
+        self, messages: Sequence[EncodedMessage], sources: Sequence[str] = ()
+    ) -> RoutingDecision:
         """Reserve permits for messages, and find the limit that blocks each of the others. Nothing is parked yet.
 
         Args:
@@ -96,7 +104,9 @@ class Dispatcher:
                     applications[reservation_ttl(limit.kind)].append((index, limit))
             for ttl, applied in applications.items():
                 applicants = [_permit_request(messages[index].headers, limit) for index, limit in applied]
-                granted = self._context.permits.reserve(applicants, ttl) if ttl else [False] * len(applied)
+                granted = (
+                    self._context.permits.reserve_permits(applicants, ttl) if ttl else [False] * len(applied)
+                )
                 for (index, limit), is_granted in zip(applied, granted, strict=True):
                     if is_granted:
                         _record_reservation(messages[index], limit.name)
@@ -107,7 +117,9 @@ class Dispatcher:
             [BlockedMessage(messages[index], blocked_at[index]) for index in sorted(blocked_at)],
         )
 
-    def park(self, blocked: Sequence[BlockedMessage], *, is_new: bool) -> list[ParkedMessage]:
+    def park_blocked_messages(
+        self, blocked: Sequence[BlockedMessage], *, is_new: bool
+    ) -> list[ParkedMessage]:
         """Store blocked messages, and return the hand-offs that the caller must complete.
 
         Raises:
@@ -120,10 +132,10 @@ class Dispatcher:
         timers = [
             timer
             for blocked_message in unparked
-            if (timer := self._dependencies.timeout_entry_for(*blocked_message))
+            if (timer := self._dependencies.timeout_timer_for(*blocked_message))
         ]
         while unparked:
-            result = self._context.permits.park(
+            result = self._context.permits.park_tasks(
                 [*map(self._to_park_request, unparked), *timers], is_new=is_new
             )
             handoffs += result.handoffs
@@ -131,20 +143,22 @@ class Dispatcher:
             for message, _ in unparked:
                 # Another message with this task id is stored. Both must run.
                 ticket = permit_ticket(message.headers)
-                message.headers[wire.TICKET] = alias_ticket(ticket, f"{ticket} {message.headers[wire.ONCE]}")
+                message.headers[wire.TICKET] = make_alias_ticket(
+                    ticket, f"{ticket} {message.headers[wire.ONCE]}"
+                )
         try:
             handoffs += self._handoffs_after_parking(blocked)
         except Exception as error:  # The messages are safe, and the sweeper repeats these checks.
             emit("flow", "flow.sweep_failed", error=str(error))
         return handoffs
 
-    def submit(self, messages: Sequence[EncodedMessage]) -> None:
+    def publish_or_park(self, messages: Sequence[EncodedMessage]) -> None:
         """Publish or park messages that were already accepted. Store and broker errors propagate."""
-        routing = self.route(messages)
+        routing = self.reserve_permits_and_route(messages)
         self._context.publish([with_handoff_key(message) for message in routing.ready])
-        self.complete(self.park(routing.blocked, is_new=False))
+        self.publish_handoffs(self.park_blocked_messages(routing.blocked, is_new=False))
 
-    def complete(
+    def publish_handoffs(
         self, handoffs: Sequence[ParkedMessage], rounds: int = _INLINE_ROUNDS
     ) -> list[ParkedMessage]:
         """Complete hand-offs and those that follow from them. Return the ones that succeeded.
@@ -169,7 +183,7 @@ class Dispatcher:
             # A queue that refuses its messages must not hold up the others.
             for batch in by_queue.values():
                 try:
-                    handoffs += self._hand_off(batch)
+                    handoffs += self._publish_handoff_batch(batch)
                 except Exception as error:
                     first = batch[0][0]
                     emit("flow", "limit.unsent", task_id=first.ticket, limit=first.limit, error=str(error))
@@ -177,28 +191,36 @@ class Dispatcher:
                     completed += (handoff for handoff, _ in batch)
         return completed
 
-    def release_all(self, limit: str) -> int:
+    def release_all_parked_tasks(self, limit: str) -> int:
         """Release every task of a limit, and return how many were handed off.
 
         Raises:
             CoordinationError: If the store is unavailable.
         """
-        completed = self.complete(self._context.permits.dispatch(limit, UNLIMITED), rounds=UNLIMITED)
+        completed = self.publish_handoffs(
+            self._context.permits.release_next_tasks(limit, UNLIMITED), rounds=UNLIMITED
+        )
         return sum(handoff.limit == limit for handoff in completed)
 
     def cancel_reservations(self, headers: Headers, limits: Sequence[str]) -> None:
         """Give up reservations of a task that will not use them, and hand off the next tasks."""
         try:
-            self.complete(self._cancel_in_store(headers, limits))
+            self.publish_handoffs(self._cancel_stored_reservations(headers, limits))
         except CoordinationError as error:
             emit("flow", "limit.blind", task=headers.get("task"), error=error.message)
 
-    def _cancel_in_store(self, headers: Headers, limits: Sequence[str]) -> list[ParkedMessage]:
+    def _cancel_stored_reservations(self, headers: Headers, limits: Sequence[str]) -> list[ParkedMessage]:
         own = [limit for limit in limits if limit.startswith(self._names.prefix)]
         ticket, place = permit_ticket(headers), queue_position(headers)
-        return [handoff for limit in own for handoff in self._context.permits.cancel(limit, ticket, place)]
+        return [
+            handoff
+            for limit in own
+            for handoff in self._context.permits.cancel_reservation(limit, ticket, place)
+        ]
 
-    def _hand_off(self, batch: Sequence[tuple[ParkedMessage, EncodedMessage]]) -> list[ParkedMessage]:
+    def _publish_handoff_batch(
+        self, batch: Sequence[tuple[ParkedMessage, EncodedMessage]]
+    ) -> list[ParkedMessage]:
         following: list[ParkedMessage] = []
         moving: list[tuple[ParkedMessage, EncodedMessage]] = []
         for handoff, message in batch:
@@ -208,11 +230,13 @@ class Dispatcher:
                 continue
             if kind in PERMIT_KINDS:
                 _record_reservation(message, handoff.limit)
-            self._dependencies.resolve(message, handoff.limit)
+            self._dependencies.remove_finished_wait(message, handoff.limit)
             moving.append((handoff, message))
-        routing = self.route([message for _, message in moving], [handoff.limit for handoff, _ in moving])
+        routing = self.reserve_permits_and_route(
+            [message for _, message in moving], [handoff.limit for handoff, _ in moving]
+        )
         self._context.publish(routing.ready)
-        following += self.park(routing.blocked, is_new=False)
+        following += self.park_blocked_messages(routing.blocked, is_new=False)
         halted = {
             permit_ticket(blocked.message.headers)
             for blocked in routing.blocked
@@ -225,7 +249,7 @@ class Dispatcher:
             )
             for handoff, _ in batch
         ]
-        return following + self._context.permits.confirm(confirmations)
+        return following + self._context.permits.confirm_handoffs(confirmations)
 
     def _remaining_limits(self, message: EncodedMessage, source: str) -> list[Limit]:
         """Return the limits that a message has yet to pass, in order."""
@@ -238,23 +262,23 @@ class Dispatcher:
         ):
             return []
         task, key = headers["task"], headers[wire.KEY]
-        policy = self._context.policy(task)
-        if gate := self._dependencies.next_wait_queue(headers) or self._batches.batch_queue_for(
+        policy = self._context.policy_for_task(task)
+        if gate := self._dependencies.next_wait_queue(headers) or self._batches.batch_queue_for_message(
             policy, message
         ):
             return [gate]
         # A claim already keeps equal calls apart. Only a call that a worker has turned back queues behind one.
-        limits = self._rules.duplicate_limit(policy, task, headers) if wire.HELD in headers else []
-        limits += self._rules.concurrency(policy, task, key)
+        limits = self._rules.uniqueness_limit_for(policy, task, headers) if wire.HELD in headers else []
+        limits += self._rules.concurrency_limits_for(policy, task, key)
         names = [limit.name for limit in limits]
         if source in names:
             limits = limits[names.index(source) + 1 :]
-        pause = self._rules.pause(policy, task, key, message.queue)
+        pause = self._rules.pause_limit_for(policy, task, key, message.queue)
         return [pause] if pause is not None and pause.name != source else limits
 
     def _to_park_request(self, blocked: BlockedMessage) -> ParkRequest:
         message, limit = blocked
-        group = self._names.group(ParkedGroup(limit.kind, limit.family, message.queue))
+        group = self._names.parked_group_label(ParkedGroup(limit.kind, limit.family, message.queue))
         return ParkRequest(
             _permit_request(message.headers, limit), group, encode_stored_message(message), limit.sweep_after
         )
@@ -264,14 +288,16 @@ class Dispatcher:
         handoffs: list[ParkedMessage] = []
         for message, limit in blocked:
             if limit.kind not in PERMIT_KINDS:
-                handoffs += self._cancel_in_store(message.headers, reserved_limits(message.headers))
+                handoffs += self._cancel_stored_reservations(
+                    message.headers, reserved_limits(message.headers)
+                )
         for limit, message in {limit: message for message, limit in blocked}.items():
             if limit.kind == "batch":
-                handoffs += self._batches.close_full_batches(limit)
+                handoffs += self._batches.emit_full_batches(limit)
             elif limit.kind in ("after", "event") and self._dependencies.is_wait_finished(
                 limit.name, message.headers
             ):
-                handoffs += self._context.permits.dispatch(limit.name, UNLIMITED)
+                handoffs += self._context.permits.release_next_tasks(limit.name, UNLIMITED)
         return handoffs
 
     def _limit_kind(self, limit: str) -> str:

@@ -71,7 +71,7 @@ class ExecutionGuard:
         self._leases = PermitLeases(context)
 
     @contextmanager
-    def running(
+    def guard_run(
         self, policy: Policy, headers: Headers, expires_in: timedelta | None, held: Collection[str]
     ) -> Iterator[None]:
         """Run a block as one run of a task.
@@ -94,13 +94,15 @@ class ExecutionGuard:
                 and duplicate_rule(policy).on_conflict == "replace"
                 and (policy.rate or policy.limit)
             ):
-                self._unique.begin(headers, starts=False)  # An outdated message must not use up the rate.
+                self._unique.admit_or_supersede(
+                    headers, starts=False
+                )  # An outdated message must not use up the rate.
             self._acquire_permits(run, held)
             # A run that the breaker refuses must not count against a rate.
             with nullcontext() if policy.breaker is None else self._guard_with(policy.breaker):
                 self._apply_rate_limits(run)
                 if is_unique:
-                    self._unique.begin(headers, starts=True)
+                    self._unique.admit_or_supersede(headers, starts=True)
                 yield
         except NotNow as error:
             refusal = error
@@ -120,16 +122,16 @@ class ExecutionGuard:
         if wire.UNMET in headers and not wire.replay_generation_of(headers):
             raise Unmet("TASK-004", f"{headers[wire.UNMET]}. It did not run.", fix="replay it to run it now")
         if limit := self._dependencies.next_wait_queue(headers):
-            raise _must_queue_error(
+            raise _no_permit_error(
                 limit, f"{describe_dependency(*parse_dependency(headers[wire.AFTER][0]))} is waited for"
             )
-        if limit := self._rules.pause(run.policy, run.task, run.key):
-            raise _must_queue_error(limit, f"{limit.family} is paused")
+        if limit := self._rules.pause_limit_for(run.policy, run.task, run.key):
+            raise _no_permit_error(limit, f"{limit.family} is paused")
 
     def _acquire_permits(self, run: _RunAttempt, held: Collection[str]) -> None:
         limits: Sequence[Limit] = [
-            *self._rules.duplicate_limit(run.policy, run.task, run.headers),
-            *self._rules.concurrency(run.policy, run.task, run.key),
+            *self._rules.uniqueness_limit_for(run.policy, run.task, run.headers),
+            *self._rules.concurrency_limits_for(run.policy, run.task, run.key),
         ]
         ticket, place = permit_ticket(run.headers), queue_position(run.headers)
         for limit in limits:
@@ -152,7 +154,7 @@ class ExecutionGuard:
                 subject = self._context.names.parse_permit_queue_name(limit.name)[1]
                 explanations = {"task": f"the concurrency of {subject}", "limit": f"the limit {subject}"}
                 is_equal = limit.kind == "equal"
-                raise _must_queue_error(
+                raise _no_permit_error(
                     limit,
                     f"an equal {run.task} is running"
                     if is_equal
@@ -163,10 +165,10 @@ class ExecutionGuard:
     def _apply_rate_limits(self, run: _RunAttempt) -> None:
         task_id = run.headers["id"]
         if rate := self._rules.task_rate_limit(run.policy, run.task, run.key):
-            rate.enter(task_id, run.expires_in)
+            rate.admit_run(task_id, run.expires_in)
         if rate := self._rules.shared_rate_limit(run.policy):
             run.is_waiting_for_shared_rate = True
-            rate.enter(task_id, run.expires_in)
+            rate.admit_run(task_id, run.expires_in)
             run.is_waiting_for_shared_rate = False
 
     def _release_permits(self, run: _RunAttempt, refusal: NotNow | None) -> None:
@@ -181,12 +183,12 @@ class ExecutionGuard:
             if refusal is not None and is_kept and permit.ticket == permit_ticket(run.headers):
                 reserve_for = refusal.wait + reservation_ttl(limit.kind)
             handoffs += self._leases.release(permit, reserve_for)
-        self._dispatcher.complete(handoffs)
+        self._dispatcher.publish_handoffs(handoffs)
         if unused:
             self._dispatcher.cancel_reservations(run.headers, unused)
 
 
-def _must_queue_error(limit: Limit, explanation: str) -> MustQueue:
+def _no_permit_error(limit: Limit, explanation: str) -> MustQueue:
     refusal = MustQueue(
         "FLOW-012",
         f"{explanation}.",

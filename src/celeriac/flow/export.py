@@ -21,26 +21,26 @@ from celeriac.coordination.permits import (
     UNLIMITED,
     LimitUsage,
     ParkedMessage,
+    ParkedTaskTransfer,
     PermitRequest,
-    Transfer,
 )
 from celeriac.errors import CommandError
-from celeriac.flow.claims import Claim, ClaimStore, HeldCall
+from celeriac.flow.claims import DeferredDuplicateCall, UniquenessClaim, UniquenessClaimStore
 from celeriac.flow.context import FlowContext
 from celeriac.flow.control import FlowControl, get_flow_control
-from celeriac.flow.declarations import has_sweeping_worker
-from celeriac.flow.dependencies import OUTCOME_TTL, Dependencies, outcome_key, parse_dependency
+from celeriac.flow.declarations import is_any_worker_sweeping_store
+from celeriac.flow.dependencies import OUTCOME_TTL, Dependencies, awaited_task_key, parse_dependency
 from celeriac.flow.dispatcher import reservation_ttl
 from celeriac.flow.identity import digest
 from celeriac.flow.messages import decode_stored_message, encode_stored_message
 from celeriac.flow.names import PERMIT_KINDS
 from celeriac.flow.overrides import READ_EVERY_S, LimitOverride, OverrideStore, Pause
-from celeriac.flow.unique import held_call_marker, iter_claims
+from celeriac.flow.unique import iter_claims, waiting_duplicate_marker
 from celeriac.publish.batching import EncodedMessage
 
 #: A chunk must be moved before the old store's sweeper resends it.
 _CHUNK = 50
-#: Matches no stored message, so that `PermitStore.cancel` leaves hand-offs alone.
+#: Matches no stored message, so that `PermitStore.cancel_reservation` leaves hand-offs alone.
 _NO_PLACE = 2**62
 #: How long workers take to follow a pause.
 _PAUSE_TAKES_S = 2 * READ_EVERY_S
@@ -69,8 +69,8 @@ def export_blocked_tasks(source: FlowContext, app: Celery) -> Iterator[Mapping[s
         while chunk := list(islice(tasks, _CHUNK)):
             yield _move_parked_entries(source, target, chunk, is_parked=is_parked)
     for limit in limits_in_use:
-        for ticket in permits.holder_tickets(limit):
-            permits.cancel(limit, ticket, _NO_PLACE)
+        for ticket in permits.permit_holder_tickets(limit):
+            permits.cancel_reservation(limit, ticket, _NO_PLACE)
     # Replaced messages move with the broker's queues, and must stay outdated.
     for key in source.store.document_keys("edition:"):
         if found := source.store.load(key):
@@ -109,7 +109,7 @@ def suspend_limited_tasks(source: FlowContext, target: FlowContext, timeout_s: f
         for name, item in policies.items()
         if item.concurrency or item.limit or item.rate or item.unique
     ]
-    if not limited or not has_sweeping_worker(source) or _is_same_store(source, target):
+    if not limited or not is_any_worker_sweeping_store(source) or _is_same_store(source, target):
         yield False
         return
     source.steering.refresh()
@@ -132,9 +132,9 @@ def suspend_limited_tasks(source: FlowContext, target: FlowContext, timeout_s: f
 
 def _wait_for_running_tasks(source: FlowContext, timeout_s: float) -> None:
     give_up_at = time.monotonic() + timeout_s
-    while (busy := [item.limit for item in _occupied_limits(source) if item.running]) and has_sweeping_worker(
-        source
-    ):
+    while (
+        busy := [item.limit for item in _limits_with_permits_in_use(source) if item.running]
+    ) and is_any_worker_sweeping_store(source):
         if time.monotonic() >= give_up_at:
             raise CommandError(
                 "UP-081",
@@ -146,7 +146,7 @@ def _wait_for_running_tasks(source: FlowContext, timeout_s: float) -> None:
         time.sleep(_POLL_S)
 
 
-def _occupied_limits(source: FlowContext) -> list[LimitUsage]:
+def _limits_with_permits_in_use(source: FlowContext) -> list[LimitUsage]:
     names = source.names
     limits = [
         item
@@ -158,29 +158,32 @@ def _occupied_limits(source: FlowContext) -> list[LimitUsage]:
 
 def _copy_reservations(source: FlowContext, target: FlowContext) -> list[str]:
     """Let the tasks that are at the old broker keep their turn ahead of the parked ones. Return their limits."""
-    occupied = _occupied_limits(source)
+    occupied = _limits_with_permits_in_use(source)
     for limit, capacity, *_ in occupied:
         kind = source.names.parse_permit_queue_name(limit)[0]
         name = target.names.prefix + limit.removeprefix(source.names.prefix)
         applicants = [
-            PermitRequest(name, capacity, ticket, 0) for ticket in source.permits.holder_tickets(limit)
+            PermitRequest(name, capacity, ticket, 0) for ticket in source.permits.permit_holder_tickets(limit)
         ]
         if kind != "equal":
-            target.permits.reserve(applicants, reservation_ttl(kind))
+            target.permits.reserve_permits(applicants, reservation_ttl(kind))
     return [item.limit for item in occupied]
 
 
-def _copy_marker_key(source: FlowContext, name: str, item: Pause | LimitOverride) -> str:
+def _copied_marker_key(source: FlowContext, name: str, item: Pause | LimitOverride) -> str:
     return f"moved:{digest(repr((source.plan.name, name, item)))}"
 
 
 def _mark_as_copied(source: FlowContext, target: FlowContext, name: str, item: Pause | LimitOverride) -> None:
-    target.store.swap(_copy_marker_key(source, name, item), ABSENT, b"1")
+    target.store.swap(_copied_marker_key(source, name, item), ABSENT, b"1")
 
 
 def _is_same_store(source: FlowContext, target: FlowContext) -> bool:
     """Find out with a test document, because different URLs can name one store."""
-    if target.store_is_file != source.store_is_file or source.names.prefix != target.names.prefix:
+    if (
+        target.store_is_sqlite_file != source.store_is_sqlite_file
+        or source.names.prefix != target.names.prefix
+    ):
         return False
     key = f"probe:{uuid4().hex}"
     source.store.swap(key, ABSENT, b"", timedelta(minutes=1))
@@ -195,13 +198,13 @@ def _copy_overrides(source: FlowContext, target: FlowControl) -> None:
     source.steering.refresh()
     # A repeated move must not undo a `resume` or a `limits --reset` in the new store.
     for name, pause in source.steering.active_pauses().items():
-        if target.store.load(_copy_marker_key(source, name, pause)) is None:
+        if target.store.load(_copied_marker_key(source, name, pause)) is None:
             new.pause(name, pause.until)
             _mark_as_copied(source, target.context, name, pause)
-    for name, change in old.changes().items():
-        if target.store.load(_copy_marker_key(source, name, change)) is None:
-            if name not in new.changes():
-                new.limit(name, change)
+    for name, change in old.limit_overrides().items():
+        if target.store.load(_copied_marker_key(source, name, change)) is None:
+            if name not in new.limit_overrides():
+                new.override_limit(name, change)
             _mark_as_copied(source, target.context, name, change)
     target.steering.refresh()
 
@@ -209,14 +212,16 @@ def _copy_overrides(source: FlowContext, target: FlowControl) -> None:
 def _release_tasks_with_finished_waits(source: FlowContext, target: FlowControl) -> None:
     """Release moved tasks whose predecessor or event has since been recorded in the old store."""
     names, dependencies = target.context.names, Dependencies(source)
-    for key in source.store.document_keys(outcome_key("")):
+    for key in source.store.document_keys(awaited_task_key("")):
         found, known = source.store.load(key), target.store.load(key)
         if found and found.value and not (known and known.value):
             target.store.swap(key, known.version if known else ABSENT, found.value, OUTCOME_TTL)
-            target.dispatcher.release_all(names.limit("after", key.removeprefix(outcome_key(""))))
-    for limit in target.context.permits.active_limit_names(names.limit("event", ""), UNLIMITED):
+            target.dispatcher.release_all_parked_tasks(
+                names.permit_queue_name("after", key.removeprefix(awaited_task_key("")))
+            )
+    for limit in target.context.permits.active_limit_names(names.permit_queue_name("event", ""), UNLIMITED):
         event = names.parse_permit_queue_name(limit)[1]
-        if dependencies.is_wait_finished(source.names.limit("event", event), {}):
+        if dependencies.is_wait_finished(source.names.permit_queue_name("event", event), {}):
             target.emit_event(event)
 
 
@@ -225,60 +230,67 @@ def _move_parked_entries(
 ) -> Mapping[str, int]:
     if is_parked:
         # As hand-offs, they cannot be released by a worker of the old broker while they are being copied.
-        leaving = source.names.limit("sent", f"moving {uuid4().hex}")
+        leaving = source.names.permit_queue_name("sent", f"moving {uuid4().hex}")
         transfers = [
-            Transfer(entry.limit, [entry.ticket], entry._replace(limit=leaving)) for entry in entries
+            ParkedTaskTransfer(entry.limit, [entry.ticket], entry._replace(limit=leaving))
+            for entry in entries
         ]
-        applied = source.permits.transfer(transfers, RESEND_AFTER)
+        applied = source.permits.transfer_parked_tasks(transfers, RESEND_AFTER)
         entries = [entry.handoff for entry, is_applied in zip(transfers, applied, strict=True) if is_applied]
     messages = [_decode_for_target_broker(target, entry.message) for entry in entries]
     dependencies = Dependencies(source)
     for message in messages:
         for kind, subject in map(parse_dependency, message.headers.get(wire.AFTER) or ()):
-            if kind == "event" and dependencies.is_wait_finished(source.names.limit(kind, subject), {}):
+            if kind == "event" and dependencies.is_wait_finished(
+                source.names.permit_queue_name(kind, subject), {}
+            ):
                 target.dependencies.record_event(subject)
-            elif kind == "after" and (found := source.store.load(outcome_key(subject))):
-                target.store.swap(outcome_key(subject), ABSENT, found.value, OUTCOME_TTL)
-    target.dependencies.watch_predecessors(messages)
-    target.dispatcher.submit(messages)
+            elif kind == "after" and (found := source.store.load(awaited_task_key(subject))):
+                target.store.swap(awaited_task_key(subject), ABSENT, found.value, OUTCOME_TTL)
+    target.dependencies.request_predecessor_outcomes(messages)
+    target.dispatcher.publish_or_park(messages)
     for entry, message in zip(entries, messages, strict=True):
         if is_parked:
-            source.permits.confirm([(entry, timedelta())])
+            source.permits.confirm_handoffs([(entry, timedelta())])
         else:
             # Any hand-offs that this starts are picked up by the next export, or by a worker of the old broker.
-            source.permits.confirm([(entry, timedelta(seconds=1))])
+            source.permits.confirm_handoffs([(entry, timedelta(seconds=1))])
         if wire.AFTER in message.headers:
-            dependencies.cancel_timer(message.headers)
+            dependencies.cancel_timeout_timer(message.headers)
     return Counter(message.queue for message in messages)
 
 
-def _move_claim(source: FlowContext, target: FlowControl, name: str, claim: Claim) -> Mapping[str, int]:
+def _move_claim(
+    source: FlowContext, target: FlowControl, name: str, claim: UniquenessClaim
+) -> Mapping[str, int]:
     """Move a claim. The newest message of its own task is published, which outdates the one at the old broker."""
-    old, new = ClaimStore(lambda: source.store), target.unique.claims
-    own = claim.held.get(claim.task_id) or (HeldCall(claim.edition, claim.to_send) if claim.to_send else None)
+    old, new = UniquenessClaimStore(lambda: source.store), target.unique.claims
+    own = claim.held.get(claim.task_id) or (
+        DeferredDuplicateCall(claim.edition, claim.to_send) if claim.to_send else None
+    )
     later = {
         task_id: _decode_for_target_broker(target, call.message)
         for task_id, call in claim.held.items()
         if task_id != claim.task_id
     }
     held = {
-        task_id: HeldCall(claim.held[task_id].edition, encode_stored_message(message))
+        task_id: DeferredDuplicateCall(claim.held[task_id].edition, encode_stored_message(message))
         for task_id, message in later.items()
     }
     publish = [] if own is None else [_decode_for_target_broker(target, own.message)]
-    if new.create(name, replace(claim, held=held, to_send=b"")):
+    if new.import_claim(name, replace(claim, held=held, to_send=b"")):
         for call in held.values():
-            target.unique.mark(name, call.message)
+            target.unique.park_duplicate_marker(name, call.message)
     else:
         publish += later.values()
-    target.dispatcher.submit(publish)
+    target.dispatcher.publish_or_park(publish)
     if own is not None:
-        target.unique.confirm(publish[0])
+        target.unique.confirm_published(publish[0])
         for claims in (old, new):
             claims.supersede_older_revisions(claim.task_id, own.edition, claim.latest_due)
-    if old.delete(name, claim):
+    if old.delete_exported_claim(name, claim):
         for task_id in {claim.task_id, *later}:
-            source.permits.withdraw(*held_call_marker(source.names, name, task_id)[:2])
+            source.permits.remove_parked_task(*waiting_duplicate_marker(source.names, name, task_id)[:2])
     return Counter(
         message.queue
         for message in {call.headers["id"]: call for call in (*publish, *later.values())}.values()

@@ -129,7 +129,7 @@ def deduplication_key(
         return key
     arguments: object
     try:
-        bound = _cached_signature(task.run).bind(*(args or ()), **(kwargs or {}))
+        bound = _cached_function_signature(task.run).bind(*(args or ()), **(kwargs or {}))
     except TypeError:
         arguments = [args, kwargs]
     else:
@@ -165,7 +165,7 @@ class ApplicationHeaders:
         self._previous: dict[str, tuple[str, dict[str, Any]]] = {}
         self._reported: set[tuple[str, str]] = set()
 
-    def suffix(self, task: str, identity: str, headers: Mapping[str, Any]) -> str:
+    def dedup_key_suffix(self, task: str, identity: str, headers: Mapping[str, Any]) -> str:
         """Return what to append to a call's identity. That is "" for a call without application headers."""
         significant = self._significant_headers(headers)
         previous_identity, previous = self._previous.get(task, (None, significant))
@@ -235,7 +235,7 @@ def _canonical_json(value: object, *, keeps_types: bool = False) -> str:
 
 
 @lru_cache(maxsize=256)
-def _cached_signature(run: Callable[..., Any]) -> Signature:
+def _cached_function_signature(run: Callable[..., Any]) -> Signature:
     return signature(run)
 
 

@@ -17,7 +17,7 @@ def classify_legacy_message(names: KeyNames, stored: ParkedMessage) -> tuple[str
     try:
         message = decode_stored_message(stored.message)
     except ValueError:
-        return names.group(ParkedGroup(kind, "", "")), 0
+        return names.parked_group_label(ParkedGroup(kind, "", "")), 0
     name, separator, _ = subject.partition("=")
     families = {
         "task": name + separator,
@@ -26,4 +26,4 @@ def classify_legacy_message(names: KeyNames, stored: ParkedMessage) -> tuple[str
         "batch": message.headers["task"],
     }
     place = int(wait_deadline(message.headers) * 1e6) if kind == "until" else queue_position(message.headers)
-    return names.group(ParkedGroup(kind, families.get(kind, ""), message.queue)), place
+    return names.parked_group_label(ParkedGroup(kind, families.get(kind, ""), message.queue)), place

@@ -11,7 +11,7 @@ from uuid import uuid4
 from celery.utils.time import maybe_iso8601
 
 from celeriac import wire
-from celeriac.coordination.permits import task_id_of
+from celeriac.coordination.permits import task_id_of_ticket
 from celeriac.flow.names import digest_if_too_long
 from celeriac.publish.batching import EncodedMessage
 from celeriac.publish.spool import decode_record, encode_record
@@ -35,7 +35,7 @@ def default_ticket(task_id: str) -> str:
 def permit_ticket(headers: Headers) -> str:
     """Return the name of a message in permit queues."""
     own, ticket = default_ticket(headers["id"]), headers.get(wire.TICKET)
-    return ticket if isinstance(ticket, str) and task_id_of(ticket) == own else own
+    return ticket if isinstance(ticket, str) and task_id_of_ticket(ticket) == own else own
 
 
 def has_inherited_headers(headers: Headers) -> bool:

@@ -74,7 +74,7 @@ class KeyNames:
         self._plan_name = plan_name
         self.prefix = f"{digest_if_too_long(plan_name, 64)}/"
 
-    def limit(self, kind: Kind, subject: str) -> str:
+    def permit_queue_name(self, kind: Kind, subject: str) -> str:
         """Return the name of a permit queue."""
         return f"{self.prefix}{kind}/{digest_if_too_long(subject, 100)}"
 
@@ -83,11 +83,11 @@ class KeyNames:
         kind, _, subject = name.removeprefix(self.prefix).partition("/")
         return kind, subject
 
-    def group(self, group: ParkedGroup) -> str:
+    def parked_group_label(self, group: ParkedGroup) -> str:
         """Return the label of a group."""
         return self.prefix + _GROUP_SEPARATOR.join(group)
 
-    def parse_group(self, label: str) -> ParkedGroup:
+    def parse_group_label(self, label: str) -> ParkedGroup:
         """Return the group that has a label."""
         return ParkedGroup(*label.removeprefix(self.prefix).split(_GROUP_SEPARATOR, 2))
 

@@ -43,7 +43,7 @@ class OutcomeReporter:
             on_error=lambda error: emit("flow", "flow.sweep_failed", error=str(error)),
         )
 
-    def add(self, task_id: str, state: str | None, *, has_result: bool) -> None:
+    def add_finished_task(self, task_id: str, state: str | None, *, has_result: bool) -> None:
         """Note that a task has finished. This never blocks."""
         self._stages[0].append(_Outcome(task_id, state, has_result, time.monotonic()))
         if not self._loop.is_running:
@@ -54,14 +54,16 @@ class OutcomeReporter:
 
     def record_outcomes_now(self, task_ids: list[str], state: str) -> None:
         """Record outcomes before their message is acknowledged, so that a crash cannot lose them."""
-        if self._steering.tracks_outcomes():
+        if self._steering.plan_uses_task_dependencies():
             try:
-                self._dispatcher.complete(self._dependencies.record(dict.fromkeys(task_ids, state)))
+                self._dispatcher.publish_handoffs(
+                    self._dependencies.record_outcomes(dict.fromkeys(task_ids, state))
+                )
             except Exception as error:  # The background report is the second chance.
                 emit("flow", "flow.sweep_failed", error=str(error))
 
     def _record_collected_outcomes(self) -> float:
-        self._is_tracking, self._is_idle = self._steering.tracks_outcomes(), True
+        self._is_tracking, self._is_idle = self._steering.plan_uses_task_dependencies(), True
         now, fresh = time.monotonic(), self._stages[0]
         if not self._is_tracking:
             while fresh and now - fresh[0].finished_at > _REPEAT_AT_S[-1]:
@@ -74,11 +76,13 @@ class OutcomeReporter:
             while stage and now - stage[0].finished_at >= age_s:
                 due.append(stage.popleft())
             try:
-                handoffs = self._dependencies.record({outcome.task_id: outcome.state for outcome in due})
+                handoffs = self._dependencies.record_outcomes(
+                    {outcome.task_id: outcome.state for outcome in due}
+                )
             except Exception:
                 stage.extendleft(reversed(due))
                 raise
-            self._dispatcher.complete(handoffs)
+            self._dispatcher.publish_handoffs(handoffs)
             if number + 1 < len(self._stages):
                 self._stages[number + 1].extend(outcome for outcome in due if not outcome.has_result)
         return _BATCH_DELAY_S if was_busy else _IDLE_DELAY_S

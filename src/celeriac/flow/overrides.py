@@ -14,7 +14,7 @@ from typing import Literal, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from celeriac.coordination import ABSENT, Coordination, open_reader
+from celeriac.coordination import ABSENT, Coordination, open_document_reader
 from celeriac.errors import CeleriacError, FlowError
 from celeriac.flow.identity import digest
 from celeriac.flow.names import KeyNames
@@ -85,7 +85,7 @@ def _read_pauses(value: bytes | None) -> dict[str, Pause]:
     }
 
 
-def queue_pauses(paused: Paused) -> dict[str, Pause]:
+def pauses_by_queue(paused: Paused) -> dict[str, Pause]:
     """Return the pauses of queues, by queue name."""
     return {name.removeprefix("queue:"): pause for name, pause in paused.items() if name.startswith("queue:")}
 
@@ -113,18 +113,18 @@ class OverrideStore:
     def pause(self, what: str, until: float | None = None) -> bool:
         """Pause a target. Return False if it already had this pause."""
 
-        def paused(known: dict[str, Pause]) -> dict[str, Pause]:
+        def add_pause(known: dict[str, Pause]) -> dict[str, Pause]:
             before = known.get(what)
             since = before.since if before is not None and before.is_active(time.time()) else time.time()
             return {**known, what: Pause(since=since, until=until)}
 
-        return self._update_document(pauses_key(self._plan_name), _read_pauses, paused)
+        return self._update_document(pauses_key(self._plan_name), _read_pauses, add_pause)
 
     def resume(self, what: str) -> bool:
         """End a pause. Return False if the target was not paused."""
         now = time.time()
 
-        def resumed(known: dict[str, Pause]) -> dict[str, Pause]:
+        def remove_pause(known: dict[str, Pause]) -> dict[str, Pause]:
             pause = known.get(what)
             # The sweeper removes it later, because a process with an older view may still park tasks under it.
             return (
@@ -133,34 +133,34 @@ class OverrideStore:
                 else {**known, what: replace(pause, until=now)}
             )
 
-        return self._update_document(pauses_key(self._plan_name), _read_pauses, resumed)
+        return self._update_document(pauses_key(self._plan_name), _read_pauses, remove_pause)
 
     def remove_ended_pause(self, what: str) -> None:
         """Remove a pause that has ended."""
 
-        def forgotten(known: dict[str, Pause]) -> dict[str, Pause]:
+        def remove_if_ended(known: dict[str, Pause]) -> dict[str, Pause]:
             return {
                 name: other_pause
                 for name, other_pause in known.items()
                 if name != what or other_pause.is_active(time.time())
             }
 
-        self._update_document(pauses_key(self._plan_name), _read_pauses, forgotten)
+        self._update_document(pauses_key(self._plan_name), _read_pauses, remove_if_ended)
 
-    def changes(self) -> Changes:
+    def limit_overrides(self) -> Changes:
         """Return the overrides, including those that were made for an earlier plan."""
         found = self._store.load(overrides_key(self._plan_name))
         return _decode_document(found.value if found else None, LimitOverride)
 
-    def limit(self, name: str, change: LimitOverride | None) -> bool:
+    def override_limit(self, name: str, change: LimitOverride | None) -> bool:
         """Override a limit, or remove its override. Return False if nothing changed."""
 
-        def changed(known: dict[str, LimitOverride]) -> dict[str, LimitOverride]:
+        def set_override(known: dict[str, LimitOverride]) -> dict[str, LimitOverride]:
             others = {other_name: override for other_name, override in known.items() if other_name != name}
             return others if change is None else {**others, name: change}
 
         return self._update_document(
-            overrides_key(self._plan_name), lambda value: _decode_document(value, LimitOverride), changed
+            overrides_key(self._plan_name), lambda value: _decode_document(value, LimitOverride), set_override
         )
 
     def _update_document(
@@ -193,11 +193,11 @@ class OverrideCache:
 
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
-        self.reader = ProcessLocal(lambda: open_reader(plan.coordination, plan.folder))
+        self.reader = ProcessLocal(lambda: open_document_reader(plan.coordination, plan.folder))
         self._next_read = 0.0
         self._pauses: dict[str, Pause] = {}
         self._changes: Changes = {}
-        #: What `tracks_outcomes` returns, as of the last read.
+        #: What `plan_uses_task_dependencies` returns, as of the last read.
         self.outcomes_are_tracked = False
 
     def matching_pause_target(self, task: str, key: str, queue: str = "") -> str | None:
@@ -227,12 +227,12 @@ class OverrideCache:
         before = time.time() - 3 * READ_EVERY_S
         return [target for target, pause in self._pauses.items() if not pause.is_active(before)]
 
-    def now(self, name: str, declared: Policy | SharedLimit) -> tuple[int | None, str | None]:
+    def effective_limit(self, name: str, declared: Policy | SharedLimit) -> tuple[int | None, str | None]:
         """Return the current concurrency and rate of a limit."""
         self._refresh_if_stale()
         return apply_override((declared.concurrency, declared.rate), self._changes.get(name))
 
-    def tracks_outcomes(self) -> bool:
+    def plan_uses_task_dependencies(self) -> bool:
         """Return whether any task of the plan has ever been sent with `after=`."""
         self._refresh_if_stale()
         return self.outcomes_are_tracked

@@ -13,9 +13,9 @@ from typing import Any
 
 from celery import Celery, bootsteps
 
-from celeriac.coordination import open_reader
+from celeriac.coordination import open_document_reader
 from celeriac.events import emit
-from celeriac.flow.overrides import Pause, active_pauses, pauses_key, queue_pauses
+from celeriac.flow.overrides import Pause, active_pauses, pauses_by_queue, pauses_key
 from celeriac.runtime import runtime_of
 from celeriac.stores.forks import ProcessLocal
 from celeriac.stores.loops import BackgroundLoop
@@ -32,12 +32,12 @@ class PauseWatcher:
 
     def __init__(self, plan_name: str, url: str, folder: Path) -> None:
         self._key = pauses_key(plan_name)
-        self._reader = ProcessLocal(lambda: open_reader(url, folder))
+        self._reader = ProcessLocal(lambda: open_document_reader(url, folder))
         self._value: bytes | None = None
         self._has_answer = threading.Event()
         self._loop = BackgroundLoop(
             "pauses",
-            self._poll,
+            self._poll_paused_queues,
             _LOOK_EVERY_S,
             on_error=lambda error: emit("flow", "pauses.blind", error=getattr(error, "message", str(error))),
             on_stop=self._close,
@@ -52,11 +52,11 @@ class PauseWatcher:
         """Stop polling."""
         self._loop.stop()
 
-    def queues(self) -> dict[str, Pause] | None:
+    def paused_queues(self) -> dict[str, Pause] | None:
         """Return the paused queues, or None before the first answer."""
-        return queue_pauses(active_pauses(self._value)) if self._has_answer.is_set() else None
+        return pauses_by_queue(active_pauses(self._value)) if self._has_answer.is_set() else None
 
-    def _poll(self) -> None:
+    def _poll_paused_queues(self) -> None:
         value = self._reader.get().read(self._key)
         active_pauses(value)  # An unreadable document must not replace the last good one.
         self._value = value
@@ -84,7 +84,7 @@ class PauseStep(bootsteps.StartStopStep):
         for queue in self._queues_to_cancel(consumer):
             self._left.add(queue)
             consumer.app.amqp.queues.deselect(queue)
-            self._log_change(queue)
+            self._log_pause_change(queue)
 
     def start(self, consumer: Any) -> None:
         """Follow what is paused for as long as the worker is connected."""
@@ -111,7 +111,7 @@ class PauseStep(bootsteps.StartStopStep):
         for queue in leaves:
             self._left.add(queue)
             consumer.cancel_task_queue(queue)
-            self._log_change(queue)
+            self._log_pause_change(queue)
         if not getattr(consumer.connection.transport, "reaches_server", True):
             # To declare a queue now would end the connection, which knows what came back and must not run again.
             return
@@ -127,14 +127,14 @@ class PauseStep(bootsteps.StartStopStep):
         return [queue for queue in consumer.app.amqp.queues.consume_from if queue in paused]
 
     def _paused_queues(self, consumer: Any) -> set[str]:
-        known = self._watcher.queues()
+        known = self._watcher.paused_queues()
         if known is not None:
             return set(known)
         unsure_s = 0.0 if self._connected_at is None else time.monotonic() - self._connected_at
         return {*consumer.app.amqp.queues.consume_from, *self._left} if unsure_s < _UNSURE_S else set()
 
-    def _log_change(self, queue: str) -> None:
-        if self._watcher.queues() is not None:
+    def _log_pause_change(self, queue: str) -> None:
+        if self._watcher.paused_queues() is not None:
             emit("flow", "queue.paused", queue=queue)
 
 

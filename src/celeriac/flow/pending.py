@@ -17,8 +17,14 @@ from msgspec.structs import replace
 
 from celeriac import wire
 from celeriac.coordination import tables_exist
-from celeriac.coordination.permits import RESEND_AFTER, DueLimit, ParkedMessage, Transfer, task_id_of
-from celeriac.flow.claims import ClaimStore
+from celeriac.coordination.permits import (
+    RESEND_AFTER,
+    LimitDueForSweep,
+    ParkedMessage,
+    ParkedTaskTransfer,
+    task_id_of_ticket,
+)
+from celeriac.flow.claims import UniquenessClaimStore
 from celeriac.flow.context import FlowContext
 from celeriac.flow.control import FlowControl
 from celeriac.flow.dependencies import parse_dependency, wait_deadline
@@ -27,7 +33,7 @@ from celeriac.flow.export import export_blocked_tasks
 from celeriac.flow.legacy import CLAIMS_MARKED, classify_legacy_message
 from celeriac.flow.messages import decode_stored_message, default_ticket, queue_position
 from celeriac.flow.names import PERMIT_KINDS, REASONS, Kind, Limit, ParkedGroup, digest_if_too_long
-from celeriac.flow.unique import claim_name_of, held_call_marker, iter_claims
+from celeriac.flow.unique import claim_name_of_marker, iter_claims, waiting_duplicate_marker
 from celeriac.pending import BlockedReason, PendingCount, PendingState, PendingTask, Revoke, TaskFilter
 from celeriac.plan import Plan, matching_tasks_key
 from celeriac.publish.batching import EncodedMessage
@@ -61,7 +67,7 @@ class BlockedTasks:
         self._load = load
         self._context = FlowContext(plan)
         self._names = self._context.names
-        self._claims = ClaimStore(lambda: self._context.store)
+        self._claims = UniquenessClaimStore(lambda: self._context.store)
         self._is_open = False
 
     def count(self) -> Sequence[PendingCount]:
@@ -76,18 +82,20 @@ class BlockedTasks:
         for summary in permits.summarize_parked_groups(
             names.prefix, int(now * 1e6), partial(classify_legacy_message, names)
         ):
-            group = names.parse_group(summary.group)
+            group = names.parse_group_label(summary.group)
             if group.kind == "until":
                 due[group.queue, "event"] += summary.reached
             elif group.kind in REASONS:
                 row = group.queue, REASONS[group.kind]
                 counts[row] += summary.parked
                 places[row].append(summary.first_place)
-                due[row] += self._count_due_in_group(group, summary.parked, now - summary.first_place / 1e6)
+                due[row] += self._count_releasable_in_group(
+                    group, summary.parked, now - summary.first_place / 1e6
+                )
         for limit in permits.limits_due_for_sweep([names.prefix], _MAX_DUE):
-            if limit.group and (group := names.parse_group(limit.group)).kind in REASONS:
+            if limit.group and (group := names.parse_group_label(limit.group)).kind in REASONS:
                 due[group.queue, REASONS[group.kind]] += limit.has_work or limit.overdue_s is not None
-        for task in (*self._tasks_being_handed_off(), *self._legacy_held_calls()):
+        for task in (*self._tasks_being_handed_off(), *self._duplicate_calls_from_earlier_release()):
             row = task.message.queue, self._blocked_reason(task)
             counts[row] += len(task.message.headers.get(wire.CALLS) or [task])
             places[row].append(queue_position(task.message.headers))
@@ -118,19 +126,19 @@ class BlockedTasks:
         if task.is_leaving:
             return pending
         if kind == "held":
-            claim = self._claims.load(claim_name_of(self._names, task.stored))
+            claim = self._claims.load_claim(claim_name_of_marker(self._names, task.stored))
             holder = claim.task_id if claim is not None else None
             return replace(pending, blocked_by=holder, holders=(holder,) if holder else ())
         occupancy = permits.read_limit_usage([limit])[0]
         pending = replace(pending, backlog=occupancy.parked)
         if kind in PERMIT_KINDS:
-            holders = tuple(map(task_id_of, permits.holder_tickets(limit)))
+            holders = tuple(map(task_id_of_ticket, permits.permit_holder_tickets(limit)))
             return replace(pending, capacity=occupancy.capacity, holders=holders)
         if kind == "paused":
             self._context.steering.refresh()
             pause = self._context.steering.active_pauses().get(subject)
             return replace(pending, due_at=pause.until if pause else None)
-        batch = self._context.policy(task.message.headers["task"]).batch
+        batch = self._context.policy_for_task(task.message.headers["task"]).batch
         if kind == "batch" and batch is not None and (first := permits.first_parked_messages(limit, 1)):
             opened_at = queue_position(decode_stored_message(first[0].message).headers) / 1e6
             return replace(pending, capacity=batch.size, due_at=opened_at + batch.wait.total_seconds())
@@ -173,20 +181,24 @@ class BlockedTasks:
         self._is_open = self._is_open or tables_exist(self._plan.coordination, self._plan.folder)
         return self._is_open
 
-    def _count_due_in_group(self, group: ParkedGroup, parked: int, age_s: float) -> int:
+    def _count_releasable_in_group(self, group: ParkedGroup, parked: int, age_s: float) -> int:
         """Return how many runs a sweep would release from a group of batch calls or paused tasks."""
         if group.kind == "paused":
             return 0 if group.family in self._context.steering.active_pauses() else parked
         if group.kind != "batch":
             return 0
-        batch = self._context.policy(group.family).batch
+        batch = self._context.policy_for_task(group.family).batch
         if batch is None:
             # Only the task's code knows its wait.
-            return int(any(item.group == self._names.group(group) for item in self._due_batches()))
+            return int(
+                any(item.group == self._names.parked_group_label(group) for item in self._due_batches())
+            )
         return max(parked // batch.size, 1) if age_s >= batch.wait.total_seconds() else 0
 
-    def _due_batches(self) -> Sequence[DueLimit]:
-        return self._context.permits.limits_due_for_sweep([self._names.limit("batch", "")], _MAX_DUE)
+    def _due_batches(self) -> Sequence[LimitDueForSweep]:
+        return self._context.permits.limits_due_for_sweep(
+            [self._names.permit_queue_name("batch", "")], _MAX_DUE
+        )
 
     def _select_tasks(self, selection: TaskFilter, queue: str | None) -> Iterator[_BlockedTask]:
         if not self._store_exists():
@@ -202,7 +214,9 @@ class BlockedTasks:
         else:
             parked = self._decode_entries(self._context.permits.iter_parked_messages(self._names.prefix))
             tasks = chain(
-                filter(self._is_still_held, parked), self._tasks_being_handed_off(), self._legacy_held_calls()
+                filter(self._is_call_still_in_claim, parked),
+                self._tasks_being_handed_off(),
+                self._duplicate_calls_from_earlier_release(),
             )
         for task in tasks:
             headers = task.message.headers
@@ -213,16 +227,16 @@ class BlockedTasks:
     def _find_with_position(
         self, task_id: str, leaving: Callable[[], list[_BlockedTask]]
     ) -> tuple[_BlockedTask, int] | None:
-        found = self._context.permits.find(default_ticket(task_id))
+        found = self._context.permits.find_parked_task(default_ticket(task_id))
         if found is not None and found[0].limit.startswith(self._names.prefix):
-            for task in filter(self._is_still_held, self._decode_entries([found[0]])):
+            for task in filter(self._is_call_still_in_claim, self._decode_entries([found[0]])):
                 return task, found[1]
         # Release e689fc88 points from a held call to its claim.
         pointer = self._context.store.load(f"kept:{digest_if_too_long(task_id)}")
         name = pointer.value.decode().removeprefix("claim:") if pointer is not None else ""
-        claim = self._claims.load(name) if name.startswith(self._names.prefix) else None
+        claim = self._claims.load_claim(name) if name.startswith(self._names.prefix) else None
         if claim is not None and task_id in claim.held and task_id != claim.task_id:
-            marker = held_call_marker(self._names, name, task_id, claim.held[task_id].message)
+            marker = waiting_duplicate_marker(self._names, name, task_id, claim.held[task_id].message)
             return _BlockedTask(marker, decode_stored_message(marker.message)), 0
         return next(((task, 0) for task in leaving() if task.message.headers["id"] == task_id), None)
 
@@ -234,12 +248,12 @@ class BlockedTasks:
                 with suppress(ValueError):
                     yield _BlockedTask(stored, decode_stored_message(stored.message), is_leaving)
 
-    def _is_still_held(self, task: _BlockedTask) -> bool:
+    def _is_call_still_in_claim(self, task: _BlockedTask) -> bool:
         """Return False for the marker of a call that its claim no longer holds."""
         if self._names.parse_permit_queue_name(task.stored.limit)[0] != "held":
             return True
         claim, task_id = (
-            self._claims.load(claim_name_of(self._names, task.stored)),
+            self._claims.load_claim(claim_name_of_marker(self._names, task.stored)),
             task.message.headers["id"],
         )
         return claim is not None and (
@@ -249,7 +263,7 @@ class BlockedTasks:
     def _tasks_being_handed_off(self) -> list[_BlockedTask]:
         return list(self._decode_entries(self._context.permits.handoffs(self._names.prefix), is_leaving=True))
 
-    def _legacy_held_calls(self) -> list[_BlockedTask]:
+    def _duplicate_calls_from_earlier_release(self) -> list[_BlockedTask]:
         """Return the calls that release e689fc88 has held, until a worker of this release has marked them."""
         store = self._context.store
         may_hold = any(
@@ -259,10 +273,10 @@ class BlockedTasks:
         if not may_hold or store.load(self._names.document_key(CLAIMS_MARKED)) is not None:
             return []
         markers = [
-            held_call_marker(self._names, name, task_id, call.message)
+            waiting_duplicate_marker(self._names, name, task_id, call.message)
             for name, claim in iter_claims(store, self._names)
             for task_id, call in claim.held.items()
-            if task_id != claim.task_id and store.permits.find(default_ticket(task_id)) is None
+            if task_id != claim.task_id and store.permits.find_parked_task(default_ticket(task_id)) is None
         ]
         return list(self._decode_entries(markers))
 
@@ -305,12 +319,12 @@ class BlockedTasks:
         held = [task for task in tasks if self._names.parse_permit_queue_name(task.stored.limit)[0] == "held"]
         parked = [task for task in tasks if task not in held and not task.is_leaving]
         # As hand-offs they cannot be released while they are being revoked, and a crash here does not lose them.
-        target = self._names.limit("sent", f"revoking {uuid4().hex}")
+        target = self._names.permit_queue_name("sent", f"revoking {uuid4().hex}")
         transfers = [
-            Transfer(entry.stored.limit, [entry.stored.ticket], entry.stored._replace(limit=target))
+            ParkedTaskTransfer(entry.stored.limit, [entry.stored.ticket], entry.stored._replace(limit=target))
             for entry in parked
         ]
-        applied = permits.transfer(transfers, RESEND_AFTER)
+        applied = permits.transfer_parked_tasks(transfers, RESEND_AFTER)
         taken = [task for task, is_applied in zip(parked, applied, strict=True) if is_applied]
         leaving = [task for task in tasks if task.is_leaving]
         revoked: Collection[str] = ()
@@ -320,26 +334,30 @@ class BlockedTasks:
             gone = [task for task in (*taken, *leaving, *held) if task.message.headers["id"] in revoked]
             # Routing them again would also work, but could publish them out of turn.
             restored = [
-                BlockedMessage(task.message, self._limit_of(task)) for task in taken if task not in gone
+                BlockedMessage(task.message, self._blocking_limit_of(task))
+                for task in taken
+                if task not in gone
             ]
-            handoffs = flow.dispatcher.park(restored, is_new=False)
+            handoffs = flow.dispatcher.park_blocked_messages(restored, is_new=False)
             done = [
                 *(task.stored._replace(limit=target) for task in taken),
                 *(entry.stored for entry in leaving if entry in gone),
             ]
-            handoffs += permits.confirm([(stored, timedelta()) for stored in done])
+            handoffs += permits.confirm_handoffs([(stored, timedelta()) for stored in done])
             for task in gone:
                 if task in held:
-                    self._claims.withdraw(claim_name_of(self._names, task.stored), task.message.headers["id"])
-                    permits.withdraw(task.stored.limit, task.stored.ticket)
+                    self._claims.withdraw_held_call(
+                        claim_name_of_marker(self._names, task.stored), task.message.headers["id"]
+                    )
+                    permits.remove_parked_task(task.stored.limit, task.stored.ticket)
                 elif wire.AFTER in task.message.headers:
-                    flow.dependencies.cancel_timer(task.message.headers)
-            flow.dispatcher.complete(handoffs)
+                    flow.dependencies.cancel_timeout_timer(task.message.headers)
+            flow.dispatcher.publish_handoffs(handoffs)
         return [task.message.headers["id"] for task in gone]
 
-    def _limit_of(self, task: _BlockedTask) -> Limit:
-        name, policy = task.stored.limit, self._context.policy(task.message.headers["task"])
-        group = self._names.parse_group(classify_legacy_message(self._names, task.stored)[0])
+    def _blocking_limit_of(self, task: _BlockedTask) -> Limit:
+        name, policy = task.stored.limit, self._context.policy_for_task(task.message.headers["task"])
+        group = self._names.parse_group_label(classify_legacy_message(self._names, task.stored)[0])
         kind = cast("Kind", group.kind)
         capacity = self._context.permits.read_limit_usage([name])[0].capacity
         wait = policy.batch.wait if kind == "batch" and policy.batch else RESEND_AFTER

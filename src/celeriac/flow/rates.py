@@ -27,7 +27,7 @@ def rate_spec(rate: Rate) -> RateSpec:
     return RateSpec(-((rate.unit + slack) // -rate.most), slack)
 
 
-class SharedRate:
+class SharedRateLimiter:
     """One rate limit. It is safe to use from several threads, and after a fork."""
 
     def __init__(self, plan: str, task: str, rate_text: str, store: Coordination) -> None:
@@ -38,7 +38,7 @@ class SharedRate:
         self._store = store
         self._key = f"rate:{digest_if_too_long(f'{plan}:{task}')}"
 
-    def enter(self, task_id: str, patience: timedelta | None) -> None:
+    def admit_run(self, task_id: str, patience: timedelta | None) -> None:
         """Count the start of a run.
 
         Args:

@@ -9,7 +9,7 @@ from celeriac.errors import FlowError
 from celeriac.flow.context import FlowContext
 from celeriac.flow.messages import Headers
 from celeriac.flow.names import Limit
-from celeriac.flow.rates import SharedRate
+from celeriac.flow.rates import SharedRateLimiter
 from celeriac.plan import Policy, matching_tasks_key
 
 #: A process may park a task just after a pause has ended, because its view is up to a second old.
@@ -24,7 +24,7 @@ class LimitRules:
         self._plan = context.plan
         self._names = context.names
 
-    def pause(self, policy: Policy, task: str, key: str, queue: str = "") -> Limit | None:
+    def pause_limit_for(self, policy: Policy, task: str, key: str, queue: str = "") -> Limit | None:
         """Return the pause that holds a task back, if there is one.
 
         A paused queue normally keeps its tasks at the broker. Tasks under a shared limit are parked instead, so that
@@ -36,64 +36,68 @@ class LimitRules:
         return (
             None
             if target is None
-            else Limit(self._names.limit("paused", target), "paused", 0, target, _PAUSE_SWEEP)
+            else Limit(self._names.permit_queue_name("paused", target), "paused", 0, target, _PAUSE_SWEEP)
         )
 
-    def duplicate_limit(self, policy: Policy, task: str, headers: Headers) -> list[Limit]:
+    def uniqueness_limit_for(self, policy: Policy, task: str, headers: Headers) -> list[Limit]:
         """Return the limit that makes equal calls of a unique task run one at a time."""
         if policy.unique is None or policy.unique.until == "start" or wire.EQUAL not in headers:
             return []
-        return [Limit(self.claim_name(policy, task, headers), "equal", 1)]
+        return [Limit(self.uniqueness_claim_name(policy, task, headers), "equal", 1)]
 
-    def claim_name(self, policy: Policy, task: str, headers: Headers) -> str:
+    def uniqueness_claim_name(self, policy: Policy, task: str, headers: Headers) -> str:
         """Return the name that equal calls share. A message keeps the name that it was sent with."""
         name = headers.get(wire.CLAIM)
         if isinstance(name, str) and name.startswith(self._names.prefix):
             return name
         scope = task if policy.key is None else self._plan_entry_name(task)
-        return self._names.limit("equal", f"{scope}={headers.get(wire.EQUAL) or ''}")
+        return self._names.permit_queue_name("equal", f"{scope}={headers.get(wire.EQUAL) or ''}")
 
-    def concurrency(self, policy: Policy, task: str, key: str) -> list[Limit]:
+    def concurrency_limits_for(self, policy: Policy, task: str, key: str) -> list[Limit]:
         """Return a task's own concurrency limit and then its shared one, as far as it has them."""
         limits = []
         capacity = self._task_concurrency_limit(policy, task)[0]
         if capacity is not None:
-            name = self._names.limit("task", self._limit_subject(policy, task, key))
-            limits.append(Limit(name, "task", capacity, self._limit_subject(policy, task, "")))
+            name = self._names.permit_queue_name("task", self._limit_scope_name(policy, task, key))
+            limits.append(Limit(name, "task", capacity, self._limit_scope_name(policy, task, "")))
         capacity = self._shared_concurrency_limit(policy)[0]
         if capacity is not None and policy.limit is not None:
-            limits.append(Limit(self._names.limit("limit", policy.limit), "limit", capacity, policy.limit))
+            limits.append(
+                Limit(self._names.permit_queue_name("limit", policy.limit), "limit", capacity, policy.limit)
+            )
         return limits
 
-    def task_rate_limit(self, policy: Policy, task: str, key: str) -> SharedRate | None:
+    def task_rate_limit(self, policy: Policy, task: str, key: str) -> SharedRateLimiter | None:
         """Return a task's own rate limit."""
         rate = self._task_concurrency_limit(policy, task)[1]
-        return None if rate is None else self.rate(self._limit_subject(policy, task, key), rate)
+        return (
+            None if rate is None else self.build_rate_limiter(self._limit_scope_name(policy, task, key), rate)
+        )
 
-    def shared_rate_limit(self, policy: Policy) -> SharedRate | None:
+    def shared_rate_limit(self, policy: Policy) -> SharedRateLimiter | None:
         """Return the rate of a task's shared limit."""
         rate = self._shared_concurrency_limit(policy)[1]
-        return None if rate is None else self.rate(f"limit {policy.limit}", rate)
+        return None if rate is None else self.build_rate_limiter(f"limit {policy.limit}", rate)
 
-    def rate(self, subject: str, rate: str) -> SharedRate:
+    def build_rate_limiter(self, subject: str, rate: str) -> SharedRateLimiter:
         """Return a rate limit.
 
         Raises:
             FlowError: If `rate` is invalid.
         """
         try:
-            return SharedRate(self._plan.name, subject, rate, self._context.store)
+            return SharedRateLimiter(self._plan.name, subject, rate, self._context.store)
         except ValueError as error:
             raise FlowError(
                 "FLOW-008", f"{subject} has an invalid rate: {error}", fix='write it like "100/m"'
             ) from error
 
-    def registered_limit_families(self) -> set[str]:
+    def limit_names_of_registered_tasks(self) -> set[str]:
         """Return "kind/family" for each concurrency limit and batch of the imported tasks."""
         families = set()
         for task, policy in self._context.registered_policies().items():
             if policy.concurrency is not None:
-                families.add(f"task/{self._limit_subject(policy, task, '')}")
+                families.add(f"task/{self._limit_scope_name(policy, task, '')}")
             if policy.batch is not None:
                 families.add(f"batch/{task}")
         shared = self._plan.limits.items()
@@ -104,12 +108,14 @@ class LimitRules:
         if kind == "limit":
             return family in self._plan.limits and self._plan.limits[family].concurrency is not None
         if kind == "batch":
-            return self._context.policy(family).batch is not None
+            return self._context.policy_for_task(family).batch is not None
         has_key = family.endswith("=")
-        policy = self._plan.tasks.get(family[:-1], Policy()) if has_key else self._context.policy(family)
+        policy = (
+            self._plan.tasks.get(family[:-1], Policy()) if has_key else self._context.policy_for_task(family)
+        )
         return policy.concurrency is not None and (policy.key is not None) == has_key
 
-    def _limit_subject(self, policy: Policy, task: str, key: str) -> str:
+    def _limit_scope_name(self, policy: Policy, task: str, key: str) -> str:
         """Return what a task's own limits count: the task, or one key across all tasks of a plan entry."""
         return task if policy.key is None else f"{self._plan_entry_name(task)}={key}"
 
@@ -119,8 +125,12 @@ class LimitRules:
     def _task_concurrency_limit(self, policy: Policy, task: str) -> tuple[int | None, str | None]:
         if policy.concurrency is None and policy.rate is None:
             return None, None
-        return self._context.steering.now(self._plan_entry_name(task), policy)
+        return self._context.steering.effective_limit(self._plan_entry_name(task), policy)
 
     def _shared_concurrency_limit(self, policy: Policy) -> tuple[int | None, str | None]:
         shared = self._plan.limits.get(policy.limit or "")
-        return (None, None) if shared is None else self._context.steering.now(policy.limit or "", shared)
+        return (
+            (None, None)
+            if shared is None
+            else self._context.steering.effective_limit(policy.limit or "", shared)
+        )

@@ -26,7 +26,7 @@ class SweepStep(bootsteps.StartStopStep):
         self._interval_s = _INTERVAL_S
         self._loop = BackgroundLoop(
             "limits",
-            lambda: 0.0 if get_flow_control(self._app).sweeper.sweep() else self._interval_s,
+            lambda: 0.0 if get_flow_control(self._app).sweeper.sweep_due_limits() else self._interval_s,
             _INTERVAL_S,
             first_delay_s=_MIN_INTERVAL_S,
             on_error=lambda error: emit("flow", "flow.sweep_failed", error=str(error)),
@@ -39,10 +39,10 @@ class SweepStep(bootsteps.StartStopStep):
             return
         if (wait := flow.batches.shortest_batch_wait()) is not None:
             self._interval_s = max(min(wait.total_seconds(), _INTERVAL_S), _MIN_INTERVAL_S)
-        if flow.context.store_may_be_private:
+        if flow.context.store_may_be_unreachable_for_workers:
             # Senders on this machine can use the store as soon as the worker reports that it is ready.
             with suppress(CeleriacError):
-                if flow.sweeper.is_needed():
+                if flow.sweeper.may_have_blocked_tasks():
                     flow.sweeper.exchange_limit_declarations()
         self._loop.start()
 

@@ -17,10 +17,16 @@ from typing import NamedTuple
 
 from celeriac import wire
 from celeriac.coordination import ABSENT
-from celeriac.coordination.permits import MAX_HANDOFFS, RESEND_AFTER, UNLIMITED, DueLimit, ParkedMessage
+from celeriac.coordination.permits import (
+    MAX_HANDOFFS,
+    RESEND_AFTER,
+    UNLIMITED,
+    LimitDueForSweep,
+    ParkedMessage,
+)
 from celeriac.flow.batches import BatchCollector
 from celeriac.flow.context import FlowContext
-from celeriac.flow.declarations import declare_limits
+from celeriac.flow.declarations import announce_worker_limits
 from celeriac.flow.dependencies import Dependencies, wait_deadline
 from celeriac.flow.dispatcher import RESERVATION, Dispatcher
 from celeriac.flow.identity import has_flow_control
@@ -87,13 +93,13 @@ class Sweeper:
         self._queue_count = 0
         self._next_count = 0.0
 
-    def sweep(self) -> bool:
+    def sweep_due_limits(self) -> bool:
         """Visit the due queues, and return whether more work is waiting.
 
         Raises:
             Exception: The first error of any store, after the other queues have been visited.
         """
-        if not self.is_needed():
+        if not self.may_have_blocked_tasks():
             return False
         if time.monotonic() >= self._next_housekeeping:
             self._run_maintenance()
@@ -105,7 +111,7 @@ class Sweeper:
         for limit in due:
             try:
                 handoffs, delays[limit.limit] = self._sweep_limit(limit, queue_length)
-                self._dispatcher.complete(handoffs)
+                self._dispatcher.publish_handoffs(handoffs)
             except Exception as error:
                 delays[limit.limit] = RESEND_AFTER
                 errors.append(error)
@@ -115,38 +121,38 @@ class Sweeper:
             raise errors[0]
         return has_orphans or len(due) == _LIMITS_PER_SWEEP
 
-    def is_needed(self) -> bool:
+    def may_have_blocked_tasks(self) -> bool:
         """Return whether tasks may be blocked. Otherwise a worker neither creates the store nor imports its driver."""
         context = self._context
         self._is_store_used = (
             self._is_store_used
             or any(map(has_flow_control, context.registered_policies().values()))
-            or context.steering.reader.get().may_have_limits()
+            or context.steering.reader.get().may_have_permit_queues()
         )
         return self._is_store_used
 
     def exchange_limit_declarations(self) -> None:
         """Announce this worker's limits, and learn those of the others."""
-        self._declared = declare_limits(self._context, self._rules.registered_limit_families())
+        self._declared = announce_worker_limits(self._context, self._rules.limit_names_of_registered_tasks())
 
     def _run_maintenance(self) -> None:
         context, names = self._context, self._names
         self.exchange_limit_declarations()
-        context.permits.update_group_index(names.prefix, partial(classify_legacy_message, names))
+        context.permits.rebuild_parked_group_index(names.prefix, partial(classify_legacy_message, names))
         labels = [
             label for label in context.permits.groups_with_parked_tasks() if label.startswith(names.prefix)
         ]
         self._orphans = [
-            label for label in labels if self._is_undeclared_limit(*names.parse_group(label)[:2])
+            label for label in labels if self._is_undeclared_limit(*names.parse_group_label(label)[:2])
         ]
         context.steering.refresh()
         for target in context.steering.ended_pauses():
-            self._dispatcher.release_all(names.limit("paused", target))
+            self._dispatcher.release_all_parked_tasks(names.permit_queue_name("paused", target))
             OverrideStore(context.plan.name, context.store).remove_ended_pause(target)
-        self._add_missing_claim_markers()
+        self._index_unlisted_duplicate_calls()
         self._next_housekeeping = time.monotonic() + _HOUSEKEEPING_EVERY_S
 
-    def _add_missing_claim_markers(self) -> None:
+    def _index_unlisted_duplicate_calls(self) -> None:
         """List the held calls that have no marker: when this worker starts, and then once an hour."""
         context = self._context
         policies = (*context.registered_policies().values(), *context.plan.tasks.values())
@@ -159,7 +165,7 @@ class Sweeper:
         if found is None or time.time() - float(found.value) > (
             _MARK_CLAIMS_EVERY_S if self._has_marked_claims else 60
         ):
-            self._unique.mark_held_calls()
+            self._unique.add_missing_duplicate_markers()
             context.store.swap(key, found.version if found else ABSENT, str(time.time()).encode())
         self._has_marked_claims = True
 
@@ -171,44 +177,47 @@ class Sweeper:
     def _release_undeclared_limits(self) -> bool:
         """Release tasks of limits that no live worker declares. Return whether more may be left."""
         for label in list(self._orphans):
-            limits = self._context.permits.limits_of_group(label, MAX_HANDOFFS)
-            if not sum(map(self._dispatcher.release_all, limits)):
+            limits = self._context.permits.limits_of_parked_group(label, MAX_HANDOFFS)
+            if not sum(map(self._dispatcher.release_all_parked_tasks, limits)):
                 self._orphans.remove(label)
         return bool(self._orphans)
 
-    def _sweep_limit(self, due: DueLimit, queue_length: Callable[[str], int | None]) -> _SweepResult:  # noqa: PLR0911
+    def _sweep_limit(self, due: LimitDueForSweep, queue_length: Callable[[str], int | None]) -> _SweepResult:  # noqa: PLR0911
         kind = self._names.parse_permit_queue_name(due.limit)[0]
         permits = self._context.permits
         if kind in PERMIT_KINDS:
-            return self._sweep_permits(due, kind, queue_length)
+            return self._expire_stale_permits(due, kind, queue_length)
         if due.has_work or due.overdue_s is not None or due.first_place is None:
-            return _SweepResult(permits.dispatch(due.limit, expire=True))
+            return _SweepResult(permits.release_next_tasks(due.limit, expire=True))
         if kind == "batch":
-            family = self._names.parse_group(due.group).family if due.group else ""
+            family = self._names.parse_group_label(due.group).family if due.group else ""
             if f"batch/{family}" in self._declared and not self._rules.is_declared_in_plan(kind, family):
                 return _SweepResult([], timedelta(seconds=1))  # Only another worker has imported the task.
-            return _SweepResult(self._batches.close_due_batches(due.limit))
+            return _SweepResult(self._batches.emit_due_batches(due.limit))
         if kind == "paused":
             self._context.steering.refresh()
             in_force = {
-                self._names.limit("paused", target) for target in self._context.steering.active_pauses()
+                self._names.permit_queue_name("paused", target)
+                for target in self._context.steering.active_pauses()
             }
-            return _SweepResult([] if due.limit in in_force else permits.dispatch(due.limit, UNLIMITED))
+            return _SweepResult(
+                [] if due.limit in in_force else permits.release_next_tasks(due.limit, UNLIMITED)
+            )
         delay = min(max(_oldest_parked_age(due) / 4, timedelta(seconds=2)), _MAX_POLL_DELAY)
         if kind == "event":
             is_over = self._dependencies.is_wait_finished(due.limit, {})
             return (
-                _SweepResult(permits.dispatch(due.limit, UNLIMITED))
+                _SweepResult(permits.release_next_tasks(due.limit, UNLIMITED))
                 if is_over
                 else self._postpone_sweep(delay)
             )
-        return self._sweep_by_message(due, kind, delay)
+        return self._sweep_by_first_parked_message(due, kind, delay)
 
-    def _sweep_permits(
-        self, due: DueLimit, kind: str, queue_length: Callable[[str], int | None]
+    def _expire_stale_permits(
+        self, due: LimitDueForSweep, kind: str, queue_length: Callable[[str], int | None]
     ) -> _SweepResult:
         """Expire leases and lost reservations. A reservation is not lost just because its queue is long or paused."""
-        dispatch = partial(self._context.permits.dispatch, due.limit)
+        dispatch = partial(self._context.permits.release_next_tasks, due.limit)
         if due.first_place is None or kind == "limit":
             return _SweepResult(dispatch(expire=True))
         if due.has_work:
@@ -216,13 +225,15 @@ class Sweeper:
         if due.overdue_s is None:
             delay = min(max(_oldest_parked_age(due) / 4, RESEND_AFTER), _MAX_DELAY)
             return self._postpone_sweep(delay)._replace(handoffs=dispatch())
-        queue = self._names.parse_group(due.group).queue if due.group else ""
+        queue = self._names.parse_group_label(due.group).queue if due.group else ""
         is_paused = f"queue:{queue}" in self._context.steering.active_pauses()
         if is_paused or (queue and due.overdue_s < _LOST_AFTER_S and queue_length(queue) != 0):
             return self._postpone_sweep(min(max(timedelta(seconds=due.overdue_s), RESERVATION), _MAX_DELAY))
         return _SweepResult(dispatch(expire=True))
 
-    def _sweep_by_message(self, due: DueLimit, kind: str, delay: timedelta) -> _SweepResult:
+    def _sweep_by_first_parked_message(
+        self, due: LimitDueForSweep, kind: str, delay: timedelta
+    ) -> _SweepResult:
         permits = self._context.permits
         first = permits.first_parked_messages(due.limit, 2 if kind == "held" else 1)
         if not first:
@@ -232,22 +243,28 @@ class Sweeper:
             remaining_s = wait_deadline(headers) - time.time()
             if remaining_s > 0:
                 return _SweepResult([], timedelta(seconds=remaining_s))
-            return _SweepResult(permits.dispatch(due.limit, UNLIMITED))
+            return _SweepResult(permits.release_next_tasks(due.limit, UNLIMITED))
         if time.monotonic() < self._skip_results_until:
             return _SweepResult([])
         try:
             if kind == "held":
                 for marker in first:
-                    self._unique.sweep(marker)
+                    self._unique.sweep_waiting_duplicate(marker)
             elif self._dependencies.is_wait_finished(due.limit, headers):
-                return _SweepResult(permits.dispatch(due.limit, UNLIMITED))
+                return _SweepResult(permits.release_next_tasks(due.limit, UNLIMITED))
         except Exception:
             # Both ask the result backend, whose timeouts must not hold up the other queues.
             self._skip_results_until = time.monotonic() + _RESULTS_RETRY_S
             raise
-        return self._postpone_sweep(delay) if kind == "held" else self._sweep_dependents(due, headers, delay)
+        return (
+            self._postpone_sweep(delay)
+            if kind == "held"
+            else self._fail_orphaned_dependents(due, headers, delay)
+        )
 
-    def _sweep_dependents(self, due: DueLimit, headers: Headers, delay: timedelta) -> _SweepResult:
+    def _fail_orphaned_dependents(
+        self, due: LimitDueForSweep, headers: Headers, delay: timedelta
+    ) -> _SweepResult:
         """Fail the dependents of a task that has no outcome and is no longer pending."""
         task_id = self._dependencies.awaited_task_id(due.limit, headers)
         was_sent = task_id in (headers.get(wire.AFTER_IGNORED) or ())
@@ -271,5 +288,5 @@ class Sweeper:
         return _SweepResult([], delay + timedelta(seconds=2 * average_s * random()))  # noqa: S311
 
 
-def _oldest_parked_age(due: DueLimit) -> timedelta:
+def _oldest_parked_age(due: LimitDueForSweep) -> timedelta:
     return timedelta(seconds=time.time() - (due.first_place or 0) / 1e6)

@@ -1,4 +1,4 @@
-"""Unique and debounced tasks: applies `ClaimStore` to messages, on the sender and on the worker."""
+"""Unique and debounced tasks: applies `UniquenessClaimStore` to messages, on the sender and on the worker."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from celery.exceptions import Reject
 
 from celeriac import wire
 from celeriac.coordination import ABSENT, ConditionalWrite, Coordination
-from celeriac.coordination.permits import ParkedMessage, ParkRequest, PermitRequest, alias_ticket
+from celeriac.coordination.permits import ParkedMessage, ParkRequest, PermitRequest, make_alias_ticket
 from celeriac.errors import CoordinationError, NotNow
 from celeriac.events import emit
 from celeriac.flow.claims import (
-    CallDecision,
-    Claim,
-    ClaimStore,
     DuplicateRule,
     Ending,
     NewCall,
+    NewCallDecision,
     PublishedMessage,
+    UniquenessClaim,
+    UniquenessClaimStore,
     claim_key,
     decode_claim,
 )
@@ -74,9 +74,9 @@ def duplicate_rule(policy: Policy) -> DuplicateRule:
     return DuplicateRule(policy.unique.on_conflict, ends_at_start=until == "start", lasts_s=lasts_s)
 
 
-def iter_claims(store: Coordination, names: KeyNames) -> Iterator[tuple[str, Claim]]:
+def iter_claims(store: Coordination, names: KeyNames) -> Iterator[tuple[str, UniquenessClaim]]:
     """Yield every claim of a plan with its name. This may read every key of the store."""
-    keys = store.document_keys(claim_key(names.limit("equal", "")))
+    keys = store.document_keys(claim_key(names.permit_queue_name("equal", "")))
     for start in range(0, len(keys), _CHUNK):
         chunk = keys[start : start + _CHUNK]
         for key, found in zip(chunk, store.load_many(chunk), strict=True):
@@ -84,15 +84,17 @@ def iter_claims(store: Coordination, names: KeyNames) -> Iterator[tuple[str, Cla
                 yield key.removeprefix(claim_key("")), decode_claim(found.value)
 
 
-def held_call_marker(names: KeyNames, claim_name: str, task_id: str, message: bytes = b"") -> ParkedMessage:
+def waiting_duplicate_marker(
+    names: KeyNames, claim_name: str, task_id: str, message: bytes = b""
+) -> ParkedMessage:
     """Return the entry that lists a held call in the permit queues, where it is counted, found and swept."""
-    limit = names.limit("held", names.parse_permit_queue_name(claim_name)[1])
-    return ParkedMessage(limit, alias_ticket(default_ticket(task_id), "held"), message)
+    limit = names.permit_queue_name("held", names.parse_permit_queue_name(claim_name)[1])
+    return ParkedMessage(limit, make_alias_ticket(default_ticket(task_id), "held"), message)
 
 
-def claim_name_of(names: KeyNames, marker: ParkedMessage) -> str:
+def claim_name_of_marker(names: KeyNames, marker: ParkedMessage) -> str:
     """Return the name of the claim that a marker refers to."""
-    return names.limit("equal", names.parse_permit_queue_name(marker.limit)[1])
+    return names.permit_queue_name("equal", names.parse_permit_queue_name(marker.limit)[1])
 
 
 class UniqueTasks:
@@ -102,7 +104,7 @@ class UniqueTasks:
         self._context = context
         self._rules = rules
         self._dispatcher = dispatcher
-        self.claims = ClaimStore(lambda: context.store)
+        self.claims = UniquenessClaimStore(lambda: context.store)
         self._unended: dict[tuple[str, str], tuple[DuplicateRule, Ending]] = {}
         self._end_loop = BackgroundLoop(
             "claims", self._retry_ending_claims, _END_TIMEOUT_S, first_delay_s=1.0
@@ -110,8 +112,10 @@ class UniqueTasks:
 
     # -- sending
 
-    def request(self, headers: Headers, is_own: Callable[[Claim], bool], timeout_s: float) -> CallDecision:
-        """Decide what to do with a new call. The other arguments are those of `ClaimStore.request`."""
+    def request_claim(
+        self, headers: Headers, is_own: Callable[[UniquenessClaim], bool], timeout_s: float
+    ) -> NewCallDecision:
+        """Decide what to do with a new call. The other arguments are those of `UniquenessClaimStore.request_claim`."""
         name, rule = self._claim_name_and_rule(headers)
         call = NewCall(
             headers["id"],
@@ -120,11 +124,11 @@ class UniqueTasks:
             epoch_seconds(headers.get("eta")),
         )
         while True:
-            decision = self.claims.request(
+            decision = self.claims.request_claim(
                 name,
                 rule,
                 call,
-                has_ended=lambda claim: self._has_ended(name, claim),
+                has_ended=lambda claim: self._has_claiming_task_ended(name, claim),
                 may_be_lost=lambda claim: self._is_claim_possibly_lost(name, claim),
                 is_own=is_own,
                 timeout_s=timeout_s,
@@ -133,35 +137,35 @@ class UniqueTasks:
                 return decision
             self._end_lost_claim(name, rule, decision.task_id)
 
-    def hold(self, message: EncodedMessage) -> bool:
+    def store_call_in_claim(self, message: EncodedMessage) -> bool:
         """Store a call in its claim. Return False if the claim has ended, and the call must be published instead."""
         headers = message.headers
         name, rule = self._claim_name_and_rule(headers)
 
-        def encode_edition(edition: int) -> bytes:
+        def encode_with_revision(edition: int) -> bytes:
             return encode_stored_message(
                 message._replace(headers={**headers, wire.EDITION: edition, wire.MERGE: "claimed"})
             )
 
-        edition, is_first = self.claims.hold(name, rule, headers["id"], encode_edition)
+        edition, is_first = self.claims.store_newest_message(name, rule, headers["id"], encode_with_revision)
         if edition is not None:
             headers.update({wire.EDITION: edition, wire.MERGE: "claimed"})
         elif is_first:
             with suppress(
                 CoordinationError
-            ):  # The call is safe, and `mark_held_calls` adds the marker later.
-                self.mark(name, encode_stored_message(message))
+            ):  # The call is safe, and `add_missing_duplicate_markers` adds the marker later.
+                self.park_duplicate_marker(name, encode_stored_message(message))
         return edition is None
 
-    def mark(self, name: str, held: bytes) -> None:
+    def park_duplicate_marker(self, name: str, held: bytes) -> None:
         """Park a marker for a call that is waiting behind a duplicate, so that commands can find it."""
         message, names = decode_stored_message(held), self._context.names
-        limit, ticket, _ = held_call_marker(names, name, message.headers["id"])
+        limit, ticket, _ = waiting_duplicate_marker(names, name, message.headers["id"])
         applicant = PermitRequest(limit, 0, ticket, queue_position(message.headers))
-        entry = ParkRequest(applicant, names.group(ParkedGroup("held", "", message.queue)), held)
-        self._context.permits.park([entry], is_new=False)
+        entry = ParkRequest(applicant, names.parked_group_label(ParkedGroup("held", "", message.queue)), held)
+        self._context.permits.park_tasks([entry], is_new=False)
 
-    def confirm(self, message: EncodedMessage) -> None:
+    def confirm_published(self, message: EncodedMessage) -> None:
         """Record that a call, or a retry, has been published or parked."""
         headers = message.headers
         eta = epoch_seconds(headers.get("eta"))
@@ -173,15 +177,15 @@ class UniqueTasks:
             expires_at=epoch_seconds(headers.get("expires")),
             has_countdown=bool(eta) and wire.HELD not in headers,
         )
-        self.claims.confirm(self._claim_name_and_rule(headers)[0], published)
+        self.claims.confirm_published(self._claim_name_and_rule(headers)[0], published)
 
-    def abandon(self, headers: Headers) -> None:
+    def remove_unsent_claim(self, headers: Headers) -> None:
         """Remove the claim of a call that was not sent."""
-        self.claims.abandon(self._claim_name_and_rule(headers)[0], headers["id"])
+        self.claims.remove_unsent_claim(self._claim_name_and_rule(headers)[0], headers["id"])
 
     # -- running
 
-    def begin(self, headers: Headers, *, starts: bool) -> None:
+    def admit_or_supersede(self, headers: Headers, *, starts: bool) -> None:
         """Let a delivered message continue, unless a newer call replaces it.
 
         Args:
@@ -194,12 +198,12 @@ class UniqueTasks:
         name, rule = self._claim_name_and_rule(headers)
         task_id, newer_id = headers["id"], None
         try:
-            turn = self.claims.begin(name, rule, task_id, _message_revision(headers), starts=starts)
-            self._publish_held_call(name, turn.to_send)
+            turn = self.claims.decide_run(name, rule, task_id, _message_revision(headers), starts=starts)
+            self._publish_waiting_duplicate(name, turn.to_send)
             # An operator who replays a dead letter wants it to run.
             may_be_superseded = wire.MERGE in headers and not wire.replay_generation_of(headers)
             if turn.runs and starts and may_be_superseded and rule.on_conflict in ("replace", "again"):
-                newer_id = self.claims.record_start(
+                newer_id = self.claims.record_started_call(
                     name, task_id, queue_position(headers), is_holder=turn.is_holder
                 )
         except Exception as error:  # The task itself has not failed.
@@ -228,20 +232,22 @@ class UniqueTasks:
                 self._end_claim_later(name, rule, headers["id"], "succeeded")
                 return
 
-    def release(self, headers: Headers, ending: Ending) -> None:
+    def release_claim(self, headers: Headers, ending: Ending) -> None:
         """End the claim of a task that will not run again. After a failure, this is retried in the background."""
         if _is_unique(headers):
             name, rule = self._claim_name_and_rule(headers)
             if not self._try_to_end_claim(name, rule, headers["id"], ending):
                 self._end_claim_later(name, rule, headers["id"], ending)
 
-    def is_outdated(self, headers: Headers) -> bool:
+    def has_newer_message(self, headers: Headers) -> bool:
         """Return whether a newer message with the same task id exists. During an outage, assume that it does."""
         edition = _message_revision(headers)
         if not _is_unique(headers) or edition is None:
             return False
         try:
-            return self.claims.is_outdated(self._claim_name_and_rule(headers)[0], headers["id"], edition)
+            return self.claims.has_newer_message(
+                self._claim_name_and_rule(headers)[0], headers["id"], edition
+            )
         except CoordinationError:
             return True
 
@@ -252,19 +258,19 @@ class UniqueTasks:
         if not _is_unique(headers):
             return None
         name = self._claim_name_and_rule(headers)[0]
-        claim = self.claims.load(name)
+        claim = self.claims.load_claim(name)
         if claim is None or claim.ends_at or claim.task_id == headers["id"]:
             return None
         return (
             None
-            if self._has_ended(name, claim) or self._is_claim_possibly_lost(name, claim)
+            if self._has_claiming_task_ended(name, claim) or self._is_claim_possibly_lost(name, claim)
             else claim.task_id
         )
 
-    def adopt(self, headers: Headers, queue: str) -> None:
+    def claim_for_replay(self, headers: Headers, queue: str) -> None:
         """Claim the name of a task that is being replayed."""
         if _is_unique(headers):
-            self.claims.adopt(
+            self.claims.claim_for_replay(
                 self._claim_name_and_rule(headers)[0], headers["id"], headers.get(wire.EDITION) or 0, queue
             )
 
@@ -276,34 +282,34 @@ class UniqueTasks:
                 [ConditionalWrite(_revoked_key(task_id), ABSENT, b"") for task_id in chunk], _REVOKED_TTL
             )
 
-    def sweep(self, marker: ParkedMessage) -> None:
+    def sweep_waiting_duplicate(self, marker: ParkedMessage) -> None:
         """Publish a held call whose predecessor has gone, or remove the marker of one that is no longer held."""
         name, headers = (
-            claim_name_of(self._context.names, marker),
+            claim_name_of_marker(self._context.names, marker),
             decode_stored_message(marker.message).headers,
         )
-        claim = self.claims.load(name)
+        claim = self.claims.load_claim(name)
         if claim is not None and claim.to_send:
-            self._publish_held_call(name, claim.to_send)
+            self._publish_waiting_duplicate(name, claim.to_send)
         elif claim is None or headers["id"] not in claim.held or claim.task_id == headers["id"]:
-            self._context.permits.withdraw(marker.limit, marker.ticket)
-        elif self._has_ended(name, claim) or self._is_claim_possibly_lost(name, claim):
+            self._context.permits.remove_parked_task(marker.limit, marker.ticket)
+        elif self._has_claiming_task_ended(name, claim) or self._is_claim_possibly_lost(name, claim):
             self._end_lost_claim(name, self._claim_name_and_rule(headers)[1], claim.task_id)
 
-    def mark_held_calls(self) -> None:
+    def add_missing_duplicate_markers(self) -> None:
         """Add the markers that are missing, because release e689fc88 held the call or its sender died."""
         for name, claim in iter_claims(self._context.store, self._context.names):
             for task_id, call in claim.held.items():
                 if task_id != claim.task_id:
-                    self.mark(name, call.message)
+                    self.park_duplicate_marker(name, call.message)
 
     def _end_lost_claim(self, name: str, rule: DuplicateRule, task_id: str) -> None:
         ending: Ending = "revoked" if self._is_revoked(task_id) else "failed"
-        self._publish_held_call(name, self.claims.end(name, rule, task_id, ending))
+        self._publish_waiting_duplicate(name, self.claims.end_claim(name, rule, task_id, ending))
 
     def _try_to_end_claim(self, name: str, rule: DuplicateRule, task_id: str, ending: Ending) -> bool:
         try:
-            self._publish_held_call(name, self.claims.end(name, rule, task_id, ending))
+            self._publish_waiting_duplicate(name, self.claims.end_claim(name, rule, task_id, ending))
         except Exception as error:
             emit("flow", "unique.unended", task_id=task_id, error=str(error))
             return False
@@ -319,21 +325,21 @@ class UniqueTasks:
                 return
             self._unended.pop((name, task_id), None)
 
-    def _publish_held_call(self, name: str, held: bytes) -> None:
+    def _publish_waiting_duplicate(self, name: str, held: bytes) -> None:
         """Publish a claim's `to_send`. If that fails, the claim keeps it."""
         if held:
             message = decode_stored_message(held)
-            self._dispatcher.submit([message])
-            self.confirm(message._replace(headers={**message.headers, wire.CLAIM: name}))
-            self._context.permits.withdraw(
-                *held_call_marker(self._context.names, name, message.headers["id"])[:2]
+            self._dispatcher.publish_or_park([message])
+            self.confirm_published(message._replace(headers={**message.headers, wire.CLAIM: name}))
+            self._context.permits.remove_parked_task(
+                *waiting_duplicate_marker(self._context.names, name, message.headers["id"])[:2]
             )
 
     def _claim_name_and_rule(self, headers: Headers) -> tuple[str, DuplicateRule]:
-        policy = self._context.policy(headers["task"])
-        return self._rules.claim_name(policy, headers["task"], headers), duplicate_rule(policy)
+        policy = self._context.policy_for_task(headers["task"])
+        return self._rules.uniqueness_claim_name(policy, headers["task"], headers), duplicate_rule(policy)
 
-    def _has_ended(self, name: str, claim: Claim) -> bool:
+    def _has_claiming_task_ended(self, name: str, claim: UniquenessClaim) -> bool:
         if 0 < claim.expires_at < time.time() and not self._is_running(name):
             return True
         if claim.ran_before:
@@ -349,11 +355,14 @@ class UniqueTasks:
     def _is_running(self, name: str) -> bool:
         return self._context.permits.read_limit_usage([name])[0].running > 0
 
-    def _is_claim_possibly_lost(self, name: str, claim: Claim) -> bool:
+    def _is_claim_possibly_lost(self, name: str, claim: UniquenessClaim) -> bool:
         late_s = time.time() - claim.due
         if late_s < _LOST_IF_EMPTY_S or self._is_running(name):
             return False
-        if self._context.permits.find(default_ticket(claim.task_id)) is not None and claim.is_sent:
+        if (
+            self._context.permits.find_parked_task(default_ticket(claim.task_id)) is not None
+            and claim.is_sent
+        ):
             return False
         if f"queue:{claim.queue}" in self._context.steering.active_pauses() and claim.is_sent:
             return False

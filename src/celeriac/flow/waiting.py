@@ -15,7 +15,7 @@ from celery.result import AsyncResult, EagerResult, GroupResult
 from celeriac import wire
 from celeriac.errors import AppError, CoordinationError
 from celeriac.flow.control import get_flow_control
-from celeriac.flow.declarations import has_sweeping_worker
+from celeriac.flow.declarations import is_any_worker_sweeping_store
 from celeriac.publish.outage import KEEPER
 from celeriac.units import parse_duration
 
@@ -43,26 +43,26 @@ def dependency_headers(after: Any) -> dict[str, Any]:
     if isinstance(after, AwaitedEvent):
         until = {} if after.until is None else {wire.UNTIL: after.until}
         return {wire.AFTER: [f"event/{after}"], **until}
-    predecessors = dict(_predecessors(after))
+    predecessors = dict(_iter_awaited_task_ids(after))
     headers = {wire.AFTER: [f"after/{task_id}" for task_id in predecessors]}
     if ignored := [task_id for task_id, is_ignored in predecessors.items() if is_ignored]:
         headers[wire.AFTER_IGNORED] = ignored
     return headers
 
 
-def _predecessors(after: Any) -> Iterable[tuple[str, bool]]:
+def _iter_awaited_task_ids(after: Any) -> Iterable[tuple[str, bool]]:
     """Yield each task id, and whether that task is known to have been sent with its result ignored."""
     if isinstance(after, str) and after:
         yield after, False
     elif isinstance(after, GroupResult):
-        yield from _predecessors(after.results)
+        yield from _iter_awaited_task_ids(after.results)
     elif isinstance(after, AsyncResult):
         # A task that ran eagerly has already finished.
         if not isinstance(after, EagerResult):
             yield str(after.id), bool(after.ignored)
     elif isinstance(after, Iterable) and not isinstance(after, str | bytes | dict):
         for item in after:
-            yield from _predecessors(item)
+            yield from _iter_awaited_task_ids(item)
     else:
         raise AppError(
             "APP-066",
@@ -126,16 +126,16 @@ def tell(event: str, *, key: object = "", app: Celery | None = None) -> int:
         chosen.send_task(TELL_TASK, (name,), ignore_result=True)
         return 0
     released = flow.emit_event(name)
-    if flow.context.store_may_be_private and not has_sweeping_worker(flow.context):
+    if flow.context.store_may_be_unreachable_for_workers and not is_any_worker_sweeping_store(flow.context):
         # The waiting tasks are in the store of a worker on another machine.
         chosen.send_task(TELL_TASK, (name,), ignore_result=True)
     return released
 
 
-def register_tell_task(app: Celery) -> None:
+def register_emit_event_task(app: Celery) -> None:
     """Add the built-in task by which an event travels through the outbox or the broker."""
 
-    def emit_later(event: str) -> None:
+    def emit_event_task(event: str) -> None:
         get_flow_control(app).emit_event(event)
 
     if TELL_TASK not in app.tasks:
@@ -144,10 +144,10 @@ def register_tell_task(app: Celery) -> None:
             "max_retries": None,
             "default_retry_delay": 5,
         }
-        app.task(name=TELL_TASK, shared=False, lazy=False, ignore_result=True, **options)(emit_later)
+        app.task(name=TELL_TASK, shared=False, lazy=False, ignore_result=True, **options)(emit_event_task)
 
 
-def remove_copied_waits(options: Mapping[str, Any], waits: Mapping[str, Any]) -> None:
+def remove_inherited_after_option(options: Mapping[str, Any], waits: Mapping[str, Any]) -> None:
     """Remove `after` from the chord body or chain in a call's options. Celery copies a canvas's options there."""
     pending = [options.get("chord"), options.get("chain")]
     while pending:

@@ -133,12 +133,12 @@ class Sender:
         """Send a task like `task.apply_async`, with options such as `queue`, `countdown` and `priority`."""
         target = self.app.tasks.get(task, task) if isinstance(task, str) else task
 
-        def publish() -> str:
+        def publish_task() -> str:
             if isinstance(target, str):
                 return str(self.app.send_task(target, args, kwargs, **options).id)
             return str(target.apply_async(args, kwargs, **options).id)
 
-        return Sent(self, publish() if is_in_outbox_block() else await self.run(publish))
+        return Sent(self, publish_task() if is_in_outbox_block() else await self.run(publish_task))
 
     async def run(self, function: Callable[[], Value]) -> Value:
         """Run a blocking function in one of the sender's threads, with the caller's context variables.
@@ -190,7 +190,7 @@ def lifespan(celery: Celery, inner: OwnLifespan | None = None, *, threads: int =
     """
 
     @asynccontextmanager
-    async def span(app: Any) -> AsyncIterator[Mapping[str, Any]]:
+    async def sender_lifespan(app: Any) -> AsyncIterator[Mapping[str, Any]]:
         async with Sender(celery, threads) as sender:
             if inner is None:
                 yield {_STATE: sender}
@@ -198,7 +198,7 @@ def lifespan(celery: Celery, inner: OwnLifespan | None = None, *, threads: int =
                 async with inner(app) as state:
                     yield {**(state or {}), _STATE: sender}
 
-    return span
+    return sender_lifespan
 
 
 def sender_of(scope: Mapping[str, Any]) -> Sender:
@@ -320,7 +320,7 @@ def health(celery: Celery) -> Callable[[Scope, Receive, Send], Awaitable[None]]:
     checks = Checks(celery)
     pages = {"live": checks.live, "ready": checks.ready, "celery": checks.celery}
 
-    async def application(scope: Scope, receive: Receive, send: Send) -> None:
+    async def health_application(scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             return
         page = pages.get(str(scope["path"]).rstrip("/").rpartition("/")[2])
@@ -334,4 +334,4 @@ def health(celery: Celery) -> Callable[[Scope, Receive, Send], Awaitable[None]]:
         await send({"type": "http.response.start", "status": status, "headers": headers})
         await send({"type": "http.response.body", "body": b"" if scope["method"] == "HEAD" else body})
 
-    return application
+    return health_application

@@ -118,7 +118,7 @@ def serve_console(
     bridge = WsgiBridge(asgi(celery.celeriac.plan, celery, get_actor))
     prefix = f"/{prefix.strip('/')}"
 
-    def answer(path: str = "") -> Response:
+    def console_view(path: str = "") -> Response:
         answered = bridge.handle_request(
             request.method,
             request.path,
@@ -132,7 +132,7 @@ def serve_console(
         return Response(answered.body, answered.status, answered.headers)
 
     for rule in (f"{prefix}/", f"{prefix}/<path:path>"):
-        app.add_url_rule(rule, "celeriac-console", answer, methods=["GET", "POST"])
+        app.add_url_rule(rule, "celeriac-console", console_view, methods=["GET", "POST"])
 
 
 @click.command(

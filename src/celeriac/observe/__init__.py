@@ -51,7 +51,7 @@ def observe(app: Celery, plan: Plan) -> None:
     enable_tracing(app, plan)
     enable_sentry(app, plan)
     if plan.metrics is not None:
-        TaskMetrics(app, ProcessCounts(counter_files_folder(plan))).connect()
+        TaskMetrics(app, ProcessCounts(counter_files_folder(plan))).connect_signals()
 
 
 # The names of earlier releases.

@@ -73,7 +73,7 @@ def run_flower(
     if flower.keep_history:
         make_private_folder(plan.state_folder)
     if flower.pools:
-        _restrict_to_pools(app, PoolGroup(plan, flower.pools), arguments)
+        _restrict_to_pools(app, FlowerPoolFilter(plan, flower.pools), arguments)
 
     _require_login_for_metrics()
 
@@ -111,7 +111,7 @@ def normalize_api_url(url: str) -> str:
     return parts._replace(path=f"{parts.path.rstrip('/') or '/api'}/").geturl()
 
 
-class PoolGroup:
+class FlowerPoolFilter:
     """The pools that a Flower instance is restricted to."""
 
     def __init__(self, plan: Plan, pools: tuple[str, ...]) -> None:
@@ -182,24 +182,24 @@ def _serve_queue_lengths(read_queues: QueueReader) -> None:
         names = handler.get_active_queue_names()
         return [queue for queue in queues if queue["name"] in names]
 
-    async def show_page(handler: Any) -> None:
+    async def show_broker_page(handler: Any) -> None:
         queues = await active_queues(handler)
         handler.render("broker.html", broker_url=handler.capp.connection().as_uri(), queues=queues)
 
-    async def write_lengths(handler: Any) -> None:
+    async def write_queue_lengths(handler: Any) -> None:
         handler.write({"active_queues": await active_queues(handler)})
 
     class QueuePage(BrokerView):
-        get: Any = authenticated(show_page)
+        get: Any = authenticated(show_broker_page)
 
     class QueueLengths(GetQueueLengths):
-        get: Any = authenticated(write_lengths)
+        get: Any = authenticated(write_queue_lengths)
 
     _replace_handler(BrokerView, QueuePage)
     _replace_handler(GetQueueLengths, QueueLengths)
 
 
-def _restrict_to_pools(app: Celery, group: PoolGroup, arguments: list[str]) -> None:
+def _restrict_to_pools(app: Celery, group: FlowerPoolFilter, arguments: list[str]) -> None:
     """Restrict Flower to the workers and tasks of some pools."""
     from flower import command  # noqa: PLC0415 - optional
     from flower.events import Events  # noqa: PLC0415
@@ -209,7 +209,7 @@ def _restrict_to_pools(app: Celery, group: PoolGroup, arguments: list[str]) -> N
 
     configurable: Any = app
 
-    class GroupInspect(Inspect):
+    class PoolRestrictedInspect(Inspect):
         def __init__(self, destination: Any = None, **options: Any) -> None:
             if not destination:
                 options.update(pattern=group.pattern, matcher="pcre")
@@ -217,21 +217,21 @@ def _restrict_to_pools(app: Celery, group: PoolGroup, arguments: list[str]) -> N
 
     control: Any = symbol_by_name(configurable.control_cls)
 
-    class GroupControl(control):
+    class PoolRestrictedControl(control):
         @property
         def inspect(self) -> Any:
-            return self.app.subclass_with_self(GroupInspect, reverse="control.inspect")
+            return self.app.subclass_with_self(PoolRestrictedInspect, reverse="control.inspect")
 
-    class GroupEvents(Events):
+    class PoolRestrictedEvents(Events):
         def on_event(self, event: dict[str, Any]) -> None:
             if group.includes_event(event):
                 super().on_event(event)
 
-    configurable.control_cls = GroupControl
+    configurable.control_cls = PoolRestrictedControl
     # Apply Flower's options early, because they determine how many events it keeps.
     command.apply_env_options()
     command.apply_options("celeriac", tuple(arguments))
-    settings["events"] = GroupEvents(
+    settings["events"] = PoolRestrictedEvents(
         app,
         io_loop=IOLoop.current(),
         db=options.db,

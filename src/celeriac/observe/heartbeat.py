@@ -57,7 +57,7 @@ class HeartbeatFile:
             self.slot_failures: list[str] = []
             #: The time until which the loop may be blocked by a task, or 0.0.
             self.excused_until = 0.0
-            self.beat()
+            self.write_heartbeat()
             draft.rename(self.path)
         except OSError:
             os.close(descriptor)
@@ -65,7 +65,7 @@ class HeartbeatFile:
             raise
         heartbeats.own[str(self.path)] = descriptor
 
-    def beat(self, *, excused_s: float = 0.0) -> None:
+    def write_heartbeat(self, *, excused_s: float = 0.0) -> None:
         """Write a heartbeat. `excused_s` is how long the loop may be blocked before the next one."""
         now = time.monotonic()
         self.excused_until = now + excused_s if excused_s else 0.0
@@ -103,7 +103,7 @@ class WorkerHeartbeat:
         self._pid = 0
         self._worker: Any = None
 
-    def connect(self) -> None:
+    def connect_signals(self) -> None:
         """Connect to Celery's worker lifecycle signals."""
         for signal, receiver in (
             (signals.worker_init, self.on_init),
@@ -123,7 +123,7 @@ class WorkerHeartbeat:
             emit("observe", "pulse.unwritten", path=self._folder, error=error)
         remove_stale_heartbeat_files(self._folder)
 
-    def beat(self, phase: int | None = None) -> None:
+    def write_heartbeat(self, phase: int | None = None) -> None:
         """Write a heartbeat with the current slot usage, and optionally a new phase."""
         if self._file is None:
             return
@@ -133,40 +133,40 @@ class WorkerHeartbeat:
         self._file.slot_failures = getattr(pool, "failures", [])
         self._file.busy = len(state.active_requests)
         self._file.ended = max(sum(state.total_count.values()) - self._file.busy, 0)
-        self._file.beat()
+        self._file.write_heartbeat()
 
-    def tick(self, *, is_connected: bool, not_ready_reason: str = "") -> None:
+    def write_periodic_heartbeat(self, *, is_connected: bool, not_ready_reason: str = "") -> None:
         """Write a heartbeat if the broker is connected. Otherwise, switch to the "connecting" phase."""
         if self._file is None:
             return
         self._file.not_ready_reason = not_ready_reason
         if is_connected:
-            self.beat(heartbeats.RUNNING if self._file.phase == heartbeats.CONNECTING else None)
+            self.write_heartbeat(heartbeats.RUNNING if self._file.phase == heartbeats.CONNECTING else None)
         elif self._file.phase == heartbeats.RUNNING:
-            self.beat(heartbeats.CONNECTING)
+            self.write_heartbeat(heartbeats.CONNECTING)
 
     def allow_blocking_tasks(self, consumer: Any) -> None:
         """Wrap a solo consumer, so that it records how long each task may block the event loop."""
         run = consumer.on_task_request
 
-        def run_blocking(request: Any) -> None:
+        def run_blocking_task(request: Any) -> None:
             file = self._file
             if file is not None:
                 limit_s = request.time_limits[0] or request.task.time_limit or self._worker.time_limit
                 limit_s = limit_s or LONGEST_TASK_S
                 if file.excused_until < time.monotonic() + limit_s:
                     if not file.excused_until:
-                        consumer.call_soon(self.beat)  # this heartbeat clears the allowance
+                        consumer.call_soon(self.write_heartbeat)  # this heartbeat clears the allowance
                     file.busy = 1
-                    file.beat(excused_s=limit_s + _TURN_S)
+                    file.write_heartbeat(excused_s=limit_s + _TURN_S)
             run(request)
 
-        consumer.on_task_request = run_blocking
+        consumer.on_task_request = run_blocking_task
 
     def on_stopping(self, **_: Any) -> None:
         """Record that the worker is shutting down."""
         if self._is_own_process():
-            self.beat(heartbeats.STOPPING)
+            self.write_heartbeat(heartbeats.STOPPING)
 
     def on_shutdown(self, **_: Any) -> None:
         """Remove the file when the worker has ended."""
@@ -193,20 +193,20 @@ class HeartbeatStep(bootsteps.StartStopStep):
     def start(self, consumer: Any) -> None:
         """Start the heartbeat timer."""
         heart: WorkerHeartbeat = consumer.app.celeriac_heart
-        heart.beat(heartbeats.CONNECTING)
+        heart.write_heartbeat(heartbeats.CONNECTING)
 
-        def tick() -> None:
+        def on_heartbeat_timer() -> None:
             # Celeriac's transports reconnect internally, so this step keeps running during an outage.
             transport = transport_features(consumer.connection and consumer.connection.transport)
-            heart.tick(
+            heart.write_periodic_heartbeat(
                 is_connected=transport.reaches_server,
                 not_ready_reason=transport.not_ready_reason or getattr(consumer.pool, "not_ready_reason", ""),
             )
 
-        tick()
+        on_heartbeat_timer()
 
         # Run it in the event loop. The timer may be a separate thread that continues while the loop is blocked.
-        self._timer = consumer.timer.call_repeatedly(BEAT_EVERY_S, consumer.call_soon, (tick,))
+        self._timer = consumer.timer.call_repeatedly(BEAT_EVERY_S, consumer.call_soon, (on_heartbeat_timer,))
 
     def stop(self, consumer: Any) -> None:
         """Record that the worker is reconnecting or shutting down."""
@@ -214,13 +214,13 @@ class HeartbeatStep(bootsteps.StartStopStep):
             self._timer.cancel()
             self._timer = None
         heart: WorkerHeartbeat = consumer.app.celeriac_heart
-        heart.beat(heartbeats.STOPPING if state.should_stop is not None else heartbeats.CONNECTING)
+        heart.write_heartbeat(heartbeats.STOPPING if state.should_stop is not None else heartbeats.CONNECTING)
 
 
 def install_heartbeat(app: Celery, folder: Path) -> None:
     """Make each of the app's workers write a heartbeat file in `folder`."""
     heart = WorkerHeartbeat(folder)
-    heart.connect()
+    heart.connect_signals()
     bound: Any = app
     bound.celeriac_heart = heart
     app.steps["consumer"].add(HeartbeatStep)

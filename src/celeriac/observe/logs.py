@@ -65,14 +65,14 @@ def replace_celery_logging(app: Celery, plan: Plan) -> None:
     if plan.logs is None:
         return
 
-    def set_up(loglevel: Any = None, **_: Any) -> None:
+    def on_setup_logging(loglevel: Any = None, **_: Any) -> None:
         set_up_logs(plan, loglevel)
         if app.conf.worker_redirect_stdouts:
             # Otherwise, a task's `print` output would be mixed in with the log records.
             app.log.redirect_stdouts(app.conf.worker_redirect_stdouts_level)
 
     for signal, receiver in (
-        (signals.setup_logging, set_up),
+        (signals.setup_logging, on_setup_logging),
         (signals.task_prerun, _on_task_start),
         (signals.task_postrun, _on_task_end),
     ):
@@ -114,7 +114,7 @@ ATTRIBUTE = "celeriac_task"
 _AT_MARGIN = re.compile(r"\n(?=\S)")
 
 
-class LogTask(NamedTuple):
+class LogTaskContext(NamedTuple):
     """The task that was running when a record was created. `attempt` starts at 1."""
 
     name: str
@@ -142,14 +142,16 @@ def install_record_factory() -> None:
     logging.setLogRecordFactory(create_record)
 
 
-def current_log_task() -> LogTask | None:
+def current_log_task() -> LogTaskContext | None:
     """Return the task that is currently running, or None outside a task."""
     task = current_task
     request = task.request if task else None
     if request is None or request.id is None or request.called_directly:
         return None
     info = request.delivery_info or {}
-    return LogTask(task.name, request.id, str(info.get("routing_key") or ""), (request.retries or 0) + 1)
+    return LogTaskContext(
+        task.name, request.id, str(info.get("routing_key") or ""), (request.retries or 0) + 1
+    )
 
 
 def sanitize_record(record: logging.LogRecord) -> None:
@@ -272,13 +274,13 @@ def _safe_repr(value: object) -> str:
         return f"<unprintable {type(value).__name__}>"
 
 
-def task_of_record(record: logging.LogRecord) -> LogTask | None:
+def task_of_record(record: logging.LogRecord) -> LogTaskContext | None:
     """Return the task that was running when a record was created."""
     found = getattr(record, ATTRIBUTE, None)
-    return found if isinstance(found, LogTask) else None
+    return found if isinstance(found, LogTaskContext) else None
 
 
-def _task_log_prefix(task: LogTask, message: str) -> str:
+def _task_log_prefix(task: LogTaskContext, message: str) -> str:
     """Return the task details to put before a message, omitting the name and id if it already has them."""
     name = "" if task.id in message else f"{task.name}[{task.id}] "
     return sanitize_line(f"{name}queue={task.queue} attempt={task.attempt}")

@@ -106,17 +106,17 @@ def run_from_event(event: object, allowed: Arguments) -> Run | None:
         min(replay_generation_of({GENERATION: _as_integer(event.get("generation"))}), _COUNT_MAX),
         sent_at,
         _as_duration(event.get("runtime")),
-        _read_detail(event, allowed),
+        _read_event_detail(event, allowed),
     )
     return Run(
         task_id=escape_for_storage(task_id)[:ID_CHARS_MAX],
         history=(run_event,),
-        description=_read_description(event, at, allowed, is_full=kind in _TELL_ALL),
+        description=_read_task_description(event, at, allowed, is_full=kind in _TELL_ALL),
         mishap=_read_error(event, at),
     )
 
 
-def _read_description(
+def _read_task_description(
     event: Mapping[str, Any], at: float, allowed: Arguments, *, is_full: bool
 ) -> Description:
     task, queue = _as_name(event.get("name")), _as_name(event.get("queue"))
@@ -140,13 +140,17 @@ def _read_description(
     )
 
 
-def _read_detail(event: Mapping[str, Any], allowed: Arguments) -> EventDetail | None:
+def _read_event_detail(event: Mapping[str, Any], allowed: Arguments) -> EventDetail | None:
     if event.get("encrypted"):
         allowed = "none"
     result = event.get("result")
     memory = _as_duration(event.get("memory_bytes"))
     # A log line is a string that may quote any argument, so nothing useful would remain after masking it.
-    logs = _as_rows(event.get("logs"), tuple[float, str, str], LOG_LINES_MAX) if allowed == "full" else ()
+    logs = (
+        _convert_list_or_empty(event.get("logs"), tuple[float, str, str], LOG_LINES_MAX)
+        if allowed == "full"
+        else ()
+    )
     detail = EventDetail(
         result=arguments_to_store(escape_for_storage(sanitize(result)), allowed)
         if isinstance(result, str)
@@ -161,7 +165,7 @@ def _read_detail(event: Mapping[str, Any], allowed: Arguments) -> EventDetail | 
         merged_into=_as_name(event.get("merged_into")),
         steps=tuple(
             PlannedStep(step.stage, _as_name(step.task) or "?", _as_name(step.task_id), step.count)
-            for step in _as_rows(event.get("steps"), PlannedStep, STEPS_MAX)
+            for step in _convert_list_or_empty(event.get("steps"), PlannedStep, STEPS_MAX)
         ),
         cpu_s=_as_duration(event.get("cpu_s")),
         cpu_wait_s=_as_duration(event.get("cpu_wait_s")) or None,
@@ -170,7 +174,7 @@ def _read_detail(event: Mapping[str, Any], allowed: Arguments) -> EventDetail | 
     return None if detail == _NO_DETAIL else detail
 
 
-def _as_rows(value: object, row_type: Any, limit: int) -> list[Any]:
+def _convert_list_or_empty(value: object, row_type: Any, limit: int) -> list[Any]:
     """Convert a list from an event. Anything that has another shape is ignored."""
     try:
         return [msgspec.convert(row, row_type) for row in value[:limit]] if isinstance(value, list) else []

@@ -64,7 +64,7 @@ def enable_sentry(app: Celery, plan: Plan) -> None:
             )
         )
         return
-    SentryReporter(sentry_sdk).connect()
+    SentryReporter(sentry_sdk).connect_signals()
 
 
 def privacy_sdk_options(version: str) -> dict[str, Any]:
@@ -96,7 +96,7 @@ class SentryReporter:
     def __init__(self, sdk: Any) -> None:
         self._sdk = sdk
 
-    def connect(self) -> None:
+    def connect_signals(self) -> None:
         """Connect the signal and event handlers, replacing those of any earlier reporter."""
         for signal, receiver in (
             (signals.task_failure, self.on_failure),
@@ -106,7 +106,7 @@ class SentryReporter:
             uid = f"celeriac.observe.sentry:{receiver.__name__}"
             signal.disconnect(dispatch_uid=uid)
             signal.connect(receiver, weak=False, dispatch_uid=uid)
-        events.listen("sentry", self.on_event)
+        events.listen("sentry", self.on_dead_letter_event)
 
     def on_failure(self, sender: Any = None, task_id: str = "", exception: Any = None, **_: Any) -> None:
         """Report a task's exception, unless the task lists it in `throws`."""
@@ -123,7 +123,7 @@ class SentryReporter:
             scope.set_tag("task_id", task_id)
             self._sdk.capture_exception(exception)
 
-    def on_event(self, _room: str, event: str, fields: Mapping[str, Any]) -> None:
+    def on_dead_letter_event(self, _room: str, event: str, fields: Mapping[str, Any]) -> None:
         """Report a dead letter, unless it was caused by a task exception, which `on_failure` handles."""
         if event != "letter.written" or fields["reason"] == "failed":
             return

@@ -43,7 +43,7 @@ def enable_tracing(app: Celery, plan: Plan) -> None:
             at="[tracing]",
             fix=f"{install_command('otel')}, or remove the table",
         ) from error
-    Tracer(plan.tracing, provider).connect()
+    Tracer(plan.tracing, provider).connect_signals()
 
 
 class Tracer:
@@ -60,13 +60,13 @@ class Tracer:
         self._sample = tracing.sample / 100
         self._open: OrderedDict[tuple[str, int], Any] = OrderedDict()
 
-    def connect(self) -> None:
+    def connect_signals(self) -> None:
         """Connect the signal handlers, replacing those of any earlier tracer."""
         for signal, receiver in (
-            (signals.before_task_publish, self.on_send),
-            (signals.after_task_publish, self.on_sent),
-            (signals.task_prerun, self.on_start),
-            (signals.task_postrun, self.on_end),
+            (signals.before_task_publish, self.start_send_span),
+            (signals.after_task_publish, self.end_send_span),
+            (signals.task_prerun, self.start_run_span),
+            (signals.task_postrun, self.end_run_span),
             (signals.task_failure, self.on_failure),
             (signals.worker_process_shutdown, self.flush),
             (signals.worker_shutdown, self.flush),
@@ -75,7 +75,9 @@ class Tracer:
             signal.disconnect(dispatch_uid=uid)
             signal.connect(receiver, weak=False, dispatch_uid=uid)
 
-    def on_send(self, sender: Any = None, headers: Any = None, routing_key: Any = None, **_: Any) -> None:
+    def start_send_span(
+        self, sender: Any = None, headers: Any = None, routing_key: Any = None, **_: Any
+    ) -> None:
         """Start a send span and inject its context into the message headers."""
         if not isinstance(headers, dict):
             return
@@ -98,13 +100,13 @@ class Tracer:
         if len(self._open) > _OPEN_MAX:
             self._open.popitem(last=False)[1].end()
 
-    def on_sent(self, headers: Any = None, **_: Any) -> None:
+    def end_send_span(self, headers: Any = None, **_: Any) -> None:
         """End the send span after the broker has accepted the message."""
         span = self._open.pop(_span_key(headers), None) if isinstance(headers, dict) else None
         if span is not None:
             span.end()
 
-    def on_start(self, task: Any, task_id: str, **_: Any) -> None:
+    def start_run_span(self, task: Any, task_id: str, **_: Any) -> None:
         """Start a run span as a child of the send span, and make it current."""
         request = task.request
         fields = self._propagate.get_global_textmap().fields
@@ -139,7 +141,7 @@ class Tracer:
             )
             span.set_status(self._trace.Status(self._trace.StatusCode.ERROR, message))
 
-    def on_end(self, task: Any, state: str | None = None, **_: Any) -> None:
+    def end_run_span(self, task: Any, state: str | None = None, **_: Any) -> None:
         """End the run span."""
         opened: Any = getattr(task.request, _RUN, None)
         if opened is None:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from celery import signals
 
-#: A hash of the task id, then the fields of `Usage`.
+#: A hash of the task id, then the fields of `ResourceUsage`.
 _SLOT = struct.Struct("=QddQ")
 #: A task can overwrite another's slot before it is read, which loses that one measurement.
 _SLOTS = 8192
@@ -23,7 +23,7 @@ _SLOTS = 8192
 _COOPERATIVE = ("gevent", "eventlet", "asyncio")
 
 
-class Usage(NamedTuple):
+class ResourceUsage(NamedTuple):
     """What a task used.
 
     Attributes:
@@ -48,22 +48,22 @@ class ResourceMeter:
         self._owns_process = owns_process
         self._start = self._read_resource_usage()
 
-    def read(self) -> Usage:
+    def read(self) -> ResourceUsage:
         """Return the usage so far."""
         cpu_s, cpu_wait_s, peak_bytes = self._read_resource_usage()
         if self._owns_process and peak_bytes == self._start.memory_bytes:
             # The peak is from an earlier task. It cannot be reset without affecting max_memory_per_child.
             peak_bytes = _resident_bytes()
-        return Usage(cpu_s - self._start.cpu_s, cpu_wait_s - self._start.cpu_wait_s, peak_bytes)
+        return ResourceUsage(cpu_s - self._start.cpu_s, cpu_wait_s - self._start.cpu_wait_s, peak_bytes)
 
-    def _read_resource_usage(self) -> Usage:
+    def _read_resource_usage(self) -> ResourceUsage:
         cpu_wait_s = _read_proc_field("/proc/thread-self/schedstat") / 1e9
         if not self._owns_process:
-            return Usage(time.thread_time(), cpu_wait_s, 0)
+            return ResourceUsage(time.thread_time(), cpu_wait_s, 0)
         children = resource.getrusage(resource.RUSAGE_CHILDREN)
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         cpu_s = time.process_time() + children.ru_utime + children.ru_stime
-        return Usage(cpu_s, cpu_wait_s, peak if sys.platform == "darwin" else peak * 1024)
+        return ResourceUsage(cpu_s, cpu_wait_s, peak if sys.platform == "darwin" else peak * 1024)
 
 
 class _Measurements:
@@ -74,22 +74,22 @@ class _Measurements:
         self._memory = mmap.mmap(-1, _SLOT.size * _SLOTS)
         self._meters: dict[str, ResourceMeter] = {}
 
-    def start(self, task_id: str, **_: Any) -> None:
+    def start_measuring(self, task_id: str, **_: Any) -> None:
         self._meters[task_id] = ResourceMeter(owns_process=self._owns_process)
 
-    def stop(self, task_id: str, **_: Any) -> None:
+    def stop_measuring(self, task_id: str, **_: Any) -> None:
         meter = self._meters.pop(task_id, None)
         if meter is not None:
-            key, offset = _key_and_offset(task_id)
+            key, offset = _shared_memory_key_and_offset(task_id)
             _SLOT.pack_into(self._memory, offset, key, *meter.read())
 
-    def take(self, task_id: str) -> Usage | None:
-        key, offset = _key_and_offset(task_id)
+    def pop_usage(self, task_id: str) -> ResourceUsage | None:
+        key, offset = _shared_memory_key_and_offset(task_id)
         stored_key, *values = _SLOT.unpack_from(self._memory, offset)
         if stored_key != key:
             return None
         _SLOT.pack_into(self._memory, offset, 0, 0.0, 0.0, 0)
-        return Usage(*values)
+        return ResourceUsage(*values)
 
 
 _measurements: _Measurements | None = None
@@ -102,16 +102,16 @@ def start_measuring_task_usage(sender: Any, **_: Any) -> None:
     if _measurements is not None or any(name in executor for name in _COOPERATIVE):
         return
     _measurements = _Measurements(owns_process="thread" not in executor)
-    signals.task_prerun.connect(_measurements.start, weak=False)
-    signals.task_postrun.connect(_measurements.stop, weak=False)
+    signals.task_prerun.connect(_measurements.start_measuring, weak=False)
+    signals.task_postrun.connect(_measurements.stop_measuring, weak=False)
 
 
-def pop_task_resource_usage(task_id: str) -> Usage | None:
+def pop_task_resource_usage(task_id: str) -> ResourceUsage | None:
     """Return what the attempt that has just ended used, if it was measured."""
-    return None if _measurements is None else _measurements.take(task_id)
+    return None if _measurements is None else _measurements.pop_usage(task_id)
 
 
-def _key_and_offset(task_id: str) -> tuple[int, int]:
+def _shared_memory_key_and_offset(task_id: str) -> tuple[int, int]:
     key = int.from_bytes(blake2b(str(task_id).encode("utf-8", "replace"), digest_size=8).digest())
     return key, key % _SLOTS * _SLOT.size
 

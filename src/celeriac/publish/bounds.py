@@ -35,7 +35,7 @@ class SecuredProducer:
         headers = said.get("headers")
         if headers is not None and is_task_message(body, headers):
             compression = said.pop("compression", None) or self._producer.compression
-            encoded = self._guard.close(
+            encoded = self._guard.protect_outgoing(
                 body,
                 headers,
                 said,

@@ -229,7 +229,7 @@ class Publisher(ValidatingProducer):
             headers = identified or headers
         try:
             if self._guard is not None and is_task_message(body, headers):
-                body, content_type, content_encoding, compression = self._guard.close(
+                body, content_type, content_encoding, compression = self._guard.protect_outgoing(
                     body,
                     headers,
                     properties,

@@ -41,7 +41,7 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
 class AuditLog(Database):
     """The audit log in a records database."""
 
-    def keep(self, entry: AuditEntry) -> None:
+    def add_entry(self, entry: AuditEntry) -> None:
         """Append an entry."""
         row = msgspec.structs.asdict(entry)
         row.update(

@@ -150,7 +150,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 def merge_runs(one: Run, other: Run) -> Run:
     """Merge two records of the same task. The operation is commutative and idempotent."""
     parents = [run.description.parent_id for run in (one, other) if run.description.parent_id is not None]
-    described = max(one.description, other.description, key=_completeness_sort_key)
+    described = max(one.description, other.description, key=_description_completeness_key)
     mishaps = [run_error for run_error in (one.mishap, other.mishap) if run_error is not None]
     return Run(
         task_id=one.task_id,
@@ -178,7 +178,7 @@ def _event_sort_key(event: RunEvent) -> tuple[object, ...]:
     )
 
 
-def _completeness_sort_key(description: Description) -> tuple[object, ...]:
+def _description_completeness_key(description: Description) -> tuple[object, ...]:
     own = msgspec.structs.replace(description, parent_id=None)
     return (description.is_full, description.at, _none_first_key(msgspec.structs.astuple(own)))
 

@@ -44,7 +44,7 @@ from celeriac.records.run import (
     merge_runs,
 )
 from celeriac.records.schema import letters, runs
-from celeriac.records.stats import count_attempts, create_tables
+from celeriac.records.stats import add_attempts_to_stats, create_tables
 
 #: The number of runs that a search without an index reads. Reading 20,000 takes about 50 ms.
 SEARCHED_MAX = 20_000
@@ -98,7 +98,7 @@ class RunStore(Database):
                 create_tables(connection)
             merged, stored = _merge_with_stored(connection, batch)
             _write_runs(connection, merged)
-            count_attempts(connection, merged, stored, self._clock.wall())
+            add_attempts_to_stats(connection, merged, stored, self._clock.wall())
         self._has_stats_tables = True
         return len(merged)
 

@@ -183,7 +183,7 @@ def create_tables(connection: Connection) -> None:
     _metadata.create_all(connection)
 
 
-def count_attempts(
+def add_attempts_to_stats(
     connection: Connection, runs: Iterable[Run], before: Mapping[str, Run], now: float
 ) -> None:
     """Add the attempts that ended since the runs were last stored, in the transaction that stores them.

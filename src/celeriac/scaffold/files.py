@@ -31,7 +31,7 @@ _SUFFIX = ".jinja"
 Outcome = Literal["added", "replaced", "merged", "beside", "left"]
 
 
-def render(answers: TemplateOptions) -> dict[str, str]:
+def render_project_files(answers: TemplateOptions) -> dict[str, str]:
     """Return the text of every file by its path in the project, `.copier-answers.yml` last."""
     context = msgspec.structs.asdict(answers)
     environment = _jinja_environment()
@@ -65,7 +65,7 @@ def generate(folder: Path, answers: TemplateOptions) -> list[str]:
         ScaffoldError: If an answer is invalid (NEW-001 to NEW-004), or the directory is not empty (NEW-006) or
             not writable (NEW-007).
     """
-    files = render(check_answers(answers))
+    files = render_project_files(check_answers(answers))
     try:
         if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
             raise ScaffoldError(
@@ -104,7 +104,7 @@ def update(folder: Path, celeriac: str | None = None) -> list[FileChange]:
     """
     answers, before = read_answers(folder)
     answers = replace(answers, celeriac=celeriac or answers.celeriac)
-    files = render(check_answers(answers))
+    files = render_project_files(check_answers(answers))
     changes = []
     for path, text in files.items():
         outcome = _update_file(folder, path, text.encode(), before.get(path))

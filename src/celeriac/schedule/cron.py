@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 from celery.schedules import crontab
 
 from celeriac.compat.celery import crontab_fields
-from celeriac.schedule.slots import SearchedTimes
+from celeriac.schedule.slots import BinarySearchTimes
 
 _ALL_HOURS = (1 << 24) - 1
 _DAY = timedelta(days=1)
@@ -24,7 +24,7 @@ _DAY_S = 86_400.0
 _HORIZON = 366 * 41 * _DAY
 
 
-class CronTimes(SearchedTimes):
+class CronTimes(BinarySearchTimes):
     """The slots of a Celery crontab. As in Celery, both the day of the month and the weekday must match.
 
     Each field is stored as a bit mask, because a beat may hold 100,000 schedules.
@@ -39,7 +39,7 @@ class CronTimes(SearchedTimes):
         self._weekdays = _to_bitmask(cron.day_of_week)
         self.text = _describe_crontab(cron, zone)
 
-    def next_slot_after(self, moment: float) -> float | None:
+    def next_occurrence_after(self, moment: float) -> float | None:
         if self._hours == _ALL_HOURS:
             return self._next_hourly_occurrence(moment)
         slot, shown = moment, self._next_local_time(to_local_time(moment, self.zone))
@@ -75,13 +75,15 @@ class CronTimes(SearchedTimes):
                 return datetime.combine(day, time(wall.hour, minute))
             hour = _next_set_bit(self._hours, wall.hour)
             if hour is not None:
-                return datetime.combine(day, self._first_time_in_hour(hour))
+                return datetime.combine(day, self._first_matching_time_in_hour(hour))
         last = day + _HORIZON
         while (day := day + _DAY) < last:
             if not self._months >> day.month & 1:
                 day = (day.replace(day=28) + timedelta(days=4)).replace(day=1) - _DAY
             elif self._matches_day(day):
-                return datetime.combine(day, self._first_time_in_hour(_next_set_bit(self._hours, -1) or 0))
+                return datetime.combine(
+                    day, self._first_matching_time_in_hour(_next_set_bit(self._hours, -1) or 0)
+                )
         return None
 
     def _matches_day(self, day: date) -> bool:
@@ -90,7 +92,7 @@ class CronTimes(SearchedTimes):
         )
         return bool(days & 1)
 
-    def _first_time_in_hour(self, hour: int) -> time:
+    def _first_matching_time_in_hour(self, hour: int) -> time:
         return time(hour, _next_set_bit(self._minutes, -1) or 0)
 
 

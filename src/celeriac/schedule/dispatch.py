@@ -89,7 +89,7 @@ class ScheduleDispatcher:
         self._sent_but_unrecorded: dict[str, float] = {}
         self._failures: dict[str, tuple[int, float]] = {}
 
-    def begin_term(self) -> None:
+    def on_became_leader(self) -> None:
         """Reset the publish backoff, because another beat may have been the leader in the meantime."""
         self._failures.clear()
 
@@ -102,17 +102,17 @@ class ScheduleDispatcher:
             CoordinationError: If the store is unavailable. The caller must retry all of the schedules.
         """
         later: Later = []
-        jobs = self._load_jobs(schedules, later)
+        jobs = self._load_due_schedules(schedules, later)
         steps, ends_at = 0, self._clock.steady() + _TURN_S
         while jobs and (steps < _STEPS or self._clock.steady() < ends_at):
-            term = self._leadership.valid_term()
+            term = self._leadership.unexpired_lease_term()
             if term is None:
                 break
             steps += 1
             jobs = self._advance_schedules(jobs, term, later)
         return [*later, *((job.declared, 0.0) for job in jobs)]
 
-    def _load_jobs(self, schedules: Sequence[DeclaredSchedule], later: Later) -> list[DueSchedule]:
+    def _load_due_schedules(self, schedules: Sequence[DeclaredSchedule], later: Later) -> list[DueSchedule]:
         pages = self._ledger.read_many([declared.name for declared in schedules])
         jobs = []
         for declared in schedules:
@@ -134,7 +134,7 @@ class ScheduleDispatcher:
         sent: list[DueSchedule] = []
         for job in jobs:
             try:
-                step = self._next_step(job, term)
+                step = self._decide_next_action(job, term)
             except Exception as error:
                 # A result backend or a custom schedule class can raise anything, and must not stop other schedules.
                 step = self._report_error(job.declared, error)
@@ -148,7 +148,7 @@ class ScheduleDispatcher:
         sent += self._publish_claimed_tasks(to_send, later) if to_send else []
         return unfinished + (self._record_sent(sent, later) if sent else [])
 
-    def _next_step(self, job: DueSchedule, term: LeaseTerm) -> Step:  # noqa: PLR0911 - one for each state of an entry
+    def _decide_next_action(self, job: DueSchedule, term: LeaseTerm) -> Step:  # noqa: PLR0911 - one for each state of an entry
         declared, page = job
         entry, slots, now = page.entry, declared.slots, self._clock.wall()
         if slots is None:
@@ -165,31 +165,35 @@ class ScheduleDispatcher:
             return replace(entry, paused_at=None, paused_until=None, settled=settled)
         if entry.paused_at is not None:
             is_open = entry.waiting or entry.claimed is not None
-            return now + _RECHECK_S if is_open else _slot_or_infinity(slots.next_slot_after(now))
+            return now + _RECHECK_S if is_open else _timestamp_or_infinity(slots.next_occurrence_after(now))
         if entry.claimed is not None:
-            return self._resume_claimed_slot(job, entry.claimed, term, now)
+            return self._resume_claimed_occurrence(job, entry.claimed, term, now)
         if entry.waiting and self._has_last_run_ended(declared, entry, now):
-            return self._claimed_entry(entry, entry.waiting[0], term, waiting=entry.waiting[1:])
-        slot = _slot_or_infinity(slots.next_slot_after(entry.settled))
+            return self._entry_with_claimed_occurrence(
+                entry, entry.waiting[0], term, waiting=entry.waiting[1:]
+            )
+        slot = _timestamp_or_infinity(slots.next_occurrence_after(entry.settled))
         if slot > now:
             return min(slot, now + _RECHECK_S) if entry.waiting else slot
         missed = last_missed_occurrence(slots, declared.catch_up, entry.settled, now, self._deadline_s)
         if missed is not None:
             count = count_missed_occurrences(slots, entry.settled, missed)
-            emit("schedule", "schedule.missed", schedule=page.name, count=count, slot=format_slot(missed))
+            emit(
+                "schedule", "schedule.missed", schedule=page.name, count=count, slot=format_occurrence(missed)
+            )
             return replace(entry, settled=missed, missed=entry.missed + count)
         if declared.overlap != "allow" and (
             entry.waiting or not self._has_last_run_ended(declared, entry, now)
         ):
             return _apply_overlap_policy(declared, entry, slot)
-        return self._claimed_entry(entry, slot, term)
+        return self._entry_with_claimed_occurrence(entry, slot, term)
 
     def _has_last_run_ended(self, declared: DeclaredSchedule, entry: ScheduleState, now: float) -> bool:
         if declared.overlap == "allow" or entry.running is None or entry.running_since is None:
             return True
         return has_task_ended(self._app, entry.running, entry.running_since, now)
 
-    def _claimed_entry(
+    def _entry_with_claimed_occurrence(
         self, entry: ScheduleState, slot: float, term: LeaseTerm, waiting: tuple[float, ...] | None = None
     ) -> ScheduleState:
         return replace(
@@ -200,15 +204,15 @@ class ScheduleDispatcher:
             waiting=entry.waiting if waiting is None else waiting,
         )
 
-    def _resume_claimed_slot(self, job: DueSchedule, slot: float, term: LeaseTerm, now: float) -> Step:
+    def _resume_claimed_occurrence(self, job: DueSchedule, slot: float, term: LeaseTerm, now: float) -> Step:
         """Return the next step for a claimed slot."""
         declared, page = job
         if self._sent_but_unrecorded.get(page.name) == slot:
             return NextAction.SENT
         assert declared.slots is not None
         if _is_claim_expired(declared.slots, declared.catch_up, page.entry, now, self._deadline_s):
-            emit("schedule", "schedule.missed", schedule=page.name, count=1, slot=format_slot(slot))
-            missed = _mark_slot_handled(page.entry, slot)
+            emit("schedule", "schedule.missed", schedule=page.name, count=1, slot=format_occurrence(slot))
+            missed = _mark_occurrence_handled(page.entry, slot)
             return replace(missed, missed=missed.missed + 1)
         if page.entry.claimed_in != term.number:
             # A previous leader claimed it, and may have sent it.
@@ -248,11 +252,13 @@ class ScheduleDispatcher:
                 self._ledger.idempotency_key(page.name, slot),
             )
             calls.append(ScheduledTask(declared, task_id, slot, once))
-        outcomes = self._publisher.send_many(calls, lambda: self._leadership.valid_term() is not None)
+        outcomes = self._publisher.send_many(
+            calls, lambda: self._leadership.unexpired_lease_term() is not None
+        )
         sent = []
         for job, call, error in zip(jobs, calls, outcomes, strict=True):
             name, slot = call.declared.name, call.slot or 0.0
-            fields = {"schedule": name, "task": call.declared.task, "slot": format_slot(slot)}
+            fields = {"schedule": name, "task": call.declared.task, "slot": format_occurrence(slot)}
             if error is not None:
                 failures, _ = self._failures.get(name, (0, 0.0))
                 pause_s = min(_FIRST_PAUSE_S * 2**failures, _LONGEST_PAUSE_S)
@@ -303,7 +309,7 @@ class ScheduleDispatcher:
         assert slot is not None
         task_id = self._ledger.task_id(page.name, slot)
         entry = replace(
-            _mark_slot_handled(page.entry, slot),
+            _mark_occurrence_handled(page.entry, slot),
             sent=page.entry.sent + 1,
             last_slot=slot,
             sent_at=now,
@@ -319,7 +325,7 @@ class ScheduleDispatcher:
         return self._clock.wall() + _RECHECK_S
 
 
-def format_slot(slot: float) -> str:
+def format_occurrence(slot: float) -> str:
     """Format a slot as an ISO time in UTC."""
     return datetime.fromtimestamp(slot, UTC).isoformat(timespec="milliseconds" if slot % 1 else "seconds")
 
@@ -333,16 +339,16 @@ def _apply_overlap_policy(declared: DeclaredSchedule, entry: ScheduleState, slot
         if declared.overlap == "skip"
         else f"{WAITING_MAX} slots are already queued"
     )
-    emit("schedule", "schedule.skipped", schedule=declared.name, slot=format_slot(slot), why=why)
+    emit("schedule", "schedule.skipped", schedule=declared.name, slot=format_occurrence(slot), why=why)
     return replace(entry, settled=slot, skipped=entry.skipped + 1)
 
 
-def _mark_slot_handled(entry: ScheduleState, slot: float) -> ScheduleState:
+def _mark_occurrence_handled(entry: ScheduleState, slot: float) -> ScheduleState:
     # A queued slot is already settled, and later slots may be too.
     return replace(entry, claimed=None, claimed_at=0.0, settled=max(entry.settled, slot))
 
 
-def _slot_or_infinity(slot: float | None) -> float:
+def _timestamp_or_infinity(slot: float | None) -> float:
     return math.inf if slot is None else slot
 
 
@@ -353,5 +359,6 @@ def _is_claim_expired(
     if catch_up == "all" or entry.claimed is None or now - entry.claimed_at <= deadline_s:
         return False
     return (
-        catch_up == "none" or slots.latest_slot_in_range(now, max(entry.settled, entry.claimed)) is not None
+        catch_up == "none"
+        or slots.latest_occurrence_in_range(now, max(entry.settled, entry.claimed)) is not None
     )

@@ -48,22 +48,22 @@ class LeaderElection:
         self._next_step_at = 0.0
 
     @property
-    def wait_s(self) -> float:
+    def seconds_until_next_attempt(self) -> float:
         """The time until `acquire_or_renew_lease` next contacts the store."""
         return max(0.0, self._next_step_at - self._clock.steady())
 
     def acquire_or_renew_lease(self) -> LeaseTerm | None:
         """Renew or try to acquire the lease if that is due. Return the current term, or None for a follower."""
-        if self.wait_s == 0:
+        if self.seconds_until_next_attempt == 0:
             try:
                 self._renew_or_acquire()
             except CoordinationUnavailable as error:
                 # The current term stays valid until it expires.
                 self._schedule_next_attempt(_ACQUIRE_EVERY)
                 emit("schedule", "schedule.store_unavailable", error=error.message)
-        return self.valid_term()
+        return self.unexpired_lease_term()
 
-    def valid_term(self) -> LeaseTerm | None:
+    def unexpired_lease_term(self) -> LeaseTerm | None:
         """Return the current term, or None if the lease may have expired."""
         if self._term is not None and self._clock.steady() >= self._trusted_until:
             emit("schedule", "schedule.leader_unsure", term=self._term.number)

@@ -20,13 +20,13 @@ from celeriac.origin import install_command
 from celeriac.plan import Schedule
 from celeriac.plan.times import normalize_cron, parse_coordinates, parse_local_time
 from celeriac.schedule.cron import cron_times, to_timestamp
-from celeriac.schedule.slots import IntervalTimes, OneOffTime, ScheduleTimes, SearchedTimes
+from celeriac.schedule.slots import BinarySearchTimes, IntervalTimes, OneOffTime, ScheduleTimes
 
 #: How far ahead to search. At the poles, the sun sets only once a year.
 _HORIZON_DAYS = 2 * 366
 
 
-class SolarTimes(SearchedTimes):
+class SolarTimes(BinarySearchTimes):
     """The times of a solar event at a location, to the second. Raises ScheduleError if ephem is not installed."""
 
     zone: tzinfo = UTC
@@ -42,7 +42,7 @@ class SolarTimes(SearchedTimes):
                 fix=install_command("sun"),
             ) from error
 
-    def next_slot_after(self, moment: float) -> float | None:
+    def next_occurrence_after(self, moment: float) -> float | None:
         midnight = datetime.combine(datetime.fromtimestamp(moment, UTC), time(), UTC)
         for days in range(_HORIZON_DAYS):
             slot = self._event_on_day(midnight + timedelta(days=days))
@@ -69,7 +69,7 @@ class _UtcApp:
     timezone = UTC
 
 
-class CustomScheduleTimes(SearchedTimes):
+class CustomScheduleTimes(BinarySearchTimes):
     """The slots of a custom schedule class, found by calling its `remaining_estimate`."""
 
     zone: tzinfo = UTC
@@ -86,7 +86,7 @@ class CustomScheduleTimes(SearchedTimes):
         description = repr(self._foreign)
         return type(self._foreign).__qualname__ if " at 0x" in description else description
 
-    def next_slot_after(self, moment: float) -> float | None:
+    def next_occurrence_after(self, moment: float) -> float | None:
         now: datetime = self._foreign.maybe_make_aware(self._foreign.now())
         left: timedelta = self._foreign.remaining_estimate(datetime.fromtimestamp(moment, now.tzinfo))
         return float(max(math.ceil((now + left).timestamp()), math.floor(moment) + 1))
@@ -154,7 +154,7 @@ class PlannedSchedule(BaseSchedule):
     """
 
     def __new__(cls, planned: Schedule, nowfun: Any = None, app: Any = None) -> PlannedSchedule:
-        kinds = {"cron": _PlannedCron, "every": _PlannedInterval, "sun": _PlannedSun}
+        kinds = {"cron": _PlannedCron, "every": _PlannedInterval, "sun": _PlannedSolar}
         kind = next((kind for key, kind in kinds.items() if getattr(planned, key) is not None), cls)
         return super().__new__(kind)
 
@@ -168,13 +168,13 @@ class PlannedSchedule(BaseSchedule):
 
     def remaining_estimate(self, last_run_at: datetime, ffwd: Any = None) -> Any:
         now = self._now()
-        slot = self.slots.next_slot_after(self.maybe_make_aware(last_run_at).timestamp())
+        slot = self.slots.next_occurrence_after(self.maybe_make_aware(last_run_at).timestamp())
         return datetime.fromtimestamp(now + _IDLE_RECHECK_S if slot is None else slot, UTC) - self.now()
 
     def is_due(self, last_run_at: datetime) -> Any:
         now = self._now()
-        slot = self.slots.next_slot_after(self.maybe_make_aware(last_run_at).timestamp())
-        following = self.slots.next_slot_after(now)
+        slot = self.slots.next_occurrence_after(self.maybe_make_aware(last_run_at).timestamp())
+        following = self.slots.next_occurrence_after(now)
         wait_s = _IDLE_RECHECK_S if following is None else following - now
         return schedstate(is_due=slot is not None and slot <= now, next=wait_s)
 
@@ -211,7 +211,7 @@ class _PlannedInterval(PlannedSchedule, schedule):
         self.run_every = planned.every or timedelta()
 
 
-class _PlannedSun(PlannedSchedule, solar):
+class _PlannedSolar(PlannedSchedule, solar):
     def __init__(self, planned: Schedule, nowfun: Any = None, app: Any = None) -> None:
         super().__init__(planned, nowfun, app)
         self.event = str(planned.sun)

@@ -23,7 +23,7 @@ def plan_of(app: Any) -> Plan:
     return plan if isinstance(plan, Plan) else Plan(name=app.main or "celeriac")
 
 
-class EntryScheduler(Scheduler):
+class ScheduleEntryLoader(Scheduler):
     """Celery's entries for the schedules in the plan and the code.
 
     Attributes:
@@ -51,20 +51,20 @@ class ScheduleReader:
         is_whole: False if the last read was incomplete because Django's database was unavailable.
     """
 
-    def __init__(self, app: Celery, entries: EntryScheduler | None = None) -> None:
+    def __init__(self, app: Celery, entries: ScheduleEntryLoader | None = None) -> None:
         """Create a reader for a running beat's `entries`, or for the app's initial ones.
 
         Django must already be set up, which Celery does when it imports the tasks.
         """
         self._app = app
-        self._entries = EntryScheduler(app) if entries is None else entries
+        self._entries = ScheduleEntryLoader(app) if entries is None else entries
         self._has_read_rows = False
         self.tables = find_django_beat_tables()
         self.is_whole = True
 
     def is_outdated(self) -> bool:
         """Return whether a schedule may have changed since the last read began."""
-        return self._entries.is_touched or (self.tables is not None and self.tables.is_edited())
+        return self._entries.is_touched or (self.tables is not None and self.tables.has_changed_rows())
 
     def read(self) -> Iterator[DeclaredSchedule]:
         """Yield the current schedules, including disabled rows of django-celery-beat."""

@@ -24,7 +24,7 @@ from celeriac.schedule.dispatch import AT_ONCE, ScheduleDispatcher
 from celeriac.schedule.leadership import LeaderElection
 from celeriac.schedule.ledger import ScheduleLedger
 from celeriac.schedule.planned import CustomScheduleTimes, PlannedSchedule
-from celeriac.schedule.reading import EntryScheduler, ScheduleReader, plan_of
+from celeriac.schedule.reading import ScheduleEntryLoader, ScheduleReader, plan_of
 from celeriac.schedule.sending import SchedulePublisher
 from celeriac.schedule.slots import DeclaredSchedule
 
@@ -154,7 +154,7 @@ def is_celeriac_scheduler(scheduler: str) -> bool:
     return scheduler == "celeriac" or ":".join(scheduler.replace(":", ".").rsplit(".", 1)) == OURS
 
 
-class Scheduler(EntryScheduler):
+class Scheduler(ScheduleEntryLoader):
     """A Celery beat scheduler that sends tasks only while it holds the lease."""
 
     Entry = ScheduleEntry
@@ -173,9 +173,9 @@ class Scheduler(EntryScheduler):
         # Celery's default of five minutes would delay shutdown.
         self.max_interval = _LONGEST_SLEEP_S  # type: ignore[assignment] # Celery infers int from its default
         if not lazy:
-            self._open(plan_of(app))
+            self._set_up_store_and_election(plan_of(app))
 
-    def _open(self, plan: Plan) -> None:
+    def _set_up_store_and_election(self, plan: Plan) -> None:
         self._store = open_coordination(plan.coordination, plan.folder)
         self._publisher = SchedulePublisher(self.app)
         self._reader = ScheduleReader(self.app, self)
@@ -207,25 +207,29 @@ class Scheduler(EntryScheduler):
         term = self._leadership.acquire_or_renew_lease()
         if term is None:
             self._agenda = None
-            return self._leadership.wait_s
-        agenda = self._queue_for_term(term)
+            return self._leadership.seconds_until_next_attempt
+        agenda = self._schedule_queue_for_term(term)
         agenda.refresh()
         due = agenda.pop_due(AT_ONCE)
         if due:
-            agenda.requeue_schedules(self._process_due(due))
-        return max(0.0, min(agenda.next_due_at - self._clock.wall(), self._leadership.wait_s))
+            agenda.requeue_schedules(self._process_due_schedules(due))
+        return max(
+            0.0, min(agenda.next_due_at - self._clock.wall(), self._leadership.seconds_until_next_attempt)
+        )
 
-    def _queue_for_term(self, term: LeaseTerm) -> ScheduleQueue:
+    def _schedule_queue_for_term(self, term: LeaseTerm) -> ScheduleQueue:
         """Return the agenda, rebuilding it if the term has changed or the clock was set back."""
         now, before = self._clock.wall(), self._last_tick_at
         self._last_tick_at = now
         if self._agenda is None or term.number != self._led or now < before - _SET_BACK_S:
             self._led = term.number
-            self._dispatcher.begin_term()
+            self._dispatcher.on_became_leader()
             self._agenda = ScheduleQueue(self._reader, self._clock)
         return self._agenda
 
-    def _process_due(self, due: Sequence[DeclaredSchedule]) -> Iterable[tuple[DeclaredSchedule, float]]:
+    def _process_due_schedules(
+        self, due: Sequence[DeclaredSchedule]
+    ) -> Iterable[tuple[DeclaredSchedule, float]]:
         try:
             return self._dispatcher.process_due(due)
         except CoordinationError as error:

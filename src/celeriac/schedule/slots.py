@@ -28,14 +28,14 @@ class ScheduleTimes(Protocol):
     def zone(self) -> tzinfo:
         """The time zone in which to display the slots."""
 
-    def next_slot_after(self, moment: float) -> float | None:
+    def next_occurrence_after(self, moment: float) -> float | None:
         """Return the first slot after `moment`, or None if there is none."""
 
-    def latest_slot_in_range(self, moment: float, after: float) -> float | None:
+    def latest_occurrence_in_range(self, moment: float, after: float) -> float | None:
         """Return the last slot that is later than `after` and not later than `moment`, or None."""
 
 
-class DescribedTimes:
+class TimesComparedByDescription:
     """A base class for slots that are compared by their description."""
 
     __slots__ = ()
@@ -48,7 +48,7 @@ class DescribedTimes:
         return hash(self.text)
 
 
-class IntervalTimes(DescribedTimes):
+class IntervalTimes(TimesComparedByDescription):
     """Slots at a fixed interval, aligned to the Unix epoch."""
 
     __slots__ = ("_every_ms",)
@@ -61,10 +61,10 @@ class IntervalTimes(DescribedTimes):
     def text(self) -> str:
         return f"every {self._every_ms / 1000:g}s"
 
-    def next_slot_after(self, moment: float) -> float:
+    def next_occurrence_after(self, moment: float) -> float:
         return (self._intervals_since_epoch(moment) + 1) * self._every_ms / 1000
 
-    def latest_slot_in_range(self, moment: float, after: float) -> float | None:
+    def latest_occurrence_in_range(self, moment: float, after: float) -> float | None:
         last = self._intervals_since_epoch(moment) * self._every_ms / 1000
         return last if last > after else None
 
@@ -73,7 +73,7 @@ class IntervalTimes(DescribedTimes):
         return math.floor(moment * 1000 + 0.001) // self._every_ms
 
 
-class OneOffTime(DescribedTimes):
+class OneOffTime(TimesComparedByDescription):
     """A single slot."""
 
     __slots__ = ("_at", "zone")
@@ -86,10 +86,10 @@ class OneOffTime(DescribedTimes):
     def text(self) -> str:
         return f"at {datetime.fromtimestamp(self._at, UTC).isoformat()}"
 
-    def next_slot_after(self, moment: float) -> float | None:
+    def next_occurrence_after(self, moment: float) -> float | None:
         return self._at if moment < self._at else None
 
-    def latest_slot_in_range(self, moment: float, after: float) -> float | None:
+    def latest_occurrence_in_range(self, moment: float, after: float) -> float | None:
         return self._at if after < self._at <= moment else None
 
 
@@ -109,36 +109,36 @@ class BoundedTimes:
         return self._slots.text
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, BoundedTimes) and self._parts == other._parts
+        return isinstance(other, BoundedTimes) and self._comparison_key == other._comparison_key
 
     def __hash__(self) -> int:
-        return hash(self._parts)
+        return hash(self._comparison_key)
 
     @property
-    def _parts(self) -> tuple[object, ...]:
+    def _comparison_key(self) -> tuple[object, ...]:
         return self._slots, self._not_before, self._not_after
 
-    def next_slot_after(self, moment: float) -> float | None:
+    def next_occurrence_after(self, moment: float) -> float | None:
         # Start just before the bound, to include a slot that is exactly on it.
-        slot = self._slots.next_slot_after(max(moment, self._not_before - 0.001))
+        slot = self._slots.next_occurrence_after(max(moment, self._not_before - 0.001))
         return None if slot is None or slot > self._not_after else slot
 
-    def latest_slot_in_range(self, moment: float, after: float) -> float | None:
-        return self._slots.latest_slot_in_range(
+    def latest_occurrence_in_range(self, moment: float, after: float) -> float | None:
+        return self._slots.latest_occurrence_in_range(
             min(moment, self._not_after), max(after, self._not_before - 0.001)
         )
 
 
-class SearchedTimes(DescribedTimes):
-    """A base class that implements `latest_slot_in_range` as a binary search with `next_slot_after`."""
+class BinarySearchTimes(TimesComparedByDescription):
+    """A base class that implements `latest_occurrence_in_range` as a binary search with `next_occurrence_after`."""
 
     __slots__ = ()
 
-    def next_slot_after(self, moment: float) -> float | None:
+    def next_occurrence_after(self, moment: float) -> float | None:
         """Return the first slot after `moment`, or None if there is none."""
         raise NotImplementedError
 
-    def latest_slot_in_range(self, moment: float, after: float) -> float | None:
+    def latest_occurrence_in_range(self, moment: float, after: float) -> float | None:
         last, span_s, start = None, 60.0, moment
         while last is None:
             if start <= after:
@@ -153,7 +153,7 @@ class SearchedTimes(DescribedTimes):
         return last
 
     def _next_in_range(self, moment: float, after: float) -> float | None:
-        found = self.next_slot_after(after)
+        found = self.next_occurrence_after(after)
         return None if found is None or found > moment else found
 
 
@@ -201,13 +201,13 @@ def last_missed_occurrence(
     if catch_up == "all":
         return None
     if catch_up == "none":
-        return slots.latest_slot_in_range(now - deadline_s, settled)
-    newest = slots.latest_slot_in_range(now, settled)
+        return slots.latest_occurrence_in_range(now - deadline_s, settled)
+    newest = slots.latest_occurrence_in_range(now, settled)
     if newest is None:
         return None
     # Send every slot that is within the deadline. If there is none, send only the newest.
     is_in_time = now - newest <= deadline_s
-    return slots.latest_slot_in_range(now - deadline_s if is_in_time else newest - _BEFORE_S, settled)
+    return slots.latest_occurrence_in_range(now - deadline_s if is_in_time else newest - _BEFORE_S, settled)
 
 
 @lru_cache(1024)  # schedules with the same slots have missed the same ones
@@ -215,7 +215,9 @@ def count_missed_occurrences(slots: ScheduleTimes, settled: float, last: float) 
     """Count the slots after `settled` and up to `last`, stopping at 10,000."""
     count, slot = 0, settled
     while (
-        count < _COUNTED_MAX and (following := slots.next_slot_after(slot)) is not None and following <= last
+        count < _COUNTED_MAX
+        and (following := slots.next_occurrence_after(slot)) is not None
+        and following <= last
     ):
         count, slot = count + 1, following
     return count

@@ -69,13 +69,13 @@ class DjangoBeatTables:
         self._next_poll_at = 0.0
         self._unrecorded: list[tuple[list[str], float]] = []
 
-    def is_edited(self) -> bool:
+    def has_changed_rows(self) -> bool:
         """Return whether a row has changed since the last read began. Queries at most every two seconds."""
         if time.monotonic() < self._next_poll_at:
             return False
         self._next_poll_at = time.monotonic() + ASK_EVERY_S
         try:
-            self._flush_sent()
+            self._write_last_run_times()
             return bool(self._models.PeriodicTasks.last_change() != self._edited_at)
         except self.errors as error:
             emit("schedule", "schedule.tables_unavailable", error=str(error).strip())
@@ -85,7 +85,7 @@ class DjangoBeatTables:
         """Yield every row as a schedule. A disabled row has no slots. Raises one of `errors` on failure."""
         # An incomplete read must be repeated.
         self._edited_at, self._next_poll_at = _UNREAD, time.monotonic() + ASK_EVERY_S
-        self._flush_sent()
+        self._write_last_run_times()
         edited_at = self._models.PeriodicTasks.last_change()
         rows = self._models.PeriodicTask.objects.order_by("pk").values_list(*_COLUMNS, named=True)
         known: _Known = {}
@@ -102,11 +102,11 @@ class DjangoBeatTables:
             (list(names[start : start + _ROWS]), at) for start in range(0, len(names), _ROWS)
         ]
         try:
-            self._flush_sent()
+            self._write_last_run_times()
         except self.errors as error:
             emit("schedule", "schedule.tables_unavailable", error=str(error).strip())
 
-    def _flush_sent(self) -> None:
+    def _write_last_run_times(self) -> None:
         expressions: Any = import_module("django.db.models")
         self._close_old()
         while self._unrecorded:

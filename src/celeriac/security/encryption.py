@@ -37,10 +37,10 @@ class KeyRing:
     def encrypt(self, body: bytes, bound: bytes) -> bytes:
         """Encrypt a body with the newest key. `bound` is associated data, which must be identical for decryption."""
         salt, nonce = os.urandom(_SALT_BYTES), os.urandom(_NONCE_BYTES)
-        sealed: bytes = self._cipher(self._own_key(self.newest, salt)).encrypt(nonce, body, bound)
+        sealed: bytes = self._cipher(self._derive_key(self.newest, salt)).encrypt(nonce, body, bound)
         return salt + nonce + sealed
 
-    def open(self, name: object, sealed: bytes, bound: bytes) -> bytes:
+    def decrypt(self, name: object, sealed: bytes, bound: bytes) -> bytes:
         """Decrypt a body with the key called `name`.
 
         Raises:
@@ -57,7 +57,7 @@ class KeyRing:
             )
         salt, nonce = sealed[:_SALT_BYTES], sealed[_SALT_BYTES : _SALT_BYTES + _NONCE_BYTES]
         try:
-            body: bytes = self._cipher(self._own_key(name, salt)).decrypt(
+            body: bytes = self._cipher(self._derive_key(name, salt)).decrypt(
                 nonce, sealed[_SALT_BYTES + _NONCE_BYTES :], bound
             )
         # InvalidTag derives directly from Exception, and a truncated body raises ValueError.
@@ -70,7 +70,7 @@ class KeyRing:
             ) from error
         return body
 
-    def _own_key(self, name: str, salt: bytes) -> bytes:
+    def _derive_key(self, name: str, salt: bytes) -> bytes:
         return hmac.digest(self._keys[name], _PURPOSE + salt, "sha256")
 
 

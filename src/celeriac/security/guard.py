@@ -99,7 +99,7 @@ class MessageGuard:
             if event:
                 event.update(args=HIDDEN, kwargs=HIDDEN)
 
-    def close(
+    def protect_outgoing(
         self,
         body: Any,
         headers: dict[str, Any],
@@ -123,7 +123,7 @@ class MessageGuard:
                 "the plan encrypts or signs tasks, but the app uses Celery's old message protocol",
                 fix="remove task_protocol from its settings",
             )
-        tasks = self._distinct_task_names(headers, body)
+        tasks = self._strip_security_headers_and_list_tasks(headers, body)
         if content_type:
             encoding = content_encoding or ("utf-8" if isinstance(body, str) else "binary")
             encoded = body.encode(encoding) if isinstance(body, str) else body
@@ -170,14 +170,14 @@ class MessageGuard:
         if "task" not in plain.headers:
             return plain
         headers = _without_security_headers(plain.headers)
-        tasks = self._distinct_task_names(headers, self._decode_body(plain))
+        tasks = self._strip_security_headers_and_list_tasks(headers, self._decode_body(plain))
         encoded = EncodedBody(
             _to_bytes(plain.body), plain.content_type or "", plain.content_encoding or "binary", None
         )
         done = self._encrypt_and_sign(tasks, encoded, headers, plain.properties)
         return ReceivedMessage(done.body, done.content_type, done.content_encoding, headers, plain.properties)
 
-    def _distinct_task_names(self, headers: dict[str, Any], body: Any) -> list[str]:
+    def _strip_security_headers_and_list_tasks(self, headers: dict[str, Any], body: Any) -> list[str]:
         for mark in (wire.SEALED, wire.SIGNED):
             headers.pop(mark, None)
         return list(dict.fromkeys(task_names_in_message(headers["task"], body)))
@@ -229,7 +229,7 @@ class MessageGuard:
                 headers=_without_security_headers(headers)
             ) if sender else received, sender
         fields: Mapping[str, Any] = sealed if isinstance(sealed, dict) else {}
-        plain = self._key_ring.open(fields.get("key"), octets, _associated_data(received))
+        plain = self._key_ring.decrypt(fields.get("key"), octets, _associated_data(received))
         if fields.get("packed"):
             plain = decompress(plain, fields["packed"])
         return ReceivedMessage(
@@ -298,7 +298,7 @@ _GUARD = "celeriac_guard"
 _SETTING = "celeriac_is_guarded"
 
 
-def install_guard(app: Any, plan: Plan, policy_of: Callable[[str], Policy]) -> None:
+def install_message_guard(app: Any, plan: Plan, policy_of: Callable[[str], Policy]) -> None:
     """Install a guard on the app if the plan needs one. `policy_of` returns the policy for a task name."""
     if uses_message_security(plan):
         setattr(app, _GUARD, MessageGuard(plan.security, policy_of, lambda: app.conf.accept_content))

@@ -26,7 +26,7 @@ class AutoscaledPool:
         self._heartbeat_folder = heartbeats
         self.least, self.most = plan.pools[name].workers.min, plan.pools[name].workers.max
 
-    def decide(self, watcher: QueueWatcher, workers: Collection[str]) -> ScalingDecision | None:
+    def desired_worker_count(self, watcher: QueueWatcher, workers: Collection[str]) -> ScalingDecision | None:
         """Return how many workers the pool needs, or None if the broker is unavailable.
 
         Args:

@@ -63,6 +63,6 @@ class SupervisorLock:
             os.close(self._descriptor)
             self._descriptor = None
 
-    def publish(self, state: SupervisorState) -> None:
+    def write_state_file(self, state: SupervisorState) -> None:
         """Replace the state file atomically."""
         private_files.replace_file(self.folder / STATE, msgspec.json.encode(state))

@@ -193,7 +193,7 @@ class SupervisedProcess:
             self.restarts += 1
 
     async def _start(self) -> ChildProcess | None:
-        def write(line: str) -> None:
+        def write_output_line(line: str) -> None:
             if line:
                 self._recent_lines.append(line)
                 self._output.write(self.process.name, line)
@@ -204,7 +204,7 @@ class SupervisedProcess:
                 env=self._environ,
                 folder=self._folder,
                 grace=self.process.grace,
-                write=write,
+                write=write_output_line,
             )
         except OSError as error:
             emit("supervise", "process.unstartable", name=self.process.name, error=error)

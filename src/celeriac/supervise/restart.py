@@ -72,7 +72,7 @@ class RestartFiles:
         """Replace the status atomically."""
         private_files.replace_file(self.folder / _STATUS, msgspec.json.encode(status))
 
-    def submit(self, request: RestartRequest, on_progress: Callable[[str], object]) -> None:
+    def request_restart_and_wait(self, request: RestartRequest, on_progress: Callable[[str], object]) -> None:
         """Send a request and wait until the supervisor has carried it out.
 
         Raises:
@@ -119,7 +119,7 @@ class RestartFiles:
             time.sleep(POLL_S)
         return "`celeriac up` has stopped."
 
-    def clear(self) -> None:
+    def delete_stale_status(self) -> None:
         """Delete the status that an earlier supervisor left behind."""
         (self.folder / _STATUS).unlink(missing_ok=True)
 

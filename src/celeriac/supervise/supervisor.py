@@ -118,7 +118,7 @@ class Supervisor:
         for number in _STOP_SIGNALS:
             loop.add_signal_handler(number, self.stop)
         try:
-            self._restart_files.clear()
+            self._restart_files.delete_stale_status()
             self._start_all_processes(self._processes)
             watchers = []
             if self._reload is not None:
@@ -127,7 +127,7 @@ class Supervisor:
                 watchers.append(asyncio.create_task(self._handle_restart_requests()))
             companion_task = None
             if self._companion is not None:
-                companion_task = asyncio.create_task(self._run_companion(self._companion))
+                companion_task = asyncio.create_task(self._run_companion_command(self._companion))
             await self._stopping.wait()
             for watcher in watchers:
                 watcher.cancel()
@@ -168,7 +168,7 @@ class Supervisor:
                 while len(self._active_workers(pool)) < min(before[pool.name], pool.most):
                     self._add_worker(pool)
             self._scaling = asyncio.create_task(self._run_autoscaling(elastic))
-        self._start_and_announce(self._supervised)
+        self._start_and_announce_readiness(self._supervised)
 
     def _create_supervised_process(self, process: Process) -> SupervisedProcess:
         return SupervisedProcess(
@@ -176,7 +176,7 @@ class Supervisor:
             folder=self._folder,
             environ=self._environ,
             output=self._output,
-            changed=self._publish_state,
+            changed=self._write_state_file,
             hold=self._reload is not None,
         )
 
@@ -195,7 +195,7 @@ class Supervisor:
         if self._replacing.locked():
             return
         workers = self._active_workers(pool)
-        decision = pool.decide(elastic.watcher, [child.process.name for child in workers])
+        decision = pool.desired_worker_count(elastic.watcher, [child.process.name for child in workers])
         if decision is None:
             return
         # Draining workers count toward the maximum, because they still use the host's resources.
@@ -214,7 +214,7 @@ class Supervisor:
                 workers=target,
                 because=decision.because,
             )
-            self._publish_state()
+            self._write_state_file()
 
     def _active_workers(self, pool: AutoscaledPool) -> list[SupervisedProcess]:
         """Return a pool's workers that are not draining, oldest first."""
@@ -238,7 +238,7 @@ class Supervisor:
         finally:
             self._draining.pop(child, None)
             self._supervised.remove(child)
-            self._publish_state()
+            self._write_state_file()
 
     async def _stop_scaling(self) -> None:
         if self._scaling is not None:
@@ -247,19 +247,19 @@ class Supervisor:
                 await self._scaling
             self._scaling = None
 
-    def _start_and_announce(self, children: Sequence[SupervisedProcess]) -> None:
+    def _start_and_announce_readiness(self, children: Sequence[SupervisedProcess]) -> None:
         for child in children:
             child.start()
-        self._publish_state()
+        self._write_state_file()
         if self._announcing is not None:
             self._announcing.cancel()
         self._announcing = asyncio.create_task(self._announce_when_ready())
 
-    def _publish_state(self) -> None:
+    def _write_state_file(self) -> None:
         states = tuple(child.state for child in self._supervised)
         state = SupervisorState(pid=os.getpid(), since=self._since, broker=self._broker, processes=states)
         try:
-            self._instance.publish(state)
+            self._instance.write_state_file(state)
         except OSError as error:
             # A full disk must not stop the processes. `celeriac status` shows stale data in the meantime.
             emit("supervise", "up.unpublished", error=error)
@@ -271,7 +271,7 @@ class Supervisor:
             "supervise", "up.ready", count=len(self._supervised), seconds=f"{time.monotonic() - started:.1f}"
         )
 
-    async def _run_companion(self, companion: CompanionCommand) -> None:
+    async def _run_companion_command(self, companion: CompanionCommand) -> None:
         """Run the companion once all processes are ready, and shut down when it exits."""
         try:
             if await self._wait_until_all_ready():
@@ -354,9 +354,9 @@ class Supervisor:
                     continue
             emit("supervise", "up.reloading", edited=edited)
             # Shield the reload, so that a shutdown never finds only some of the processes replaced.
-            await asyncio.shield(asyncio.create_task(self._reload_exclusively(processes)))
+            await asyncio.shield(asyncio.create_task(self._reload_under_lock(processes)))
 
-    async def _reload_exclusively(self, processes: Sequence[Process] | None) -> None:
+    async def _reload_under_lock(self, processes: Sequence[Process] | None) -> None:
         async with self._replacing:
             await self._reload_processes(processes)
 
@@ -377,7 +377,7 @@ class Supervisor:
         ]
         await self._stop_in_drain_order(affected)
         if not self._stopping.is_set():
-            self._start_and_announce(affected)
+            self._start_and_announce_readiness(affected)
 
     async def _handle_restart_requests(self) -> None:
         last_id = None
@@ -387,13 +387,13 @@ class Supervisor:
             if request is None or request.id == last_id or request.supervisor_pid != os.getpid():
                 continue
             last_id, status = request.id, RestartStatus(id=request.id)
-            self._publish_restart_status(status)
+            self._write_restart_status(status)
             async with self._replacing:
                 status.error = await self._restart_workers(request, status)
             if status.error:
                 emit("supervise", "restart.failed", error=status.error)
             status.is_finished = True
-            self._publish_restart_status(status)
+            self._write_restart_status(status)
 
     async def _restart_workers(self, request: RestartRequest, status: RestartStatus) -> str:
         """Replace the requested workers one at a time. Return the reason for a failure, or ""."""
@@ -407,12 +407,12 @@ class Supervisor:
         for old in workers:
             if self._restart_files.read_request() != request:
                 return "`celeriac restart` was interrupted."
-            new = self._add_replacement(old)
+            new = self._add_replacement_worker(old)
             names = {"new": new.process.name, "old": old.process.name}
             emit("supervise", "restart.starting", **names)
-            self._publish_restart_status(status, "starting {new} to replace {old}".format(**names))
+            self._write_restart_status(status, "starting {new} to replace {old}".format(**names))
             new.start()
-            problem = await self._wait_until_stable(new, request)
+            problem = await self._wait_until_worker_is_stable(new, request)
             leaving = new if problem else old
             self._draining[leaving] = asyncio.create_task(self._drain_and_remove(leaving))
             # If `up` is stopped now, it must wait for this drain instead of cancelling it.
@@ -421,10 +421,10 @@ class Supervisor:
                 output = "".join(f"\n    {line}" for line in new.recent_error_output)
                 return f"{new.process.name} {problem}, so {old.process.name} was not replaced.{output}"
             emit("supervise", "restart.replaced", **names)
-            self._publish_restart_status(status, "{new} has replaced {old}".format(**names))
+            self._write_restart_status(status, "{new} has replaced {old}".format(**names))
         return ""
 
-    def _add_replacement(self, old: SupervisedProcess) -> SupervisedProcess:
+    def _add_replacement_worker(self, old: SupervisedProcess) -> SupervisedProcess:
         """Add a worker to the pool of `old`. It gets the lowest free number, because node names must be unique."""
         assert self._worker is not None
         assert old.process.pool is not None
@@ -437,7 +437,7 @@ class Supervisor:
         self._supervised.append(new)
         return new
 
-    async def _wait_until_stable(self, worker: SupervisedProcess, request: RestartRequest) -> str:
+    async def _wait_until_worker_is_stable(self, worker: SupervisedProcess, request: RestartRequest) -> str:
         """Wait until a worker has been ready for the request's delay. Return the reason for a failure, or ""."""
         deadline = time.monotonic() + request.timeout_s
         ready_since: float | None = None
@@ -461,7 +461,7 @@ class Supervisor:
         beats = heartbeats.read_all(str(self._instance.folder / "workers"))
         return {beat.name.partition("@")[0]: beat for beat in beats if beat.alive}
 
-    def _publish_restart_status(self, status: RestartStatus, *messages: str) -> None:
+    def _write_restart_status(self, status: RestartStatus, *messages: str) -> None:
         status.messages += messages
         try:
             self._restart_files.write_status(status)

@@ -41,7 +41,7 @@ def run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
     """
     drive = getattr(getcurrent(), DRIVER, None)
     for around in AROUND:
-        coroutine = _run_in_context(around, coroutine)
+        coroutine = _await_inside_context_manager(around, coroutine)
     try:
         if drive is not None:
             return drive(coroutine)
@@ -55,7 +55,7 @@ def run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
         ) from error
 
 
-async def _run_in_context(
+async def _await_inside_context_manager(
     around: Callable[[], AbstractAsyncContextManager[None]], coroutine: Coroutine[Any, Any, Any]
 ) -> Any:
     async with around():

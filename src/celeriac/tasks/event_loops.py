@@ -48,11 +48,11 @@ def is_main_thread() -> bool:
     return getcurrent().parent is None and threading.current_thread() is threading.main_thread()
 
 
-def _create_main_runner() -> asyncio.Runner:
+def _create_main_thread_runner() -> asyncio.Runner:
     runner, pid = asyncio.Runner(loop_factory=asyncio.new_event_loop), os.getpid()
 
     @atexit.register
-    def close() -> None:
+    def close_runner() -> None:
         if os.getpid() == pid:
             runner.close()
 
@@ -72,7 +72,7 @@ def _run_in_main_thread(coroutine: AnyCoroutine) -> Any:
         task.cancel()
         while not task.done():
             loop.run_forever()
-        _discard_outcome(task)
+        _mark_exception_retrieved(task)
         raise
     return task.result()
 
@@ -82,7 +82,7 @@ def _nested_call_error(coroutine: AnyCoroutine) -> RuntimeError:
     return RuntimeError("An async task cannot be run synchronously inside a coroutine. Await it instead.")
 
 
-def _discard_outcome(task: asyncio.Future[Any]) -> None:
+def _mark_exception_retrieved(task: asyncio.Future[Any]) -> None:
     """Prevent asyncio's "exception was never retrieved" message."""
     if not task.cancelled():
         task.exception()
@@ -114,7 +114,7 @@ class _WaitingCaller:
         self._steps: _BlockingQueue[Callable[[], Any] | None] = _BlockingQueue()
         self._outcomes: _BlockingQueue[tuple[Any, BaseException | None]] = _BlockingQueue()
 
-    def serve(self) -> None:
+    def run_coroutine_steps(self) -> None:
         """Run steps until the coroutine has finished. Called in the caller's thread."""
         while (step := self._steps.get()) is not None:
             try:
@@ -122,12 +122,12 @@ class _WaitingCaller:
             except BaseException as error:
                 self._outcomes.put((None, error))
 
-    def release(self, _: object) -> None:
-        """Let `serve` return. Tasks that the coroutine left running continue in the loop's thread."""
+    def stop_running_steps(self, _: object) -> None:
+        """Let `run_coroutine_steps` return. Tasks that the coroutine left running continue in the loop's thread."""
         self.is_waiting = False
         self._steps.put(None)
 
-    def execute(self, step: Callable[[], Any]) -> Any:
+    def run_step_in_caller_thread(self, step: Callable[[], Any]) -> Any:
         """Run a step in the caller's thread and return its result. Called in the loop's thread."""
         if not self.is_waiting or getcurrent() is self.greenlet:
             return step()
@@ -137,30 +137,30 @@ class _WaitingCaller:
         def step_as_current_task() -> Any:
             previous_hooks = sys.get_asyncgen_hooks()
             sys.set_asyncgen_hooks(*hooks)
-            _enter_task(loop, task)
+            _set_current_asyncio_task(loop, task)
             try:
                 return step()
             finally:
-                _leave_task(loop, task)
+                _clear_current_asyncio_task(loop, task)
                 sys.set_asyncgen_hooks(*previous_hooks)
 
-        _leave_task(loop, task)
+        _clear_current_asyncio_task(loop, task)
         try:
             self._steps.put(step_as_current_task)
             value, error = self._outcomes.get()
         finally:
-            _enter_task(loop, task)
+            _set_current_asyncio_task(loop, task)
         if error is not None:
             raise error
         return value
 
 
-def _enter_task(loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any]) -> None:
+def _set_current_asyncio_task(loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any]) -> None:
     asyncio._set_running_loop(loop)
     asyncio._enter_task(loop, task)
 
 
-def _leave_task(loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any]) -> None:
+def _clear_current_asyncio_task(loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any]) -> None:
     asyncio._leave_task(loop, task)
     asyncio._set_running_loop(None)
 
@@ -177,10 +177,12 @@ class _DelegatedCoroutine(AnyCoroutine):
         self._context = context
 
     def send(self, value: Any) -> Any:
-        return self._caller.execute(partial(self._context.run, self._coroutine.send, value))
+        return self._caller.run_step_in_caller_thread(partial(self._context.run, self._coroutine.send, value))
 
     def throw(self, *error: Any) -> Any:
-        return self._caller.execute(partial(self._context.run, self._coroutine.throw, *error))
+        return self._caller.run_step_in_caller_thread(
+            partial(self._context.run, self._coroutine.throw, *error)
+        )
 
     def close(self) -> None:
         self._coroutine.close()
@@ -244,23 +246,23 @@ class _SharedLoop:
         caller, context = _WaitingCaller(), contextvars.copy_context()
         context.run(_current_caller.set, caller)
 
-        def start() -> None:
+        def start_task() -> None:
             caller.task = self._loop.create_task(coroutine, context=context)
-            caller.task.add_done_callback(caller.release)
+            caller.task.add_done_callback(caller.stop_running_steps)
 
-        def cancel() -> None:
+        def cancel_task() -> None:
             assert caller.task is not None
-            caller.task.add_done_callback(_discard_outcome)
+            caller.task.add_done_callback(_mark_exception_retrieved)
             caller.task.cancel()
 
         interruption: BaseException | None = None
-        self._loop.call_soon_threadsafe(start)
+        self._loop.call_soon_threadsafe(start_task)
         while caller.is_waiting:
             try:
-                caller.serve()
+                caller.run_coroutine_steps()
             except BaseException as error:  # gevent's time limit, or a terminated task
                 interruption = error
-                self._loop.call_soon_threadsafe(cancel)
+                self._loop.call_soon_threadsafe(cancel_task)
         if interruption is not None:
             raise interruption
         assert caller.task is not None
@@ -274,5 +276,5 @@ class _SharedLoop:
                 self._loop.run_forever()
 
 
-_main_runner = ProcessLocal(_create_main_runner)
+_main_runner = ProcessLocal(_create_main_thread_runner)
 _shared_loop = ProcessLocal(_SharedLoop)

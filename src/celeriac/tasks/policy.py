@@ -13,14 +13,14 @@ import msgspec
 from celeriac.compat.celery import bound_tasks, forget_send_options
 from celeriac.errors import AppError, SecurityError
 from celeriac.flow.identity import require_key_argument
-from celeriac.flow.waiting import TELL_TASK, register_tell_task
+from celeriac.flow.waiting import TELL_TASK, register_emit_event_task
 from celeriac.plan import Plan, Policy, TaskResults, policy_for
 from celeriac.runtime import plan_with_app_policies
 from celeriac.security import guard_of
 from celeriac.tasks.backoff import exception_classes
 from celeriac.tasks.batched import is_batched, validate_batch_task
 from celeriac.tasks.running import wrap_task_run
-from celeriac.tasks.sending import add_send_path
+from celeriac.tasks.sending import wrap_apply_async
 from celeriac.units import parse_rate
 
 CELERY_REQUEST = "celery.worker.request:Request"
@@ -96,7 +96,7 @@ def apply_policies(app: Any) -> None:
     """
     if hasattr(app, "celeriac"):
         apply_policy_to_new_tasks(app)
-        register_tell_task(app)
+        register_emit_event_task(app)
     for task in app.tasks.values():
         if task.Request == CELERY_REQUEST:
             task.Request = REQUEST
@@ -117,13 +117,13 @@ def apply_policies(app: Any) -> None:
         if is_batched(policy) and not task.name.startswith("celery."):
             validate_batch_task(task)
         wrap_task_run(task)
-        add_send_path(type(task))
+        wrap_apply_async(type(task))
 
 
 def apply_policy_to_bound_tasks(app: Any) -> None:
     """Give the tasks that were bound before the app had a plan their policy and the send path."""
     for task in bound_tasks(app):
-        add_send_path(type(task))
+        wrap_apply_async(type(task))
         policy = effective_policy(app, task.name, getattr(task, "policy", None))
         if policy != Policy():
             apply_policy(task, policy)
@@ -140,7 +140,7 @@ class _PolicyAnnotation:
     """A Celery annotation, because that is the only hook that sees every task class when it is bound."""
 
     def annotate(self, task: Any) -> None:
-        if add_send_path(task) and task.name:
+        if wrap_apply_async(task) and task.name:
             policy = effective_policy(task.app, task.name, getattr(task, "policy", None))
             if policy != Policy():
                 apply_policy(task, policy)

@@ -4,7 +4,7 @@ The worker's main process has already verified and validated the message (`worke
 
 1. *asks the hooks* whether the task may run;
 2. *decodes* pickled and batched arguments;
-3. *acquires the limits*: dependencies, pauses, permits, breaker, rates and claim (`ExecutionGuard.running`);
+3. *acquires the limits*: dependencies, pauses, permits, breaker, rates and claim (`ExecutionGuard.guard_run`);
 4. *runs* the function, and its coroutine if it returns one;
 5. *releases* the limits, and *retries* the task after a failure or *defers* it after a refusal.
 
@@ -68,7 +68,7 @@ def wrap_task_run(task: Any) -> None:
         return
 
     @wraps(function)
-    def run(*args: Any, **kwargs: Any) -> Any:  # noqa: PLR0912 - inlined, because every task runs this
+    def run_with_policy(*args: Any, **kwargs: Any) -> Any:  # noqa: PLR0912 - inlined, because every task runs this
         policy, request = task.policy or _NO_POLICY, task.request
         runtime: Runtime | None = None if request.called_directly else getattr(task.app, "celeriac", None)
         flow = runtime.gate if runtime is not None else None
@@ -87,7 +87,7 @@ def wrap_task_run(task: Any) -> None:
                 if is_coroutine(returned) and not (request.called_directly and in_event_loop()):
                     returned = run_coroutine(returned)
         except Superseded as superseded:
-            _record_superseded(task, flow, superseded.args[0])
+            _record_superseded_by_newer_call(task, flow, superseded.args[0])
             raise
         except (TaskPredicate, Unmet):
             raise
@@ -107,11 +107,11 @@ def wrap_task_run(task: Any) -> None:
             if token is not None:
                 RUNNING_UNIQUE.reset(token)
         if flow is not None and flow.steering.outcomes_are_tracked:
-            _record_success(task, flow)
+            _record_success_for_dependents(task, flow)
         return returned
 
-    setattr(run, _GUARDED, True)
-    task.run = run
+    setattr(run_with_policy, _GUARDED, True)
+    task.run = run_with_policy
 
 
 def _acquire_limits(
@@ -141,9 +141,9 @@ def _acquire_limits(
     headers = _add_missing_flow_headers(task, flow, args, kwargs)
     expires_at = epoch_seconds(request.expires)
     expires_in = timedelta(seconds=max(expires_at - time.time(), 0)) if expires_at else None
-    if request.is_eager and (held := _limits_of_callers(task.app, flow)) is not None:
+    if request.is_eager and (held := _limits_held_by_calling_tasks(task.app, flow)) is not None:
         return _wait_for_limits_inline(task, flow, policy, headers, held)
-    return flow.task_context(policy, task.name, request.id, expires_in, headers)
+    return flow.guard_task_run(policy, task.name, request.id, expires_in, headers)
 
 
 def _add_missing_flow_headers(task: Any, flow: FlowControl, args: Any, kwargs: Any) -> dict[str, Any]:
@@ -154,13 +154,15 @@ def _add_missing_flow_headers(task: Any, flow: FlowControl, args: Any, kwargs: A
         headers[wire.KEY] = policy_key_value(task, args, kwargs)
     if policy.unique is not None and wire.EQUAL not in headers:
         equality = deduplication_key(task, args, kwargs, headers[wire.KEY])
-        headers[wire.EQUAL] = equality + flow.context.application_headers.suffix(task.name, equality, headers)
-        headers[wire.CLAIM] = flow.rules.claim_name(policy, task.name, headers)
+        headers[wire.EQUAL] = equality + flow.context.application_headers.dedup_key_suffix(
+            task.name, equality, headers
+        )
+        headers[wire.CLAIM] = flow.rules.uniqueness_claim_name(policy, task.name, headers)
     request.headers = headers
     return headers
 
 
-def _limits_of_callers(app: Any, flow: FlowControl) -> list[str] | None:
+def _limits_held_by_calling_tasks(app: Any, flow: FlowControl) -> list[str] | None:
     """Return the limits held by the tasks that are calling the current one inline, or None outside a worker."""
     stacks = [
         (task, task.request_stack.stack)
@@ -190,7 +192,9 @@ def _wait_for_limits_inline(
             try:
                 # Place 0 skips the queue: the tasks that are parked there may be waiting for the caller's slot.
                 inline = {**headers, wire.PLACE: 0}
-                stack.enter_context(flow.task_context(policy, task.name, task.request.id, None, inline, held))
+                stack.enter_context(
+                    flow.guard_task_run(policy, task.name, task.request.id, None, inline, held)
+                )
                 break
             except NotNow as refusal:
                 if refusal.code != "FLOW-005" and not (
@@ -227,7 +231,7 @@ def _defer_running_task(task: Any, refusal: NotNow, args: Any, kwargs: Any) -> N
     reason = headers[wire.BLOCKED] = deferral_reason(refusal)
     if deaths := (request.delivery_info or {}).get("deliveries"):
         headers[wire.DEATHS] = [wire.replay_generation_of(headers), request.retries, deaths]
-    headers[wire.ONCE] = _handoff_key(request, headers)
+    headers[wire.ONCE] = _deferral_dedup_key(request, headers)
     wait_s = refusal.wait.total_seconds()
 
     def requeue(countdown: float) -> None:
@@ -251,7 +255,7 @@ def _defer_running_task(task: Any, refusal: NotNow, args: Any, kwargs: Any) -> N
     raise Deferred(refusal.message, reason) from None
 
 
-def _handoff_key(request: Any, headers: Mapping[str, Any]) -> str:
+def _deferral_dedup_key(request: Any, headers: Mapping[str, Any]) -> str:
     """Return a key that is the same only if this very message is deferred again, after a redelivery.
 
     The task id is not enough, because `replace()`, unique tasks and explicit ids reuse it. The place is not reused.
@@ -266,16 +270,18 @@ def _handoff_key(request: Any, headers: Mapping[str, Any]) -> str:
     return wire.HELD_ONCE + digest(repr([request.id, request.retries, queue, *counters]))
 
 
-def _record_success(task: Any, flow: FlowControl) -> None:
+def _record_success_for_dependents(task: Any, flow: FlowControl) -> None:
     """Record the success of a task that stores no result, in case another task depends on it."""
     request = task.request
-    if not request.is_eager and (request.ignore_result or task.ignore_result or not flow.context.has_results):
+    if not request.is_eager and (
+        request.ignore_result or task.ignore_result or not flow.context.has_result_backend
+    ):
         flow.outcomes.record_outcomes_now(
             [request.id, *((request.headers or {}).get(wire.CALLS) or ())], states.SUCCESS
         )
 
 
-def _record_superseded(task: Any, flow: FlowControl | None, newer_id: str) -> None:
+def _record_superseded_by_newer_call(task: Any, flow: FlowControl | None, newer_id: str) -> None:
     """End a retried or redelivered call that must not overwrite the work of a newer one."""
     request = task.request
     if flow is None or newer_id == request.id:

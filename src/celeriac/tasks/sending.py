@@ -31,7 +31,7 @@ from celeriac.flow.identity import (
     policy_key_value,
 )
 from celeriac.flow.messages import CALL_HEADERS
-from celeriac.flow.waiting import dependency_headers, remove_copied_waits
+from celeriac.flow.waiting import dependency_headers, remove_inherited_after_option
 from celeriac.plan import Policy
 from celeriac.publish.outage import KEEPER
 from celeriac.publish.publisher import Merged
@@ -59,16 +59,16 @@ class _OutgoingCall:
     headers: dict[str, Any]
 
     @property
-    def is_continuation(self) -> bool:
+    def is_retry_or_deferral(self) -> bool:
         """Whether this is a retry or a deferral. Celery builds the options of both from the running request."""
         return self.task_id is not None and "retries" in self.options
 
     @property
-    def has_successors(self) -> bool:
+    def has_follow_up_tasks(self) -> bool:
         return self.has_links or bool(self.options.get("chord") or self.options.get("chain"))
 
 
-def is_plain_call(policy: Policy | None, options: Mapping[str, Any]) -> bool:
+def can_skip_send_policy(policy: Policy | None, options: Mapping[str, Any]) -> bool:
     """Return whether a call can skip `send_call`."""
     return _NOT_PLAIN.isdisjoint(options) and (
         policy is None or not (policy.pickle or has_flow_control(policy))
@@ -106,7 +106,7 @@ def send_call(
         return result
 
 
-def add_send_path(task_class: Any) -> bool:
+def wrap_apply_async(task_class: Any) -> bool:
     """Give a task class that does not derive from `celeriac.Task` the same send path. Return whether it is one."""
     if getattr(task_class, "has_send_path", False) is True:
         return False
@@ -116,7 +116,7 @@ def add_send_path(task_class: Any) -> bool:
 
     @wraps(apply_async)
     def wrapper(self: Any, args: Any = None, kwargs: Any = None, *positional: Any, **options: Any) -> Any:
-        if is_plain_call(getattr(self, "policy", None), options):
+        if can_skip_send_policy(getattr(self, "policy", None), options):
             return apply_async(self, args, kwargs, *positional, **options)
 
         def send(args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
@@ -137,7 +137,7 @@ def add_send_path(task_class: Any) -> bool:
 
 def _apply_policy(call: _OutgoingCall) -> None:
     headers, options = call.headers, call.options
-    if not call.is_continuation:
+    if not call.is_retry_or_deferral:
         parent = call.task.app.current_worker_task
         for name in CALL_HEADERS:
             headers.pop(name, None)
@@ -170,7 +170,7 @@ def _add_flow_headers(call: _OutgoingCall) -> None:
     key, after = options.pop("key", None), options.pop("after", None)
     if after is not None:
         waits = dependency_headers(after)
-        remove_copied_waits(options, waits)
+        remove_inherited_after_option(options, waits)
         headers.update(waits if waits[wire.AFTER] else {})
     if key is not None:
         headers[wire.KEY] = canonical_key(task, key)
@@ -178,14 +178,14 @@ def _add_flow_headers(call: _OutgoingCall) -> None:
         headers[wire.KEY] = policy_key_value(task, call.args, call.kwargs) if policy.key is not None else ""
     if policy.batch is not None and wire.CALLS not in headers:
         single_call_argument(task, call.args, call.kwargs)
-        if call.has_successors:
+        if call.has_follow_up_tasks:
             headers[wire.ALONE] = True
     if not is_unique_or_debounced(policy) or wire.EQUAL in headers or task.app.conf.task_always_eager:
         return
     if task.app.current_worker_task is None and not options.get("parent_id") and RUNNING_UNIQUE.get():
         options["parent_id"] = RUNNING_UNIQUE.get()
     # Something waits for such a call by its own id, or it may never be sent.
-    is_exclusive = call.task_id is not None or call.has_successors or bool(options.get("group_id"))
+    is_exclusive = call.task_id is not None or call.has_follow_up_tasks or bool(options.get("group_id"))
     is_exclusive = is_exclusive or wire.AFTER in headers or KEEPER.get() is not None
     if policy.debounce is not None:
         if is_exclusive or options.get("eta") or options.get("countdown"):

@@ -10,7 +10,7 @@ from celeriac.compat.canvas import make_signature
 from celeriac.plan import Policy
 from celeriac.tasks.policy import REQUEST, STRATEGY, apply_policy, effective_policy
 from celeriac.tasks.running import wrap_task_run
-from celeriac.tasks.sending import is_plain_call, send_call
+from celeriac.tasks.sending import can_skip_send_policy, send_call
 
 #: what somebody has put in their places is called, by whoever watches a process from outside
 _SIGNATURE, _RESULT = celery.Task.signature, celery.Task.AsyncResult
@@ -61,7 +61,7 @@ class Task(celery.Task):
         Returns:
             The task's result. For a merged call of a unique or debounced task, the result of the task that runs.
         """
-        if is_plain_call(self.policy, options):
+        if can_skip_send_policy(self.policy, options):
             return self._send(args, kwargs, task_id, producer, link, link_error, shadow, options)
 
         def send(args: Any, kwargs: Any, options: dict[str, Any]) -> Any:

@@ -95,7 +95,7 @@ def bench(
             inline.clear_inline_broker()
         plan = stack.enter_context(redirect_app(app, folder, inline.INLINE_URL if is_inline else None))
         journal = Journal(folder / "journal")
-        stack.callback(journal.watch())
+        stack.callback(journal.start_recording())
         within = 0.0 if is_inline else _TIMEOUT_S
         drain: Callable[[], None] = _do_nothing
         if is_inline:
@@ -109,8 +109,8 @@ def bench(
             app=app,
             plan=plan,
             folder=folder,
-            sent=Expect("sent", journal.sent, within),
-            retried=Expect("retried", journal.retried, within),
+            sent=Expect("sent", journal.sent_tasks, within),
+            retried=Expect("retried", journal.retried_tasks, within),
             letters=letters,
             drain=drain,
         )

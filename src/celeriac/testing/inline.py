@@ -79,7 +79,7 @@ class InlineWorker:
         self._flow = get_flow_control(app)
         extend_request_classes(app)
 
-    def run_all(self) -> None:
+    def run_queued_tasks(self) -> None:
         """Run until nothing waits; returns at once where it is running already."""
         if not self._lock.acquire(blocking=False):
             return
@@ -97,7 +97,7 @@ class InlineWorker:
         """Run what was just sent."""
         self._waiting.append(routing_key)
         try:
-            self.run_all()
+            self.run_queued_tasks()
         except Exception as error:
             # Celery's signals swallow what is raised; the test hears of it at its end.
             self.trouble = self.trouble or error
@@ -105,15 +105,15 @@ class InlineWorker:
 
     def _next_message(self) -> Any:
         while self._waiting:
-            message = self._take_message(self._waiting.popleft())
+            message = self._fetch_message(self._waiting.popleft())
             if message is not None:
                 return message
         # What comes back without being sent: replays, what a task gave back, and batches, which nobody awaits here.
-        self._flow.flush()
-        taken = (self._take_message(queue) for queue in list(self._app.amqp.queues))
+        self._flow.flush_batch_calls()
+        taken = (self._fetch_message(queue) for queue in list(self._app.amqp.queues))
         return next((message for message in taken if message is not None), None)
 
-    def _take_message(self, queue: str) -> Any:
+    def _fetch_message(self, queue: str) -> Any:
         return Queue(queue, channel=self._channel).get(accept=self._app.conf.accept_content)
 
     def _execute_message(self, message: Any) -> None:
@@ -157,7 +157,7 @@ def running_inline(app: Celery) -> Iterator[Callable[[], None]]:
     worker = InlineWorker(app)
     signals.after_task_publish.connect(worker.on_sent, weak=False, dispatch_uid=_UID)
     try:
-        yield worker.run_all
+        yield worker.run_queued_tasks
     finally:
         signals.after_task_publish.disconnect(dispatch_uid=_UID)
         worker.close()

@@ -61,15 +61,15 @@ class Journal:
         self.path = path
         self._prepared = threading.local()
 
-    def sent(self) -> list[SentTask]:
+    def sent_tasks(self) -> list[SentTask]:
         """Return the sent tasks in order."""
         return [SentTask(**entry) for kind, entry in self._read_entries() if kind == "sent"]
 
-    def retried(self) -> list[RetriedTask]:
+    def retried_tasks(self) -> list[RetriedTask]:
         """Return the retries in order."""
         return [RetriedTask(**entry) for kind, entry in self._read_entries() if kind == "retried"]
 
-    def watch(self) -> Callable[[], None]:
+    def start_recording(self) -> Callable[[], None]:
         """Start recording this process and its children. Return a function that stops the recording."""
         watched = (
             (signals.before_task_publish, self._on_prepared),
@@ -79,11 +79,11 @@ class Journal:
         for signal, handler in watched:
             signal.connect(handler, weak=False, dispatch_uid=f"{_UID}.{id(self)}")
 
-        def end() -> None:
+        def stop_recording() -> None:
             for signal, _ in watched:
                 signal.disconnect(dispatch_uid=f"{_UID}.{id(self)}")
 
-        return end
+        return stop_recording
 
     def _on_prepared(self, properties: Any = None, **_: Any) -> None:
         self._prepared.priority = (properties or {}).get("priority")

@@ -131,7 +131,7 @@ def _main(options: WorkerOptions) -> None:
     app: Celery = load_app(relocate_plan(plan, folder), options.app_path)
     with ExitStack() as stack:
         here = stack.enter_context(redirect_app(app, folder))
-        stack.callback(Journal(folder / "journal").watch())
+        stack.callback(Journal(folder / "journal").start_recording())
 
         def notify_ready(**_: object) -> None:
             (folder / "worker.ready").touch()

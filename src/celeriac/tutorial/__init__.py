@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from celeriac.tutorial.processes import exit_on_signals
 from celeriac.tutorial.projects import existing_project, sample_project
-from celeriac.tutorial.roles import ROLES, TaskCall, TaskRoles, read_roles
+from celeriac.tutorial.roles import ROLES, TaskCall, TutorialTasks, read_tutorial_tasks
 from celeriac.tutorial.screen import EnterPrompt, NoPrompt, Prompt, Screen
 from celeriac.tutorial.session import Session
 from celeriac.tutorial.tour import STEPS, run_steps, select_steps
@@ -23,10 +23,10 @@ __all__ = [
     "Screen",
     "Session",
     "TaskCall",
-    "TaskRoles",
+    "TutorialTasks",
     "existing_project",
     "exit_on_signals",
-    "read_roles",
+    "read_tutorial_tasks",
     "run_steps",
     "sample_project",
     "select_steps",

@@ -33,7 +33,7 @@ class TutorialCounts:
         self._app = app
         self._history = History(plan)
 
-    def queues(self, names: tuple[str, ...]) -> list[QueueCount]:
+    def count_queues(self, names: tuple[str, ...]) -> list[QueueCount]:
         """Count the messages of these queues.
 
         Raises: BrokerError, or the transport's error, if the broker does not answer.
@@ -41,7 +41,7 @@ class TutorialCounts:
         found = self._read_queue_counts()
         return [found.get(name, QueueCount(name, 0, 0, 0)) for name in names]
 
-    def run(self, task_id: str) -> RunRecord | None:
+    def find_recorded_run(self, task_id: str) -> RunRecord | None:
         """Return what is on record of a run; None if nothing is, or none are kept."""
         return self._history.get(task_id)
 
@@ -50,10 +50,10 @@ class TutorialCounts:
         # Asked anew each time: an AsyncResult keeps what it saw first.
         if self._app.AsyncResult(task_id).state == "SUCCESS":
             return True
-        seen = self.run(task_id)
+        seen = self.find_recorded_run(task_id)
         return seen is not None and seen.outcome.state == "succeeded"
 
-    def failure(self, task_id: str) -> str | None:
+    def final_error(self, task_id: str) -> str | None:
         """Return the error a task has failed with for good; None if it has not failed."""
         result = self._app.AsyncResult(task_id)
         return format_error(result.result) if result.state in ("FAILURE", "REVOKED") else None

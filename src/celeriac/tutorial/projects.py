@@ -19,7 +19,7 @@ from celery import Celery
 
 from celeriac.app import create_app
 from celeriac.errors import TutorialError
-from celeriac.tutorial.roles import SERVICE, TaskCall, TaskRoles
+from celeriac.tutorial.roles import SERVICE, TaskCall, TutorialTasks
 from celeriac.tutorial.screen import Screen
 from celeriac.tutorial.session import Session
 
@@ -91,7 +91,7 @@ def sample_project(screen: Screen, folder: Path | None = None) -> Iterator[Sessi
     Raises:
         TutorialError: If `folder` is not empty (TUTOR-003) or cannot be created (TUTOR-004).
     """
-    place = _make_folder(folder)
+    place = _create_project_folder(folder)
     for name in [item for item in os.environ if item.startswith(_NOT_OURS)]:
         del os.environ[name]
     try:
@@ -124,7 +124,7 @@ def _remove_folder(folder: Path) -> None:
         time.sleep(0.02)
 
 
-def _make_folder(folder: Path | None) -> Path:
+def _create_project_folder(folder: Path | None) -> Path:
     if folder is None:
         return Path(tempfile.mkdtemp(prefix="celeriac-tutorial-")).resolve()
     try:
@@ -144,8 +144,8 @@ def _make_folder(folder: Path | None) -> Path:
     return folder.resolve()
 
 
-def _sample_task_roles(count_primes: Any, service: FlakyService) -> TaskRoles:
-    return TaskRoles(
+def _sample_task_roles(count_primes: Any, service: FlakyService) -> TutorialTasks:
+    return TutorialTasks(
         light=TaskCall("workshop.write_down", ("the first task",)),
         heavy=TaskCall("workshop.count_primes", (_calibrate_prime_limit(count_primes, _HEAVY_S),)),
         chains=24,
@@ -170,7 +170,7 @@ def _calibrate_prime_limit(count_primes: Any, seconds: float) -> int:
 
 @contextmanager
 def existing_project(
-    app: Celery, roles: TaskRoles, screen: Screen, environ: Mapping[str, str]
+    app: Celery, roles: TutorialTasks, screen: Screen, environ: Mapping[str, str]
 ) -> Iterator[Session]:
     """Yield a session for the user's project. On exit, stop the session's processes and discard the session's dead
     letters.
@@ -198,7 +198,7 @@ def existing_project(
         _remove_folder(logs)
 
 
-def _add_service_url(roles: TaskRoles, service: FlakyService) -> TaskRoles:
+def _add_service_url(roles: TutorialTasks, service: FlakyService) -> TutorialTasks:
     """Return the roles with the service's URL among the arguments of the flaky task."""
     if roles.flaky is None or SERVICE not in roles.flaky.args:
         return roles

@@ -55,7 +55,7 @@ class TaskCall:
 
 
 @dataclass(frozen=True)
-class TaskRoles:
+class TutorialTasks:
     """The tasks that the tutorial uses. A step whose task is None is skipped. See also `ROLES`.
 
     Attributes:
@@ -77,7 +77,7 @@ class TaskRoles:
     expires_s: float | None = None
 
 
-def read_roles(values: Mapping[str, Any], app: Celery, *, at: str) -> TaskRoles:
+def read_tutorial_tasks(values: Mapping[str, Any], app: Celery, *, at: str) -> TutorialTasks:
     """Validate a project's role settings.
 
     Args:
@@ -98,7 +98,7 @@ def read_roles(values: Mapping[str, Any], app: Celery, *, at: str) -> TaskRoles:
     if not isinstance(chains, int) or not 1 <= chains <= CHAINS_MAX:
         raise _invalid_role_error(f'"chains" is {chains!r}', at, [f"1 to {CHAINS_MAX}"])
 
-    def call(part: str, default: str | None) -> TaskCall | None:
+    def read_task_call(part: str, default: str | None) -> TaskCall | None:
         name, args = values.get(part), values.get(f"{part}_args")
         if name is None and (default is None or args is None):
             return None
@@ -111,13 +111,13 @@ def read_roles(values: Mapping[str, Any], app: Celery, *, at: str) -> TaskRoles:
     light_args, heavy_args = values.get("light_args", ()), values.get("heavy_args", ())
     _require_valid_arguments(app, light, light_args, "light", at)
     _require_valid_arguments(app, heavy, heavy_args, "heavy", at)
-    return TaskRoles(
+    return TutorialTasks(
         light=TaskCall(light, tuple(light_args)),
         heavy=TaskCall(heavy, tuple(heavy_args)),
         chains=chains,
-        long=call("long", heavy),
-        flaky=call("flaky", None),
-        failing=call("failing", heavy),
+        long=read_task_call("long", heavy),
+        flaky=read_task_call("flaky", None),
+        failing=read_task_call("failing", heavy),
         mended=tuple(values["mended"]) if "mended" in values else None,
         schedule=values.get("schedule"),
         expires_s=900.0,

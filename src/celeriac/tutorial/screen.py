@@ -48,7 +48,7 @@ class Screen:
         """Print the title."""
         self._console.print(Text(title, style="bold"))
 
-    def step(self, number: int, count: int, title: str) -> None:
+    def print_step_heading(self, number: int, count: int, title: str) -> None:
         """Begin a step."""
         self._console.print()
         self._console.rule(
@@ -78,7 +78,7 @@ class Screen:
         self._print_indented(Text(f"$ {command}", style="bold cyan"))
         self._print_indented(Text(shows), 4)
 
-    def code(self, lines: str) -> None:
+    def print_code(self, lines: str) -> None:
         """Show lines of a program or of a plan."""
         self._print_indented(Text(lines.strip("\n"), style="cyan"), 4)
 
@@ -90,7 +90,7 @@ class Screen:
         """Print a check that passed."""
         self._print_check_result(self._unicode_or_ascii("✓", "ok"), "bold green", claim)
 
-    def failed(self, claim: str) -> None:
+    def print_failed(self, claim: str) -> None:
         """Print a check that failed."""
         self._print_check_result(self._unicode_or_ascii("✗", "NO"), "bold red", claim)
 
@@ -103,11 +103,11 @@ class Screen:
         self._console.print()
         self._console.print(Text.assemble(("All checks passed.", "bold green"), f" {text}"))
 
-    def ask(self, prompt: str) -> str:
+    def read_input(self, prompt: str) -> str:
         """Read a line of input."""
         return self._console.input(Text(f"  {prompt}", style="dim"))
 
-    def queues(self, counts: Sequence[QueueCount]) -> None:
+    def print_queues(self, counts: Sequence[QueueCount]) -> None:
         """Draw the queues as they are."""
         self._console.print(self._render_queues(counts, max((count.ready for count in counts), default=0)))
 
@@ -169,7 +169,7 @@ class LiveQueueDisplay:
         self._said: list[str] = []
         self._said_at = -_LINE_EVERY_S
 
-    def show(self, counts: Sequence[QueueCount]) -> None:
+    def redraw(self, counts: Sequence[QueueCount]) -> None:
         """Draw the queues as they are now."""
         self._most = max(self._most, *(count.ready for count in counts))
         if self._live is not None:
@@ -222,7 +222,7 @@ class EnterPrompt:
     def wait(self, what_comes: str) -> None:
         """Wait for Enter. q, Ctrl-C and Ctrl-D quit."""
         try:
-            answer = self._screen.ask(f"Enter to {what_comes}, q to leave: ")
+            answer = self._screen.read_input(f"Enter to {what_comes}, q to leave: ")
         except EOFError:
             raise KeyboardInterrupt from None
         if answer.strip().lower() in ("q", "quit"):

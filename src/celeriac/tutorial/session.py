@@ -20,7 +20,7 @@ from celeriac.plan import Plan, topology
 from celeriac.runtime import runtime_of
 from celeriac.tutorial.counts import QueueCount, TutorialCounts
 from celeriac.tutorial.processes import Processes, exit_if_signalled
-from celeriac.tutorial.roles import TaskCall, TaskRoles
+from celeriac.tutorial.roles import TaskCall, TutorialTasks
 from celeriac.tutorial.screen import NoPrompt, Prompt, Screen
 
 Value = TypeVar("Value")
@@ -34,7 +34,7 @@ class Session:
     """One run of the tutorial. On exit, the context manager stops every process that it started."""
 
     def __init__(
-        self, app: Celery, roles: TaskRoles, screen: Screen, *, environ: Mapping[str, str], logs: Path
+        self, app: Celery, roles: TutorialTasks, screen: Screen, *, environ: Mapping[str, str], logs: Path
     ) -> None:
         """Create a session whose processes use `environ` and write their output to the directory `logs`.
 
@@ -64,21 +64,21 @@ class Session:
         finally:
             self.counts.close()
 
-    def worker(self, pool: str, replica: int = 1) -> str:
+    def ensure_worker(self, pool: str, replica: int = 1) -> str:
         """Start a worker if it is not running. Return its name, such as "heavy-1"."""
         argv = next(process.argv for process in topology(self.plan) if process.pool == pool)
         at = argv.index("--replica") + 1
         return self._start_process(f"{pool}-{replica}", (*argv[:at], str(replica), *argv[at + 1 :]))
 
-    def recorder(self) -> str:
+    def ensure_recorder(self) -> str:
         """Start the recorder if it is not running."""
         return self._start_service("recorder", ("celeriac", "recorder"))
 
-    def beat(self) -> str:
+    def ensure_beat(self) -> str:
         """Start beat if it is not running."""
         return self._start_service("beat", ("celeriac", "beat"))
 
-    def send(self, call: TaskCall) -> str:
+    def send_task(self, call: TaskCall) -> str:
         """Send one task; return its id."""
         return self._record_sent_task(call.signature(self.app).apply_async(**self._send_options))
 
@@ -93,11 +93,11 @@ class Session:
 
     def count_queues(self) -> list[QueueCount]:
         """Count the messages in the tutorial's queues."""
-        return self.counts.queues(self.queues)
+        return self.counts.count_queues(self.queues)
 
-    def count(self, queue: str) -> QueueCount:
+    def count_queue(self, queue: str) -> QueueCount:
         """Count the messages of one queue."""
-        return self.counts.queues((queue,))[0]
+        return self.counts.count_queues((queue,))[0]
 
     @cached_property
     def letters(self) -> DeadLetterService:
@@ -132,7 +132,7 @@ class Session:
                 )
             time.sleep(_LOOK_EVERY_S)
 
-    def all_succeeded(self, *task_ids: str) -> bool:
+    def have_all_succeeded(self, *task_ids: str) -> bool:
         """Return whether all of these tasks have succeeded.
 
         Raises:
@@ -140,7 +140,7 @@ class Session:
         """
         for task_id in task_ids:
             if not self.counts.has_succeeded(task_id):
-                failure = self.counts.failure(task_id)
+                failure = self.counts.final_error(task_id)
                 if failure is None:
                     return False
                 raise self._tutorial_error(
@@ -157,7 +157,7 @@ class Session:
         if held:
             self.screen.print_passed(claim)
             return
-        self.screen.failed(claim)
+        self.screen.print_failed(claim)
         raise self._tutorial_error(
             "TUTOR-010", f"a check failed: {claim}; {found or self._describe_queues()}", self._recent_output()
         )

@@ -29,11 +29,11 @@ class Step:
 
 
 STEPS: tuple[Step, ...] = (
-    Step("baseline", "Empty queues", queues.baseline_step, queues.no_setup),
+    Step("baseline", "Empty queues", queues.empty_queues_step, queues.no_setup),
     Step("first", "Send a task with no worker running", queues.first_task_step, queues.no_setup),
-    Step("workers", "Start the workers", queues.workers_step, queues.no_setup),
+    Step("workers", "Start the workers", queues.start_workers_step, queues.no_setup),
     Step("chain", "Run a chain", queues.chain_step),
-    Step("bulk", "Run many chains", queues.bulk_step),
+    Step("bulk", "Run many chains", queues.bulk_send_step),
     Step("retry", "Retry a failing task", failures.retry_step, needs=failures.retry_skip_reason),
     Step(
         "letter",
@@ -81,7 +81,7 @@ def run_steps(session: Session, steps: Sequence[Step]) -> None:
     queues.require_idle_broker(session)
     before: Step | None = None
     for number, step in enumerate(steps, start=1):
-        session.screen.step(number, len(steps), step.title)
+        session.screen.print_step_heading(number, len(steps), step.title)
         lacks = step.needs(session)
         if lacks is not None:
             session.screen.print_text(f"Skipped: {lacks}")

@@ -227,7 +227,7 @@ class Consumer(CeleryConsumer):
     def _dead_letter(self, message: Any, reason: str, error: Exception) -> None:
         """Write a dead letter and then ack the message. Requeue it if the dead letter cannot be written."""
         try:
-            runtime_of(self.app).sink.capture(
+            runtime_of(self.app).sink.publish_dead_letter(
                 message,
                 reason=reason,
                 queue=source_queue(message),

@@ -194,7 +194,7 @@ class Request(compat.Request):
         if (
             wire.EQUAL in headers
             and has_expired(headers)
-            and get_flow_control(self.app).unique.is_outdated(headers)
+            and get_flow_control(self.app).unique.has_newer_message(headers)
         ):
             return False
         return super().maybe_expire()
@@ -202,7 +202,7 @@ class Request(compat.Request):
     def _release_waiting_tasks(self, ending: Literal["failed", "revoked", "expired"]) -> None:
         flow = runtime_of(self.app).gate
         if flow is not None:
-            flow.release_after_task_end(self.message.headers, ending, _successor_ids(self.context))
+            flow.release_tasks_waiting_for(self.message.headers, ending, _successor_ids(self.context))
 
     def _ack_and_clean_up(self) -> None:
         DEATHS.forget(self.id)
@@ -366,7 +366,7 @@ class Request(compat.Request):
         assert death is not None
         try:
             if self._becomes_dead_letter(death):
-                runtime_of(self.app).sink.capture(
+                runtime_of(self.app).sink.publish_dead_letter(
                     self.message,
                     reason=death.reason,
                     queue=source_queue(self.message),

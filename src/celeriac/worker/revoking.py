@@ -87,7 +87,7 @@ def revoke_queued_tasks(
 def _revoke_blocked(app: Any, ids: Sequence[str]) -> None:
     """Revoke those of the tasks that are in the coordination store."""
     flow = runtime_of(app).gate if hasattr(app, "celeriac") else None
-    if flow is None or not flow.has_store():
+    if flow is None or not flow.store_exists():
         return
 
     def revoke(messages: Sequence[StoredMessage]) -> list[str]:

@@ -36,7 +36,7 @@ class Bug:
 
 
 def _confirm_before_publishing(hand_off: Any, dispatcher: Any, batch: Any) -> Any:
-    following = dispatcher._context.permits.confirm([(handoff, timedelta()) for handoff, _ in batch])
+    following = dispatcher._context.permits.confirm_handoffs([(handoff, timedelta()) for handoff, _ in batch])
     return following + hand_off(dispatcher, batch)
 
 
@@ -50,7 +50,7 @@ def _allow_one_more(limits_of: Any, *args: Any) -> Any:
 
 BUGS = {
     "delete-before-copy": Bug(
-        "celeriac.flow.dispatcher:Dispatcher._hand_off",
+        "celeriac.flow.dispatcher:Dispatcher._publish_handoff_batch",
         _confirm_before_publishing,
         "unfinished",
         tuple(f"concurrency+limit/crash after/{hand_off}" for hand_off in range(18, 45)),
@@ -59,10 +59,13 @@ BUGS = {
         "celeriac.transports.sqlite.messages:send", _deduplicate_by_task_id, "unfinished", ("0-29",)
     ),
     "capacity-off-by-one": Bug(
-        "celeriac.flow.rules:LimitRules.concurrency", _allow_one_more, "concurrency", ("1-29",)
+        "celeriac.flow.rules:LimitRules.concurrency_limits_for", _allow_one_more, "concurrency", ("1-29",)
     ),
     "tenants-merged": Bug(
-        "celeriac.flow.identity:ApplicationHeaders.suffix", lambda *_: "", "unfinished", ("119", "43", "5")
+        "celeriac.flow.identity:ApplicationHeaders.dedup_key_suffix",
+        lambda *_: "",
+        "unfinished",
+        ("119", "43", "5"),
     ),
     "blocked-not-counted": Bug("celeriac.flow.pending:BlockedTasks.count", lambda *_: [], "count", ("1-29",)),
 }

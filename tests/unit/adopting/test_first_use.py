@@ -21,6 +21,6 @@ def test_task_option_without_a_plan_key_points_to_its_celery_setting(tmp_path):
 
 def test_tutorial_omits_a_count_that_the_broker_does_not_report():
     output = io.StringIO()
-    Screen(Console(file=output, width=80)).queues([QueueCount("light", 3, None, 2)])
+    Screen(Console(file=output, width=80)).print_queues([QueueCount("light", 3, None, 2)])
     heading, row = [line.split() for line in output.getvalue().splitlines() if line.strip()]
     assert (heading, row[-2:]) == (["queue", "waiting", "workers"], ["3", "2"])

@@ -159,7 +159,7 @@ def test_others_follow_the_choice_while_its_holder_lives(tmp_path, redis_server,
     assert brokers.select_broker(plan_of(tmp_path, FILE, redis_server.url)).broker == redis_server.url
     brokers._made.clear()
     holder.communicate("")
-    assert choice.active_selection(folder) is None
+    assert choice.active_broker_selection(folder) is None
     assert brokers.select_broker(plan_of(tmp_path, FILE, redis_server.url)).broker == FILE
 
 
@@ -172,7 +172,7 @@ def test_processes_that_start_together_hold_one_choice(tmp_path, redis_server, n
 
 def test_broker_change_since_the_last_run_is_logged(tmp_path, redis_server, caplog):
     folder = tmp_path / ".celeriac"
-    choice.hold_selection(folder, lambda: choice.new_selection(FILE, "it was so"))
+    choice.lock_broker_selection(folder, lambda: choice.new_broker_selection(FILE, "it was so"))
     os.close(choice._held.pop(folder))
     brokers.select_broker(plan_of(tmp_path, redis_server.url, FILE), hold=True)
     (record,) = [it for it in caplog.records if it.event == "broker.changed"]
@@ -194,7 +194,7 @@ def test_publisher_warns_when_workers_use_another_broker(tmp_path, redis_server,
 
 def test_selection_file_contains_no_password(tmp_path, nobody, redis_server):
     url = redis_server.url.replace("//", "//:secret@")
-    choice.hold_selection(tmp_path, lambda: choice.new_selection(url, "because"))
+    choice.lock_broker_selection(tmp_path, lambda: choice.new_broker_selection(url, "because"))
     assert b"secret" not in (tmp_path / choice.FILE).read_bytes()
 
 

@@ -64,7 +64,7 @@ def test_misspelled_command_gets_a_suggestion(capsys):
     ],
 )
 def test_exit_code_depends_on_the_error_class(error, code):
-    assert main.exit_code(error) == code
+    assert main.exit_code_for_error(error) == code
 
 
 def test_no_plan_and_no_app_is_an_error_that_says_what_to_do(tmp_path, monkeypatch, capsys):
@@ -111,8 +111,8 @@ def test_env_option_applies_the_environment_overrides(tmp_path, monkeypatch, cap
 def test_an_error_that_stays_until_a_package_is_installed_has_an_exit_code_of_its_own():
     documented = (Path(__file__).parents[3] / "docs" / "reference" / "errors.md").read_text()
     assert [code for code in LASTING if f"**{code}**" not in documented] == []
-    assert main.exit_code(RecordsError("RECORD-005", "there is no driver")) == CANNOT_START
-    assert main.exit_code(RecordsError("RECORD-007", "the disk is full")) == 1
+    assert main.exit_code_for_error(RecordsError("RECORD-005", "there is no driver")) == CANNOT_START
+    assert main.exit_code_for_error(RecordsError("RECORD-007", "the disk is full")) == 1
 
 
 def test_a_file_that_cannot_be_used_is_named_without_a_traceback(tmp_path, monkeypatch, capsys):

@@ -222,7 +222,7 @@ def test_a_schedule_is_skipped_paused_until_a_time_and_run_now(console):
     asked = console(schedules={"daily": Schedule(task="shop.import_row", every=period, args=({},))})
 
     def daily():
-        asked.app.state.site.context.invalidate()
+        asked.app.state.site.context.invalidate_cache()
         return asked.get("/schedules", headers=JSON).json()["schedules"][0]
 
     first = daily()["next_slot"]
@@ -249,7 +249,7 @@ def test_a_queue_is_emptied_and_the_letters_never_are(console):
     assert asked.post("/queues/celeriac.dead/purge", json={}).json()["error"]["code"] == "BROKER-014"
     assert asked.post("/queues/none/purge", json={}).status_code == 404
     assert operated(asked, "/queues/low/purge", {})["done"] == 3
-    asked.app.state.site.context.invalidate()
+    asked.app.state.site.context.invalidate_cache()
     queues = asked.get("/queues", headers=JSON).json()["queues"]
     assert {it["name"]: it["ready"] for it in queues}["low"] == 0
 

@@ -72,10 +72,10 @@ def test_a_slow_read_is_shared_and_does_not_outlive_an_action(tmp_path):
         ConsoleContext(plan_in(tmp_path), lambda: pytest.fail("no app is needed")),
         threading.Event(),
     )
-    assert context.fetch("key", lambda: released.wait(60) and "old", timeout_s=0).error
-    assert context.fetch("key", lambda: "duplicate", timeout_s=0.1).value is None
-    context.invalidate()
-    assert context.fetch("key", lambda: "new", timeout_s=60).value == "new"
+    assert context.cached_read("key", lambda: released.wait(60) and "old", timeout_s=0).error
+    assert context.cached_read("key", lambda: "duplicate", timeout_s=0.1).value is None
+    context.invalidate_cache()
+    assert context.cached_read("key", lambda: "new", timeout_s=60).value == "new"
     released.set()
 
 

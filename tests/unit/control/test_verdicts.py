@@ -8,14 +8,19 @@ import sys
 import pytest
 
 from celeriac.control.broker import called, is_alive, is_internal, queue_consumer_count
-from celeriac.control.results import Outcome
-from celeriac.control.verdict import describe_blocked, describe_dead, describe_outcome, describe_queued
+from celeriac.control.results import BackendResult
+from celeriac.control.verdict import (
+    describe_blocked_task,
+    describe_dead_task,
+    describe_finished_task,
+    describe_queued_task,
+)
 from celeriac.pending import PendingTask
 from celeriac.plan import Plan
 from celeriac.records import Letter
 from celeriac.transports.admin import ConsumerState
 
-NO_RESULT = Outcome(state="PENDING", result=None, done=None)
+NO_RESULT = BackendResult(state="PENDING", result=None, done=None)
 
 
 def consumer(pid: int = 0, host: str | None = None, queues=("default",)) -> ConsumerState:
@@ -62,13 +67,13 @@ def dead_pid() -> int:
         (pending("ready", position=1), NO_RESULT, True, "waiting", "behind 1 other."),
         (pending("ready", position=7), NO_RESULT, False, "waiting", "behind 7 others. No worker consumes"),
         (pending("scheduled", due_at=1e9), NO_RESULT, True, "delayed", "is waiting until 2001-09-"),
-        (pending("scheduled", due_at=1e9), Outcome(state="RETRY"), True, "retrying", "to be retried"),
+        (pending("scheduled", due_at=1e9), BackendResult(state="RETRY"), True, "retrying", "to be retried"),
         (pending("reserved", worker="box:1"), NO_RESULT, True, "fetched", "is reserved by box:1"),
         (pending("running", worker="box:1"), NO_RESULT, True, "running", "is running on box:1."),
     ],
 )
 def test_queued_task_is_described(task, outcome, has_consumer, verdict, words):
-    said, sentence, next_step = describe_queued(task, outcome, has_consumer=has_consumer)
+    said, sentence, next_step = describe_queued_task(task, outcome, has_consumer=has_consumer)
     assert said == verdict
     assert words in sentence
     assert (next_step is None) == has_consumer
@@ -102,7 +107,7 @@ def test_queued_task_is_described(task, outcome, has_consumer, verdict, words):
     ],
 )
 def test_blocked_task_names_its_reason(details, words, command):
-    verdict, sentence, next_step = describe_blocked(pending("blocked", **details))
+    verdict, sentence, next_step = describe_blocked_task(pending("blocked", **details))
     assert verdict == "waiting"
     assert words in sentence
     assert command in (next_step or "")
@@ -117,7 +122,7 @@ def test_readers_that_leave_no_trace_are_not_called_missing():
 
 def test_a_task_of_a_worker_that_died_is_not_called_running(dead_pid):
     task = pending("running", worker="box:1", worker_host=socket.gethostname(), worker_pid=dead_pid)
-    verdict, sentence, _ = describe_queued(task, NO_RESULT)
+    verdict, sentence, _ = describe_queued_task(task, NO_RESULT)
     assert verdict == "waiting"
     assert "which has died" in sentence
 
@@ -136,48 +141,54 @@ def test_a_task_of_a_worker_that_died_is_not_called_running(dead_pid):
     ],
 )
 def test_why_a_task_is_dead(died, words):
-    verdict, sentence, next_step = describe_dead(died)
+    verdict, sentence, next_step = describe_dead_task(died)
     assert verdict == "dead"
     assert words in sentence
     assert "celeriac dead replay L1" in next_step
 
 
 def test_a_discarded_letter_is_not_offered_for_replay():
-    assert describe_dead(letter(state="discarded"))[::2] == ("discarded", None)
+    assert describe_dead_task(letter(state="discarded"))[::2] == ("discarded", None)
 
 
 @pytest.mark.parametrize(
     ("outcome", "letters", "seen", "verdict", "words"),
     [
-        (Outcome(state="SUCCESS", result=1, done="noon"), [], True, "succeeded", "at noon"),
+        (BackendResult(state="SUCCESS", result=1, done="noon"), [], True, "succeeded", "at noon"),
         (
-            Outcome(state="SUCCESS", result=1, done=None),
+            BackendResult(state="SUCCESS", result=1, done=None),
             [letter(state="replayed")],
             True,
             "succeeded",
             "replayed",
         ),
-        (Outcome(state="FAILURE", result=ValueError("no"), done=None), [], True, "failed", "ValueError: no"),
-        (Outcome(state="REVOKED", result="expired", done=None), [], True, "expired", "expired"),
-        (Outcome(state="REVOKED", result="terminated", done=None), [], True, "revoked", "revoked"),
-        (Outcome(state="STARTED", result=None, done=None), [], True, "lost-sight", "last seen started"),
+        (
+            BackendResult(state="FAILURE", result=ValueError("no"), done=None),
+            [],
+            True,
+            "failed",
+            "ValueError: no",
+        ),
+        (BackendResult(state="REVOKED", result="expired", done=None), [], True, "expired", "expired"),
+        (BackendResult(state="REVOKED", result="terminated", done=None), [], True, "revoked", "revoked"),
+        (BackendResult(state="STARTED", result=None, done=None), [], True, "lost-sight", "last seen started"),
         (NO_RESULT, [letter(state="replayed")], True, "lost-sight", "last seen replayed"),
         (NO_RESULT, [], True, "unknown", "not pending, and it has no result and no dead letter"),
         (NO_RESULT, [], False, "unknown", "not every store could be searched"),
     ],
 )
 def test_how_a_task_ended(outcome, letters, seen, verdict, words):
-    said, sentence, _ = describe_outcome(outcome, letters, is_search_complete=seen)
+    said, sentence, _ = describe_finished_task(outcome, letters, is_search_complete=seen)
     assert said == verdict
     assert words in sentence
 
 
 @pytest.mark.parametrize("said", ["no such Job: 4.", "no such Job: 4"])
 def test_error_ending_in_a_period_gets_no_second_one(said):
-    _, dead, _ = describe_dead(letter(exception="app.DoesNotExist", message=said))
+    _, dead, _ = describe_dead_task(letter(exception="app.DoesNotExist", message=said))
     assert dead == "shop.add is dead because it failed: app.DoesNotExist: no such Job: 4."
-    _, failed, _ = describe_outcome(
-        Outcome(state="FAILURE", result=ValueError(said), done=None), [], is_search_complete=True
+    _, failed, _ = describe_finished_task(
+        BackendResult(state="FAILURE", result=ValueError(said), done=None), [], is_search_complete=True
     )
     assert failed == "It failed: ValueError: no such Job: 4. It has no dead letter."
 
@@ -202,8 +213,8 @@ def test_internal_queues_are_recognized():
 
 @pytest.mark.parametrize("done", ["2026-11-21T01:39:05.875255+00:00", "2026-11-21T01:39:05.875255"])
 def test_end_time_is_formatted_for_people(done):
-    _, sentence, _ = describe_outcome(
-        Outcome(state="SUCCESS", result=None, done=done), [], is_search_complete=True
+    _, sentence, _ = describe_finished_task(
+        BackendResult(state="SUCCESS", result=None, done=done), [], is_search_complete=True
     )
     assert "2026-11-21" in sentence
     assert ".875" not in sentence

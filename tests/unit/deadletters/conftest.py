@@ -41,13 +41,13 @@ class Bench:
         return message
 
     def capture(self, message, **said) -> str:
-        return self.post.capture(message, **{"reason": "failed", "queue": "default", **said})
+        return self.post.publish_dead_letter(message, **{"reason": "failed", "queue": "default", **said})
 
     def letter(self, *args, **options) -> Letter:
         """Send a task, let it die, and record its letter."""
         self.send(*args, **options)
         letter_id = self.capture(self.take())
-        self.recorder.catch_up()
+        self.recorder.record_queued_letters()
         return self.records.get(letter_id)
 
     def all(self) -> list[Letter]:

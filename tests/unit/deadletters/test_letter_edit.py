@@ -8,7 +8,7 @@ from celery import chain
 from kombu.serialization import loads
 from msgspec.structs import replace
 
-from celeriac.deadletters import CallEdit, edit, parse_assignments
+from celeriac.deadletters import CallEdit, edit_letter_call, parse_assignments
 from celeriac.deadletters.call import Unreadable, decode_call
 from celeriac.errors import LetterError
 
@@ -26,13 +26,13 @@ def test_values_are_set_at_their_paths_and_the_rest_stays(bench):
             ["args.0.rows.0.price=12", "args.0.rows.2=new", "kwargs.b=text", 'kwargs.c="3"']
         )
     )
-    args, kwargs, _ = body_of(edit(letter, change, bench.app))
+    args, kwargs, _ = body_of(edit_letter_call(letter, change, bench.app))
     assert args == [{"rows": [{"price": 12}, 2, "new"]}]
     assert kwargs == {"a": 1, "b": "text", "c": "3"}
 
 
 def test_new_args_and_kwargs_replace_the_old_and_show_in_the_representation(bench):
-    mended = edit(bench.letter(1), CallEdit(args=[5], kwargs={"y": 6}), bench.app)
+    mended = edit_letter_call(bench.letter(1), CallEdit(args=[5], kwargs={"y": 6}), bench.app)
     assert body_of(mended)[:2] == [[5], {"y": 6}]
     assert (mended.headers["argsrepr"], mended.headers["kwargsrepr"]) == ("(5,)", "{'y': 6}")
 
@@ -41,16 +41,16 @@ def test_the_chain_behind_a_task_survives_an_edit(bench):
     add = bench.app.signature
     chain(add("shop.add", (1,)), add("shop.add", (2,))).apply_async()
     letter_id = bench.capture(bench.take())
-    bench.recorder.catch_up()
+    bench.recorder.record_queued_letters()
     letter = bench.records.get(letter_id)
-    assert body_of(edit(letter, CallEdit(args=[9]), bench.app))[2] == body_of(letter)[2]
+    assert body_of(edit_letter_call(letter, CallEdit(args=[9]), bench.app))[2] == body_of(letter)[2]
     assert body_of(letter)[2]["chain"], "there was a chain to keep"
 
 
 def test_the_original_is_kept_from_the_first_edit_on(bench):
     letter = bench.letter(1)
-    once = edit(letter, CallEdit(args=[2]), bench.app)
-    twice = edit(once, CallEdit(args=[3]), bench.app)
+    once = edit_letter_call(letter, CallEdit(args=[2]), bench.app)
+    twice = edit_letter_call(once, CallEdit(args=[3]), bench.app)
     assert base64.b64decode(twice.original["body"]) == letter.body
     assert twice.original["headers"] == letter.headers
 
@@ -59,7 +59,7 @@ def test_dates_in_arguments_that_were_not_touched_stay_dates(bench):
     from datetime import UTC, datetime
 
     when = datetime(2026, 1, 2, tzinfo=UTC)
-    mended = edit(
+    mended = edit_letter_call(
         bench.letter(when, kwargs={"y": "x"}), CallEdit(values=parse_assignments(["kwargs.y=1"])), bench.app
     )
     args, kwargs, _ = loads(mended.body, mended.content_type, mended.content_encoding)
@@ -69,7 +69,7 @@ def test_dates_in_arguments_that_were_not_touched_stay_dates(bench):
 @pytest.mark.parametrize("path", ["args.7", "args.x", "other.a", "args", "kwargs.a.b", ""])
 def test_a_path_that_leads_nowhere_is_refused(bench, path):
     with pytest.raises(LetterError, match="LETTER-013"):
-        edit(bench.letter(1), CallEdit(values=((path, 1),)), bench.app)
+        edit_letter_call(bench.letter(1), CallEdit(values=((path, 1),)), bench.app)
 
 
 def test_a_pair_without_an_equals_sign_is_refused():
@@ -90,9 +90,9 @@ def test_unreadable_message_can_be_repaired(bench):
     with pytest.raises(Unreadable):
         decode_call(broken, ACCEPT)
     with pytest.raises(LetterError, match="LETTER-012") as refused:
-        edit(broken, CallEdit(args=[1]), bench.app)
+        edit_letter_call(broken, CallEdit(args=[1]), bench.app)
     assert "shop.add" in refused.value.known
-    mended = edit(broken, CallEdit(task="shop.add", args=[1]), bench.app)
+    mended = edit_letter_call(broken, CallEdit(task="shop.add", args=[1]), bench.app)
     assert decode_call(mended, ACCEPT).args == [1]
     assert mended.task_id == mended.headers["id"] == mended.properties["correlation_id"] == broken.id
 
@@ -111,7 +111,7 @@ def test_content_the_app_does_not_accept_is_never_decoded(bench, tmp_path):
     )
     with pytest.raises(Unreadable, match="does not accept"):
         decode_call(letter, ACCEPT)
-    edit(letter, CallEdit(args=[1]), bench.app)
+    edit_letter_call(letter, CallEdit(args=[1]), bench.app)
     assert not trap.exists()
 
 
@@ -136,5 +136,5 @@ def test_what_a_worker_could_not_run_is_unreadable(bench, headers, body):
 def test_protocol_1_message_is_edited_in_its_body(bench):
     old = b'{"task": "shop.add", "id": "i", "args": [1], "kwargs": {}, "taskset": "g"}'
     letter = replace(bench.letter(1), headers={}, body=old)
-    mended = edit(letter, CallEdit(args=[2]), bench.app)
+    mended = edit_letter_call(letter, CallEdit(args=[2]), bench.app)
     assert body_of(mended) == {"task": "shop.add", "id": "i", "args": [2], "kwargs": {}, "taskset": "g"}

@@ -128,7 +128,7 @@ def test_threads_share_one_publisher(bench):
         thread.start()
     for thread in threads:
         thread.join(60)
-    assert bench.recorder.catch_up() == 40
+    assert bench.recorder.record_queued_letters() == 40
 
 
 def test_a_forked_child_uses_a_connection_of_its_own_and_the_parents_still_works(bench):
@@ -145,7 +145,7 @@ def test_a_forked_child_uses_a_connection_of_its_own_and_the_parents_still_works
             os._exit(1)
     assert os.waitpid(child, 0)[1] == 0
     bench.capture(third)
-    assert bench.recorder.catch_up() == 3
+    assert bench.recorder.record_queued_letters() == 3
 
 
 def test_unavailable_broker_raises_within_the_timeout(bench, time_budget):
@@ -156,7 +156,7 @@ def test_unavailable_broker_raises_within_the_timeout(bench, time_budget):
     bench.send(1)
     started = time.monotonic()
     with pytest.raises(OperationalError):
-        LetterPublisher(app, "celeriac.dead", timeout_s=1.0).capture(
+        LetterPublisher(app, "celeriac.dead", timeout_s=1.0).publish_dead_letter(
             bench.take(), reason="failed", queue="default"
         )
     time_budget(time.monotonic() - started, 10)

@@ -56,9 +56,9 @@ def test_letters_are_recorded_as_they_come(bench, running, eventually):
 
 def test_catching_up_records_what_waits_and_then_nothing(bench):
     ids = dead(bench, 3)
-    assert bench.recorder.catch_up() == 3
+    assert bench.recorder.record_queued_letters() == 3
     assert {letter.id for letter in bench.all()} == set(ids)
-    assert bench.recorder.catch_up() == 0
+    assert bench.recorder.record_queued_letters() == 0
 
 
 def test_a_letter_that_was_recorded_but_not_acked_is_still_one(bench, monkeypatch):
@@ -69,9 +69,11 @@ def test_a_letter_that_was_recorded_but_not_acked_is_still_one(bench, monkeypatc
 
     monkeypatch.setattr(bench.recorder, "_ack", killed)
     with pytest.raises(KeyboardInterrupt):
-        bench.recorder.catch_up()
+        bench.recorder.record_queued_letters()
     assert bench.records.get(letter_id) is not None
-    assert DeadLetterRecorder(bench.app, bench.records).catch_up() == 1, "it was still in the queue"
+    assert DeadLetterRecorder(bench.app, bench.records).record_queued_letters() == 1, (
+        "it was still in the queue"
+    )
     assert len(bench.all()) == 1
 
 
@@ -101,7 +103,7 @@ def test_what_is_no_letter_at_all_is_recorded_too(bench):
             (b"x", {"content_type": "application/x-python-serialize", "headers": {"celeriac-death": "{"}}),
         ):
             producer.publish(body, routing_key="celeriac.dead", **options)
-    assert bench.recorder.catch_up() == 4
+    assert bench.recorder.record_queued_letters() == 4
     assert {letter.reason for letter in bench.all()} == {"malformed"}
     assert sorted(letter.body for letter in bench.all()) == [b"x", b"x", b"{", b"\xff\xfe"]
 
@@ -116,7 +118,7 @@ def test_a_letter_that_the_database_refuses_is_kept_bare_and_does_not_hold_up_th
         return insert(batch)
 
     monkeypatch.setattr(bench.records, "insert_letters", refuse_one)
-    assert bench.recorder.catch_up() == 3
+    assert bench.recorder.record_queued_letters() == 3
     bare = bench.records.get(ids[1])
     assert bare.task is None
     assert bare.body == bench.records.get(ids[0]).body.replace(b"[0]", b"[1]")
@@ -124,7 +126,7 @@ def test_a_letter_that_the_database_refuses_is_kept_bare_and_does_not_hold_up_th
 
 def test_settled_letters_are_pruned_by_the_plan_and_others_kept(bench, running, eventually):
     first, second = dead(bench, 2)
-    bench.recorder.catch_up()
+    bench.recorder.record_queued_letters()
     bench.records.discard(first)
     running(DeadLetterRecorder(bench.app, bench.records, keep=timedelta(0)))
     assert eventually(lambda: [letter.id for letter in bench.all()] == [second])
@@ -134,5 +136,5 @@ def test_catching_up_also_records_what_a_killed_recorder_held(bench):
     (letter_id,) = dead(bench, 1)
     holding = subprocess.run([sys.executable, "-c", HOLDS_AND_DIES, bench.url], check=False)
     assert holding.returncode == 9
-    assert bench.recorder.catch_up() == 1
+    assert bench.recorder.record_queued_letters() == 1
     assert bench.records.get(letter_id) is not None

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from celeriac import wire
 from celeriac.clock import Clock
-from celeriac.deadletters import CallEdit, DeadLetterReplayer, edit, replay
+from celeriac.deadletters import CallEdit, DeadLetterReplayer, edit_letter_call, replay
 from celeriac.errors import LetterError
 from celeriac.plan.brokers import RABBITMQ
 
@@ -26,7 +26,7 @@ url, folder, letter, moment = sys.argv[1:]
 records = Records("sqlite:///records.db", Path(folder))
 replayer = DeadLetterReplayer(Celery("bench", broker=url), records)
 if moment == "before the publish":
-    replayer._publish = lambda *_: os._exit(9)
+    replayer._publish_message_batch = lambda *_: os._exit(9)
 else:
     records.settle_all = lambda *_: os._exit(9)
 replayer.replay(letter)
@@ -128,7 +128,7 @@ def test_a_letter_edited_between_the_look_and_the_claim_is_sent_as_edited(bench,
     claim = bench.records.claim_all
 
     def edited_first(*args):
-        bench.records.amend(edit(letter, CallEdit(args=[42]), bench.app), None)
+        bench.records.amend(edit_letter_call(letter, CallEdit(args=[42]), bench.app), None)
         return claim(*args)
 
     monkeypatch.setattr(bench.records, "claim_all", edited_first)
@@ -140,12 +140,12 @@ def test_unreadable_dead_letter_cannot_be_replayed_until_it_is_edited(bench):
     with bench.app.producer_or_acquire() as producer:
         producer.publish(b"{", routing_key="default", content_type="application/json", headers={"id": "i"})
     letter_id = bench.capture(bench.take(), reason="malformed")
-    bench.recorder.catch_up()
+    bench.recorder.record_queued_letters()
     with pytest.raises(LetterError, match="LETTER-006") as refused:
         bench.replayer.replay(letter_id)
     assert "dead edit" in refused.value.fix
     letter = bench.records.get(letter_id)
-    bench.records.amend(edit(letter, CallEdit(task="shop.add", args=[1]), bench.app), None)
+    bench.records.amend(edit_letter_call(letter, CallEdit(task="shop.add", args=[1]), bench.app), None)
     bench.replayer.replay(letter_id)
     assert bench.take().payload[0] == [1]
 
@@ -167,7 +167,7 @@ def test_a_replay_that_dies_again_is_a_letter_of_the_next_generation(bench):
     letter = bench.letter(1)
     bench.replayer.replay(letter.id)
     again = bench.capture(bench.take())
-    bench.recorder.catch_up()
+    bench.recorder.record_queued_letters()
     second = bench.records.get(again)
     assert again == wire.letter_id(letter.task_id, 1) != letter.id
     assert (second.generation, second.replay_of, second.state) == (1, letter.id, "waiting")
@@ -184,7 +184,7 @@ def test_protocol_1_replay_resets_retries_and_expiry(bench):
             content_encoding="utf-8",
         )
     letter_id = bench.capture(bench.take())
-    bench.recorder.catch_up()
+    bench.recorder.record_queued_letters()
     bench.replayer.replay(letter_id)
     payload = bench.take().payload
     assert (payload["retries"], payload["expires"], payload["args"]) == (0, None, [1])

@@ -27,7 +27,7 @@ def beating(tmp_path):
     """The heartbeat file of a worker "web-1", which is this process."""
     file = HeartbeatFile(tmp_path / ".celeriac" / "workers", "web-1@host")
     file.phase = heartbeats.RUNNING
-    file.beat()
+    file.write_heartbeat()
     yield file
     file.remove()
 

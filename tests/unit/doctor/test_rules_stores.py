@@ -143,7 +143,7 @@ def test_open_breaker_is_reported_until_it_has_cooled_down(system, monkeypatch):
     assert shop.found("breaker-open") == []
     with closing(open_coordination(shop.plan.coordination, shop.plan.folder)) as store:
         shared = SharedBreaker(breaker, store)
-        shared.record_failure(shared.enter())
+        shared.record_failure(shared.admit_call())
     (found,) = shop.found("breaker-open")
     assert (found.level, found.at) == ("trouble", "breaker bank")
     assert "shop.* cannot run" in found.message

@@ -94,7 +94,7 @@ def test_whatever_happens_each_task_is_sent_once_and_when_what_it_waits_for_is_o
         else:
             ended[about] = what
             app.backend.store_result(f"{run}-{about}", None if what == "SUCCESS" else ValueError("no"), what)
-            app.celeriac.gate.outcomes.add(f"{run}-{about}", what, has_result=True)
+            app.celeriac.gate.outcomes.add_finished_task(f"{run}-{about}", what, has_result=True)
         look()
         assert sent.items() <= expected().items()
     eventually(is_as_expected, within=30)

@@ -131,7 +131,7 @@ def test_without_the_store_a_call_goes_to_its_queue(app: Any, monkeypatch: pytes
         raise CoordinationUnavailable("COORD-006", "the coordination store is unavailable.")
 
     with monkeypatch.context() as patched:
-        patched.setattr(SqlPermits, "park", park)
+        patched.setattr(SqlPermits, "park_tasks", park)
         call = app.tasks["save"].delay(1)
     (message,) = take_all(app)
     assert message.headers["id"] == call.id
@@ -145,13 +145,13 @@ def test_a_batch_that_cannot_be_sent_now_is_left_to_a_worker(
         raise CoordinationUnavailable("COORD-006", "the coordination store is unavailable.")
 
     with monkeypatch.context() as patched:
-        patched.setattr(SqlPermits, "transfer", transfer)
+        patched.setattr(SqlPermits, "transfer_parked_tasks", transfer)
         for number in range(4):
             app.tasks["save"].delay(number)
     assert not take_all(app)
-    app.celeriac.gate.flush()
+    app.celeriac.gate.flush_batch_calls()
     assert lists(app) == [[0, 1, 2]]
-    app.celeriac.gate.flush()
+    app.celeriac.gate.flush_batch_calls()
     assert lists(app) == [[3]]
 
 
@@ -169,7 +169,7 @@ def test_an_expired_call_is_left_to_a_worker_that_says_so(app: Any) -> None:
     time.sleep(0.02)
     save.apply_async((2,), expires=100)
     save.apply_async((3,), expires=200)
-    app.celeriac.gate.flush()
+    app.celeriac.gate.flush_batch_calls()
     alone, batch = take_all(app)
     assert alone.headers["id"] == late.id
     assert batch.payload[0] == [[2, 3]]

@@ -16,7 +16,7 @@ from celeriac.clock import Clock
 from celeriac.coordination.sql import SqlCoordination
 from celeriac.errors import BreakerOpen
 from celeriac.flow import SharedBreaker
-from celeriac.flow.breaker import BreakerTicket
+from celeriac.flow.breaker import AdmittedCall
 from celeriac.plan import Breaker
 
 FAILURES, WINDOW_S, COOL_DOWN_S = 2, 60, 31
@@ -27,7 +27,7 @@ QUICK = Path("/dev/shm") if Path("/dev/shm").is_dir() else None
 @dataclass
 class Call:
     worker: int
-    passage: BreakerTicket
+    passage: AdmittedCall
     turn: int
     is_probe: bool
 
@@ -82,7 +82,7 @@ class BreakerMachine(RuleBasedStateMachine):
     def teardown(self) -> None:
         for call in self.made:
             if call.passage.probe is not None:
-                call.passage.probe.end()
+                call.passage.probe.stop_renewing()
         for store in self.stores:
             store.close()
         shutil.rmtree(self.folder)
@@ -91,7 +91,7 @@ class BreakerMachine(RuleBasedStateMachine):
     def begin(self, worker: int) -> Call | None:
         expected = self.model.lets_through(self.now)
         try:
-            passage = self.workers[worker].enter()
+            passage = self.workers[worker].admit_call()
         except BreakerOpen as refusal:
             assert not expected, f"refused in {self.model}"
             assert timedelta() <= refusal.wait <= timedelta(seconds=COOL_DOWN_S * 1.1)

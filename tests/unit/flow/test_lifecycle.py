@@ -41,7 +41,7 @@ from celeriac.app.pending import PendingTasks, predecessors
 from celeriac.control.broker import queues_without_letters
 from celeriac.control.rescheduling import reschedule
 from celeriac.control.why import explain
-from celeriac.coordination.permits import DueLimit
+from celeriac.coordination.permits import LimitDueForSweep
 from celeriac.errors import CommandError, CoordinationUnavailable, QueueFull
 from celeriac.flow import export, get_flow_control, sweeper
 from celeriac.flow.deadline import StoreDeadline
@@ -107,8 +107,8 @@ class Shop:
         """Run the ready tasks, and sweep, until a condition holds. Return everything that has run."""
 
         def step() -> object:
-            worker.run_all()
-            return until() or (self.flow.sweeper.sweep() and False)
+            worker.run_queued_tasks()
+            return until() or (self.flow.sweeper.sweep_due_limits() and False)
 
         self.app.set_current()  # The pool runs the tasks of the current app.
         apply_policies(self.app)
@@ -168,7 +168,7 @@ def test_a_removed_limit_releases_its_whole_backlog_in_one_sweep(make: MakeShop)
         before.a.delay(number)
         before.b.delay(number)
     after = make()
-    after.flow.sweeper.sweep()
+    after.flow.sweeper.sweep_due_limits()
     assert len(take_all(after.app)) == 10
 
 
@@ -178,7 +178,7 @@ def test_a_limit_stays_while_a_worker_of_the_old_plan_is_alive(make: MakeShop) -
     for number in range(3):
         before.a.delay(number)
     after = make()
-    after.flow.sweeper.sweep()
+    after.flow.sweeper.sweep_due_limits()
     assert len(after.blocked()) == 2
     assert after.work() == [0, 1, 2]
 
@@ -467,9 +467,9 @@ def test_an_unresponsive_store_is_given_up_and_then_skipped(monkeypatch: pytest.
     monkeypatch.setattr("celeriac.flow.deadline._SKIP_S", 3600)
     deadline, responds, calls = StoreDeadline(0.05), threading.Event(), []
     with pytest.raises(CoordinationUnavailable, match="did not respond"):
-        deadline.run(responds.wait)
+        deadline.run_with_timeout(responds.wait)
     with pytest.raises(CoordinationUnavailable):
-        deadline.run(lambda: calls.append(1))
+        deadline.run_with_timeout(lambda: calls.append(1))
     responds.set()
     assert calls == []
 
@@ -516,7 +516,7 @@ def test_a_merged_call_is_not_counted_as_a_submission(make: MakeShop) -> None:
         assert shop.a.delay().id == shop.a.delay().id
     finally:
         signals.after_task_publish.disconnect(count_submission)
-    assert counts.count.call_count == 1
+    assert counts.increment.call_count == 1
 
 
 def test_calls_with_different_stamps_are_not_merged(make: MakeShop) -> None:
@@ -596,7 +596,7 @@ def test_a_repeated_move_releases_tasks_whose_wait_ended_in_the_old_store(make_p
     move(old, new)
     assert new.work() == []
     tell("paid", app=old.app)
-    old.flow.dependencies.record({"load": "SUCCESS"})
+    old.flow.dependencies.record_outcomes({"load": "SUCCESS"})
     move(old, new)
     assert sorted(new.work()) == ["published", "shipped"]
 
@@ -629,11 +629,11 @@ def test_a_repeated_move_does_not_undo_a_resume(make_pair) -> None:
 def test_a_repeated_move_does_not_restore_an_override_that_was_reset(make_pair) -> None:
     old, new = make_pair(ONE_AT_A_TIME)
     old_steering, new_steering = (OverrideStore(shop.plan.name, shop.flow.store) for shop in (old, new))
-    old_steering.limit("a", LimitOverride(concurrency=5, instead_of=(1, None)))
+    old_steering.override_limit("a", LimitOverride(concurrency=5, instead_of=(1, None)))
     move(old, new)
-    assert new_steering.limit("a", None)
+    assert new_steering.override_limit("a", None)
     move(old, new)
-    assert new_steering.changes() == {}
+    assert new_steering.limit_overrides() == {}
 
 
 def test_a_move_keeps_the_order_of_a_concurrency_of_one(make_pair) -> None:
@@ -654,7 +654,7 @@ def test_a_move_waits_for_limited_tasks_and_keeps_old_workers_from_starting_more
     stopped = partial(export.suspend_limited_tasks, old.flow.context, new.flow.context, timeout_s=0)
     old.flow.sweeper.exchange_limit_declarations()
     with (
-        old.flow.task_context(ONE_AT_A_TIME, "a", "running"),
+        old.flow.guard_task_run(ONE_AT_A_TIME, "a", "running"),
         pytest.raises(CommandError, match="UP-081"),
         stopped(),
     ):
@@ -689,7 +689,7 @@ def test_plain_tasks_count_the_blocked_tasks_of_their_queue(make: MakeShop) -> N
 def test_plain_tasks_in_a_bounded_queue_do_not_create_the_coordination_store(make: MakeShop) -> None:
     shop = make(Policy(queue="small"), queues=bounded())
     shop.a.delay(0)
-    assert not shop.flow.has_store()
+    assert not shop.flow.store_exists()
 
 
 def test_a_reserved_task_counts_against_max_length_on_sqlite(make: MakeShop) -> None:
@@ -708,11 +708,11 @@ def test_a_send_that_fails_after_holding_a_call_reports_that_call_as_sent(
     shop = make(Policy(key="key", unique=Unique(on_conflict="again")))
     shop.a.delay("first", key="held")
     ending = shop.a.delay("second", key="ended")
-    hold, publish = shop.flow.unique.hold, Delivery.publish
+    hold, publish = shop.flow.unique.store_call_in_claim, Delivery.publish
 
     def end_claim_and_hold(message: Any) -> bool:
         if message.headers[wire.KEY] == "ended":
-            shop.flow.unique.release({**message.headers, "id": ending.id}, "failed")
+            shop.flow.unique.release_claim({**message.headers, "id": ending.id}, "failed")
         return hold(message)
 
     def refuse(delivery: Delivery, messages: Any, **options: Any) -> None:
@@ -721,7 +721,7 @@ def test_a_send_that_fails_after_holding_a_call_reports_that_call_as_sent(
         publish(delivery, messages, **options)
 
     with monkeypatch.context() as patched:
-        patched.setattr(shop.flow.unique, "hold", end_claim_and_hold)
+        patched.setattr(shop.flow.unique, "store_call_in_claim", end_claim_and_hold)
         patched.setattr(Delivery, "publish", refuse)
         with pytest.raises(PartlySent) as raised:
             send_many([shop.a.s("held", key="held"), shop.a.s("rejected", key="ended")])
@@ -764,8 +764,8 @@ def search_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def is_gone(shop: Shop, task_id: str, awaited_since: float = 0.0, *, was_sent: bool = True) -> bool:
-    search, awaited_since = predecessors.PredecessorSearch(shop.app), awaited_since or time.time() - 60
-    return any(search.is_gone(task_id, awaited_since, was_sent) for _ in range(2))
+    search, awaited_since = predecessors.AwaitedTaskSearch(shop.app), awaited_since or time.time() - 60
+    return any(search.is_task_lost(task_id, awaited_since, was_sent) for _ in range(2))
 
 
 @pytest.mark.usefixtures("search_at_once")
@@ -774,14 +774,16 @@ def test_the_dependent_of_a_task_that_left_no_outcome_fails(
 ) -> None:
     monkeypatch.setattr(sweeper, "_SEARCH_AFTER", timedelta())
     shop = make()
-    shop.flow.sweeper.is_gone = predecessors.PredecessorSearch(shop.app).is_gone
+    shop.flow.sweeper.is_gone = predecessors.AwaitedTaskSearch(shop.app).is_task_lost
     forgotten = shop.app.AsyncResult("forgotten")
     forgotten.ignored = True
     dependent = shop.b.apply_async(("never",), after=[forgotten])
     permits = shop.flow.context.permits
-    due = DueLimit(shop.flow.context.names.limit("after", "forgotten"), "", 0, False, None)
+    due = LimitDueForSweep(
+        shop.flow.context.names.permit_queue_name("after", "forgotten"), "", 0, False, None
+    )
     monkeypatch.setattr(type(permits), "limits_due_for_sweep", lambda *_: [due])
-    shop.flow.sweeper.sweep()
+    shop.flow.sweeper.sweep_due_limits()
     assert shop.blocked() == [dependent.id]
     assert shop.work(dependent.ready) == []
     assert "TASK-004" in str(dependent.result)
@@ -794,13 +796,13 @@ def test_a_dependent_keeps_waiting_for_an_id_that_is_sent_later(
 ) -> None:
     monkeypatch.setattr(sweeper, "_SEARCH_AFTER", timedelta())
     shop = make()
-    shop.flow.sweeper.is_gone = predecessors.PredecessorSearch(shop.app).is_gone
+    shop.flow.sweeper.is_gone = predecessors.AwaitedTaskSearch(shop.app).is_task_lost
     dependent = shop.b.apply_async(("second",), after=["later"])
-    due = DueLimit(shop.flow.context.names.limit("after", "later"), "", 0, False, None)
+    due = LimitDueForSweep(shop.flow.context.names.permit_queue_name("after", "later"), "", 0, False, None)
     with monkeypatch.context() as patch:
         patch.setattr(type(shop.flow.context.permits), "limits_due_for_sweep", lambda *_: [due])
         for _ in range(3):
-            shop.flow.sweeper.sweep()
+            shop.flow.sweeper.sweep_due_limits()
     assert shop.blocked() == [dependent.id]
     shop.a.apply_async(("first",), task_id="later")
     shop.work(dependent.ready)
@@ -873,10 +875,12 @@ def test_very_many_waiting_keys_are_checked_less_often(
     wait_for("paid", then=shop.a.s())
     permits, delays = shop.flow.context.permits, {}
     assert permits.count_limits() == 1
-    due = DueLimit(shop.flow.context.names.limit("event", "paid"), "", int(time.time() * 1e6), False, None)
+    due = LimitDueForSweep(
+        shop.flow.context.names.permit_queue_name("event", "paid"), "", int(time.time() * 1e6), False, None
+    )
     monkeypatch.setattr(type(permits), "limits_due_for_sweep", lambda *_: [due])
     monkeypatch.setattr(type(permits), "postpone_sweeps", lambda _, postponed: delays.update(postponed))
     monkeypatch.setattr(type(permits), "count_limits", lambda _: 100_000)
     monkeypatch.setattr(sweeper, "random", lambda: 0.5)
-    shop.flow.sweeper.sweep()
+    shop.flow.sweeper.sweep_due_limits()
     assert delays[due.limit] > HOUR

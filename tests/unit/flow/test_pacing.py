@@ -46,7 +46,7 @@ def refusal(
     made: FlowControl, policy: Policy, task: str, task_id: str, patience: timedelta | None = None
 ) -> NotNow | None:
     try:
-        with made.task_context(policy, task, task_id, patience):
+        with made.guard_task_run(policy, task, task_id, patience):
             return None
     except NotNow as refused:
         return refused
@@ -121,7 +121,7 @@ def test_waiting_for_a_rate_is_no_failure_for_a_breaker_and_an_open_breaker_take
     refused = refusal(made, guarded, "search", "kept out")
     assert refused is not None
     assert refused.code == "FLOW-001"
-    assert made.rules.rate("search", "1/h").time_until_reservation("kept out") is None
+    assert made.rules.build_rate_limiter("search", "1/h").time_until_reservation("kept out") is None
 
 
 def test_without_the_store_nothing_runs_and_everything_waits_a_little(tmp_path):

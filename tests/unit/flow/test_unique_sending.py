@@ -82,18 +82,18 @@ def test_a_dead_letter_is_not_replayed_beside_an_equal_task(app: Any) -> None:
     sync, runtime = app.tasks["sync"], app.celeriac
     first = sync.delay(1)
     (message,) = take_all(app)
-    runtime.sink.capture(message, reason="failed", queue="celery")
-    runtime.gate.unique.release(message.headers, "failed")
+    runtime.sink.publish_dead_letter(message, reason="failed", queue="celery")
+    runtime.gate.unique.release_claim(message.headers, "failed")
     other = sync.delay(1)
     assert other.id != first.id
     with closing(DeadLetterStore(runtime.plan.state, runtime.plan.folder)) as records:
-        DeadLetterRecorder(app, records).catch_up()
+        DeadLetterRecorder(app, records).record_queued_letters()
         (letter,) = records.find(LetterFilter())
         replayer = DeadLetterReplayer(app, records)
         with pytest.raises(LetterError, match="LETTER-030") as refused:
             replayer.replay(letter.id)
         assert other.id in refused.value.message
-        runtime.gate.unique.release(take_all(app)[0].headers, "failed")
+        runtime.gate.unique.release_claim(take_all(app)[0].headers, "failed")
         replayer.replay(letter.id)
         replayer.close()
     assert sync.delay(1).id == first.id

@@ -7,7 +7,7 @@ import pytest
 import celeriac
 from celeriac.errors import AppError
 from celeriac.observe import flower as room
-from celeriac.observe.flower import PoolGroup, flower_arguments, normalize_api_url, run_flower
+from celeriac.observe.flower import FlowerPoolFilter, flower_arguments, normalize_api_url, run_flower
 from celeriac.plan import Flower, Plan, Pool, Queue
 
 PLAN = Plan(
@@ -40,7 +40,7 @@ def test_the_management_api_may_be_said_without_its_path(said):
 
 
 def test_a_group_is_its_workers_and_what_is_sent_to_their_queues():
-    group = PoolGroup(PLAN, ("batch",))
+    group = FlowerPoolFilter(PLAN, ("batch",))
     assert [group.includes_worker(name) for name in ("batch-1@host", "web-1@host", "batch2-1@host")] == [
         True,
         False,

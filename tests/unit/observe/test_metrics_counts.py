@@ -42,8 +42,8 @@ def test_counts_of_several_processes_are_summed(tmp_path: Path) -> None:
     def count() -> None:
         book = CountsFile(tmp_path)
         for _ in range(10):
-            book.add(DONE)
-            book.observe(TOOK, 0.5, BOUNDS)
+            book.increment(DONE)
+            book.add_to_histogram(TOOK, 0.5, BOUNDS)
 
     for _ in range(3):
         in_child(count)
@@ -53,32 +53,32 @@ def test_counts_of_several_processes_are_summed(tmp_path: Path) -> None:
 
 
 def test_what_a_process_counted_before_its_kill_is_not_lost(tmp_path: Path) -> None:
-    in_child(lambda: CountsFile(tmp_path).add(DONE, 7.0), then_kill=True)
+    in_child(lambda: CountsFile(tmp_path).increment(DONE, 7.0), then_kill=True)
     assert CountsFolder(tmp_path).read()[DONE] == (7.0,)
 
 
 def test_file_of_a_dead_process_is_merged_once_and_deleted(tmp_path: Path) -> None:
-    in_child(lambda: CountsFile(tmp_path).add(DONE))
+    in_child(lambda: CountsFile(tmp_path).increment(DONE))
     shelf = CountsFolder(tmp_path)
     assert [shelf.read()[DONE] for _ in range(3)] == [(1.0,)] * 3
-    assert shelf.count() == 0
+    assert shelf.count_files() == 0
 
 
 def test_file_of_a_live_process_is_kept(tmp_path: Path) -> None:
     book = CountsFile(tmp_path)
-    book.add(DONE)
+    book.increment(DONE)
     shelf = CountsFolder(tmp_path)
     assert shelf.read()[DONE] == (1.0,)
-    book.add(DONE)
+    book.increment(DONE)
     assert shelf.read()[DONE] == (2.0,)
     # Another process sees by the lock that it lives.
     in_child(lambda: (tmp_path / "seen").write_text(str(CountsFolder(tmp_path).read()[DONE][0])))
     assert (tmp_path / "seen").read_text() == "2.0"
-    assert shelf.count() == 1
+    assert shelf.count_files() == 1
 
 
 def test_merge_interrupted_before_the_delete_is_not_counted_twice(tmp_path: Path) -> None:
-    in_child(lambda: CountsFile(tmp_path).add(DONE, 5.0))
+    in_child(lambda: CountsFile(tmp_path).increment(DONE, 5.0))
     (left,) = tmp_path.glob(f"*{SUFFIX}")
     content = left.read_bytes()
     shelf = CountsFolder(tmp_path)
@@ -90,7 +90,7 @@ def test_merge_interrupted_before_the_delete_is_not_counted_twice(tmp_path: Path
 
 
 def test_merge_interrupted_before_the_rename_is_repeated(tmp_path: Path) -> None:
-    in_child(lambda: CountsFile(tmp_path).add(DONE, 5.0))
+    in_child(lambda: CountsFile(tmp_path).increment(DONE, 5.0))
     (tmp_path / f"{TOTAL}.draft").write_bytes(b"half a tot")
     assert CountsFolder(tmp_path).read()[DONE] == (5.0,)
     assert not (tmp_path / f"{TOTAL}.draft").exists()
@@ -99,7 +99,7 @@ def test_merge_interrupted_before_the_rename_is_repeated(tmp_path: Path) -> None
 def test_counter_file_grows_with_its_keys(tmp_path: Path) -> None:
     book = CountsFile(tmp_path)
     for number in range(400):
-        book.observe(("took", f"shop.task_{number}"), 0.05, BOUNDS)
+        book.add_to_histogram(("took", f"shop.task_{number}"), 0.05, BOUNDS)
     sums = CountsFolder(tmp_path).read()
     assert len(sums) == 400
     assert sums["took", "shop.task_399"] == (1.0, 0.0, 0.0, 0.05)
@@ -108,7 +108,7 @@ def test_counter_file_grows_with_its_keys(tmp_path: Path) -> None:
 def test_names_beyond_the_bound_are_counted_as_other(tmp_path: Path) -> None:
     book = CountsFile(tmp_path)
     for number in range(NAMES_MAX + 20):
-        book.add(("sent", f"name-{number}", "default"))
+        book.increment(("sent", f"name-{number}", "default"))
     sums = CountsFolder(tmp_path).read()
     assert len(sums) == NAMES_MAX + 1
     assert sums["sent", OTHER, "default"] == (20.0,)

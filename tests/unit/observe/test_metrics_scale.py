@@ -12,7 +12,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from celeriac.observe.metrics.exposition import ScrapeSources
-from celeriac.observe.metrics.scaling import ScaleCalculator, WorkReading
+from celeriac.observe.metrics.scaling import ScaleCalculator, WorkloadReading
 from celeriac.observe.metrics.server import Endpoints
 from celeriac.plan import Plan, Pool, Queue, Resources
 
@@ -25,11 +25,11 @@ PLAN = Plan(
 )
 
 
-def work() -> WorkReading:
-    return WorkReading(ready={"chat": 5, "mail": 2, "bulk": 0}, running={"high": 3, "": 9})
+def work() -> WorkloadReading:
+    return WorkloadReading(ready={"chat": 5, "mail": 2, "bulk": 0}, running={"high": 3, "": 9})
 
 
-def away() -> WorkReading:
+def away() -> WorkloadReading:
     raise ConnectionError("no broker")
 
 

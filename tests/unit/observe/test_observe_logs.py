@@ -18,7 +18,7 @@ from celeriac.observe.logs import (
     ATTRIBUTE,
     HumanFormatter,
     JsonFormatter,
-    LogTask,
+    LogTaskContext,
     install_record_factory,
     set_up_logs,
 )
@@ -116,7 +116,7 @@ def test_every_record_inside_a_task_says_which_run_it_is(heard: Callable[..., lo
 
     noted.apply(task_id="t-1", retries=2, routing_key="low")
     (record,) = seen
-    assert getattr(record, ATTRIBUTE) == LogTask("shop.noted", "t-1", "low", 3)
+    assert getattr(record, ATTRIBUTE) == LogTaskContext("shop.noted", "t-1", "low", 3)
     said = json.loads(JsonFormatter().format(record))
     assert (said["task"], said["task_id"], said["queue"], said["attempt"]) == ("shop.noted", "t-1", "low", 3)
     assert said["extra"] == {"task_id": "mine", "queue": "mine"}

@@ -28,7 +28,7 @@ from celeriac.scaffold import (
 )
 from celeriac.scaffold import answers as catalogue
 from celeriac.scaffold.answers import WORKERS
-from celeriac.scaffold.files import TEMPLATES_FOLDER, render
+from celeriac.scaffold.files import TEMPLATES_FOLDER, render_project_files
 
 EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "worker-celery-etl"
 EVERY = [(template, broker) for template in TEMPLATES for broker in BROKERS]
@@ -57,7 +57,7 @@ def test_what_is_generated_is_python_toml_and_a_plan_that_holds_together(templat
 
 def test_the_broker_chosen_is_what_is_installed_and_named_in_the_example_environment():
     redis, rabbitmq, sqlite, sqs = (
-        render(answers(broker=broker)) for broker in ("redis", "rabbitmq", "sqlite", "sqs")
+        render_project_files(answers(broker=broker)) for broker in ("redis", "rabbitmq", "sqlite", "sqs")
     )
     assert redis["requirements.txt"].startswith("celeriac[flower,postgres,redis]\n")
     assert rabbitmq["requirements.txt"].startswith("celeriac[flower,postgres,redis]\n")
@@ -83,7 +83,7 @@ def test_the_broker_chosen_is_what_is_installed_and_named_in_the_example_environ
     ],
 )
 def test_celeriac_is_required_as_asked_with_the_extras_of_the_project(celeriac, line):
-    assert render(answers(celeriac=celeriac))["requirements.txt"].splitlines()[0] == line
+    assert render_project_files(answers(celeriac=celeriac))["requirements.txt"].splitlines()[0] == line
 
 
 @pytest.mark.parametrize("broker", BROKERS)
@@ -111,7 +111,10 @@ def test_a_project_for_sqs_says_nothing_that_sqs_could_not_keep(template, tmp_pa
 
 
 def test_a_checkout_is_installed_by_make_alone_so_that_an_image_needs_none():
-    of_a_checkout, of_a_release = render(answers(celeriac="../..")), render(answers(celeriac="celeriac>=0.1"))
+    of_a_checkout, of_a_release = (
+        render_project_files(answers(celeriac="../..")),
+        render_project_files(answers(celeriac="celeriac>=0.1")),
+    )
     assert 'pip wheel --no-deps --wheel-dir wheels "../.."' in of_a_checkout["Makefile"]
     assert "../.." not in of_a_release["Makefile"]
     assert not [line for line in of_a_checkout["requirements.txt"].splitlines() if line.startswith(".")]
@@ -144,9 +147,11 @@ def test_whoever_stops_make_stops_what_it_runs(template, tmp_path):
 
 
 def test_an_image_has_git_where_celeriac_comes_from_a_repository():
-    of_a_repository = render(answers(celeriac="celeriac @ git+https://git.example/c@ab12"))["Dockerfile"]
+    of_a_repository = render_project_files(answers(celeriac="celeriac @ git+https://git.example/c@ab12"))[
+        "Dockerfile"
+    ]
     assert of_a_repository.index("--yes git") < of_a_repository.index("-r requirements.txt")
-    assert "--yes git" not in render(answers(celeriac="celeriac>=0.1"))["Dockerfile"]
+    assert "--yes git" not in render_project_files(answers(celeriac="celeriac>=0.1"))["Dockerfile"]
 
 
 @pytest.mark.parametrize("template", TEMPLATES)
@@ -190,7 +195,9 @@ def test_the_example_is_exactly_what_its_template_generates():
         check=True,
     ).stdout.splitlines()
     files = [path for path in tracked if not path.startswith("deploy/")]
-    assert {path: (EXAMPLE / path).read_text() for path in files} == render(read_answers(EXAMPLE)[0])
+    assert {path: (EXAMPLE / path).read_text() for path in files} == render_project_files(
+        read_answers(EXAMPLE)[0]
+    )
 
 
 def test_the_etl_template_has_the_layout_that_people_know():
@@ -203,7 +210,7 @@ def test_the_etl_template_has_the_layout_that_people_know():
         *(".github/instructions/service-worker-celery.instructions.md", "AGENTS.md"),
         ".github/prompts/scaffold-worker-celery-service.md",
     }
-    assert expected <= render(answers()).keys()
+    assert expected <= render_project_files(answers()).keys()
 
 
 @pytest.mark.parametrize(

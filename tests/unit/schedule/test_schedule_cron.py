@@ -90,15 +90,17 @@ def test_slots_around_a_change_of_the_clocks_are_those_of_every_minute(seed: int
             expected = sorted(all_between(cron, zone, begin - timedelta(hours=3), end))
             expected = [each for each in expected if each > begin.timestamp()]
             found, moment = [], begin.timestamp()
-            while (following := slots.next_slot_after(moment)) is not None and following <= end.timestamp():
+            while (
+                following := slots.next_occurrence_after(moment)
+            ) is not None and following <= end.timestamp():
                 found.append(following)
                 moment = following
             assert found == expected, (slots.text, change)
             for early, late in zip([begin.timestamp(), *expected], expected, strict=False):
                 between = (early + late) / 2
-                assert slots.next_slot_after(between) == late
-                assert slots.latest_slot_in_range(late, begin.timestamp()) == late
-                assert slots.latest_slot_in_range(late - 0.5, begin.timestamp()) == (
+                assert slots.next_occurrence_after(between) == late
+                assert slots.latest_occurrence_in_range(late, begin.timestamp()) == late
+                assert slots.latest_occurrence_in_range(late - 0.5, begin.timestamp()) == (
                     early if early in expected else None
                 )
 
@@ -116,7 +118,7 @@ def test_the_next_slot_is_the_one_that_celery_would_send(seed: int) -> None:
         cron = expression(draw)
         now = datetime.fromtimestamp(draw.uniform(1.7e9, 1.9e9), zone)
         cron.app, cron.nowfun = app, lambda now=now: now
-        ours = CronTimes(cron, zone).next_slot_after(now.timestamp())
+        ours = CronTimes(cron, zone).next_occurrence_after(now.timestamp())
         assert ours is not None
         slot = datetime.fromtimestamp(ours, zone)
         days = (slot.date() - now.date()).days + 2

@@ -66,7 +66,7 @@ class Leader:
         term = self.leadership.acquire_or_renew_lease()
         assert term is not None, "somebody else leads"
         if before is None:
-            self.dispatcher.begin_term()
+            self.dispatcher.on_became_leader()
 
     def process_due(self, declared: DeclaredSchedule) -> float:
         """Attend until nothing is due; give how long it will be so."""
@@ -211,7 +211,7 @@ def test_a_frozen_leader_that_wakes_can_neither_send_nor_write(bench: Bench) -> 
     old = bench.leader()
     old.process_due(every(3))
     page = old.ledger.read("s")
-    term = old.leadership.valid_term()
+    term = old.leadership.unexpired_lease_term()
     new = bench.lose(old)
     new.process_due(every(3))
     assert len(bench.sent()) == 3

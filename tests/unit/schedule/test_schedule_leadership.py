@@ -63,12 +63,12 @@ def test_a_silent_leader_is_followed_within_its_ttl_and_a_second(
     first = a.acquire_or_renew_lease()
     silent_since = time.now
     while (second := b.acquire_or_renew_lease()) is None:
-        time.now += b.wait_s
+        time.now += b.seconds_until_next_attempt
     assert time.now - silent_since <= 11
     assert first is not None
     assert second.number > first.number
     assert a.acquire_or_renew_lease() is None, "it wakes"
-    assert a.valid_term() is None
+    assert a.unexpired_lease_term() is None
 
 
 def test_a_leader_stops_trusting_its_term_before_the_store_does(
@@ -77,7 +77,7 @@ def test_a_leader_stops_trusting_its_term_before_the_store_does(
     a = beat()
     term = a.acquire_or_renew_lease()
     time.now += 8.1
-    assert a.valid_term() is None
+    assert a.unexpired_lease_term() is None
     assert store.current("shop/beat") == term
     assert a.acquire_or_renew_lease() == term, "nobody followed: the store gives it the same term again"
 
@@ -97,7 +97,7 @@ def test_time_counts_from_before_the_renewal_was_asked(
     time.now += 2.5
     assert a.acquire_or_renew_lease() is not None
     time.now += 2.1
-    assert a.valid_term() is None, "8.1 s after it was asked for, though 2.1 s after the answer"
+    assert a.unexpired_lease_term() is None, "8.1 s after it was asked for, though 2.1 s after the answer"
 
 
 def test_resigned_leader_is_replaced_immediately(beat: Callable[[], LeaderElection], time: Time) -> None:
@@ -105,12 +105,12 @@ def test_resigned_leader_is_replaced_immediately(beat: Callable[[], LeaderElecti
     first = a.acquire_or_renew_lease()
     assert b.acquire_or_renew_lease() is None
     a.resign()
-    time.now += b.wait_s
+    time.now += b.seconds_until_next_attempt
     second = b.acquire_or_renew_lease()
     assert first is not None
     assert second is not None
     assert second.number > first.number
-    assert b.wait_s <= 2.5
+    assert b.seconds_until_next_attempt <= 2.5
 
 
 def test_while_the_store_is_away_a_leader_leads_on_until_its_time_is_up(

@@ -65,7 +65,7 @@ class Rows:
         self.rows = rows
         self.is_touched = False
 
-    def is_edited(self) -> bool:
+    def has_changed_rows(self) -> bool:
         return self.is_touched
 
     def read(self) -> Iterator[DeclaredSchedule]:

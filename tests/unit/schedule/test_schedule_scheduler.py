@@ -62,7 +62,7 @@ def test_it_sends_and_ends_its_term_when_it_is_closed(make: Callable[..., Celery
     scheduler.close()
     other = Scheduler(app)
     other.tick()
-    assert other._leadership.valid_term() is not None, "nothing to wait for"
+    assert other._leadership.unexpired_lease_term() is not None, "nothing to wait for"
     other.close()
 
 
@@ -78,7 +78,7 @@ def test_closed_in_the_middle_of_a_tick_it_waits_for_the_end(
     def interrupted(*args: Any) -> None:
         send(*args)
         scheduler.close()
-        assert scheduler._leadership.valid_term() is not None
+        assert scheduler._leadership.unexpired_lease_term() is not None
         raise SystemExit
 
     take_all(app)  # on a slow machine the first tick has sent some already
@@ -87,7 +87,7 @@ def test_closed_in_the_middle_of_a_tick_it_waits_for_the_end(
         tick_until(scheduler, lambda: False)
     assert len(take_all(app)) == 1
     scheduler.close()
-    assert scheduler._leadership.valid_term() is None
+    assert scheduler._leadership.unexpired_lease_term() is None
 
 
 def test_for_the_banner_nothing_is_opened(make: Callable[..., Celery], tmp_path: Path) -> None:

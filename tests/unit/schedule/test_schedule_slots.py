@@ -28,7 +28,7 @@ def between(found: ScheduleTimes, begin: str, end: str) -> list[str]:
     """The slots after `begin` and until `end`, all in UTC."""
     moment, last = utc(begin), utc(end)
     listed = []
-    while (following := found.next_slot_after(moment)) is not None and following <= last:
+    while (following := found.next_occurrence_after(moment)) is not None and following <= last:
         listed.append(f"{datetime.fromtimestamp(following, UTC):%d %H:%M}")
         moment = following
     return listed
@@ -77,10 +77,10 @@ def test_a_cron_of_every_hour_follows_elapsed_time_through_both_nights() -> None
 
 def test_a_skipped_slot_is_also_found_looking_back() -> None:
     found = slots(cron="30 2 * * *", timezone=BERLIN)
-    assert found.latest_slot_in_range(utc("2026-03-29T12:00"), after=utc("2026-03-28T12:00")) == utc(
+    assert found.latest_occurrence_in_range(utc("2026-03-29T12:00"), after=utc("2026-03-28T12:00")) == utc(
         "2026-03-29T01:00"
     )
-    assert found.latest_slot_in_range(utc("2026-10-25T01:45"), after=utc("2026-10-25T00:30")) is None
+    assert found.latest_occurrence_in_range(utc("2026-10-25T01:45"), after=utc("2026-10-25T00:30")) is None
 
 
 @settings(max_examples=60, deadline=None)
@@ -103,43 +103,43 @@ def test_a_skipped_slot_is_also_found_looking_back() -> None:
 )
 def test_looking_forward_and_back_name_the_same_slots(cron: str, zone: str, moment: int) -> None:
     found = slots(cron=cron, timezone=zone)
-    following = found.next_slot_after(moment)
+    following = found.next_occurrence_after(moment)
     assert following is not None
     assert following > moment
-    assert found.latest_slot_in_range(following, after=moment) == following
-    assert found.latest_slot_in_range(following - 1, after=moment) is None
-    assert found.next_slot_after(following - 0.5) == following
+    assert found.latest_occurrence_in_range(following, after=moment) == following
+    assert found.latest_occurrence_in_range(following - 1, after=moment) is None
+    assert found.next_occurrence_after(following - 0.5) == following
 
 
 @settings(max_examples=60, deadline=None)
 @given(every_ms=st.integers(1, 10**10), moment=st.floats(1.5e9, 2.5e9))
 def test_slots_of_a_span_are_strictly_later_and_lie_a_span_apart(every_ms: int, moment: float) -> None:
     found = slots(every=timedelta(milliseconds=every_ms))
-    first = found.next_slot_after(moment)
+    first = found.next_occurrence_after(moment)
     assert first is not None
-    second = found.next_slot_after(first)
+    second = found.next_occurrence_after(first)
     assert second is not None
     assert first > moment - 1e-3
     assert round((second - first) * 1000) == every_ms
-    assert found.latest_slot_in_range(second, after=first) == second
+    assert found.latest_occurrence_in_range(second, after=first) == second
 
 
 def test_a_span_counts_from_1970_so_that_every_beat_agrees() -> None:
-    assert slots(every=timedelta(minutes=5)).next_slot_after(utc("2026-01-01T10:03")) == utc(
+    assert slots(every=timedelta(minutes=5)).next_occurrence_after(utc("2026-01-01T10:03")) == utc(
         "2026-01-01T10:05"
     )
 
 
 def test_a_single_slot_comes_once_in_its_own_time_zone() -> None:
     found = slots(at="2026-12-24T18:00", timezone=BERLIN)
-    assert found.next_slot_after(0) == utc("2026-12-24T17:00")
-    assert found.next_slot_after(utc("2026-12-24T17:00")) is None
-    assert found.latest_slot_in_range(utc("2027-01-01T00:00"), after=0) == utc("2026-12-24T17:00")
-    assert found.latest_slot_in_range(utc("2026-12-24T16:59"), after=0) is None
+    assert found.next_occurrence_after(0) == utc("2026-12-24T17:00")
+    assert found.next_occurrence_after(utc("2026-12-24T17:00")) is None
+    assert found.latest_occurrence_in_range(utc("2027-01-01T00:00"), after=0) == utc("2026-12-24T17:00")
+    assert found.latest_occurrence_in_range(utc("2026-12-24T16:59"), after=0) is None
 
 
 def test_a_single_slot_in_the_skipped_hour_is_the_first_moment_after_it() -> None:
-    assert slots(at="2026-03-29T02:15", timezone=BERLIN).next_slot_after(0) == utc("2026-03-29T01:00")
+    assert slots(at="2026-03-29T02:15", timezone=BERLIN).next_occurrence_after(0) == utc("2026-03-29T01:00")
 
 
 def test_the_sun_sets_once_a_day_whenever_one_asks() -> None:
@@ -150,20 +150,20 @@ def test_the_sun_sets_once_a_day_whenever_one_asks() -> None:
     assert [each.day for each in week] == list(range(20, 27))
     assert all(19 <= each.hour <= 20 for each in week), "sunset in Berlin in June, in UTC"
     for moment in range(0, 86_400, 3600):
-        assert found.next_slot_after(utc("2026-06-20T21:00") + moment % 80_000) in {
+        assert found.next_occurrence_after(utc("2026-06-20T21:00") + moment % 80_000) in {
             each.timestamp() for each in week
         }
 
 
 def test_a_sun_that_does_not_set_is_waited_for() -> None:
     found = slots(sun="sunset", place="78.22, 15.65")
-    following = found.next_slot_after(utc("2026-06-01T00:00"))
+    following = found.next_occurrence_after(utc("2026-06-01T00:00"))
     assert following is not None
     assert datetime.fromtimestamp(following, UTC).month == 8
 
 
 def _following(found: ScheduleTimes, moment: float) -> Any:
-    while (slot := found.next_slot_after(moment)) is not None:
+    while (slot := found.next_occurrence_after(moment)) is not None:
         yield slot
         moment = slot
 
@@ -196,7 +196,7 @@ def test_a_schedule_of_an_unknown_kind_is_asked(app: Celery) -> None:
     found = times_from_celery(Odd(app=app))
     assert isinstance(found, CustomScheduleTimes)
     assert between(found, "2026-01-01T10:02", "2026-01-01T10:06") == ["01 10:03", "01 10:05"]
-    assert found.latest_slot_in_range(utc("2026-01-01T10:06"), after=utc("2026-01-01T10:00")) == utc(
+    assert found.latest_occurrence_in_range(utc("2026-01-01T10:06"), after=utc("2026-01-01T10:00")) == utc(
         "2026-01-01T10:05"
     )
 

@@ -46,7 +46,7 @@ def sent(
         **said,
     }  # fmt: skip
     properties = {"correlation_id": headers["id"], "reply_to": "somewhere"}
-    body = by.close(
+    body = by.protect_outgoing(
         (args, {}, embed or NOTHING), headers, properties, serializer="json", compression=compression
     )
     return {
@@ -169,7 +169,7 @@ def test_a_message_in_the_old_protocol_is_forged():
     old = {"body": body, "content_type": "application/json", "content_encoding": "utf-8", "headers": {}}
     assert refusal(guard(), old).code == "SEC-010"
     with pytest.raises(SecurityError, match="SEC-007"):
-        guard().close(json.loads(body), {}, {}, serializer="json")
+        guard().protect_outgoing(json.loads(body), {}, {}, serializer="json")
 
 
 def test_old_keys_open_and_the_newest_seals():

@@ -82,19 +82,19 @@ def test_dead_loop_fails_the_probe(tmp_path, heartbeat):
     loop = BackgroundLoop("sweeper", step, 1)
     loop.start()
     threads.get(timeout=30).join(30)
-    heartbeat.beat()
+    heartbeat.write_heartbeat()
     loop.stop()
     assert probe.check_workers(str(tmp_path), None, 600) == (
         1,
         'unhealthy: web-1@host is failing: background loop "sweeper" has stopped',
     )
-    heartbeat.beat()
+    heartbeat.write_heartbeat()
     assert probe.check_workers(str(tmp_path), None, 600)[0] == 0
 
 
 def test_worker_that_cannot_consume_is_alive_but_not_ready(tmp_path, heartbeat):
     heartbeat.not_ready_reason = 'cannot consume queue "mail"'
-    heartbeat.beat()
+    heartbeat.write_heartbeat()
     assert probe.check_workers(str(tmp_path), None, 600)[0] == 0
     assert probe.check_workers(str(tmp_path), None, 600, ready=True) == (
         1,

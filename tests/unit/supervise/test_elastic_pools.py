@@ -37,7 +37,7 @@ class QueueWatcher:
 class Pool:
     name, least, most = "web", 0, 3
 
-    def decide(self, looker, workers):
+    def desired_worker_count(self, looker, workers):
         wanted = (here / "wanted").read_text().strip()
         return ScalingDecision(units=int(wanted), memory=ScalingState(), because="the file says so") if wanted else None
 

@@ -42,7 +42,7 @@ def test_stale_lock_file_is_ignored(tmp_path):
 def test_what_runs_can_be_read_while_it_runs_and_not_after(tmp_path):
     plan = Plan(folder=tmp_path)
     with SupervisorLock(plan.state_folder) as instance:
-        instance.publish(STATE_NOW)
+        instance.write_state_file(STATE_NOW)
         assert read_supervisor_state(plan) == STATE_NOW
     assert read_supervisor_state(plan) is None
 
@@ -51,7 +51,7 @@ def test_a_state_file_left_by_a_killed_one_is_not_believed(tmp_path):
     plan = Plan(folder=tmp_path)
     plan.state_folder.mkdir()
     with SupervisorLock(plan.state_folder) as instance:
-        instance.publish(STATE_NOW)
+        instance.write_state_file(STATE_NOW)
         left = (plan.state_folder / STATE).read_bytes()
     (plan.state_folder / STATE).write_bytes(left)
     assert read_supervisor_state(plan) is None

@@ -18,7 +18,7 @@ def drawn(width: int, **options: object) -> str:
     paper = io.StringIO()
     screen = Screen(Console(file=paper, width=width, highlight=False, **options))
     screen.print_title("Celeriac in ten minutes")
-    screen.step(3, 10, "Workers, one by one, and a title that is longer than a narrow terminal")
+    screen.print_step_heading(3, 10, "Workers, one by one, and a title that is longer than a narrow terminal")
     screen.print_text(
         "A long text that does not fit into one line of a narrow terminal, so it is folded at words."
     )
@@ -27,9 +27,9 @@ def drawn(width: int, **options: object) -> str:
         "celeriac runs", ["a line that is very long and is cut off where the terminal ends, at last"]
     )
     screen.print_hint("the numbers in the columns")
-    screen.queues(FIGURES)
+    screen.print_queues(FIGURES)
     screen.print_passed("a claim with figures, long enough to be folded: 48 tasks ended well")
-    screen.failed("a claim that does not hold")
+    screen.print_failed("a claim that does not hold")
     screen.end("Go on.")
     return paper.getvalue()
 
@@ -50,7 +50,7 @@ def test_without_unicode_plain_letters_do():
     text = drawn(80, legacy_windows=False, _environ={"TERM": "dumb"})
     paper = io.TextIOWrapper(io.BytesIO(), encoding="ascii", errors="strict")
     screen = Screen(Console(file=paper, width=80))
-    screen.queues(FIGURES)
+    screen.print_queues(FIGURES)
     screen.print_passed("it holds")
     paper.seek(0)
     plain = paper.read()
@@ -66,7 +66,7 @@ def test_moving_queues_are_told_in_few_lines_where_nothing_can_be_drawn(monkeypa
     with Screen(Console(file=paper, width=80)).show_live_queues() as drawing:
         for ready in range(500):
             now[0] += 0.1
-            drawing.show([QueueCount("light", ready, 0, 1)])
+            drawing.redraw([QueueCount("light", ready, 0, 1)])
     lines = paper.getvalue().splitlines()
     assert 3 <= len(lines) <= 12
     assert "light 0 waiting" in lines[0]

@@ -120,7 +120,7 @@ class BrokerStore:
             return None
         consumer = location.consumer and with_worker_name(location.consumer)
         is_waiting = location.state == "delayed" and (location.due_at or 0) > time.time()
-        reason = _deferral_reason(location.deferred_by) if is_waiting else None
+        reason = _deferral_reason_from_header(location.deferred_by) if is_waiting else None
         return PendingTask(
             id=task_id,
             task=location.task,
@@ -248,7 +248,7 @@ class BrokerStore:
         due = future_eta(headers, time.time())
         # The header is optional. Celeriac's Redis transport always puts the time into the delivery tag.
         sent = headers.get(wire.SENT) or sent_time_from_tag(message.delivery_tag)
-        reason = None if due is None else _deferral_reason(headers.get(wire.BLOCKED))
+        reason = None if due is None else _deferral_reason_from_header(headers.get(wire.BLOCKED))
         return PendingTask(
             id=headers["id"],
             task=headers["task"],
@@ -285,7 +285,7 @@ class BrokerStore:
         )
 
 
-def _deferral_reason(header: object) -> DeferralReason | None:
+def _deferral_reason_from_header(header: object) -> DeferralReason | None:
     return next((reason for reason in DEFERRAL_REASONS if reason == header), None)
 
 
@@ -311,10 +311,10 @@ def _drain_queue(queue: Any, limit: int, revoke: Revoke) -> Iterator[Sequence[st
     for start in range(0, limit, _FETCH_SIZE):
         replies = [queue.get() for _ in range(min(_FETCH_SIZE, limit - start))]
         messages = [message for message in replies if message is not None]
-        tasks = [message for message in messages if _is_task(message)]
+        tasks = [message for message in messages if _is_task_message(message)]
         revoked = revoke([FetchedMessage(message, queue.name) for message in tasks])
         for message in messages:
-            if _is_task(message) and message.headers["id"] in revoked:
+            if _is_task_message(message) and message.headers["id"] in revoked:
                 message.ack()
             else:
                 skipped.append(message)
@@ -326,5 +326,5 @@ def _drain_queue(queue: Any, limit: int, revoke: Revoke) -> Iterator[Sequence[st
         message.requeue()
 
 
-def _is_task(message: Any) -> bool:
+def _is_task_message(message: Any) -> bool:
     return all(isinstance((message.headers or {}).get(name), str) for name in ("task", "id"))

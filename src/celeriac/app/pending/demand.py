@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import closing
 
-from celeriac.coordination import open_reader
+from celeriac.coordination import open_document_reader
 from celeriac.errors import CeleriacError
-from celeriac.flow.overrides import Pause, active_pauses, pauses_key, queue_pauses
+from celeriac.flow.overrides import Pause, active_pauses, pauses_by_queue, pauses_key
 from celeriac.pending import PendingCounts
 from celeriac.plan import Plan
 
@@ -15,8 +15,8 @@ from celeriac.plan import Plan
 def paused_queues(plan: Plan) -> dict[str, Pause] | None:
     """Return the queues that are currently paused, or None if the coordination store is unavailable."""
     try:
-        with closing(open_reader(plan.coordination, plan.folder)) as reader:
-            return queue_pauses(active_pauses(reader.read(pauses_key(plan.name))))
+        with closing(open_document_reader(plan.coordination, plan.folder)) as reader:
+            return pauses_by_queue(active_pauses(reader.read(pauses_key(plan.name))))
     except CeleriacError:
         return None
 

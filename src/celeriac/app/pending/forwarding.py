@@ -38,7 +38,7 @@ class ForwardingStep(bootsteps.StartStopStep):
         super().__init__(worker, **options)
         self._app = worker.app
         self._pending = PendingTasks.of(worker.app)
-        self._loop = BackgroundLoop("fallback", self._forward, _INTERVAL_S)
+        self._loop = BackgroundLoop("fallback", self._forward_fallback_tasks, _INTERVAL_S)
 
     def start(self, worker: Any) -> None:
         self._loop.start()
@@ -49,7 +49,7 @@ class ForwardingStep(bootsteps.StartStopStep):
     def terminate(self, worker: Any) -> None:
         self._loop.stop()
 
-    def _forward(self) -> None:
+    def _forward_fallback_tasks(self) -> None:
         try:
             forward_fallback_tasks(self._pending, self._app)
         finally:

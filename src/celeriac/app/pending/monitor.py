@@ -25,7 +25,7 @@ class PendingMonitor:
     def count(self) -> PendingCounts:
         """Count the tasks of each store that answers in time."""
         for _, reader in self._readers:
-            reader.begin()
+            reader.prefetch()
         counts, gaps = {}, []
         for store, reader in self._readers:
             if (reading := reader()) is not None:

@@ -53,7 +53,7 @@ class _SearchResult(NamedTuple):
     is_complete: bool = False
 
 
-class PredecessorSearch:
+class AwaitedTaskSearch:
     """Searches an app's stores, at most every `_SEARCH_EVERY_S`. Use it from one thread at a time."""
 
     def __init__(self, app: Celery) -> None:
@@ -61,7 +61,7 @@ class PredecessorSearch:
         self._context = get_flow_control(app).context
         self._searches: deque[_SearchResult] = deque(maxlen=2)
 
-    def is_gone(self, task_id: str, awaited_since: float, was_sent: bool) -> bool:
+    def is_task_lost(self, task_id: str, awaited_since: float, was_sent: bool) -> bool:
         """Return whether two complete searches since the time `awaited_since` have not found a task.
 
         Where no search is complete, a task is gone if it cannot be found `OUTCOME_TTL` after that time. The same
@@ -135,4 +135,4 @@ class PredecessorStep(bootsteps.Step):
     def __init__(self, worker: Any, **options: Any) -> None:
         super().__init__(worker, **options)
         if (flow := runtime_of(worker.app).gate) is not None:
-            flow.sweeper.is_gone = PredecessorSearch(worker.app).is_gone
+            flow.sweeper.is_gone = AwaitedTaskSearch(worker.app).is_task_lost

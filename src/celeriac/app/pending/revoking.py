@@ -48,7 +48,7 @@ class FetchedMessage:
 def make_revoke_callback(app: Celery) -> Revoke:
     """Return a callback that stores REVOKED results, notifies chords and releases the tasks' limits."""
 
-    def revoke(stored: Sequence[StoredMessage]) -> Collection[str]:
+    def record_tasks_as_revoked(stored: Sequence[StoredMessage]) -> Collection[str]:
         messages = [_to_kombu_message(message) for message in stored]
         try:
             return {message.headers["id"] for message in record_revoked(app, messages)}
@@ -62,7 +62,7 @@ def make_revoke_callback(app: Celery) -> Revoke:
                 fix="make the result backend and the broker available, then repeat the command",
             ) from error
 
-    return revoke
+    return record_tasks_as_revoked
 
 
 def _to_kombu_message(stored: StoredMessage) -> Any:

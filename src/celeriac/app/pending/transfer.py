@@ -82,7 +82,7 @@ def _fetch_batches(connection: Any, queues: Sequence[str]) -> Iterator[list[Fetc
     channel.basic_qos(0, _BATCH_SIZE, False)
     batch: list[FetchedMessage] = []
 
-    def receive(queue: str, message: Any) -> None:
+    def on_message(queue: str, message: Any) -> None:
         batch.append(FetchedMessage(message, queue))
 
     with ExitStack() as consumers:
@@ -90,7 +90,7 @@ def _fetch_batches(connection: Any, queues: Sequence[str]) -> Iterator[list[Fetc
         for name in queues:
             queue = Queue(name, no_declare=True)
             consumers.enter_context(
-                Consumer(channel, [queue], on_message=partial(receive, name), auto_declare=False)
+                Consumer(channel, [queue], on_message=partial(on_message, name), auto_declare=False)
             )
         idle_since = time.monotonic()
         while time.monotonic() - idle_since < _IDLE_S:

@@ -1,6 +1,6 @@
 """The route table. Each module defines the pages and actions of one section."""
 
-from celeriac.console.page import Section
+from celeriac.console.page import ConsoleSection
 from celeriac.console.pages import (
     audit,
     doctor,
@@ -19,7 +19,7 @@ from celeriac.console.pages import (
     workflows,
 )
 
-SECTIONS: tuple[Section, ...] = (
+SECTIONS: tuple[ConsoleSection, ...] = (
     overview.SECTION,
     failures.SECTION,
     tasks.SECTION,

@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from celeriac.console.context import ConsoleContext
-from celeriac.console.page import Page, PageRequest, Section, View
+from celeriac.console.page import ConsoleSection, Page, PageContent, PageRequest
 from celeriac.control.audit import read_audit_log
 from celeriac.control.privacy import HIDDEN, without_search_text
 from celeriac.records import AuditEntry
@@ -24,29 +24,31 @@ class AuditPage(msgspec.Struct, frozen=True, kw_only=True):
     who: str | None
 
 
-def read(context: ConsoleContext, request: PageRequest) -> View:
+def show_audit_log(context: ConsoleContext, request: PageRequest) -> PageContent:
     """List the audit entries."""
     who = request.query.get("who") or None
-    limit = request.number("limit", maximum=_MAX_LIMIT) or _DEFAULT_LIMIT
+    limit = request.int_parameter("limit", maximum=_MAX_LIMIT) or _DEFAULT_LIMIT
     entries = read_audit_log(context.plan, limit, who)
-    if context.privacy(request.actor).forbids_revealing_arguments():
-        entries = [_without_task_data(entry) for entry in entries]
-    return View(AuditPage(entries=tuple(entries), who=who), {"has_more": len(entries) == limit < _MAX_LIMIT})
+    if context.privacy_rules_for(request.actor).forbids_revealing_arguments():
+        entries = [_redact_audit_entry(entry) for entry in entries]
+    return PageContent(
+        AuditPage(entries=tuple(entries), who=who), {"has_more": len(entries) == limit < _MAX_LIMIT}
+    )
 
 
-def _without_task_data(entry: AuditEntry) -> AuditEntry:
+def _redact_audit_entry(entry: AuditEntry) -> AuditEntry:
     """Hide limit keys, search texts and error messages, all of which can contain arguments."""
     about = _KEY.sub(f"key {HIDDEN}", without_search_text(entry.about))
     outcome = "failed" if entry.failed else "done" if _KEY.search(entry.about) else entry.outcome
     return replace(entry, about=about, outcome=outcome)
 
 
-SECTION = Section(
+SECTION = ConsoleSection(
     [
         Page(
             "/audit",
             "audit.html",
-            read,
+            show_audit_log,
             "The audit log",
             AuditPage,
             "/audit",

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from celeriac.console import reads
 from celeriac.console.context import PAGE_TIMEOUT_S, ConsoleContext
-from celeriac.console.page import Page, PageRequest, Section, View
+from celeriac.console.page import ConsoleSection, Page, PageContent, PageRequest
 from celeriac.control.privacy import PrivacyRules
 from celeriac.doctor import DoctorReport, Finding
 
@@ -32,11 +32,11 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     trouble: str | None
 
 
-def read(context: ConsoleContext, request: PageRequest) -> View:
+def show_doctor_findings(context: ConsoleContext, request: PageRequest) -> PageContent:
     """Run the health checks."""
     reading = reads.doctor_findings(context, PAGE_TIMEOUT_S)
-    findings = redact_findings(context.privacy(request.actor), reading.value)
-    return View(
+    findings = redact_findings(context.privacy_rules_for(request.actor), reading.value)
+    return PageContent(
         Findings(
             examination=reading.value and replace(reading.value, findings=findings), trouble=reading.error
         )
@@ -62,6 +62,15 @@ def redact_findings(privacy: PrivacyRules, examination: DoctorReport | None) -> 
     )
 
 
-SECTION = Section(
-    [Page("/doctor", "doctor.html", read, "The results of the health checks", Findings, "/doctor")]
+SECTION = ConsoleSection(
+    [
+        Page(
+            "/doctor",
+            "doctor.html",
+            show_doctor_findings,
+            "The results of the health checks",
+            Findings,
+            "/doctor",
+        )
+    ]
 )

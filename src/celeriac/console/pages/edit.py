@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from celeriac.console.context import ConsoleContext
-from celeriac.console.page import Action, ActionResult, Page, PageRequest, Section, View
+from celeriac.console.page import Action, ActionResult, ConsoleSection, Page, PageContent, PageRequest
 from celeriac.console.pages.task import authorize_and_audit_reveal, find_task_letters, task_page_path
 from celeriac.control.acting import audited
 from celeriac.control.arguments import is_same_json_value, mask_arguments, restore_masked_values
@@ -29,26 +29,26 @@ class EditView(msgspec.Struct, frozen=True, kw_only=True):
     kwargs: Any
 
 
-def read(context: ConsoleContext, request: PageRequest) -> View:
+def show_edit_form(context: ConsoleContext, request: PageRequest) -> PageContent:
     """Show the edit form. Only users with the "reveal" permission see hidden values, and that is audited."""
     letter = _find_unresolved_letter(context, request.path["task"])
-    privacy = context.privacy(request.actor)
+    privacy = context.privacy_rules_for(request.actor)
     call = context.letters.editable(letter.id)
     args, kwargs = (
-        mask_arguments(call.args, privacy.level(letter)),
-        mask_arguments(call.kwargs, privacy.level(letter)),
+        mask_arguments(call.args, privacy.argument_visibility(letter)),
+        mask_arguments(call.kwargs, privacy.argument_visibility(letter)),
     )
     is_masked = not is_same_json_value([args, kwargs], [call.args, call.kwargs])
     if is_masked and privacy.can_reveal:
         authorize_and_audit_reveal(context, request, request.path["task"])
         args, kwargs, is_masked = call.args, call.kwargs, False
-    return View(
+    return PageContent(
         EditView(id=request.path["task"], letter=letter.id, task=call.task, args=args, kwargs=kwargs),
         {"is_masked": is_masked, "as_text": lambda value: json.dumps(value, indent=2, ensure_ascii=False)},
     )
 
 
-def replay(context: ConsoleContext, request: PageRequest) -> ActionResult:
+def replay_dead_letter(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Replay a dead task, after applying any edits."""
     letter = _find_unresolved_letter(context, request.path["task"])
     if request.form.get("letter", letter.id) != letter.id:
@@ -63,7 +63,7 @@ def replay(context: ConsoleContext, request: PageRequest) -> ActionResult:
         # Validates the queue, so that a failed request does not leave the edit behind.
         context.letters.replay([], queue=queue, dry_run=True)
         context.letters.edit(letter.id, change)
-    _require_success(context.letters.replay([letter.id], queue=queue))
+    _raise_if_action_failed(context.letters.replay([letter.id], queue=queue))
     return ActionResult(
         "Replayed." if change is None else "Edited and replayed.",
         task_page_path(request.path["task"]),
@@ -71,14 +71,14 @@ def replay(context: ConsoleContext, request: PageRequest) -> ActionResult:
     )
 
 
-def discard(context: ConsoleContext, request: PageRequest) -> ActionResult:
+def discard_dead_letter(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Discard a task's dead letter."""
     letter = _find_unresolved_letter(context, request.path["task"])
-    _require_success(context.letters.discard([letter.id]))
+    _raise_if_action_failed(context.letters.discard([letter.id]))
     return ActionResult("Discarded.", task_page_path(request.path["task"]), {"letter": letter.id})
 
 
-def _require_success(outcome: Outcome) -> None:
+def _raise_if_action_failed(outcome: Outcome) -> None:
     if outcome.failed:
         raise ConsoleError("CONSOLE-016", outcome.failed[0].error, fix="resolve this, then try again")
 
@@ -98,12 +98,14 @@ def _requested_edit(context: ConsoleContext, request: PageRequest, letter: Lette
     """Return the edits in the request, or None if there are none."""
     if not {"args", "kwargs", "task"} & set(request.form):
         return None
-    privacy = context.privacy(request.actor)
+    privacy = context.privacy_rules_for(request.actor)
     # Checked first: otherwise, whether a guess counts as an edit would confirm a hidden value.
     _require_permission(context, request, "edit", letter)
-    level: Arguments = privacy.level(letter) if privacy.forbids_revealing_arguments(letter) else "full"
+    level: Arguments = (
+        privacy.argument_visibility(letter) if privacy.forbids_revealing_arguments(letter) else "full"
+    )
     call = context.letters.editable(letter.id)
-    edited_args, edited_kwargs = request.json("args", list), request.json("kwargs", dict)
+    edited_args, edited_kwargs = request.json_parameter("args", list), request.json_parameter("kwargs", dict)
     args = (
         call.args
         if edited_args is None
@@ -131,12 +133,12 @@ def _require_permission(
             pass  # Entering the block raises NotAllowed and records the attempt.
 
 
-SECTION = Section(
+SECTION = ConsoleSection(
     [
         Page(
             "/tasks/{task}/edit",
             "edit.html",
-            read,
+            show_edit_form,
             "A dead task's arguments, for editing",
             EditView,
             "/tasks",
@@ -148,7 +150,7 @@ SECTION = Section(
         Action(
             "/tasks/{task}/replay",
             "replay",
-            replay,
+            replay_dead_letter,
             'Replay a dead task. Changing it also requires the "edit" permission',
             {
                 "args": "New positional arguments, as a JSON list.",
@@ -159,6 +161,11 @@ SECTION = Section(
                 "id": "Ignored, so that the document from the edit page can be sent back whole.",
             },
         ),
-        Action("/tasks/{task}/discard", "discard", discard, "Discard a task's dead letter permanently"),
+        Action(
+            "/tasks/{task}/discard",
+            "discard",
+            discard_dead_letter,
+            "Discard a task's dead letter permanently",
+        ),
     ],
 )

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
 from celeriac.console.errors import not_found_error
-from celeriac.console.page import Action, ActionResult, Page, PageRequest, Section, View
-from celeriac.console.reads import Faults
+from celeriac.console.page import Action, ActionResult, ConsoleSection, Page, PageContent, PageRequest
+from celeriac.console.reads import FailureGroups
 from celeriac.console.rendering import error_title, quote_path_segment
 from celeriac.control.acting import format_count
 from celeriac.control.arguments import format_call
@@ -39,7 +39,7 @@ class Failures(msgspec.Struct, frozen=True, kw_only=True):
         trouble: Why the failures could not be loaded.
     """
 
-    faults: Faults | None
+    faults: FailureGroups | None
     recorded: tuple[Fault, ...]
     trouble: str | None
 
@@ -56,7 +56,7 @@ class FailedTask(msgspec.Struct, frozen=True, kw_only=True):
     state: str
 
 
-class FaultView(msgspec.Struct, frozen=True, kw_only=True):
+class FailureGroupView(msgspec.Struct, frozen=True, kw_only=True):
     """One group of failures, with a page of its tasks.
 
     Attributes:
@@ -80,16 +80,18 @@ class FaultView(msgspec.Struct, frozen=True, kw_only=True):
     after: str | None
 
 
-def list_failure_groups(context: ConsoleContext, request: PageRequest) -> View:
+def list_failure_groups(context: ConsoleContext, request: PageRequest) -> PageContent:
     """List the groups."""
-    privacy = context.privacy(request.actor)
-    context.prefetch(reads.recorded_failures)
+    privacy = context.privacy_rules_for(request.actor)
+    context.prefetch_reads(reads.recorded_failures)
     faults, recorded = reads.letters_by_error(context), reads.recorded_failures(context)
     error = faults.error or recorded.error
-    return View(
+    return PageContent(
         Failures(
-            faults=redact_faults(privacy, faults.value),
-            recorded=tuple(_redact_fault(privacy, group.summary) for group in recorded.value or ())[:50],
+            faults=redact_failure_groups(privacy, faults.value),
+            recorded=tuple(_redact_failure_group(privacy, group.summary) for group in recorded.value or ())[
+                :50
+            ],
             trouble=error,
         ),
         {"recent": RECENT_FAILURES},
@@ -97,20 +99,22 @@ def list_failure_groups(context: ConsoleContext, request: PageRequest) -> View:
     )
 
 
-def redact_faults(privacy: PrivacyRules, faults: Faults | None) -> Faults | None:
+def redact_failure_groups(privacy: PrivacyRules, faults: FailureGroups | None) -> FailureGroups | None:
     """Remove the error messages that the user may not see."""
-    return faults and replace(faults, faults=tuple(_redact_fault(privacy, fault) for fault in faults.faults))
+    return faults and replace(
+        faults, faults=tuple(_redact_failure_group(privacy, fault) for fault in faults.faults)
+    )
 
 
-def read_one(context: ConsoleContext, request: PageRequest) -> View:
+def show_failure_group(context: ConsoleContext, request: PageRequest) -> PageContent:
     """Show one group."""
-    privacy, fault_id = context.privacy(request.actor), request.path["fault"]
+    privacy, fault_id = context.privacy_rules_for(request.actor), request.path["fault"]
     wanted = LetterFilter(fault=fault_id, states=OPEN)
     examples = context.letters.page(wanted, 1)
     if not examples:
         for group in reads.recorded_failures(context).value_or_raise():
             if group.summary.id == fault_id:
-                return View(_failure_group_view(privacy, group))
+                return PageContent(_failure_group_view(privacy, group))
         examples = context.letters.page(LetterFilter(fault=fault_id), 1)
     if not examples:
         raise not_found_error("This group of failures", "Failures page")
@@ -118,9 +122,9 @@ def read_one(context: ConsoleContext, request: PageRequest) -> View:
     after = context.letters.find(request.query["after"]) if request.query.get("after") else None
     page = context.letters.page(wanted, _PAGE_SIZE + 1, after)
     first, last = context.letters.span(wanted)
-    traceback = privacy.traceback(newest, newest.traceback)
-    return View(
-        FaultView(
+    traceback = privacy.redact_traceback(newest, newest.traceback)
+    return PageContent(
+        FailureGroupView(
             id=fault_id,
             name=error_title(replace(newest, message=None) if privacy.hides_errors(newest) else newest),
             task=newest.task,
@@ -136,15 +140,15 @@ def read_one(context: ConsoleContext, request: PageRequest) -> View:
     )
 
 
-def _redact_fault(privacy: PrivacyRules, fault: Fault) -> Fault:
+def _redact_failure_group(privacy: PrivacyRules, fault: Fault) -> Fault:
     # A task that is not encrypted itself can be part of an encrypted workflow, so the strictest rule applies.
     return replace(fault, message=None) if privacy.hides_errors() else fault
 
 
-def _failure_group_view(privacy: PrivacyRules, group: FailureGroup) -> FaultView:
-    summary, failure = _redact_fault(privacy, group.summary), group.runs[0].run.mishap
-    traceback = privacy.traceback(None, failure.traceback if failure else None)
-    return FaultView(
+def _failure_group_view(privacy: PrivacyRules, group: FailureGroup) -> FailureGroupView:
+    summary, failure = _redact_failure_group(privacy, group.summary), group.runs[0].run.mishap
+    traceback = privacy.redact_traceback(None, failure.traceback if failure else None)
+    return FailureGroupView(
         id=summary.id,
         name=error_title(summary),
         task=summary.task,
@@ -177,7 +181,7 @@ def _failed_task_row(context: ConsoleContext, privacy: PrivacyRules, letter: Let
         letter=letter.id,
         task_id=letter.task_id,
         died_at=letter.died_at,
-        arguments=format_call(privacy.arguments(letter, call)) if call else "(unreadable)",
+        arguments=format_call(privacy.format_arguments(letter, call)) if call else "(unreadable)",
         attempts=letter.runs,
         worker=letter.worker,
         state=letter.state,
@@ -215,7 +219,7 @@ def _cutoff_time(request: PageRequest) -> float | None:
     return None if as_of is None else math.nextafter(as_of, math.inf)
 
 
-SECTION = Section(
+SECTION = ConsoleSection(
     [
         Page(
             "/failures",
@@ -225,7 +229,14 @@ SECTION = Section(
             Failures,
             "/failures",
         ),
-        Page("/failures/{fault}", "fault.html", read_one, "One group of failures", FaultView, "/failures"),
+        Page(
+            "/failures/{fault}",
+            "fault.html",
+            show_failure_group,
+            "One group of failures",
+            FailureGroupView,
+            "/failures",
+        ),
     ],
     [
         Action(

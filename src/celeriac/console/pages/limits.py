@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
 from celeriac.console.errors import not_found_error
-from celeriac.console.page import UNTIL, Action, ActionResult, Page, PageRequest, Section, View
+from celeriac.console.page import UNTIL, Action, ActionResult, ConsoleSection, Page, PageContent, PageRequest
 from celeriac.control import limits, pausing
 from celeriac.control.breakers import BreakerReport, reset_breaker
 from celeriac.control.limits import LimitReport
@@ -46,11 +46,11 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     trouble: str | None
 
 
-def read(context: ConsoleContext, request: PageRequest) -> View:
+def show_limits(context: ConsoleContext, request: PageRequest) -> PageContent:
     """List the breakers, limits and pauses."""
-    plan, privacy = context.plan, context.privacy(request.actor)
+    plan, privacy = context.plan, context.privacy_rules_for(request.actor)
     breakers, pauses = reads.read_breaker_reports(context), reads.read_active_pauses(context)
-    usage = context.fetch("limits", lambda: limits.limit_reports(plan))
+    usage = context.cached_read("limits", lambda: limits.limit_reports(plan))
     reports = tuple(usage.value or ())[:_MAX_LIMITS]
     error = breakers.error or usage.error or pauses.error
     entries = {
@@ -59,7 +59,7 @@ def read(context: ConsoleContext, request: PageRequest) -> View:
         else matching_tasks_key(plan, report.name)
         for report in reports
     }
-    return View(
+    return PageContent(
         Limits(
             breakers=tuple(
                 sorted(breakers.value or (), key=lambda breaker: (breaker.state == "closed", breaker.name))
@@ -105,7 +105,7 @@ def change_limit(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Override a limit, or restore the plan's values."""
     name, concurrency, rate = (
         request.path["limit"],
-        request.number("concurrency"),
+        request.int_parameter("concurrency"),
         request.form.get("rate", "").strip(),
     )
     limits.override_limit(context.plan, context.app, name, concurrency, rate or None)
@@ -114,7 +114,7 @@ def change_limit(context: ConsoleContext, request: PageRequest) -> ActionResult:
     )
 
 
-def pause(context: ConsoleContext, request: PageRequest) -> ActionResult:
+def pause_task_or_key(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Pause a task or a key."""
     kind, name = request.form.get("kind", "task"), request.form.get("name", "").strip()
     until = request.requested_pause_end()
@@ -122,9 +122,9 @@ def pause(context: ConsoleContext, request: PageRequest) -> ActionResult:
     return ActionResult(f'Paused {kind} "{name}".', "/limits", {"until": until})
 
 
-def resume(context: ConsoleContext, request: PageRequest) -> ActionResult:
+def resume_task_or_key(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Resume a paused task or key."""
-    context.invalidate()
+    context.invalidate_cache()
     pauses = reads.read_active_pauses(context).value_or_raise()
     targets = [
         target
@@ -141,8 +141,8 @@ def _pause_row_id(target: str, since: float) -> str:
     return f"{target.partition(':')[0]}-{since!r}"
 
 
-SECTION = Section(
-    [Page("/limits", "limits.html", read, "Circuit breakers, limits and pauses", Limits, "/limits")],
+SECTION = ConsoleSection(
+    [Page("/limits", "limits.html", show_limits, "Circuit breakers, limits and pauses", Limits, "/limits")],
     [
         Action("/limits/{breaker}/reset", "reset", close_breaker, "Close a circuit breaker"),
         Action(
@@ -155,10 +155,10 @@ SECTION = Section(
         Action(
             "/pauses",
             "pause",
-            pause,
+            pause_task_or_key,
             "Pause a task or a key",
             {"kind": '"task" (the default) or "key".', "name": "A glob over task names, or a key.", **UNTIL},
         ),
-        Action("/pauses/{pause}/resume", "resume", resume, "Resume a paused task or key"),
+        Action("/pauses/{pause}/resume", "resume", resume_task_or_key, "Resume a paused task or key"),
     ],
 )

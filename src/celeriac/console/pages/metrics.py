@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from celeriac.console.context import ConsoleContext, ReadResult
-from celeriac.console.page import Page, PageRequest, Section, View
+from celeriac.console.page import ConsoleSection, Page, PageContent, PageRequest
 from celeriac.errors import ConsoleError
 from celeriac.observe.sizing import PoolAdvice, TaskStats, pool_advice, task_statistics
 from celeriac.records.stats import PERIODS
@@ -18,7 +18,7 @@ from celeriac.records.tally import Tally
 _TTL_S, _STALE_S = 3.0, 20.0
 
 
-class Series(msgspec.Struct, frozen=True, kw_only=True):
+class ChartSeries(msgspec.Struct, frozen=True, kw_only=True):
     """One value per interval. None means that nothing was measured.
 
     Attributes:
@@ -40,13 +40,13 @@ class Metrics(msgspec.Struct, frozen=True, kw_only=True):
     """The charts and statistics for a period, optionally limited to one queue or task."""
 
     period: str
-    series: Series
+    series: ChartSeries
     queues: tuple[str, ...]
     tasks: tuple[TaskStats, ...]
     pools: tuple[PoolAdvice, ...]
 
 
-def read(context: ConsoleContext, request: PageRequest) -> View:
+def show_metrics(context: ConsoleContext, request: PageRequest) -> PageContent:
     """Show the charts and statistics."""
     name = request.query.get("period") or "hour"
     if name not in PERIODS:
@@ -55,7 +55,7 @@ def read(context: ConsoleContext, request: PageRequest) -> View:
         )
     period, task, queue = PERIODS[name], request.query.get("task") or None, request.query.get("queue") or None
 
-    def summarize() -> tuple[list[str], list[TaskStats], list[PoolAdvice]]:
+    def summarize_task_statistics() -> tuple[list[str], list[TaskStats], list[PoolAdvice]]:
         totals = context.stats.stats_by_queue(period)
         return (
             sorted({*context.plan.queues, *(row.queue for row in totals if row.queue)}),
@@ -63,24 +63,24 @@ def read(context: ConsoleContext, request: PageRequest) -> View:
             pool_advice(context.plan, period, totals),
         )
 
-    queues, tasks, pools = context.fetch(
-        ("stats", name, task, queue), summarize, ttl_s=_TTL_S, stale_s=_STALE_S
+    queues, tasks, pools = context.cached_read(
+        ("stats", name, task, queue), summarize_task_statistics, ttl_s=_TTL_S, stale_s=_STALE_S
     ).value_or_raise()
     values = read_chart_series(context, name, task, queue).value_or_raise()
     filters = {key: value for key, value in (("task", task), ("queue", queue)) if value}
-    return View(
+    return PageContent(
         Metrics(period=name, series=values, queues=tuple(queues), tasks=tuple(tasks), pools=tuple(pools)),
-        {"filters": filters, "periods": PERIODS, "charts": describe_charts(values, filters)},
+        {"filters": filters, "periods": PERIODS, "charts": chart_definitions(values, filters)},
     )
 
 
 def read_chart_series(
     context: ConsoleContext, name: str, task: str | None = None, queue: str | None = None
-) -> ReadResult[Series]:
+) -> ReadResult[ChartSeries]:
     """Return the chart data for a period."""
     period = PERIODS[name]
 
-    def load() -> Series:
+    def load_series() -> ChartSeries:
         stats = context.stats
         rows = (
             stats.stats_by_task(period, task=task, queue=queue)
@@ -95,7 +95,7 @@ def read_chart_series(
         )
         starts = tuple(period.interval_start_times(time.time()))
         tallies = [by_start[at] for at in starts]
-        return Series(
+        return ChartSeries(
             interval_s=period.interval_s,
             at=starts,
             succeeded=tuple(tally.succeeded for tally in tallies),
@@ -106,10 +106,10 @@ def read_chart_series(
             wait_p95_s=tuple(tally.wait.percentile(95) for tally in tallies),
         )
 
-    return context.fetch(("series", name, task, queue), load, ttl_s=_TTL_S, stale_s=_STALE_S)
+    return context.cached_read(("series", name, task, queue), load_series, ttl_s=_TTL_S, stale_s=_STALE_S)
 
 
-def describe_charts(values: Series, filters: dict[str, str]) -> list[dict[str, Any]]:
+def chart_definitions(values: ChartSeries, filters: dict[str, str]) -> list[dict[str, Any]]:
     """Describe the charts for charts.js. A click opens the tasks that match `filters` in the clicked interval."""
     unit = {60: "minute", 3600: "hour"}.get(values.interval_s, f"{values.interval_s // 60} minutes")
     common = {"at": values.at, "interval": values.interval_s}
@@ -136,12 +136,12 @@ def describe_charts(values: Series, filters: dict[str, str]) -> list[dict[str, A
     ]
 
 
-SECTION = Section(
+SECTION = ConsoleSection(
     [
         Page(
             "/metrics",
             "metrics.html",
-            read,
+            show_metrics,
             "Time series, per-task statistics and recommended pool settings",
             Metrics,
             "/metrics",

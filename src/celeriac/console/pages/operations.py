@@ -6,33 +6,33 @@ import msgspec
 from msgspec.structs import replace
 
 from celeriac.console.context import ConsoleContext
-from celeriac.console.page import Action, ActionResult, Page, PageRequest, Section, View
-from celeriac.control.operations import Operation
+from celeriac.console.page import Action, ActionResult, ConsoleSection, Page, PageContent, PageRequest
+from celeriac.control.operations import BulkOperation
 from celeriac.control.privacy import HIDDEN, without_search_text
 
 
 class OperationList(msgspec.Struct, frozen=True, kw_only=True):
     """The most recent bulk actions, newest first."""
 
-    operations: tuple[Operation, ...]
+    operations: tuple[BulkOperation, ...]
 
 
-def read_all(context: ConsoleContext, request: PageRequest) -> View:
+def list_bulk_operations(context: ConsoleContext, request: PageRequest) -> PageContent:
     """List the bulk actions."""
-    operations = context.operations.all()
-    return View(
+    operations = context.operations.list_recent()
+    return PageContent(
         OperationList(
             operations=tuple(_redact_operation(context, request, operation) for operation in operations)
         )
     )
 
 
-def read_one(context: ConsoleContext, request: PageRequest) -> View:
+def show_bulk_operation(context: ConsoleContext, request: PageRequest) -> PageContent:
     """Show one bulk action."""
-    return View(_redact_operation(context, request, context.operations.get(request.path["operation"])))
+    return PageContent(_redact_operation(context, request, context.operations.get(request.path["operation"])))
 
 
-def stop(context: ConsoleContext, request: PageRequest) -> ActionResult:
+def stop_bulk_operation(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Stop a bulk action after its current batch."""
     operation_id = request.path["operation"]
     context.operations.stop(operation_id)
@@ -41,10 +41,12 @@ def stop(context: ConsoleContext, request: PageRequest) -> ActionResult:
     return ActionResult(message, f"/operations/{operation_id}", operation)
 
 
-def _redact_operation(context: ConsoleContext, request: PageRequest, operation: Operation) -> Operation:
+def _redact_operation(
+    context: ConsoleContext, request: PageRequest, operation: BulkOperation
+) -> BulkOperation:
     if (
         operation.who == request.actor.name
-        or not context.privacy(request.actor).forbids_revealing_arguments()
+        or not context.privacy_rules_for(request.actor).forbids_revealing_arguments()
     ):
         return operation
     return replace(
@@ -55,25 +57,30 @@ def _redact_operation(context: ConsoleContext, request: PageRequest, operation: 
     )
 
 
-SECTION = Section(
+SECTION = ConsoleSection(
     [
         Page(
             "/operations",
             "operations.html",
-            read_all,
+            list_bulk_operations,
             "The most recent bulk actions",
             OperationList,
             "/operations",
         ),
         Page(
-            "/operations/{operation}", "operation.html", read_one, "One bulk action", Operation, "/operations"
+            "/operations/{operation}",
+            "operation.html",
+            show_bulk_operation,
+            "One bulk action",
+            BulkOperation,
+            "/operations",
         ),
     ],
     [
         Action(
             "/operations/{operation}/stop",
             None,
-            stop,
+            stop_bulk_operation,
             'Stop a bulk action. Stopping another user\'s requires the "stop" permission',
         )
     ],

@@ -9,11 +9,11 @@ import msgspec
 
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext, ReadResult
-from celeriac.console.page import Page, PageRequest, Section, View
+from celeriac.console.page import ConsoleSection, Page, PageContent, PageRequest
 from celeriac.console.pages import metrics
 from celeriac.console.pages.doctor import redact_findings
-from celeriac.console.pages.failures import redact_faults
-from celeriac.console.reads import Faults
+from celeriac.console.pages.failures import redact_failure_groups
+from celeriac.console.reads import FailureGroups
 from celeriac.control.acting import format_count
 from celeriac.control.broker import QueueReport
 from celeriac.control.schedules import ScheduleReport
@@ -36,7 +36,7 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     sentence: str
     findings: tuple[Finding, ...]
     queues: tuple[QueueReport, ...]
-    faults: Faults | None
+    faults: FailureGroups | None
     workers: int | None
     running: int | None
     blocked: dict[str, int]
@@ -44,10 +44,10 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     troubles: dict[str, str]
 
 
-def read(context: ConsoleContext, request: PageRequest) -> View:
+def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
     """Show the overview."""
-    privacy = context.privacy(request.actor)
-    context.prefetch(
+    privacy = context.privacy_rules_for(request.actor)
+    context.prefetch_reads(
         reads.letters_by_error, reads.recorded_failures, reads.read_queue_reports, reads.pending_counts
     )
     examination = reads.doctor_findings(context, _DOCTOR_TIMEOUT_S)
@@ -82,7 +82,7 @@ def read(context: ConsoleContext, request: PageRequest) -> View:
         queues=tuple(
             queue for queue in queues.value or () if queue.name not in (context.plan.letters.queue, DELAYED)
         ),
-        faults=redact_faults(privacy, faults.value),
+        faults=redact_failure_groups(privacy, faults.value),
         workers=None if workers.value is None else len({worker.name for worker in workers.value}),
         running=None if workers.value is None else sum(worker.running for worker in workers.value),
         blocked={str(reason): count for reason, count in census.value.reasons().items()}
@@ -112,10 +112,10 @@ def read(context: ConsoleContext, request: PageRequest) -> View:
         problems.append(f"{format_count(failures, 'task')} failed in the last hour without a dead letter.")
     sentence = " ".join(problems) or "All queues are on time, and the health checks found no problems."
     last_hour = metrics.read_chart_series(context, "hour").value if context.history.is_kept else None
-    return View(
+    return PageContent(
         msgspec.structs.replace(overview, sentence=sentence),
         {
-            "charts": metrics.describe_charts(last_hour, {})[:2] if last_hour else [],
+            "charts": metrics.chart_definitions(last_hour, {})[:2] if last_hour else [],
             "silent": reads.workers_without_events(context),
         },
     )
@@ -141,4 +141,6 @@ def _describe_problems(overview: Overview) -> Iterator[str]:
         yield f"The health checks found {format_count(len(overview.findings), 'problem')}."
 
 
-SECTION = Section([Page("/", "overview.html", read, "The state of the system", Overview, "/")])
+SECTION = ConsoleSection(
+    [Page("/", "overview.html", show_overview, "The state of the system", Overview, "/")]
+)

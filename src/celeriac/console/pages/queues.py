@@ -6,7 +6,7 @@ import msgspec
 
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
-from celeriac.console.page import UNTIL, Action, ActionResult, Page, PageRequest, Section, View
+from celeriac.console.page import UNTIL, Action, ActionResult, ConsoleSection, Page, PageContent, PageRequest
 from celeriac.control import cancelling, pausing
 from celeriac.control.acting import format_count
 from celeriac.control.broker import QueueReport
@@ -28,12 +28,12 @@ class Queues(msgspec.Struct, frozen=True, kw_only=True):
     trouble: str | None
 
 
-def read(context: ConsoleContext, _: PageRequest) -> View:
+def list_queues(context: ConsoleContext, _: PageRequest) -> PageContent:
     """List the queues."""
     reading, workers = reads.read_queue_reports(context), reads.read_worker_consumers(context).value or ()
     queues = reading.value or []
     estimates = {queue.name: context.trends.empty_in_s(queue) for queue in queues}
-    return View(
+    return PageContent(
         Queues(
             queues=tuple(queues),
             readers={
@@ -48,23 +48,23 @@ def read(context: ConsoleContext, _: PageRequest) -> View:
     )
 
 
-def purge(context: ConsoleContext, request: PageRequest) -> ActionResult:
+def purge_queue(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Remove all of a queue's tasks that no worker has reserved."""
     queue = request.path["queue"]
     waiting = cancelling.count_purgeable(context.plan, context.app(), queue)
 
-    def work(progress: Progress) -> None:
-        def advance(count: int) -> None:
+    def run_purge(progress: Progress) -> None:
+        def report_progress(count: int) -> None:
             progress.advance(count)
             progress.raise_if_stop_requested()
 
         progress.set_total(waiting)
-        purged = cancelling.purge(context.plan, context.app(), queue, advance)
+        purged = cancelling.purge(context.plan, context.app(), queue, report_progress)
         progress.advance(purged.deleted)
         for gap in purged.unseen:
-            progress.fail(gap)
+            progress.record_failure(gap)
 
-    started = context.operations.start("purge", f"queue {queue}", work, "/queues")
+    started = context.operations.start("purge", f"queue {queue}", run_purge, "/queues")
     operation = context.operations.wait(started.id, 1.0)
     if operation.state != "done" or operation.failed:
         return ActionResult("", f"/operations/{operation.id}", operation)
@@ -73,25 +73,25 @@ def purge(context: ConsoleContext, request: PageRequest) -> ActionResult:
     )
 
 
-def pause(context: ConsoleContext, request: PageRequest) -> ActionResult:
+def pause_queue(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Stop workers from consuming a queue."""
     queue, until = request.path["queue"], request.requested_pause_end()
     pausing.pause(context.plan, context.app, [f"queue:{queue}"], until)
     return ActionResult(f'Paused queue "{queue}". Running tasks will finish.', "/queues", {"until": until})
 
 
-def resume(context: ConsoleContext, request: PageRequest) -> ActionResult:
+def resume_queue(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Let workers consume a paused queue again."""
     queue = request.path["queue"]
     pausing.resume(context.plan, context.app, [f"queue:{queue}"])
     return ActionResult(f'Resumed queue "{queue}".', "/queues")
 
 
-SECTION = Section(
-    [Page("/queues", "queues.html", read, "The queues and their backlogs", Queues, "/queues")],
+SECTION = ConsoleSection(
+    [Page("/queues", "queues.html", list_queues, "The queues and their backlogs", Queues, "/queues")],
     [
-        Action("/queues/{queue}/purge", "purge", purge, "Remove a queue's waiting tasks"),
-        Action("/queues/{queue}/pause", "pause", pause, "Pause a queue", UNTIL),
-        Action("/queues/{queue}/resume", "resume", resume, "Resume a paused queue"),
+        Action("/queues/{queue}/purge", "purge", purge_queue, "Remove a queue's waiting tasks"),
+        Action("/queues/{queue}/pause", "pause", pause_queue, "Pause a queue", UNTIL),
+        Action("/queues/{queue}/resume", "resume", resume_queue, "Resume a paused queue"),
     ],
 )

@@ -9,7 +9,7 @@ from celery.backends.base import DisabledBackend
 
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
-from celeriac.console.page import UNTIL, Action, ActionResult, Page, PageRequest, Section, View
+from celeriac.console.page import UNTIL, Action, ActionResult, ConsoleSection, Page, PageContent, PageRequest
 from celeriac.console.pages.task import task_page_path
 from celeriac.control.schedules import ScheduleReport, open_schedules
 from celeriac.control.search import lifecycle_state
@@ -19,7 +19,7 @@ _UPCOMING, _RECENT_RUNS = 3, 10
 _RESULT_STATES = {"SUCCESS": "succeeded", "FAILURE": "failed", "REVOKED": "revoked", "STARTED": "running"}
 
 
-class Outcomes(msgspec.Struct, frozen=True, kw_only=True):
+class ScheduleOutcomeCounts(msgspec.Struct, frozen=True, kw_only=True):
     """How a schedule's runs ended.
 
     Attributes:
@@ -43,28 +43,28 @@ class Schedules(msgspec.Struct, frozen=True, kw_only=True):
 
     schedules: tuple[ScheduleReport, ...]
     upcoming: dict[str, tuple[float, ...]]
-    outcomes: dict[str, Outcomes]
+    outcomes: dict[str, ScheduleOutcomeCounts]
     is_led: bool
     trouble: str | None
 
 
-def read(context: ConsoleContext, _: PageRequest) -> View:
+def list_schedules(context: ConsoleContext, _: PageRequest) -> PageContent:
     """List the schedules."""
     reading = reads.read_schedule_reports(context)
     reports = reading.value or []
 
-    def read_upcoming() -> tuple[dict[str, tuple[float, ...]], bool]:
+    def read_upcoming_runs() -> tuple[dict[str, tuple[float, ...]], bool]:
         with open_schedules(context.app()) as service:
             # One extra, in case the next run is skipped.
-            times = {schedule.name: schedule.slots for schedule in service.upcoming(count=_UPCOMING + 1)}
-            return times, service.leader() is not None
+            times = {schedule.name: schedule.slots for schedule in service.upcoming_runs(count=_UPCOMING + 1)}
+            return times, service.leader_lease() is not None
 
-    times, is_led = context.fetch("upcoming", read_upcoming).value or ({}, True)
-    outcomes = context.fetch(
+    times, is_led = context.cached_read("upcoming", read_upcoming_runs).value or ({}, True)
+    outcomes = context.cached_read(
         ("outcomes", bool(reports)),
         lambda: {report.name: _read_run_outcomes(context, report) for report in reports},
     )
-    return View(
+    return PageContent(
         Schedules(
             schedules=tuple(
                 sorted(
@@ -93,7 +93,7 @@ def _upcoming_run_times(report: ScheduleReport, times: tuple[float, ...]) -> tup
     return () if first is None else (first, *(at for at in times if at > first))[:_UPCOMING]
 
 
-def _read_run_outcomes(context: ConsoleContext, report: ScheduleReport) -> Outcomes:
+def _read_run_outcomes(context: ConsoleContext, report: ScheduleReport) -> ScheduleOutcomeCounts:
     run = context.history.get(report.task_id) if report.task_id else None
     last = lifecycle_state(run) if run else None
     backend = context.app().backend
@@ -102,25 +102,25 @@ def _read_run_outcomes(context: ConsoleContext, report: ScheduleReport) -> Outco
     # Filtered here, so that the query uses the index on the task name.
     runs = context.history.page(RunFilter(task=report.task), 2 * _RECENT_RUNS)
     finished = [lifecycle_state(run) for run in runs if run.outcome.state in FINAL][:_RECENT_RUNS]
-    return Outcomes(last=last, recent=dict(Counter(finished)))
+    return ScheduleOutcomeCounts(last=last, recent=dict(Counter(finished)))
 
 
-def run_now(context: ConsoleContext, request: PageRequest) -> ActionResult:
+def run_schedule_now(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Send a schedule's task now, in addition to its regular runs."""
     with open_schedules(context.app()) as service:
-        task_id = service.run(request.path["schedule"], force=request.bool_parameter("force"))
+        task_id = service.run_now(request.path["schedule"], force=request.bool_parameter("force"))
     return ActionResult("Sent.", task_page_path(task_id), {"task_id": task_id})
 
 
-def skip(context: ConsoleContext, request: PageRequest) -> ActionResult:
+def skip_next_run(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Skip a schedule's next run."""
     name = request.path["schedule"]
     with open_schedules(context.app()) as service:
-        skipped_at = service.skip(name)
+        skipped_at = service.skip_next_run(name)
     return ActionResult(f'Skipped the next run of "{name}".', "/schedules", {"skipped": skipped_at})
 
 
-def pause(context: ConsoleContext, request: PageRequest) -> ActionResult:
+def pause_schedule(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Pause a schedule."""
     name, until = request.path["schedule"], request.requested_pause_end()
     with open_schedules(context.app()) as service:
@@ -128,7 +128,7 @@ def pause(context: ConsoleContext, request: PageRequest) -> ActionResult:
     return ActionResult(f'Paused schedule "{name}".', "/schedules", {"until": until})
 
 
-def resume(context: ConsoleContext, request: PageRequest) -> ActionResult:
+def resume_schedule(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Resume a paused schedule."""
     name = request.path["schedule"]
     with open_schedules(context.app()) as service:
@@ -136,18 +136,27 @@ def resume(context: ConsoleContext, request: PageRequest) -> ActionResult:
     return ActionResult(f'Resumed schedule "{name}".', "/schedules")
 
 
-SECTION = Section(
-    [Page("/schedules", "schedules.html", read, "The schedules and their outcomes", Schedules, "/schedules")],
+SECTION = ConsoleSection(
+    [
+        Page(
+            "/schedules",
+            "schedules.html",
+            list_schedules,
+            "The schedules and their outcomes",
+            Schedules,
+            "/schedules",
+        )
+    ],
     [
         Action(
             "/schedules/{schedule}/run",
             "run",
-            run_now,
+            run_schedule_now,
             "Send a schedule's task now",
             {"force": "If true, send it even if the previous run has not finished."},
         ),
-        Action("/schedules/{schedule}/skip", "skip", skip, "Skip a schedule's next run"),
-        Action("/schedules/{schedule}/pause", "pause", pause, "Pause a schedule", UNTIL),
-        Action("/schedules/{schedule}/resume", "resume", resume, "Resume a paused schedule"),
+        Action("/schedules/{schedule}/skip", "skip", skip_next_run, "Skip a schedule's next run"),
+        Action("/schedules/{schedule}/pause", "pause", pause_schedule, "Pause a schedule", UNTIL),
+        Action("/schedules/{schedule}/resume", "resume", resume_schedule, "Resume a paused schedule"),
     ],
 )

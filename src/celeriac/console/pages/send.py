@@ -7,9 +7,9 @@ import time
 import msgspec
 
 from celeriac.console.context import ConsoleContext
-from celeriac.console.page import Action, ActionResult, Page, PageRequest, Section, View
+from celeriac.console.page import Action, ActionResult, ConsoleSection, Page, PageContent, PageRequest
 from celeriac.console.pages.task import task_page_path
-from celeriac.control.submitting import TaskCall, enqueue, task_names
+from celeriac.control.submitting import TaskCall, send_new_task, task_names
 
 
 class SendForm(msgspec.Struct, frozen=True, kw_only=True):
@@ -19,30 +19,32 @@ class SendForm(msgspec.Struct, frozen=True, kw_only=True):
     queues: tuple[str, ...]
 
 
-def read(context: ConsoleContext, _: PageRequest) -> View:
+def show_send_form(context: ConsoleContext, _: PageRequest) -> PageContent:
     """Show the form."""
-    return View(SendForm(tasks=tuple(task_names(context.app())), queues=tuple(context.plan.queues)))
+    return PageContent(SendForm(tasks=tuple(task_names(context.app())), queues=tuple(context.plan.queues)))
 
 
-def send(context: ConsoleContext, request: PageRequest) -> ActionResult:
+def send_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Send a task."""
     call = TaskCall(
         request.form.get("task", "").strip(),
-        request.json("args", list) or [],
-        request.json("kwargs", dict) or {},
+        request.json_parameter("args", list) or [],
+        request.json_parameter("kwargs", dict) or {},
         request.form.get("queue") or None,
     )
     due_at = request.future_time_parameter("eta")
-    task_id = enqueue(context.plan, context.app(), call, None if due_at is None else due_at - time.time())
+    task_id = send_new_task(
+        context.plan, context.app(), call, None if due_at is None else due_at - time.time()
+    )
     return ActionResult(f"Sent {call.task}.", task_page_path(task_id), {"task_id": task_id})
 
 
-SECTION = Section(
+SECTION = ConsoleSection(
     [
         Page(
             "/send",
             "send.html",
-            read,
+            show_send_form,
             "The tasks that can be sent",
             SendForm,
             "/tasks",
@@ -54,7 +56,7 @@ SECTION = Section(
         Action(
             "/send",
             "enqueue",
-            send,
+            send_task,
             "Send a new task",
             {
                 "task": "The task name.",

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext, ReadResult
-from celeriac.console.page import Action, ActionResult, Page, PageRequest, Section, View
+from celeriac.console.page import Action, ActionResult, ConsoleSection, Page, PageContent, PageRequest
 from celeriac.console.rendering import quote_path_segment
 from celeriac.console.timeline import TimelineEvent, build_timeline
 from celeriac.control import cancelling, rescheduling, submitting
@@ -95,38 +95,39 @@ class _TaskData:
     def __init__(self, context: ConsoleContext, name: str) -> None:
         self._context = context
         self.errors: dict[str, str] = {}
-        self.answer: Explanation | None = self._read_source(
+        self.answer: Explanation | None = self._read_or_record_error(
             "why", name, lambda: explain(context.plan, context.app(), name, with_preview=True)
         )
         # The id of a dead letter, or the beginning of an id, also identifies a task.
         task_id = self.id = (
             (self.answer.facts.get("task id") or self.answer.task_id or name) if self.answer else name
         )
-        self.run: RunRecord | None = self._read_source(
+        self.run: RunRecord | None = self._read_or_record_error(
             "history", task_id, lambda: context.history.get(task_id)
         )
         self.letters: list[Letter] = (
-            self._read_source("letters", task_id, lambda: find_task_letters(context, task_id, name)) or []
+            self._read_or_record_error("letters", task_id, lambda: find_task_letters(context, task_id, name))
+            or []
         )
         self.meta: Mapping[str, Any] = (
-            self._read_source("result", task_id, lambda: _read_result_meta(context, task_id)) or {}
+            self._read_or_record_error("result", task_id, lambda: _read_result_meta(context, task_id)) or {}
         )
         # Finding a task can read every message, so the explanation's search is reused.
         pending = self.answer.pending if self.answer else None
         self.pending: PendingTask | None = pending if pending is not None and pending.id == task_id else None
         letter = self.letter = next(iter(self.letters), None)
-        self.call: DecodedCall | None = letter and self._read_source(
+        self.call: DecodedCall | None = letter and self._read_or_record_error(
             "arguments", letter.id, lambda: context.letters.call(letter)
         )
         self.described = self.letter or (self.run.run.description if self.run else None)
         named = self.described or self.pending
         self.task: str | None = (named.task if named else None) or self.meta.get("name")
 
-    def read_live(self) -> LiveTaskInfo | None:
+    def read_running_task_info(self) -> LiveTaskInfo | None:
         answer = self.answer
         if answer is None or answer.verdict != "running" or self._context.plan.observing:
             return None
-        found: LiveTaskInfo | None = self._read_source(
+        found: LiveTaskInfo | None = self._read_or_record_error(
             "worker", self.id, lambda: inspect_running_task(self._context.app(), self.id, answer.worker)
         )
         return found
@@ -151,44 +152,48 @@ class _TaskData:
             return verdict
         return "dead" if verdict == "discarded" else recorded
 
-    def _read_source(self, part: str, key: str, read: Any) -> Any:
-        reading: ReadResult[Any] = self._context.fetch((part, key), read)
+    def _read_or_record_error(self, part: str, key: str, read: Any) -> Any:
+        reading: ReadResult[Any] = self._context.cached_read((part, key), read)
         if reading.error:
             self.errors[part] = reading.error
         return reading.value
 
 
-def read(context: ConsoleContext, request: PageRequest) -> View:
+def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
     """Show everything that is known about a task."""
-    privacy = context.privacy(request.actor)
+    privacy = context.privacy_rules_for(request.actor)
     is_revealed = request.bool_parameter("reveal")
     if is_revealed:
         authorize_and_audit_reveal(context, request, request.path["task"])
     found = _TaskData(context, request.path["task"])
     run, letter, described, answer = found.run, found.letter, found.described, found.answer
     subject = letter or found.task
-    are_hidden = privacy.level(subject) != "full" and not is_revealed
+    are_hidden = privacy.argument_visibility(subject) != "full" and not is_revealed
 
-    def masked(text: str | None) -> str | None:
+    def mask_task_data(text: str | None) -> str | None:
         return privacy.mask_recorded_value(subject, text) if are_hidden else text
 
     formatted = _formatted_arguments(found)
     if found.call is not None:
         arguments = (
-            privacy.arguments(subject, found.call)
+            privacy.format_arguments(subject, found.call)
             if are_hidden
             else format_argument_values(found.call, "full")
         )
     else:
-        arguments = {name: masked(text) or "…" for name, text in formatted.items() if text not in _EMPTY}
+        arguments = {
+            name: mask_task_data(text) or "…" for name, text in formatted.items() if text not in _EMPTY
+        }
     result = run.detail("result") if run else None
     if found.meta.get("status") == "SUCCESS":
         result = saferepr(found.meta.get("result"), _RESULT_MAX_CHARS)
     logs = (run.detail("logs") if run else None) or ()
-    current, progress = found.read_live(), answer.progress if answer else None
+    current, progress = found.read_running_task_info(), answer.progress if answer else None
     failure = letter or (run.run.mishap if run else None)
-    traceback = privacy.traceback(subject, failure.traceback if failure else found.meta.get("traceback"))
-    sentence, next_step, facts = _redacted_explanation(found, privacy)
+    traceback = privacy.redact_traceback(
+        subject, failure.traceback if failure else found.meta.get("traceback")
+    )
+    sentence, next_step, facts = _redacted_why_explanation(found, privacy)
     if are_hidden and progress is not None:
         progress = replace(
             progress, said=f"{progress.done:g} of {progress.of:g}" if progress.of else "In progress"
@@ -203,14 +208,14 @@ def read(context: ConsoleContext, request: PageRequest) -> View:
         verdict=answer.verdict if answer else "unknown",
         sentence=sentence,
         next_step=next_step,
-        facts=facts | _facts_missing_from_explanation(context, found),
+        facts=facts | _extra_task_details(context, found),
         attempts=run.outcome.attempts if run else letter.runs if letter else None,
         steps=tuple(
-            replace(step, error=privacy.error(subject, step.error))
+            replace(step, error=privacy.redact_error(subject, step.error))
             for step in build_timeline(run, found.letters)
         ),
         arguments=arguments,
-        result=None if result is None else masked(result) or "…",
+        result=None if result is None else mask_task_data(result) or "…",
         logs=()
         if are_hidden
         else tuple(LogLine(at=at, level=level, said=message) for at, level, message in logs),
@@ -228,7 +233,7 @@ def read(context: ConsoleContext, request: PageRequest) -> View:
         troubles=found.errors,
     )
     is_member = view.group_id or view.parent_id or (run and run.detail("steps")) or "comes after" in facts
-    return View(
+    return PageContent(
         view,
         {
             "can_cancel": state in UNFINISHED,
@@ -264,7 +269,7 @@ def task_page_path(task_id: str) -> str:
     return f"/tasks/{quote_path_segment(task_id)}"
 
 
-def cancel(context: ConsoleContext, request: PageRequest) -> ActionResult:
+def cancel_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Cancel a waiting or running task."""
     task_id = request.path["task"]
     outcome = cancelling.cancel(context.plan, context.app(), [task_id])
@@ -280,12 +285,12 @@ def cancel(context: ConsoleContext, request: PageRequest) -> ActionResult:
     return ActionResult(" ".join([message, *outcome.unseen]), task_page_path(task_id), outcome)
 
 
-def reschedule(context: ConsoleContext, request: PageRequest) -> ActionResult:
+def reschedule_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Change the time or the arguments of a scheduled task."""
     task_id = request.path["task"]
     args, kwargs, due_at = (
-        request.json("args", list),
-        request.json("kwargs", dict),
+        request.json_parameter("args", list),
+        request.json_parameter("kwargs", dict),
         request.future_time_parameter("eta"),
     )
     change = None if args is None and kwargs is None else CallEdit(args=args, kwargs=kwargs)
@@ -299,9 +304,9 @@ def reschedule(context: ConsoleContext, request: PageRequest) -> ActionResult:
     return ActionResult("Rescheduled.", task_page_path(task_id), outcome)
 
 
-def rerun(context: ConsoleContext, request: PageRequest) -> ActionResult:
+def rerun_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Send a finished task again with the same arguments."""
-    context.invalidate()
+    context.invalidate_cache()
     found = _TaskData(context, request.path["task"])
     call = _call_to_rerun(context, found)
     if call is None or found.state in (None, *UNFINISHED):
@@ -320,7 +325,9 @@ def _call_to_rerun(context: ConsoleContext, found: _TaskData) -> TaskCall | None
     return load_stored_task_call(context.plan, found.run, found.meta)
 
 
-def _redacted_explanation(found: _TaskData, privacy: PrivacyRules) -> tuple[str, str | None, dict[str, str]]:
+def _redacted_why_explanation(
+    found: _TaskData, privacy: PrivacyRules
+) -> tuple[str, str | None, dict[str, str]]:
     """Return the sentence, next step and facts of `celeriac why`, without anything that this user may not see."""
     answer, pending = found.answer, found.pending
     if answer is None:
@@ -360,7 +367,7 @@ def _formatted_arguments(found: _TaskData) -> dict[str, str]:
     return {}
 
 
-def _facts_missing_from_explanation(context: ConsoleContext, found: _TaskData) -> dict[str, str]:
+def _extra_task_details(context: ConsoleContext, found: _TaskData) -> dict[str, str]:
     """Return the facts that `celeriac why` lacks. None of them contains task data."""
     verdict, pending, run = found.answer and found.answer.verdict, found.pending, found.run
     if verdict == "revoked":
@@ -369,7 +376,7 @@ def _facts_missing_from_explanation(context: ConsoleContext, found: _TaskData) -
             with closing(AuditLog(context.plan.state, context.plan.folder)) as audit:
                 return audit.latest_successful_action("cancel", found.id)
 
-        entry = context.fetch(("cancellation", found.id), read_cancellation).value
+        entry = context.cached_read(("cancellation", found.id), read_cancellation).value
         return {"cancelled by": f"{entry.who} ({entry.via})"} if entry else {}
     if verdict == "retrying" and run is not None and found.task and not context.plan.observing:
         retry = policy_for(context.plan, found.task).retry
@@ -406,12 +413,12 @@ def _describe_policy(plan: Plan, task: str | None) -> dict[str, str]:
     return rules
 
 
-SECTION = Section(
+SECTION = ConsoleSection(
     [
         Page(
             "/tasks/{task}",
             "task.html",
-            read,
+            show_task,
             "A task's state, history, arguments and result",
             TaskView,
             "/tasks",
@@ -421,12 +428,12 @@ SECTION = Section(
         )
     ],
     [
-        Action("/tasks/{task}/cancel", "cancel", cancel, "Cancel a waiting or running task"),
-        Action("/tasks/{task}/rerun", "rerun", rerun, "Send a finished task again under a new id"),
+        Action("/tasks/{task}/cancel", "cancel", cancel_task, "Cancel a waiting or running task"),
+        Action("/tasks/{task}/rerun", "rerun", rerun_task, "Send a finished task again under a new id"),
         Action(
             "/tasks/{task}/reschedule",
             "reschedule",
-            reschedule,
+            reschedule_task,
             "Change the time or the arguments of a scheduled task",
             {
                 "eta": 'The new time: a duration such as "2h" or a time such as "18:00".',

@@ -10,12 +10,12 @@ import msgspec
 
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
-from celeriac.console.page import Action, ActionResult, Page, PageRequest, Section, View
+from celeriac.console.page import Action, ActionResult, ConsoleSection, Page, PageContent, PageRequest
 from celeriac.control.acting import format_count
 from celeriac.control.arguments import format_call
 from celeriac.control.bulk import Selection, Work, cancel_tasks, replay_or_discard_tasks
 from celeriac.control.privacy import PrivacyRules
-from celeriac.control.search import LIFECYCLE, STATES, UNFINISHED, WAITING, Match, TaskQuery
+from celeriac.control.search import LIFECYCLE, STATES, UNFINISHED, WAITING, TaskMatch, TaskQuery
 from celeriac.control.submitting import task_names
 from celeriac.errors import ConsoleError
 from celeriac.plan.brokers import capabilities_of
@@ -43,7 +43,7 @@ _SELECTION = {
 }
 
 
-class RunLine(msgspec.Struct, frozen=True, kw_only=True):
+class TaskListRow(msgspec.Struct, frozen=True, kw_only=True):
     """One task in the list. Times are epoch seconds.
 
     Attributes:
@@ -71,7 +71,7 @@ class RunLine(msgspec.Struct, frozen=True, kw_only=True):
     tags: tuple[str, ...]
 
 
-class RunList(msgspec.Struct, frozen=True, kw_only=True):
+class TaskListPage(msgspec.Struct, frozen=True, kw_only=True):
     """One page of matching tasks.
 
     Attributes:
@@ -84,7 +84,7 @@ class RunList(msgspec.Struct, frozen=True, kw_only=True):
         gaps: The stores that could not be searched.
     """
 
-    runs: tuple[RunLine, ...]
+    runs: tuple[TaskListRow, ...]
     count: int | None
     counted_max: int
     states: dict[str, int | None]
@@ -95,24 +95,24 @@ class RunList(msgspec.Struct, frozen=True, kw_only=True):
     gaps: tuple[str, ...]
 
 
-def read(context: ConsoleContext, request: PageRequest) -> View:
+def list_tasks(context: ConsoleContext, request: PageRequest) -> PageContent:
     """List the tasks that match the query."""
-    privacy = context.privacy(request.actor)
+    privacy = context.privacy_rules_for(request.actor)
     filters = {name: request.query.get(name, "").strip() for name in _FILTERS}
     query = _build_task_query(context, request, filters)
-    after, skip = request.query.get("after") or None, request.number("skip", maximum=100_000) or 0
+    after, skip = request.query.get("after") or None, request.int_parameter("skip", maximum=100_000) or 0
     as_of = time.time()
-    context.prefetch(_count_tasks_by_state)
-    found = context.fetch(
+    context.prefetch_reads(_count_tasks_by_state)
+    found = context.cached_read(
         ("search", *filters.values(), request.zone, query.searches_errors, after, skip),
-        lambda: context.search.page(query, _PAGE_SIZE, after=after, skip=skip),
+        lambda: context.search.search_page(query, _PAGE_SIZE, after=after, skip=skip),
         ttl_s=0.0,
     ).value_or_raise()
     totals = _count_tasks_by_state(context)
     used = {name: value for name, value in filters.items() if value}
     count = found.count if found.is_exact else _match_count_from_totals(context, used, totals)
-    return View(
-        RunList(
+    return PageContent(
+        TaskListPage(
             runs=tuple(_task_row(context, privacy, match) for match in found.tasks),
             count=count,
             counted_max=COUNTED_MAX if found.is_exact else found.count,
@@ -132,36 +132,38 @@ def read(context: ConsoleContext, request: PageRequest) -> View:
             "needs_sent_events": not capabilities_of(context.plan.broker).withdraws
             and not (context.plan.observing or context.plan.celery.get("task_send_sent_event")),
             "permitted": [verb for verb in ("cancel", "replay", "discard") if request.actor.allows(verb)],
-            "hides_strings": privacy.level(None) != "full",
+            "hides_strings": privacy.argument_visibility(None) != "full",
         },
     )
 
 
-def replay(context: ConsoleContext, request: PageRequest) -> ActionResult:
+def replay_matching_tasks(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Replay the matching dead tasks."""
-    select = _selected_ids_reader(context, request, {"dead"})
+    select = _make_selected_ids_reader(context, request, {"dead"})
     return _start_bulk_action(
         context, request, "replay", replay_or_discard_tasks(context.plan, context.letters, "replay", select)
     )
 
 
-def discard(context: ConsoleContext, request: PageRequest) -> ActionResult:
+def discard_matching_tasks(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Discard the matching dead tasks."""
-    select = _selected_ids_reader(context, request, {"dead"})
+    select = _make_selected_ids_reader(context, request, {"dead"})
     return _start_bulk_action(
         context, request, "discard", replay_or_discard_tasks(context.plan, context.letters, "discard", select)
     )
 
 
-def cancel(context: ConsoleContext, request: PageRequest) -> ActionResult:
+def cancel_matching_tasks(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Cancel the matching unfinished tasks."""
-    select = _selected_ids_reader(context, request, UNFINISHED)
+    select = _make_selected_ids_reader(context, request, UNFINISHED)
     return _start_bulk_action(context, request, "cancel", cancel_tasks(context.plan, context.app, select))
 
 
-def _selected_ids_reader(context: ConsoleContext, request: PageRequest, states: Collection[str]) -> Selection:
+def _make_selected_ids_reader(
+    context: ConsoleContext, request: PageRequest, states: Collection[str]
+) -> Selection:
     filters = {name: request.form.get(name, "").strip() for name in _FILTERS}
-    ids = request.json("ids", list)
+    ids = request.json_parameter("ids", list)
     if ids is not None and not (
         0 < len(ids) <= _MAX_IDS and all(isinstance(task_id, str) for task_id in ids)
     ):
@@ -178,12 +180,12 @@ def _selected_ids_reader(context: ConsoleContext, request: PageRequest, states: 
         _build_task_query(context, request, filters), ids=None if ids is None else tuple(dict.fromkeys(ids))
     )
     as_of = request.past_time_parameter("as_of")
-    return lambda: context.search.ids(query, states, as_of)
+    return lambda: context.search.matching_ids(query, states, as_of)
 
 
 def _start_bulk_action(context: ConsoleContext, request: PageRequest, verb: str, work: Work) -> ActionResult:
     filters = {name: request.form[name] for name in _FILTERS if request.form.get(name)}
-    ids = request.json("ids", list)
+    ids = request.json_parameter("ids", list)
     conditions = [f"{name}={value}" for name, value in filters.items()]
     if ids:
         about = f"{format_count(len(ids), 'selected task')}: {', '.join(ids[:20])}"
@@ -220,7 +222,7 @@ def _build_task_query(context: ConsoleContext, request: PageRequest, filters: Ma
         until=request.past_time_parameter("until"),
         min_run_s=min_run_s,
         tag=filters["tag"].lower() or None,
-        searches_errors=not context.privacy(request.actor).hides_errors(),
+        searches_errors=not context.privacy_rules_for(request.actor).hides_errors(),
     )
 
 
@@ -243,7 +245,7 @@ def _count_tasks_by_state(context: ConsoleContext) -> dict[str, int | None]:
         totals["reserved"] = None if held is None else max(held - running, 0)
     if not context.history.is_kept:
         return totals | dict.fromkeys(("dead", "failed"), reads.count_unresolved_letters(context).value)
-    recorded = context.fetch("states", context.history.count_by_state, ttl_s=2.0, stale_s=15.0).value
+    recorded = context.cached_read("states", context.history.count_by_state, ttl_s=2.0, stale_s=15.0).value
     if recorded is not None:
         totals |= {state: recorded.get(state, 0) for state in LIFECYCLE if state not in UNFINISHED}
         totals["failed"] = sum(recorded.get(state, 0) for state in ("failed", "rejected", "dead"))
@@ -263,13 +265,13 @@ def _match_count_from_totals(
     return None
 
 
-def _task_row(context: ConsoleContext, privacy: PrivacyRules, match: Match) -> RunLine:
+def _task_row(context: ConsoleContext, privacy: PrivacyRules, match: TaskMatch) -> TaskListRow:
     run, pending, letter = match.recorded, match.pending, match.letter
     outcome = run.outcome if run else None
     arguments, error = "", None
     if letter is not None:
         call = context.letters.call(letter)
-        arguments = format_call(privacy.arguments(letter, call)) if call else ""
+        arguments = format_call(privacy.format_arguments(letter, call)) if call else ""
         error = (
             f"{letter.exception.removeprefix('builtins.')}: {letter.message}" if letter.exception else None
         )
@@ -279,7 +281,7 @@ def _task_row(context: ConsoleContext, privacy: PrivacyRules, match: Match) -> R
     if pending is not None and pending.preview is not None:
         arguments = privacy.format_recorded_call(match.task, pending.preview) or arguments
     source = pending or letter or outcome
-    return RunLine(
+    return TaskListRow(
         id=match.id,
         task=match.task,
         # The history may lag behind a store that now holds the task.
@@ -293,7 +295,7 @@ def _task_row(context: ConsoleContext, privacy: PrivacyRules, match: Match) -> R
         run_s=outcome.run_s if outcome else None,
         arguments=arguments,
         result=privacy.mask_recorded_value(match.task, run.detail("result")) if run else None,
-        error=privacy.error(letter, error),
+        error=privacy.redact_error(letter, error),
         blocked=pending.reason
         if pending
         else run.detail("blocked")
@@ -304,14 +306,14 @@ def _task_row(context: ConsoleContext, privacy: PrivacyRules, match: Match) -> R
     )
 
 
-SECTION = Section(
+SECTION = ConsoleSection(
     [
         Page(
             "/tasks",
             "tasks.html",
-            read,
+            list_tasks,
             "Search tasks in all states",
-            RunList,
+            TaskListPage,
             "/tasks",
             query={
                 **_FILTERS,
@@ -322,19 +324,23 @@ SECTION = Section(
     ],
     [
         Action(
-            "/tasks/replay", "replay", replay, "Replay the matching dead tasks in the background", _SELECTION
+            "/tasks/replay",
+            "replay",
+            replay_matching_tasks,
+            "Replay the matching dead tasks in the background",
+            _SELECTION,
         ),
         Action(
             "/tasks/discard",
             "discard",
-            discard,
+            discard_matching_tasks,
             "Discard the matching dead tasks in the background",
             _SELECTION,
         ),
         Action(
             "/tasks/cancel",
             "cancel",
-            cancel,
+            cancel_matching_tasks,
             "Cancel the matching unfinished tasks in the background",
             _SELECTION,
         ),

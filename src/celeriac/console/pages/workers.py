@@ -10,7 +10,7 @@ import msgspec
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
 from celeriac.console.errors import not_found_error
-from celeriac.console.page import Action, ActionResult, Page, PageRequest, Section, View
+from celeriac.console.page import Action, ActionResult, ConsoleSection, Page, PageContent, PageRequest
 from celeriac.console.rendering import quote_path_segment
 from celeriac.control.acting import format_count
 from celeriac.control.processes import ProcessState, read_supervisor_state
@@ -62,16 +62,16 @@ class WorkerPage(msgspec.Struct, frozen=True, kw_only=True):
     trouble: str | None
 
 
-def read_all(context: ConsoleContext, _: PageRequest) -> View:
+def list_workers(context: ConsoleContext, _: PageRequest) -> PageContent:
     """List the workers."""
     reading = reads.read_worker_consumers(context)
-    workers = _merge_consumers(reading.value or [])
-    supervisor = context.fetch("up", lambda: read_supervisor_state(context.plan)).value
+    workers = _merge_consumers_by_worker(reading.value or [])
+    supervisor = context.cached_read("up", lambda: read_supervisor_state(context.plan)).value
     shortfall = {
         name: pool.workers.min - sum(worker.pool == name for worker in workers)
         for name, pool in context.plan.pools.items()
     }
-    return View(
+    return PageContent(
         Workers(
             workers=workers,
             processes=supervisor.processes if supervisor else (),
@@ -82,30 +82,30 @@ def read_all(context: ConsoleContext, _: PageRequest) -> View:
     )
 
 
-def read_one(context: ConsoleContext, request: PageRequest) -> View:
+def show_worker(context: ConsoleContext, request: PageRequest) -> PageContent:
     """Show one worker."""
     name = request.path["worker"]
     worker = next(
         (
             worker
-            for worker in _merge_consumers(reads.read_worker_consumers(context).value_or_raise())
+            for worker in _merge_consumers_by_worker(reads.read_worker_consumers(context).value_or_raise())
             if worker.name == name
         ),
         None,
     )
     if worker is None:
         raise not_found_error(f'A running worker named "{name}"', "Workers page")
-    details = context.fetch(
+    details = context.cached_read(
         ("worker", name),
         lambda: query_worker_details(context.plan, context.app(), name),
         ttl_s=2.0,
         stale_s=6.0,
     )
-    return View(WorkerPage(worker=worker, details=details.value, trouble=details.error))
+    return PageContent(WorkerPage(worker=worker, details=details.value, trouble=details.error))
 
 
 def _resize_worker(direction: int, context: ConsoleContext, request: PageRequest) -> ActionResult:
-    name, slots = request.path["worker"], request.number("slots") or 1
+    name, slots = request.path["worker"], request.int_parameter("slots") or 1
     resize_worker(context.plan, context.app(), name, direction * slots)
     change = (
         f"Added {format_count(slots, 'slot')} to"
@@ -115,14 +115,14 @@ def _resize_worker(direction: int, context: ConsoleContext, request: PageRequest
     return ActionResult(f"{change} {name}, until it restarts.", f"/workers/{quote_path_segment(name)}")
 
 
-def drain(context: ConsoleContext, request: PageRequest) -> ActionResult:
+def drain_selected_worker(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Make a worker finish its tasks and exit."""
     name = request.path["worker"]
     drain_worker(context.plan, context.app(), name)
     return ActionResult(f"{name} is finishing its running tasks and will then exit.", "/workers")
 
 
-def events(context: ConsoleContext, _: PageRequest) -> ActionResult:
+def enable_task_events(context: ConsoleContext, _: PageRequest) -> ActionResult:
     """Enable task events on all running workers."""
     workers = enable_events(context.plan, context.app())
     return ActionResult(
@@ -132,7 +132,7 @@ def events(context: ConsoleContext, _: PageRequest) -> ActionResult:
     )
 
 
-def _merge_consumers(consumers: list[ConsumerState]) -> tuple[WorkerView, ...]:
+def _merge_consumers_by_worker(consumers: list[ConsumerState]) -> tuple[WorkerView, ...]:
     """Combine the consumers of each worker. With the `processes` executor, every slot is a consumer."""
     workers = []
     for name, group in groupby(
@@ -154,13 +154,13 @@ def _merge_consumers(consumers: list[ConsumerState]) -> tuple[WorkerView, ...]:
     return tuple(workers)
 
 
-SECTION = Section(
+SECTION = ConsoleSection(
     [
-        Page("/workers", "workers.html", read_all, "The running workers", Workers, "/workers"),
+        Page("/workers", "workers.html", list_workers, "The running workers", Workers, "/workers"),
         Page(
             "/workers/{worker}",
             "worker.html",
-            read_one,
+            show_worker,
             "A worker's slots, tasks, memory and version",
             WorkerPage,
             "/workers",
@@ -177,7 +177,12 @@ SECTION = Section(
             "Remove slots from a worker",
             _SLOTS,
         ),
-        Action("/workers/{worker}/drain", "drain", drain, "Make a worker finish its running tasks and exit"),
-        Action("/events/enable", "events", events, "Enable task events on all running workers"),
+        Action(
+            "/workers/{worker}/drain",
+            "drain",
+            drain_selected_worker,
+            "Make a worker finish its running tasks and exit",
+        ),
+        Action("/events/enable", "events", enable_task_events, "Enable task events on all running workers"),
     ],
 )

@@ -8,9 +8,15 @@ from typing import NamedTuple
 import msgspec
 
 from celeriac.console.context import ConsoleContext
-from celeriac.console.page import Page, PageRequest, Section, View
+from celeriac.console.page import ConsoleSection, Page, PageContent, PageRequest
 from celeriac.control.search import lifecycle_state
-from celeriac.control.workflows import Node, Workflow, build_workflow, is_awaiting_steps, with_live_state
+from celeriac.control.workflows import (
+    Node,
+    Workflow,
+    add_queued_and_lost_tasks,
+    build_workflow,
+    is_awaiting_steps,
+)
 from celeriac.records import RunRecord
 
 _MAX_WORKFLOWS = 50
@@ -18,7 +24,7 @@ _MAX_WORKFLOWS = 50
 _WIDTH, _HEIGHT, _GAP_X, _GAP_Y = 210, 46, 60, 18
 
 
-class WorkflowLine(msgspec.Struct, frozen=True, kw_only=True):
+class WorkflowListRow(msgspec.Struct, frozen=True, kw_only=True):
     """A workflow with its most recently active task. `state` is "waiting" if that task has steps left to run."""
 
     root_id: str
@@ -30,7 +36,7 @@ class WorkflowLine(msgspec.Struct, frozen=True, kw_only=True):
 class WorkflowList(msgspec.Struct, frozen=True, kw_only=True):
     """The most recently active workflows. `are_kept` is whether the plan records history."""
 
-    workflows: tuple[WorkflowLine, ...]
+    workflows: tuple[WorkflowListRow, ...]
     are_kept: bool
 
 
@@ -42,10 +48,10 @@ class NodePosition(NamedTuple):
     node: Node
 
 
-def read_all(context: ConsoleContext, _: PageRequest) -> View:
+def list_workflows(context: ConsoleContext, _: PageRequest) -> PageContent:
     """List the most recently active workflows."""
 
-    def read() -> tuple[WorkflowLine, ...]:
+    def read_recent_workflows() -> tuple[WorkflowListRow, ...]:
         latest: dict[str, RunRecord] = {}
         for run in context.history.parts_of_workflows(_MAX_WORKFLOWS * 4):
             description = run.run.description
@@ -54,7 +60,7 @@ def read_all(context: ConsoleContext, _: PageRequest) -> View:
                 (description.group_id if is_root else description.root_id) or run.run.task_id, run
             )
         return tuple(
-            WorkflowLine(
+            WorkflowListRow(
                 root_id=root_id,
                 task=run.run.description.task,
                 state="waiting" if is_awaiting_steps(context.history, run) else lifecycle_state(run),
@@ -63,17 +69,17 @@ def read_all(context: ConsoleContext, _: PageRequest) -> View:
             for root_id, run in list(latest.items())[:_MAX_WORKFLOWS]
         )
 
-    lines = context.fetch("workflows", read, stale_s=5.0).value_or_raise()
-    return View(WorkflowList(workflows=lines, are_kept=context.history.is_kept))
+    lines = context.cached_read("workflows", read_recent_workflows, stale_s=5.0).value_or_raise()
+    return PageContent(WorkflowList(workflows=lines, are_kept=context.history.is_kept))
 
 
-def read_one(context: ConsoleContext, request: PageRequest) -> View:
+def show_workflow(context: ConsoleContext, request: PageRequest) -> PageContent:
     """Show one workflow."""
     member_id = request.path["root"]
     recorded = build_workflow(context.history, member_id)
-    current = context.fetch(
+    current = context.cached_read(
         ("workflow", member_id, recorded.count, recorded.seen_at),
-        lambda: with_live_state(context.plan, context.app(), recorded),
+        lambda: add_queued_and_lost_tasks(context.plan, context.app(), recorded),
     )
     graph = current.value or recorded
     boxes = _position_nodes(graph.nodes)
@@ -82,7 +88,7 @@ def read_one(context: ConsoleContext, request: PageRequest) -> View:
         for box in boxes.values()
         for before in box.node.after
     ]
-    return View(
+    return PageContent(
         graph,
         {
             "boxes": list(boxes.values()),
@@ -107,12 +113,12 @@ def _position_nodes(nodes: tuple[Node, ...]) -> dict[int, NodePosition]:
     return boxes
 
 
-SECTION = Section(
+SECTION = ConsoleSection(
     [
         Page(
             "/workflows",
             "workflows.html",
-            read_all,
+            list_workflows,
             "The most recently active workflows",
             WorkflowList,
             "/workflows",
@@ -120,7 +126,7 @@ SECTION = Section(
         Page(
             "/workflows/{root}",
             "workflow.html",
-            read_one,
+            show_workflow,
             "A workflow's steps, by the id of any of its tasks or groups",
             Workflow,
             "/workflows",

@@ -37,7 +37,7 @@ def sanitize_text(text: str) -> str:
     return sanitize(text)
 
 
-def render_block(text: str) -> str:
+def render_preformatted(text: str) -> str:
     """Render preformatted text. Very long text is truncated, with a note of how much was omitted."""
     text = sanitize_text(text)
     left_out = len(text) - _TEXT_CHARS_MAX
@@ -47,7 +47,7 @@ def render_block(text: str) -> str:
     return str(format_html("{}<p>… and {} characters more.</p>", beginning, f"{left_out:,}"))
 
 
-def render_clipped(text: str) -> str:
+def render_truncated_line(text: str) -> str:
     """Render text on one line of limited width, with more of it in a tooltip."""
     text = sanitize_text(text)
     return str(
@@ -61,8 +61,12 @@ def render_clipped(text: str) -> str:
 
 def render_task_with_error(task: str, error: str) -> str:
     """Render a task name with its error below it."""
-    below = format_html('<span class="celeriac-error">{}</span>', render_clipped(error)) if error else ""
-    return str(format_html('<div class="celeriac-call">{}{}</div>', render_clipped(task or "-"), below))
+    below = (
+        format_html('<span class="celeriac-error">{}</span>', render_truncated_line(error)) if error else ""
+    )
+    return str(
+        format_html('<div class="celeriac-call">{}{}</div>', render_truncated_line(task or "-"), below)
+    )
 
 
 def render_two_lines(text: str, below: str) -> str:
@@ -108,14 +112,14 @@ class AdminLinks:
         self._user = user
         self._site = site
 
-    def letter(self, letter_id: str, text: str | None = None) -> str:
+    def letter_link(self, letter_id: str, text: str | None = None) -> str:
         """Render a link to a dead letter."""
         return render_link(
             self._change_page_url("celeriac", "letter", letter_id),
             letter_id[:ID_CHARS] if text is None else text,
         )
 
-    def run(self, task_id: str, text: str | None = None) -> str:
+    def run_link(self, task_id: str, text: str | None = None) -> str:
         """Render a link to a task's run, which must exist in the history."""
         return render_link(
             self._change_page_url("celeriac", "run", task_id), task_id if text is None else text
@@ -123,14 +127,14 @@ class AdminLinks:
 
     def letter_link_with_state(self, letter: Letter) -> str:
         """Render a link to a dead letter, with its state and reason."""
-        return self.letter(letter.id, f"{letter.id[:ID_CHARS]} {letter.state}, {letter.reason}")
+        return self.letter_link(letter.id, f"{letter.id[:ID_CHARS]} {letter.state}, {letter.reason}")
 
     def run_link_with_state(self, seen: RunRecord) -> str:
         """Render a link to a run, with its task name and state."""
         name, state = seen.run.description.task or "-", seen.outcome.state
-        return self.run(seen.run.task_id, f"{seen.run.task_id[:ID_CHARS]} {name}, {state}")
+        return self.run_link(seen.run.task_id, f"{seen.run.task_id[:ID_CHARS]} {name}, {state}")
 
-    def result(self, task_id: str) -> str | None:
+    def result_link(self, task_id: str) -> str | None:
         """Render a link to a task's row in django-celery-results, showing its state. Return None if it has no row."""
         if not apps.is_installed(_RESULTS):
             return None
@@ -229,9 +233,9 @@ class RecordsList(ChangeList):
         self.filter_specs, self.has_filters, _, _, self.has_active_filters = self.get_filters(request)
         self.clear_all_filters_qs = self.get_query_string(remove=self.get_filters_params())
         self.privacy = privacy_rules_for_user(request.user)
-        return self.found()
+        return self.matching_rows()
 
-    def found(self) -> Any:
+    def matching_rows(self) -> Any:
         """Return the rows that match `filter_specs` and `query`."""
         raise NotImplementedError
 

@@ -25,11 +25,11 @@ from celeriac.integrations.django.admin_pages import (
     RecordsList,
     TimeRangeFilter,
     format_time,
-    render_block,
-    render_clipped,
     render_list,
+    render_preformatted,
     render_task_with_error,
     render_time,
+    render_truncated_line,
     render_two_lines,
     sanitize_text,
 )
@@ -37,7 +37,7 @@ from celeriac.integrations.django.letters import (
     AT_ONCE,
     DISCARD,
     REPLAY,
-    Action,
+    LetterAdminAction,
     LetterRows,
     apply_action,
     apply_search,
@@ -80,7 +80,7 @@ class LetterStateFilter(_LetterFilter):
         yield first | {"display": "To decide"}
         yield from others
 
-    def states(self) -> tuple[State, ...] | None:
+    def selected_states(self) -> tuple[State, ...] | None:
         """Return the selected states, or None for all states."""
         chosen = self.value()
         if chosen == _ALL:
@@ -128,7 +128,7 @@ def combine_filters(specs: Iterable[Any]) -> LetterFilter:
     chosen: dict[str, Any] = {"states": OPEN}
     for spec in specs:
         if isinstance(spec, LetterStateFilter):
-            chosen["states"] = spec.states()
+            chosen["states"] = spec.selected_states()
         elif isinstance(spec, TimeRangeFilter):
             chosen |= {"died_after": spec.after, "died_before": spec.before}
         elif spec.value():
@@ -151,7 +151,7 @@ class LetterList(RecordsList):
         "No dead letters match. By default, this page lists those that have not been replayed or discarded."
     )
 
-    def found(self) -> LetterRows:
+    def matching_rows(self) -> LetterRows:
         letters = get_dead_letter_service()
         return LetterRows(letters, apply_search(letters, self.query, combine_filters(self.filter_specs)))
 
@@ -270,7 +270,7 @@ class LetterAdmin(RecordsAdmin):
 
     @admin.display(description="queue")
     def queue_name(self, row: Letter) -> str:
-        return render_clipped(row.queue or "-")
+        return render_truncated_line(row.queue or "-")
 
     @admin.display(description="state")
     def standing(self, row: Letter) -> str:
@@ -294,8 +294,8 @@ class LetterAdmin(RecordsAdmin):
         task_id = row.letter.task_id
         if not task_id:
             return "-"
-        seen, result = get_run_history().get(task_id), row.links.result(task_id)
-        found = [] if seen is None else [row.links.run(task_id, f"run, {seen.outcome.state}")]
+        seen, result = get_run_history().get(task_id), row.links.result_link(task_id)
+        found = [] if seen is None else [row.links.run_link(task_id, f"run, {seen.outcome.state}")]
         return render_list(found + ([] if result is None else [result]))
 
     @admin.display(description="worker")
@@ -307,8 +307,10 @@ class LetterAdmin(RecordsAdmin):
     def history(self, row: Letter) -> str:
         """Links to the dead letter that this one is a replay of, and to those of its own failed replays."""
         of = row.letter.replay_of
-        before = [row.links.letter(of, f"replay of {of[:ID_CHARS]}")] if of else []
-        after = [row.links.letter(child, f"died again as {child[:ID_CHARS]}") for child in row.view.children]
+        before = [row.links.letter_link(of, f"replay of {of[:ID_CHARS]}")] if of else []
+        after = [
+            row.links.letter_link(child, f"died again as {child[:ID_CHARS]}") for child in row.view.children
+        ]
         return render_list(before + after)
 
     @admin.display(description="arguments")
@@ -318,27 +320,31 @@ class LetterAdmin(RecordsAdmin):
         if view.call is None:
             return sanitize_text(f"cannot be read: {view.unreadable}")
         level: Arguments = (
-            row.privacy.level(row.letter) if row.privacy.forbids_revealing_arguments(row.letter) else "full"
+            row.privacy.argument_visibility(row.letter)
+            if row.privacy.forbids_revealing_arguments(row.letter)
+            else "full"
         )
         arguments = [mask_arguments(view.call.args, level), mask_arguments(view.call.kwargs, level)]
-        return render_block(json.dumps(arguments, indent=2, ensure_ascii=False, default=str))
+        return render_preformatted(json.dumps(arguments, indent=2, ensure_ascii=False, default=str))
 
     @admin.display(description="error")
     def error(self, row: Letter) -> str:
-        return render_block(_format_row_error(row) or "-")
+        return render_preformatted(_format_row_error(row) or "-")
 
     @admin.display(description="traceback")
     def traceback(self, row: Letter) -> str:
-        return render_block(row.privacy.traceback(row.letter, row.letter.traceback) or "-")
+        return render_preformatted(row.privacy.redact_traceback(row.letter, row.letter.traceback) or "-")
 
-    def _confirm_and_run(self, request: HttpRequest, rows: LetterRows, action: Action) -> HttpResponse | None:
+    def _confirm_and_run(
+        self, request: HttpRequest, rows: LetterRows, action: LetterAdminAction
+    ) -> HttpResponse | None:
         number = confirmed_letter_count(request)
         if number is None:
             return confirmation_page(self, request, rows, action)
         apply_action(self, request, rows, action, number)
         return None
 
-    def _handle_button(self, request: HttpRequest, object_id: str, action: Action) -> HttpResponse:
+    def _handle_button(self, request: HttpRequest, object_id: str, action: LetterAdminAction) -> HttpResponse:
         """Handle a button on a dead letter's page. Discarding needs confirmation, because it cannot be undone."""
         if not getattr(self, f"has_{action.name}_permission")(request):
             raise PermissionDenied

@@ -126,7 +126,7 @@ _NAME_CHARS_MAX = 80
 
 
 @dataclass(frozen=True)
-class Action:
+class LetterAdminAction:
     """An admin action on dead letters, with the text to display for it."""
 
     name: str
@@ -136,14 +136,14 @@ class Action:
     press: Callable[[DeadLetterService, Sequence[str]], Outcome]
 
 
-REPLAY = Action(
+REPLAY = LetterAdminAction(
     "replay",
     "Replay",
     "Replayed",
     "Each task is sent to its original queue again, oldest first.",
     lambda letters, ids: letters.replay(ids),
 )
-DISCARD = Action(
+DISCARD = LetterAdminAction(
     "discard",
     "Discard",
     "Discarded",
@@ -159,7 +159,7 @@ def confirmed_letter_count(request: HttpRequest) -> int | None:
 
 
 def confirmation_page(
-    admin: Any, request: HttpRequest, rows: LetterRows, action: Action
+    admin: Any, request: HttpRequest, rows: LetterRows, action: LetterAdminAction
 ) -> HttpResponse | None:
     """Return the confirmation page for an action, or None if the selection is empty."""
     number = rows.count()
@@ -187,7 +187,7 @@ def confirmation_page(
 
 
 def apply_action(
-    admin: Any, request: HttpRequest, rows: LetterRows, action: Action, at_most: int = AT_ONCE
+    admin: Any, request: HttpRequest, rows: LetterRows, action: LetterAdminAction, at_most: int = AT_ONCE
 ) -> None:
     """Apply an action to the rows, oldest first. Show the outcome and record it in the admin log."""
     ids = rows.ids()[::-1]

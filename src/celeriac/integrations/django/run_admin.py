@@ -24,11 +24,11 @@ from celeriac.integrations.django.admin_pages import (
     TimeRangeFilter,
     format_time,
     format_time_input,
-    render_block,
-    render_clipped,
     render_list,
+    render_preformatted,
     render_task_with_error,
     render_time,
+    render_truncated_line,
 )
 from celeriac.integrations.django.models import Run
 from celeriac.integrations.django.permissions import privacy_rules_for_user
@@ -153,7 +153,7 @@ class RunList(RecordsList):
     #: The query string for the runs beyond the end of a truncated list.
     older: str | None = None
 
-    def found(self) -> RunRows | RunsById:
+    def matching_rows(self) -> RunRows | RunsById:
         rows = RunRows(get_run_history())
         for spec in self.filter_specs:
             rows = spec.queryset(None, rows)
@@ -247,12 +247,12 @@ class RunAdmin(RecordsAdmin):
 
     @admin.display(description="queue")
     def queue_name(self, row: Run) -> str:
-        return render_clipped(row.queue or "-")
+        return render_truncated_line(row.queue or "-")
 
     @admin.display(description="worker")
     def worker(self, row: Run) -> str:
         """The worker that started the latest attempt."""
-        return render_clipped((workers_of(row.seen) or [row.seen.outcome.worker or "-"])[-1])
+        return render_truncated_line((workers_of(row.seen) or [row.seen.outcome.worker or "-"])[-1])
 
     @admin.display(description="workers")
     def workers(self, row: Run) -> str:
@@ -277,7 +277,7 @@ class RunAdmin(RecordsAdmin):
         if row.privacy.forbids_revealing_arguments(description.task):
             texts = [row.privacy.mask_recorded_value(description.task, text) for text in texts]
         recorded = [text for text in texts if text is not None]
-        return render_block("\n".join(recorded) or "not kept")
+        return render_preformatted("\n".join(recorded) or "not kept")
 
     @admin.display(description="history")
     def sightings(self, row: Run) -> str:
@@ -286,12 +286,12 @@ class RunAdmin(RecordsAdmin):
             f"{format_time(event.at, 3)}  {event.state:<9}  {event.worker or ''}".rstrip()
             for event in row.seen.run.history
         )
-        return render_block("\n".join(lines))
+        return render_preformatted("\n".join(lines))
 
     @admin.display(description="see also")
     def links(self, row: Run) -> str:
         """Links to the task's dead letters and result."""
-        result = row.links.result(row.id)
+        result = row.links.result_link(row.id)
         letters = [row.links.letter_link_with_state(letter) for letter in row.view.letters]
         return render_list(letters + ([] if result is None else [result]))
 
@@ -305,18 +305,20 @@ class RunAdmin(RecordsAdmin):
     @admin.display(description="error")
     def error(self, row: Run) -> str:
         """The latest error."""
-        return render_block(_format_row_error(row) or "-")
+        return render_preformatted(_format_row_error(row) or "-")
 
     @admin.display(description="traceback")
     def traceback(self, row: Run) -> str:
         """The last traceback."""
         run_error = row.seen.run.mishap
-        return render_block(row.privacy.traceback(None, run_error.traceback if run_error else None) or "-")
+        return render_preformatted(
+            row.privacy.redact_traceback(None, run_error.traceback if run_error else None) or "-"
+        )
 
 
 def _format_row_error(row: Run) -> str:
     run_error = row.seen.run.mishap
-    return row.privacy.error(None, run_error.error if run_error else None) or ""
+    return row.privacy.redact_error(None, run_error.error if run_error else None) or ""
 
 
 def _format_duration(seconds: float | None) -> str:

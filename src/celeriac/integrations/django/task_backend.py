@@ -55,7 +55,7 @@ _STATUS = {
 }
 
 
-class TaskEntry(msgspec.Struct, kw_only=True):
+class TaskMetadata(msgspec.Struct, kw_only=True):
     """The metadata of an enqueued Django task.
 
     Attributes:
@@ -77,21 +77,21 @@ class TaskEntry(msgspec.Struct, kw_only=True):
     last_attempted_at: datetime | None = None
     worker_ids: list[str] = []
 
-    def begin(self, worker: str) -> None:
+    def record_attempt_start(self, worker: str) -> None:
         """Record that `worker` is starting an attempt."""
         self.last_attempted_at = timezone.now()
         self.started_at = self.started_at or self.last_attempted_at
         self.worker_ids.append(worker)
 
-    def write(self, app: Celery) -> None:
+    def save(self, app: Celery) -> None:
         """Store this entry in the result backend."""
-        app.backend.store_result(_entry_key(self.id), msgspec.to_builtins(self), _STATE)
+        app.backend.store_result(_metadata_key(self.id), msgspec.to_builtins(self), _STATE)
 
-    def forget(self, app: Celery) -> None:
+    def delete(self, app: Celery) -> None:
         """Delete this entry after a failure to send the task."""
-        app.backend.forget(_entry_key(self.id))
+        app.backend.forget(_metadata_key(self.id))
 
-    def result(self, meta: dict[str, Any] | None = None) -> TaskResult:
+    def to_task_result(self, meta: dict[str, Any] | None = None) -> TaskResult:
         """Build Django's `TaskResult`.
 
         Args:
@@ -131,13 +131,13 @@ class TaskEntry(msgspec.Struct, kw_only=True):
         return result
 
 
-def read_entry(app: Celery, task_id: str) -> TaskEntry | None:
+def read_task_metadata(app: Celery, task_id: str) -> TaskMetadata | None:
     """Return a task's entry from the result backend, or None if it has none."""
-    meta = app.backend.get_task_meta(_entry_key(task_id), cache=False)
-    return msgspec.convert(meta["result"], TaskEntry) if meta["status"] == _STATE else None
+    meta = app.backend.get_task_meta(_metadata_key(task_id), cache=False)
+    return msgspec.convert(meta["result"], TaskMetadata) if meta["status"] == _STATE else None
 
 
-def _entry_key(task_id: str) -> str:
+def _metadata_key(task_id: str) -> str:
     return f"{task_id}.django"
 
 
@@ -195,7 +195,7 @@ class CeleriacBackend(BaseTaskBackend):
         """
         self.validate_task(task)
         app = project_app()
-        card = TaskEntry(
+        card = TaskMetadata(
             id=uuid(),
             task=task.module_path,
             args=normalize_json(list(args)),
@@ -206,13 +206,15 @@ class CeleriacBackend(BaseTaskBackend):
             enqueued_at=timezone.now(),
             run_after=task.run_after,
         )
-        card.write(app)
+        card.save(app)
         try:
-            app.tasks[card.task].apply_async(card.args, card.kwargs, task_id=card.id, **self._options(task))
+            app.tasks[card.task].apply_async(
+                card.args, card.kwargs, task_id=card.id, **self._celery_send_options(task)
+            )
         except BaseException:
-            card.forget(app)
+            card.delete(app)
             raise
-        result = card.result({"status": "PENDING"})
+        result = card.to_task_result({"status": "PENDING"})
         task_enqueued.send(type(self), task_result=result)
         return result
 
@@ -223,10 +225,10 @@ class CeleriacBackend(BaseTaskBackend):
             TaskResultDoesNotExist: If the ID is unknown or the result has expired.
         """
         app = project_app()
-        card = read_entry(app, result_id)
+        card = read_task_metadata(app, result_id)
         if card is None:
             raise TaskResultDoesNotExist(result_id)
-        return card.result(app.backend.get_task_meta(result_id, cache=False))
+        return card.to_task_result(app.backend.get_task_meta(result_id, cache=False))
 
     def check(self, **_: Any) -> Iterable[checks.CheckMessage]:
         """Report queues that the plan does not declare."""
@@ -246,7 +248,7 @@ class CeleriacBackend(BaseTaskBackend):
                     )
                 )
 
-    def _options(self, task: Task) -> dict[str, Any]:
+    def _celery_send_options(self, task: Task) -> dict[str, Any]:
         options: dict[str, Any] = {"eta": task.run_after}
         if task.queue_name != DEFAULT_TASK_QUEUE_NAME:
             options["queue"] = task.queue_name
@@ -267,7 +269,7 @@ def _plan_sets_priority(task: Task) -> bool:
     return policy is not None and policy.priority is not None
 
 
-class _Runner(CeleriacTask):
+class _FinishSignallingTask(CeleriacTask):
     """Sends Django's `task_finished` signal once, after a task's final attempt."""
 
     abstract = True
@@ -282,9 +284,9 @@ class _Runner(CeleriacTask):
         self._send_finished_signal(task_id)
 
     def _send_finished_signal(self, task_id: str) -> None:
-        card = read_entry(self.app, task_id)
+        card = read_task_metadata(self.app, task_id)
         if card is not None:
-            result = card.result(self.app.backend.get_task_meta(task_id, cache=False))
+            result = card.to_task_result(self.app.backend.get_task_meta(task_id, cache=False))
             task_finished.send(sender=type(task_backends[card.backend]), task_result=result)
 
 
@@ -296,21 +298,21 @@ def _register_celery_task(task: Task) -> None:
     _registered.add(name)
 
     def run(self: Any, *args: Any, **kwargs: Any) -> Any:
-        card = read_entry(self.app, self.request.id) or _entry_from_request(self.request, task)
-        card.begin(self.request.hostname or "")
-        card.write(self.app)
-        result = card.result()
+        card = read_task_metadata(self.app, self.request.id) or _metadata_from_request(self.request, task)
+        card.record_attempt_start(self.request.hostname or "")
+        card.save(self.app)
+        result = card.to_task_result()
         task_started.send(sender=type(task_backends[card.backend]), task_result=result)
         context = (TaskContext(task_result=result),) if task.takes_context else ()
         return normalize_json(task.call(*context, *args, **kwargs))
 
     run.__module__, run.__name__, run.__doc__ = task.func.__module__, task.func.__name__, task.func.__doc__
-    shared_task(name=name, bind=True, base=_Runner)(run)
+    shared_task(name=name, bind=True, base=_FinishSignallingTask)(run)
 
 
-def _entry_from_request(request: Any, task: Task) -> TaskEntry:
+def _metadata_from_request(request: Any, task: Task) -> TaskMetadata:
     """Create an entry for a task that bypassed `enqueue`, such as one from a schedule or `celeriac send`."""
-    return TaskEntry(
+    return TaskMetadata(
         id=request.id,
         task=task.module_path,
         args=normalize_json(list(request.args)),

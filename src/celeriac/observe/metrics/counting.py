@@ -53,20 +53,20 @@ class TaskMetrics:
         self._app = app
         self._counts = counts
 
-    def connect(self) -> None:
+    def connect_signals(self) -> None:
         """Connect the handlers, replacing any earlier ones for the same directory."""
         for signal, receiver in (
             (signals.before_task_publish, self.on_publish),
             (signals.after_task_publish, self.on_published),
             (signals.task_received, self.on_received),
-            (signals.task_prerun, self.on_start),
-            (signals.task_postrun, self.on_end),
+            (signals.task_prerun, self.on_task_start),
+            (signals.task_postrun, self.on_task_end),
             (signals.task_revoked, self.on_revoked),
         ):
             uid = f"celeriac.observe.metrics:{self._counts.folder}:{receiver.__name__}"
             signal.disconnect(dispatch_uid=uid)
             signal.connect(receiver, weak=False, dispatch_uid=uid)
-        events.listen(f"metrics:{self._counts.folder}", self.on_event)
+        events.listen(f"metrics:{self._counts.folder}", self.on_celeriac_event)
 
     def on_publish(self, headers: Any = None, **_: Any) -> None:
         """Add the publication time to a message, for measuring its queue latency."""
@@ -80,16 +80,16 @@ class TaskMetrics:
         name = str(sender)
         if not (isinstance(headers, dict) and any(map(headers.get, _NOT_NEW))):
             task = self._counts.task_label(name, is_defined=name in self._app.tasks)
-            self._counts.count(SUBMISSIONS, task, self._queue_label(routing_key))
+            self._counts.increment(SUBMISSIONS, task, self._queue_label(routing_key))
 
     def on_received(self, request: Any = None, **_: Any) -> None:
         """Record the size of the serialized message body."""
         # `request.body` may already be decoded, depending on the executor.
         body = request.message.body
         size = len(body.encode(errors="replace")) if isinstance(body, str) else len(body)
-        self._counts.observe(PAYLOAD, size, request.name)
+        self._counts.add_to_histogram(PAYLOAD, size, request.name)
 
-    def on_start(self, task: Any, **_: Any) -> None:
+    def on_task_start(self, task: Any, **_: Any) -> None:
         """Record a task's queue latency and its start time."""
         request = task.request
         if request.is_eager:
@@ -99,45 +99,47 @@ class TaskMetrics:
         if ready_at is not None:
             queue = self._queue_label((request.delivery_info or {}).get("routing_key"))
             # Clock skew between hosts can make the latency negative.
-            self._counts.observe(WAIT, max(time.time() - ready_at, 0.0), queue)
+            self._counts.add_to_histogram(WAIT, max(time.time() - ready_at, 0.0), queue)
 
-    def on_end(self, task: Any, state: str | None = None, **_: Any) -> None:
+    def on_task_end(self, task: Any, state: str | None = None, **_: Any) -> None:
         """Record a task's outcome and run time."""
         request = task.request
         if request.is_eager:
             return
         began = getattr(request, _BEGAN, None)
         if began is not None:
-            self._counts.observe(RUN, time.perf_counter() - began, task.name)
+            self._counts.add_to_histogram(RUN, time.perf_counter() - began, task.name)
         if state in _OUTCOME_METRICS:
-            self._counts.count(_OUTCOME_METRICS[state], task.name)
+            self._counts.increment(_OUTCOME_METRICS[state], task.name)
         elif state in _DROPPED:
-            self._counts.count(DROPS, task.name, _DROPPED[state])
+            self._counts.increment(DROPS, task.name, _DROPPED[state])
 
     def on_revoked(self, sender: Any = None, expired: bool = False, **_: Any) -> None:
         """Count a task that was revoked or has expired."""
-        self._counts.count(DROPS, str(getattr(sender, "name", OTHER)), "expired" if expired else "revoked")
+        self._counts.increment(
+            DROPS, str(getattr(sender, "name", OTHER)), "expired" if expired else "revoked"
+        )
 
-    def on_event(self, _room: str, event: str, fields: Mapping[str, Any]) -> None:
+    def on_celeriac_event(self, _room: str, event: str, fields: Mapping[str, Any]) -> None:
         """Count a Celeriac event, and update the metrics that are derived from it."""
-        self._counts.count(EVENTS, event)
+        self._counts.increment(EVENTS, event)
         if event == "letter.written":
             reason = str(fields["reason"])
-            self._counts.count(LETTERS_WRITTEN, reason if reason in wire.REASONS else OTHER)
+            self._counts.increment(LETTERS_WRITTEN, reason if reason in wire.REASONS else OTHER)
             if reason in _KILLED_REASONS:
                 name = str(fields["task"])
-                self._counts.count(
+                self._counts.increment(
                     FAILURES, self._counts.task_label(name, is_defined=name in self._app.tasks)
                 )
         elif event == "send.refused":
-            self._counts.count(REFUSED, self._queue_label(fields["queue"]), str(fields["why"]))
+            self._counts.increment(REFUSED, self._queue_label(fields["queue"]), str(fields["why"]))
         elif event == "send.spooled":
-            self._counts.count(SPOOLED, self._queue_label(fields["queue"]))
+            self._counts.increment(SPOOLED, self._queue_label(fields["queue"]))
         elif event in _BROKER_LETTER_REASONS:
-            self._counts.count(LETTERS_WRITTEN, _BROKER_LETTER_REASONS[event])
+            self._counts.increment(LETTERS_WRITTEN, _BROKER_LETTER_REASONS[event])
             if event == "broker.poison":
                 # The broker does not parse the message, so the task's name is unknown.
-                self._counts.count(FAILURES, OTHER)
+                self._counts.increment(FAILURES, OTHER)
 
     def _queue_label(self, routing_key: Any) -> str:
         return self._queues.get(str(routing_key), OTHER)
@@ -178,17 +180,17 @@ class ProcessCounts:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self._undefined: set[str] = set()
-        self.reset()
-        reset_after_fork(self, ProcessCounts.reset)
+        self.reset_after_fork()
+        reset_after_fork(self, ProcessCounts.reset_after_fork)
 
-    def reset(self) -> None:
+    def reset_after_fork(self) -> None:
         """Forget the file without closing it, because after a fork it belongs to the parent."""
         self._file: CountsFile | None = None
         self._is_broken = False
         self._lock = threading.Lock()
 
     @property
-    def file(self) -> CountsFile | None:
+    def counts_file(self) -> CountsFile | None:
         """This process's counter file, or None if it cannot be created."""
         reset_if_forked()
         if self._file is None and not self._is_broken:
@@ -204,17 +206,17 @@ class ProcessCounts:
             self._is_broken = True
             emit("observe", "metrics.uncounted", folder=self.folder, error=error)
 
-    def count(self, family: Family, *labels: str) -> None:
+    def increment(self, family: Family, *labels: str) -> None:
         """Increment a counter by one."""
-        file = self.file
+        file = self.counts_file
         if file is not None:
-            file.add((family.name, *labels))
+            file.increment((family.name, *labels))
 
-    def observe(self, family: Family, value: float, *labels: str) -> None:
+    def add_to_histogram(self, family: Family, value: float, *labels: str) -> None:
         """Add a value to a histogram."""
-        file = self.file
+        file = self.counts_file
         if file is not None:
-            file.observe((family.name, *labels), value, family.buckets)
+            file.add_to_histogram((family.name, *labels), value, family.buckets)
 
     def task_label(self, name: str, *, is_defined: bool) -> str:
         """Return the label for a task name. It is "other" if there are already too many unregistered names."""

@@ -82,14 +82,14 @@ class CountsFile:
         with self._lock:
             return self._map[:]
 
-    def add(self, key: Key, amount: float = 1.0) -> None:
+    def increment(self, key: Key, amount: float = 1.0) -> None:
         """Increment a counter."""
         with self._lock:
             offset = self._find_or_create_offset(key, 1)
             if offset is not None:
                 self._values[offset] += amount
 
-    def observe(self, key: Key, value: float, bounds: Sequence[float]) -> None:
+    def add_to_histogram(self, key: Key, value: float, bounds: Sequence[float]) -> None:
         """Add a value to a histogram, which is stored as one count per bucket followed by the sum."""
         with self._lock:
             offset = self._find_or_create_offset(key, len(bounds) + 2)
@@ -238,7 +238,7 @@ class CountsFolder:
                     _add_entries_to_sums(sums, read_entries(read_file_or_empty(path)))
         return sums
 
-    def count(self) -> int:
+    def count_files(self) -> int:
         """Return the number of counter files, including those of dead processes that have not been merged."""
         return len(self._counter_files())
 

@@ -66,7 +66,7 @@ class MetricsCollector(Collector):
         counted = self._counter_metrics()
         for family in COUNTED:
             yield build_metric_family(family, counted[family])
-        for family, rows in derived_metrics(counted).items():
+        for family, rows in celery_prefixed_metrics(counted).items():
             yield build_metric_family(family, rows)
         for family, rows in self._readings().items():
             yield build_metric_family(family, rows)
@@ -97,7 +97,7 @@ def build_metric_family(family: Family, rows: Rows) -> Metric:
     return single
 
 
-def derived_metrics(counted: Readings) -> Readings:
+def celery_prefixed_metrics(counted: Readings) -> Readings:
     """Compute the `celery_…` metrics from Celeriac's own."""
     out: Readings = {family: {} for family in DERIVED}
     for labels, values in counted[names.SUBMISSIONS].items():
@@ -159,16 +159,16 @@ class ScrapeSources:
         self._schedules = TimeLimitedSource("schedules", schedules) if schedules is not None else None
         self._paused = TimeLimitedSource("pauses", paused) if paused is not None else None
 
-    def workers(self) -> list[WorkerHealth]:
+    def read_workers(self) -> list[WorkerHealth]:
         """Return the health of this host's workers."""
         return read_worker_health(self._heartbeats)
 
     @property
-    def reads_broker(self) -> bool:
+    def has_broker_source(self) -> bool:
         """Whether a broker source is configured."""
         return self._broker is not None
 
-    def broker(self) -> BrokerReading | None:
+    def read_broker(self) -> BrokerReading | None:
         """Read the broker. Return None if it does not respond, or if no broker source is configured."""
         return self._broker() if self._broker is not None else None
 
@@ -177,10 +177,10 @@ class ScrapeSources:
         # Start all reads first, so that their deadlines overlap.
         for source in (self._broker, self._letters, self._schedules, self._spool, self._outbox, self._paused):
             if source is not None:
-                source.begin()
+                source.prefetch()
         census = self._pending() if self._pending is not None else None
-        readings = self._queue_metrics(self.broker()) if self.reads_broker else {}
-        readings.update(_worker_metrics(self.workers()))
+        readings = self._queue_metrics(self.read_broker()) if self.has_broker_source else {}
+        readings.update(_worker_metrics(self.read_workers()))
         if self._letters is not None:
             readings[names.LETTERS] = {(queue,): (count,) for queue, count in (self._letters() or {}).items()}
         readings.update(_schedule_metrics((self._schedules() if self._schedules else None) or {}))
@@ -191,7 +191,7 @@ class ScrapeSources:
             readings[names.QUEUE_PAUSED] = {(queue,): (1.0,) for queue in paused}
         if census is not None:
             readings.update(_pending_task_metrics(census, paused))
-        readings[names.BOOKS] = {(): (float(self._counts_folder.count()),)}
+        readings[names.BOOKS] = {(): (float(self._counts_folder.count_files()),)}
         readings[names.BUILD] = {(version("celeriac"),): (1.0,)}
         return readings
 

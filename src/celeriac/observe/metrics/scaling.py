@@ -15,7 +15,7 @@ from celeriac.plan.workers import cpu_count, max_concurrency
 _ANSWERS_WITHIN_S = 2.5
 
 
-class WorkReading(NamedTuple):
+class WorkloadReading(NamedTuple):
     """The current demand for workers.
 
     Attributes:
@@ -27,15 +27,15 @@ class WorkReading(NamedTuple):
     running: Mapping[str, int]
 
 
-class WorkSource(Protocol):
+class WorkloadSource(Protocol):
     """Reads the current demand for workers."""
 
-    def __call__(self) -> WorkReading:
+    def __call__(self) -> WorkloadReading:
         """Take a reading. This may raise any exception if the broker is unavailable."""
         ...
 
 
-class PoolScale(msgspec.Struct, frozen=True, kw_only=True):
+class DesiredPoolSize(msgspec.Struct, frozen=True, kw_only=True):
     """The number of workers that a pool could use now, and the figures behind it.
 
     Attributes:
@@ -55,18 +55,18 @@ class PoolScale(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ScaleCalculator:
-    """Computes the `PoolScale` of each pool of a plan."""
+    """Computes the `DesiredPoolSize` of each pool of a plan."""
 
-    def __init__(self, plan: Plan, work: WorkSource) -> None:
+    def __init__(self, plan: Plan, work: WorkloadSource) -> None:
         self._plan = plan
         self._work = TimeLimitedSource("work", work, _ANSWERS_WITHIN_S)
 
     @property
-    def pools(self) -> tuple[str, ...]:
+    def pool_names(self) -> tuple[str, ...]:
         """The names of the plan's pools."""
         return tuple(self._plan.pools)
 
-    def of(self, pool: str) -> PoolScale | None:
+    def desired_size(self, pool: str) -> DesiredPoolSize | None:
         """Return the scale of a declared pool; None if the broker does not answer in time."""
         work = self._work()
         if work is None:
@@ -77,7 +77,7 @@ class ScaleCalculator:
         # Celery defaults to the CPU count. A worker's host may have a different count, but there may be no worker
         # to ask.
         slots = max_concurrency(declared) or cpu_count()
-        return PoolScale(
+        return DesiredPoolSize(
             pool=pool,
             workers=round((ready + running) / slots, 3),
             ready=ready,

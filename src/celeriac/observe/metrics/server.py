@@ -73,17 +73,17 @@ class Endpoints:
             f"Bearer {credential}" for credential in dict.fromkeys((auth, *auth.split(","))) if credential
         ]
         self._paths: dict[str, Callable[[str, bool], Answer]] = {
-            "/metrics": self.metrics,
-            "/health/live": self.live,
-            "/health/ready": self.ready,
-            "/health/celery": self.celery,
+            "/metrics": self.serve_metrics,
+            "/health/live": self.serve_liveness,
+            "/health/ready": self.serve_readiness,
+            "/health/celery": self.serve_worker_health,
         }
 
     def respond(self, path: str, accept: str = "", authorization: str = "") -> Answer:
         """Return the response to a GET request. `accept` and `authorization` are the request headers."""
         path = path.partition("?")[0]
         if path.startswith(_SCALE) and self._scaling is not None:
-            return self.scale(
+            return self.serve_desired_pool_size(
                 self._scaling, unquote(path.removeprefix(_SCALE)), self._is_authorized(authorization)
             )
         page = self._paths.get(path)
@@ -99,43 +99,43 @@ class Endpoints:
             hmac.compare_digest(given, credential.encode()) for credential in self._known
         )
 
-    def metrics(self, accept: str, is_known: bool) -> Answer:
+    def serve_metrics(self, accept: str, is_known: bool) -> Answer:
         """Return all metrics in the format that the client accepts."""
         if not is_known:
             return _UNKNOWN
         encode, content_type = choose_encoder(accept)
         return content_type, HTTPStatus.OK, encode(self._registry)
 
-    def scale(self, scaling: ScaleCalculator, pool: str, is_known: bool) -> Answer:
+    def serve_desired_pool_size(self, scaling: ScaleCalculator, pool: str, is_known: bool) -> Answer:
         """Return the number of workers that a pool could use now.
 
         The status is 503 while the broker is unavailable, so that an autoscaler does not act on missing data.
         """
         if not is_known:
             return _UNKNOWN
-        if pool not in scaling.pools:
-            known = ", ".join(scaling.pools)
+        if pool not in scaling.pool_names:
+            known = ", ".join(scaling.pool_names)
             return _TEXT, HTTPStatus.NOT_FOUND, f"the plan declares no such pool; known: {known}\n".encode()
-        scale = scaling.of(pool)
+        scale = scaling.desired_size(pool)
         if scale is None:
             return _json_response(
                 HTTPStatus.SERVICE_UNAVAILABLE, {"pool": pool, "reason": "the broker does not answer"}
             )
         return _json_response(HTTPStatus.OK, scale)
 
-    def live(self, _accept: str, is_known: bool) -> Answer:
+    def serve_liveness(self, _accept: str, is_known: bool) -> Answer:
         """Report that this process is alive."""
         return _json_response(
             HTTPStatus.OK, {"live": True} | ({"version": version("celeriac")} if is_known else {})
         )
 
-    def ready(self, _accept: str, is_known: bool) -> Answer:
+    def serve_readiness(self, _accept: str, is_known: bool) -> Answer:
         """Report whether this host can run tasks, which requires a responsive broker and a ready worker."""
-        workers = self._sources.workers()
+        workers = self._sources.read_workers()
         reasons = [f"worker {worker.name} is {worker.trouble}" for worker in workers if worker.trouble]
         if not any(worker.is_up for worker in workers):
             reasons.append("no worker is consuming tasks on this host")
-        has_broker = not self._sources.reads_broker or self._sources.broker() is not None
+        has_broker = not self._sources.has_broker_source or self._sources.read_broker() is not None
         if not has_broker:
             reasons.append("the broker does not answer")
         is_ready = has_broker and any(worker.is_up for worker in workers)
@@ -144,9 +144,9 @@ class Endpoints:
             {"ready": is_ready} | ({"reasons": reasons} if is_known else {}),
         )
 
-    def celery(self, _accept: str, _is_known: bool) -> Answer:
+    def serve_worker_health(self, _accept: str, _is_known: bool) -> Answer:
         """Return `{workers, active_tasks, healthy}` for this host."""
-        health = summarize_health(self._sources.workers())
+        health = summarize_health(self._sources.read_workers())
         return _json_response(HTTPStatus.OK if health.healthy else HTTPStatus.SERVICE_UNAVAILABLE, health)
 
 

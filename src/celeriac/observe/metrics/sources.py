@@ -125,7 +125,7 @@ class TimeLimitedSource(Generic[Reading]):
         self._is_begun = False
         self.failure: str | None = None
 
-    def begin(self) -> None:
+    def prefetch(self) -> None:
         """Start the read that the next call will return, without waiting for it."""
         with self._lock:
             self._submit_read()

@@ -43,11 +43,11 @@ class TypedTask(_Base, Generic[P, R]):
 
     def apply_async(self, *args: Any, **options: Any) -> TaskResult[R]:
         """Send the task with Celery's options, such as `countdown`. The task's arguments are not type-checked."""
-        return make_awaitable(_super_of_task(self).apply_async(*args, **options))
+        return make_awaitable(_base_class_proxy(self).apply_async(*args, **options))
 
     def AsyncResult(self, task_id: str, **kwargs: Any) -> TaskResult[R]:  # noqa: N802 - Celery's name
         """Return the result of an earlier call, by its id."""
-        return make_awaitable(_super_of_task(self).AsyncResult(task_id, **kwargs))
+        return make_awaitable(_base_class_proxy(self).AsyncResult(task_id, **kwargs))
 
     async def adelay(self, *args: P.args, **kwargs: P.kwargs) -> TaskResult[R]:
         """Send the task without blocking the event loop. If the call is cancelled, the task may still be sent."""
@@ -89,7 +89,7 @@ if TYPE_CHECKING:
         def __call__(self, function: Callable[Concatenate[Any, P], R], /) -> TypedTask[P, R]: ...
 
 
-def _super_of_task(task: Any) -> Any:
+def _base_class_proxy(task: Any) -> Any:
     # Celery creates one class per task and puts the added methods on it, so its base has the original ones.
     return super(type(task), task)
 

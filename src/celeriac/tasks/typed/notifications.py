@@ -48,14 +48,14 @@ class RedisListener:
                 self._has_changed, self._last_used_at = True, time.monotonic()
 
     def _run(self) -> None:
-        while self._is_needed():
+        while self._should_keep_listening():
             try:
                 with closing(self._backend.client.pubsub()) as pubsub:
                     self._listen(pubsub)
             except Exception:  # Waiters also read the backend, and report its errors from there.
                 time.sleep(_RECONNECT_DELAY_S)
 
-    def _is_needed(self) -> bool:
+    def _should_keep_listening(self) -> bool:
         with self._lock:
             self._is_running = not self._is_idle()
             return self._is_running

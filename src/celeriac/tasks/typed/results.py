@@ -61,10 +61,10 @@ def make_awaitable(result: Any) -> TaskResult[Any]:
 # Bounded, because each app has its own result class, which keeps the app alive.
 @lru_cache(maxsize=8)
 def _awaitable_subclass(original: Any) -> type:
-    def reduce(self: Any) -> Any:
+    def reduce_for_pickle(self: Any) -> Any:
         # A class that is created at run time cannot be pickled by name.
         factory, *rest = original.__reduce__(self)
         return (original if factory is type(self) else factory, *rest)
 
-    namespace = {"__module__": original.__module__, "__reduce__": reduce}
+    namespace = {"__module__": original.__module__, "__reduce__": reduce_for_pickle}
     return type(original.__name__, (original, TaskResult), namespace)

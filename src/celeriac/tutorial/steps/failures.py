@@ -48,12 +48,12 @@ def retry_step(session: Session) -> None:
         """This task calls a service that is temporarily unavailable. Its policy in the plan sets the number of retries
         and the delay. Between attempts, the task waits in the broker and does not occupy a worker."""
     )
-    screen.code(f"{flaky}")
+    screen.print_code(f"{flaky}")
     screen.print_hint("the first attempts fail, and the last one succeeds.")
     session.prompt.wait("send it")
     asked_before = roles.asked() if roles.asked else 0
-    sent = session.send(flaky)
-    session.wait_until("the task to succeed", lambda: session.all_succeeded(sent))
+    sent = session.send_task(flaky)
+    session.wait_until("the task to succeed", lambda: session.have_all_succeeded(sent))
     seen = session.wait_until("the run to be recorded", lambda: _succeeded_run(session, sent))
     screen.print_output(f"celeriac runs show {sent[:8]}", _format_run_history(seen))
     attempts = seen.outcome.attempts
@@ -75,10 +75,10 @@ def dead_letter_step(session: Session) -> None:
         """When a task has no retries left, its message is stored as a dead letter, along with the error and the
         traceback. It stays there until you replay or discard it."""
     )
-    screen.code(f"{failing}")
+    screen.print_code(f"{failing}")
     screen.print_hint("the dead letter shows the error.")
     session.prompt.wait("send it")
-    sent = session.send(failing)
+    sent = session.send_task(failing)
     letters = session.wait_until(
         "the dead letter to be recorded", lambda: _dead_letters_for_task(session, sent)
     )
@@ -133,13 +133,13 @@ def killed_worker_step(session: Session) -> None:
     )
     screen.print_text("First, start a second worker that can take over.")
     screen.print_command(f"celeriac worker {session.heavy_pool} --replica 2")
-    screen.code(f"{long}")
+    screen.print_code(f"{long}")
     screen.print_hint("the worker that runs the task is killed, and the other worker runs it again.")
     session.prompt.wait("start it, send the task, and kill its worker")
-    names = [session.worker(session.heavy_pool), session.worker(session.heavy_pool, 2)]
+    names = [session.ensure_worker(session.heavy_pool), session.ensure_worker(session.heavy_pool, 2)]
     # On a busy machine, the task can finish before its start is recorded.
     for _ in range(_TRIES):
-        sent = session.send(long)
+        sent = session.send_task(long)
         victim = session.wait_until(
             "a worker to run it", partial(_worker_that_last_started_task, session, sent, names)
         )
@@ -156,14 +156,14 @@ def killed_worker_step(session: Session) -> None:
         found="the task had just finished; try again",
     )
     with screen.show_live_queues() as drawing:
-        show = lambda: drawing.show(session.count_queues())  # noqa: E731
+        show = lambda: drawing.redraw(session.count_queues())  # noqa: E731
         session.wait_until(
             "another worker to run it",
             lambda: _worker_that_last_started_task(session, sent, [survivor]),
             look=show,
         )
         back = time.monotonic() - died
-        session.wait_until("the task to succeed", lambda: session.all_succeeded(sent), look=show)
+        session.wait_until("the task to succeed", lambda: session.have_all_succeeded(sent), look=show)
     screen.print_passed(f"{survivor} ran it {back:.1f} s after the kill, and it succeeded")
     seen = session.wait_until("the run to be recorded", lambda: _succeeded_run(session, sent))
     screen.print_output(f"celeriac runs show {sent[:8]}", _format_run_history(seen))
@@ -181,13 +181,13 @@ def _require_task_call(call: Any) -> Any:
 
 
 def _succeeded_run(session: Session, task_id: str) -> Any:
-    seen = session.counts.run(task_id)
+    seen = session.counts.find_recorded_run(task_id)
     return seen if seen is not None and seen.outcome.state == "succeeded" else None
 
 
 def _worker_that_last_started_task(session: Session, task_id: str, names: list[str]) -> str | None:
     """Return which of these workers started the task most recently, according to the history."""
-    seen = session.counts.run(task_id)
+    seen = session.counts.find_recorded_run(task_id)
     if seen is None or seen.outcome.state not in ("running", "succeeded"):
         return None
     running = [event for event in seen.run.history if event.state == "running" and event.worker]

@@ -19,7 +19,11 @@ def no_setup(session: Session) -> None:
 def start_skipped_processes(session: Session) -> None:
     """Start the processes that the skipped steps would have started."""
     there = session.processes.names
-    started = session.recorder(), session.worker(session.light_pool), session.worker(session.heavy_pool)
+    started = (
+        session.ensure_recorder(),
+        session.ensure_worker(session.light_pool),
+        session.ensure_worker(session.heavy_pool),
+    )
     new = [name for name in dict.fromkeys(started) if name not in there]
     if new:
         session.screen.print_text(f"Started for this step: {', '.join(new)}.")
@@ -58,7 +62,7 @@ def require_idle_broker(session: Session) -> None:
             )
 
 
-def baseline_step(session: Session) -> None:
+def empty_queues_step(session: Session) -> None:
     """Show that the queues are empty and have no workers."""
     screen, plan = session.screen, session.plan
     screen.print_text(
@@ -69,12 +73,12 @@ def baseline_step(session: Session) -> None:
         f"The queues and worker pools are declared in the plan{f', {plan.source.name}' if plan.source else ''}:"
     )
     for name in dict.fromkeys((session.light_pool, session.heavy_pool)):
-        screen.code(f"[pools.{name}]\nqueues = {json.dumps(plan.pools[name].queues)}")
+        screen.print_code(f"[pools.{name}]\nqueues = {json.dumps(plan.pools[name].queues)}")
     screen.print_hint("the waiting and workers columns are both 0.")
     session.prompt.wait("count the queues")
     found = session.count_queues()
     screen.print_command("celeriac queues")
-    screen.queues(found)
+    screen.print_queues(found)
     session.report_check(
         f"{len(found)} queues are empty and have no workers",
         held=all(not queue.ready and not queue.unacked and not queue.readers for queue in found),
@@ -85,13 +89,15 @@ def first_task_step(session: Session) -> None:
     """Send one task before any worker is running."""
     screen, light = session.screen, session.roles.light
     screen.print_text("Sending a task adds a message to its queue, and returns the task's id immediately.")
-    screen.code(f"{light.task.rpartition('.')[2]}.delay({', '.join(map(repr, light.args))})")
+    screen.print_code(f"{light.task.rpartition('.')[2]}.delay({', '.join(map(repr, light.args))})")
     screen.print_hint(f"the message waits in {session.light_queue}, because no worker is running.")
     session.prompt.wait("send it")
-    sent = session.send(light)
+    sent = session.send_task(light)
     screen.print_text(f"sent: task id {sent}")
-    session.wait_until("the message to be counted", lambda: session.count(session.light_queue).ready == 1)
-    screen.queues(session.count_queues())
+    session.wait_until(
+        "the message to be counted", lambda: session.count_queue(session.light_queue).ready == 1
+    )
+    screen.print_queues(session.count_queues())
     session.report_check(
         f"1 message is waiting in {session.light_queue}, and the task has no result yet",
         held=not session.counts.has_succeeded(sent),
@@ -99,18 +105,18 @@ def first_task_step(session: Session) -> None:
     )
 
 
-def workers_step(session: Session) -> None:
+def start_workers_step(session: Session) -> None:
     """Start the recorder and a worker of each pool."""
     screen = session.screen
     screen.print_text("First, start the recorder. It stores task history and dead letters.")
     screen.print_command("celeriac recorder")
     session.prompt.wait("start it")
-    session.recorder()
+    session.ensure_recorder()
     screen.print_passed(f"the recorder is running (process {session.processes['recorder'].pid})")
     for pool in dict.fromkeys((session.light_pool, session.heavy_pool)):
         _start_worker(session, pool)
     if session.sent:
-        session.wait_until("the waiting task to succeed", lambda: session.all_succeeded(*session.sent))
+        session.wait_until("the waiting task to succeed", lambda: session.have_all_succeeded(*session.sent))
         screen.print_passed(f"the waiting task, {session.sent[0][:8]}, succeeded")
 
 
@@ -121,16 +127,16 @@ def _start_worker(session: Session, pool: str) -> None:
     screen.print_command(f"celeriac worker {pool}")
     screen.print_hint("the workers column changes from 0 to 1, and any waiting task runs.")
     session.prompt.wait("start it")
-    name = session.worker(pool)
+    name = session.ensure_worker(pool)
     mine = [queue for queue in session.queues if queue in reads]
     session.wait_until(
         f"{name} to empty {_format_names(mine)}",
         lambda: all(
             queue.readers != 0 and not queue.ready and not queue.unacked
-            for queue in session.counts.queues(tuple(mine))
+            for queue in session.counts.count_queues(tuple(mine))
         ),
     )
-    screen.queues(session.count_queues())
+    screen.print_queues(session.count_queues())
     screen.print_passed(
         f"{name} is running (process {session.processes[name].pid}) and has emptied {_format_names(mine)}"
     )
@@ -147,14 +153,14 @@ def chain_step(session: Session) -> None:
         "A chain runs tasks in order, and passes each result to the next task as its first argument."
     )
     heavy, light = roles.heavy, roles.light.task.rpartition(".")[2]
-    screen.code(f"chain({_format_signature(heavy.task, heavy.args)}, {light}.s()).delay()")
+    screen.print_code(f"chain({_format_signature(heavy.task, heavy.args)}, {light}.s()).delay()")
     screen.print_hint(
         f"the heavy task runs in {session.heavy_pool}, and then the light task runs in {session.light_pool}."
     )
     session.prompt.wait("send it")
     began = time.monotonic()
     ids = session.send_chain()
-    session.wait_until("the chain to finish", lambda: session.all_succeeded(*ids))
+    session.wait_until("the chain to finish", lambda: session.have_all_succeeded(*ids))
     took = time.monotonic() - began
     passed = session.app.AsyncResult(ids[0]).result
     screen.print_passed(f"both tasks succeeded in {took:.1f} s; the first returned {str(passed)[:60]}")
@@ -169,7 +175,7 @@ def chain_step(session: Session) -> None:
     )
 
 
-def bulk_step(session: Session) -> None:
+def bulk_send_step(session: Session) -> None:
     """Send many chains, draw the queues as they move, and count every run."""
     screen, count = session.screen, session.roles.chains
     screen.print_text(
@@ -187,21 +193,21 @@ def bulk_step(session: Session) -> None:
             chains.append(session.send_chain())
         unfinished = {task_id for ids in chains for task_id in ids}
 
-        def refresh() -> None:
+        def redraw_queues() -> None:
             nonlocal peak
             counts = session.count_queues()
             peak = max(peak, sum(queue.ready for queue in counts))
-            drawing.show(counts)
+            drawing.redraw(counts)
 
         def has_progressed() -> bool:
-            finished = [task_id for task_id in unfinished if session.all_succeeded(task_id)]
+            finished = [task_id for task_id in unfinished if session.have_all_succeeded(task_id)]
             unfinished.difference_update(finished)
             return bool(finished)
 
         # The timeout applies to each task, because slow tasks can take longer than that in total.
         while unfinished:
-            session.wait_until("the next task to finish", has_progressed, look=refresh)
-        refresh()
+            session.wait_until("the next task to finish", has_progressed, look=redraw_queues)
+        redraw_queues()
     took = time.monotonic() - began
     screen.print_passed(f"{2 * count} tasks succeeded in {took:.1f} s; the longest backlog was {peak}")
     left = [queue for queue in session.count_queues() if queue.ready]
@@ -212,7 +218,11 @@ def bulk_step(session: Session) -> None:
 
 def _check_run_counts(session: Session, ids: list[str]) -> None:
     def recorded_attempt_counts() -> list[int]:
-        seen = [run for run in map(session.counts.run, ids) if run and run.outcome.state == "succeeded"]
+        seen = [
+            run
+            for run in map(session.counts.find_recorded_run, ids)
+            if run and run.outcome.state == "succeeded"
+        ]
         return [run.outcome.attempts for run in seen] if len(seen) == len(ids) else []
 
     attempts = session.wait_until(f"{len(ids)} runs to be recorded", recorded_attempt_counts)
@@ -224,7 +234,9 @@ def _check_run_counts(session: Session, ids: list[str]) -> None:
 
 
 def _recorded_tasks_and_workers(session: Session, ids: tuple[str, ...]) -> list[tuple[str, str]]:
-    seen = [run for run in map(session.counts.run, ids) if run and run.outcome.state == "succeeded"]
+    seen = [
+        run for run in map(session.counts.find_recorded_run, ids) if run and run.outcome.state == "succeeded"
+    ]
     if len(seen) < len(ids):
         return []
     return [(str(run.run.description.task), str(run.outcome.worker or "")) for run in seen]

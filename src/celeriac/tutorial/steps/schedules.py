@@ -28,7 +28,7 @@ def schedule_step(session: Session) -> None:
         roles.ticking() if roles.schedule is None and roles.ticking else nullcontext(str(roles.schedule))
     )
     with ticking as name, closing(ScheduleService(session.app)) as schedules:
-        slots = schedules.upcoming([name], _SLOTS)[0].slots
+        slots = schedules.upcoming_runs([name], _SLOTS)[0].slots
         session.screen.print_text(
             """The beat process sends scheduled tasks. You can run several beats: they elect a leader, so each scheduled
             time (a slot) is sent once."""
@@ -47,7 +47,7 @@ def _watch_scheduled_runs(session: Session, schedules: ScheduleService, name: st
     screen.print_command("celeriac schedule list")
     screen.print_hint(f"{name} is sent repeatedly. The tutorial waits for {_SLOTS} slots.")
     session.prompt.wait("start the beat")
-    session.beat()
+    session.ensure_beat()
     fired: dict[float, str] = {}
 
     def has_fired_enough_times() -> bool:
@@ -62,7 +62,7 @@ def _watch_scheduled_runs(session: Session, schedules: ScheduleService, name: st
     session.wait_until(f"{_SLOTS} slots of {name}", has_fired_enough_times)
     session.processes.stop("beat")
     session.sent.extend(fired.values())
-    session.wait_until("their tasks to succeed", lambda: session.all_succeeded(*fired.values()))
+    session.wait_until("their tasks to succeed", lambda: session.have_all_succeeded(*fired.values()))
     session.report_check(
         f"{len(fired)} slots, {len(set(fired.values()))} tasks, all of them succeeded",
         held=len(set(fired.values())) == len(fired),
@@ -71,8 +71,12 @@ def _watch_scheduled_runs(session: Session, schedules: ScheduleService, name: st
         runs = session.wait_until(
             "their runs to be recorded",
             lambda: (
-                [run for run in map(session.counts.run, fired.values()) if run and run.outcome.ended_at]
-                if all(map(session.counts.run, fired.values()))
+                [
+                    run
+                    for run in map(session.counts.find_recorded_run, fired.values())
+                    if run and run.outcome.ended_at
+                ]
+                if all(map(session.counts.find_recorded_run, fired.values()))
                 else []
             ),
         )
@@ -90,7 +94,7 @@ def _run_schedule_manually(
     screen.print_command(f"celeriac schedule run {name}")
     screen.print_hint("the task runs now, in addition to its scheduled times.")
     session.prompt.wait("run it now")
-    sent = schedules.run(name)
+    sent = schedules.run_now(name)
     session.sent.append(sent)
-    session.wait_until("its task to succeed", lambda: session.all_succeeded(sent))
+    session.wait_until("its task to succeed", lambda: session.have_all_succeeded(sent))
     screen.print_passed(f"{name} was sent as {sent[:8]} and succeeded")

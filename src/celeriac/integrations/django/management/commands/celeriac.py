@@ -25,7 +25,7 @@ class Command(BaseCommand):
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Replace this process with the CLI, so that it handles options such as --help instead of Django."""
-        exec_celeriac(argv[2:], _environment(argv[2:]))
+        exec_celeriac(argv[2:], _subprocess_environment(argv[2:]))
 
     def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
         """Return a parser that treats every argument as positional, even if it looks like an option."""
@@ -46,12 +46,12 @@ class Command(BaseCommand):
             CommandError: If the exit code is not 0.
         """
         arguments = options["arguments"]
-        code = run_celeriac(arguments, _environment(arguments))
+        code = run_celeriac(arguments, _subprocess_environment(arguments))
         if code:
             raise CommandError(f"celeriac ended with {code}", returncode=code)
 
 
-def _environment(arguments: list[str]) -> dict[str, str]:
+def _subprocess_environment(arguments: list[str]) -> dict[str, str]:
     try:
         plan = project_plan()
     except CeleriacError as error:

@@ -29,7 +29,7 @@ from celeriac.tutorial import (
     TaskCall,
     existing_project,
     exit_on_signals,
-    read_roles,
+    read_tutorial_tasks,
     run_steps,
     select_steps,
 )
@@ -83,7 +83,7 @@ class Command(BaseCommand):
         app.loader.import_default_modules()
         app.finalize(auto=True)
         overrides = {part: options[part] for part in ROLES if options[part] is not None}
-        roles = read_roles(
+        roles = read_tutorial_tasks(
             {**getattr(settings, SETTING, {}), **overrides}, app, at=f"settings.{SETTING}, or an option"
         )
         if apps.is_installed("django_celery_beat"):
