@@ -30,7 +30,7 @@ JSON = """
 
 | Key | Value |
 |---|---|
-| `ok` | True if there is no trouble. The exit code is then 0, and otherwise 1 |
+| `ok` | True if no finding has the level `trouble`. The exit code is then 0, and otherwise 1 |
 | `findings` | Trouble first, then advice, each in the order of the rules |
 | `findings[].code`, `.rule` | As listed above. For the rule `plan`, the code is that of the [error](errors.md) |
 | `findings[].level` | `trouble` or `advice` |

@@ -1,4 +1,4 @@
-"""Hooks: named moments in the life of tasks, for code that watches them or keeps them from running."""
+"""Hooks: callbacks that observe the lifecycle of an app's tasks, or keep a task from running."""
 
 from __future__ import annotations
 
@@ -11,9 +11,11 @@ from celeriac.events import emit
 
 
 class Run(NamedTuple):
-    """One run of a task.
+    """One run of a task, as hooks see it.
 
-    queue: where its message came from, empty where the broker does not say. attempt: 1 for the first run.
+    Attributes:
+        queue: The queue that delivered its message, or "" if the broker does not report it.
+        attempt: The attempt number, starting at 1.
     """
 
     task: str
@@ -60,22 +62,22 @@ class HookList:
         return bool(self._hooks)
 
     def add(self, hooks: Hooks) -> None:
-        """Call these from now on, after those that are there."""
+        """Add hooks, which are called after the existing ones."""
         self._hooks.append(hooks)
 
     def admit(self, run: Run) -> None:
-        """Ask each hook whether a run may begin. Raises: what the first that refuses raises."""
+        """Call `admit` on each of the hooks. The first exception is propagated."""
         for hooks in self._hooks:
             hooks.admit(run)
 
     def tell(self, moment: str, *facts: Any) -> None:
-        """Call the method named `moment` of each hook; none of them breaks the task, or keeps the others from it."""
+        """Call the method named `moment` on each of the hooks. Exceptions are logged and not propagated."""
         for hooks in self._hooks:
             call_hook_safely(getattr(hooks, moment), *facts)
 
 
 def call_hook_safely(hook: Callable[..., object], *facts: Any, **more: Any) -> None:
-    """Call a hook; what it raises is said, and goes no further."""
+    """Call a hook, and log any exception instead of propagating it."""
     try:
         hook(*facts, **more)
     except Exception as error:
@@ -84,7 +86,7 @@ def call_hook_safely(hook: Callable[..., object], *facts: Any, **more: Any) -> N
 
 
 def run_from_request(task: Any, request: Any) -> Run:
-    """Describe the run that a request is."""
+    """Build a `Run` from a task's request."""
     info = request.delivery_info or {}
     return Run(
         task=task.name,
@@ -97,7 +99,7 @@ def run_from_request(task: Any, request: Any) -> Run:
 
 
 def connect_hooks(app: Celery, hooks: HookList) -> None:
-    """Have the app's tasks tell their moments; Celery's signals say when."""
+    """Connect Celery's task signals to the hooks, for this app's tasks only."""
 
     def belongs_to_app(task: Any) -> bool:
         return getattr(task, "app", None) is app

@@ -23,12 +23,12 @@ from celeriac.events import emit
 from celeriac.hooks import Hooks, connect_hooks
 from celeriac.records import Letter
 
-#: where the policies travel in the app's settings, so that a pickled app (spawned pool processes) still has them
+#: The setting that holds the policies, so that the pickled app of a spawned pool process still has them.
 POLICIES_SETTING = "celeriac_policies"
 
 
 class DeadLetterSink(Protocol):
-    """Where tasks that fail for good go."""
+    """The destination of permanently failed tasks."""
 
     def publish_dead_letter(
         self,
@@ -43,51 +43,63 @@ class DeadLetterSink(Protocol):
         deliveries: int = 0,
         worker: str = "",
     ) -> str:
-        """Publish the letter of a message and give its id.
+        """Publish a message as a dead letter, and return the dead letter's id.
 
-        reason: one of `celeriac.wire.REASONS`.
-        kind: the class that was raised, where `exception` is only of a base of it.
-        attempts: runs by retry, the first one included.
-        deliveries: deliveries of this message that ended without an outcome.
-        worker: node name of the worker it died on.
-        Raises: anything; the letter is then not published, and the message must not be acked.
+        If this raises any exception, the dead letter was not published and the message must not be acknowledged.
+
+        Args:
+            message: The message of the failed task.
+            reason: One of `celeriac.wire.REASONS`.
+            queue: The queue that the message came from.
+            exception: The exception that ended the task.
+            kind: The class that was raised, if `exception` is an instance of only a base class of it.
+            traceback: The formatted traceback.
+            attempts: The number of runs, including the first one and all retries.
+            deliveries: The number of deliveries of this message that ended without an outcome.
+            worker: The node name of the worker on which the task failed.
         """
         ...
 
 
 class DelayScheduler(Protocol):
-    """What has a broker hold tasks that are due later, where it does not do so by itself."""
+    """Delays tasks that are not yet due, on a broker that has no delays of its own."""
 
     def delay_until_due(self, message: Message, queue: Queue) -> bool:
-        """Send a task back until it is due, and ack it; return False if it is to be run now."""
+        """Republish a task with a delay and acknowledge it. Return False if it must run now instead."""
         ...
 
 
 class CrashCounter(Protocol):
-    """Counts how many workers have died while they ran a task, where the broker does not do so by itself."""
+    """Counts the worker crashes that each task has caused, on a broker that does not count them."""
 
     def count(self, message: Message) -> int:
-        """Return how many deliveries of a message have ended that way."""
+        """Return how many deliveries of a message ended in a worker crash."""
         ...
 
     def add(self, task_id: str) -> None:
-        """Note that a task is being run whose message has gone back before."""
+        """Record that a redelivered task is starting."""
         ...
 
     def undo_last(self, task_id: str) -> None:
-        """Forget the last note: the worker was stopped, and has not died of this task."""
+        """Undo the latest `add`, because the worker was stopped and did not crash."""
         ...
 
     def forget(self, task_id: str) -> None:
-        """Forget a task that has ended."""
+        """Delete the count of a finished task."""
         ...
 
 
 @dataclass(frozen=True)
 class Runtime:
-    """The plan, the sink, the gate and the hooks of an app; hangs on it as `app.celeriac`.
+    """Celeriac's state for one app, which is available as `app.celeriac`.
 
-    delays, deaths: for workers on RabbitMQ.
+    Attributes:
+        plan: The app's plan.
+        sink: The publisher of dead letters.
+        gate: The app's flow control.
+        hooks: The registered hooks.
+        delays: Delays tasks for workers on RabbitMQ.
+        deaths: Counts crashes for workers on RabbitMQ.
     """
 
     plan: Plan
@@ -99,14 +111,15 @@ class Runtime:
 
 
 def attach_runtime(app: Any, runtime: Runtime) -> None:
-    """Hang the runtime on the app."""
+    """Store the runtime as `app.celeriac`."""
     app.celeriac = runtime
 
 
 def runtime_of(app: Celery) -> Runtime:
     """Return the app's runtime.
 
-    Raises: AppError if the app is neither made nor adopted by Celeriac.
+    Raises:
+        AppError: If the app was neither created nor adopted by Celeriac.
     """
     runtime = getattr(app, "celeriac", None)
     if not isinstance(runtime, Runtime):
@@ -120,21 +133,19 @@ def runtime_of(app: Celery) -> Runtime:
 
 
 def release_waiting_tasks(app: Any, headers: Mapping[str, Any], how: Literal["failed", "revoked"]) -> None:
-    """Release the tasks that are waiting for one that will not run again. See
-    `FlowControl.release_tasks_waiting_for`.
-    """
+    """Release the tasks that are waiting for a task that will not run again."""
     flow = runtime_of(app).gate
     if flow is not None:
         flow.release_tasks_waiting_for(headers, how)
 
 
 def plan_with_only_policies(plan: Plan) -> Plan:
-    """Return a plan with nothing but the policies: settings are shown to operators, and URLs hold passwords."""
+    """Return a plan with only the task policies. It is safe to put in the app's settings, which operators can see."""
     return Plan(name=plan.name, tasks=plan.tasks)
 
 
 def plan_with_app_policies(app: Any) -> Plan | None:
-    """Return a plan with the app's policies, also in a pool process that got the app by pickle; None if it has none."""
+    """Return a plan with the app's policies, or None if it has none. This also works for an unpickled app."""
     runtime = getattr(app, "celeriac", None)
     if isinstance(runtime, Runtime):
         return runtime.plan
@@ -143,19 +154,19 @@ def plan_with_app_policies(app: Any) -> Plan | None:
 
 
 def policy_of(plan: Plan, app: Any, task: str | None) -> Policy:
-    """Return the policy of a task; code may say more of it than the plan."""
+    """Return a task's policy, including the parts that are declared in code if the task is registered."""
     known = app.tasks.get(task) if task else None
     return getattr(known, "policy", None) or policy_for(plan, task or "")
 
 
 def sending_settings(app: Any) -> Sending:
-    """Return how an app sends; as by default in a pool process that got the app by pickle."""
+    """Return the plan's `[sending]` settings, or the defaults for an unpickled app in a pool process."""
     runtime = getattr(app, "celeriac", None)
     return runtime.plan.sending if isinstance(runtime, Runtime) else Sending()
 
 
 def overflow_actions_by_queue(app: Any) -> dict[str, str]:
-    """Return what a sender does when a queue is full, for each queue with a bound."""
+    """Return the `when_full` setting of each queue that has a `max_length`."""
     runtime = getattr(app, "celeriac", None)
     if not isinstance(runtime, Runtime):
         return {}
@@ -180,19 +191,20 @@ def add_hooks(app: Celery, hooks: Hooks) -> Hooks:
 
 
 def dead_letter_callback(app: Celery) -> Callable[[Letter], None] | None:
-    """Return what a recorder calls for each new letter: the hooks, and the task that [letters].handler names.
+    """Return the function that the recorder calls for each new dead letter, or None if none is needed.
 
-    None if there is nobody to tell. Nothing it does is tried again: a letter is told of at most once.
+    It calls the hooks and sends the task that `[letters].handler` names. Nothing is retried, so each dead letter is
+    reported at most once.
     """
     runtime = runtime_of(app)
     handler = runtime.plan.letters.handler
     if handler is None and not runtime.hooks:
         return None
 
-    def notify(letter: Letter) -> None:
+    def report_dead_letter(letter: Letter) -> None:
         task_id = letter.task_id or ""
         runtime.hooks.tell("handle_dead_letter", task_id, letter.reason)
-        # The handler's own letters would be told of for ever.
+        # Sending the handler for its own dead letters would loop forever.
         if handler is None or letter.task == handler:
             return
         try:
@@ -200,4 +212,4 @@ def dead_letter_callback(app: Celery) -> Callable[[Letter], None] | None:
         except Exception as error:
             emit("app", "letter.untold", letter=letter.id, handler=handler, error=repr(error))
 
-    return notify
+    return report_dead_letter

@@ -1,7 +1,7 @@
-"""Reading a `.env` as people and their editors save it.
+"""A parser for `.env` files that tolerates the encodings and line endings of common editors.
 
-`python -m celeriac_probe.dotenv FILE` prints it as exports for a shell to eval: so the Makefile of a project hands its
-variables to every command. It stands here since it runs before each of them, and must be as quick as a probe.
+`python -m celeriac_probe.dotenv FILE` prints the variables as shell `export` statements, which a project's Makefile
+evaluates before every command. The module is in this package because it must start as quickly as a probe.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pathlib import Path
 from shlex import quote
 from typing import NoReturn
 
-#: byte-order marks; that of UTF-32 begins with that of UTF-16
+#: Byte-order marks. UTF-32 is tested first, because its mark begins with that of UTF-16.
 _MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),
@@ -24,9 +24,9 @@ _MARKS = (
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
-#: what joins emoji, and the letters of some scripts: not printable, and meant
+#: Zero-width joiners, which are unprintable but legitimate in emoji and in some scripts.
 _JOINERS = "\u200c\u200d"
-#: what the value of a variable may hold, though it is not printable: line ends, tabs, and spaces of fixed width
+#: The unprintable characters that a value may contain: newlines, tabs and fixed-width spaces.
 _IN_VALUES = "\n\t\u00a0\u202f\u3000"
 _NAMES = {"\r": "carriage return", "\n": "line break", "\t": "tab", "\0": "NUL", "\ufeff": "byte-order mark"}
 _TYPOGRAPHIC_QUOTES = "“”„‘’‚«»"
@@ -37,16 +37,18 @@ _ASSIGNMENT = re.compile(
     (?:[^\S\n]+\#[^\n]*)?[^\S\n]*(?:\n|\Z)""",
     re.VERBOSE | re.DOTALL,
 )
-_IDLE = re.compile(r"[^\S\n]*(?:#[^\n]*)?(?:\n|\Z)")
+_BLANK_OR_COMMENT = re.compile(r"[^\S\n]*(?:#[^\n]*)?(?:\n|\Z)")
 _REFERENCE = re.compile(
     r'\\(?P<escaped>[\\"$`])|\$\{(?P<braced>\w+)(?::-(?P<default>[^}]*))?\}|\$(?P<bare>[A-Za-z_]\w*)'
 )
 
 
 def decode_file_bytes(raw: bytes) -> str:
-    """Return the text of a file that a person saved: UTF-8, or what its first bytes tell; line ends are newlines.
+    """Decode a file as UTF-8, or as the UTF-16 or UTF-32 that its first bytes indicate, and normalize its line
+    endings.
 
-    Raises: UnicodeDecodeError.
+    Raises:
+        UnicodeDecodeError: If the bytes are not valid in that encoding.
     """
     encoding = next((name for mark, name in _MARKS if raw.startswith(mark)), None)
     if encoding is None and b"\0" in raw[:2]:
@@ -55,7 +57,7 @@ def decode_file_bytes(raw: bytes) -> str:
 
 
 def find_unprintable_character(text: str, allowed: str = "") -> str | None:
-    """Return the name of the first unprintable character, like "carriage return"; None if there is none."""
+    """Return the name of the first unprintable character, such as "carriage return", or None if there is none."""
     if text.isprintable():
         return None
     found = next(
@@ -67,10 +69,12 @@ def find_unprintable_character(text: str, allowed: str = "") -> str | None:
 
 
 def read(path: Path, environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables of a `.env`, as a shell would set them.
+    """Return the variables of a `.env` file, as a shell would set them.
 
-    environ: what `$NAME` and `${NAME:-default}` refer to, beside the lines above.
-    Raises: PlanError PLAN-026 if the file cannot be read, PLAN-027 with the line that is no assignment.
+    `$NAME` and `${NAME:-default}` refer to earlier lines, or else to `environ`.
+
+    Raises:
+        PlanError: PLAN-026 if the file cannot be read, or PLAN-027 if a line is not an assignment.
     """
     try:
         text = decode_file_bytes(path.read_bytes())
@@ -82,8 +86,8 @@ def read(path: Path, environ: Mapping[str, str]) -> dict[str, str]:
     at = 0
     while at < len(text):
         line = text.count("\n", 0, at) + 1
-        if idle := _IDLE.match(text, at):
-            at = idle.end()
+        if blank := _BLANK_OR_COMMENT.match(text, at):
+            at = blank.end()
             continue
         assignment = _ASSIGNMENT.match(text, at)
         if assignment is None:
@@ -103,15 +107,15 @@ def _expand_value(assignment: re.Match[str], known: Mapping[str, str]) -> str:
         return assignment["single"]
     is_quoted = assignment["double"] is not None
 
-    def fill(reference: re.Match[str]) -> str:
+    def resolve_reference(reference: re.Match[str]) -> str:
         if reference["escaped"]:
             return reference["escaped"] if is_quoted else reference[0]
         if reference["braced"]:
             return known.get(reference["braced"]) or reference["default"] or ""
-        # A password may hold a dollar sign; what names no variable is meant as it stands.
+        # A password may contain a dollar sign, so a reference to an unknown variable is left unchanged.
         return known.get(reference["bare"], reference[0])
 
-    return _REFERENCE.sub(fill, assignment["double"] if is_quoted else assignment["plain"])
+    return _REFERENCE.sub(resolve_reference, assignment["double"] if is_quoted else assignment["plain"])
 
 
 def _invalid_line_reason(line: str) -> str:
@@ -146,7 +150,7 @@ def _raise_unreadable_file(path: Path, line: int | None, reason: str) -> NoRetur
 
 
 def main() -> int:
-    """Print the file that the command line names as exports; 1 if it cannot be read, with the reason."""
+    """Print the file named on the command line as `export` statements. Return 1 if it cannot be read."""
     try:
         found = read(Path(sys.argv[1]), os.environ)
     except Exception as error:

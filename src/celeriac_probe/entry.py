@@ -1,4 +1,4 @@
-"""The program `celeriac`: answers `celeriac probe` at once, and hands all else to the command line."""
+"""The entry point of `celeriac`. It runs `celeriac probe` directly, and imports the full CLI for other commands."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import sys
 def main() -> int | None:
     """Run `celeriac`."""
     if sys.argv[1:2] == ["probe"]:
-        from celeriac_probe.probe import run  # noqa: PLC0415 - the other way must not pay for it
+        from celeriac_probe.probe import run  # noqa: PLC0415 - other commands do not need it
 
         return run(sys.argv[2:])
     try:
         from celeriac.cli.main import main as command_line  # noqa: PLC0415 - importing it takes longer than a probe may
     except ImportError as error:
-        if hasattr(error, "fix"):  # Celeriac's own, which says what to install
+        if hasattr(error, "fix"):  # Celeriac's own error, which explains what to install.
             from celeriac.errors import CANNOT_START  # noqa: PLC0415
 
             print(error, file=sys.stderr)  # noqa: T201

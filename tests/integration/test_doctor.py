@@ -135,7 +135,7 @@ def test_healthy_system_passes_every_rule(tmp_path: Path) -> None:
         up = flights.start_celeriac("up")
         eventually(lambda: all_ready(flights), every=0.2)
         wait_for_findings(flights, [])
-        summary = f"no troubles ({len(select_rules(()))} rules checked"
+        summary = f"no problems ({len(select_rules(()))} rules checked"
         said = eventually(lambda: summary in (done := flights.celeriac("doctor")).stdout and done)
         assert (said.returncode, said.stderr) == (0, "")
         assert up.stop() == 0

@@ -221,4 +221,4 @@ def test_status_works_and_remote_control_is_a_coded_error(shop: Shop, up: Runnin
     assert "BROKER-067" in asked.stderr
     assert "celeriac drain" in asked.stderr
     doctored = shop.celeriac("doctor")
-    assert "no troubles" in doctored.stdout, doctored.stdout
+    assert "no problems" in doctored.stdout, doctored.stdout

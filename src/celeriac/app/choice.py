@@ -1,8 +1,8 @@
-"""The choice of a broker as the processes of a project share it: a file that says which, a lock that says whether.
+"""The broker selection that a project's processes share, through a state file and a lock.
 
-While a process that works on the choice lives (`up`, a worker, beat, the recorder), it holds the lock, and it is
-in force: whoever starts then follows it. When the last of them is gone, the kernel has let go of the lock, and the next
-to start chooses anew.
+The file names the selected broker. Every long-running process (`up`, a worker, beat, the recorder) holds a shared
+lock on the selection, and a process that starts meanwhile uses the same broker. When the last of them exits, the
+kernel releases the lock and the next process selects a broker again.
 """
 
 from __future__ import annotations
@@ -21,17 +21,21 @@ from celeriac.stores.locks import lock_file
 
 FILE = "broker.json"
 LOCK = "broker.lock"
-#: a process that looks whether somebody holds the lock holds it for an instant itself
-_LOOKS = 3
-_LOOK_AGAIN_S = 0.01
-#: at most this long somebody is choosing
-_CHOOSING_S = 30.0
+#: Locking is retried, because a process that only tests the lock also holds it for an instant.
+_LOCK_ATTEMPTS = 3
+_LOCK_RETRY_S = 0.01
+#: The longest time to wait for another process to select a broker.
+_SELECTION_TIMEOUT_S = 30.0
 
 
 class BrokerSelection(msgspec.Struct, frozen=True, kw_only=True):
-    """Which broker is in use, and why.
+    """The broker that is in use, and why.
 
-    broker: its URL without the password; because: in words; since: epoch seconds; pid: of the process that chose.
+    Attributes:
+        broker: Its URL without the password.
+        because: The reason why it was selected.
+        since: When it was selected, in epoch seconds.
+        pid: The process that selected it.
     """
 
     broker: str
@@ -40,38 +44,38 @@ class BrokerSelection(msgspec.Struct, frozen=True, kw_only=True):
     pid: int
 
     def find_selected_broker(self, brokers: tuple[str, ...]) -> str | None:
-        """Find the broker that was chosen; None if it is none of these."""
+        """Return the URL in `brokers` that was selected, or None if there is none."""
         return next((url for url in brokers if redacted(url) == self.broker), None)
 
 
 def new_broker_selection(broker: str, because: str) -> BrokerSelection:
-    """Write down a choice made now, by this process."""
+    """Return a selection that this process has made just now."""
     return BrokerSelection(broker=redacted(broker), because=because, since=time.time(), pid=os.getpid())
 
 
-#: kept open for as long as this process lives
-_held: dict[Path, int] = {}
+#: The lock descriptors, which stay open until this process exits.
+_lock_descriptors: dict[Path, int] = {}
 
 
 def active_broker_selection(folder: Path) -> BrokerSelection | None:
-    """Return the choice that running processes of the project work on; None if there are none.
+    """Return the selection that the project's running processes use, or None if none is running.
 
-    folder: the project's `.celeriac/`. Waits while somebody is choosing.
+    `folder` is the project's `.celeriac/`. If another process is selecting a broker, this waits for it.
     """
     if not (folder / LOCK).exists():
         return None
     with _open_lock_file(folder) as descriptor:
         if lock_file(descriptor):
             return None
-        # Who chooses holds it alone until the file says what was chosen.
-        deadline = time.monotonic() + _CHOOSING_S
+        # The selecting process holds the lock exclusively until it has written the file.
+        deadline = time.monotonic() + _SELECTION_TIMEOUT_S
         while not lock_file(descriptor, shared=True) and time.monotonic() < deadline:
-            time.sleep(_LOOK_AGAIN_S)
+            time.sleep(_LOCK_RETRY_S)
         return last_broker_selection(folder)
 
 
 def last_broker_selection(folder: Path) -> BrokerSelection | None:
-    """Return the choice that was made last, in force or not."""
+    """Return the most recent selection, even if no process is using it any more."""
     try:
         return msgspec.json.decode((folder / FILE).read_bytes(), type=BrokerSelection)
     except (OSError, msgspec.DecodeError):
@@ -79,31 +83,34 @@ def last_broker_selection(folder: Path) -> BrokerSelection | None:
 
 
 def lock_broker_selection(folder: Path, choose: Callable[[], BrokerSelection]) -> BrokerSelection:
-    """Hold the choice in force until this process ends; where there is none, `choose` it.
+    """Lock the active selection until this process exits. If there is none, call `choose` to make one.
 
-    Raises: what `choose` raises; nothing is held then. OSError if the folder cannot be written.
+    If `choose` raises an exception, nothing stays locked.
+
+    Raises:
+        OSError: If the directory is not writable.
     """
     private_files.make_private_folder(folder)
-    descriptor = _held.get(folder)
+    descriptor = _lock_descriptors.get(folder)
     if descriptor is None:
         descriptor = private_files.open_private_file(folder / LOCK, os.O_RDWR)
     try:
-        for _ in range(_LOOKS):
+        for _ in range(_LOCK_ATTEMPTS):
             if lock_file(descriptor):
                 _write_selection_file(folder, choose())
                 break
-            time.sleep(_LOOK_AGAIN_S)
-        # Nobody can have chosen otherwise between the two locks unless everybody here now takes that choice.
+            time.sleep(_LOCK_RETRY_S)
+        # Another process may have selected a broker between the two locks, so read the file again.
         lock_file(descriptor, shared=True, waits=True)
         choice = last_broker_selection(folder)
-        if choice is None:  # somebody has removed the file under us
+        if choice is None:  # The file has been deleted in the meantime.
             choice = choose()
             _write_selection_file(folder, choice)
     except BaseException:
         os.close(descriptor)
-        _held.pop(folder, None)
+        _lock_descriptors.pop(folder, None)
         raise
-    _held[folder] = descriptor
+    _lock_descriptors[folder] = descriptor
     return choice
 
 

@@ -16,13 +16,13 @@ from celeriac.pools import stacks
 
 
 def prepare_live_inspection(**_: Any) -> None:
-    """Have this worker know what its tasks do; call it before it starts their processes."""
+    """Enable stack dumps and log buffering for this worker's tasks. Call this before the pool forks."""
     stacks.install_stack_dump_handler()
     task_lines.start_buffering()
 
 
-def live(panel: Any, task_id: str, **_: Any) -> dict[str, Any]:
-    """Where a task of this worker is in its code, and the last lines it has logged."""
+def describe_running_task(panel: Any, task_id: str, **_: Any) -> dict[str, Any]:
+    """Report the current stack and the latest log lines of one of this worker's tasks."""
     lines = msgspec.to_builtins(task_lines.recent_task_log_lines(task_id))
     return {"stack": stacks.running_task_stack(panel.consumer.pool, task_id), "lines": lines}
 
@@ -40,4 +40,4 @@ def describe_worker(_panel: Any, **_: Any) -> dict[str, Any]:
 
 
 inspect_command(name="celeriac_worker")(describe_worker)
-inspect_command(name="celeriac_live", args=[("task_id", str)], signature="<task_id>")(live)
+inspect_command(name="celeriac_live", args=[("task_id", str)], signature="<task_id>")(describe_running_task)

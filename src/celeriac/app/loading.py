@@ -23,11 +23,15 @@ from celeriac.runtime import Runtime
 
 
 def load_app(plan: Plan, app_path: str | None = None) -> Celery:
-    """Return the app of a project: the one at `app_path`, else the one the plan names, else one made from the plan.
+    """Return a project's Celery app, adopting it if it does not use Celeriac yet.
 
-    app_path: as for `celery -A`: "proj", "proj.celery" or "proj.celery:app"; taken from the plan's folder.
-    An app that is not yet Celeriac's is adopted.
-    Raises: AppError that names what was looked for.
+    Args:
+        plan: The project's plan. If neither it nor `app_path` names an app, one is created from the plan.
+        app_path: Overrides the plan's `app`. As for `celery -A`, it is "proj", "proj.celery" or "proj.celery:app",
+            and it is imported from the plan's directory.
+
+    Raises:
+        AppError: If the app cannot be found or imported.
     """
     path = app_path or plan.app
     folder = str(plan.folder.absolute())
@@ -116,7 +120,7 @@ def _find_app(path: str, plan: Plan) -> Celery:
 
 
 def _app_location_in_plan(path: str, plan: Plan) -> str | None:
-    """Return where the plan names this app, None if it does not."""
+    """Return the location at which the plan names this app, or None if it does not."""
     keys = {pool.app: f"[pools.{name}].app" for name, pool in plan.pools.items()} | {
         plan.app: "[celeriac].app"
     }
@@ -133,7 +137,7 @@ def _no_app_error(path: str, at: str) -> AppError:
 
 
 def importable_modules(folder: Path) -> list[str]:
-    """Return the names of what could be imported from the project's folder."""
+    """Return the names of the modules and packages in the project's directory."""
     if not folder.is_dir():
         return []
     modules = [entry.stem for entry in folder.glob("*.py")]
@@ -143,7 +147,7 @@ def importable_modules(folder: Path) -> list[str]:
 
 @contextmanager
 def hide_optional_package(package: str) -> Iterator[None]:
-    """Have imports find an optional package missing, unless it is imported already."""
+    """Make imports of an optional package fail during the block, unless it is already imported."""
     if package in sys.modules:
         yield
         return
@@ -155,26 +159,28 @@ def hide_optional_package(package: str) -> Iterator[None]:
 
 
 def run_worker(app: Any, options: Sequence[str]) -> int:
-    """Run `celery worker` with these options until it ends, and give its exit code.
+    """Run `celery worker` with these options, and return its exit code.
 
-    `app.worker_main` would first import all of Celery's commands. One of them brings in an interactive shell: 7 MB in
-    each worker, and half a second of its start.
+    This avoids `app.worker_main`, which imports all of Celery's commands. One of them imports an interactive shell,
+    which costs each worker 7 MB and half a second at startup.
 
-    Raises: click.ClickException for options that are none; whatever ends a worker.
+    Raises:
+        click.ClickException: If an option is invalid.
     """
-    # Imported here: who only wants the app is spared the memory. Pygments, 1.6 MB, colours what other commands print.
+    # Imported here to save memory in processes that only need the app. Pygments (1.6 MB) is used only by other
+    # commands.
     with hide_optional_package("pygments"):
         from celery.bin.base import CLIContext  # noqa: PLC0415
         from celery.bin.worker import worker  # noqa: PLC0415
 
     if os.environ.get("SKIP_CHECKS"):
-        # As Celery's umbrella command tells its Django fixup.
+        # Celery's root command sets this variable for its Django fixup.
         os.environ["CELERY_SKIP_CHECKS"] = "true"
     option_names = {option.name for option in worker.params}
     for name in ("worker", "preload"):
         worker.params.extend(
             option for option in app.user_options.get(name, ()) if option.name not in option_names
         )
-    about = CLIContext(app=app, no_color=bool(os.environ.get("NO_COLOR")), workdir=None, quiet=True)
-    code = worker.main(list(options), prog_name="celery worker", standalone_mode=False, obj=about)
+    context = CLIContext(app=app, no_color=bool(os.environ.get("NO_COLOR")), workdir=None, quiet=True)
+    code = worker.main(list(options), prog_name="celery worker", standalone_mode=False, obj=context)
     return int(code or 0)

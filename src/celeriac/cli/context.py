@@ -40,12 +40,12 @@ class Project:
         self.can_observe = False
         self._is_loading_app = False
         self._app_error: AppError | None = None
-        #: the plan by which this process holds its broker, once it does
+        #: The plan whose broker selection this process has locked, if any.
         self.held: Plan | None = None
 
     @cached_property
     def declared(self) -> Plan:
-        """The plan as it is written, read once; see `read_plan`."""
+        """The plan before a broker is selected. It is read once, with `read_plan`."""
         from celeriac.plan.effective import register_settings
 
         plan = self.read_plan()
@@ -74,9 +74,10 @@ class Project:
 
     @cached_property
     def plan(self) -> Plan:
-        """The plan with the broker that is in use.
+        """The plan with its selected broker.
 
-        Raises: AppError if it names several and none can be reached.
+        Raises:
+            AppError: If the plan lists several brokers and none is reachable.
         """
         return self._plan_with_broker(hold=False)
 
@@ -98,7 +99,7 @@ class Project:
         return probe_broker_with_app_settings(self.declared, url, self._option_environ)
 
     def find_broker(self) -> Plan:
-        """Return the plan with the broker in use; if none can be reached, its `because` says so."""
+        """Return the plan with its selected broker. If none is reachable, `because` has the reason."""
         from msgspec.structs import replace
 
         try:
@@ -108,7 +109,7 @@ class Project:
 
     @property
     def plan_file(self) -> Path | None:
-        """The plan's file: the one `--plan` names, else the nearest here or above."""
+        """The file that `--plan` names, or else the nearest plan file in this directory or its parents."""
         from celeriac.plan import find_plan
 
         return self.plan_path or find_plan(Path.cwd())
@@ -169,9 +170,10 @@ class Project:
         return plan
 
     def app(self, *, with_tasks: bool = False) -> Celery:
-        """Load the Celery app, once; with all the modules that define its tasks, if asked.
+        """Return the Celery app, loading it on first use. With `with_tasks`, import its task modules too.
 
-        Raises: AppError if it cannot be found or imported.
+        Raises:
+            AppError: If the app cannot be found or imported.
         """
         with _reporting_import_errors(self.declared):
             app = self._app
@@ -181,9 +183,10 @@ class Project:
         return app
 
     def load_pool_app(self, pool: str) -> Celery:
-        """Load the app that the workers of a pool run: the pool's own, else the project's.
+        """Load a pool's own app if it has one, and otherwise the project's.
 
-        Raises: AppError if it cannot be found or imported.
+        Raises:
+            AppError: If the app cannot be found or imported.
         """
         from celeriac.app.loading import load_app, prepare_for_pool
 
@@ -197,7 +200,7 @@ class Project:
     def _app(self) -> Celery:
         from celeriac.app import load_app
 
-        # The app chooses its broker itself, when it first needs one; it will be the same.
+        # The app selects its broker on first use, and will select the same one as this command.
         plan = self.declared
         self._is_loading_app = True
         try:
@@ -205,13 +208,13 @@ class Project:
         finally:
             self._is_loading_app = False
         if os.environ.get("DJANGO_SETTINGS_MODULE") and not plan.observing:
-            # Celery sets Django up when it imports tasks, and results may be rows of Django's.
+            # Importing the tasks sets up Django, which the result backend may need.
             app.loader.import_default_modules()
         return app
 
     @property
     def child_environ(self) -> dict[str, str]:
-        """The environment by which a process started from here works on the same project."""
+        """The environment variables that make a child process use the same project and broker."""
         variables = self._option_environ
         if self.plan.brokers:
             variables["CELERIAC_BROKER"] = redacted(self.plan.broker)
@@ -249,8 +252,9 @@ def _load_env_file(_ctx: click.Context, _param: click.Parameter, path: Path | No
 def project_options(*, environment: bool = False) -> Callable[[F], F]:
     """Add `--plan`, `--env`, `--env-file` and `-A` to a command. They override those given before the command.
 
-    environment: also read CELERIAC_PLAN, CELERIAC_ENV and CELERIAC_APP. Only the root does, so that a
-        variable never wins over what was typed.
+    Args:
+        environment: Also read CELERIAC_PLAN, CELERIAC_ENV and CELERIAC_APP. Only the root command does, so that a
+            variable never overrides an explicit option.
     """
 
     def add_options(function: F) -> F:
@@ -342,7 +346,7 @@ def pass_observing_project(function: F) -> F:
 
 @contextmanager
 def _reporting_import_errors(plan: Plan) -> Iterator[None]:
-    """Yield in one line where the project's own code breaks; anything at all may be raised by it."""
+    """Convert any exception from importing the project's code into an `AppError` with its location."""
     try:
         yield
     except CeleriacError:
@@ -352,12 +356,12 @@ def _reporting_import_errors(plan: Plan) -> Iterator[None]:
 
 
 def project_import_error(error: Exception, plan: Plan) -> AppError:
-    """Return the error for what the project's code raised while it was imported, with the line it comes from."""
+    """Convert an exception from importing the project's code into an `AppError` with its file and line."""
     frames = traceback.extract_tb(error.__traceback__)
     own = [frame for frame in frames if not frame.filename.startswith("<frozen")]
     at = f"{own[-1].filename}:{own[-1].lineno}" if own else None
     if own and own[-1].filename == importlib.__file__:
-        # No line of code imports it, but a name in the settings.
+        # The module is named in the settings, and not imported by a line of code.
         if isinstance(error, ModuleNotFoundError) and error.name:
             return _missing_module_error(error.name, plan)
         at = getattr(error, "filename", None)
@@ -377,25 +381,29 @@ def _missing_module_error(name: str, plan: Plan) -> AppError:
 
     known = importable_modules(plan.folder)
     close = None if "." in name else closest_match(name, known)
-    is_ours = any(f"{module}.".startswith(f"{name}.") for module in plan.imports)
+    is_in_plan_imports = any(f"{module}.".startswith(f"{name}.") for module in plan.imports)
     return AppError(
         "APP-011",
         f'the app cannot be loaded: there is no module "{name}" to import',
-        at=f"{plan.source}, [celeriac].imports" if is_ours and plan.source else None,
+        at=f"{plan.source}, [celeriac].imports" if is_in_plan_imports and plan.source else None,
         known=known,
         fix=f'write "{close}"' if close else f"create or install the module {name}, or correct the name",
     )
 
 
-#: the one pool, as in `celeriac worker default`
+#: The name of the only pool in a default plan, as in `celeriac worker default`.
 DEFAULT_POOL = "default"
 
 
 def plan_for_app(app_path: str, folder: Path) -> Plan:
-    """Return the plan to run an existing app by; an app that was made with a plan in Python has its own.
+    """Return a default plan for an existing app, or the app's own plan if it was created with one in Python.
 
-    app_path: as for `celery -A`; folder: where it is imported from, and where `.celeriac/` is.
-    Raises: AppError if there is no such app.
+    Args:
+        app_path: The app, as for `celery -A`.
+        folder: The directory from which it is imported, and which contains `.celeriac/`.
+
+    Raises:
+        AppError: If the app cannot be found.
     """
     from msgspec.structs import replace
 

@@ -158,9 +158,9 @@ def print_findings(found: DoctorReport) -> None:
         echo()
     for why, rules in _group_skipped_by_reason(found).items():
         echo(f"not checked: {', '.join(rules)}: {why}", fg="yellow")
-    troubles = sum(finding.level == "trouble" for finding in found.findings)
-    advice = len(found.findings) - troubles
-    summary = f"{troubles or 'no'} {'trouble' if troubles == 1 else 'troubles'}" + (
+    problems = sum(finding.level == "trouble" for finding in found.findings)
+    advice = len(found.findings) - problems
+    summary = f"{problems or 'no'} {'problem' if problems == 1 else 'problems'}" + (
         f", {advice} to improve" if advice else ""
     )
     echo(f"{summary} ({found.judged} rules checked in {found.took_s:.1f}s)")

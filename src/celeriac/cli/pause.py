@@ -1,4 +1,4 @@
-"""`celeriac pause` and `resume`: have workers leave queues, tasks or keys alone for a while."""
+"""`celeriac pause` and `celeriac resume`: temporarily stop workers from running queues, tasks or keys."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ _WHAT = click.argument(
 @json_option
 @pass_observing_project
 def pause_command(project: Project, what: Sequence[str], until: float | None, as_json: bool) -> None:
-    """Have no worker read these queues, or run these tasks, until they are resumed.
+    """Pause queues, tasks or keys on all workers until they are resumed.
 
-    It holds within two seconds for every worker, and through restarts. Tasks that run go on to their end, and senders
-    go on. A task may have * for any text; a key is what its limits count by. Schedules are paused by celeriac schedule
-    pause.
+    A pause takes effect within two seconds and survives restarts. Running tasks finish, and new tasks can still be
+    sent. A task name may contain the wildcard *. A key is a value of the argument that a policy's limits count by.
+    To pause a schedule, use celeriac schedule pause.
     """
     from celeriac.control import pausing
 
@@ -52,7 +52,7 @@ def pause_command(project: Project, what: Sequence[str], until: float | None, as
 @json_option
 @pass_project
 def resume_command(project: Project, what: Sequence[str], as_json: bool) -> None:
-    """Have workers go on with what is paused."""
+    """Resume paused queues, tasks or keys."""
     from celeriac.control import pausing
 
     changed = pausing.resume(project.plan, project.app, what)

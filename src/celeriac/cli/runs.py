@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from celeriac.records import RunRecord
 
 
-#: as in `celeriac.records`, which only the commands import
+#: A copy of the states in `celeriac.records`, which is too slow to import for the help text.
 STATES = (
     "sent", "received", "running", "returned", "retrying",
     "rejected", "revoked", "expired", "failed", "dead", "succeeded",
@@ -40,7 +40,7 @@ _ERROR_CHARS = 80
 
 
 class PastTimeParam(click.ParamType):
-    """How long ago, like "2h", or a time, like "2026-11-20T18:00"."""
+    """A past time, given as an age such as "2h" or a time such as "2026-11-20T18:00"."""
 
     name = "moment"
 
@@ -61,7 +61,10 @@ class PastTimeParam(click.ParamType):
 
 @click.group(invoke_without_command=True)
 @click.option(
-    "--task", metavar="GLOB", help="Tasks by name, like shop.email.*", shell_complete=complete_task_names
+    "--task",
+    metavar="GLOB",
+    help="Only tasks with this name, such as shop.email.*",
+    shell_complete=complete_task_names,
 )
 @click.option(
     "--state",
@@ -71,20 +74,26 @@ class PastTimeParam(click.ParamType):
     help="Only runs in this state. May be repeated.",
 )
 @click.option("--failed", is_flag=True, help="Only permanent failures: failed, dead or rejected.")
-@click.option("--queue", metavar="QUEUE", help="Sent to this queue.", shell_complete=complete_queue_names)
+@click.option(
+    "--queue", metavar="QUEUE", help="Only runs sent to this queue.", shell_complete=complete_queue_names
+)
 @click.option("--worker", metavar="GLOB", help="Only runs last seen on this worker, such as web-*")
 @click.option(
     "--since",
     type=PastTimeParam(),
     help="Only runs active since this age or time, such as 2h or 2026-11-20T18:00.",
 )
-@click.option("--until", type=PastTimeParam(), help="Last seen before: likewise.")
+@click.option("--until", type=PastTimeParam(), help="Only runs last active before this age or time.")
 @click.option(
     "--slow", type=AgeParam(), metavar="SPAN", help="Only runs that took at least this long, such as 5s."
 )
 @click.option("--text", help="Only runs with this text in the task name, arguments, error or traceback.")
 @click.option(
-    "--limit", type=click.IntRange(min=1), default=50, show_default=True, help="Show the last of them."
+    "--limit",
+    type=click.IntRange(min=1),
+    default=50,
+    show_default=True,
+    help="The maximum number of runs to show.",
 )
 @click.option("--follow", is_flag=True, help="Print runs as their state changes, until Ctrl-C.")
 @json_option
@@ -99,9 +108,10 @@ def runs_command(
     as_json: bool,
     **options: Any,
 ) -> None:
-    """List task runs, the latest first.
+    """List task runs, newest first.
 
-    The plan's table [records] has them kept. With --follow and --json, one JSON document a line.
+    Runs are recorded only if the plan has a [records] table. With --follow and --json, each line is one JSON
+    document.
     """
     if click.get_current_context().invoked_subcommand is not None:
         return
@@ -135,9 +145,9 @@ def runs_command(
 @json_option
 @pass_project
 def show(project: Project, task_id: str, as_json: bool) -> None:
-    """Show the run of the task ID: each state with its time, arguments, error, and what it is part of.
+    """Show the run of the task ID: its states and their times, arguments, error, and related tasks.
 
-    An ID may be shortened to any unique beginning.
+    ID can be shortened to any unique prefix.
     """
     from celeriac.control.runs import run_to_json
 
@@ -202,7 +212,7 @@ def _print_no_runs(history: History, *, is_filtered: bool) -> None:
         echo("No runs match." if is_filtered else "No runs yet.")
 
 
-def print_runs(runs: Any) -> None:
+def print_runs(runs: Iterable[RunRecord]) -> None:
     """Print runs as a table."""
     now = time.time()
     print_table(
@@ -278,12 +288,16 @@ def why_command(project: Project, task_id: str, *, live: bool, as_json: bool) ->
     TASK_ID can be the first 6 or more characters of an id, or the id of a dead letter, a group, or an unfinished chord
     or chain. The exit code is 1 if nothing is known about it.
     """
-    from celeriac.control.progress import inspect_running_task as what_it_does
+    from celeriac.control.progress import inspect_running_task
     from celeriac.control.why import explain
 
     app = project.app()
     answer = explain(project.plan, app, task_id)
-    now = what_it_does(app, answer.task_id, answer.worker) if live and answer.verdict == "running" else None
+    now = (
+        inspect_running_task(app, answer.task_id, answer.worker)
+        if live and answer.verdict == "running"
+        else None
+    )
     if as_json:
         print_json({**msgspec.structs.asdict(answer), **({"live": now} if live else {})})
     else:

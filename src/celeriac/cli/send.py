@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 _FOREVER = float("inf")
 _NEGATIVE = re.compile(r"-(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?")
-#: how long a letter may take to come after the result of its task, seconds
+#: How long to wait for a dead letter after the task's failure has been stored.
 _LETTER_WITHIN_S = 2.0
 
 
@@ -109,7 +109,7 @@ def send_command(
 
 
 def parse_json_or_text(text: str) -> Any:
-    """Read JSON, or take the text as it is."""
+    """Parse the text as JSON, or return it unchanged if it is not JSON."""
     try:
         return json.loads(text)
     except ValueError:
@@ -117,19 +117,20 @@ def parse_json_or_text(text: str) -> Any:
 
 
 def parse_kwargs(pairs: Sequence[str]) -> dict[str, Any]:
-    """Read `name=value` pairs.
+    """Parse `name=value` pairs.
 
-    Raises: CommandError UP-020 if one has no name.
+    Raises:
+        CommandError: UP-020 if a pair has no valid name.
     """
-    read = {}
+    kwargs = {}
     for pair in pairs:
         name, equals, text = pair.partition("=")
         if not equals or not name.isidentifier():
             raise CommandError(
                 "UP-020", f'"{pair}" is not a keyword argument', at="--kwarg", fix="write --kwarg name=value"
             )
-        read[name] = parse_json_or_text(text)
-    return read
+        kwargs[name] = parse_json_or_text(text)
+    return kwargs
 
 
 def send_task(
@@ -141,10 +142,11 @@ def send_task(
     *,
     unchecked: bool,
 ) -> Any:
-    """Send the task.
+    """Send a task and return its result.
 
-    Raises: CommandError UP-021 if the app does not know it, UP-022 if it does not take these arguments;
-        SuperviseError if broker or result backend cannot be reached.
+    Raises:
+        CommandError: UP-021 if the task is not registered, or UP-022 if it does not accept the arguments.
+        SuperviseError: If the broker or the result backend is unreachable.
     """
     known = app.tasks.get(task)
     if known is None and not unchecked:
@@ -167,7 +169,7 @@ def send_task(
     except CeleriacError:
         raise
     except (OperationalError, OSError, RuntimeError) as error:
-        # Celery's own word for a result store that cannot be reached is RuntimeError.
+        # Celery raises RuntimeError if the result backend is unreachable.
         reason = " ".join(str(error).split())
         raise SuperviseError(
             "UP-024",
@@ -182,10 +184,7 @@ def send_task(
 
 
 def require_result_storage(app: Celery, task: str) -> None:
-    """Refuse to wait for a result that will not be kept.
-
-    Raises: CommandError UP-023.
-    """
+    """Raise `CommandError` if the task's result will not be stored, and therefore cannot be waited for."""
     from celery.backends.base import DisabledBackend
 
     if isinstance(app.backend, DisabledBackend):
@@ -204,15 +203,15 @@ def require_result_storage(app: Celery, task: str) -> None:
 
 
 def await_result(project: Project, sent: Any, timeout_s: float | None, *, as_json: bool) -> int:
-    """Wait for the end of the task and print its result, or why there is none. Returns: the exit code."""
+    """Wait for a task to finish, print its result or error, and return the exit code."""
     from celery.exceptions import NotRegistered
-    from celery.exceptions import TimeoutError as TooLate
+    from celery.exceptions import TimeoutError as ResultTimeout
 
     if not as_json:
         echo(f"sent as {sent.id}", err=True)
     try:
         outcome = sent.get(timeout=timeout_s, propagate=False)
-    except TooLate:
+    except ResultTimeout:
         return print_timeout_explanation(project, sent.id, as_json=as_json)
     succeeded = sent.state == "SUCCESS"
     letter = None if succeeded or sent.state != "FAILURE" else find_dead_letter(project, sent.id)
@@ -247,7 +246,7 @@ def await_result(project: Project, sent: Any, timeout_s: float | None, *, as_jso
 
 
 def find_dead_letter(project: Project, task_id: str) -> str | None:
-    """Return the letter of a task that has just failed; None if none comes, as from a worker of stock Celery."""
+    """Return the id of the dead letter of a task that has just failed, or None if none appears in time."""
     from celeriac.control.letters import DeadLetterService
     from celeriac.records import LetterFilter
 
@@ -268,7 +267,7 @@ def find_dead_letter(project: Project, task_id: str) -> str | None:
 
 
 def print_timeout_explanation(project: Project, task_id: str, *, as_json: bool) -> int:
-    """Return where a task is that did not end in time."""
+    """Print where a task is after waiting for it has timed out, and return the exit code."""
     from celeriac.control.why import explain
 
     answer = explain(project.plan, project.app(), task_id)

@@ -1,4 +1,4 @@
-"""`celeriac tell`: an event that tasks wait for."""
+"""`celeriac tell`: report an event that tasks are waiting for."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from celeriac.cli.output import echo, json_option, print_json
 @json_option
 @pass_project
 def tell_command(project: Project, event: str, key: str, as_json: bool) -> None:
-    """Send the tasks that wait for EVENT.
+    """Report EVENT, and release the tasks that are waiting for it.
 
-    Those that begin to wait for it in the next day run at once.
+    Tasks that start waiting for it within the next 24 hours run immediately.
     """
     from celeriac.tasks.after import tell
 

@@ -43,7 +43,7 @@ class DoctorReport(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_well(self) -> bool:
-        """Whether there is no trouble."""
+        """Whether no finding has the level "trouble"."""
         return all(finding.level != "trouble" for finding in self.findings)
 
 

@@ -1,4 +1,4 @@
-"""A breaker around a block of code, or a function: `with celeriac.breaker("smtp"):`."""
+"""`celeriac.breaker`, a circuit breaker around a block of code or a function."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from celeriac.plan import Breaker
 
 F = TypeVar("F", bound=Callable[..., Any])
 _DEFAULTS = Breaker(name="")
-#: of each thread and each coroutine its own, the innermost block last
+#: The blocks that the current thread or coroutine has entered, with the innermost last.
 _entered: ContextVar[tuple[AbstractContextManager[None], ...]] = ContextVar("celeriac breakers", default=())
 
 
@@ -48,11 +48,11 @@ class breaker:  # noqa: N801 - used as a decorator and in `with`, like contextli
         on: type[BaseException] | tuple[type[BaseException], ...] = Exception,
     ) -> None:
         self._settings = Breaker(name=name, failures=failures, window=window, cool_down=cool_down)
-        self._kinds = on if isinstance(on, tuple) else (on,)
+        self._failure_classes = on if isinstance(on, tuple) else (on,)
 
     def __enter__(self) -> Self:
-        """Raises: BreakerOpen while it is open; AppError if the current app has no plan."""
-        guarding = _current_flow_control().guard_with_breaker(self._settings, self._kinds)
+        """Raise `BreakerOpen` if the breaker is open, or `AppError` if the current app has no plan."""
+        guarding = _current_flow_control().guard_with_breaker(self._settings, self._failure_classes)
         guarding.__enter__()
         _entered.set((*_entered.get(), guarding))
         return self
@@ -65,7 +65,7 @@ class breaker:  # noqa: N801 - used as a decorator and in `with`, like contextli
         return guarding.__exit__(kind, error, trace)
 
     def __call__(self, function: F) -> F:
-        """Return the function with every call of it guarded; it may be a coroutine function."""
+        """Decorate a function or a coroutine function, so that each call runs under the breaker."""
 
         async def guarded_coroutine(*args: Any, **kwargs: Any) -> Any:
             with self:
@@ -75,10 +75,10 @@ class breaker:  # noqa: N801 - used as a decorator and in `with`, like contextli
             with self:
                 return function(*args, **kwargs)
 
-        whole: Any = wraps(function)(
+        wrapper: Any = wraps(function)(
             guarded_coroutine if inspect.iscoroutinefunction(function) else guarded_function
         )
-        return whole
+        return wrapper
 
 
 def _current_flow_control() -> FlowControl:

@@ -20,11 +20,11 @@ from celeriac.runtime import runtime_of
 from celeriac.stores.forks import ProcessLocal
 from celeriac.stores.loops import BackgroundLoop
 
-_LOOK_EVERY_S = 1.0
-#: how long a worker that starts waits for the first answer before it goes on starting
+_POLL_INTERVAL_S = 1.0
+#: How long a starting worker waits for the first read of the pauses.
 _FIRST_ANSWER_S = 2.0
-#: how long a connected worker reads nothing since it cannot know what is paused; then it reads everything
-_UNSURE_S = 30.0
+#: While the pauses cannot be read, a connected worker consumes nothing for this long, and then every queue.
+_UNKNOWN_PAUSES_TIMEOUT_S = 30.0
 
 
 class PauseWatcher:
@@ -38,7 +38,7 @@ class PauseWatcher:
         self._loop = BackgroundLoop(
             "pauses",
             self._poll_paused_queues,
-            _LOOK_EVERY_S,
+            _POLL_INTERVAL_S,
             on_error=lambda error: emit("flow", "pauses.blind", error=getattr(error, "message", str(error))),
             on_stop=self._close,
         )
@@ -68,7 +68,7 @@ class PauseWatcher:
 
 
 class PauseStep(bootsteps.StartStopStep):
-    """Has a worker read the queues that are not paused."""
+    """A consumer bootstep that stops consuming paused queues, and consumes them again when they are resumed."""
 
     requires: Any = ("celery.worker.consumer.tasks:Tasks",)
 
@@ -76,48 +76,49 @@ class PauseStep(bootsteps.StartStopStep):
         super().__init__(consumer, **options)
         plan = runtime_of(consumer.app).plan
         self._watcher = PauseWatcher(plan.name, plan.coordination, plan.folder)
-        self._left: set[str] = set()
+        self._cancelled_queues: set[str] = set()
         self._timer: Any = None
         self._connected_at: float | None = None
-        # Before the pool forks, so that no slot reads what is paused.
+        # Start before the pool forks, so that no slot consumes a paused queue.
         self._watcher.start()
         for queue in self._queues_to_cancel(consumer):
-            self._left.add(queue)
+            self._cancelled_queues.add(queue)
             consumer.app.amqp.queues.deselect(queue)
             self._log_pause_change(queue)
 
     def start(self, consumer: Any) -> None:
-        """Follow what is paused for as long as the worker is connected."""
+        """Start the timer that applies pauses while the worker is connected."""
         self._connected_at = self._connected_at or time.monotonic()
-        # In the loop and not in the timer, which may be a thread of its own.
+        # Apply the pauses in the event loop, because the timer may run in another thread.
         self._timer = consumer.timer.call_repeatedly(
-            _LOOK_EVERY_S, consumer.call_soon, (self._apply_pauses, consumer)
+            _POLL_INTERVAL_S, consumer.call_soon, (self._apply_pauses, consumer)
         )
 
     def stop(self, consumer: Any) -> None:
-        """Follow nothing while there is no connection."""
+        """Cancel the timer while the worker is disconnected."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def shutdown(self, consumer: Any) -> None:
-        """Ask no more: the worker ends."""
+        """Stop polling the pauses."""
         self._watcher.stop()
 
     def _apply_pauses(self, consumer: Any) -> None:
         if self._timer is None:
             return
-        leaves = self._queues_to_cancel(consumer)
-        for queue in leaves:
-            self._left.add(queue)
+        newly_paused = self._queues_to_cancel(consumer)
+        for queue in newly_paused:
+            self._cancelled_queues.add(queue)
             consumer.cancel_task_queue(queue)
             self._log_pause_change(queue)
         if not getattr(consumer.connection.transport, "reaches_server", True):
-            # To declare a queue now would end the connection, which knows what came back and must not run again.
+            # Declaring a queue now would close the connection, and lose its record of the redeliveries that must not
+            # run again.
             return
         paused = self._paused_queues(consumer)
-        for queue in [queue for queue in self._left if queue not in paused]:
-            self._left.discard(queue)
+        for queue in [queue for queue in self._cancelled_queues if queue not in paused]:
+            self._cancelled_queues.discard(queue)
             consumer.add_task_queue(queue)
             emit("flow", "queue.resumed", queue=queue)
 
@@ -130,8 +131,12 @@ class PauseStep(bootsteps.StartStopStep):
         known = self._watcher.paused_queues()
         if known is not None:
             return set(known)
-        unsure_s = 0.0 if self._connected_at is None else time.monotonic() - self._connected_at
-        return {*consumer.app.amqp.queues.consume_from, *self._left} if unsure_s < _UNSURE_S else set()
+        unknown_for_s = 0.0 if self._connected_at is None else time.monotonic() - self._connected_at
+        return (
+            {*consumer.app.amqp.queues.consume_from, *self._cancelled_queues}
+            if unknown_for_s < _UNKNOWN_PAUSES_TIMEOUT_S
+            else set()
+        )
 
     def _log_pause_change(self, queue: str) -> None:
         if self._watcher.paused_queues() is not None:
@@ -139,5 +144,5 @@ class PauseStep(bootsteps.StartStopStep):
 
 
 def install_pause_watcher(app: Celery) -> None:
-    """Have every worker of the app leave alone what is paused."""
+    """Make the app's workers stop consuming paused queues."""
     app.steps["consumer"].add(PauseStep)

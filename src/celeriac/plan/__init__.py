@@ -1,8 +1,8 @@
-"""The plan: what a team declares once, read from a file or built in Python, and proved as a whole.
+"""The plan: a project's configuration, read from a file or built in Python, and validated as a whole.
 
-In flows a celeriac.toml (or [tool.celeriac] of a pyproject.toml) and the environment; out flow one typed `Plan`, the
-policy of each task, and the topology: the processes to run with their command lines. What is wrong is raised as one
-`PlanError` with every problem, each with its place and its remedy. Nothing here knows Celery.
+This package turns a celeriac.toml (or `[tool.celeriac]` in pyproject.toml) and the environment into a typed `Plan`,
+the policy of each task, and the list of processes to run. All problems are raised together as one `PlanError`, each
+with its location and a fix. The package does not import Celery.
 """
 
 # Import this submodule first. A later import would replace the function `effective` in this namespace.

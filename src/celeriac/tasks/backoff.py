@@ -19,12 +19,15 @@ _DOUBLINGS = 60
 
 
 def next_delay(attempt: int, policy: Retry, draw: float) -> timedelta:
-    """Return how long to wait before retry number `attempt`.
+    """Return the backoff delay before a retry, between 0 and the policy's cap, in whole milliseconds.
 
-    attempt: 1 for the first retry.
-    draw: a sample from [0, 1), passed in so that tests are exact; without jitter it changes nothing.
-    Returns: from 0 to the policy's cap, in whole milliseconds.
-    Source: "full jitter", aws.amazon.com/blogs/architecture/exponential-backoff-and-jitter
+    This is "full jitter", as described at aws.amazon.com/blogs/architecture/exponential-backoff-and-jitter.
+
+    Args:
+        attempt: The retry number, starting at 1.
+        policy: The task's retry settings.
+        draw: A random number in [0, 1), which is ignored without jitter. It is an argument so that tests are
+            deterministic.
     """
     doubled_s = policy.backoff.total_seconds() * 2.0 ** min(attempt - 1, _DOUBLINGS)
     ceiling_s = min(policy.cap.total_seconds(), doubled_s)
@@ -35,7 +38,8 @@ def next_delay(attempt: int, policy: Retry, draw: float) -> timedelta:
 def exception_classes(names: tuple[str, ...]) -> tuple[type[BaseException], ...]:
     """Import the exceptions that a policy names.
 
-    Raises: AppError if a name cannot be imported or is no exception.
+    Raises:
+        AppError: If a name cannot be imported or is not an exception class.
     """
     return tuple(_exception_class(name) for name in names)
 
@@ -59,12 +63,12 @@ def _exception_class(name: str) -> type[BaseException]:
 
 
 def is_retry_logged(retry: Any) -> bool:
-    """Return whether a policy has raised this Retry, and has logged it."""
+    """Return whether this `Retry` was raised by a policy, which has already logged it."""
     return getattr(retry, _ANNOUNCED, False)
 
 
 def retry_by_policy(task: Any, error: Exception) -> None:
-    """Raise Celery's Retry if the policy wants this failure tried again; return otherwise."""
+    """Raise Celery's `Retry` if the task's policy retries this error, and otherwise do nothing."""
     request = task.request
     policy: Retry | None = task.policy.retry if task.policy is not None else None
     if policy is None or request.called_directly or not isinstance(error, exception_classes(policy.on)):
@@ -74,7 +78,7 @@ def retry_by_policy(task: Any, error: Exception) -> None:
     attempt = request.retries + 1
     if policy.limit is not None and attempt > policy.limit:
         return
-    # No security hangs on the draw.
+    # Jitter does not need a cryptographic random number.
     delay = next_delay(attempt, policy, random())  # noqa: S311
     retry = task.retry(exc=error, countdown=delay.total_seconds(), throw=False)
     setattr(retry, _ANNOUNCED, True)

@@ -1,7 +1,7 @@
-"""Base classes of tasks for two kinds of work, which log how their runs end.
+"""Task base classes that log their outcomes, with retry defaults for two kinds of work.
 
-heavy    long and costly: tried again three times, since each try holds a slot that others wait for
-light    short and cheap: tried again until it works, at most a minute apart
+`HeavyTask` is retried only three times, because each attempt occupies a slot for a long time. `LightTask` is
+retried until it succeeds.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from celeriac.plan import Policy, Retry
 from celeriac.tasks.backoff import is_retry_logged
 from celeriac.tasks.task import Task
 
-#: three retries, after up to 1, 2 and 4 s, drawn at random so that those that failed together do not come back together
+#: Three retries, after up to 1, 2 and 4 s. Jitter keeps tasks that failed together from retrying together.
 HEAVY = Retry(limit=3, backoff=timedelta(seconds=1), cap=timedelta(minutes=10), jitter=True)
-#: as many retries as it takes, the later ones up to 60 s apart
+#: Unlimited retries, at most 60 s apart.
 LIGHT = Retry(limit=None, backoff=timedelta(seconds=1), cap=timedelta(seconds=60), jitter=True)
-#: three retries, after 60 · 2ⁿ s: 60, 120 and 240
+#: Three retries, after 60, 120 and 240 s.
 DOUBLING = Retry(limit=3, backoff=timedelta(seconds=60), cap=timedelta(hours=1), jitter=False)
-#: three retries, each after 60 s
+#: Three retries, each after 60 s.
 STEADY = Retry(limit=3, backoff=timedelta(seconds=60), cap=timedelta(seconds=60), jitter=False)
 
 _HANDLERS = ("on_success", "on_retry", "on_failure")
@@ -46,11 +46,11 @@ class ReportingTask(Task):
             setattr(self, name, _ErrorIsolatedHandler(getattr(self, name)))
 
     def on_success(self, retval: Any, task_id: str, args: Any, kwargs: Any) -> None:
-        """Log a run that ended well."""
+        """Log a successful run."""
         emit("tasks", "task.succeeded", **self._log_fields(task_id))
 
     def on_retry(self, exc: Any, task_id: str, args: Any, kwargs: Any, einfo: Any) -> None:
-        """Log a run that failed and will be tried again; what a policy retries is logged by then."""
+        """Log a retry, unless the task's policy has already logged it."""
         raised = (
             einfo.exception.exc if isinstance(einfo.exception, ExceptionWithTraceback) else einfo.exception
         )
@@ -58,7 +58,7 @@ class ReportingTask(Task):
             emit("tasks", "task.retried", **self._log_fields(task_id), error=repr(exc))
 
     def on_failure(self, exc: Any, task_id: str, args: Any, kwargs: Any, einfo: Any) -> None:
-        """Log a task that failed for good."""
+        """Log a permanent failure."""
         emit("tasks", "task.failed", **self._log_fields(task_id), error=repr(exc))
 
     def _log_fields(self, task_id: str) -> dict[str, Any]:
@@ -81,7 +81,7 @@ class LightTask(ReportingTask):
 
 
 class _ErrorIsolatedHandler:
-    """One of a task's own handlers, that cannot break the task."""
+    """Wraps a task's handler, such as `on_success`, so that its exceptions are logged and do not fail the task."""
 
     def __init__(self, handler: Any) -> None:
         self._handler = handler

@@ -1,4 +1,4 @@
-"""Calls of a task that runs once for many of them, and gets a list with the one argument of each."""
+"""Batch tasks, which run once for many calls and receive a list with the single argument of each call."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD, Param
 
 
 def is_batched(policy: Policy | None) -> bool:
-    """Return whether many calls of a task make one run."""
+    """Return whether a policy combines calls into batches."""
     return policy is not None and policy.batch is not None
 
 
 def validate_batch_task(task: Any) -> None:
-    """Raise AppError if a task cannot be given a list, or is to run once for equal calls as well."""
+    """Raise `AppError` if a batch task takes no positional argument, or is also unique or debounced."""
     if task.policy.unique is not None or task.policy.debounce is not None:
         raise AppError(
             "APP-063",
@@ -38,9 +38,10 @@ def validate_batch_task(task: Any) -> None:
 
 
 def single_call_argument(task: Any, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> Any:
-    """Return the one argument of a call.
+    """Return the only argument of a call.
 
-    Raises: WrongCall if it has none, or more.
+    Raises:
+        WrongCall: If the call does not have exactly one argument.
     """
     args, kwargs = args or (), kwargs or {}
     if len(args) == 1 and not kwargs:

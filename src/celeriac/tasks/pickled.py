@@ -1,7 +1,7 @@
-"""Arguments that may be any Python object, for the tasks whose policy says so.
+"""Pickled arguments, for tasks whose policy sets `pickle`.
 
-They travel as text inside JSON: no worker accepts messages that are pickles, and what is sent to another task, or to
-the workers themselves, is never unpickled.
+The pickle is sent as base64 text inside a JSON message. Workers therefore do not have to accept the pickle
+serializer, and messages for other tasks and control commands are never unpickled.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _KEY = "celeriac-pickle"
 
 
 def pickle_arguments(args: Any, kwargs: Any) -> tuple[Sequence[Any], Mapping[str, Any]]:
-    """Return arguments as they travel; those that are so already, as a retry has them, unchanged."""
+    """Pack a call's arguments for sending. Arguments that are already packed, as in a retry, are unchanged."""
     args, kwargs = tuple(args or ()), dict(kwargs or {})
     if _pickled_payload(args, kwargs) is not None:
         return args, kwargs
@@ -25,12 +25,12 @@ def pickle_arguments(args: Any, kwargs: Any) -> tuple[Sequence[Any], Mapping[str
 def unpickle_arguments(
     args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return arguments as the task is to have them. Raises: what unpickling does."""
-    said = _pickled_payload(args, kwargs)
-    if said is None:
+    """Unpack the result of `pickle_arguments`. Other arguments are unchanged, and unpickling errors propagate."""
+    payload = _pickled_payload(args, kwargs)
+    if payload is None:
         return args, kwargs
-    found: tuple[tuple[Any, ...], dict[str, Any]] = pickle.loads(b64decode(said))  # noqa: S301 - the plan names the task
-    return found
+    arguments: tuple[tuple[Any, ...], dict[str, Any]] = pickle.loads(b64decode(payload))  # noqa: S301 - the plan names the task
+    return arguments
 
 
 def _pickled_payload(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:

@@ -1,7 +1,8 @@
-"""How a policy takes hold of a task: what the decorator says, overlaid by what the plan says.
+"""Applying policies to tasks.
 
-Field by field, what the plan's entry sets wins over `@app.task(policy=Policy(...))`: whoever operates the system has
-the last word, and what they leave out stays as the code wrote it. Entries of the plan are not merged with each other.
+A task's policy is the one in `@app.task(policy=Policy(...))`, with each field overridden by the plan's matching
+entry if that sets it. Operators can therefore change any setting without editing code. Entries of the plan are not
+merged with each other.
 """
 
 from __future__ import annotations
@@ -30,9 +31,10 @@ STRATEGY = "celeriac.worker.consumer:default"
 
 
 def effective_policy(app: Any, name: str, declared: Policy | None) -> Policy:
-    """Return the policy of the task `name` of an app; `declared` alone if the app has no plan.
+    """Return a task's declared policy merged with the plan's entry, if the app has a plan.
 
-    Raises: SecurityError if it is to be sealed, and the app has nothing to seal it with.
+    Raises:
+        SecurityError: If the policy enables encryption and the plan has no keys.
     """
     plan = plan_with_app_policies(app)
     policy = merge_policy(plan, name, declared) if plan is not None else declared or Policy()
@@ -47,23 +49,25 @@ def effective_policy(app: Any, name: str, declared: Policy | None) -> Policy:
 
 
 def merge_policy(plan: Plan, name: str, declared: Policy | None) -> Policy:
-    """Return the policy of the task `name`: `declared` in code, overlaid by the plan's entry."""
-    ruled = Policy() if name == TELL_TASK else policy_for(plan, name)
+    """Return the policy `declared` in code, with the fields that the plan's entry sets overridden."""
+    from_plan = Policy() if name == TELL_TASK else policy_for(plan, name)
     if declared is None:
-        return ruled
-    overrides = {field: value for field, value in msgspec.structs.asdict(ruled).items() if value is not None}
+        return from_plan
+    overrides = {
+        field: value for field, value in msgspec.structs.asdict(from_plan).items() if value is not None
+    }
     return msgspec.structs.replace(declared, **overrides)
 
 
 def apply_policy(task: Any, policy: Policy) -> None:
-    """Set on a task (an instance, or the class of one) what Celery reads from it when it is sent and run.
+    """Copy a policy into the attributes that Celery reads from a task instance or class.
 
-    The queue is no attribute of a task: the app's router answers for it. `max_retries` follows the policy, so that
-    its limit also holds for a task that calls `self.retry()` itself.
+    The queue is not copied, because the app's router selects it. `max_retries` is, so that the retry limit also
+    applies when the task calls `self.retry()`.
     """
     task.policy = policy
     if policy.pickle:
-        task.typing = False  # it would be asked about arguments that are packed
+        task.typing = False  # Celery would check the packed arguments against the signature.
     if policy.priority is not None:
         task.priority = policy.priority
     if policy.expires is not None:
@@ -88,11 +92,13 @@ def _apply_result_settings(task: Any, results: TaskResults) -> None:
 
 
 def apply_policies(app: Any) -> None:
-    """Bring every registered task under its policy, also those whose base class is Celery's own.
+    """Apply the policies to all registered tasks, including those that do not derive from `celeriac.Task`.
 
-    Only instances are changed, never `celery.Task`. Doing it again changes nothing.
-    Raises: AppError if a policy names an exception that cannot be imported, an argument that a task has not, a rate
-        that is none, or a batch that a task cannot take; SecurityError if one cannot be kept.
+    This is idempotent, and never modifies `celery.Task` itself.
+
+    Raises:
+        AppError: If a policy has an invalid exception name, key, rate or batch.
+        SecurityError: If a policy enables encryption and the plan has no keys.
     """
     if hasattr(app, "celeriac"):
         apply_policy_to_new_tasks(app)
@@ -121,7 +127,7 @@ def apply_policies(app: Any) -> None:
 
 
 def apply_policy_to_bound_tasks(app: Any) -> None:
-    """Give the tasks that were bound before the app had a plan their policy and the send path."""
+    """Apply the policies to tasks that were bound before the app was adopted, and wrap their `apply_async`."""
     for task in bound_tasks(app):
         wrap_apply_async(type(task))
         policy = effective_policy(app, task.name, getattr(task, "policy", None))
@@ -131,7 +137,7 @@ def apply_policy_to_bound_tasks(app: Any) -> None:
 
 
 def apply_policy_to_new_tasks(app: Any) -> None:
-    """Give each task that is bound from now on its policy and the send path, whatever its base class."""
+    """Apply the policies to all tasks that are bound from now on, and wrap their `apply_async`."""
     if not any(isinstance(annotation, _PolicyAnnotation) for annotation in app.annotations):
         app.annotations = (_PolicyAnnotation(), *app.annotations)
 
@@ -161,26 +167,29 @@ def _validate_rate(task: str, text: str) -> None:
         ) from error
 
 
-#: a run that takes longer is killed, where nobody thought of a limit: no task holds a slot for ever
+#: The default hard time limit, which keeps a task from occupying a slot forever.
 TIME_LIMIT_S = 3600.0
 
 
 def set_default_time_limit(worker: Any) -> None:
-    """Set a hard limit for a worker's pool, where neither its command line nor the app's settings have any.
+    """Give a worker's pool a hard time limit, unless its command line or the app's settings specify one.
 
-    It is the pool's and not the setting `task_time_limit`: senders write that into every message, where it would beat
-    what the plan says of a pool. What a message, a task, the pool or the setting says wins; 0 means no limit.
-    worker: Celery's WorkController, its pool made but not yet started. Pools without limits ignore it.
+    This does not use `task_time_limit`, because senders copy that setting into every message, where it would
+    override the pool's limit in the plan. Any explicit limit takes precedence, and 0 disables it. Pools that do not
+    enforce time limits ignore it.
+
+    Args:
+        worker: Celery's `WorkController`, after its pool has been created and before it is started.
     """
     if worker.time_limit is None and worker.soft_time_limit is None:
         worker.pool.options["timeout"] = TIME_LIMIT_S
 
 
 def adjust_soft_limit(task: Any, pool_soft_limit_s: float | None) -> None:
-    """Keep a pool's soft limit from putting off the hard limit of a task.
+    """Cap a task's soft time limit at its hard limit.
 
-    The pool waits for the hard limit only when the soft one has passed, so a pool's soft limit of 55 minutes would let
-    a task with a hard limit of 1 minute and no soft one run for 55.
+    The pool enforces the hard limit only after the soft limit has passed. A pool's soft limit of 55 minutes would
+    otherwise let a task with a hard limit of 1 minute run for 55.
     """
     soft_limit_s = task.soft_time_limit or pool_soft_limit_s
     if task.time_limit and soft_limit_s and soft_limit_s > task.time_limit:

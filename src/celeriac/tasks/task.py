@@ -12,7 +12,8 @@ from celeriac.tasks.policy import REQUEST, STRATEGY, apply_policy, effective_pol
 from celeriac.tasks.running import wrap_task_run
 from celeriac.tasks.sending import can_skip_send_policy, send_call
 
-#: what somebody has put in their places is called, by whoever watches a process from outside
+#: Celery's original methods. If a monitoring tool has patched them, the patched ones are called instead of the fast
+#: paths.
 _SIGNATURE, _RESULT = celery.Task.signature, celery.Task.AsyncResult
 
 
@@ -88,7 +89,7 @@ class Task(celery.Task):
         return super().apply_async(args, kwargs, task_id, producer, link, link_error, shadow, **options)
 
     def signature(self, args: Any = None, *starargs: Any, **starkwargs: Any) -> Any:
-        """Make a signature of the task, as Celery does; one that groups send sooner."""
+        """Return a signature of the task. It behaves like Celery's, but is faster to send in a group."""
         if celery.Task.signature is not _SIGNATURE:
             return super().signature(args, *starargs, **starkwargs)
         starkwargs.setdefault("app", self.app)
@@ -97,10 +98,10 @@ class Task(celery.Task):
     subtask = signature
 
     def AsyncResult(self, task_id: str, **kwargs: Any) -> Any:  # noqa: N802 - Celery's name
-        """Return the result of a task by its id, as Celery does; one that is lighter."""
+        """Return the result for a task id. It behaves like Celery's, but uses less memory."""
         app: Any = self.app
         results = getattr(app.amqp, "results", None)
         if results is None or celery.Task.AsyncResult is not _RESULT:
             return super().AsyncResult(task_id, **kwargs)
-        kind = results()
-        return kind(task_id, backend=self.backend, task_name=self.name, **kwargs)
+        result_class = results()
+        return result_class(task_id, backend=self.backend, task_name=self.name, **kwargs)

@@ -1,8 +1,8 @@
-"""Running tasks inline: whatever is sent has run when the call that sent it returns.
+"""The inline test mode, in which a task has finished by the time the call that sent it returns.
 
-Unlike Celery's eager mode this goes the whole way: a real message, through kombu and its serializer, taken by
-Celeriac's Request and run by Celery's solo pool, with retries, dead letters, results, chains and chords. Two things are
-not as in production: nothing waits (retries and delayed tasks run at once), and time limits do not end a task.
+Unlike Celery's eager mode, it serializes a real message and runs it with Celeriac's `Request` on the solo pool, so
+retries, dead letters, results, chains and chords all work. It differs from production in two ways: retries and
+delayed tasks run immediately, and time limits are not enforced.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ from celeriac.security import guard_of
 from celeriac.worker.check import validate_task_message
 from celeriac.worker.request import extend_request_classes
 
-#: what CELERY_BROKER_URL is while a test runs inline
+#: The value of CELERY_BROKER_URL during an inline test.
 INLINE_URL = "celeriac-inline://"
 
-# As for `sqlite`: kombu knows the transports of URLs from this table alone.
+# kombu finds the transport for a URL scheme only through this table.
 TRANSPORT_ALIASES.setdefault("celeriac-inline", "celeriac.testing.inline:InlineTransport")
 
 
 class InlineChannel(memory.Channel):
-    """A channel on the queues of this process."""
+    """A channel to this process's in-memory queues."""
 
     queues: dict[str, Any] = {}  # noqa: RUF012 - kombu's own declares it so
 
     def close(self) -> None:
-        """Close the channel; the queues stay, as a broker's do."""
+        """Close the channel without emptying the queues."""
         virtual.Channel.close(self)
 
 
@@ -52,7 +52,7 @@ class InlineTransport(memory.Transport):
 
 
 def clear_inline_broker() -> None:
-    """Empty the broker."""
+    """Delete all in-memory queues and bindings."""
     InlineChannel.queues.clear()
     InlineTransport.global_state.clear()
 
@@ -62,9 +62,9 @@ _UID = "celeriac.testing.inline"
 
 
 class InlineWorker:
-    """Runs what waits at the app's broker, in the order it was sent, in the thread that asks.
+    """Runs an app's queued tasks in the calling thread, in the order in which they were sent.
 
-    A task sent by a task runs after that one, as it would on a worker.
+    A task that is sent by another task runs after that task has finished, as it would on a worker.
     """
 
     def __init__(self, app: Celery) -> None:
@@ -72,15 +72,15 @@ class InlineWorker:
         self._pool = TaskPool(limit=1, app=app)
         self._connection = app.connection_for_read()
         self._channel = self._connection.channel()
-        self._waiting: deque[str] = deque()
+        self._queues_of_sent_tasks: deque[str] = deque()
         self._lock = threading.Lock()
-        #: what went wrong in the worker itself, not in a task
-        self.trouble: Exception | None = None
+        #: The first error in the worker itself, as opposed to a task.
+        self.worker_error: Exception | None = None
         self._flow = get_flow_control(app)
         extend_request_classes(app)
 
     def run_queued_tasks(self) -> None:
-        """Run until nothing waits; returns at once where it is running already."""
+        """Run tasks until the queues are empty. A nested or concurrent call returns immediately."""
         if not self._lock.acquire(blocking=False):
             return
         try:
@@ -90,28 +90,28 @@ class InlineWorker:
             self._lock.release()
 
     def close(self) -> None:
-        """Hang up."""
+        """Close the connection."""
         self._connection.release()
 
     def on_sent(self, routing_key: str, **_: Any) -> None:
-        """Run what was just sent."""
-        self._waiting.append(routing_key)
+        """Run the task that has just been sent."""
+        self._queues_of_sent_tasks.append(routing_key)
         try:
             self.run_queued_tasks()
         except Exception as error:
-            # Celery's signals swallow what is raised; the test hears of it at its end.
-            self.trouble = self.trouble or error
+            # Celery's signals swallow exceptions, so keep this one and raise it at the end of the test.
+            self.worker_error = self.worker_error or error
             raise
 
     def _next_message(self) -> Any:
-        while self._waiting:
-            message = self._fetch_message(self._waiting.popleft())
+        while self._queues_of_sent_tasks:
+            message = self._fetch_message(self._queues_of_sent_tasks.popleft())
             if message is not None:
                 return message
-        # What comes back without being sent: replays, what a task gave back, and batches, which nobody awaits here.
+        # Replayed and requeued tasks arrive without a publish signal. Partial batches do not wait here.
         self._flow.flush_batch_calls()
-        taken = (self._fetch_message(queue) for queue in list(self._app.amqp.queues))
-        return next((message for message in taken if message is not None), None)
+        fetched = (self._fetch_message(queue) for queue in list(self._app.amqp.queues))
+        return next((message for message in fetched if message is not None), None)
 
     def _fetch_message(self, queue: str) -> Any:
         return Queue(queue, channel=self._channel).get(accept=self._app.conf.accept_content)
@@ -119,16 +119,16 @@ class InlineWorker:
     def _execute_message(self, message: Any) -> None:
         task = self._app.tasks.get(message.headers.get("task"))
         if task is None:
-            message.ack()  # for the workers of another app; the journal has it
+            message.ack()  # The task belongs to another app. The journal has recorded it.
             return
         guard = guard_of(self._app)
         if guard is not None:
             guard.open(message)
         validate_task_message(message)
-        make = create_request_cls(
+        request_class = create_request_cls(
             symbol_by_name(task.Request), task, self._pool, _HOSTNAME, None, app=self._app
         )
-        request = make(
+        request = request_class(
             message,
             on_ack=message.ack_log_error,
             on_reject=message.reject_log_error,
@@ -150,9 +150,9 @@ class InlineWorker:
 
 @contextmanager
 def running_inline(app: Celery) -> Iterator[Callable[[], None]]:
-    """Run what is sent inline; gives the function that runs what came by other ways.
+    """Run tasks inline during the block, and yield a function that runs any tasks that are still queued.
 
-    Raises: at its end, what went wrong in the worker itself.
+    An error in the worker itself, as opposed to a task, is raised when the block ends.
     """
     worker = InlineWorker(app)
     signals.after_task_publish.connect(worker.on_sent, weak=False, dispatch_uid=_UID)
@@ -161,5 +161,5 @@ def running_inline(app: Celery) -> Iterator[Callable[[], None]]:
     finally:
         signals.after_task_publish.disconnect(dispatch_uid=_UID)
         worker.close()
-    if worker.trouble is not None:
-        raise worker.trouble
+    if worker.worker_error is not None:
+        raise worker.worker_error

@@ -1,4 +1,4 @@
-"""What is counted: messages at the broker, runs and letters on record, results."""
+"""The tutorial's queries for queue lengths, recorded runs and results."""
 
 from __future__ import annotations
 
@@ -14,9 +14,12 @@ from celeriac.records import RunRecord
 
 
 class QueueCount(NamedTuple):
-    """One queue as it is now; None is what this broker does not tell.
+    """The current state of a queue. None means that the broker does not report the value.
 
-    ready: messages that wait for a worker; unacked: that are with one; readers: workers that read it.
+    Attributes:
+        ready: The messages that are waiting for a worker.
+        unacked: The messages that workers have reserved.
+        readers: The workers that consume the queue.
     """
 
     name: str
@@ -26,7 +29,7 @@ class QueueCount(NamedTuple):
 
 
 class TutorialCounts:
-    """Counts at the broker, in the records and in the result backend of one project."""
+    """Queries one project's broker, task history and result backend."""
 
     def __init__(self, plan: Plan, app: Celery) -> None:
         self._plan = plan
@@ -34,32 +37,29 @@ class TutorialCounts:
         self._history = History(plan)
 
     def count_queues(self, names: tuple[str, ...]) -> list[QueueCount]:
-        """Count the messages of these queues.
-
-        Raises: BrokerError, or the transport's error, if the broker does not answer.
-        """
+        """Count the messages in these queues. If the broker is unavailable, its error is propagated."""
         found = self._read_queue_counts()
         return [found.get(name, QueueCount(name, 0, 0, 0)) for name in names]
 
     def find_recorded_run(self, task_id: str) -> RunRecord | None:
-        """Return what is on record of a run; None if nothing is, or none are kept."""
+        """Return a task's recorded run, or None if it is not in the history."""
         return self._history.get(task_id)
 
     def has_succeeded(self, task_id: str) -> bool:
-        """Return whether a task has ended well, by its result or, where it keeps none, by the records."""
-        # Asked anew each time: an AsyncResult keeps what it saw first.
+        """Return whether a task has succeeded, according to its result or the history."""
+        # Create a new AsyncResult each time, because it caches the state.
         if self._app.AsyncResult(task_id).state == "SUCCESS":
             return True
-        seen = self.find_recorded_run(task_id)
-        return seen is not None and seen.outcome.state == "succeeded"
+        record = self.find_recorded_run(task_id)
+        return record is not None and record.outcome.state == "succeeded"
 
     def final_error(self, task_id: str) -> str | None:
-        """Return the error a task has failed with for good; None if it has not failed."""
+        """Return the error of a task that has failed permanently or was revoked, and otherwise None."""
         result = self._app.AsyncResult(task_id)
         return format_error(result.result) if result.state in ("FAILURE", "REVOKED") else None
 
     def close(self) -> None:
-        """Let go of the records."""
+        """Close the records database."""
         self._history.close()
 
     def _read_queue_counts(self) -> dict[str, QueueCount]:

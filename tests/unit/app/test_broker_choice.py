@@ -24,9 +24,9 @@ def a_fresh_process(monkeypatch):
 
     def forget():
         brokers._made.clear()
-        for descriptor in choice._held.values():
+        for descriptor in choice._lock_descriptors.values():
             os.close(descriptor)
-        choice._held.clear()
+        choice._lock_descriptors.clear()
 
     monkeypatch.delenv(brokers.VARIABLE, raising=False)
     forget()
@@ -173,7 +173,7 @@ def test_processes_that_start_together_hold_one_choice(tmp_path, redis_server, n
 def test_broker_change_since_the_last_run_is_logged(tmp_path, redis_server, caplog):
     folder = tmp_path / ".celeriac"
     choice.lock_broker_selection(folder, lambda: choice.new_broker_selection(FILE, "it was so"))
-    os.close(choice._held.pop(folder))
+    os.close(choice._lock_descriptors.pop(folder))
     brokers.select_broker(plan_of(tmp_path, redis_server.url, FILE), hold=True)
     (record,) = [it for it in caplog.records if it.event == "broker.changed"]
     assert record.fields == {"broker": redis_server.url, "before": FILE}
