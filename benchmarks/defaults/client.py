@@ -9,9 +9,11 @@ import asyncio
 import importlib
 import inspect
 import json
+import multiprocessing
 import os
 import sys
 import time
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -28,24 +30,23 @@ IDLE_SHARE, IDLE_INTERVAL_S, IDLE_TIMEOUT_S = 0.2, 0.15, 10.0
 
 
 class Client:
-    """Sends workloads through one app and verifies their results."""
+    """Sends a workload through one app and verifies its results."""
 
     def __init__(self, app: ModuleType, worker_pid: int, server_pid: int) -> None:
         self.app = app
         self.worker_pid = worker_pid
         self.server_pid = server_pid
         self.ticks = Path(os.environ["BENCH_TICKS"])
-        self.expected_runs = 0
+        self.expected_runs = ticks.count_distinct(self.ticks)
 
-    async def warm_up(self, workloads: list[Workload]) -> None:
-        """Wait for the workers to start, and run each kind of task so that lazy imports are not measured."""
+    async def warm_up(self, workload: Workload) -> None:
+        """Wait for the workers to start, and run a few units so that lazy imports are not measured."""
         if hasattr(self.app, "connect"):
             await self.app.connect()
-        for workload in workloads:
-            await self._send(
-                workload, self._make_arguments(workload, 1 if workload.is_sequential else WARM_UP_UNITS)
-            )
-            ticks.wait_for(self.ticks, self.expected_runs)
+        await self._send(
+            workload, self._make_arguments(workload, 1 if workload.is_sequential else WARM_UP_UNITS)
+        )
+        ticks.wait_for(self.ticks, self.expected_runs)
         self._wait_until_idle()
 
     async def measure(self, workload: Workload, units: int) -> dict[str, float]:
@@ -114,25 +115,34 @@ async def _resolve(value: Any) -> Any:
     return await value if inspect.iscoroutine(value) else value
 
 
-async def _run(app: ModuleType, scale: str, worker_pid: str, server_pid: str, *names: str) -> None:
-    client = Client(app, int(worker_pid), int(server_pid))
-    workloads = {name: WORKLOADS[name] for name in names if hasattr(app, WORKLOADS[name].sender)}
-    await client.warm_up(list(workloads.values()))
-    figures = {
-        name: await client.measure(workload, max(1, int(workload.units * float(scale))))
-        for name, workload in workloads.items()
-    }
-    print(json.dumps(figures))
+def _run_workload(module: str, name: str, scale: float, worker_pid: int, server_pid: int) -> dict[str, float]:
+    app, workload = importlib.import_module(module), WORKLOADS[name]
+    client = Client(app, worker_pid, server_pid)
 
+    async def run() -> dict[str, float]:
+        await client.warm_up(workload)
+        return await client.measure(workload, max(1, int(workload.units * scale)))
 
-def main(module: str, *arguments: str) -> None:
-    """Run the workloads. Only an asynchronous app gets an event loop, which a synchronous one might detect."""
-    app = importlib.import_module(module)
-    run = _run(app, *arguments)
     if inspect.iscoroutinefunction(app.read_result):
-        asyncio.run(run)
-    else:
-        next(run.__await__(), None)
+        return asyncio.run(run())
+    # A synchronous app never suspends, so it runs without an event loop, as it would in a script.
+    try:
+        run().send(None)
+    except StopIteration as finished:
+        return finished.value
+    raise RuntimeError(f"{module} awaited something although its read_result is synchronous")
+
+
+def main(module: str, scale: str, worker_pid: str, server_pid: str, *names: str) -> None:
+    """Run each workload that the app supports, and print the figures."""
+    app, figures = importlib.import_module(module), {}
+    for name in names:
+        if hasattr(app, WORKLOADS[name].sender):
+            # Use a new process, because the subscriptions that one workload leaves behind slow Celery's next `get()`.
+            with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
+                job = pool.submit(_run_workload, module, name, float(scale), int(worker_pid), int(server_pid))
+                figures[name] = job.result()
+    print(json.dumps(figures))
 
 
 if __name__ == "__main__":
