@@ -47,17 +47,17 @@ PLACE = "x-celeriac-place"
 EQUAL = "celeriac-equal"
 #: On a unique task: the message's revision number, or `KEPT` for a message that must wait.
 EDITION, KEPT = "x-celeriac-edition", -1
-#: on a unique or debounced task: the name of its claim, so that it does not depend on the current plan
+#: On a unique or debounced task: the name of its claim, so that it does not depend on the current plan.
 CLAIM = "celeriac-claim"
 #: On a unique or debounced task into which duplicates may be merged: a `celeriac.flow.unique.MergeState`.
 MERGE = "x-celeriac-merge"
-#: in `after_task_publish`, on a call that was merged and not sent: the id of the task that runs in its place
+#: In `after_task_publish`, on a call that was merged and not sent: the id of the task that runs in its place.
 MERGED_INTO = "x-celeriac-merged-into"
-#: on a task under flow control: its name in permit queues, which is its id or an alias of it
+#: On a task under flow control: its name in permit queues, which is its id or an alias of it.
 TICKET = "x-celeriac-ticket"
 #: On a task under flow control: the limits in which it may have a reservation.
 RESERVED = "x-celeriac-reserved"
-#: on a task that a worker has deferred: the `BlockedReason`
+#: On a task that a worker has deferred: the `BlockedReason`.
 BLOCKED = "x-celeriac-blocked"
 #: On a batch: the ids of its calls.
 CALLS = "celeriac-calls"

@@ -86,7 +86,7 @@ def file_name(worker: str) -> str:
 
 
 def read(path: str) -> Heartbeat | None:
-    """Read a heartbeat file; None if there is none that can be read."""
+    """Read a heartbeat file, or return None if it is missing or invalid."""
     if path in own:
         return _parse_heartbeat(path, os.pread(own[path], _FILE_SIZE, 0), alive=True)
     try:
@@ -115,7 +115,7 @@ def _parse_heartbeat(path: str, record: bytes, *, alive: bool) -> Heartbeat | No
 
 
 def read_all(folder: str) -> list[Heartbeat]:
-    """Read all heartbeat files in a folder, by name; none if the folder is not there."""
+    """Read all heartbeat files in a directory, sorted by name. A missing directory gives an empty result."""
     try:
         names = sorted(name for name in os.listdir(folder) if name.endswith(SUFFIX))
     except OSError:

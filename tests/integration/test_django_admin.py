@@ -212,7 +212,7 @@ runs.keep(
 RUNS = "/admin/celeriac/run/"
 looker = user("looker", "view_run")
 def rows(**query):
-    return looker.get(RUNS, query).content.decode().count("field-seen")
+    return looker.get(RUNS, query).content.decode().count("field-last_event_time")
 answer = [rows(p=1), rows(p=3), rows(state="failed"), rows(q="shop.n1"), rows(q="id-0007"), rows(q="[7,"),
           rows(queue="default"), rows(since="hour"), rows(since="week", state="succeeded", p=2)]
 page = looker.get(RUNS).content.decode()

@@ -264,7 +264,7 @@ def test_runs_past_the_end_of_the_list_are_reached_by_time_and_by_id(
     assert page.locator("text=Older ones").count() == 0
     page.fill(".celeriac-moments [name=until]", "2023-11-14T15:00")
     follow(page, "text=Apply")
-    shown = page.inner_text(".field-seen >> nth=0")
+    shown = page.inner_text(".field-last_event_time >> nth=0")
     assert shown.startswith("2023-11-14\n14:59:59")
     page.goto(f"{runs}?q=run-11999")
     assert page.locator(".field-short_id").count() == 1

@@ -68,7 +68,7 @@ def list_(project: Project, limit: int, as_json: bool, **options: Any) -> None:
             echo(f"\n{len(page)} of {total}; use --limit to see more, or `celeriac dead count` for a summary")
 
 
-@click.command()
+@click.command("count")
 @add_filter_options
 @add_state_option
 @json_option
@@ -102,7 +102,7 @@ def count(project: Project, as_json: bool, **options: Any) -> None:
     )
 
 
-@click.command()
+@click.command("show")
 @click.argument("letter_id", metavar="ID")
 @json_option
 @pass_project
@@ -117,7 +117,7 @@ def show(project: Project, letter_id: str, as_json: bool) -> None:
             print_letter(view)
 
 
-@click.command()
+@click.command("export")
 @add_filter_options
 @add_state_option
 @click.option(
@@ -165,7 +165,7 @@ _IDS = click.argument("ids", nargs=-1, metavar="[ID]…")
 _MAX_PRINTED_FAILURES = 20
 
 
-@click.command()
+@click.command("replay")
 @_IDS
 @add_filter_options
 @_ALL
@@ -214,7 +214,7 @@ def replay(
     return _print_outcome("replay", "replayed", outcome, dry_run=dry_run, as_json=as_json)
 
 
-@click.command()
+@click.command("discard")
 @_IDS
 @add_filter_options
 @_ALL
@@ -250,7 +250,7 @@ def discard(
     return _print_outcome("discard", "discarded", outcome, dry_run=dry_run, as_json=as_json)
 
 
-@click.command()
+@click.command("edit")
 @click.argument("letter_id", metavar="ID")
 @add_call_edit_options
 @click.option("--task", metavar="NAME", help="Call this task instead.", shell_complete=complete_task_names)

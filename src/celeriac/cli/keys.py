@@ -12,7 +12,7 @@ def keys_command() -> None:
     """Create keys that encrypt payloads and sign messages."""
 
 
-@keys_command.command()
+@keys_command.command("new")
 @click.option(
     "--sender",
     metavar="NAME",

@@ -140,7 +140,7 @@ def runs_command(
             echo(f"\n{len(page)} of {total}; --limit shows more")
 
 
-@runs_command.command()
+@runs_command.command("show")
 @click.argument("task_id", metavar="ID")
 @json_option
 @pass_project
@@ -169,7 +169,7 @@ def show(project: Project, task_id: str, as_json: bool) -> None:
     for letter in view.letters:
         echo(f"{'letter':<12} {letter.id} ({letter.reason}, {letter.state})")
     if view.family:
-        echo(f"\nOf the same root: {view.family_count}")
+        echo(f"\nRuns with the same root task: {view.family_count}")
         print_runs(view.family)
     if view.seen.run.mishap and view.seen.run.mishap.traceback:
         echo(f"\n{view.seen.run.mishap.traceback.rstrip()}")

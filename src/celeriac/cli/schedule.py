@@ -139,7 +139,7 @@ def next_(project: Project, names: Sequence[str], count: int, as_json: bool) -> 
     )
 
 
-@schedule_command.command()
+@schedule_command.command("run")
 @click.argument("name", shell_complete=complete_schedule_names)
 @click.option("--force", is_flag=True, help="Send it even if the previous run has not finished.")
 @json_option
@@ -154,7 +154,7 @@ def run(project: Project, name: str, force: bool, as_json: bool) -> None:
         echo(f"sent {task_id}")
 
 
-@schedule_command.command()
+@schedule_command.command("skip")
 @click.argument("name", shell_complete=complete_schedule_names)
 @json_option
 @pass_project
@@ -169,7 +169,7 @@ def skip(project: Project, name: str, as_json: bool) -> None:
         echo(f"skipped {_format_local_time(slot, following.zone)}")
 
 
-@schedule_command.command()
+@schedule_command.command("pause")
 @_REQUIRED_NAMES
 @click.option(
     "--until",
@@ -188,7 +188,7 @@ def pause(project: Project, names: Sequence[str], until: float | None, as_json: 
     _print_schedule_changes("paused", names, paused, as_json=as_json)
 
 
-@schedule_command.command()
+@schedule_command.command("resume")
 @_REQUIRED_NAMES
 @json_option
 @pass_project

@@ -1,7 +1,7 @@
-"""The sender's side of flow control: merges equal calls, then publishes or parks each message.
+"""The sender's side of flow control: merges duplicate calls, then publishes or parks each message.
 
 Nothing is stored that could run before the broker has accepted the rest of the same send. A send that fails therefore
-only has to give back its claims and reservations. If the store is unavailable, messages go to the broker, and the
+only has to release its claims and reservations. If the store is unavailable, messages go to the broker, and the
 worker applies their limits.
 """
 
@@ -186,7 +186,7 @@ class FlowAdmission:
         return _apply_duplicate_decision(decision, headers, properties)
 
     def abandon(self, messages: Sequence[Headers]) -> None:
-        """Give back the claims and reservations of calls that were not sent."""
+        """Release the claims and reservations of calls that were not sent."""
 
         def release_claims_and_reservations() -> None:
             for headers in messages:

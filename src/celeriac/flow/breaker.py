@@ -1,4 +1,4 @@
-"""Circuit breakers that all workers share. One counts failures, opens, and then lets a single call probe."""
+"""Circuit breakers that all workers share. A breaker counts failures, opens, and later allows one probe call."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from celeriac.events import emit
 from celeriac.plan import Breaker
 from celeriac.stores.loops import BackgroundLoop
 
-#: a breaker that nobody has touched for this long is forgotten, which closes it
+#: The state of a breaker that is unused for this long expires, which closes the breaker.
 _KEPT = timedelta(days=7)
-#: how often another caller may be faster before we say that the breaker is not to be had
+#: How many write conflicts with other callers are retried before the breaker counts as unavailable.
 _TRIES = 5
-#: while nothing can be known, how long to wait before asking again
+#: How long a task is deferred while the store is unavailable.
 _BLIND_WAIT = timedelta(seconds=5)
 _LONGEST_LOOK_S, _SHORTEST_LOOK_S = 10.0, 0.2
 
@@ -79,12 +79,12 @@ class SharedBreaker:
         raise self._breaker_open_error(state)
 
     def record_success(self, passage: AdmittedCall) -> None:
-        """Record a success. That of a probe closes the breaker."""
+        """Record a success. A successful probe closes the breaker."""
         if passage.probe is not None and self._finish_probe(passage, "closed"):
             emit("flow", "breaker.closed", breaker=self.settings.name)
 
     def record_failure(self, passage: AdmittedCall) -> None:
-        """Record a failure. That of a probe reopens the breaker."""
+        """Record a failure. A failed probe reopens the breaker."""
         if passage.probe is not None:
             if self._finish_probe(passage, "open"):
                 self._log_breaker_opened(1)
@@ -95,7 +95,7 @@ class SharedBreaker:
             if failures < settings.failures:
                 return
             state, version = self._load_state()
-            # Calls that began before the breaker last changed say nothing about it now.
+            # Ignore calls that started before the breaker's last state change.
             if state.turn == passage.standing.turn and self._replace(state, version, "open"):
                 self._log_breaker_opened(failures)
 
@@ -105,7 +105,7 @@ class SharedBreaker:
             return
         with self._suppress_store_outages():
             passage.probe.stop_renewing()
-            # Open, with a timer that the store has never known: cooled down.
+            # An open state whose timer does not exist counts as cooled down.
             self._store_state(passage.version, passage.standing.with_new_state("open", self._clock.wall()))
 
     def read_state(self) -> BreakerState:
@@ -125,7 +125,7 @@ class SharedBreaker:
 
     @property
     def _probe_ttl(self) -> timedelta:
-        # A probe that dies is replaced after this; one that lives counts it anew for as long as it takes.
+        # A live probe keeps renewing its lease. One that dies is replaced after this time.
         return max(self.settings.cool_down, timedelta(seconds=1))
 
     def _finish_probe(self, passage: AdmittedCall, state: str) -> bool:
@@ -139,7 +139,7 @@ class SharedBreaker:
     def _replace(self, current: BreakerState, version: int, state: str) -> bool:
         after = current.with_new_state("open" if state == "open" else "closed", self._clock.wall())
         if state == "open":
-            # The timer runs before anybody can read of it: an open breaker without one would let a probe in at once.
+            # Write the timer first, because an open breaker without one would allow a probe immediately.
             self._store.swap(self._state_timer_key(after), ABSENT, b"", self.settings.cool_down)
         return bool(self._store_state(version, after))
 
@@ -150,7 +150,7 @@ class SharedBreaker:
         try:
             return decode_state(found.value), found.version
         except msgspec.DecodeError:
-            # Written by something else; closed, and replaced when it changes.
+            # Treat an unreadable state as closed. The next change overwrites it.
             return BreakerState(), found.version
 
     def _store_state(self, version: int, state: BreakerState) -> int:
@@ -167,7 +167,7 @@ class SharedBreaker:
             wait_s = max(state.since + cool_down_s - self._clock.wall(), 0.0)
         else:
             wait_s = min(max(cool_down_s / 4, _SHORTEST_LOOK_S), _LONGEST_LOOK_S)
-        # Spread a little, so that not everything that waits comes back in one moment.
+        # Add jitter, so that the waiting tasks do not all return at the same time.
         wait_s = min(wait_s, cool_down_s) + min(cool_down_s / 10, _LONGEST_LOOK_S) * random()  # noqa: S311
         return BreakerOpen(
             "FLOW-001",
@@ -278,7 +278,8 @@ class HalfOpenProbeLease:
 def import_failure_classes(names: tuple[str, ...]) -> tuple[type[BaseException], ...]:
     """Import the exceptions that a breaker counts.
 
-    Raises: FlowError if a name cannot be imported or is no exception.
+    Raises:
+        FlowError: If a name cannot be imported or is not an exception class.
     """
     return tuple(_import_exception(name) for name in names)
 

@@ -1,10 +1,11 @@
-"""Claims: of all equal calls, one task is pending or running, and the newest arguments are stored for the next run.
+"""Uniqueness claims, which allow only one of several duplicate calls to be pending or running.
 
-A claim is a document in the coordination store. Every change reads it, decides, and writes it back unless another
-process was faster. It belongs to a task, not to a process, and ends when that task does.
+The newest arguments are stored for the next run. A claim is a document in the coordination store. Every change
+reads it, decides, and writes it back unless another process was faster. It belongs to a task, not to a process, and
+ends when that task does.
 
-The messages of one task id are numbered by *edition*, and an older edition does not run. A new edition only takes
-effect once the broker has it, so a failed send never invalidates the message before it.
+The messages of one task id are numbered by *revision* (stored as `edition`), and an older revision does not run. A
+new revision only takes effect once the broker has it, so a failed send never invalidates the message before it.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ _HISTORY_TTL = timedelta(days=1)
 
 
 class DuplicateRule(NamedTuple):
-    """How a policy treats equal calls.
+    """How a policy treats duplicate calls.
 
     Attributes:
         ends_at_start: Whether the claim ends when its task starts.
@@ -58,12 +59,12 @@ class DeferredDuplicateCall(NamedTuple):
 
 
 class UniquenessClaim(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The state of one set of equal calls. Times are epoch seconds. The encoded field names are a stored format.
+    """The state of one set of duplicate calls. Times are epoch seconds. The encoded field names are a stored format.
 
     Attributes:
         task_id: The task that holds the claim.
-        edition: The oldest edition of that task that may run.
-        issued: The newest edition that a sender has been told to publish.
+        edition: The oldest revision of that task that may run.
+        issued: The newest revision that a sender has been told to publish.
         is_sent: Whether the task has been published or parked.
         is_exclusive: Whether something waits for this very message, so that no other may replace it.
         has_begun: Whether it is too late to replace the task's arguments.
@@ -100,7 +101,7 @@ class UniquenessClaim(msgspec.Struct, frozen=True, omit_defaults=True):
     ends_at: float = 0.0
 
     def next_revision(self, task_id: str) -> int:
-        """Return an edition that is newer than every known one of a task."""
+        """Return a revision that is newer than every known one of a task."""
         known = (self.edition, self.issued) if task_id == self.task_id else (-1,)
         return max(*known, self.held.get(task_id, DeferredDuplicateCall(-1, b"")).edition) + 1
 
@@ -230,10 +231,10 @@ class UniquenessClaimStore:
         """Store the newest message of a task.
 
         Args:
-            encode: Returns the message with a given edition.
+            encode: Returns the message with a given revision.
 
         Returns:
-            The edition with which to publish the message instead, if the claim has ended in the meantime. Also
+            The revision with which to publish the message instead, if the claim has ended in the meantime. Also
             whether this is the first message for the task that runs next.
         """
         now = self._clock.wall()
@@ -389,7 +390,7 @@ class UniquenessClaimStore:
         )
 
     def supersede_older_revisions(self, task_id: str, edition: int, latest_due: float) -> None:
-        """Keep the older editions of a task from running once it has no claim."""
+        """Keep the older revisions of a task from running once it has no claim."""
         ttl = _HISTORY_TTL + timedelta(seconds=max(latest_due - self._clock.wall(), 0))
         key, store = _revision_key(task_id), self._store()
         found = store.load(key)
@@ -418,7 +419,7 @@ class UniquenessClaimStore:
             self.supersede_older_revisions(claim.task_id, claim.edition, claim.latest_due)
 
     def oldest_runnable_revision(self, task_id: str) -> int:
-        """Return the oldest edition that may run once a task has no claim."""
+        """Return the oldest revision that may run once a task has no claim."""
         found = self._store().load(_revision_key(task_id))
         return 0 if found is None else int(found.value)
 
@@ -481,13 +482,13 @@ def _resolve_duplicate_call(
 
 
 def _resend_as_new_revision(claim: UniquenessClaim) -> tuple[UniquenessClaim, NewCallDecision]:
-    """Have a call published as a new edition of the claim's task."""
+    """Have a call published as a new revision of the claim's task."""
     edition = claim.next_revision(claim.task_id)
     return replace(claim, issued=edition), NewCallDecision("send", claim.task_id, edition)
 
 
 def _claim_with_revision(claim: UniquenessClaim, edition: int) -> UniquenessClaim:
-    """Return a claim whose task's current message has this edition. An older held message is discarded."""
+    """Return a claim whose task's current message has this revision. An older held message is discarded."""
     held = {
         held_id: call
         for held_id, call in claim.held.items()

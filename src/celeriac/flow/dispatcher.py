@@ -123,7 +123,7 @@ class Dispatcher:
         """Store blocked messages, and return the hand-offs that the caller must complete.
 
         Raises:
-            CoordinationError: If the store is unavailable. The messages may have been parked all the same.
+            CoordinationError: If the store is unavailable. The messages may still have been parked.
         """
         if not blocked:
             return []
@@ -267,7 +267,7 @@ class Dispatcher:
             policy, message
         ):
             return [gate]
-        # A claim already keeps equal calls apart. Only a call that a worker has turned back queues behind one.
+        # A claim already keeps duplicate calls apart. Only a call that a worker has turned back queues behind one.
         limits = self._rules.uniqueness_limit_for(policy, task, headers) if wire.HELD in headers else []
         limits += self._rules.concurrency_limits_for(policy, task, key)
         names = [limit.name for limit in limits]

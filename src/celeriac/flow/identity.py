@@ -120,7 +120,7 @@ def policy_key_value(task: Any, args: Sequence[Any] | None, kwargs: Mapping[str,
 def deduplication_key(
     task: Any, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, key: str
 ) -> str:
-    """Return what equal calls have in common: their key, or else their arguments.
+    """Return what duplicate calls have in common: their key, or else their arguments.
 
     All calls of a debounced task without a key are equal.
     """

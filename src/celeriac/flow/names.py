@@ -12,7 +12,7 @@ from celeriac.pending.states import BlockedReason
 Kind = Literal[
     "task",  # the concurrency of one task or key
     "limit",  # the concurrency of a table under [limits]
-    "equal",  # equal calls of a unique task, which run one at a time
+    "equal",  # duplicate calls of a unique task, which run one at a time
     "held",  # marks a call that is stored in a unique task's claim
     "paused",
     "batch",  # calls that are waiting for their batch

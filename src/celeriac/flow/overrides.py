@@ -54,7 +54,7 @@ class LimitOverride(msgspec.Struct, frozen=True, kw_only=True):
 
 #: "queue:NAME", "task:GLOB" or "key:TEXT" → its pause
 Paused = Mapping[str, Pause]
-#: name of a table under [limits], or of an entry under [tasks] → what it says now
+#: The overrides, by the name of their `[limits]` table or `[tasks]` entry.
 Changes = Mapping[str, LimitOverride]
 Item = TypeVar("Item", Pause, LimitOverride)
 

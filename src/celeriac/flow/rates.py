@@ -11,9 +11,9 @@ from celeriac.events import emit
 from celeriac.flow.names import digest_if_too_long
 from celeriac.units import Rate, format_duration, parse_rate
 
-#: how much of the unit the starts may be out of step; never more than a second
+#: The tolerance for early or late starts, as a fraction of the rate's unit. It is at most one second.
 _SLACK, _MOST_SLACK = 10, timedelta(seconds=1)
-#: while nothing can be known, how long to wait before asking again
+#: How long a task is deferred while the store is unavailable.
 _BLIND_WAIT = timedelta(seconds=5)
 
 
@@ -23,7 +23,7 @@ def rate_spec(rate: Rate) -> RateSpec:
     The slack lets a broker deliver slightly late without a start being wasted. The pace is slower to make up for it.
     """
     slack = min(rate.unit / _SLACK, _MOST_SLACK)
-    # Rounded up to the microsecond: a pace that is too quick by less than that would be one start too many.
+    # Round up to a microsecond, because a slightly shorter interval would allow one start too many.
     return RateSpec(-((rate.unit + slack) // -rate.most), slack)
 
 
@@ -55,7 +55,7 @@ class SharedRateLimiter:
                 "FLOW-006",
                 f"{self._task} is deferred because its rate limit of {self.said} cannot be checked: "
                 f"{error.message}",
-                wait=_BLIND_WAIT * (0.5 + random() / 2),  # noqa: S311 - spread, so that not all ask in one moment
+                wait=_BLIND_WAIT * (0.5 + random() / 2),  # noqa: S311 - jitter, so that tasks do not retry together
                 at=error.at,
                 fix=error.fix,
             ) from error

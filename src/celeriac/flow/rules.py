@@ -40,13 +40,13 @@ class LimitRules:
         )
 
     def uniqueness_limit_for(self, policy: Policy, task: str, headers: Headers) -> list[Limit]:
-        """Return the limit that makes equal calls of a unique task run one at a time."""
+        """Return the limit that makes duplicate calls of a unique task run one at a time."""
         if policy.unique is None or policy.unique.until == "start" or wire.EQUAL not in headers:
             return []
         return [Limit(self.uniqueness_claim_name(policy, task, headers), "equal", 1)]
 
     def uniqueness_claim_name(self, policy: Policy, task: str, headers: Headers) -> str:
-        """Return the name that equal calls share. A message keeps the name that it was sent with."""
+        """Return the name that duplicate calls share. A message keeps the name that it was sent with."""
         name = headers.get(wire.CLAIM)
         if isinstance(name, str) and name.startswith(self._names.prefix):
             return name

@@ -59,7 +59,7 @@ _CHUNK = 500
 
 
 def duplicate_rule(policy: Policy) -> DuplicateRule:
-    """Return how a policy treats equal calls."""
+    """Return how a policy treats duplicate calls."""
     if policy.debounce is not None:
         at_most = policy.debounce.at_most
         at_most_s = float("inf") if at_most is None else at_most.total_seconds()
@@ -376,7 +376,7 @@ def _is_unique(headers: Headers) -> bool:
 
 
 def _message_revision(headers: Headers) -> int | None:
-    """Return a message's edition, or None for an exclusive call. Release e689fc88 does not tell them apart."""
+    """Return a message's revision, or None for an exclusive call. Release e689fc88 does not tell them apart."""
     if wire.CLAIM in headers and wire.MERGE not in headers:
         return None
     edition = headers.get(wire.EDITION)

@@ -49,7 +49,7 @@ class Screen:
         self._console.print(Text(title, style="bold"))
 
     def print_step_heading(self, number: int, count: int, title: str) -> None:
-        """Begin a step."""
+        """Print a step's heading."""
         self._console.print()
         self._console.rule(
             Text(f"{number}/{count}  {title}", style="bold"),
@@ -58,11 +58,11 @@ class Screen:
         )
 
     def print_text(self, text: str) -> None:
-        """Print text; the lines of the source are joined, and folded to the terminal's width."""
+        """Print a paragraph, rewrapped to the terminal's width."""
         self._print_indented(Text(sanitize(" ".join(text.split()))))
 
     def print_command(self, command: str) -> None:
-        """Show a command as one would type it."""
+        """Print a command as the user would type it."""
         self._print_indented(Text(f"$ {command}", style="bold cyan"))
 
     def print_output(self, command: str, lines: Sequence[str]) -> None:
@@ -74,16 +74,16 @@ class Screen:
             )
 
     def print_command_hint(self, command: str, shows: str) -> None:
-        """Print a command, and what it shows."""
+        """Print a command with a description of its output."""
         self._print_indented(Text(f"$ {command}", style="bold cyan"))
         self._print_indented(Text(shows), 4)
 
     def print_code(self, lines: str) -> None:
-        """Show lines of a program or of a plan."""
+        """Print lines of source code or of a plan."""
         self._print_indented(Text(lines.strip("\n"), style="cyan"), 4)
 
     def print_hint(self, text: str) -> None:
-        """Print what to look at."""
+        """Print a hint that directs the user's attention."""
         self._print_indented(Text.assemble(("Look:", "bold yellow"), f" {' '.join(text.split())}"))
 
     def print_passed(self, claim: str) -> None:
@@ -108,12 +108,12 @@ class Screen:
         return self._console.input(Text(f"  {prompt}", style="dim"))
 
     def print_queues(self, counts: Sequence[QueueCount]) -> None:
-        """Draw the queues as they are."""
+        """Print the current queue lengths."""
         self._console.print(self._render_queues(counts, max((count.ready for count in counts), default=0)))
 
     @contextmanager
     def show_live_queues(self) -> Iterator[LiveQueueDisplay]:
-        """Draw queues as they move, while the block calls `show`."""
+        """Yield a display of the queue lengths that the block updates with `redraw`."""
         if not self._can_animate:
             yield LiveQueueDisplay(self, None)
             return
@@ -170,7 +170,7 @@ class LiveQueueDisplay:
         self._said_at = -_LINE_EVERY_S
 
     def redraw(self, counts: Sequence[QueueCount]) -> None:
-        """Draw the queues as they are now."""
+        """Draw the current queue lengths."""
         self._most = max(self._most, *(count.ready for count in counts))
         if self._live is not None:
             self._live.update(self._screen._render_queues(counts, self._most), refresh=True)

@@ -62,7 +62,7 @@ def volume_claim_name(plan: Plan, volume: str) -> str:
 
 
 def secret_name(plan: Plan) -> str:
-    """The secret that holds the variables of the plan; whoever deploys makes it."""
+    """Return the name of the Secret that holds the plan's variables. The operator must create it."""
     return f"{app_name(plan)}-environment"
 
 

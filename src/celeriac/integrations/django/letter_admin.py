@@ -159,7 +159,7 @@ class LetterList(RecordsList):
 class LetterAdmin(RecordsAdmin):
     """The admin pages for dead letters."""
 
-    list_display = ("short_id", "what", "when", "queue_name", "why", "attempts")
+    list_display = ("short_id", "task_and_error", "failed_at", "queue_name", "reason_and_state", "attempts")
     list_display_links = ("short_id",)
     list_filter = (
         LetterStateFilter,
@@ -175,13 +175,27 @@ class LetterAdmin(RecordsAdmin):
     actions = ("replay", "discard")
     change_form_template = "admin/celeriac/letter/change_form.html"
     fieldsets = (
-        (None, {"fields": ("id", "standing", "reason", "died", "queue", "attempts", "where", "history")}),
-        ("Call", {"fields": ("task", "task_id", "links", "call")}),
+        (
+            None,
+            {
+                "fields": (
+                    "id",
+                    "state_details",
+                    "reason",
+                    "failed_at_with_age",
+                    "queue",
+                    "attempts",
+                    "worker_and_host",
+                    "replay_links",
+                )
+            },
+        ),
+        ("Call", {"fields": ("task", "task_id", "run_and_result_links", "call_arguments")}),
         ("Failure", {"fields": ("error", "traceback")}),
     )
     readonly_fields = (
-        *("standing", "died", "where", "history"),
-        *("task_id", "links", "call", "error", "traceback"),
+        *("state_details", "failed_at_with_age", "worker_and_host", "replay_links"),
+        *("task_id", "run_and_result_links", "call_arguments", "error", "traceback"),
     )
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
@@ -250,21 +264,21 @@ class LetterAdmin(RecordsAdmin):
         return str(row.id)[:ID_CHARS]
 
     @admin.display(description="task and error")
-    def what(self, row: Letter) -> str:
+    def task_and_error(self, row: Letter) -> str:
         """The task name and the first line of its error."""
         return render_task_with_error(row.task, _format_row_error(row).partition("\n")[0])
 
     @admin.display(description="died")
-    def when(self, row: Letter) -> str:
+    def failed_at(self, row: Letter) -> str:
         return render_time(row.letter.died_at)
 
     @admin.display(description="died")
-    def died(self, row: Letter) -> str:
+    def failed_at_with_age(self, row: Letter) -> str:
         """The time of the failure, and how long ago it was."""
         return f"{format_time(row.letter.died_at)}, {timesince(row.died_at)} ago"
 
     @admin.display(description="reason")
-    def why(self, row: Letter) -> str:
+    def reason_and_state(self, row: Letter) -> str:
         """The reason for the failure, and the dead letter's state."""
         return render_two_lines(row.reason, row.state)
 
@@ -273,7 +287,7 @@ class LetterAdmin(RecordsAdmin):
         return render_truncated_line(row.queue or "-")
 
     @admin.display(description="state")
-    def standing(self, row: Letter) -> str:
+    def state_details(self, row: Letter) -> str:
         """The state, with the time of the replay, discard or edit."""
         letter = row.letter
         if letter.state == "replayed":
@@ -289,7 +303,7 @@ class LetterAdmin(RecordsAdmin):
         return row.letter.task_id or "-"
 
     @admin.display(description="see also")
-    def links(self, row: Letter) -> str:
+    def run_and_result_links(self, row: Letter) -> str:
         """Links to the task's run and result."""
         task_id = row.letter.task_id
         if not task_id:
@@ -299,12 +313,12 @@ class LetterAdmin(RecordsAdmin):
         return render_list(found + ([] if result is None else [result]))
 
     @admin.display(description="worker")
-    def where(self, row: Letter) -> str:
+    def worker_and_host(self, row: Letter) -> str:
         """The worker and host on which the task failed."""
         return " on ".join(part for part in (row.letter.worker, row.letter.host) if part) or "-"
 
     @admin.display(description="replays")
-    def history(self, row: Letter) -> str:
+    def replay_links(self, row: Letter) -> str:
         """Links to the dead letter that this one is a replay of, and to those of its own failed replays."""
         of = row.letter.replay_of
         before = [row.links.letter_link(of, f"replay of {of[:ID_CHARS]}")] if of else []
@@ -314,7 +328,7 @@ class LetterAdmin(RecordsAdmin):
         return render_list(before + after)
 
     @admin.display(description="arguments")
-    def call(self, row: Letter) -> str:
+    def call_arguments(self, row: Letter) -> str:
         """The arguments as JSON, or why they cannot be read."""
         view = row.view
         if view.call is None:

@@ -182,7 +182,16 @@ class RunList(RecordsList):
 class RunAdmin(RecordsAdmin):
     """The admin pages for task runs."""
 
-    list_display = ("short_id", "what", "state", "seen", "ran", "queue_name", "worker", "attempts")
+    list_display = (
+        "short_id",
+        "task_and_error",
+        "state",
+        "last_event_time",
+        "run_duration",
+        "queue_name",
+        "worker",
+        "attempts",
+    )
     list_display_links = ("short_id",)
     list_filter = (RunStateFilter, LastEventFilter, RunQueueFilter)
     search_fields = ("task",)
@@ -193,13 +202,33 @@ class RunAdmin(RecordsAdmin):
     fieldsets = (
         (
             None,
-            {"fields": ("id", "state", "task", "queue", "workers", "attempts", "waited", "ran", "arguments")},
+            {
+                "fields": (
+                    "id",
+                    "state",
+                    "task",
+                    "queue",
+                    "workers",
+                    "attempts",
+                    "wait_duration",
+                    "run_duration",
+                    "arguments",
+                )
+            },
         ),
-        ("What was seen of it", {"fields": ("sightings", "links", "family")}),
+        ("History", {"fields": ("state_history", "dead_letter_and_result_links", "related_run_links")}),
         ("Failure", {"fields": ("error", "traceback")}),
     )
     readonly_fields = (
-        *("workers", "waited", "ran", "arguments", "sightings", "links", "family"),
+        *(
+            "workers",
+            "wait_duration",
+            "run_duration",
+            "arguments",
+            "state_history",
+            "dead_letter_and_result_links",
+            "related_run_links",
+        ),
         *("error", "traceback"),
     )
 
@@ -236,12 +265,12 @@ class RunAdmin(RecordsAdmin):
         return str(row.id)[:ID_CHARS]
 
     @admin.display(description="task and error")
-    def what(self, row: Run) -> str:
+    def task_and_error(self, row: Run) -> str:
         """The task name and the first line of its latest error."""
         return render_task_with_error(row.task, _format_row_error(row).partition("\n")[0])
 
     @admin.display(description="last seen")
-    def seen(self, row: Run) -> str:
+    def last_event_time(self, row: Run) -> str:
         """The time of the latest event."""
         return render_time(row.seen.outcome.seen_at)
 
@@ -260,12 +289,12 @@ class RunAdmin(RecordsAdmin):
         return ", ".join(workers_of(row.seen)) or row.seen.outcome.worker or "-"
 
     @admin.display(description="ran for")
-    def ran(self, row: Run) -> str:
+    def run_duration(self, row: Run) -> str:
         """How long the last attempt ran."""
         return _format_duration(row.seen.outcome.run_s)
 
     @admin.display(description="waited")
-    def waited(self, row: Run) -> str:
+    def wait_duration(self, row: Run) -> str:
         """How long the latest attempt was ready before it started."""
         return _format_duration(row.seen.outcome.wait_s)
 
@@ -280,7 +309,7 @@ class RunAdmin(RecordsAdmin):
         return render_preformatted("\n".join(recorded) or "not kept")
 
     @admin.display(description="history")
-    def sightings(self, row: Run) -> str:
+    def state_history(self, row: Run) -> str:
         """The history of state changes, in the site's time zone."""
         lines = (
             f"{format_time(event.at, 3)}  {event.state:<9}  {event.worker or ''}".rstrip()
@@ -289,14 +318,14 @@ class RunAdmin(RecordsAdmin):
         return render_preformatted("\n".join(lines))
 
     @admin.display(description="see also")
-    def links(self, row: Run) -> str:
+    def dead_letter_and_result_links(self, row: Run) -> str:
         """Links to the task's dead letters and result."""
         result = row.links.result_link(row.id)
         letters = [row.links.letter_link_with_state(letter) for letter in row.view.letters]
         return render_list(letters + ([] if result is None else [result]))
 
-    @admin.display(description="of the same root")
-    def family(self, row: Run) -> str:
+    @admin.display(description="related runs")
+    def related_run_links(self, row: Run) -> str:
         """Links to the runs with the same root task, most recently seen first."""
         family, count = row.view.family, row.view.family_count
         more = [f"… and {count - len(family)} more"] if count > len(family) else []

@@ -67,7 +67,7 @@ class ScaleCalculator:
         return tuple(self._plan.pools)
 
     def desired_size(self, pool: str) -> DesiredPoolSize | None:
-        """Return the scale of a declared pool; None if the broker does not answer in time."""
+        """Return a declared pool's desired size, or None if the broker does not respond in time."""
         work = self._work()
         if work is None:
             return None
