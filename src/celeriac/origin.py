@@ -50,7 +50,7 @@ def read_install_source() -> InstallSource:
     text = installed.read_text("direct_url.json")
     if not text:
         return InstallSource("index", installed.version)
-    return read_direct_url(msgspec.json.decode(text), installed.version)
+    return parse_direct_url_json(msgspec.json.decode(text), installed.version)
 
 
 def install_command(extra: str) -> str:
@@ -64,7 +64,7 @@ def install_command(extra: str) -> str:
     return f"pip install {shlex.quote(found.requirement([extra]))}"
 
 
-def read_direct_url(document: dict[str, Any], version: str) -> InstallSource:
+def parse_direct_url_json(document: dict[str, Any], version: str) -> InstallSource:
     """Parse a direct_url.json file, as defined in the PyPA specification "Recording the Direct URL Origin"."""
     url = document["url"]
     fragments = [f"subdirectory={document['subdirectory']}"] if "subdirectory" in document else []

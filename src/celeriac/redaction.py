@@ -229,7 +229,7 @@ def register_secrets(
     replacements.update(
         (form, HIDDEN)
         for value in values
-        if _is_distinctive_secret(value)
+        if _is_unlikely_in_ordinary_text(value)
         for form in _secret_encodings(value)
     )
     if len(replacements) > len(_replacements):
@@ -263,7 +263,7 @@ def _secrets_in_url_query(url: str) -> set[str]:
     return {match[0][len(match["name"]) :] for match in _NAMED.finditer(url.partition("?")[2].rstrip(";,"))}
 
 
-def _is_distinctive_secret(secret: str) -> bool:
+def _is_unlikely_in_ordinary_text(secret: str) -> bool:
     """Return whether a secret is unlikely to occur in text as an ordinary word or number."""
     is_plain = secret.isdigit() or (secret.isalpha() and secret.islower())
     return len(secret) >= (12 if is_plain else 6)

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from celeriac.origin import InstallSource, install_command, read_direct_url, read_install_source
+from celeriac.origin import InstallSource, install_command, parse_direct_url_json, read_install_source
 
 COMMIT = "4b6b721cf0ad3dd71ee0be8ac4cc9ab0e6b7e0aa"
 
@@ -44,7 +44,7 @@ COMMIT = "4b6b721cf0ad3dd71ee0be8ac4cc9ab0e6b7e0aa"
     ],
 )
 def test_what_installed_celeriac_is_told_apart_and_installs_it_again(said, kind, url):
-    found = read_direct_url(said, "0.1.0")
+    found = parse_direct_url_json(said, "0.1.0")
     assert found == InstallSource(kind, "0.1.0", url, is_editable=kind == "folder")
     requirement = Requirement(found.requirement(["redis", "postgres"]))
     assert (requirement.name, requirement.url) == ("celeriac", url)
@@ -60,7 +60,7 @@ def test_a_local_origin_has_a_path_with_its_spaces():
 
 def test_an_extra_is_added_to_a_folder_as_that_was_installed(monkeypatch):
     for how, said in (("", {}), ("--editable ", {"editable": True})):
-        found = read_direct_url({"url": "file:///srv/celeriac", "dir_info": said}, "0.1.0")
+        found = parse_direct_url_json({"url": "file:///srv/celeriac", "dir_info": said}, "0.1.0")
         monkeypatch.setattr("celeriac.origin.read_install_source", lambda found=found: found)
         assert install_command("redis") == f"pip install {how}'/srv/celeriac[redis]'"
 

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 )
 @json_option
 @pass_project
-def list_(project: Project, limit: int, as_json: bool, **options: Any) -> None:
+def list_dead_letters(project: Project, limit: int, as_json: bool, **options: Any) -> None:
     """List dead letters, newest first."""
     criteria = filter_from_options(**options)
     with open_dead_letter_service(project) as letters:
@@ -73,7 +73,7 @@ def list_(project: Project, limit: int, as_json: bool, **options: Any) -> None:
 @add_state_option
 @json_option
 @pass_project
-def count(project: Project, as_json: bool, **options: Any) -> None:
+def count_dead_letters(project: Project, as_json: bool, **options: Any) -> None:
     """Count dead letters by state, reason, task and queue."""
     import time
 
@@ -106,7 +106,7 @@ def count(project: Project, as_json: bool, **options: Any) -> None:
 @click.argument("letter_id", metavar="ID")
 @json_option
 @pass_project
-def show(project: Project, letter_id: str, as_json: bool) -> None:
+def show_dead_letter(project: Project, letter_id: str, as_json: bool) -> None:
     """Show a dead letter's arguments, traceback and history."""
     with open_dead_letter_service(project) as letters:
         view = letters.show(letters.resolve(letter_id))
@@ -127,7 +127,7 @@ def show(project: Project, letter_id: str, as_json: bool) -> None:
     help="Write to this file instead of standard output.",
 )
 @pass_project
-def export(project: Project, output: Path | None, **options: Any) -> None:
+def export_dead_letters(project: Project, output: Path | None, **options: Any) -> None:
     """Export dead letters as JSON Lines.
 
     Each line has all fields of one letter, newest first. The body is in base64, and is also decoded as "call" if
@@ -182,7 +182,7 @@ _MAX_PRINTED_FAILURES = 20
 @_YES
 @json_option
 @pass_project
-def replay(
+def replay_dead_letters(
     project: Project,
     *,
     ids: Sequence[str],
@@ -222,7 +222,7 @@ def replay(
 @_YES
 @json_option
 @pass_project
-def discard(
+def discard_dead_letters(
     project: Project,
     *,
     ids: Sequence[str],
@@ -256,7 +256,7 @@ def discard(
 @click.option("--task", metavar="NAME", help="Call this task instead.", shell_complete=complete_task_names)
 @json_option
 @pass_project
-def edit(
+def edit_dead_letter(
     project: Project,
     *,
     letter_id: str,
@@ -331,5 +331,13 @@ def dead_command() -> None:
     """
 
 
-for command in (list_, count, show, replay, edit, discard, export):
+for command in (
+    list_dead_letters,
+    count_dead_letters,
+    show_dead_letter,
+    replay_dead_letters,
+    edit_dead_letter,
+    discard_dead_letters,
+    export_dead_letters,
+):
     dead_command.add_command(command)

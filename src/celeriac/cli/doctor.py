@@ -83,7 +83,7 @@ def doctor_command(
     if as_json:
         print_json(
             {
-                "ok": found.is_well,
+                "ok": found.is_healthy,
                 **_to_json_document(found),
                 **({"fast_paths": active} if fast_paths else {}),
             }
@@ -94,7 +94,7 @@ def doctor_command(
         if fast_paths:
             echo(f"active fast paths: {', '.join(active) or 'none'}")
         print_findings(found)
-    return 0 if found.is_well else 1
+    return 0 if found.is_healthy else 1
 
 
 def _run_checklist(project: Project, rules: Sequence[str], as_json: bool) -> int:

@@ -18,7 +18,7 @@ def keys_command() -> None:
     metavar="NAME",
     help="Print a signing key pair for this sender instead.",
 )
-def new(sender: str | None) -> None:
+def generate_key(sender: str | None) -> None:
     """Print a new encryption key, for use in `[security].keys`.
 
     The key is not stored anywhere. If you lose it, messages that were encrypted with it cannot be decrypted.

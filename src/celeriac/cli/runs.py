@@ -144,7 +144,7 @@ def runs_command(
 @click.argument("task_id", metavar="ID")
 @json_option
 @pass_project
-def show(project: Project, task_id: str, as_json: bool) -> None:
+def show_run(project: Project, task_id: str, as_json: bool) -> None:
     """Show the run of the task ID: its states and their times, arguments, error, and related tasks.
 
     ID can be shortened to any unique prefix.

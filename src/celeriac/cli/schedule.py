@@ -53,7 +53,7 @@ def schedule_command() -> None:
 @_NAMES
 @json_option
 @pass_project
-def list_(project: Project, names: Sequence[str], as_json: bool) -> None:
+def list_schedules(project: Project, names: Sequence[str], as_json: bool) -> None:
     """List schedules with their next run time and their counts of sent, missed and skipped runs."""
     with _open_schedules(project) as schedules:
         reports, leader = schedules.reports(names), schedules.leader_lease()
@@ -110,7 +110,7 @@ def list_(project: Project, names: Sequence[str], as_json: bool) -> None:
 )
 @json_option
 @pass_project
-def next_(project: Project, names: Sequence[str], count: int, as_json: bool) -> None:
+def show_next_runs(project: Project, names: Sequence[str], count: int, as_json: bool) -> None:
     """Show the next run times of schedules, each in its own time zone."""
     with _open_schedules(project) as schedules:
         found = schedules.upcoming_runs(names, count)
@@ -144,7 +144,7 @@ def next_(project: Project, names: Sequence[str], count: int, as_json: bool) -> 
 @click.option("--force", is_flag=True, help="Send it even if the previous run has not finished.")
 @json_option
 @pass_project
-def run(project: Project, name: str, force: bool, as_json: bool) -> None:
+def run_schedule_now(project: Project, name: str, force: bool, as_json: bool) -> None:
     """Send the task of the schedule NAME now, in addition to its scheduled runs."""
     with _open_schedules(project) as schedules:
         task_id = schedules.run_now(name, force=force)
@@ -158,7 +158,7 @@ def run(project: Project, name: str, force: bool, as_json: bool) -> None:
 @click.argument("name", shell_complete=complete_schedule_names)
 @json_option
 @pass_project
-def skip(project: Project, name: str, as_json: bool) -> None:
+def skip_next_run(project: Project, name: str, as_json: bool) -> None:
     """Skip the next run of the schedule NAME. Repeat the command to skip more runs."""
     with _open_schedules(project) as schedules:
         slot = schedules.skip_next_run(name)
@@ -178,7 +178,7 @@ def skip(project: Project, name: str, as_json: bool) -> None:
 )
 @json_option
 @pass_project
-def pause(project: Project, names: Sequence[str], until: float | None, as_json: bool) -> None:
+def pause_schedules(project: Project, names: Sequence[str], until: float | None, as_json: bool) -> None:
     """Pause schedules until they are resumed.
 
     The pause applies to every beat and survives restarts. Tasks that were already sent still run.
@@ -192,7 +192,7 @@ def pause(project: Project, names: Sequence[str], until: float | None, as_json: 
 @_REQUIRED_NAMES
 @json_option
 @pass_project
-def resume(project: Project, names: Sequence[str], as_json: bool) -> None:
+def resume_schedules(project: Project, names: Sequence[str], as_json: bool) -> None:
     """Resume paused schedules.
 
     Runs that were due during the pause are not sent.

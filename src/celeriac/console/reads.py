@@ -27,7 +27,7 @@ _MAX_FAULTS = 50
 _SPARKLINE_HOURS = 12
 
 
-class FailureGroups(msgspec.Struct, frozen=True, kw_only=True):
+class Faults(msgspec.Struct, frozen=True, kw_only=True):
     """Unresolved dead letters grouped by error, most recent first.
 
     Attributes:
@@ -56,14 +56,14 @@ def count_unresolved_letters(
     )
 
 
-def letters_by_error(context: ConsoleContext) -> ReadResult[FailureGroups]:
+def letters_by_error(context: ConsoleContext) -> ReadResult[Faults]:
     """Return the dead letters grouped by error."""
 
-    def read_failure_groups() -> FailureGroups:
+    def read_failure_groups() -> Faults:
         listed, groups = context.letters.faults(_MAX_FAULTS, steps=_SPARKLINE_HOURS, step_s=3600.0)
         more = groups - len(listed)
         total = context.letters.count(LetterFilter(states=OPEN)) if more else 0
-        return FailureGroups(
+        return Faults(
             faults=tuple(listed),
             more=more,
             more_letters=max(total - sum(fault.letters for fault in listed), 0),

@@ -34,7 +34,7 @@ _TRIES = 50
 _ERRORS_MAX = 20
 
 
-class BulkOperation(msgspec.Struct, frozen=True, kw_only=True):
+class Operation(msgspec.Struct, frozen=True, kw_only=True):
     """The current state of an operation. Times are epoch seconds.
 
     Attributes:
@@ -74,7 +74,7 @@ class Progress:
     """The object through which an operation's work function reports its progress."""
 
     def __init__(
-        self, operation: BulkOperation, note: Callable[[BulkOperation], None], stops: Callable[[], bool]
+        self, operation: Operation, note: Callable[[Operation], None], stops: Callable[[], bool]
     ) -> None:
         self.operation = operation
         self._save = note
@@ -117,7 +117,7 @@ class BulkOperationService:
         self._closing = threading.Event()
         self._threads: list[threading.Thread] = []
 
-    def start(self, verb: str, about: str, work: Callable[[Progress], Any], back: str = "") -> BulkOperation:
+    def start(self, verb: str, about: str, work: Callable[[Progress], Any], back: str = "") -> Operation:
         """Run `work` in a new thread on behalf of the current user.
 
         Raises:
@@ -125,11 +125,11 @@ class BulkOperationService:
         """
         actor = require_permission(verb)
         now = time.time()
-        operation = BulkOperation(
+        operation = Operation(
             id=uuid4().hex[:12], verb=verb, about=about, who=actor.name, began_at=now, seen_at=now, back=back
         )
         self._save(operation)
-        self._add_to_index(operation.id)
+        self._add_to_recent_operations(operation.id)
         context = copy_context()
         thread = threading.Thread(
             target=context.run,
@@ -141,7 +141,7 @@ class BulkOperationService:
         thread.start()
         return operation
 
-    def get(self, operation_id: str) -> BulkOperation:
+    def get(self, operation_id: str) -> Operation:
         """Return an operation, or raise `ConsoleError` if there is none with this id."""
         found = self._store.load(self._store_key(operation_id)) if len(operation_id) < 40 else None
         if found is None:
@@ -150,12 +150,12 @@ class BulkOperationService:
                 f'Bulk action "{operation_id}" does not exist.',
                 fix="see the audit log, because bulk actions are retained for only a week",
             )
-        operation = msgspec.json.decode(found.value, type=BulkOperation)
+        operation = msgspec.json.decode(found.value, type=Operation)
         if not operation.is_over and time.time() - operation.seen_at > _SILENT_S:
             return replace(operation, state="broken off")
         return operation
 
-    def list_recent(self) -> list[BulkOperation]:
+    def list_recent(self) -> list[Operation]:
         """Return the most recent operations, newest first."""
         found = self._store.load(self._store_key("all"))
         ids: list[str] = [] if found is None else msgspec.json.decode(found.value)
@@ -183,7 +183,7 @@ class BulkOperationService:
     def _request_stop(self, operation_id: str) -> None:
         self._store.swap(self._store_key(f"{operation_id}:stop"), ABSENT, b"1", _KEPT)
 
-    def wait(self, operation_id: str, within_s: float) -> BulkOperation:
+    def wait(self, operation_id: str, within_s: float) -> Operation:
         """Wait up to `within_s` seconds for an operation to end, and return its state."""
         deadline = time.monotonic() + within_s
         while True:
@@ -200,7 +200,7 @@ class BulkOperationService:
             thread.join(max(deadline - time.monotonic(), 0))
         self._store.close()
 
-    def _run_operation(self, operation: BulkOperation, work: Callable[[Progress], Any]) -> None:
+    def _run_operation(self, operation: Operation, work: Callable[[Progress], Any]) -> None:
         stop = self._store_key(f"{operation.id}:stop")
         progress = Progress(
             operation, self._save, lambda: self._closing.is_set() or self._store.load(stop) is not None
@@ -220,14 +220,14 @@ class BulkOperationService:
         finally:
             self._save(replace(progress.operation, state=state, seen_at=time.time()))
 
-    def _save(self, operation: BulkOperation) -> None:
+    def _save(self, operation: Operation) -> None:
         key, value = self._store_key(operation.id), msgspec.json.encode(operation)
         for _ in range(_TRIES):
             found = self._store.load(key)
             if self._store.swap(key, ABSENT if found is None else found.version, value, _KEPT) != ABSENT:
                 return
 
-    def _add_to_index(self, operation_id: str) -> None:
+    def _add_to_recent_operations(self, operation_id: str) -> None:
         key = self._store_key("all")
         for _ in range(_TRIES):
             found = self._store.load(key)

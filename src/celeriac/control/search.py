@@ -264,7 +264,7 @@ class TaskSearch:
         selected = [
             match.id
             for match in matches
-            if match.state in states and (sent_before is None or _first_seen_time(match) <= sent_before)
+            if match.state in states and (sent_before is None or _earliest_known_time(match) <= sent_before)
         ]
         return selected, gaps
 
@@ -432,7 +432,7 @@ def _matches_query(match: TaskMatch, query: TaskQuery) -> bool:
     )
 
 
-def _first_seen_time(match: TaskMatch) -> float:
+def _earliest_known_time(match: TaskMatch) -> float:
     if match.recorded is not None and match.state != "dead":
         return match.recorded.outcome.began_at
     return match.at or 0.0

@@ -246,17 +246,17 @@ def worker_resources(unit: DeploymentUnit) -> WorkerResources:
     limits, requests = parse_cpus(resources.cpu or ""), parse_cpus(resources.cpu_reserved or "")
     return WorkerResources(
         limits=ResourceAmounts(
-            cpu=_comment_if_set(limits, f"{plan_key}.cpu"),
-            memory=_comment_if_set(resources.memory, f"{plan_key}.memory"),
+            cpu=_source_comment_if_set(limits, f"{plan_key}.cpu"),
+            memory=_source_comment_if_set(resources.memory, f"{plan_key}.memory"),
         ),
         requests=ResourceAmounts(
-            cpu=_comment_if_set(requests, f"{plan_key}.cpu_reserved")
-            or _comment_if_set((limits or 0) / 2, _HALF),
-            memory=_comment_if_set(resources.memory_reserved, f"{plan_key}.memory_reserved")
-            or _comment_if_set((resources.memory or 0) // 2, _HALF),
+            cpu=_source_comment_if_set(requests, f"{plan_key}.cpu_reserved")
+            or _source_comment_if_set((limits or 0) / 2, _HALF),
+            memory=_source_comment_if_set(resources.memory_reserved, f"{plan_key}.memory_reserved")
+            or _source_comment_if_set((resources.memory or 0) // 2, _HALF),
         ),
     )
 
 
-def _comment_if_set(amount: float | None, where: str) -> Commented | None:
+def _source_comment_if_set(amount: float | None, where: str) -> Commented | None:
     return Commented(amount, where) if amount else None

@@ -54,7 +54,9 @@ def dump(document: dict[str, Any] | list[Any], head: str = "") -> str:
 def dump_all(documents: Sequence[dict[str, Any] | list[Any]], head: str = "") -> str:
     """Serialize several documents into one YAML stream."""
     comment = "".join(f"# {line}".rstrip() + "\n" for line in head.splitlines())
-    return comment + "---\n".join("\n".join(_Writer().document(document)) + "\n" for document in documents)
+    return comment + "---\n".join(
+        "\n".join(_Writer().serialize_document(document)) + "\n" for document in documents
+    )
 
 
 def strip_comments_and_anchors(value: Any) -> Any:
@@ -72,7 +74,7 @@ class _Writer:
     def __init__(self) -> None:
         self._shared: set[str] = set()
 
-    def document(self, value: dict[str, Any] | list[Any]) -> list[str]:
+    def serialize_document(self, value: dict[str, Any] | list[Any]) -> list[str]:
         if _needs_block_style(value):
             return self._block_lines(value, 2 if isinstance(value, list) else 0)
         return [_format_inline(value)]

@@ -40,7 +40,7 @@ def evaluate_checklist(plan: Plan, settings: Mapping[str, Any]) -> tuple[Checkli
     return (
         _check_concurrency(plan),
         _check_autoscaling(plan),
-        _check_urgent_pool(plan),
+        _check_dedicated_pool_for_urgent_tasks(plan),
         _check_workers_per_queue(plan),
         _check_metrics(plan, "queue lengths and busy slots are measured"),
         _check_serializers(settings),
@@ -94,7 +94,7 @@ def _check_autoscaling(plan: Plan) -> ChecklistItem:
     )
 
 
-def _check_urgent_pool(plan: Plan) -> ChecklistItem:
+def _check_dedicated_pool_for_urgent_tasks(plan: Plan) -> ChecklistItem:
     waits = {name: queue.max_wait for name, queue in plan.queues.items() if queue.max_wait is not None}
     shortest = min(waits.values(), default=None)
     urgent = {name for name, wait in waits.items() if wait == shortest}

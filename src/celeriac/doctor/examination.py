@@ -42,7 +42,7 @@ class DoctorReport(msgspec.Struct, frozen=True, kw_only=True):
     took_s: float
 
     @property
-    def is_well(self) -> bool:
+    def is_healthy(self) -> bool:
         """Whether no finding has the level "trouble"."""
         return all(finding.level != "trouble" for finding in self.findings)
 

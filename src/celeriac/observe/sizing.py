@@ -12,7 +12,7 @@ import msgspec
 
 from celeriac.plan import Plan, Pool
 from celeriac.plan.tables.queues import ProfileName
-from celeriac.records.tally import Histogram, Tally
+from celeriac.records.tally import AttemptTotals, Histogram
 
 if TYPE_CHECKING:
     from celeriac.records.stats import Period, StatsRow
@@ -99,7 +99,7 @@ class PoolAdvice(msgspec.Struct, frozen=True, kw_only=True):
 
 def task_statistics(rows: Iterable[StatsRow]) -> list[TaskStats]:
     """Summarize each task, most frequent first."""
-    tallies: defaultdict[str, Tally] = defaultdict(Tally)
+    tallies: defaultdict[str, AttemptTotals] = defaultdict(AttemptTotals)
     for row in rows:
         tallies[row.task].merge(row.tally)
     summaries = [
@@ -124,7 +124,7 @@ def pool_advice(plan: Plan, period: Period, queue_rows: Iterable[StatsRow]) -> l
     """Recommend settings for each pool whose queues had tasks. `queue_rows` comes from `StatsStore.stats_by_queue`."""
     rows, advice = list(queue_rows), []
     for name, pool in plan.pools.items():
-        tally = Tally()
+        tally = AttemptTotals()
         busy_s: defaultdict[int, float] = defaultdict(float)
         for row in rows:
             if row.queue in pool.queues:
@@ -140,7 +140,7 @@ def pool_advice(plan: Plan, period: Period, queue_rows: Iterable[StatsRow]) -> l
 
 
 def recommend_pool_settings(
-    pool: str, tally: Tally, *, cpus: int | None = None, busy_slots: float | None = None
+    pool: str, tally: AttemptTotals, *, cpus: int | None = None, busy_slots: float | None = None
 ) -> PoolAdvice:
     """Recommend settings for a pool that runs these attempts.
 

@@ -41,7 +41,7 @@ def check(plan: Plan, task_names: Iterable[str] | None = None, *, installed: boo
     values = {name: getattr(plan, name) for name in table_fields_by_name(Plan)}
     if plan.brokers:
         values["broker"] = plan.brokers
-    fields = ValueConverter(report, typed=True).plan(values)
+    fields = ValueConverter(report, typed=True).convert_plan(values)
     # Values of the wrong type have been dropped, so the rules can rely on the annotations.
     typed = Plan(**fields, folder=plan.folder, source=plan.source, environment=plan.environment)
     run_validation_rules(typed, report, None if task_names is None else frozenset(task_names))
@@ -72,7 +72,7 @@ def check_calls(plan: Plan, refused: Mapping[str, str]) -> list[PlanError]:
 def check_targets(plan: Plan) -> list[PlanError]:
     """Return warnings about settings that do not work in containers or across hosts."""
     report = ProblemReport(_plan_locations(plan))
-    deploying.validate_targets(plan, report)
+    deploying.warn_of_container_problems(plan, report)
     return report.problems()
 
 
@@ -109,11 +109,11 @@ def _plan_locations(plan: Plan) -> Locations:
         return PythonLocations()
     source = plan.source
 
-    def lines() -> dict[PlanPath, int]:
+    def read_key_line_numbers() -> dict[PlanPath, int]:
         try:
             return locate_keys(read_plan_text(source))
         except PlanError:
             # The file is no longer readable. Report key paths without line numbers.
             return {}
 
-    return FileLocations(source, layout_for_file_name(source), lines, plan.environment)
+    return FileLocations(source, layout_for_file_name(source), read_key_line_numbers, plan.environment)

@@ -143,8 +143,8 @@ def read_plan_document(source: Path) -> tuple[PlanDocument, ProblemReport]:
     lines = cache(partial(locate_keys, text))
     report = ProblemReport(FileLocations(source, layout, lines))
     outline = _LayoutNormalizer(layout, report)
-    environments = outline.environments(table.pop("environments", {}))
-    values = outline.flatten(table, (), ("environments",))
+    environments = outline.normalize_environments(table.pop("environments", {}))
+    values = outline.flatten_celeriac_table(table, (), ("environments",))
     return PlanDocument(source, layout, lines, values, environments), report
 
 
@@ -156,7 +156,9 @@ class _LayoutNormalizer:
         self._report = report
         self._top = (*self._layout.head, *(() if layout.head else HEAD), *SECTIONS)
 
-    def flatten(self, table: dict[str, Any], path: PlanPath, extra: tuple[str, ...] = ()) -> dict[str, Any]:
+    def flatten_celeriac_table(
+        self, table: dict[str, Any], path: PlanPath, extra: tuple[str, ...] = ()
+    ) -> dict[str, Any]:
         """Move the keys of `[celeriac]` to the top level. `extra` lists other valid keys to suggest for typos."""
         values: dict[str, Any] = {}
         for name, value in table.items():
@@ -169,14 +171,14 @@ class _LayoutNormalizer:
                 self._report.add_unknown_key_error((*path, name), "a plan", (*self._top, *extra), fix)
         return values
 
-    def environments(self, value: Any) -> dict[str, dict[str, Any]]:
+    def normalize_environments(self, value: Any) -> dict[str, dict[str, Any]]:
         if not isinstance(value, dict):
             self._report.add_type_error(("environments",), "a single value", "a table")
             return {}
         found = {}
         for name, table in value.items():
             if isinstance(table, dict):
-                found[name] = self.flatten(table, ("environments", name))
+                found[name] = self.flatten_celeriac_table(table, ("environments", name))
             else:
                 self._report.add_type_error(("environments", name), "a single value", "a table")
         return found

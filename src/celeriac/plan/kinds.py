@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_typ
 import msgspec
 
 from celeriac.plan.model import Plan
-from celeriac.plan.tables import Bytes, NoneAs, OneOrMore, Range, Secret, StringFormat
+from celeriac.plan.tables import Bytes, NoneKeyword, OneOrMore, Range, Secret, StringFormat
 
 Base = Literal["text", "number", "truth", "duration", "size", "choice", "list", "map", "table", "any"]
 
@@ -139,7 +139,7 @@ def _apply_annotations(kind: FieldType, marks: list[Any]) -> FieldType:
     for mark in marks:
         if isinstance(mark, Range):
             kind = msgspec.structs.replace(kind, low=mark.low, high=mark.high)
-        elif isinstance(mark, NoneAs):
+        elif isinstance(mark, NoneKeyword):
             kind = msgspec.structs.replace(kind, none_word=mark.word)
         elif isinstance(mark, Secret):
             kind = msgspec.structs.replace(kind, secret=True)
@@ -211,11 +211,14 @@ def parse_docstring(struct: type[msgspec.Struct]) -> StructDocs:
             current.append(line.strip())
     return StructDocs(
         _join_lines(summary),
-        {name: _describe_for_toml(_join_lines(lines), known[name].kind) for name, lines in fields.items()},
+        {
+            name: _field_description_in_toml_terms(_join_lines(lines), known[name].kind)
+            for name, lines in fields.items()
+        },
     )
 
 
-def _describe_for_toml(text: str, kind: FieldType) -> str:
+def _field_description_in_toml_terms(text: str, kind: FieldType) -> str:
     description = f'With "{kind.none_word}",' if kind.none_word else "If omitted,"
     text = text.replace("None:", description)
     return text[0].upper() + text[1:]

@@ -65,7 +65,7 @@ def locate_keys(text: str) -> dict[PlanPath, int]:
 
     For invalid TOML, the result is incomplete, but no exception is raised.
     """
-    return _KeyLocator().walk(text)
+    return _KeyLocator().scan_document(text)
 
 
 @dataclass(slots=True)
@@ -87,7 +87,7 @@ class _KeyLocator:
         self._counts: dict[PlanPath, int] = {}
         self._open: list[_OpenContainer] = []
 
-    def walk(self, text: str) -> dict[PlanPath, int]:
+    def scan_document(self, text: str) -> dict[PlanPath, int]:
         tokens = _tokenize_toml(text)
         for token in tokens:
             if self._open:

@@ -124,7 +124,7 @@ class FileLocations:
         place = f"{display_path(self._source)}:{line}" if line else display_path(self._source)
         return f"{place}, {label}" if label else place
 
-    def order(self, path: PlanPath) -> int:
+    def sort_line_number(self, path: PlanPath) -> int:
         return self._find_definition(path)[0]
 
     def _find_definition(self, path: PlanPath) -> tuple[int, str | None]:
@@ -145,7 +145,7 @@ class PythonLocations:
     def at(self, path: PlanPath) -> str:
         return "".join(["Plan", *_python_accessors(path)])
 
-    def order(self, path: PlanPath) -> int:
+    def sort_line_number(self, path: PlanPath) -> int:
         return 0
 
 

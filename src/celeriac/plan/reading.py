@@ -81,7 +81,7 @@ def read_plan(
         {key: written[key] for key in written if key not in overrides}, variables, (), report
     )
     values.update({key: ExpandedString(variables[name], f"${{{name}}}") for key, name in overrides.items()})
-    fields = ValueConverter(report).plan(values)
+    fields = ValueConverter(report).convert_plan(values)
     folder = document.source.parent
     plan = Plan(
         **fields,
@@ -177,7 +177,7 @@ def _check_other_environments(
     for name, overlay in document.environments.items():
         if name != chosen:
             part = ProblemReport(document.locations(name))
-            ValueConverter(part, partial=True).plan(expand_variables(overlay, environ, (), None))
+            ValueConverter(part, partial=True).convert_plan(expand_variables(overlay, environ, (), None))
             report.merge(part)
 
 
@@ -202,7 +202,7 @@ def plan_from_mapping(
         {key: written[key] for key in written if key not in overrides}, variables, (), report
     )
     filled.update({key: ExpandedString(variables[name], f"${{{name}}}") for key, name in overrides.items()})
-    plan = Plan(**ValueConverter(report).plan(filled), folder=folder)
+    plan = Plan(**ValueConverter(report).convert_plan(filled), folder=folder)
     run_validation_rules(plan, report)
     report.raise_errors()
     return plan

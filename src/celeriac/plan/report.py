@@ -25,7 +25,7 @@ class Locations(Protocol):
     def at(self, path: PlanPath) -> str:
         """Return a location for display, such as "celeriac.toml:41, [pools.images].queues"."""
 
-    def order(self, path: PlanPath) -> int:
+    def sort_line_number(self, path: PlanPath) -> int:
         """Return the line number to sort by, or 0 if the plan has no file."""
 
 
@@ -55,13 +55,13 @@ class ProblemReport:
             return
         if severity == "error":
             self._spoiled.update(path[:length] for length in range(1, len(path) + 1))
-        if self._has_reached_limit(severity):
+        if self._has_reached_max_problems(severity):
             self._omitted[severity] += 1
             return
         problem = PlanError(
             code, message, at=self.places.at(path), known=truncate_list(known), fix=fix, severity=severity
         )
-        self._store_problem(self.places.order(path), problem)
+        self._store_problem(self.places.sort_line_number(path), problem)
 
     def has_error_at(self, path: PlanPath) -> bool:
         """Return whether an error was found at `path` or below."""
@@ -97,7 +97,7 @@ class ProblemReport:
     def merge(self, other: ProblemReport) -> None:
         """Merge another report into this one."""
         for order, problem in other._found:
-            if self._has_reached_limit(problem.severity):
+            if self._has_reached_max_problems(problem.severity):
                 self._omitted[problem.severity] += 1
             else:
                 self._store_problem(order, problem)
@@ -111,7 +111,7 @@ class ProblemReport:
             for severity, count in self._omitted.items()
         ]
 
-    def _has_reached_limit(self, severity: Severity) -> bool:
+    def _has_reached_max_problems(self, severity: Severity) -> bool:
         # Count each severity separately, so that warnings cannot crowd out errors.
         return self._counts[severity] >= _MAX_PROBLEMS
 

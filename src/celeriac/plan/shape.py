@@ -50,7 +50,7 @@ class ValueConverter:
         self._partial = partial
         self._typed = typed
 
-    def plan(self, values: Mapping[str, Any]) -> dict[str, Any]:
+    def convert_plan(self, values: Mapping[str, Any]) -> dict[str, Any]:
         """Return the constructor arguments for `Plan`, omitting invalid values."""
         return self._convert_fields(table_fields_by_name(Plan), values, ())
 

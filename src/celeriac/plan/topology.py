@@ -126,7 +126,7 @@ def to_dns_label(text: str, longest: int = LONGEST_LABEL, *, is_taken: bool = Fa
     return f"{written[: longest - 9].rstrip('-')}-{digest}"
 
 
-def cluster_name(plan: Plan, name: str) -> str:
+def kubernetes_name(plan: Plan, name: str) -> str:
     """Return the Kubernetes name for a process: its `[deploy.names]` entry, or else "PLAN-NAME"."""
     return plan.deploy.names.get(name) or to_dns_label(f"{plan.name}-{name}")
 

@@ -94,13 +94,13 @@ def find_referenced_variables(values: Mapping[str, Any]) -> tuple[Variable, ...]
     """Return the variables that the values of a plan refer to, each once, in the order of the plan."""
     found: dict[str, Variable] = {}
 
-    def visit(value: Any, path: PlanPath) -> None:
+    def scan_value(value: Any, path: PlanPath) -> None:
         if isinstance(value, dict):
             for key, item in value.items():
-                visit(item, (*path, key))
+                scan_value(item, (*path, key))
         elif isinstance(value, list):
             for item in value:
-                visit(item, path)
+                scan_value(item, path)
         elif isinstance(value, str):
             for reference in _REFERENCE.finditer(value):
                 if reference["name"] and reference["end"]:
@@ -119,7 +119,7 @@ def find_referenced_variables(values: Mapping[str, Any]) -> tuple[Variable, ...]
             whole=seen.whole and whole,
         )
 
-    visit(dict(values), ())
+    scan_value(dict(values), ())
     return tuple(found.values())
 
 

@@ -107,7 +107,7 @@ def insert_if_new(
     )
     held = _stored_failures(connection, list(firsts))
     others = [
-        to_row(_with_distinct_id(letter), now)
+        to_row(_with_id_for_repeated_failure(letter), now)
         for letter in batch
         if not held[letter.id].is_same_failure(letter)
     ]
@@ -132,5 +132,5 @@ def _stored_failures(connection: Connection, ids: list[str]) -> dict[str, _Failu
     return held
 
 
-def _with_distinct_id(letter: Letter) -> Letter:
+def _with_id_for_repeated_failure(letter: Letter) -> Letter:
     return replace(letter, id=str(uuid5(_TWINS, f"{letter.id}:{letter.digest}:{letter.died_at}")))

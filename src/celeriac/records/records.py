@@ -87,7 +87,7 @@ class DeadLetterStore(Database):
         self, wanted: LetterFilter, limit: int = 50, after: Letter | None = None, skip: int = 0
     ) -> list[Letter]:
         """Return a page of dead letters, newest first, starting after the letter `after` or at the offset `skip`."""
-        page = newest_ids(wanted, limit, skip, after, self._dialect)
+        page = select_newest_ids(wanted, limit, skip, after, self._dialect)
         query = select(letters).join(page, page.c.id == letters.c.id)
         query = query.order_by(letters.c.died_at.desc(), letters.c.id.desc())
         with self._reading() as connection:
@@ -302,7 +302,9 @@ def filter_condition(wanted: LetterFilter, dialect: str) -> ColumnElement[bool]:
     return and_(*found)
 
 
-def newest_ids(wanted: LetterFilter, limit: int, skip: int, after: Letter | None, dialect: str) -> Subquery:
+def select_newest_ids(
+    wanted: LetterFilter, limit: int, skip: int, after: Letter | None, dialect: str
+) -> Subquery:
     """Select the ids and failure times of one page, so that full rows are read only for that page.
 
     Each state has its own subquery, because the index is ordered by failure time only within a state.

@@ -144,7 +144,7 @@ class RunStore(Database):
         Conditions without an index are applied only to the newest `SEARCHED_MAX` runs that meet the indexed
         conditions.
         """
-        if _uses_only_indexes(wanted):
+        if _filter_uses_only_indexed_columns(wanted):
             count = self.count(wanted, COUNTED_MAX + 1)
             return SearchPage(
                 runs=self.find(wanted, limit, after),
@@ -228,7 +228,7 @@ class RunStore(Database):
         return self._delete_batch(runs.c.task_id, oldest)
 
 
-def _uses_only_indexes(wanted: RunFilter) -> bool:
+def _filter_uses_only_indexed_columns(wanted: RunFilter) -> bool:
     has_glob = wanted.task is not None and bool(set("*?") & set(wanted.task))
     return not has_glob and all(getattr(wanted, name) is None for name in _SLOW)
 

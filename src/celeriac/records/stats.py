@@ -31,7 +31,7 @@ from sqlalchemy.dialects import postgresql, sqlite
 
 from celeriac.records.database import Database
 from celeriac.records.run import EventDetail, Run, RunEvent, compute_run_outcome
-from celeriac.records.tally import Attempt, Tally
+from celeriac.records.tally import Attempt, AttemptTotals
 
 
 class Period(NamedTuple):
@@ -73,7 +73,7 @@ queue_depths = Table(
     Column("queue", String(512), primary_key=True),
     Column("depth", BigInteger, nullable=False),
 )
-_decode = msgspec.json.Decoder(Tally).decode
+_decode = msgspec.json.Decoder(AttemptTotals).decode
 
 
 class StatsRow(NamedTuple):
@@ -82,7 +82,7 @@ class StatsRow(NamedTuple):
     at: int
     task: str
     queue: str
-    tally: Tally
+    tally: AttemptTotals
 
 
 class StatsStore(Database):
@@ -197,13 +197,13 @@ def add_attempts_to_stats(
         now: The current time. Attempts that are too old for a period are not added to it.
     """
     finest_s = min(period.interval_s for period in PERIODS.values())
-    fresh: defaultdict[tuple[int, str, str], Tally] = defaultdict(Tally)
+    fresh: defaultdict[tuple[int, str, str], AttemptTotals] = defaultdict(AttemptTotals)
     for run in runs:
         for at, attempt in _new_attempts(run, before.get(run.task_id)):
             # A worker's clock may be ahead.
             start = int(min(at, now) // finest_s) * finest_s
             fresh[start, run.description.task or _UNKNOWN_TASK, run.description.queue or ""].add(attempt)
-    tallies: defaultdict[tuple[int, int, str, str], Tally] = defaultdict(Tally)
+    tallies: defaultdict[tuple[int, int, str, str], AttemptTotals] = defaultdict(AttemptTotals)
     for (at, task, queue), tally in fresh.items():
         for period in STORED_PERIODS:
             for name in (task, _ALL_TASKS) if at >= period.interval_start_times(now)[0] else ():
@@ -231,9 +231,9 @@ def add_attempts_to_stats(
 
 
 def _new_attempts(run: Run, stored: Run | None) -> Iterator[tuple[float, Attempt]]:
-    known = {_event_key(event) for event in stored.history} if stored else set()
+    known = {_run_event_identity(event) for event in stored.history} if stored else set()
     for index, event in enumerate(run.history):
-        if event.state in _ENDINGS and _event_key(event) not in known:
+        if event.state in _ENDINGS and _run_event_identity(event) not in known:
             outcome = compute_run_outcome(replace(run, history=run.history[: index + 1]))
             detail = event.detail or EventDetail()
             yield (
@@ -249,7 +249,7 @@ def _new_attempts(run: Run, stored: Run | None) -> Iterator[tuple[float, Attempt
             )
 
 
-def _event_key(event: RunEvent) -> tuple[float, str]:
+def _run_event_identity(event: RunEvent) -> tuple[float, str]:
     return event.at, event.state
 
 

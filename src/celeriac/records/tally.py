@@ -63,7 +63,7 @@ class Histogram(msgspec.Struct, omit_defaults=True):
         return None
 
 
-class Tally(msgspec.Struct, omit_defaults=True):
+class AttemptTotals(msgspec.Struct, omit_defaults=True):
     """The totals of a set of attempts.
 
     Attributes:
@@ -111,7 +111,7 @@ class Tally(msgspec.Struct, omit_defaults=True):
             self.active_s += max(attempt.run_s - (attempt.cpu_wait_s or 0.0), attempt.cpu_s)
         self.memory_bytes = max(self.memory_bytes, attempt.memory_bytes or 0)
 
-    def merge(self, other: Tally) -> None:
+    def merge(self, other: AttemptTotals) -> None:
         """Add all attempts of another tally."""
         self.succeeded += other.succeeded
         self.failed += other.failed

@@ -34,7 +34,7 @@ class SolarTimes(BinarySearchTimes):
     def __init__(self, event: str, latitude: float, longitude: float) -> None:
         self.text = f"{event} at {latitude:g}, {longitude:g}"
         try:
-            self._sun = solar(event, latitude, longitude, app=_UtcApp())
+            self._sun = solar(event, latitude, longitude, app=_UtcAppStub())
         except ImproperlyConfigured as error:
             raise ScheduleError(
                 "SCHED-001",
@@ -63,7 +63,7 @@ class SolarTimes(BinarySearchTimes):
         return float(math.floor(event.timestamp())) if event.date() == midnight.date() else None
 
 
-class _UtcApp:
+class _UtcAppStub:
     """A stand-in for the app, which Celery's schedules use to find the time zone."""
 
     timezone = UTC

@@ -144,15 +144,15 @@ class BinarySearchTimes(TimesComparedByDescription):
             if start <= after:
                 return None
             start, span_s = max(after, moment - span_s), span_s * 2
-            last = self._next_in_range(moment, start)
+            last = self._next_occurrence_in_range(moment, start)
         end = moment
-        while (following := self._next_in_range(moment, last)) is not None:
+        while (following := self._next_occurrence_in_range(moment, last)) is not None:
             middle = (last + end) / 2
-            later = self._next_in_range(moment, middle)
+            later = self._next_occurrence_in_range(moment, middle)
             last, end = (following, middle) if later is None else (later, end)
         return last
 
-    def _next_in_range(self, moment: float, after: float) -> float | None:
+    def _next_occurrence_in_range(self, moment: float, after: float) -> float | None:
         found = self.next_occurrence_after(after)
         return None if found is None or found > moment else found
 

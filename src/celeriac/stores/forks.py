@@ -38,7 +38,7 @@ _POLL_S = 0.002
 logger = logging.getLogger(__name__)
 
 
-class _ForkGate:
+class _ForkBlockingThreads:
     """The threads that a fork must wait for, by thread id."""
 
     def __init__(self) -> None:
@@ -48,7 +48,7 @@ class _ForkGate:
         self.block_depths: dict[int, int] = {}
         self.iteration_starts: dict[int, float] = {}
 
-    def yield_to_fork(self, thread_id: int) -> None:
+    def wait_for_pending_fork(self, thread_id: int) -> None:
         if thread_id in self.iteration_starts or thread_id in self.forking:
             return
         deadline = time.monotonic() + _YIELD_S
@@ -75,7 +75,7 @@ class _OwningProcess:
 
     def __init__(self) -> None:
         self.pid = self.resetting_pid = os.getpid()
-        self.gate = _ForkGate()
+        self.gate = _ForkBlockingThreads()
         #: By process id, because an inherited lock may be held.
         self.reset_locks: dict[int, threading.RLock] = {}
 
@@ -102,7 +102,7 @@ def reset_after_fork(owner: T, reset: Callable[[T], None]) -> None:
 def reset_if_forked() -> None:
     """Run the `reset_after_fork` callbacks if this process is a fork in which they have not run yet."""
     if _process.pid != os.getpid():
-        _reset_process()
+        _run_fork_resets()
 
 
 def protect_inherited_from_gc(*resources: object) -> None:
@@ -158,7 +158,7 @@ class _ForkBlocker:
         gate, thread_id = _process.gate, threading.get_ident()
         depth = gate.block_depths.get(thread_id, 0)
         if gate.forking and not depth:
-            gate.yield_to_fork(thread_id)
+            gate.wait_for_pending_fork(thread_id)
         with gate.lock:
             gate.block_depths[thread_id] = depth + 1
 
@@ -185,7 +185,7 @@ def delay_forks() -> Iterator[None]:
     if thread_id in gate.iteration_starts:
         yield
         return
-    gate.yield_to_fork(thread_id)
+    gate.wait_for_pending_fork(thread_id)
     with gate.lock:
         gate.iteration_starts[thread_id] = time.monotonic()
     try:
@@ -203,12 +203,12 @@ def _is_importing(thread_id: int) -> bool:
     return False
 
 
-def _reset_process() -> None:
+def _run_fork_resets() -> None:
     pid = os.getpid()
     with _process.reset_locks.setdefault(pid, threading.RLock()):
         if _process.resetting_pid == pid:
             return  # Another thread was first, or a callback has called `reset_if_forked`.
-        _process.resetting_pid, _process.gate = pid, _ForkGate()
+        _process.resetting_pid, _process.gate = pid, _ForkBlockingThreads()
         for owner, reset in list(_resets.items()):
             try:
                 reset(owner)

@@ -54,7 +54,7 @@ def open_redis(url: str, tag: str = "celeriac", options: Mapping[str, Any] | Non
     }
     try:
         if options is None:
-            options = _plan_options(url)
+            options = _connection_options_from_plan(url)
         return Redis.from_pool(create_pool(url, tag, {**defaults, **options}))
     except ValueError as error:
         raise CoordinationError(
@@ -96,7 +96,7 @@ def options_inherited_from_broker(url: str, settings: Mapping[str, Any]) -> dict
     return options
 
 
-def _plan_options(url: str) -> dict[str, Any]:
+def _connection_options_from_plan(url: str) -> dict[str, Any]:
     settings = settings_for_store(url)
     # The result backend can be behind other Sentinels than the broker.
     results = settings.get("result_backend_transport_options") or {}

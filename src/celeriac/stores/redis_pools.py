@@ -53,7 +53,12 @@ def create_pool(url: str, tag: str, options: Mapping[str, Any]) -> ConnectionPoo
         arguments.pop(name, None)
     following = MasterTlsConnection if issubclass(plain_class, SSLConnection) else MasterConnection
     if scheme == "sentinel":
-        return ConnectionPool(following, address=_ask_sentinels(hosts, discovery), moved=_ignore, **arguments)
+        return ConnectionPool(
+            following,
+            address=_discover_master_via_sentinels(hosts, discovery),
+            moved=_ignore_failed_address,
+            **arguments,
+        )
     if scheme.endswith("+cluster"):
         cluster = Cluster(
             hosts,
@@ -64,7 +69,7 @@ def create_pool(url: str, tag: str, options: Mapping[str, Any]) -> ConnectionPoo
         return ConnectionPool(
             following, address=lambda: cluster.master_of(slot), moved=cluster.invalidate, **arguments
         )
-    failover = _Failover(hosts)
+    failover = _FailoverAddressList(hosts)
     return ConnectionPool(
         following, address=lambda: failover.current, moved=failover.advance_past_failed, **arguments
     )
@@ -94,7 +99,9 @@ def _per_server_urls(url: str) -> list[str]:
     return [re.sub("^sentinel:", "redis:", server) for server in split_failover_urls(url)]
 
 
-def _ask_sentinels(hosts: Sequence[Address], options: Mapping[str, Any]) -> Callable[[], Address]:
+def _discover_master_via_sentinels(
+    hosts: Sequence[Address], options: Mapping[str, Any]
+) -> Callable[[], Address]:
     if not options.get("master_name"):
         raise ValueError("a sentinel:// URL needs master_name, in its query or in broker_transport_options")
     create: Any = Sentinel
@@ -106,11 +113,11 @@ def _ask_sentinels(hosts: Sequence[Address], options: Mapping[str, Any]) -> Call
     return lambda: sentinels.discover_master(options["master_name"])
 
 
-def _ignore(_: Address | None) -> None:
+def _ignore_failed_address(_: Address | None) -> None:
     """Do nothing, because the Sentinels are asked for every new connection."""
 
 
-class _Failover:
+class _FailoverAddressList:
     """Uses one address until it fails, and then the next."""
 
     def __init__(self, addresses: Sequence[Address]) -> None:

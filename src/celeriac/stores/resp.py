@@ -27,6 +27,6 @@ def encode_arguments(arguments: Sequence[Argument]) -> list[bytes]:
     return parts
 
 
-def packed_command(command: Sequence[Argument]) -> bytes:
+def encode_command(command: Sequence[Argument]) -> bytes:
     """Encode a complete command."""
     return b"*%d\r\n%b" % (len(command), pack_arguments(command))

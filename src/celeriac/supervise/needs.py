@@ -46,11 +46,11 @@ def wait_for_services(plan: Plan) -> None:
 
 def _unavailable_services(urls: Iterable[str]) -> dict[str, str]:
     """Return the error for each URL that does not respond."""
-    checked = ((url, _connection_error(url)) for url in urls)
+    checked = ((url, _probe_service_url(url)) for url in urls)
     return {url: reason for url, reason in checked if reason is not None}
 
 
-def _connection_error(url: str) -> str | None:
+def _probe_service_url(url: str) -> str | None:
     """Return the connection error for a URL, or None if one of its hosts responds."""
     reason = None
     for address in parse_hosts_and_ports(url):

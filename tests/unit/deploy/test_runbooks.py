@@ -44,16 +44,16 @@ ALERTS = [alert for group in rule_groups(PLAN) for alert in group.alerts]
 def test_every_alert_has_its_runbook_with_its_severity_and_wait():
     found = re.findall(r"^## (\w+)\n\n\*(\w+), (?:after )?([\w ]+)", PAGE.read_text(), re.MULTILINE)
     assert sorted(found) == sorted(
-        (alert.title, alert.severity, format_duration(alert.wait) if alert.wait else "at once")
+        (alert.full_name, alert.severity, format_duration(alert.wait) if alert.wait else "at once")
         for alert in ALERTS
     )
 
 
 @pytest.mark.parametrize("alert", ALERTS, ids=lambda alert: alert.name)
 def test_the_address_of_a_runbook_leads_to_its_section_also_as_released_versions_write_it(alert: Alert):
-    assert alert.runbook_url("docs/runbooks.md") == f"docs/runbooks.md#{alert.title.lower()}"
+    assert alert.runbook_url("docs/runbooks.md") == f"docs/runbooks.md#{alert.full_name.lower()}"
     moved = DOCS.parent / alert.runbook_url("docs/runbooks")
-    assert f"(../runbooks.md#{alert.title.lower()})" in moved.read_text()
+    assert f"(../runbooks.md#{alert.full_name.lower()})" in moved.read_text()
 
 
 @pytest.mark.parametrize("page", [PAGE, DOCS / "how-to" / "monitoring.md"], ids=lambda page: page.stem)

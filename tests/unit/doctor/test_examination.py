@@ -51,7 +51,7 @@ def test_failing_rule_does_not_affect_the_others(tmp_path):
     examined = run_rules(plan, lambda: None, rules=(rule, *select_rules(["broker-away"])))
     assert [(it.rule, it.why) for it in examined.unjudged] == [("broken", "ZeroDivisionError: by zero")]
     assert examined.judged == 1
-    assert examined.is_well
+    assert examined.is_healthy
 
 
 def test_rules_are_selected_by_code_or_name_and_typos_get_a_suggestion():

@@ -5,11 +5,11 @@ import tomllib
 import pytest
 
 from celeriac.observe.sizing import MIB, recommend_pool_settings
-from celeriac.records.tally import Attempt, Histogram, Tally
+from celeriac.records.tally import Attempt, AttemptTotals, Histogram
 
 
 def tally_of(**measurements):
-    tally = Tally()
+    tally = AttemptTotals()
     tally.add(Attempt("succeeded", **measurements))
     return tally
 

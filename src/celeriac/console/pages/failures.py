@@ -12,7 +12,7 @@ from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
 from celeriac.console.errors import not_found_error
 from celeriac.console.page import Action, ActionResult, ConsoleSection, Page, PageContent, PageRequest
-from celeriac.console.reads import FailureGroups
+from celeriac.console.reads import Faults
 from celeriac.console.rendering import error_title, quote_path_segment
 from celeriac.control.acting import format_count
 from celeriac.control.arguments import format_call
@@ -39,7 +39,7 @@ class Failures(msgspec.Struct, frozen=True, kw_only=True):
         trouble: Why the failures could not be loaded.
     """
 
-    faults: FailureGroups | None
+    faults: Faults | None
     recorded: tuple[Fault, ...]
     trouble: str | None
 
@@ -56,7 +56,7 @@ class FailedTask(msgspec.Struct, frozen=True, kw_only=True):
     state: str
 
 
-class FailureGroupView(msgspec.Struct, frozen=True, kw_only=True):
+class FaultView(msgspec.Struct, frozen=True, kw_only=True):
     """One group of failures, with a page of its tasks.
 
     Attributes:
@@ -99,7 +99,7 @@ def list_failure_groups(context: ConsoleContext, request: PageRequest) -> PageCo
     )
 
 
-def redact_failure_groups(privacy: PrivacyRules, faults: FailureGroups | None) -> FailureGroups | None:
+def redact_failure_groups(privacy: PrivacyRules, faults: Faults | None) -> Faults | None:
     """Remove the error messages that the user may not see."""
     return faults and replace(
         faults, faults=tuple(_redact_failure_group(privacy, fault) for fault in faults.faults)
@@ -124,7 +124,7 @@ def show_failure_group(context: ConsoleContext, request: PageRequest) -> PageCon
     first, last = context.letters.span(wanted)
     traceback = privacy.redact_traceback(newest, newest.traceback)
     return PageContent(
-        FailureGroupView(
+        FaultView(
             id=fault_id,
             name=error_title(replace(newest, message=None) if privacy.hides_errors(newest) else newest),
             task=newest.task,
@@ -145,10 +145,10 @@ def _redact_failure_group(privacy: PrivacyRules, fault: Fault) -> Fault:
     return replace(fault, message=None) if privacy.hides_errors() else fault
 
 
-def _failure_group_view(privacy: PrivacyRules, group: FailureGroup) -> FailureGroupView:
+def _failure_group_view(privacy: PrivacyRules, group: FailureGroup) -> FaultView:
     summary, failure = _redact_failure_group(privacy, group.summary), group.runs[0].run.mishap
     traceback = privacy.redact_traceback(None, failure.traceback if failure else None)
-    return FailureGroupView(
+    return FaultView(
         id=summary.id,
         name=error_title(summary),
         task=summary.task,
@@ -234,7 +234,7 @@ SECTION = ConsoleSection(
             "fault.html",
             show_failure_group,
             "One group of failures",
-            FailureGroupView,
+            FaultView,
             "/failures",
         ),
     ],

@@ -13,12 +13,12 @@ from celeriac.console.page import ConsoleSection, Page, PageContent, PageRequest
 from celeriac.errors import ConsoleError
 from celeriac.observe.sizing import PoolAdvice, TaskStats, pool_advice, task_statistics
 from celeriac.records.stats import PERIODS
-from celeriac.records.tally import Tally
+from celeriac.records.tally import AttemptTotals
 
 _TTL_S, _STALE_S = 3.0, 20.0
 
 
-class ChartSeries(msgspec.Struct, frozen=True, kw_only=True):
+class Series(msgspec.Struct, frozen=True, kw_only=True):
     """One value per interval. None means that nothing was measured.
 
     Attributes:
@@ -40,7 +40,7 @@ class Metrics(msgspec.Struct, frozen=True, kw_only=True):
     """The charts and statistics for a period, optionally limited to one queue or task."""
 
     period: str
-    series: ChartSeries
+    series: Series
     queues: tuple[str, ...]
     tasks: tuple[TaskStats, ...]
     pools: tuple[PoolAdvice, ...]
@@ -76,18 +76,18 @@ def show_metrics(context: ConsoleContext, request: PageRequest) -> PageContent:
 
 def read_chart_series(
     context: ConsoleContext, name: str, task: str | None = None, queue: str | None = None
-) -> ReadResult[ChartSeries]:
+) -> ReadResult[Series]:
     """Return the chart data for a period."""
     period = PERIODS[name]
 
-    def load_series() -> ChartSeries:
+    def load_series() -> Series:
         stats = context.stats
         rows = (
             stats.stats_by_task(period, task=task, queue=queue)
             if task
             else stats.stats_by_queue(period, queue=queue)
         )
-        by_start: defaultdict[int, Tally] = defaultdict(Tally)
+        by_start: defaultdict[int, AttemptTotals] = defaultdict(AttemptTotals)
         for row in rows:
             by_start[row.at].merge(row.tally)
         depths = stats.peak_queue_depths(
@@ -95,7 +95,7 @@ def read_chart_series(
         )
         starts = tuple(period.interval_start_times(time.time()))
         tallies = [by_start[at] for at in starts]
-        return ChartSeries(
+        return Series(
             interval_s=period.interval_s,
             at=starts,
             succeeded=tuple(tally.succeeded for tally in tallies),
@@ -109,7 +109,7 @@ def read_chart_series(
     return context.cached_read(("series", name, task, queue), load_series, ttl_s=_TTL_S, stale_s=_STALE_S)
 
 
-def chart_definitions(values: ChartSeries, filters: dict[str, str]) -> list[dict[str, Any]]:
+def chart_definitions(values: Series, filters: dict[str, str]) -> list[dict[str, Any]]:
     """Describe the charts for charts.js. A click opens the tasks that match `filters` in the clicked interval."""
     unit = {60: "minute", 3600: "hour"}.get(values.interval_s, f"{values.interval_s // 60} minutes")
     common = {"at": values.at, "interval": values.interval_s}

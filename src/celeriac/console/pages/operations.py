@@ -7,14 +7,14 @@ from msgspec.structs import replace
 
 from celeriac.console.context import ConsoleContext
 from celeriac.console.page import Action, ActionResult, ConsoleSection, Page, PageContent, PageRequest
-from celeriac.control.operations import BulkOperation
+from celeriac.control.operations import Operation
 from celeriac.control.privacy import HIDDEN, without_search_text
 
 
 class OperationList(msgspec.Struct, frozen=True, kw_only=True):
     """The most recent bulk actions, newest first."""
 
-    operations: tuple[BulkOperation, ...]
+    operations: tuple[Operation, ...]
 
 
 def list_bulk_operations(context: ConsoleContext, request: PageRequest) -> PageContent:
@@ -41,9 +41,7 @@ def stop_bulk_operation(context: ConsoleContext, request: PageRequest) -> Action
     return ActionResult(message, f"/operations/{operation_id}", operation)
 
 
-def _redact_operation(
-    context: ConsoleContext, request: PageRequest, operation: BulkOperation
-) -> BulkOperation:
+def _redact_operation(context: ConsoleContext, request: PageRequest, operation: Operation) -> Operation:
     if (
         operation.who == request.actor.name
         or not context.privacy_rules_for(request.actor).forbids_revealing_arguments()
@@ -72,7 +70,7 @@ SECTION = ConsoleSection(
             "operation.html",
             show_bulk_operation,
             "One bulk action",
-            BulkOperation,
+            Operation,
             "/operations",
         ),
     ],

@@ -13,7 +13,7 @@ from celeriac.console.page import ConsoleSection, Page, PageContent, PageRequest
 from celeriac.console.pages import metrics
 from celeriac.console.pages.doctor import redact_findings
 from celeriac.console.pages.failures import redact_failure_groups
-from celeriac.console.reads import FailureGroups
+from celeriac.console.reads import Faults
 from celeriac.control.acting import format_count
 from celeriac.control.broker import QueueReport
 from celeriac.control.schedules import ScheduleReport
@@ -36,7 +36,7 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     sentence: str
     findings: tuple[Finding, ...]
     queues: tuple[QueueReport, ...]
-    faults: FailureGroups | None
+    faults: Faults | None
     workers: int | None
     running: int | None
     blocked: dict[str, int]

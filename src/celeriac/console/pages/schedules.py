@@ -19,7 +19,7 @@ _UPCOMING, _RECENT_RUNS = 3, 10
 _RESULT_STATES = {"SUCCESS": "succeeded", "FAILURE": "failed", "REVOKED": "revoked", "STARTED": "running"}
 
 
-class ScheduleOutcomeCounts(msgspec.Struct, frozen=True, kw_only=True):
+class Outcomes(msgspec.Struct, frozen=True, kw_only=True):
     """How a schedule's runs ended.
 
     Attributes:
@@ -43,7 +43,7 @@ class Schedules(msgspec.Struct, frozen=True, kw_only=True):
 
     schedules: tuple[ScheduleReport, ...]
     upcoming: dict[str, tuple[float, ...]]
-    outcomes: dict[str, ScheduleOutcomeCounts]
+    outcomes: dict[str, Outcomes]
     is_led: bool
     trouble: str | None
 
@@ -93,7 +93,7 @@ def _upcoming_run_times(report: ScheduleReport, times: tuple[float, ...]) -> tup
     return () if first is None else (first, *(at for at in times if at > first))[:_UPCOMING]
 
 
-def _read_run_outcomes(context: ConsoleContext, report: ScheduleReport) -> ScheduleOutcomeCounts:
+def _read_run_outcomes(context: ConsoleContext, report: ScheduleReport) -> Outcomes:
     run = context.history.get(report.task_id) if report.task_id else None
     last = lifecycle_state(run) if run else None
     backend = context.app().backend
@@ -102,7 +102,7 @@ def _read_run_outcomes(context: ConsoleContext, report: ScheduleReport) -> Sched
     # Filtered here, so that the query uses the index on the task name.
     runs = context.history.page(RunFilter(task=report.task), 2 * _RECENT_RUNS)
     finished = [lifecycle_state(run) for run in runs if run.outcome.state in FINAL][:_RECENT_RUNS]
-    return ScheduleOutcomeCounts(last=last, recent=dict(Counter(finished)))
+    return Outcomes(last=last, recent=dict(Counter(finished)))
 
 
 def run_schedule_now(context: ConsoleContext, request: PageRequest) -> ActionResult:

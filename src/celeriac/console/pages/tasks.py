@@ -43,7 +43,7 @@ _SELECTION = {
 }
 
 
-class TaskListRow(msgspec.Struct, frozen=True, kw_only=True):
+class RunLine(msgspec.Struct, frozen=True, kw_only=True):
     """One task in the list. Times are epoch seconds.
 
     Attributes:
@@ -71,7 +71,7 @@ class TaskListRow(msgspec.Struct, frozen=True, kw_only=True):
     tags: tuple[str, ...]
 
 
-class TaskListPage(msgspec.Struct, frozen=True, kw_only=True):
+class RunList(msgspec.Struct, frozen=True, kw_only=True):
     """One page of matching tasks.
 
     Attributes:
@@ -84,7 +84,7 @@ class TaskListPage(msgspec.Struct, frozen=True, kw_only=True):
         gaps: The stores that could not be searched.
     """
 
-    runs: tuple[TaskListRow, ...]
+    runs: tuple[RunLine, ...]
     count: int | None
     counted_max: int
     states: dict[str, int | None]
@@ -112,7 +112,7 @@ def list_tasks(context: ConsoleContext, request: PageRequest) -> PageContent:
     used = {name: value for name, value in filters.items() if value}
     count = found.count if found.is_exact else _match_count_from_totals(context, used, totals)
     return PageContent(
-        TaskListPage(
+        RunList(
             runs=tuple(_task_row(context, privacy, match) for match in found.tasks),
             count=count,
             counted_max=COUNTED_MAX if found.is_exact else found.count,
@@ -265,7 +265,7 @@ def _match_count_from_totals(
     return None
 
 
-def _task_row(context: ConsoleContext, privacy: PrivacyRules, match: TaskMatch) -> TaskListRow:
+def _task_row(context: ConsoleContext, privacy: PrivacyRules, match: TaskMatch) -> RunLine:
     run, pending, letter = match.recorded, match.pending, match.letter
     outcome = run.outcome if run else None
     arguments, error = "", None
@@ -281,7 +281,7 @@ def _task_row(context: ConsoleContext, privacy: PrivacyRules, match: TaskMatch) 
     if pending is not None and pending.preview is not None:
         arguments = privacy.format_recorded_call(match.task, pending.preview) or arguments
     source = pending or letter or outcome
-    return TaskListRow(
+    return RunLine(
         id=match.id,
         task=match.task,
         # The history may lag behind a store that now holds the task.
@@ -313,7 +313,7 @@ SECTION = ConsoleSection(
             "tasks.html",
             list_tasks,
             "Search tasks in all states",
-            TaskListPage,
+            RunList,
             "/tasks",
             query={
                 **_FILTERS,

@@ -24,7 +24,7 @@ _MAX_WORKFLOWS = 50
 _WIDTH, _HEIGHT, _GAP_X, _GAP_Y = 210, 46, 60, 18
 
 
-class WorkflowListRow(msgspec.Struct, frozen=True, kw_only=True):
+class WorkflowLine(msgspec.Struct, frozen=True, kw_only=True):
     """A workflow with its most recently active task. `state` is "waiting" if that task has steps left to run."""
 
     root_id: str
@@ -36,7 +36,7 @@ class WorkflowListRow(msgspec.Struct, frozen=True, kw_only=True):
 class WorkflowList(msgspec.Struct, frozen=True, kw_only=True):
     """The most recently active workflows. `are_kept` is whether the plan records history."""
 
-    workflows: tuple[WorkflowListRow, ...]
+    workflows: tuple[WorkflowLine, ...]
     are_kept: bool
 
 
@@ -51,7 +51,7 @@ class NodePosition(NamedTuple):
 def list_workflows(context: ConsoleContext, _: PageRequest) -> PageContent:
     """List the most recently active workflows."""
 
-    def read_recent_workflows() -> tuple[WorkflowListRow, ...]:
+    def read_recent_workflows() -> tuple[WorkflowLine, ...]:
         latest: dict[str, RunRecord] = {}
         for run in context.history.parts_of_workflows(_MAX_WORKFLOWS * 4):
             description = run.run.description
@@ -60,7 +60,7 @@ def list_workflows(context: ConsoleContext, _: PageRequest) -> PageContent:
                 (description.group_id if is_root else description.root_id) or run.run.task_id, run
             )
         return tuple(
-            WorkflowListRow(
+            WorkflowLine(
                 root_id=root_id,
                 task=run.run.description.task,
                 state="waiting" if is_awaiting_steps(context.history, run) else lifecycle_state(run),

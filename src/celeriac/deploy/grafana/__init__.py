@@ -1,7 +1,7 @@
 """The Grafana renderer: four dashboards and their provisioning files.
 
-`overview` defines the summary dashboard, and `details` defines those for queues, tasks and pools. `panels` builds the
-panels, and `dashboards` arranges them.
+`overview_dashboard` defines the summary dashboard, and `details` defines those for queues, tasks and pools. `panels`
+builds the panels, and `dashboards` arranges them.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import json
 from typing import Any
 
 from celeriac.deploy.grafana.details import pool_dashboard, queue_dashboard, task_dashboard
-from celeriac.deploy.grafana.overview import overview
+from celeriac.deploy.grafana.overview import overview_dashboard
 from celeriac.deploy.prometheus import metrics_settings
 from celeriac.deploy.units import header_comment
 from celeriac.deploy.yaml import Commented, dump
@@ -18,7 +18,12 @@ from celeriac.plan import Plan
 
 #: The dashboard directory in Grafana's container. Each plan gets a subdirectory.
 _FOLDER = "/var/lib/grafana/dashboards"
-_DASHBOARDS = {"overview": overview, "queue": queue_dashboard, "task": task_dashboard, "pool": pool_dashboard}
+_DASHBOARDS = {
+    "overview": overview_dashboard,
+    "queue": queue_dashboard,
+    "task": task_dashboard,
+    "pool": pool_dashboard,
+}
 
 
 def render(plan: Plan) -> dict[str, str]:

@@ -15,14 +15,16 @@ _WIDTH = 24
 SELECT = Selector('="$job"')
 
 
-class Row(msgspec.Struct, frozen=True):
+class PanelRow(msgspec.Struct, frozen=True):
     """A row of equally wide panels. `height` is in grid units of 30 pixels."""
 
     height: int
     panels: tuple[Panel, ...]
 
 
-def build_dashboard(plan: Plan, name: str, description: str, rows: tuple[Row, ...], *choices: Json) -> Json:
+def build_dashboard(
+    plan: Plan, name: str, description: str, rows: tuple[PanelRow, ...], *choices: Json
+) -> Json:
     """Return a dashboard in Grafana's JSON model.
 
     Args:
@@ -140,7 +142,7 @@ def _alert_annotations() -> Json:
     }
 
 
-def _place_panels(rows: tuple[Row, ...]) -> list[Json]:
+def _place_panels(rows: tuple[PanelRow, ...]) -> list[Json]:
     placed: list[Json] = []
     y = 0
     for row in rows:

@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
-from celeriac.deploy.grafana.dashboards import SELECT, Row, build_dashboard, custom_variable, query_variable
+from celeriac.deploy.grafana.dashboards import (
+    SELECT,
+    PanelRow,
+    build_dashboard,
+    custom_variable,
+    query_variable,
+)
 from celeriac.deploy.grafana.panels import (
     ORANGE,
     RED,
@@ -30,7 +36,13 @@ _WORKER = 'worker=~"($pool)-[0-9]+@.*"'
 def queue_dashboard(plan: Plan) -> Json:
     """Return the queue dashboard."""
     known = f"label_values({SELECT(names.QUEUE_MESSAGES)}, queue)"
-    rows = (_queue_summary_row(), _backlog_row(), _latency_row(), _pending_row(), Row(9, (_queue_table(),)))
+    rows = (
+        _queue_summary_row(),
+        _backlog_row(),
+        _latency_row(),
+        _pending_tasks_row(),
+        PanelRow(9, (_queue_table(),)),
+    )
     return build_dashboard(
         plan, "queue", "Backlog, latency and consumers of each queue.", rows, query_variable("queue", known)
     )
@@ -41,8 +53,8 @@ def _message_count_query(state: str) -> str:
     return f"max by (queue) ({chosen})"
 
 
-def _queue_summary_row() -> Row:
-    return Row(
+def _queue_summary_row() -> PanelRow:
+    return PanelRow(
         4,
         (
             stat_panel(
@@ -79,11 +91,11 @@ def _queue_summary_row() -> Row:
     )
 
 
-def _backlog_row() -> Row:
+def _backlog_row() -> PanelRow:
     sent = f"sum by (queue) (rate({SELECT(names.SUBMISSIONS, _QUEUE)}{_RATE}))"
     started = f"sum by (queue) (rate({SELECT(names.WAIT, _QUEUE, part='count')}{_RATE}))"
     states = ("ready", "delayed", "unacked")
-    return Row(
+    return PanelRow(
         9,
         (
             time_series_panel(
@@ -107,10 +119,10 @@ def _backlog_row() -> Row:
     )
 
 
-def _latency_row() -> Row:
+def _latency_row() -> PanelRow:
     buckets = SELECT(names.WAIT, _QUEUE, part="bucket")
     waits = f"sum by (queue, le) (rate({buckets}{_RATE}))"
-    return Row(
+    return PanelRow(
         9,
         (
             time_series_panel(
@@ -138,11 +150,11 @@ def _latency_row() -> Row:
     )
 
 
-def _pending_row() -> Row:
+def _pending_tasks_row() -> PanelRow:
     def max_by_label_query(family: names.Family, label: str) -> Query:
         return Query(f"max by (queue, {label}) ({SELECT(family, _QUEUE)})", f"{{{{queue}}}} {{{{{label}}}}}")
 
-    return Row(
+    return PanelRow(
         9,
         (
             time_series_panel(
@@ -181,7 +193,7 @@ def _queue_table() -> Panel:
 def task_dashboard(plan: Plan) -> Json:
     """Return the task dashboard."""
     known = f"label_values({SELECT(names.RUN, part='count')}, task)"
-    rows = (_task_summary_row(plan), _outcome_row(), _run_time_row(), Row(10, (_task_table(),)))
+    rows = (_task_summary_row(plan), _outcome_row(), _run_time_row(), PanelRow(10, (_task_table(),)))
     return build_dashboard(
         plan, "task", "Outcomes, run time and payload size of each task.", rows, query_variable("task", known)
     )
@@ -191,10 +203,10 @@ def _period_total_query(family: names.Family) -> str:
     return f"(sum(increase({SELECT(family, _TASK)}[$__range])) or vector(0))"
 
 
-def _task_summary_row(plan: Plan) -> Row:
+def _task_summary_row(plan: Plan) -> PanelRow:
     failed, done = _period_total_query(names.FAILURES), _period_total_query(names.COMPLETIONS)
     runs = SELECT(names.RUN, _TASK, part="bucket")
-    return Row(
+    return PanelRow(
         4,
         (
             stat_panel(
@@ -222,13 +234,13 @@ def _task_summary_row(plan: Plan) -> Row:
     )
 
 
-def _outcome_row() -> Row:
+def _outcome_row() -> PanelRow:
     def rate_by_task_query(family: names.Family) -> str:
         return f"sum by (task) (rate({SELECT(family, _TASK)}{_RATE}))"
 
     failed, done = rate_by_task_query(names.FAILURES), rate_by_task_query(names.COMPLETIONS)
     dropped = f"sum by (task, reason) (rate({SELECT(names.DROPS, _TASK)}{_RATE}))"
-    return Row(
+    return PanelRow(
         9,
         (
             time_series_panel(
@@ -255,11 +267,11 @@ def _outcome_row() -> Row:
     )
 
 
-def _run_time_row() -> Row:
+def _run_time_row() -> PanelRow:
     buckets = SELECT(names.RUN, _TASK, part="bucket")
     runs = f"sum by (task, le) (rate({buckets}{_RATE}))"
     sizes = f"sum by (task, le) (rate({SELECT(names.PAYLOAD, _TASK, part='bucket')}{_RATE}))"
-    return Row(
+    return PanelRow(
         9,
         (
             time_series_panel(
@@ -285,7 +297,7 @@ def _run_time_row() -> Row:
 
 
 def _task_table() -> Panel:
-    def count_query(family: names.Family) -> Query:
+    def task_count_query(family: names.Family) -> Query:
         return Query(f"sum by (task) (increase({SELECT(family, _TASK)}[$__range]))")
 
     spent = SELECT(names.RUN, _TASK, part="sum")
@@ -293,10 +305,10 @@ def _task_table() -> Panel:
     return table_panel(
         "Tasks",
         "Totals for each task in the selected period.",
-        ("sent", count_query(names.SUBMISSIONS), "short"),
-        ("completed", count_query(names.COMPLETIONS), "short"),
-        ("failed", count_query(names.FAILURES), "short"),
-        ("retried", count_query(names.RETRIES), "short"),
+        ("sent", task_count_query(names.SUBMISSIONS), "short"),
+        ("completed", task_count_query(names.COMPLETIONS), "short"),
+        ("failed", task_count_query(names.FAILURES), "short"),
+        ("retried", task_count_query(names.RETRIES), "short"),
         (
             "mean run time",
             Query(
@@ -311,7 +323,7 @@ def _task_table() -> Panel:
 
 def pool_dashboard(plan: Plan) -> Json:
     """Return the pool dashboard."""
-    rows = (_pool_summary_row(), _pool_usage_row(), Row(10, (_worker_table(),)))
+    rows = (_pool_summary_row(), _pool_usage_row(), PanelRow(10, (_worker_table(),)))
     return build_dashboard(
         plan, "pool", "Workers and slot usage of each pool.", rows, custom_variable("pool", tuple(plan.pools))
     )
@@ -321,8 +333,8 @@ def _worker_sum_query(family: names.Family) -> str:
     return f"sum({SELECT(family, _WORKER)})"
 
 
-def _pool_summary_row() -> Row:
-    return Row(
+def _pool_summary_row() -> PanelRow:
+    return PanelRow(
         4,
         (
             stat_panel("Workers", "Workers that are ready to run tasks.", _worker_sum_query(names.WORKER_UP)),
@@ -356,28 +368,31 @@ def _pool_summary_row() -> Row:
     )
 
 
-def _pool_usage_row() -> Row:
-    def per_worker(family: names.Family) -> str:
+def _pool_usage_row() -> PanelRow:
+    def per_worker_query(family: names.Family) -> str:
         return f"sum by (pool) ({add_pool_label(SELECT(family, _WORKER))})"
 
-    return Row(
+    return PanelRow(
         9,
         (
             time_series_panel(
                 "Workers",
                 "Workers that are ready to run tasks.",
-                Query(per_worker(names.WORKER_UP), "{{pool}}"),
+                Query(per_worker_query(names.WORKER_UP), "{{pool}}"),
             ),
             time_series_panel(
                 "Slots",
                 "Total and busy slots.",
-                Query(per_worker(names.WORKER_SLOTS), "{{pool}} slots"),
-                Query(per_worker(names.WORKER_BUSY), "{{pool}} busy"),
+                Query(per_worker_query(names.WORKER_SLOTS), "{{pool}} slots"),
+                Query(per_worker_query(names.WORKER_BUSY), "{{pool}} busy"),
             ),
             time_series_panel(
                 "Busy slots",
                 "Add workers if this stays at 100% while tasks are waiting.",
-                Query(f"{per_worker(names.WORKER_BUSY)} / {per_worker(names.WORKER_SLOTS)}", "{{pool}}"),
+                Query(
+                    f"{per_worker_query(names.WORKER_BUSY)} / {per_worker_query(names.WORKER_SLOTS)}",
+                    "{{pool}}",
+                ),
                 unit="percentunit",
                 maximum=1,
             ),

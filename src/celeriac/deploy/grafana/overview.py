@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celeriac.deploy.grafana.dashboards import SELECT, Row, build_dashboard
+from celeriac.deploy.grafana.dashboards import SELECT, PanelRow, build_dashboard
 from celeriac.deploy.grafana.panels import (
     BAD_ABOVE_ZERO,
     GREEN,
@@ -22,22 +22,22 @@ from celeriac.plan import Plan
 _RATE = "[$__rate_interval]"
 
 
-def overview(plan: Plan) -> Json:
+def overview_dashboard(plan: Plan) -> Json:
     """Return the overview dashboard."""
     rows = [_summary_row(plan), _throughput_row(), _queue_row(plan)]
     if plan.schedules or plan.beat.replicas:
-        rows.append(Row(8, (_schedule_table(),)))
+        rows.append(PanelRow(8, (_schedule_table(),)))
     return build_dashboard(plan, "overview", "Overall health, throughput and latency.", tuple(rows))
 
 
-def _summary_row(plan: Plan) -> Row:
+def _summary_row(plan: Plan) -> PanelRow:
     letters = plan.letters.queue
     ready = SELECT(names.QUEUE_MESSAGES, 'state="ready"', f'queue!="{letters}"')
     oldest, allowed = SELECT(names.QUEUE_OLDEST), SELECT(names.QUEUE_MAX_WAIT)
     late = f"max by (queue) ({oldest}) > on (queue) max by (queue) ({allowed})"
     failed = f"sum(increase({SELECT(names.FAILURES)}[$__range]))"
     done = f"sum(increase({SELECT(names.COMPLETIONS)}[$__range]))"
-    return Row(
+    return PanelRow(
         4,
         (
             status_panel(
@@ -88,13 +88,13 @@ def _summary_row(plan: Plan) -> Row:
     )
 
 
-def _throughput_row() -> Row:
+def _throughput_row() -> PanelRow:
     ended = (
         (names.COMPLETIONS, "completed"),
         (names.FAILURES, "failed"),
         (names.RETRIES, "retried"),
     )
-    return Row(
+    return PanelRow(
         9,
         (
             time_series_panel(
@@ -128,11 +128,11 @@ def _throughput_row() -> Row:
     )
 
 
-def _queue_row(plan: Plan) -> Row:
+def _queue_row(plan: Plan) -> PanelRow:
     work = f'queue!="{plan.letters.queue}"'
     ready = SELECT(names.QUEUE_MESSAGES, 'state="ready"', work)
     waits = SELECT(names.WAIT, part="bucket")
-    return Row(
+    return PanelRow(
         9,
         (
             time_series_panel(

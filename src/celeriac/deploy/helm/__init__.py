@@ -14,7 +14,7 @@ import msgspec
 from celeriac.deploy.helm import templates
 from celeriac.deploy.helm.values import chart_values, value_overrides, values_schema
 from celeriac.deploy.keda import autoscaled_pools
-from celeriac.deploy.kubernetes.objects import app_name, environment, namespace, object_name, secret_name
+from celeriac.deploy.kubernetes.objects import app_name, container_env, namespace, object_name, secret_name
 from celeriac.deploy.kubernetes.pods import plan_text_for_config_map
 from celeriac.deploy.kubernetes.workloads import shared_objects
 from celeriac.deploy.targets import read_plan_as_written, require_network_stores, require_unique_names
@@ -75,7 +75,7 @@ def render(plan: Plan) -> dict[str, str]:
     files = {
         "Chart.yaml": dump(_chart_metadata(plan), head),
         ".helmignore": ".celeriac-rendered.json\n",
-        "values.yaml": dump(values_by_environment[""], f"{head}\n{_secret_instructions(plan)}"),
+        "values.yaml": dump(values_by_environment[""], f"{head}\n{_secret_creation_notes(plan)}"),
         "values.schema.json": _format_json(values_schema(plan, list(values_by_environment.values()), names)),
         "templates/_helpers.tpl": templates.HELPERS,
         "templates/NOTES.txt": _NOTES.replace("PLAN", plan.name).replace("PART-OF", app_name(plan)),
@@ -123,15 +123,15 @@ def _templates_for_plan(plan: Plan) -> dict[str, str]:
     require_unique_names(plan, "Kubernetes", ((unit.name, object_name(plan, unit)) for unit in variants))
     workers = [unit for unit in variants if unit.pool is not None]
     services = [unit for unit in variants if unit.pool is None]
-    files = {"templates/shared.yaml": templates.shared_template(shared_objects(plan, services))}
+    files = {"templates/shared.yaml": templates.shared_objects_template(shared_objects(plan, services))}
     if workers:
         files["templates/_workload.tpl"] = templates.workload_partial(plan, workers[0])
-        files.update(templates.profile_templates())
+        files.update(templates.pool_profile_templates())
     for unit in services:
         files[f"templates/{unit.name}.yaml"] = templates.service_template(plan, unit)
     for unit in autoscaled_pools(plan):
-        files[f"templates/keda-{unit.name}.yaml"] = templates.scaler_template(plan, unit)
-    keda_authentication = templates.keda_authentication(plan)
+        files[f"templates/keda-{unit.name}.yaml"] = templates.scaled_object_template(plan, unit)
+    keda_authentication = templates.keda_authentication_template(plan)
     if keda_authentication is not None:
         files["templates/keda.yaml"] = keda_authentication
     recorder = next(unit for unit in services if unit.kind == "recorder")
@@ -151,12 +151,12 @@ def _chart_metadata(plan: Plan) -> dict[str, Any]:
     }
 
 
-def _secret_instructions(plan: Plan) -> str:
+def _secret_creation_notes(plan: Plan) -> str:
     lines = [
         "Create a secret with these variables. Pods do not start without those marked (required).",
         f"  kubectl -n {namespace(plan)} create secret generic {secret_name(plan)} --from-env-file=.env",
     ]
-    for variable in environment(plan):
+    for variable in container_env(plan):
         if "valueFrom" in variable:
             needed = (
                 ""

@@ -66,7 +66,7 @@ _WORKLOADS = """\
 """
 
 
-def profile_templates() -> dict[str, str]:
+def pool_profile_templates() -> dict[str, str]:
     """Return one template for each pool profile. All of them include the same partial."""
     return {
         f"templates/workload-{kind}.yaml": _WORKLOADS % {"kind": kind, "says": _KINDS[kind]} for kind in KINDS
@@ -91,31 +91,31 @@ def service_template(plan: Plan, unit: DeploymentUnit) -> str:
     placeholders = Placeholders()
     own = f'(index .Values.services "{unit.name}")'
 
-    def replace(key: str, value: Any) -> Any:
+    def to_template_expression(key: str, value: Any) -> Any:
         if key == "replicas":
-            return placeholders.value(f"int {own}.replicas")
+            return placeholders.value_placeholder(f"int {own}.replicas")
         if key == "path" and value == unit.health:
-            return placeholders.value(f"{own}.health | quote")
-        return _chart_wide_expression(placeholders, "$", key, value)
+            return placeholders.value_placeholder(f"{own}.health | quote")
+        return _shared_value_expression(placeholders, "$", key, value)
 
-    objects = [replace_values(manifest, replace) for manifest in unit_manifests(plan, unit)]
+    objects = [replace_values(manifest, to_template_expression) for manifest in unit_manifests(plan, unit)]
     return f"{{{{- if {own}.enabled }}}}\n" + placeholders.render(objects) + "{{- end }}\n"
 
 
-def shared_template(objects: list[Object]) -> str:
+def shared_objects_template(objects: list[Object]) -> str:
     """Return the template of the objects all processes share."""
     placeholders = Placeholders()
 
-    def replace(key: str, value: Any) -> Any:
+    def to_template_expression(key: str, value: Any) -> Any:
         if key == "celeriac.toml":
             # A JSON string is valid YAML and preserves the file exactly.
-            return placeholders.value(f'.Files.Get "{PLAN_FILE}" | toJson')
-        return _chart_wide_expression(placeholders, "$", key, value)
+            return placeholders.value_placeholder(f'.Files.Get "{PLAN_FILE}" | toJson')
+        return _shared_value_expression(placeholders, "$", key, value)
 
-    return placeholders.render([replace_values(manifest, replace) for manifest in objects])
+    return placeholders.render([replace_values(manifest, to_template_expression) for manifest in objects])
 
 
-def scaler_template(plan: Plan, unit: DeploymentUnit) -> str:
+def scaled_object_template(plan: Plan, unit: DeploymentUnit) -> str:
     """Return the template of a pool's ScaledObject, which is rendered if the pool's replicas are a range."""
     placeholders = Placeholders()
     own = {
@@ -125,32 +125,32 @@ def scaler_template(plan: Plan, unit: DeploymentUnit) -> str:
         "replicas": "max 1 (int .replicas.min)",
     }
 
-    def replace(key: str, value: Any) -> Any:
+    def to_template_expression(key: str, value: Any) -> Any:
         if key in own:
-            return placeholders.value(own[key])
+            return placeholders.value_placeholder(own[key])
         if isinstance(value, str) and key in ("url", "query", "address"):
-            here = placeholders.value("$.Release.Namespace")
+            here = placeholders.value_placeholder("$.Release.Namespace")
             for original in (f".{namespace(plan)}.svc", f'namespace="{namespace(plan)}"'):
                 value = value.replace(original, original.replace(namespace(plan), here))
             return value
-        return _chart_wide_expression(placeholders, "$", key, value)
+        return _shared_value_expression(placeholders, "$", key, value)
 
     return (
         f'{{{{- with index .Values.pools "{unit.name}" }}}}\n'
         '{{- if and $.Values.keda.enabled (include "celeriac.isScaled" .replicas | trim) }}\n'
-        + placeholders.render([replace_values(scaled_object(plan, unit), replace)])
+        + placeholders.render([replace_values(scaled_object(plan, unit), to_template_expression)])
         + "{{- end }}\n{{- end }}\n"
     )
 
 
-def keda_authentication(plan: Plan) -> str | None:
+def keda_authentication_template(plan: Plan) -> str | None:
     """Return the template of KEDA's TriggerAuthentication, or None if no trigger needs credentials."""
     trigger_authentication = shared_trigger_authentication(plan)
     if trigger_authentication is None:
         return None
     placeholders = Placeholders()
     templated = replace_values(
-        trigger_authentication, lambda key, value: _chart_wide_expression(placeholders, "$", key, value)
+        trigger_authentication, lambda key, value: _shared_value_expression(placeholders, "$", key, value)
     )
     return "{{- if .Values.keda.enabled }}\n" + placeholders.render([templated]) + "{{- end }}\n"
 
@@ -180,19 +180,23 @@ def helm_test_pod(plan: Plan, unit: DeploymentUnit) -> str:
         "spec": spec,
     }
     return placeholders.render(
-        [replace_values(templated, lambda key, value: _chart_wide_expression(placeholders, "$", key, value))]
+        [
+            replace_values(
+                templated, lambda key, value: _shared_value_expression(placeholders, "$", key, value)
+            )
+        ]
     )
 
 
 def _parameterize_workload(plan: Plan, item: Object, placeholders: Placeholders) -> Object:
     """Replace the pool-specific values of an object with template expressions."""
 
-    def replace(key: str, value: Any) -> Any:
+    def to_template_expression(key: str, value: Any) -> Any:
         match key:
             case "name" if value == item["metadata"]["name"]:
-                return placeholders.value(".pool.name | quote")
+                return placeholders.value_placeholder(".pool.name | quote")
             case "replicas":
-                return placeholders.block(
+                return placeholders.block_placeholder(
                     conditional_key_template(
                         'not (include "celeriac.isScaled" .pool.replicas | trim)',
                         key,
@@ -200,46 +204,52 @@ def _parameterize_workload(plan: Plan, item: Object, placeholders: Placeholders)
                     )
                 )
             case "terminationGracePeriodSeconds":
-                return placeholders.value("int .pool.terminationGracePeriodSeconds")
+                return placeholders.value_placeholder("int .pool.terminationGracePeriodSeconds")
             case "command" if value[:2] == ["celeriac", "worker"]:
-                return [*value[:2], placeholders.value(".name | quote"), *value[3:]]
+                return [*value[:2], placeholders.value_placeholder(".name | quote"), *value[3:]]
         if key == _COMPONENT:
-            return placeholders.value(".pool.component | quote")
-        return _chart_wide_expression(placeholders, ".root", key, value)
+            return placeholders.value_placeholder(".pool.component | quote")
+        return _shared_value_expression(placeholders, ".root", key, value)
 
     if item["kind"] == "Deployment" and "replicas" not in item["spec"]:
         item = {**item, "spec": {"replicas": 1, **item["spec"]}}
-    templated: Object = replace_values(item, replace)
+    templated: Object = replace_values(item, to_template_expression)
     if item["kind"] != "Deployment":
         return templated
     spec = templated["spec"]["template"]["spec"]
     [container] = spec["containers"]
-    amounts = placeholders.block(
+    amounts = placeholders.block_placeholder(
         optional_key_template("resources", ".pool.resources | default .kind.resources")
     )
     # Always put `resources` last, so that the template does not depend on the sample pool.
     own = {key: item for key, item in container.items() if key != "resources"}
     spec["containers"] = [{**own, "resources": amounts}]
     spec.update(
-        {key: placeholders.block(optional_key_template(key, f".kind.{key}")) for key in PLACEMENT[:-1]}
+        {
+            key: placeholders.block_placeholder(optional_key_template(key, f".kind.{key}"))
+            for key in PLACEMENT[:-1]
+        }
     )
-    spec[PLACEMENT[-1]] = placeholders.block(
+    spec[PLACEMENT[-1]] = placeholders.block_placeholder(
         conditional_key_template(f".kind.{PLACEMENT[-1]}", PLACEMENT[-1], f".kind.{PLACEMENT[-1]} | quote")
     )
     return templated
 
 
-def _chart_wide_expression(placeholders: Placeholders, root: str, key: str, value: Any) -> Any:
+def _shared_value_expression(placeholders: Placeholders, root: str, key: str, value: Any) -> Any:
     """Return the expression for a chart-wide value, or the value itself. `root` refers to the chart's top scope."""
     match key:
         case "namespace" if isinstance(value, str):
-            return placeholders.value(f"{root}.Release.Namespace | quote")
+            return placeholders.value_placeholder(f"{root}.Release.Namespace | quote")
         case "image":
-            return placeholders.value(f"{root}.Values.image | quote")
+            return placeholders.value_placeholder(f"{root}.Values.image | quote")
         case "env":
-            return placeholders.block(include_partial_template(key, "celeriac.environment", root))
+            return placeholders.block_placeholder(include_partial_template(key, "celeriac.environment", root))
         case "checksum/plan":
-            return placeholders.value(root + _CHECKSUM)
+            return placeholders.value_placeholder(root + _CHECKSUM)
         case "secretTargetRef":
-            return [{**item, "name": placeholders.value(f"{root}.Values.secret | quote")} for item in value]
+            return [
+                {**item, "name": placeholders.value_placeholder(f"{root}.Values.secret | quote")}
+                for item in value
+            ]
     return value

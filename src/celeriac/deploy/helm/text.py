@@ -19,14 +19,14 @@ class Placeholders:
         self._expressions: list[str] = []
         self._blocks: list[Block] = []
 
-    def value(self, expression: str) -> str:
+    def value_placeholder(self, expression: str) -> str:
         """Return a placeholder for an expression such as `.Values.image | quote`."""
         self._expressions.append(expression)
         return f"XVALUE{len(self._expressions) - 1}X"
 
-    def block(self, block: Block) -> str:
-        """Return a placeholder whose whole line, including the key, is replaced by the output of `block`."""
-        self._blocks.append(block)
+    def block_placeholder(self, render_block: Block) -> str:
+        """Return a placeholder whose whole line, including the key, is replaced by the output of `render_block`."""
+        self._blocks.append(render_block)
         return f"XBLOCK{len(self._blocks) - 1}X"
 
     def render(self, objects: list[dict[str, Any]]) -> str:
@@ -45,29 +45,29 @@ class Placeholders:
 def conditional_key_template(test: str, key: str, expression: str) -> Block:
     """Return a block that writes a key with a scalar value if `test` is true."""
 
-    def block(indent: int) -> str:
+    def render_block(indent: int) -> str:
         return f"{{{{- if {test} }}}}\n{' ' * indent}{key}: {{{{ {expression} }}}}\n{{{{- end }}}}"
 
-    return block
+    return render_block
 
 
 def optional_key_template(key: str, expression: str) -> Block:
     """Return a block that writes a key with a mapping or a list, unless that is empty."""
 
-    def block(indent: int) -> str:
+    def render_block(indent: int) -> str:
         inside = f"{{{{ toYaml . | indent {indent + 2} }}}}"
         return f"{{{{- with {expression} }}}}\n{' ' * indent}{key}:\n{inside}\n{{{{- end }}}}"
 
-    return block
+    return render_block
 
 
 def include_partial_template(key: str, name: str, context: str) -> Block:
     """Return a block that writes a key with the output of the partial `name`."""
 
-    def block(indent: int) -> str:
+    def render_block(indent: int) -> str:
         return f'{" " * indent}{key}:\n{{{{ include "{name}" {context} | trim | indent {indent + 2} }}}}'
 
-    return block
+    return render_block
 
 
 def replace_values(value: Any, replace: Callable[[str, Any], Any]) -> Any:

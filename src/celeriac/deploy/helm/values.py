@@ -6,7 +6,7 @@ import re
 from typing import Any, get_args
 
 from celeriac.deploy.keda import autoscaled_pools
-from celeriac.deploy.kubernetes.objects import component_label, environment, object_name, secret_name
+from celeriac.deploy.kubernetes.objects import component_label, container_env, object_name, secret_name
 from celeriac.deploy.kubernetes.pods import container_resources
 from celeriac.deploy.kubernetes.workloads import unit_manifests
 from celeriac.deploy.units import DeploymentUnit, container_image, deployment_units
@@ -65,7 +65,7 @@ def chart_values(plan: Plan, *, services: tuple[str, ...], bounded: frozenset[st
         ),
         "kinds": Commented(
             {
-                kind: Commented({**_empty_scheduling_values(), "resources": {}}, _PROFILE_COMMENTS[kind])
+                kind: Commented({**_empty_pod_scheduling_values(), "resources": {}}, _PROFILE_COMMENTS[kind])
                 for kind in KINDS
             },
             "Node placement and default resources for each pool profile.",
@@ -97,7 +97,7 @@ def _secret_variables(plan: Plan) -> list[dict[str, Any]]:
             "name": variable["name"],
             "optional": strip_comments_and_anchors(variable["valueFrom"])["secretKeyRef"]["optional"],
         }
-        for variable in environment(plan)
+        for variable in container_env(plan)
         if "valueFrom" in variable
     ]
 
@@ -126,7 +126,7 @@ def _service_values(name: str, all_units: tuple[DeploymentUnit, ...]) -> dict[st
     return {**values, "health": found[0].health} if found and found[0].health else values
 
 
-def _empty_scheduling_values() -> dict[str, Any]:
+def _empty_pod_scheduling_values() -> dict[str, Any]:
     return {"nodeSelector": {}, "tolerations": [], "affinity": {}, "priorityClassName": ""}
 
 
@@ -136,7 +136,7 @@ def values_schema(plan: Plan, values: list[dict[str, Any]], environments: tuple[
     Args:
         plan: The plan.
         values: The values of the base plan and of each environment.
-        environments: The names that `environment` may have.
+        environments: The names that `container_env` may have.
     """
     given = [strip_comments_and_anchors(item) for item in values]
     # Use the smallest grace period, because an environment may have shorter time limits.

@@ -93,7 +93,7 @@ def scaled_object(plan: Plan, unit: DeploymentUnit) -> Object:
     """
     pool_triggers = build_pool_triggers(plan, unit)
     interval_s, interval_reason = _polling_interval(plan, unit)
-    cooldown, cooldown_reason = _cooldown_with_reason(unit)
+    cooldown, cooldown_reason = _cooldown_period_with_comment(unit)
     advanced: dict[str, Any] = {
         "horizontalPodAutoscalerConfig": {
             "behavior": _scaling_behavior(min(cooldown, _MAX_STABILIZATION), cooldown_reason)
@@ -172,7 +172,7 @@ def _polling_interval(plan: Plan, unit: DeploymentUnit) -> tuple[int, str]:
     return interval_s, f"[queues.{name}].max_wait is {format_duration(shortest)}"
 
 
-def _cooldown_with_reason(unit: DeploymentUnit) -> tuple[timedelta, str]:
+def _cooldown_period_with_comment(unit: DeploymentUnit) -> tuple[timedelta, str]:
     if unit.longest and unit.longest > _DEFAULT_COOLDOWN:
         return unit.longest, f"the longest time limit, {format_duration(unit.longest)}"
     return (

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from celeriac.deploy.kubernetes.objects import Object, environment, namespace, object_name, secret_name
+from celeriac.deploy.kubernetes.objects import Object, container_env, namespace, object_name, secret_name
 from celeriac.deploy.kubernetes.workloads import shared_objects, unit_manifests
 from celeriac.deploy.targets import read_plan_as_written, require_network_stores, require_unique_names
 from celeriac.deploy.units import deployment_units, header_comment
@@ -79,7 +79,7 @@ def _base_header_comment(plan: Plan) -> str:
         "Create a secret with these variables. Pods do not start without those marked (required).",
         f"  kubectl -n {namespace(plan)} create secret generic {secret_name(plan)} --from-env-file=.env",
     ]
-    for variable in environment(plan):
+    for variable in container_env(plan):
         if "valueFrom" in variable:
             note = variable["valueFrom"]
             needed = "" if note.value["secretKeyRef"]["optional"] else " (required)"

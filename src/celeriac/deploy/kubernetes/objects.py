@@ -10,7 +10,7 @@ from celeriac.deploy.units import DeploymentUnit
 from celeriac.deploy.yaml import Commented
 from celeriac.plan import Plan
 from celeriac.plan.reading import OVERRIDES
-from celeriac.plan.topology import cluster_name, to_dns_label
+from celeriac.plan.topology import kubernetes_name, to_dns_label
 
 PART_OF = "app.kubernetes.io/part-of"
 
@@ -27,7 +27,7 @@ def app_name(plan: Plan) -> str:
 
 def object_name(plan: Plan, unit: DeploymentUnit) -> str:
     """Return the name of a unit's Kubernetes objects."""
-    return cluster_name(plan, unit.name)
+    return kubernetes_name(plan, unit.name)
 
 
 def component_label(title: str) -> str:
@@ -66,7 +66,7 @@ def secret_name(plan: Plan) -> str:
     return f"{app_name(plan)}-environment"
 
 
-def environment(plan: Plan) -> list[Any]:
+def container_env(plan: Plan) -> list[Any]:
     """Return the `env` of a container."""
     variables: list[Any] = []
     local_keys = {address.key for address in local_servers(plan)}

@@ -7,7 +7,7 @@ from typing import Any
 
 from celeriac.deploy.kubernetes.objects import (
     app_name,
-    environment,
+    container_env,
     recommended_labels,
     selector_labels,
     volume_claim_name,
@@ -67,8 +67,8 @@ def pod_template(plan: Plan, unit: DeploymentUnit) -> dict[str, Any]:
             "seccompProfile": {"type": "RuntimeDefault"},
         },
         "topologySpreadConstraints": [
-            _spread_constraint(plan, unit, "kubernetes.io/hostname"),
-            _spread_constraint(plan, unit, "topology.kubernetes.io/zone"),
+            _topology_spread_constraint(plan, unit, "kubernetes.io/hostname"),
+            _topology_spread_constraint(plan, unit, "topology.kubernetes.io/zone"),
         ],
     }
     if unit.kind == "worker" and plan.metrics is not None:
@@ -88,7 +88,7 @@ def _container(plan: Plan, unit: DeploymentUnit) -> dict[str, Any]:
         "name": "celeriac",
         "image": container_image(plan),
         "command": list(container_command(unit)),
-        "env": environment(plan),
+        "env": container_env(plan),
     }
     if unit.port is not None:
         container["ports"] = [{"name": "http", "containerPort": unit.port}]
@@ -115,7 +115,7 @@ def _metrics_sidecar(plan: Plan) -> dict[str, Any]:
         "image": container_image(plan),
         "restartPolicy": "Always",
         "command": ["celeriac", "metrics", "--counts-only", "--address", f"{ALL_INTERFACES}:{port}"],
-        "env": environment(plan),
+        "env": container_env(plan),
         "ports": [{"name": "metrics", "containerPort": port}],
         "resources": {"requests": {"cpu": "10m", "memory": "96Mi"}, "limits": {"memory": "192Mi"}},
         "securityContext": _RESTRICTED,
@@ -157,7 +157,7 @@ def container_resources(unit: DeploymentUnit) -> dict[str, Any]:
     return {key: value for key, value in parts.items() if value}
 
 
-def _spread_constraint(plan: Plan, unit: DeploymentUnit, key: str) -> dict[str, Any]:
+def _topology_spread_constraint(plan: Plan, unit: DeploymentUnit, key: str) -> dict[str, Any]:
     return {
         "maxSkew": 1,
         "topologyKey": key,

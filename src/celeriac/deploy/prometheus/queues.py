@@ -12,7 +12,7 @@ from celeriac.deploy.prometheus.rules import (
     RecordingRule,
     RuleGroup,
     Selector,
-    input_series,
+    promtool_input_series,
 )
 from celeriac.observe.metrics import names
 from celeriac.plan import Plan
@@ -90,35 +90,35 @@ def _alerts(plan: Plan, select: Selector) -> Iterator[Alert]:
             AlertTest(
                 fires={
                     _queue_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
-                    _ready_test_series(plan, queue): "3x40",
+                    _ready_count_test_series(plan, queue): "3x40",
                 },
                 # Only one of the two hosts reports the consumer.
                 quiet={
                     _queue_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
                     _queue_test_series(plan, names.QUEUE_CONSUMERS.name, queue, host="b"): "1x40",
-                    _ready_test_series(plan, queue): "3x40",
+                    _ready_count_test_series(plan, queue): "3x40",
                 },
                 labels={"queue": queue},
             ),
             AlertTest(
                 fires={
                     _queue_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
-                    _ready_test_series(plan, queue): "1x40",
+                    _ready_count_test_series(plan, queue): "1x40",
                 },
                 quiet={
                     _queue_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
-                    _ready_test_series(plan, queue): "0x40",
+                    _ready_count_test_series(plan, queue): "0x40",
                 },
                 labels={"queue": queue},
             ),
             AlertTest(
                 fires={
                     _queue_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
-                    _ready_test_series(plan, queue): "3x40",
+                    _ready_count_test_series(plan, queue): "3x40",
                 },
                 quiet={
                     _queue_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
-                    _ready_test_series(plan, queue): "3x40",
+                    _ready_count_test_series(plan, queue): "3x40",
                     _queue_test_series(plan, names.QUEUE_PAUSED.name, queue): "1x40",
                 },
                 labels={"queue": queue},
@@ -134,8 +134,8 @@ def _alerts(plan: Plan, select: Selector) -> Iterator[Alert]:
         description="{{ $value }} dead letters are waiting in {{ $labels.queue }} for a recorder. They are not lost.",
         tests=(
             AlertTest(
-                fires={_ready_test_series(plan, plan.letters.queue): "2x40"},
-                quiet={_ready_test_series(plan, plan.letters.queue): "2x5 0x40"},
+                fires={_ready_count_test_series(plan, plan.letters.queue): "2x40"},
+                quiet={_ready_count_test_series(plan, plan.letters.queue): "2x5 0x40"},
                 labels={"queue": plan.letters.queue},
             ),
         ),
@@ -152,10 +152,10 @@ def _broker_down_alert(plan: Plan, select: Selector) -> Alert:
         description="No host can reach the broker. Tasks can neither be sent to it nor fetched from it.",
         tests=(
             AlertTest(
-                fires={input_series(plan, names.BROKER_UP.name): "1x5 0x40"},
+                fires={promtool_input_series(plan, names.BROKER_UP.name): "1x5 0x40"},
                 quiet={
-                    input_series(plan, names.BROKER_UP.name): "0x40",
-                    input_series(plan, names.BROKER_UP.name, host="b"): "1x40",
+                    promtool_input_series(plan, names.BROKER_UP.name): "0x40",
+                    promtool_input_series(plan, names.BROKER_UP.name, host="b"): "1x40",
                 },
             ),
         ),
@@ -180,13 +180,13 @@ def _latency_alerts(plan: Plan, select: Selector, queue: str, task_queues: str) 
         f"of {plan.name}.",
         tests=(
             AlertTest(
-                fires={**max_wait_series, oldest: f"{_seconds_just_over(bound)}x40"},
+                fires={**max_wait_series, oldest: f"{_seconds_above_threshold(bound)}x40"},
                 quiet={**max_wait_series, oldest: f"{allowed}x40"},
                 labels={"queue": queue},
             ),
         ),
     )
-    runs = input_series(plan, f"{names.WAIT.name}_count", queue=queue)
+    runs = promtool_input_series(plan, f"{names.WAIT.name}_count", queue=queue)
     yield Alert(
         name="QueueBacklog",
         expr=f"{select.recording_rule_selector(BACKLOG, task_queues)}\n"
@@ -203,12 +203,12 @@ def _latency_alerts(plan: Plan, select: Selector, queue: str, task_queues: str) 
                 fires={
                     **max_wait_series,
                     runs: "0+60x40",
-                    _ready_test_series(plan, queue): f"{bound.total_seconds() + 1:g}x40",
+                    _ready_count_test_series(plan, queue): f"{bound.total_seconds() + 1:g}x40",
                 },
                 quiet={
                     **max_wait_series,
                     runs: "0+60x40",
-                    _ready_test_series(plan, queue): f"{bound.total_seconds() / 2:g}x40",
+                    _ready_count_test_series(plan, queue): f"{bound.total_seconds() / 2:g}x40",
                 },
                 labels={"queue": queue},
             ),
@@ -229,7 +229,7 @@ def _stuck_queue_alert(plan: Plan, select: Selector, late: str | None, task_queu
             fires={
                 _queue_test_series(
                     plan, names.QUEUE_OLDEST.name, unbounded
-                ): f"{_seconds_just_over(plan.alerts.oldest_age)}x40"
+                ): f"{_seconds_above_threshold(plan.alerts.oldest_age)}x40"
             },
             quiet={_queue_test_series(plan, names.QUEUE_OLDEST.name, unbounded): f"{bound:g}x40"},
             labels={"queue": unbounded},
@@ -243,7 +243,7 @@ def _stuck_queue_alert(plan: Plan, select: Selector, late: str | None, task_queu
         series = _queue_test_series(plan, names.QUEUE_OLDEST.name, late)
         tests.append(
             AlertTest(
-                fires={**max_wait_series, series: f"{_seconds_just_over(STUCK_FACTOR * allowed)}x40"},
+                fires={**max_wait_series, series: f"{_seconds_above_threshold(STUCK_FACTOR * allowed)}x40"},
                 quiet={**max_wait_series, series: f"{(STUCK_FACTOR * allowed).total_seconds():g}x40"},
                 labels={"queue": late},
             )
@@ -282,11 +282,11 @@ def _full_queue_alerts(plan: Plan, select: Selector) -> Iterator[Alert]:
             + _WHEN_FULL[queue.when_full],
             tests=(
                 AlertTest(
-                    fires={_ready_test_series(plan, name): f"{threshold + 1}x40"},
+                    fires={_ready_count_test_series(plan, name): f"{threshold + 1}x40"},
                     # Two hosts report the same queue, which must not be counted twice.
                     quiet={
-                        _ready_test_series(plan, name): f"{threshold}x40",
-                        _ready_test_series(plan, name, host="b"): f"{threshold}x40",
+                        _ready_count_test_series(plan, name): f"{threshold}x40",
+                        _ready_count_test_series(plan, name, host="b"): f"{threshold}x40",
                     },
                     labels={"queue": name},
                 ),
@@ -296,7 +296,7 @@ def _full_queue_alerts(plan: Plan, select: Selector) -> Iterator[Alert]:
 
 def _pending_task_alerts(plan: Plan, select: Selector, queue: str) -> Iterator[Alert]:
     """Yield the alerts for tasks that the broker's queue lengths do not include."""
-    store_up = input_series(plan, names.STORE_UP.name, store="outbox")
+    store_up = promtool_input_series(plan, names.STORE_UP.name, store="outbox")
     yield Alert(
         name="StoreDown",
         expr=f"max by (job, store) ({select(names.STORE_UP)}) == 0",
@@ -309,7 +309,7 @@ def _pending_task_alerts(plan: Plan, select: Selector, queue: str) -> Iterator[A
                 fires={store_up: "1x5 0x40"},
                 quiet={
                     store_up: "0x40",
-                    input_series(plan, names.STORE_UP.name, host="b", store="outbox"): "1x40",
+                    promtool_input_series(plan, names.STORE_UP.name, host="b", store="outbox"): "1x40",
                 },
                 labels={"store": "outbox"},
             ),
@@ -317,12 +317,12 @@ def _pending_task_alerts(plan: Plan, select: Selector, queue: str) -> Iterator[A
     )
 
     def blocked_age_series(reason: str) -> str:
-        return input_series(plan, names.QUEUE_BLOCKED_OLDEST.name, queue=queue, reason=reason)
+        return promtool_input_series(plan, names.QUEUE_BLOCKED_OLDEST.name, queue=queue, reason=reason)
 
     # Waiting for a limit is normal, so `max_wait` would be too strict. Pauses and dependencies can last for days.
     threshold = plan.alerts.oldest_age
     by_limits = select(names.QUEUE_BLOCKED_OLDEST, 'reason=~"concurrency|rate"')
-    too_old = f"{_seconds_just_over(threshold)}x40"
+    too_old = f"{_seconds_above_threshold(threshold)}x40"
     yield Alert(
         name="TasksBlocked",
         expr=f"max by (job, queue, reason) ({by_limits}) > {threshold.total_seconds():g}",
@@ -342,7 +342,7 @@ def _pending_task_alerts(plan: Plan, select: Selector, queue: str) -> Iterator[A
             ),
         ),
     )
-    staged = input_series(plan, names.QUEUE_STAGED.name, queue=queue, store="spool")
+    staged = promtool_input_series(plan, names.QUEUE_STAGED.name, queue=queue, store="spool")
     # A busy outbox is rarely empty when it is scraped, so require that the count is not going down either.
     count = select(names.QUEUE_STAGED)
     yield Alert(
@@ -370,13 +370,13 @@ def _queue_matcher(queue: str) -> str:
     return f'queue="{queue}"'
 
 
-def _ready_test_series(plan: Plan, queue: str, host: str = "a") -> str:
-    return input_series(plan, names.QUEUE_MESSAGES.name, host=host, queue=queue, state="ready")
+def _ready_count_test_series(plan: Plan, queue: str, host: str = "a") -> str:
+    return promtool_input_series(plan, names.QUEUE_MESSAGES.name, host=host, queue=queue, state="ready")
 
 
 def _queue_test_series(plan: Plan, name: str, queue: str, host: str = "a") -> str:
-    return input_series(plan, name, host=host, queue=queue)
+    return promtool_input_series(plan, name, host=host, queue=queue)
 
 
-def _seconds_just_over(span: timedelta) -> str:
+def _seconds_above_threshold(span: timedelta) -> str:
     return f"{span.total_seconds() * 1.01:g}"

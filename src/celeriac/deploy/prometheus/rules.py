@@ -58,8 +58,8 @@ class Selector:
         return f"{name}{{{','.join((f'job{self._job}', *matchers))}}}"
 
     @property
-    def up(self) -> str:
-        """The selector for the job's `up` metric."""
+    def up_metric_selector(self) -> str:
+        """The selector for the job's `up_metric_selector` metric."""
         return f"up{{job{self._job}}}"
 
 
@@ -112,14 +112,14 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     labels: dict[str, str] = {}
 
     @property
-    def title(self) -> str:
+    def full_name(self) -> str:
         """The alert's full name in Prometheus."""
         return f"Celeriac{self.name}"
 
     def runbook_url(self, pages: str) -> str:
         """Return the runbook's URL. `pages` is either one page with a heading per alert, or a directory of pages."""
         if pages.endswith((".md", ".html")):
-            return f"{pages}#{self.title.lower()}"
+            return f"{pages}#{self.full_name.lower()}"
         return f"{pages.rstrip('/')}/{re.sub(r'(?<!^)(?=[A-Z])', '-', self.name).lower()}.md"
 
 
@@ -146,7 +146,7 @@ def _rule_entries(plan: Plan, group: RuleGroup) -> Iterator[dict[str, Any]]:
         yield {"record": recording.name, "expr": f"{recording.expr}\n"}
     for alert in group.alerts:
         yield {
-            "alert": alert.title,
+            "alert": alert.full_name,
             "expr": Commented(f"{alert.expr}\n", alert.source) if alert.source else f"{alert.expr}\n",
             "for": format_duration(alert.wait),
             # Label values are templates, so escape any braces that come from the plan.
@@ -166,7 +166,7 @@ def alert_labels(plan: Plan, alert: Alert) -> dict[str, str]:
     return {**plan.alerts.labels, **alert.labels, "severity": alert.severity}
 
 
-def input_series(plan: Plan, name: str, host: str = "a", **labels: str) -> str:
+def promtool_input_series(plan: Plan, name: str, host: str = "a", **labels: str) -> str:
     """Return the name and labels of a test series, as if it had been scraped from `host`."""
     every = {"job": plan.name, "instance": f"{host}:9540", **labels}
     return f"{name}{{{format_labels(every)}}}"
@@ -199,7 +199,7 @@ def _promtool_tests(plan: Plan, alert: Alert) -> Iterator[dict[str, Any]]:
         of = "".join(f", {key} {value}" for key, value in identifying.items() if key != "job")
         for fires in (True, False):
             yield {
-                "name": f"{alert.title}{of} {'fires' if fires else 'does not fire'} ({number})",
+                "name": f"{alert.full_name}{of} {'fires' if fires else 'does not fire'} ({number})",
                 "interval": "1m",
                 "input_series": [
                     {"series": name, "values": values}
@@ -207,9 +207,9 @@ def _promtool_tests(plan: Plan, alert: Alert) -> Iterator[dict[str, Any]]:
                 ],
                 "promql_expr_test": [
                     {
-                        "expr": _firing_selector(alert),
+                        "expr": _firing_alerts_selector(alert),
                         "eval_time": f"{case.minutes}m",
-                        "exp_samples": [{"labels": _expected_series(plan, alert, case), "value": 1}]
+                        "exp_samples": [{"labels": _expected_alert_series(plan, alert, case), "value": 1}]
                         if fires
                         else [],
                     }
@@ -217,14 +217,14 @@ def _promtool_tests(plan: Plan, alert: Alert) -> Iterator[dict[str, Any]]:
             }
 
 
-def _firing_selector(alert: Alert) -> str:
-    labels = {"alertname": alert.title, "alertstate": "firing", **alert.labels}
+def _firing_alerts_selector(alert: Alert) -> str:
+    labels = {"alertname": alert.full_name, "alertstate": "firing", **alert.labels}
     return f"ALERTS{{{format_labels(labels)}}}"
 
 
-def _expected_series(plan: Plan, alert: Alert, case: AlertTest) -> str:
+def _expected_alert_series(plan: Plan, alert: Alert, case: AlertTest) -> str:
     labels = {
-        "alertname": alert.title,
+        "alertname": alert.full_name,
         "alertstate": "firing",
         "job": plan.name,
         **case.labels,

@@ -13,7 +13,7 @@ from celeriac.deploy.prometheus.rules import (
     RuleGroup,
     Selector,
     Severity,
-    input_series,
+    promtool_input_series,
     regex_for_any,
 )
 from celeriac.observe.metrics import names
@@ -79,8 +79,8 @@ def _alerts(plan: Plan, select: Selector) -> Iterator[Alert]:
 def _failure_ratio_alert(plan: Plan, select: Selector) -> Alert:
     allowed = plan.alerts.failures
     failed, done = (
-        input_series(plan, "celeriac_task_failures_total", task="t"),
-        input_series(plan, "celeriac_task_completions_total", task="t"),
+        promtool_input_series(plan, "celeriac_task_failures_total", task="t"),
+        promtool_input_series(plan, "celeriac_task_completions_total", task="t"),
     )
     return Alert(
         name="TasksFail",
@@ -126,10 +126,10 @@ def _unresolved_letters_alert(plan: Plan, select: Selector) -> Alert:
         + " failed permanently and have not been replayed or discarded.",
         tests=(
             AlertTest(
-                fires={input_series(plan, names.LETTERS.name, queue="q"): f"{allowed + 1}x40"},
+                fires={promtool_input_series(plan, names.LETTERS.name, queue="q"): f"{allowed + 1}x40"},
                 quiet={
-                    input_series(plan, names.LETTERS.name, queue="q"): f"{allowed}x40",
-                    input_series(plan, names.LETTERS.name, host="b", queue="q"): f"{allowed}x40",
+                    promtool_input_series(plan, names.LETTERS.name, queue="q"): f"{allowed}x40",
+                    promtool_input_series(plan, names.LETTERS.name, host="b", queue="q"): f"{allowed}x40",
                 },
                 labels={"queue": "q"},
             ),
@@ -152,9 +152,9 @@ def _new_letters_alert(
         f"sum by (job, reason) ({expression})" for expression in (written, f"{written} offset 15m")
     )
     # The first dead letter creates the series, which rate() and increase() do not count as an increase.
-    watched = f"max by (job) ({select.up} offset 15m) == 1"
-    letters = input_series(plan, "celeriac_letters_written_total", reason=reasons[0])
-    up = {input_series(plan, "up"): "1x40"}
+    watched = f"max by (job) ({select.up_metric_selector} offset 15m) == 1"
+    letters = promtool_input_series(plan, "celeriac_letters_written_total", reason=reasons[0])
+    up = {promtool_input_series(plan, "up"): "1x40"}
     return Alert(
         name=name,
         expr=f"{counted} - {before} > 0\nor ({counted} unless {before})\nand on (job) {watched}",
@@ -171,7 +171,7 @@ def _new_letters_alert(
             # Dead letters from before Prometheus started scraping must not fire the alert.
             AlertTest(
                 fires={**up, letters: "5x20 6x20"},
-                quiet={input_series(plan, "up"): "_x25 1x15", letters: "_x25 1x15"},
+                quiet={promtool_input_series(plan, "up"): "_x25 1x15", letters: "_x25 1x15"},
                 labels={"reason": reasons[0]},
             ),
         ),

@@ -13,7 +13,7 @@ from celeriac.deploy.prometheus.rules import (
     RuleGroup,
     Selector,
     add_pool_label,
-    input_series,
+    promtool_input_series,
     regex_for_any,
 )
 from celeriac.observe.metrics import names
@@ -53,7 +53,7 @@ def rule_group(plan: Plan) -> RuleGroup:
 def _alerts(plan: Plan, select: Selector) -> Iterator[Alert]:
     yield Alert(
         name="NotWatched",
-        expr=f"absent({select.up} == 1)",
+        expr=f"absent({select.up_metric_selector} == 1)",
         wait=5 * MINUTE,
         severity="critical",
         summary="Prometheus cannot scrape " + plan.name,
@@ -62,7 +62,10 @@ def _alerts(plan: Plan, select: Selector) -> Iterator[Alert]:
         + " is responding, so no other alert can fire.",
         labels={"job": plan.name},
         tests=(
-            AlertTest(fires={input_series(plan, "up"): "0x40"}, quiet={input_series(plan, "up"): "1x40"}),
+            AlertTest(
+                fires={promtool_input_series(plan, "up"): "0x40"},
+                quiet={promtool_input_series(plan, "up"): "1x40"},
+            ),
         ),
     )
     yield _hung_worker_alert(plan, select)
@@ -77,7 +80,7 @@ def _alerts(plan: Plan, select: Selector) -> Iterator[Alert]:
 
 
 def _hung_worker_alert(plan: Plan, select: Selector) -> Alert:
-    age = input_series(plan, names.WORKER_BEAT_AGE.name, worker="web-1@a")
+    age = promtool_input_series(plan, names.WORKER_BEAT_AGE.name, worker="web-1@a")
     return Alert(
         name="WorkerHung",
         expr=f"{select(names.WORKER_BEAT_AGE)} > {HUNG_AFTER_S}",
@@ -98,12 +101,12 @@ def _hung_worker_alert(plan: Plan, select: Selector) -> Alert:
 def _ready_workers_query(select: Selector, pool: str) -> str:
     """Return a query for a pool's ready workers. It is 0 if there are none, and has no data if scraping fails."""
     workers = select.recording_rule_selector(WORKERS_UP, f'pool="{pool}"')
-    return f"(sum by (job) ({workers}) or 0 * max by (job) ({select.up} == 1))"
+    return f"(sum by (job) ({workers}) or 0 * max by (job) ({select.up_metric_selector} == 1))"
 
 
 def _pool_down_alert(plan: Plan, select: Selector, pool: str) -> Alert:
-    worker = input_series(plan, names.WORKER_UP.name, worker=f"{pool}-1@a")
-    series_with_workers_up = {input_series(plan, "up"): "1x40"}
+    worker = promtool_input_series(plan, names.WORKER_UP.name, worker=f"{pool}-1@a")
+    series_with_workers_up = {promtool_input_series(plan, "up"): "1x40"}
     return Alert(
         name="PoolDown",
         expr=f"{_ready_workers_query(select, pool)} == 0",
@@ -121,7 +124,7 @@ def _pool_down_alert(plan: Plan, select: Selector, pool: str) -> Alert:
             # The series disappear with the pods. A failed scrape, however, does not mean that the pool is down.
             AlertTest(
                 fires={**series_with_workers_up, worker: "1x5 stale"},
-                quiet={input_series(plan, "up"): "1x5 0x35", worker: "1x5 stale"},
+                quiet={promtool_input_series(plan, "up"): "1x5 0x35", worker: "1x5 stale"},
             ),
         ),
     )
@@ -130,10 +133,10 @@ def _pool_down_alert(plan: Plan, select: Selector, pool: str) -> Alert:
 def _missing_workers_alert(plan: Plan, select: Selector, pool: str, minimum: int) -> Alert:
     def series_with_workers_up(count: int) -> dict[str, str]:
         workers = {
-            input_series(plan, names.WORKER_UP.name, worker=f"{pool}-{number}@a"): "1x40"
+            promtool_input_series(plan, names.WORKER_UP.name, worker=f"{pool}-{number}@a"): "1x40"
             for number in range(1, count + 1)
         }
-        return {input_series(plan, "up"): "1x40", **workers}
+        return {promtool_input_series(plan, "up"): "1x40", **workers}
 
     return Alert(
         name="WorkersMissing",
@@ -150,9 +153,9 @@ def _missing_workers_alert(plan: Plan, select: Selector, pool: str, minimum: int
 
 def _saturation_alert(plan: Plan, select: Selector, pool: str, queues: tuple[str, ...]) -> Alert:
     pool_matcher = f'pool="{pool}"'
-    slots = input_series(plan, names.WORKER_SLOTS.name, worker=f"{pool}-1@a")
-    busy = input_series(plan, names.WORKER_BUSY.name, worker=f"{pool}-1@a")
-    ready = input_series(plan, names.QUEUE_MESSAGES.name, queue=queues[0], state="ready")
+    slots = promtool_input_series(plan, names.WORKER_SLOTS.name, worker=f"{pool}-1@a")
+    busy = promtool_input_series(plan, names.WORKER_BUSY.name, worker=f"{pool}-1@a")
+    ready = promtool_input_series(plan, names.QUEUE_MESSAGES.name, queue=queues[0], state="ready")
     duration = plan.alerts.saturated
     waiting = select.recording_rule_selector(MESSAGES, f'queue=~"{regex_for_any(queues)}"', 'state="ready"')
     minutes = round(duration.total_seconds() / 60) + 20
@@ -202,7 +205,7 @@ def _schedule_alerts(plan: Plan, select: Selector) -> Iterator[Alert]:
     bound = f"{deadline.total_seconds():g}"
     over = f"{deadline.total_seconds() + 1:g}"
     source = f"[beat].deadline {format_duration(deadline)}"
-    overdue = input_series(plan, names.SCHEDULE_OVERDUE.name, schedule="s")
+    overdue = promtool_input_series(plan, names.SCHEDULE_OVERDUE.name, schedule="s")
     yield Alert(
         name="ScheduleOverdue",
         expr=f"{select.recording_rule_selector(OVERDUE)} > {bound}",
@@ -219,8 +222,8 @@ def _schedule_alerts(plan: Plan, select: Selector) -> Iterator[Alert]:
             ),
         ),
     )
-    lag = input_series(plan, names.SCHEDULE_LAG.name, schedule="s")
-    sent = input_series(plan, names.SCHEDULE_SENT.name, schedule="s")
+    lag = promtool_input_series(plan, names.SCHEDULE_LAG.name, schedule="s")
+    sent = promtool_input_series(plan, names.SCHEDULE_SENT.name, schedule="s")
     yield Alert(
         name="ScheduleLate",
         # A daily schedule reports its last lag for a whole day, so only alert for the first hour.

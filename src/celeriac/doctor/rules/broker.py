@@ -18,7 +18,7 @@ _SAFE_EXPIRY_S = 20 * 60
 
 
 @rule(code="DOC-101", name="broker-away", level="trouble", reads=("broker",), needs_plan=False)
-def broker_away(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_broker_reachable(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The broker is unreachable.
 
     It did not respond within 5 s, so no task can be sent or fetched.
@@ -33,7 +33,7 @@ def broker_away(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-102", name="broker-fallback", level="advice")
-def broker_fallback(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_fallback_broker_in_use(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A fallback broker is in use.
 
     Tasks in the preferred broker do not run until a later start selects it again.
@@ -49,7 +49,7 @@ def broker_fallback(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-103", name="redis-evicts", level="trouble", reads=("server",), needs_plan=False)
-def redis_evicts(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_redis_eviction_policy(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Redis evicts keys when its memory is full.
 
     With `maxmemory` set and a `maxmemory-policy` other than `noeviction`, it silently deletes queues and results.
@@ -72,7 +72,7 @@ def redis_evicts(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-104", name="redis-unsaved", level="advice", reads=("server",), needs_plan=False)
-def redis_unsaved(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_redis_persistence(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Redis has persistence turned off.
 
     It writes neither an append-only file nor snapshots, so all pending tasks are lost when it stops.
@@ -88,7 +88,7 @@ def redis_unsaved(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-105", name="redis-full", level="trouble", reads=("server",), needs_plan=False)
-def redis_full(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_redis_memory(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Redis is close to its memory limit.
 
     At least 90% of `maxmemory` is used. At the limit, Redis rejects every send or evicts keys (redis-evicts).
@@ -105,7 +105,7 @@ def redis_full(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-106", name="redis-save-fails", level="trouble", reads=("server",), needs_plan=False)
-def redis_save_fails(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_redis_disk_writes(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Redis cannot write to its disk.
 
     Its last snapshot or append failed. By default it then rejects every send with MISCONF.
@@ -126,7 +126,7 @@ def redis_save_fails(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-107", name="rabbitmq-alarm", level="trouble", reads=("alarms",), needs_plan=False)
-def rabbitmq_alarm(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_rabbitmq_alarms(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """RabbitMQ is blocking publishers because of a memory or disk alarm.
 
     This is checked only if the plan specifies the management API in `broker_api`.
@@ -145,7 +145,7 @@ def rabbitmq_alarm(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-108", name="disk", level="trouble", reads=("disks",))
-def disk_rule(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_disk_space(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A directory that the plan stores files in is nearly full or is not writable.
 
     Less than 256 MiB is free, or the current user has no write access.
@@ -169,7 +169,7 @@ def disk_rule(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-109", name="queue-differs", level="advice", reads=("differing",))
-def queue_differs(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_queue_arguments_match_plan(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A RabbitMQ queue has other arguments than the plan specifies.
 
     The queue keeps the type, length limit and priorities that it was created with until `celeriac rebuild` recreates
@@ -185,7 +185,7 @@ def queue_differs(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-110", name="cluster-no-replica", level="advice", reads=("cluster",), needs_plan=False)
-def cluster_no_replica(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_cluster_replicas(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A master of the Redis Cluster has no working replica.
 
     If that master fails, its queues are unavailable until it returns. This is common after a failover.
@@ -203,7 +203,7 @@ def cluster_no_replica(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-111", name="cluster-node-down", level="trouble", reads=("cluster",), needs_plan=False)
-def cluster_node_down(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_cluster_nodes_up(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A node of the Redis Cluster has failed.
 
     It is trouble while the node still owns hash slots, and advice if it is a replica or has been replaced by one.
@@ -221,7 +221,7 @@ def cluster_node_down(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-112", name="queue-expires", level="advice", reads=("expiries",))
-def queue_expires(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_queue_expiry_policies(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A RabbitMQ policy deletes queues that hold tasks.
 
     A queue with an `expires` policy is deleted with its tasks if nothing consumes from it for that period. Workers and
@@ -240,7 +240,7 @@ def queue_expires(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-113", name="delays-refused", level="advice", reads=("permissions",))
-def delays_refused(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_delay_queue_permissions(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The RabbitMQ user lacks permissions for the delay queues.
 
     Workers then hold delayed tasks in memory, where they can fill the prefetch limit and stall the worker. If only

@@ -14,7 +14,7 @@ from celeriac.units import format_age
 
 
 @rule(code="DOC-001", name="plan", level="trouble")
-def plan_rule(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_plan_is_valid(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The plan has errors or warnings.
 
     These are the findings of `celeriac check`, with their own codes. An error is trouble, and a warning is advice.
@@ -32,7 +32,7 @@ def plan_rule(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-002", name="app-import", level="trouble")
-def app_import(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_app_imports(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The app or one of its task modules cannot be imported.
 
     No worker can start, and none of its tasks can be sent.
@@ -48,7 +48,7 @@ def app_import(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-003", name="task-unknown", level="trouble", reads=("letters",))
-def task_unknown(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_unregistered_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Tasks were sent that no worker knows.
 
     The task was renamed, its module is not among the imports, or a sender is newer than the workers.
@@ -70,7 +70,7 @@ def task_unknown(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-004", name="plan-newer", level="advice", reads=("up", "pulses"))
-def plan_newer(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_plan_changed_since_start(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The plan was changed after this host's processes started.
 
     They are still using the earlier plan.
@@ -98,7 +98,7 @@ def plan_newer(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-005", name="fast-path-inactive", level="advice")
-def fast_path_inactive(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_fast_paths_active(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A fast path is inactive, so tasks use Celery's own slower code.
 
     Each fast path replaces library functions, and is used only with versions of them that it was tested against.
@@ -116,7 +116,7 @@ def fast_path_inactive(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-006", name="sender-without-plan", level="advice", reads=("unplanned",))
-def sender_without_plan(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_senders_use_plan(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Tasks were sent by a process that does not use the plan.
 
     The plan's routes, `max_wait` and sending limits do not apply to them. This checks up to 200 queued tasks in each

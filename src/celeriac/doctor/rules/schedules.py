@@ -18,7 +18,7 @@ from celeriac.units import format_age
     level="trouble",
     reads=("declared", "schedules", "coordination", "holders", "up"),
 )
-def beat_none(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_beat_is_running(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The plan has schedules and running processes, but no beat is leading.
 
     No scheduled task is sent. Apps with their own `beat_scheduler` are not checked, and Celery's built-in
@@ -38,7 +38,11 @@ def beat_none(snapshot: SystemSnapshot) -> Iterator[Finding]:
     )
     if not names or (leader is not None and died is None):
         return
-    if not snapshot.is_running() or _has_just_started(snapshot) or scheduler_class(snapshot.load()) != OURS:
+    if (
+        not snapshot.is_running()
+        or _has_beat_just_started(snapshot)
+        or scheduler_class(snapshot.load()) != OURS
+    ):
         return
     overdue = [schedule.name for schedule in known if schedule.due_slot is not None]
     message = (
@@ -58,7 +62,7 @@ def beat_none(snapshot: SystemSnapshot) -> Iterator[Finding]:
     )
 
 
-def _has_just_started(snapshot: SystemSnapshot) -> bool:
+def _has_beat_just_started(snapshot: SystemSnapshot) -> bool:
     up, span_s = snapshot.up.result(), snapshot.plan.beat.lease.total_seconds()
     beats = [process for process in up.processes if process.kind == "beat"] if up else []
     return any(
@@ -67,7 +71,7 @@ def _has_just_started(snapshot: SystemSnapshot) -> bool:
 
 
 @rule(code="DOC-302", name="beat-twice", level="trouble", reads=("beats", "coordination"))
-def beat_twice(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_duplicate_beats(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Two beats are sending independently, so scheduled tasks are duplicated.
 
     Celeriac's beats elect a leader. A beat with another scheduler (`celery beat -S`, `celery worker -B`) does not take
@@ -96,7 +100,7 @@ def beat_twice(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-303", name="schedule-late", level="trouble", reads=("schedules", "coordination"))
-def schedule_late(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_overdue_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A schedule is overdue, although a beat is leading.
 
     An occurrence has been due for longer than `[beat].deadline`. The beat's log gives the reason.
@@ -123,7 +127,7 @@ def schedule_late(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-304", name="schedule-faulty", level="trouble", reads=("declared",))
-def schedule_faulty(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_invalid_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A schedule is invalid, so it is never sent.
 
     Its cron expression, time zone or location is wrong. `celeriac schedule list` shows the same error.

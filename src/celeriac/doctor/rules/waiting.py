@@ -31,7 +31,7 @@ _LIMITS: tuple[BlockedReason, ...] = ("concurrency", "rate")
 
 
 @rule(code="DOC-501", name="letters-waiting", level="advice", reads=("letters",))
-def letters_waiting(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_unresolved_dead_letters(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Dead letters are waiting to be replayed or discarded.
 
     A queue has more of them than `[alerts].letters`. Dead letters of unknown tasks are reported by task-unknown.
@@ -55,7 +55,7 @@ def letters_waiting(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-502", name="letters-unrecorded", level="trouble", reads=("queues",))
-def letters_unrecorded(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_unrecorded_dead_letters(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Dead letters are waiting in their queue, and no recorder is running.
 
     They are safe there, but neither `celeriac dead` nor the metrics count them.
@@ -76,7 +76,7 @@ def letters_unrecorded(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-505", name="chord-parts-lost", level="trouble", reads=("lost_chords",))
-def chord_parts_lost(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_chords_with_lost_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A chord is waiting for header tasks that were lost.
 
     They have been in no queue and with no worker for longer than `[letters].lost_after`. A recorder ends such chords.
@@ -91,7 +91,7 @@ def chord_parts_lost(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-503", name="breaker-open", level="trouble", reads=("breakers",))
-def breaker_open(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_open_breakers(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A circuit breaker is open.
 
     The tasks that it guards wait until the cool-down ends and a trial run succeeds.
@@ -114,7 +114,7 @@ def breaker_open(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-504", name="spool-waiting", level="trouble", reads=("spool",))
-def spool_waiting(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_spool_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Tasks are waiting in this host's spool.
 
     They were stored while the broker was unavailable, and are either more than 10 s old or quarantined.
@@ -148,7 +148,7 @@ def spool_waiting(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-506", name="outbox-waiting", level="trouble", reads=("outbox",))
-def outbox_waiting(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_outbox_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Tasks are waiting in the outbox.
 
     They were committed more than 10 s ago or are quarantined, or the outbox cannot be read.
@@ -188,7 +188,7 @@ def outbox_waiting(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-507", name="tasks-blocked", level="trouble", reads=("blocked",))
-def tasks_blocked(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_limit_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A concurrency or rate limit has a backlog, which more workers would not reduce.
 
     It is trouble if the oldest blocked task is older than its queue's `max_wait`. In a queue without `max_wait`, it
@@ -213,7 +213,7 @@ def tasks_blocked(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-508", name="fallback-waiting", level="trouble", reads=("staged",))
-def fallback_waiting(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_fallback_broker_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Tasks are waiting in one of the plan's brokers that is not in use.
 
     Workers move tasks to a more preferred broker within seconds, unless that would split a chord. A broker that cannot

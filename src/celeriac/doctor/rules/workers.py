@@ -28,7 +28,7 @@ _MAX_NAMED_TASKS = 5
 
 
 @rule(code="DOC-201", name="nothing-runs", level="advice", reads=("holders", "up", "coordination"))
-def nothing_runs(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_any_process_running(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """No process of the plan is running.
 
     There is no `celeriac up` in this directory, no consumer at the broker and no leading beat.
@@ -43,7 +43,7 @@ def nothing_runs(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-202", name="queue-unread", level="trouble", reads=("queues",), needs_plan=False)
-def queue_unread(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_backlog_without_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A queue has pending tasks and no worker.
 
     Ready, scheduled and blocked tasks count. Stock Celery workers on Redis are seen only if they answer remote control.
@@ -76,7 +76,7 @@ def _unconsumed_queue_fix(plan: Plan, queue: str) -> str:
 
 
 @rule(code="DOC-203", name="queue-late", level="trouble", reads=("queues",))
-def queue_late(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_queue_max_wait(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The oldest ready task of a queue is older than the queue's `max_wait`.
 
     The queue has workers, but they are too few, too slow, or busy with another queue.
@@ -100,7 +100,7 @@ def queue_late(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-204", name="queue-unwatched", level="advice", reads=("queues", "holders", "up"))
-def queue_unwatched(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_empty_queue_without_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """An empty queue has no worker, although other processes of the plan are running.
 
     Queues of pools that may have zero `replicas` are not reported.
@@ -123,7 +123,7 @@ def queue_unwatched(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-205", name="worker-hung", level="trouble", reads=("pulses",))
-def worker_hung(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_hung_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A worker on this host is alive but unresponsive.
 
     Its heartbeat file is more than 10 s old, or a signal has stopped it. Its tasks wait until its lease expires.
@@ -146,7 +146,7 @@ def worker_hung(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-206", name="tasks-held", level="trouble", reads=("holders",), needs_plan=False)
-def tasks_held(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_tasks_held_by_dead_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A dead worker is still holding tasks.
 
     Any live worker requeues them within seconds. Without one, they stay reserved.
@@ -172,7 +172,7 @@ def tasks_held(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-207", name="process-fails", level="trouble", reads=("up",))
-def process_fails(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_crashing_processes(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A process of `celeriac up` keeps exiting.
 
     It is waiting for another restart, or `up` has stopped restarting it.
@@ -198,7 +198,7 @@ def process_fails(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-208", name="worker-memory", level="advice", reads=("memory",))
-def worker_memory(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_worker_memory(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A worker on this host is close to a memory limit of the plan.
 
     A pool process is using 90% of `max_memory_per_child`, above which it is replaced after its task. Or the worker is
@@ -235,7 +235,7 @@ def worker_memory(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-209", name="worker-outdated", level="trouble", reads=("registered",))
-def worker_outdated(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_workers_know_routed_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A running worker does not know a task that is routed to one of its queues.
 
     It was started from older code, so the task would become a dead letter ("unknown-task"). Workers have 1.5 s to
@@ -266,7 +266,7 @@ def worker_outdated(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-210", name="queue-stalled", level="trouble", reads=("stalls",), needs_plan=False)
-def queue_stalled(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_stalled_queues(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A queue has ready tasks and idle workers, but makes no progress.
 
     Its oldest task is more than 10 s old, if the broker reports ages. In two samples taken 2 s apart, the same workers

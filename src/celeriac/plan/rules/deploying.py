@@ -12,7 +12,7 @@ from celeriac.plan.needs import is_on_this_machine
 from celeriac.plan.report import PlanPath, ProblemReport, suggest_spelling_or, truncate_text
 from celeriac.plan.tables.deploying import Deploy
 from celeriac.plan.tables.queues import Pool, Replicas, Resources
-from celeriac.plan.topology import cluster_name, duplicate_names, flower_instances, topology
+from celeriac.plan.topology import duplicate_names, flower_instances, kubernetes_name, topology
 from celeriac.units import format_size, parse_cpus
 from celeriac_probe.dotenv import decode_file_bytes
 
@@ -42,11 +42,11 @@ def validate(plan: Plan, report: ProblemReport) -> None:
         _check_replicas(report, ("pools", name, "replicas"), name, pool)
         if pool.resources is not None:
             _check_resources(report, ("pools", name, "resources"), name, pool.resources)
-    _check_names(report, plan.deploy)
-    _check_folders(report, plan.deploy)
-    _check_variables(report, plan.deploy)
+    _check_deployment_names(report, plan.deploy)
+    _check_shared_and_writable_folders(report, plan.deploy)
+    _check_env_variable_names(report, plan.deploy)
     _check_service_names(report, plan)
-    _check_prometheus(report, plan.deploy)
+    _check_prometheus_url(report, plan.deploy)
 
 
 def _check_replicas(report: ProblemReport, path: PlanPath, name: str, pool: Pool) -> None:
@@ -86,7 +86,7 @@ def _check_resources(report: ProblemReport, path: PlanPath, name: str, resources
             )
 
 
-def _check_names(report: ProblemReport, deploy: Deploy) -> None:
+def _check_deployment_names(report: ProblemReport, deploy: Deploy) -> None:
     wanted = (
         ("image", _IMAGE, "image name", 'use the form "registry.example/shop:1.4"'),
         ("namespace", _LABEL, "namespace", "use up to 63 lowercase letters, digits and dashes"),
@@ -111,7 +111,7 @@ def is_folder_inside_project(folder: str) -> bool:
     return bool(_INSIDE.match(folder)) and ".." not in folder.split("/")
 
 
-def _check_folders(report: ProblemReport, deploy: Deploy) -> None:
+def _check_shared_and_writable_folders(report: ProblemReport, deploy: Deploy) -> None:
     named: list[tuple[PlanPath, str]] = [
         (("deploy", "writable", at), folder) for at, folder in enumerate(deploy.writable)
     ]
@@ -126,7 +126,7 @@ def _check_folders(report: ProblemReport, deploy: Deploy) -> None:
             )
 
 
-def _check_variables(report: ProblemReport, deploy: Deploy) -> None:
+def _check_env_variable_names(report: ProblemReport, deploy: Deploy) -> None:
     for key in _VARIABLE_KEYS:
         for at, name in enumerate(getattr(deploy, key)):
             if not _VARIABLE.match(name):
@@ -138,11 +138,11 @@ def _check_variables(report: ProblemReport, deploy: Deploy) -> None:
                 )
 
 
-def validate_targets(plan: Plan, report: ProblemReport) -> None:
+def warn_of_container_problems(plan: Plan, report: ProblemReport) -> None:
     """Warn about settings that work locally but not in containers or across hosts."""
     _check_container_variables(plan, report)
     processes = (*plan.pools, *(item.name for item in topology(plan) if item.pool is None))
-    for process, other, name in duplicate_names((item, cluster_name(plan, item)) for item in processes):
+    for process, other, name in duplicate_names((item, kubernetes_name(plan, item)) for item in processes):
         report.add(
             ("pools", process),
             "PLAN-115",
@@ -216,7 +216,7 @@ def _check_container_variables(plan: Plan, report: ProblemReport) -> None:
             return
 
 
-def _check_prometheus(report: ProblemReport, deploy: Deploy) -> None:
+def _check_prometheus_url(report: ProblemReport, deploy: Deploy) -> None:
     if deploy.prometheus and not _URL.match(deploy.prometheus):
         report.add(
             ("deploy", "prometheus"),

@@ -20,7 +20,7 @@ def validate(plan: Plan, report: ProblemReport) -> None:
     """Report invalid or ineffective flow-control settings."""
     _check_breakers(plan, report)
     _check_rates(plan, report)
-    _check_limits(plan, report)
+    _check_concurrency_and_shared_limits(plan, report)
     _check_deduplication(plan, report)
 
 
@@ -33,7 +33,7 @@ def _check_breakers(plan: Plan, report: ProblemReport) -> None:
             continue
         path: PlanPath = ("tasks", glob, "breaker")
         _check_breaker(report, path, breaker)
-        _check_expiry(report, glob, policy, breaker)
+        _check_expiry_against_breaker_cool_down(report, glob, policy, breaker)
         known = first.setdefault(breaker.name, (glob, breaker))
         if known[1] != breaker:
             report.add(
@@ -79,7 +79,9 @@ def _check_breaker(report: ProblemReport, path: PlanPath, breaker: Breaker) -> N
             )
 
 
-def _check_expiry(report: ProblemReport, glob: str, policy: Policy, breaker: Breaker) -> None:
+def _check_expiry_against_breaker_cool_down(
+    report: ProblemReport, glob: str, policy: Policy, breaker: Breaker
+) -> None:
     if policy.expires is not None and policy.expires <= breaker.cool_down:
         report.add(
             ("tasks", glob, "expires"),
@@ -123,7 +125,7 @@ def _check_rates(plan: Plan, report: ProblemReport) -> None:
         )
 
 
-def _check_limits(plan: Plan, report: ProblemReport) -> None:
+def _check_concurrency_and_shared_limits(plan: Plan, report: ProblemReport) -> None:
     """Report undeclared, empty and unused limits, and limits that are not shared between machines."""
     named = {policy.limit for policy in plan.tasks.values()}
     for glob, policy in plan.tasks.items():

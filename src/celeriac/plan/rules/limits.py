@@ -32,22 +32,22 @@ def validate(plan: Plan, report: ProblemReport) -> None:
     """Report limits that contradict each other or that nothing would enforce."""
     readers: dict[str, list[tuple[str, Pool]]] = {}
     for name, pool in plan.pools.items():
-        _check_pool(report, name, pool)
+        _check_pool_limits(report, name, pool)
         _check_ack_support(report, plan, name, pool)
         for queue in pool.queues:
             readers.setdefault(queue, []).append((name, pool))
     for glob, policy in plan.tasks.items():
         path = ("tasks", glob)
-        _check_soft_limit(report, path, policy.soft_time_limit, policy.time_limit)
+        _check_soft_limit_below_hard_limit(report, path, policy.soft_time_limit, policy.time_limit)
         for pool_name, pool in readers.get(policy.queue or plan.default_queue, []):
-            _check_policy_in_pool(report, path, policy, pool_name, pool)
+            _check_task_time_limits_against_pool(report, path, policy, pool_name, pool)
     _check_ack_timeout(plan, report)
     _check_sqs(plan, report)
 
 
-def _check_pool(report: ProblemReport, name: str, pool: Pool) -> None:
+def _check_pool_limits(report: ProblemReport, name: str, pool: Pool) -> None:
     path = ("pools", name)
-    _check_soft_limit(report, path, pool.soft_time_limit, pool.time_limit)
+    _check_soft_limit_below_hard_limit(report, path, pool.soft_time_limit, pool.time_limit)
     _check_executor(report, path, name, pool)
     if pool.time_limit and pool.time_limit > pool.grace:
         _warn_of_short_grace_period(report, (*path, "time_limit"), pool.time_limit, name, pool)
@@ -128,7 +128,7 @@ def _check_executor(report: ProblemReport, path: PlanPath, name: str, pool: Pool
         )
 
 
-def _check_soft_limit(
+def _check_soft_limit_below_hard_limit(
     report: ProblemReport, path: PlanPath, soft: timedelta | None, hard: timedelta | None
 ) -> None:
     if soft is not None and hard is not None and soft >= hard:
@@ -141,7 +141,7 @@ def _check_soft_limit(
         )
 
 
-def _check_policy_in_pool(
+def _check_task_time_limits_against_pool(
     report: ProblemReport, path: PlanPath, policy: Policy, name: str, pool: Pool
 ) -> None:
     executor = effective(pool).executor
@@ -187,7 +187,7 @@ def _check_ack_timeout(plan: Plan, report: ProblemReport) -> None:
         return
     # Any candidate broker may be selected, so use the shortest timeout.
     limit, broker = min(limits, key=lambda item: item[0])
-    for path, span, what in _time_limits(plan):
+    for path, span, what in _iter_time_limits(plan):
         if span > limit:
             report.add(
                 path,
@@ -203,7 +203,7 @@ def _check_ack_timeout(plan: Plan, report: ProblemReport) -> None:
             )
 
 
-def _time_limits(plan: Plan) -> list[tuple[PlanPath, timedelta, str]]:
+def _iter_time_limits(plan: Plan) -> list[tuple[PlanPath, timedelta, str]]:
     spans: list[tuple[PlanPath, timedelta, str]] = []
     for name, pool in plan.pools.items():
         if pool.time_limit:

@@ -43,8 +43,8 @@ def validate(plan: Plan, report: ProblemReport) -> None:
                 f'"{truncate_text(glob)}" is not a valid task name or glob.',
                 fix='use a name such as "shop.tasks.send", optionally with the wildcards *, ? or [ab]',
             )
-    _check_modules(plan, report)
-    _check_settings(plan, report)
+    _check_import_module_names(plan, report)
+    _check_settings_with_own_plan_key(plan, report)
 
 
 def _check_name(report: ProblemReport, path: PlanPath, what: str, name: str) -> None:
@@ -57,10 +57,10 @@ def _check_name(report: ProblemReport, path: PlanPath, what: str, name: str) -> 
         )
 
 
-def _check_modules(plan: Plan, report: ProblemReport) -> None:
-    _check_app(report, ("app",), plan.app)
+def _check_import_module_names(plan: Plan, report: ProblemReport) -> None:
+    _check_app_import_path(report, ("app",), plan.app)
     for name, pool in plan.pools.items():
-        _check_app(report, ("pools", name, "app"), pool.app)
+        _check_app_import_path(report, ("pools", name, "app"), pool.app)
     for at, module in enumerate(plan.imports):
         if not _MODULE.match(module):
             report.add(
@@ -71,7 +71,7 @@ def _check_modules(plan: Plan, report: ProblemReport) -> None:
             )
 
 
-def _check_app(report: ProblemReport, path: PlanPath, app: str | None) -> None:
+def _check_app_import_path(report: ProblemReport, path: PlanPath, app: str | None) -> None:
     if app is not None and not _APP.match(app):
         report.add(
             path,
@@ -81,7 +81,7 @@ def _check_app(report: ProblemReport, path: PlanPath, app: str | None) -> None:
         )
 
 
-def _check_settings(plan: Plan, report: ProblemReport) -> None:
+def _check_settings_with_own_plan_key(plan: Plan, report: ProblemReport) -> None:
     """Report `[celery]` settings that have a dedicated plan key."""
     for setting in plan.celery:
         # An empty list lets Celery derive the queue definitions from its own settings. `celeriac adopt` writes it.

@@ -19,8 +19,8 @@ def validate(plan: Plan, report: ProblemReport, task_names: Collection[str] | No
     """Report schedules with an invalid trigger, an unknown task or an undeclared queue."""
     for name, schedule in plan.schedules.items():
         path = ("schedules", name)
-        _check_trigger(report, path, schedule)
-        _check_task(report, path, schedule, task_names)
+        _check_schedule_trigger(report, path, schedule)
+        _check_scheduled_task(report, path, schedule, task_names)
         if schedule.queue is not None and not is_declared(plan, report, schedule.queue):
             report.add(
                 (*path, "queue"),
@@ -46,7 +46,7 @@ def validate(plan: Plan, report: ProblemReport, task_names: Collection[str] | No
         )
 
 
-def _check_trigger(report: ProblemReport, path: PlanPath, schedule: Schedule) -> None:
+def _check_schedule_trigger(report: ProblemReport, path: PlanPath, schedule: Schedule) -> None:
     clocks = [clock for clock in CLOCKS if getattr(schedule, clock) is not None]
     if len(clocks) != 1:
         report.add(
@@ -66,7 +66,7 @@ def _check_trigger(report: ProblemReport, path: PlanPath, schedule: Schedule) ->
             fix='write minute, hour, day of month, month and day of week, like "0 9 * * mon-fri"',
         )
     _check_run_time(report, path, schedule)
-    _check_zone(report, path, schedule)
+    _check_time_zone(report, path, schedule)
     _check_coordinates(report, path, schedule)
 
 
@@ -90,7 +90,7 @@ def _check_run_time(report: ProblemReport, path: PlanPath, schedule: Schedule) -
         )
 
 
-def _check_zone(report: ProblemReport, path: PlanPath, schedule: Schedule) -> None:
+def _check_time_zone(report: ProblemReport, path: PlanPath, schedule: Schedule) -> None:
     if not is_known_time_zone(schedule.timezone):
         report.add(
             (*path, "timezone"),
@@ -129,7 +129,7 @@ def _describe_coordinates(place: str | None) -> str:
     return "it is not set" if place is None else f'"{truncate_text(place)}" is invalid'
 
 
-def _check_task(
+def _check_scheduled_task(
     report: ProblemReport, path: PlanPath, schedule: Schedule, task_names: Collection[str] | None
 ) -> None:
     known = task_names is None or schedule.task in task_names

@@ -20,7 +20,7 @@ class Range(NamedTuple):
     high: float | None = None
 
 
-class NoneAs(NamedTuple):
+class NoneKeyword(NamedTuple):
     """The string that represents None in a plan file, because TOML has no null."""
 
     word: str

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from celeriac.plan.tables import Duration, NoneAs, Range, Size, StringFormat
+from celeriac.plan.tables import Duration, NoneKeyword, Range, Size, StringFormat
 
 Arguments = Literal["none", "redacted", "full"]
 
@@ -22,7 +22,7 @@ class Retry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     on: The exception classes to retry, including their subclasses. Use dotted paths, except for built-in exceptions.
     """
 
-    limit: Annotated[int | None, Range(0, 1_000_000), NoneAs("unlimited")] = 3
+    limit: Annotated[int | None, Range(0, 1_000_000), NoneKeyword("unlimited")] = 3
     backoff: Annotated[timedelta, Range(0)] = timedelta(seconds=1)
     cap: Duration = timedelta(minutes=10)
     jitter: bool = True
@@ -220,7 +220,7 @@ class Letters(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
     queue: str = "celeriac.dead"
     after: Annotated[int, Range(1, 1000)] = 3
-    keep: Annotated[Duration | None, NoneAs("forever")] = None
+    keep: Annotated[Duration | None, NoneKeyword("forever")] = None
     handler: str | None = None
     lost_after: Duration = timedelta(minutes=10)
 

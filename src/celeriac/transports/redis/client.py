@@ -12,7 +12,7 @@ from celeriac.compat.redis_connection import open_connection
 from celeriac.errors import BrokerUnavailable
 from celeriac.stores.forks import reset_after_fork, reset_if_forked
 from celeriac.stores.redis_errors import LOST
-from celeriac.stores.resp import Argument, packed_command
+from celeriac.stores.resp import Argument, encode_command
 from celeriac.stores.scripts import PackedKeys, Script, encode_script_call
 from celeriac.transports.redis.errors import to_broker_error
 
@@ -34,7 +34,7 @@ class TrackingPrefix:
 
     def __init__(self, commands: Sequence[Sequence[Argument]]) -> None:
         self.count = len(commands)
-        self.wire = b"".join(map(packed_command, commands))
+        self.wire = b"".join(map(encode_command, commands))
 
 
 class Client:
@@ -109,11 +109,11 @@ class Client:
 
     def call(self, *command: Argument) -> Any:
         """Run a command and return its reply."""
-        return self._request(packed_command(command))
+        return self._request(encode_command(command))
 
     def call_all(self, commands: Iterable[Sequence[Argument]]) -> list[Any]:
         """Run commands in one round trip and return their replies. An error in any of them is raised."""
-        packed = [packed_command(command) for command in commands]
+        packed = [encode_command(command) for command in commands]
         with self._lock:
             try:
                 connection = self._connected()
