@@ -4,6 +4,8 @@ from importlib import import_module
 
 import pytest
 
+from celeriac.records import AuditLog
+
 ALIASES = [
     ("celeriac.control.broker", "holders", "all_consumers"),
     ("celeriac.control.broker", "viewing", "open_searchable_admin"),
@@ -41,3 +43,7 @@ def test_released_name_is_an_alias_of_the_current_name(module_name, released_nam
 
     assert getattr(module, released_name) is getattr(module, current_name)
     assert getattr(module, current_name).__name__ == current_name
+
+
+def test_released_method_is_an_alias_of_the_current_method():
+    assert AuditLog.keep is AuditLog.add_entry

@@ -54,6 +54,9 @@ class AuditLog(Database):
         with self._transaction() as connection:
             connection.execute(insert(audit), row)
 
+    # The name of earlier releases.
+    keep = add_entry
+
     def find(
         self, limit: int = 50, after: AuditEntry | None = None, who: str | None = None
     ) -> list[AuditEntry]:
