@@ -351,7 +351,8 @@ def _require_known_broker(snapshot: Snapshot, place: AppLocation) -> None:
         f'the broker type "{scheme}" is not supported, because Celeriac cannot keep its guarantees on it.',
         at=f"{place.path}, {setting}",
         known=BROKERS,
-        fix='set it to "sqlite:///.celeriac/broker.db", which also needs no server, or to Redis; then adopt again',
+        fix='set it to "sqlite:///.celeriac/broker.db", which also needs no server, to a postgresql:// URL '
+        "or to Redis; then adopt again",
     )
 
 

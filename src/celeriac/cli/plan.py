@@ -271,10 +271,10 @@ def complete_deploy_targets(_ctx: click.Context, _param: click.Parameter, incomp
 def render_command(project: Project, target: str, output: Path | None, compare: bool, force: bool) -> int:
     """Write the plan as files for Compose, Kubernetes, systemd and other tools.
 
-    TARGET is compose, dockerfile, env, grafana, helm, keda, kubernetes, prometheus, systemd or supervisor. The same
-    plan gives the same files on every machine: of the environment only those variables are read that have no default
-    in the plan. Files changed by hand are noticed, and never overwritten without --force. --diff compares with DIR, or
-    with the plan's folder.
+    TARGET is compose, dockerfile, env, grafana, helm, keda, kubernetes, prometheus, sql, systemd or supervisor. The
+    same plan gives the same files on every machine, because only environment variables without a default in the plan
+    are read. Files that were changed by hand are never overwritten without --force. --diff compares with DIR, or with
+    the plan's folder.
     """
     from celeriac.deploy.folder import RenderedFolder
     from celeriac.deploy.targets import render

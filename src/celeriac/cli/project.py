@@ -50,7 +50,9 @@ def init_command() -> None:
 @click.command()
 @click.argument("name", metavar="NAME", type=click.Path(path_type=Path))
 @click.option("--template", metavar="TEMPLATE", help="The project template. Omit it to list the templates.")
-@click.option("--broker", default="sqlite", show_default=True, help="sqlite, redis, rabbitmq or sqs.")
+@click.option(
+    "--broker", default="sqlite", show_default=True, help="sqlite, postgres, redis, rabbitmq or sqs."
+)
 @click.option(
     "--celeriac",
     "requirement",

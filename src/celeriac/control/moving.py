@@ -124,7 +124,7 @@ def _require_movable(plan: Plan, source: str, target: str) -> None:
             raise CommandError(
                 "UP-071",
                 f'tasks cannot be moved from or to "{redacted(url)}".',
-                known=["sqlite", "redis", "redis+cluster", "amqp", "sqs"],
+                known=["sqlite", "postgresql", "redis", "redis+cluster", "amqp", "sqs"],
                 fix="use a URL with one of these schemes",
             )
 

@@ -54,6 +54,7 @@ class LocalServer(msgspec.Struct, frozen=True, kw_only=True):
         key: The plan key with the URL, such as "broker".
         variable: The environment variable that overrides the URL.
         path: The URL's path. It is either empty or starts with a slash.
+        query: The part of the URL's query that also applies to Compose's server, with its question mark.
     """
 
     key: str
@@ -61,12 +62,13 @@ class LocalServer(msgspec.Struct, frozen=True, kw_only=True):
     kind: ServerKind
     scheme: str
     path: str
+    query: str = ""
 
     def url(self, user: str, password: str, path: str | None = None) -> str:
         """Return the server's URL on the Compose network. `path` replaces the original path."""
         login = "" if self.kind == "redis" else user
         path = self.path if path is None else path
-        return f"{self.scheme}://{login}:{password}@{self.kind}:{_PORTS[self.kind]}{path}"
+        return f"{self.scheme}://{login}:{password}@{self.kind}:{_PORTS[self.kind]}{path}{self.query}"
 
 
 def local_servers(plan: Plan) -> tuple[LocalServer, ...]:
@@ -84,12 +86,14 @@ def _find_local_servers(plan: Plan) -> Iterator[LocalServer]:
             continue
         parts = urlsplit(url)
         if parts.hostname in (*_LOCAL_HOSTS, kind, None):
+            schema = re.search(r"(?:\A|&)(schema=\w+)", parts.query)
             yield LocalServer(
                 key=key,
                 variable=url_variable_name(plan, key),
                 kind=kind,
                 scheme=parts.scheme,
                 path=parts.path,
+                query=f"?{schema[1]}" if schema else "",
             )
 
 

@@ -169,7 +169,7 @@ def _require_auth(flower: Flower, arguments: list[str]) -> None:
 
 
 def _serve_queue_lengths(read_queues: QueueReader) -> None:
-    """Replace Flower's own broker client, which does not support Redis Cluster, SQLite or SQS."""
+    """Replace Flower's own broker client, which does not support PostgreSQL, Redis Cluster, SQLite or SQS."""
     from flower.api.tasks import GetQueueLengths  # noqa: PLC0415 - optional
     from flower.views.broker import BrokerView  # noqa: PLC0415
     from tornado.web import HTTPError, authenticated  # noqa: PLC0415

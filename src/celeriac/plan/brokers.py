@@ -155,8 +155,6 @@ POSTGRES = Capabilities(
     extra="postgres",
     scaler="postgresql",
 )
-#: KEDA cannot read Django's settings.
-POSTGRES_OF_DJANGO = replace(POSTGRES, scaler=None)
 RABBITMQ = Capabilities(
     name="RabbitMQ",
     driver="celeriac.transports.rabbitmq.driver:RabbitMQDriver",
@@ -238,7 +236,7 @@ REGISTRY = (
     Scheme("postgresql", POSTGRES, _POSTGRES_TRANSPORT),
     Scheme("postgres", POSTGRES, _POSTGRES_TRANSPORT),
     Scheme("postgresql+psycopg", POSTGRES, _POSTGRES_TRANSPORT, alias="celeriac-psycopg"),
-    Scheme(DJANGO_SCHEME, POSTGRES_OF_DJANGO, _POSTGRES_TRANSPORT),
+    Scheme(DJANGO_SCHEME, POSTGRES, _POSTGRES_TRANSPORT),
     Scheme("amqp", RABBITMQ, f"{_RABBITMQ_MODULE}:Transport"),
     Scheme("amqps", RABBITMQ_TLS, f"{_RABBITMQ_MODULE}:TlsTransport"),
     Scheme("pyamqp", RABBITMQ, f"{_RABBITMQ_MODULE}:Transport"),

@@ -35,6 +35,7 @@ WORKERS = ("etl", "ml", "analytics")
 #: The brokers, with their descriptions.
 BROKERS: dict[str, str] = {
     "sqlite": "a file: no server",
+    "postgres": "PostgreSQL, which also stores results and history",
     "redis": "Redis",
     "rabbitmq": "RabbitMQ",
     "sqs": "Amazon SQS",

@@ -131,6 +131,6 @@ def not_searchable_error(url: str) -> UnsupportedOperation:
     return UnsupportedOperation(
         "BROKER-012",
         f'queues of a "{scheme}" broker cannot be inspected.',
-        known=("sqlite", "redis"),
+        known=("sqlite", "postgresql", "redis"),
         fix="use the broker's own tools, or `celery -A … inspect`",
     )

@@ -96,9 +96,9 @@ class Pool(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     grace: How long a stopping worker has to finish its running tasks before it is killed.
     replicas: The number of workers, or a range to scale within. With 0, tasks stay in the queues.
     resources: CPU and memory limits for each worker.
-    queue_order: How a worker chooses between its queues on Redis and SQLite. "priority" empties them in the listed
-        order, and "round_robin" takes one task from each in turn. Defaults to the app's `queue_order_strategy`
-        transport option, or "priority".
+    queue_order: How a worker chooses between its queues on SQLite, PostgreSQL and Redis. "priority" empties them in
+        the listed order, and "round_robin" takes one task from each in turn. Defaults to the app's
+        `queue_order_strategy` transport option, or "priority".
     """
 
     queues: tuple[str, ...]

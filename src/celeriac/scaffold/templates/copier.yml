@@ -15,7 +15,7 @@ template:
 broker:
   type: str
   default: sqlite
-  choices: [sqlite, redis, rabbitmq, sqs]
+  choices: [sqlite, postgres, redis, rabbitmq, sqs]
 celeriac:
   type: str
   default: celeriac

@@ -14,6 +14,14 @@ jobs:
         image: redis:7-alpine
         ports: ["6379:6379"]
         options: --health-cmd "redis-cli ping" --health-interval 2s --health-retries 30
+{% elif broker == "postgres" %}
+    services:
+      postgres:
+        image: postgres:17-alpine
+        env:
+          POSTGRES_PASSWORD: postgres
+        ports: ["5432:5432"]
+        options: --health-cmd "pg_isready -h 127.0.0.1" --health-interval 2s --health-retries 30
 {% elif broker == "rabbitmq" %}
     services:
       rabbitmq:
@@ -45,6 +53,9 @@ jobs:
         env:
           CELERY_BROKER_URL: redis://127.0.0.1:6379/0
           CELERY_RESULT_BACKEND: redis://127.0.0.1:6379/1
+{% elif broker == "postgres" %}
+        env:
+          CELERY_BROKER_URL: postgresql://postgres:postgres@127.0.0.1:5432/postgres
 {% elif broker == "rabbitmq" %}
         env:
           CELERY_BROKER_URL: amqp://guest:guest@127.0.0.1:5672//
