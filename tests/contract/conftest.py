@@ -1,4 +1,4 @@
-"""The databases of records and of coordination, each of which must keep the same promises."""
+"""Fixtures that run each contract test on every records database and coordination store."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ def postgres_records_url(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(params=["sqlite", "postgres"])
 def records_url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
-    """The URL of empty records."""
+    """The URL of an empty records database."""
     if request.param == "sqlite":
         yield f"sqlite:///{tmp_path}/records.db"
         return
-    # One database for all tests: making one takes longer than most of them.
+    # Share one database, because creating one takes longer than most tests.
     url = request.getfixturevalue("postgres_records_url")
     engine = open_engine(url, tmp_path)
     upgrade(engine)

@@ -1,4 +1,4 @@
-"""A copy of examples/assistant, and what its tests ask of it."""
+"""A copy of examples/assistant, with helpers for its tests."""
 
 from __future__ import annotations
 
@@ -18,35 +18,35 @@ from servers.redis_server import free_port
 if TYPE_CHECKING:
     from redis import Redis
 
-#: how long anything may take; the machine may be slow
+#: A generous timeout, because the machine may be slow.
 WITHIN_S = 90.0
 
 
 class Assistant(Example):
-    """A copy of the example; services and workers are what a fixture has started in it."""
+    """A copy of the example. `services` and `workers` are the processes that a fixture has started."""
 
     services: Running
     workers: Running
 
     def sh(self, *command: str, within: float = WITHIN_S) -> str:
-        """Run a command by the project's own runner, and give what it printed."""
+        """Run a command with the project's runner script, and return its output."""
         done = self.run("scripts/celery/run.sh", *command, within=within)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
     def json(self, *command: str) -> Any:
-        """Run a command of `celeriac`, and read what it says as JSON."""
+        """Run a `celeriac` command, and parse its JSON output."""
         return json.loads(self.sh("celeriac", *command, "--json"))
 
     def doctor(self) -> list[dict[str, Any]]:
-        """Give what the doctor finds; its exit code says whether there is trouble among it."""
+        """Return the doctor's findings, and check that its exit code matches them."""
         done = self.run("scripts/celery/run.sh", "celeriac", "doctor", "--json", within=WITHIN_S)
         told = json.loads(done.stdout)
         assert done.returncode == any(it["level"] == "trouble" for it in told["findings"]), done.stderr
         return list(told["findings"])
 
     def troubles(self) -> list[str]:
-        """Name the rules by which the doctor finds trouble."""
+        """Return the names of the doctor rules that report the level "trouble"."""
         return [it["rule"] for it in self.doctor() if it["level"] == "trouble"]
 
     def metric(self, name: str, **labels: str) -> float:
@@ -62,13 +62,13 @@ class Assistant(Example):
         return sum(float(line.rsplit(" ", 1)[1]) for line in found)
 
     def mail(self) -> Counter[str]:
-        """The tasks whose messages have arrived, each as often as it did."""
+        """Count the emails that have arrived, by task id."""
         folder = self.folder / "data" / "mail" / "new"
         found = [re.search(r"Message-ID: <([^@]+)@", each.read_text()) for each in folder.glob("*")]
         return Counter(each[1] for each in found if each)
 
     def worker_process(self, pool: str) -> psutil.Process:
-        """The main process of a pool's first worker: what `up` has started, not what that has forked."""
+        """Return the main process of a pool's first worker."""
         (found,) = [
             each
             for each in self.workers.family()
@@ -78,7 +78,7 @@ class Assistant(Example):
 
 
 def new_assistant(folder: Path, **environ: str) -> Assistant:
-    """Copy the example into `folder`, with free ports for all that listens."""
+    """Copy the example into `folder`, with a free port for each server."""
     ports = {name: str(free_port()) for name in ("model", "search", "langfuse", "mail", "metrics", "flower")}
     return Assistant(
         "assistant",
@@ -96,7 +96,7 @@ def new_assistant(folder: Path, **environ: str) -> Assistant:
 
 
 def held_by_the_broker(redis: Redis) -> set[str]:
-    """The ids of the tasks whose messages are anywhere in Redis."""
+    """Return the ids of all tasks that have a message in Redis."""
     text = b" ".join(
         part
         for key in redis.scan_iter()

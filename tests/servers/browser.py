@@ -1,7 +1,8 @@
-"""A real browser of a test's own, Debian's Chromium driven by Playwright; what its console says fails the test.
+"""A real Chromium, driven by Playwright. Any error in its console fails the test.
 
-Each test starts its own, which takes half a second: Playwright keeps an event loop running in the thread that drives
-it, and tests that call `asyncio.run` must not meet it. For the same reason, don't call it while a browser is open.
+Each test starts its own browser, which takes half a second. Playwright keeps an event loop running in the calling
+thread, which would break other tests that call `asyncio.run`. For the same reason, do not call that while a browser
+is open.
 """
 
 from __future__ import annotations
@@ -28,11 +29,11 @@ ARGUMENTS = (
     "--disable-component-update",
     "--disable-sync",
 )
-#: how long Playwright looks for an element or waits for a page; the machine may be slow
+#: Playwright's timeout for elements and pages. It is generous, because the machine may be slow.
 ANSWERS_WITHIN_S = 60.0
-#: a request that a newer navigation, or the end of the page, broke off
+#: The error of a request that was aborted by a navigation or by closing the page.
 _BROKEN_OFF = "net::ERR_ABORTED"
-#: asked for by browsers on their own account
+#: Browsers request this without being told to.
 _UNASKED = "/favicon.ico"
 
 
@@ -40,7 +41,8 @@ _UNASKED = "/favicon.ico"
 class Browser:
     """A running browser.
 
-    problems: console errors, uncaught exceptions, and requests to the page's own site that failed or got 400 or more.
+    `problems` collects console errors, uncaught exceptions, and requests to the page's own site that failed or had
+    a status of 400 or more.
     """
 
     chromium: Chromium
@@ -50,9 +52,9 @@ class Browser:
     def open(
         self, url: str = "about:blank", *, width: int = 1280, height: int = 800, is_dark: bool = False
     ) -> Page:
-        """Open a page in a context (cookies, storage) of its own, and go to `url`.
+        """Open `url` in a new context, with separate cookies and storage.
 
-        width, height: of the window, in CSS pixels; 375 × 667 is a small phone.
+        `width` and `height` are in CSS pixels. A small phone has 375 × 667.
         """
         context = self.chromium.new_context(
             viewport={"width": width, "height": height}, color_scheme="dark" if is_dark else "light"
@@ -65,11 +67,11 @@ class Browser:
         return page
 
     def forgive(self, pattern: str) -> None:
-        """Let problems be in which this regular expression is found: those the test is about."""
+        """Ignore the expected problems that match this regular expression."""
         self._forgiven.append(re.compile(pattern))
 
     def check(self) -> None:
-        """Fail if any page has had a problem that is not forgiven."""
+        """Fail if any page has had an unexpected problem."""
         bad = [each for each in self.problems if not any(it.search(each) for it in self._forgiven)]
         assert not bad, "the browser had problems:\n" + "\n".join(bad)
 
@@ -101,9 +103,10 @@ class Browser:
 
 @contextmanager
 def running_browser() -> Iterator[Browser]:
-    """Run Chromium until the block ends.
+    """Run Chromium until the block ends, and then call `Browser.check`.
 
-    Raises: FileNotFoundError if it is not installed; AssertionError, at the end of the block, as `Browser.check`.
+    Raises:
+        FileNotFoundError: If it is not installed.
     """
     from playwright.sync_api import sync_playwright
 

@@ -1,10 +1,10 @@
-"""Running `celeriac …` in a fork of a process that has imported it, which saves a second of processor time a command.
+"""Runs `celeriac` commands in forks of a preloaded process, which saves a second of CPU time per command.
 
-Each pytest process has one such parent process. A command still has a process of its own: its folder, environment,
-streams, exit code and threads are nobody else's. What goes on running (workers, `up`) is started anew instead, since a
-fork has its parent's environment in /proc, by which leftovers are found.
+Each pytest process has one such parent. A command still gets its own process, with its own directory, environment,
+streams, exit code and threads. Long-running commands (workers, `up`) are started normally instead, because leftover
+processes are found by their environment in /proc, and a fork shows its parent's.
 
-python tests/servers/command_line.py FD      the parent process; FD is the socket on which it hears of commands
+`python tests/servers/command_line.py FD` runs the parent, which receives commands on the socket FD.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from pathlib import Path
 
 SOURCE = Path(__file__).resolve().parents[2] / "src"
 REQUEST_BYTES = 1 << 20
-#: what most commands import in the end, with all that is in it
+#: The packages that most commands import, including their submodules.
 PACKAGES = tuple(
     f"celeriac.{name}"
     for name in ("cli", "control", "transports", "backends", "coordination", "records", "schedule", "doctor")
 )
-#: what libraries import only once they are used
+#: The modules that libraries import lazily.
 LIBRARIES = (
     *(
         "celery.app.events",
@@ -52,7 +52,7 @@ LIBRARIES = (
 
 
 class CommandLine:
-    """The parent process, started with the first command."""
+    """The parent process, which starts with the first command."""
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
@@ -62,9 +62,10 @@ class CommandLine:
     def run(
         self, arguments: Sequence[str], *, folder: Path, environ: Mapping[str, str], stdin: str, within: float
     ) -> subprocess.CompletedProcess[str]:
-        """Run `celeriac` to its end, as `subprocess.run` would.
+        """Run `celeriac` until it exits, like `subprocess.run`.
 
-        Raises: subprocess.TimeoutExpired once `within` seconds have passed; the command is killed then.
+        Raises:
+            subprocess.TimeoutExpired: After `within` seconds. The command is killed.
         """
         with (
             tempfile.TemporaryFile("w+b") as given,
@@ -102,7 +103,7 @@ class CommandLine:
 
 
 def _exit_code(answers: socket.socket, arguments: Sequence[str], within: float) -> int:
-    """Wait for the end of a command, of which the parent process first says its id, then its exit code."""
+    """Wait for a command to exit. The parent sends its process id first, and then its exit code."""
     with answers.makefile("r") as lines:
         process_id = int(lines.readline())
         deadline = time.monotonic() + within
@@ -118,13 +119,13 @@ COMMAND_LINE = CommandLine()
 
 
 def become_a_command(requests: socket.socket) -> bool:
-    """Fork for each request; give True in the process that is to run it, and False once the pytest process is gone."""
+    """Fork for each request. Return True in the child that runs it, and False once pytest has exited."""
     while True:
         said, descriptors, _, _ = socket.recv_fds(requests, REQUEST_BYTES, 4)
         if not said:
             return False
         answers, *streams = descriptors
-        # A process between the two waits for the command, so that this one can go on.
+        # An intermediate process waits for the command, so that the parent can accept the next one.
         waiting = os.fork()
         if waiting == 0:
             requests.close()
@@ -143,7 +144,7 @@ def become_a_command(requests: socket.socket) -> bool:
 
 
 def _reap() -> None:
-    """Let go of the processes between that have ended."""
+    """Reap the intermediate processes that have exited."""
     while True:
         try:
             ended, _ = os.waitpid(-1, os.WNOHANG)
@@ -154,7 +155,7 @@ def _reap() -> None:
 
 
 def _settle_in(arguments: list[str], folder: str, environ: dict[str, str], streams: list[int]) -> None:
-    """Give this process what `celeriac ARGUMENTS` would find in that folder."""
+    """Set the directory, environment, arguments and streams of the command."""
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
         os.close(stream)
@@ -169,21 +170,21 @@ def _settle_in(arguments: list[str], folder: str, environ: dict[str, str], strea
 
 
 def preload() -> None:
-    """Import what commands import."""
+    """Import the modules that commands use."""
     for package in PACKAGES:
         found = importlib.import_module(package)
         for module in pkgutil.walk_packages(found.__path__, f"{package}."):
-            # What cannot be imported by itself is for the command that uses it.
+            # Leave a module that cannot be imported alone to the command that needs it.
             with suppress(Exception):
                 importlib.import_module(module.name)
     for name in LIBRARIES:
         importlib.import_module(name)
-    # Each fork would else look through all of it for garbage, and copy it by that.
+    # Otherwise the garbage collector would scan, and thereby copy, all of these objects in each fork.
     gc.freeze()
 
 
 def run_to_the_end() -> int:
-    """Run `celeriac` with this process's arguments and give its exit code."""
+    """Run `celeriac` with this process's arguments, and return its exit code."""
     from celeriac_probe.entry import main
 
     try:
@@ -198,7 +199,7 @@ def run_to_the_end() -> int:
 if __name__ == "__main__":
     codes = [1]
 
-    # The first to be registered is the last to be called. Python would go on to take all modules apart.
+    # The first handler to be registered runs last. It skips the interpreter's slow teardown of modules.
     @atexit.register
     def leave() -> None:
         sys.stdout.flush()

@@ -1,4 +1,4 @@
-"""A console in this process over a project of the test's own, with dead letters and runs as they are wanted."""
+"""Helpers for running a console in this process, on a test project with prepared dead letters and runs."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ KeyError: 'sku'
 
 
 def plan_in(folder: Path, **fields: Any) -> Plan:
-    """Give a plan whose broker, records and results are files of this folder."""
+    """Return a plan whose broker, records and results are files in this directory."""
     queues = {"default": Queue(), "low": Queue()}
     return Plan(
         **{
@@ -45,7 +45,7 @@ def plan_in(folder: Path, **fields: Any) -> Plan:
 
 
 def made_in(folder: Path, **fields: Any) -> Plan:
-    """Give such a plan whose records are made already: that may take longer than a page waits for its parts."""
+    """Like `plan_in`, but create the records first, which may take longer than a page's timeout."""
     plan = plan_in(folder, **fields)
     with closing(DeadLetterStore(plan.state, folder)) as records:
         records.count(LetterFilter())
@@ -53,7 +53,7 @@ def made_in(folder: Path, **fields: Any) -> Plan:
 
 
 def app_of(plan: Plan) -> Celery:
-    """Give an app that knows shop.import_row."""
+    """Return an app with the task shop.import_row."""
     app = create_app(plan)
 
     @app.task(name="shop.import_row", shared=False)
@@ -64,7 +64,7 @@ def app_of(plan: Plan) -> Celery:
 
 
 def letter(number: int = 0, *, args: Any = ({"ean": "400"},), kwargs: Any = None, **fields: Any) -> Letter:
-    """Give a dead letter of shop.import_row."""
+    """Return a dead letter of shop.import_row."""
     task_id = fields.pop("task_id", f"task-{number:04}")
     task = fields.pop("task", "shop.import_row")
     body = json.dumps([list(args), kwargs or {"source": "partner-b"}, {}]).encode()
@@ -93,7 +93,7 @@ def letter(number: int = 0, *, args: Any = ({"ean": "400"},), kwargs: Any = None
 
 
 def keep(plan: Plan, *letters: Letter) -> None:
-    """Put dead letters on record."""
+    """Store dead letters in the records."""
     with closing(DeadLetterStore(plan.state, plan.folder)) as records:
         records.insert_letters(letters)
 

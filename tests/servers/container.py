@@ -1,5 +1,8 @@
-"""Containers without an engine: the steps of a Dockerfile run in folders that stand for those of the image, and each
-command with the variables, files and packages that its container would have, and nothing else of this machine."""
+"""Simulated containers that need no container engine.
+
+A Dockerfile's steps run in directories that stand in for those of the image. Each command sees only the variables,
+files and packages that its container would have.
+"""
 
 from __future__ import annotations
 
@@ -14,20 +17,20 @@ from pathlib import Path
 from servers.project import MARK, Project
 
 CONSTRAINTS = Path(__file__).resolve().parents[2] / "constraints.txt"
-#: of the machine, what every image of Debian has too
+#: The host's programs that every Debian image has too.
 _SYSTEM = "/usr/local/bin:/usr/bin:/bin"
 
 
 class Image:
-    """What a Dockerfile makes of a project.
+    """The result of building a project's Dockerfile.
 
-    folder: stands for /app in it. environ: what it sets, with the programs of its own environment alone.
+    `folder` stands in for /app. `environ` has the image's variables, with only its own programs on the PATH.
     """
 
     def __init__(self, dockerfile: Path, context: Path, root: Path) -> None:
         self._root, self._context = root, context
         self._ignored = [line for line in _lines(dockerfile.with_name(".dockerignore")) if line[0] != "#"]
-        # The base image's Python; the projects say 3.11 or newer.
+        # This stands in for the base image's Python. The projects require 3.11 or newer.
         subprocess.run([sys.executable, "-m", "venv", str(root / "python")], check=True)
         self.folder = root / "app"
         self.environ: dict[str, str] = {}
@@ -61,7 +64,7 @@ class Image:
 
     def _run(self, rest: str) -> None:
         if "useradd" in rest:
-            return  # the one step that would change this machine; it makes the folders that are mounted
+            return  # The only step that would modify the host. It creates the mount points.
         subprocess.run(
             ["sh", "-ec", self._here(rest)],
             cwd=self.folder,
@@ -71,7 +74,7 @@ class Image:
         )
 
     def _sent(self) -> Iterator[str]:
-        """The files of the project that .dockerignore leaves."""
+        """Return the project's files that .dockerignore does not exclude."""
         for file in sorted(self._context.rglob("*")):
             path = file.relative_to(self._context).as_posix()
             if file.is_file() and not self._is_ignored(path):
@@ -92,9 +95,10 @@ class Image:
 
 
 class Container(Project):
-    """One container: the image's files with its volumes, and its own variables.
+    """One container, with the image's files, its volumes and its variables.
 
-    variables: all that it is given. volumes: folder of the project → the folder that stands for its volume.
+    `variables` is its whole environment. `volumes` maps each project directory to the directory that stands in for
+    its volume.
     """
 
     def __init__(
@@ -113,7 +117,7 @@ class Container(Project):
         self._before = self._files()
 
     def written(self) -> set[str]:
-        """What was written outside of its volumes, where a read-only container could not."""
+        """Return the files that were written outside the volumes, which a read-only container would not allow."""
         return {path for path in self._files() - self._before if not path.startswith("process-")}
 
     def _files(self) -> set[str]:

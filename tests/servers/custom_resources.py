@@ -1,7 +1,7 @@
-"""The types of KEDA's and the Prometheus operator's objects, made from their own Go types and carried by npm packages.
+"""Validation of KEDA and Prometheus Operator objects, with npm packages that are generated from their Go types.
 
-A cluster refuses an object whose fields have other types or values than its custom resource definition says, and drops
-fields that it does not name. Here both are complaints: by the packages' validators, and by TypeScript.
+A cluster rejects fields with the wrong type or value, and drops unknown fields. The packages' validators report the
+former, and TypeScript the latter.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ for (const [at, [module, kind, object]] of JSON.parse(readFileSync(0, "utf8")).e
 
 
 def complaints(objects: list[Any], folder: Path) -> list[str]:
-    """List what a cluster with these definitions would refuse or drop, each line beginning with the object's number.
+    """List the fields that a cluster would reject or drop. Each line starts with the object's number.
 
-    folder: an empty one to work in.
+    `folder` is an empty working directory.
     """
     modules = npm_packages("custom-resources", *_PINNED)
     (folder / "node_modules").symlink_to(modules)
@@ -67,7 +67,7 @@ def _refused(objects: list[Any], folder: Path) -> list[str]:
 
 
 def _unknown(objects: list[Any], folder: Path) -> list[str]:
-    """Have TypeScript, which allows a literal no field that its type does not name, read the objects as literals."""
+    """Find unknown fields by compiling the objects as TypeScript literals, which may not have extra properties."""
     lines = [
         f'export const n{at}: import("{module}").I{kind} = {json.dumps(each)};'
         for at, (module, kind, each) in enumerate(objects)

@@ -145,7 +145,7 @@ class DjangoSite:
         project.environ["DJANGO_SETTINGS_MODULE"] = "site_of_test.settings"
 
     def manage(self, *arguments: str, within: float = 90.0) -> subprocess.CompletedProcess[str]:
-        """Run `manage.py …` to its end."""
+        """Run a `manage.py` command until it exits."""
         return self.project.run(sys.executable, "manage.py", *arguments, within=within)
 
     def migrate(self) -> None:
@@ -161,14 +161,14 @@ class DjangoSite:
             _migrated[key] = database.read_bytes()
 
     def ask(self, code: str, *, within: float = 90.0) -> object:
-        """Run Python in the site; give what it assigned to `answer`, through JSON."""
+        """Run Python code in the site, and return the JSON value that it assigns to `answer`."""
         text = f"import django, json\ndjango.setup()\n{code}\nprint('\\nanswer:' + json.dumps(answer))\n"
         done = self.project.run(sys.executable, "-c", text, within=within)
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout.rpartition("answer:")[2])
 
     def serve(self, *, within: float = 90.0) -> str:
-        """Serve it as `manage.py runserver` does; give its URL once it answers."""
+        """Serve the site with `manage.py runserver`, and return its URL once it responds."""
         url = f"http://127.0.0.1:{free_port()}"
         server = self.project.start(
             sys.executable, "manage.py", "runserver", "--noreload", url.removeprefix("http://")

@@ -1,4 +1,4 @@
-"""A copy of one of examples/, driven as its README says."""
+"""A copy of one of the examples, run with the commands in its README."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ from pathlib import Path
 from servers.project import Project, Running
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
-#: what an example makes at run time, in whatever state somebody has left it
+#: Files that an example creates at run time, which must not be copied.
 LEFT_BEHIND = shutil.ignore_patterns(
     ".venv", ".celeriac", ".env", "data", "work", "var", "logs", "__pycache__", "*.egg-info", ".*_cache"
 )
 
 
 class Example(Project):
-    """A copy of examples/NAME in a folder of the test's own; its make targets use the Python of this environment."""
+    """A copy of examples/NAME in the test's directory. Its make targets use this environment's Python."""
 
     def __init__(self, name: str, folder: Path, environ: Mapping[str, str]) -> None:
         shutil.copytree(EXAMPLES / name, folder, ignore=LEFT_BEHIND)
         super().__init__(folder, environ=environ)
-        # The project's own scripts say where its code is.
+        # The project's scripts set the import path themselves.
         self.environ["PYTHONPATH"] = ""
 
     def make(self, target: str, within: float = 120.0, **variables: str) -> subprocess.CompletedProcess[str]:
-        """Run `make TARGET` to its end; the caller judges the exit code."""
+        """Run `make TARGET` until it exits, without checking the exit code."""
         return self.run(*_make(target, variables), within=within)
 
     def start_make(self, target: str, **variables: str) -> Running:

@@ -1,4 +1,4 @@
-"""A real Helm 3: the one that is installed, else the binary that an npm package carries."""
+"""A real Helm 3, either installed on the host or taken from an npm package."""
 
 from __future__ import annotations
 
@@ -8,10 +8,7 @@ from servers.npm_packages import npm_packages
 
 
 def helm_program() -> str:
-    """Give the path of Helm, installing it once.
-
-    Skips the test if it cannot be had; fails where CI=true.
-    """
+    """Return the path of Helm, installing it if necessary. If that fails, the test is skipped, or fails in CI."""
     found = shutil.which("helm")
     if found is not None:
         return found

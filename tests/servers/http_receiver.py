@@ -1,4 +1,4 @@
-"""A loopback HTTP server that keeps what is posted to it, as a collector of spans or a Sentry would."""
+"""A loopback HTTP server that records POST requests, as a stand-in for a trace collector or Sentry."""
 
 from __future__ import annotations
 
@@ -12,10 +12,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 @dataclass
 class HttpReceiver:
-    """A running receiver.
-
-    posts: path and body of each post so far, unpacked.
-    """
+    """A running receiver. `posts` has the path and the decompressed body of each request."""
 
     port: int = 0
     posts: list[tuple[str, bytes]] = field(default_factory=list)

@@ -1,9 +1,8 @@
-"""The janitor: ends whatever a killed pytest has left running.
+"""The janitor, a process that cleans up after a killed pytest.
 
-A process of its own, which holds the other end of a pipe: when pytest is gone, kill -9 included, it kills every process
-that carries pytest's mark in its environment, servers, workers and what these have started.
-
-python tests/servers/janitor.py MARK        what `follow` starts
+It holds one end of a pipe to pytest. When pytest exits, even by SIGKILL, the janitor kills every process that has
+pytest's marker in its environment: servers, workers and their children. `follow` starts it as `python
+tests/servers/janitor.py MARK`.
 """
 
 from __future__ import annotations
@@ -16,18 +15,18 @@ from contextlib import suppress
 
 import psutil
 
-#: in the environment of all that a pytest process starts
+#: The variable that marks every process that a pytest process starts.
 VARIABLE = "TESTS_OF_CELERIAC"
 
 
 def follow() -> None:
-    """Mark all that this process starts from now on, and have it ended when this process is gone."""
+    """Mark all processes that this one starts from now on, so that they are killed when it exits."""
     os.environ[VARIABLE] = mark = uuid.uuid4().hex
     ours = subprocess.Popen(
         [sys.executable, __file__, mark],
         stdin=subprocess.PIPE,
         stdout=subprocess.DEVNULL,
-        # A Ctrl-C is for pytest, which then ends its processes itself.
+        # pytest handles Ctrl-C, and stops its processes itself.
         start_new_session=True,
         env={name: value for name, value in os.environ.items() if name != VARIABLE},
     )
@@ -35,19 +34,19 @@ def follow() -> None:
 
 
 def watch(process_id: int) -> None:
-    """Have a process ended too that overwrites its environment, as redis-server does for its title."""
+    """Register a process that overwrites its environment, as redis-server does to set its title."""
     for janitor in _kept:
         assert janitor.stdin is not None
         janitor.stdin.write(f"{process_id}\n".encode())
         janitor.stdin.flush()
 
 
-#: the pipe is to close with this process, not before
+#: Keep a reference, so that the pipe stays open until this process exits.
 _kept: list[subprocess.Popen[bytes]] = []
 
 
 def clear(mark: str) -> None:
-    """Kill every process that carries the mark."""
+    """Kill every process that has the marker."""
     for process in psutil.process_iter():
         try:
             if process.environ().get(VARIABLE) == mark:
@@ -57,11 +56,11 @@ def clear(mark: str) -> None:
 
 
 if __name__ == "__main__":
-    # Taken now: a process id that is used again later is another process.
+    # Look the process up now, because its id may be reused later.
     watched = [psutil.Process(int(line)) for line in sys.stdin if psutil.pid_exists(int(line))]
     for process in watched:
         with suppress(psutil.NoSuchProcess):
             process.kill()
-    # Twice: what was just being started by one that is killed now.
+    # Repeat once, to catch processes that were being started during the first pass.
     clear(sys.argv[1])
     clear(sys.argv[1])

@@ -1,4 +1,4 @@
-"""Workers killed at random while tasks flow, and what the tasks noted in the project's folder."""
+"""Helpers for killing workers at random while tasks are running, and for reading the tasks' log files."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from collections.abc import Callable
 from servers.project import Project, Running
 from servers.waiting import eventually
 
-#: name of a worker → its options
+#: The options of each worker, by name.
 _WORKERS = {"worker-1": (), "worker-2": ("-P", "threads", "-c", "2")}
 
 
 def lines(project: Project, name: str) -> list[str]:
-    """Return the lines of a file, none if it is not there yet."""
+    """Return the lines of a file, or an empty list if it does not exist yet."""
     path = project.folder / name
     return path.read_text().splitlines() if path.exists() else []
 
 
 def keys(project: Project, name: str) -> Counter[str]:
-    """Return how often each key stands at the beginning of a line."""
+    """Count the lines by their first word."""
     return Counter(line.split()[0] for line in lines(project, name))
 
 
 def kill_workers(shop: Project, kills: int, start: Callable[..., Running]) -> dict[str, Running]:
-    """Kill one of two workers again and again while two processes send; return the workers once nobody sends.
+    """Repeatedly kill one of two workers while two processes send tasks. Return the workers once sending has ended.
 
-    start: starts a worker by its name and options. The project's tasks note that they `ended`, and its senders stop
-    when there is a file `enough`.
+    `start` starts a worker, given its name and options. The project's tasks log to the file `ended`, and its
+    senders stop when the file `enough` exists.
     """
     draw = random.Random(kills)
     running = {name: start(shop, name, *options) for name, options in _WORKERS.items()}
@@ -40,7 +40,7 @@ def kill_workers(shop: Project, kills: int, start: Callable[..., Running]) -> di
     for _ in range(kills):
         name = draw.choice(sorted(running))
         before = len(lines(shop, "ended"))
-        time.sleep(draw.uniform(0.0, 0.2))  # the random phase is the test
+        time.sleep(draw.uniform(0.0, 0.2))  # The random timing is the point of the test.
         running[name].signal_group(signal.SIGKILL)
         running[name].wait()
         running[name] = start(shop, name, *_WORKERS[name])

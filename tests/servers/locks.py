@@ -1,4 +1,4 @@
-"""A limit that the system itself keeps, to hold ours against: so many files, each locked by one process at a time."""
+"""A semaphore made of file locks, as an independent check on Celeriac's concurrency limits."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from pathlib import Path
 
 
 class Locked:
-    """Lock one of the files of a limit; if none is free, say so in the file `broken`, and end this process.
+    """Locks one of a limit's files. If none is free, it writes to the file `broken` and exits the process.
 
-    The system takes a lock from a dead process at once, and a store its permit no sooner than the lease ends. So a
-    permit without a free file is one too many.
+    The kernel releases a dead process's lock immediately, whereas a permit is released only when its lease expires.
+    A permit without a free file therefore means that the limit was exceeded.
     """
 
     def __init__(self, folder: Path, limit: str, most: int) -> None:

@@ -1,4 +1,4 @@
-"""Messages that wait at a broker, as a test takes them in the place of a worker."""
+"""Fetching queued messages in a test, in place of a worker."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from celery import Celery
 
 
 def take_all(app: Celery, queue: str = "") -> list[Any]:
-    """Take, and acknowledge, what waits in a queue. queue: its name; else that of tasks without a route."""
+    """Fetch and acknowledge all messages of a queue, which defaults to the queue of unrouted tasks."""
     taken: list[Any] = []
     with app.connection() as connection:
         reader = connection.SimpleQueue(app.amqp.queues[queue or app.conf.task_default_queue])

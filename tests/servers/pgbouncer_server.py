@@ -1,4 +1,4 @@
-"""A real PgBouncer in transaction mode before a PostgreSQL, gone with its block."""
+"""A real PgBouncer in transaction mode, in front of a PostgreSQL server."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from servers.waiting import eventually
 
 @contextmanager
 def running_pgbouncer(database: str, folder: Path, *, sessions: int) -> Iterator[str]:
-    """Give the URL that reaches `database` through a PgBouncer, which shares so many sessions of the server.
+    """Yield a URL that reaches `database` through a PgBouncer with a fixed number of server sessions.
 
-    Skips where PgBouncer is not installed; fails there in CI.
+    If PgBouncer is not installed, the test is skipped, or fails in CI.
     """
     program = needed("pgbouncer")
     behind, port = urlsplit(database), free_port()
@@ -39,7 +39,7 @@ def running_pgbouncer(database: str, folder: Path, *, sessions: int) -> Iterator
         # It refuses to run as root.
         nobody = pwd.getpwnam("nobody")
         options = {"user": nobody.pw_uid, "group": nobody.pw_gid, "extra_groups": []}
-    # By its standard input, since the folder of a test is its user's alone.
+    # Pass it on standard input, because other users cannot read the test's directory.
     with settings.open() as config, (folder / "pgbouncer.log").open("wb") as log:
         process = subprocess.Popen([program, "/dev/stdin"], stdin=config, stdout=log, stderr=log, **options)
     url = f"postgresql://postgres@127.0.0.1:{port}/{name}"

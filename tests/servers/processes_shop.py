@@ -1,4 +1,4 @@
-"""A project on the executor processes: tasks that hold, kill and exceed, and ways to ask its worker."""
+"""A project on the processes executor, with tasks that block, crash and exceed their limits."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ control, inspect = app.control, app.control.inspect(timeout=2)
 
 
 class Shop:
-    """A project on this executor, its worker, and ways to ask it."""
+    """A project on the processes executor, with its worker and helpers to query it."""
 
     def __init__(self, project: Project) -> None:
         self.project, self.folder = project, project.folder

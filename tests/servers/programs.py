@@ -1,4 +1,4 @@
-"""Programs that tests run what was rendered by, where they are installed."""
+"""Finds and installs the external programs with which tests check rendered files."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-#: where this environment's own are
+#: The directory of this environment's programs.
 _HERE = Path(sys.executable).parent
 
 
 def needed(program: str) -> str:
-    """Find a program, of this environment or of the machine.
+    """Return the path of a program in this environment or on the host.
 
-    Skips the test where it is not installed; fails there in CI.
+    If it is not installed, the test is skipped, or fails in CI.
     """
     found = shutil.which(program, path=os.pathsep.join([str(_HERE), os.environ.get("PATH", os.defpath)]))
     if found is not None:
@@ -28,12 +28,9 @@ def needed(program: str) -> str:
 
 
 def pip_install(*arguments: str, python: str = sys.executable) -> None:
-    """Install packages for `python` as the arguments of `pip install` say.
-
-    Skips the test where that fails; fails there in CI.
-    """
+    """Run `pip install` for `python` with these arguments. If that fails, the test is skipped, or fails in CI."""
     command = (sys.executable, "-m", "pip", "--python", python, "install", "--quiet", *arguments)
-    # Other versions than those that are locked.
+    # These may differ from the locked versions.
     environ = {name: value for name, value in os.environ.items() if name != "PIP_CONSTRAINT"}
     done = subprocess.run(command, capture_output=True, text=True, check=False, env=environ)
     if done.returncode and os.environ.get("CI") == "true":

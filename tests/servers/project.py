@@ -1,4 +1,4 @@
-"""A Celeriac project in a folder of its own, with real processes that never outlive their test."""
+"""A Celeriac project in a temporary directory, with real processes that never outlive their test."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from servers.command_line import COMMAND_LINE
 from servers.waiting import eventually
 
 SOURCE = Path(__file__).resolve().parents[2] / "src"
-#: Set in every process of a project, and inherited by whatever it starts: how leftovers are found.
+#: Marks every process of a project and its descendants, so that leftovers can be found.
 MARK = "CELERIAC_TEST_PROJECT"
-#: Where `celeriac` and `celery` of this environment are.
+#: The directory of this environment's `celeriac` and `celery`.
 PROGRAMS = Path(sys.executable).parent
 #: The settings of a shell, or of the make that runs the tests (`make test ARGS=…`), must not reach into a test.
 NOT_INHERITED = (
@@ -75,14 +75,14 @@ class Running:
 
     @property
     def log(self) -> str:
-        """Everything printed so far, both streams."""
+        """The output so far, from both streams."""
         return self.log_path.read_text(errors="replace")
 
     def is_running(self) -> bool:
         return self.process.poll() is None
 
     def family(self) -> list[psutil.Process]:
-        """The process and all it has started that still live; its oldest first."""
+        """The process and its live descendants, oldest first."""
         try:
             own = psutil.Process(self.pid)
             return [own, *own.children(recursive=True)]
@@ -90,7 +90,7 @@ class Running:
             return []
 
     def wait_for_log(self, text: str, *, within: float = 60.0) -> str:
-        """Wait until `text` was printed; fails at once, with the log, if the process ends without it."""
+        """Wait until `text` is printed. Fail immediately, showing the log, if the process exits first."""
 
         def said() -> str:
             words = self.log
@@ -105,7 +105,7 @@ class Running:
         return eventually(said, within=within)
 
     def signal(self, number: int) -> None:
-        """Signal the process alone, as a supervisor would."""
+        """Signal only the main process, as a supervisor would."""
         self.process.send_signal(number)
 
     def signal_group(self, number: int) -> None:
@@ -113,11 +113,11 @@ class Running:
         os.killpg(self.pid, number)
 
     def wait(self, *, within: float = STOPS_WITHIN_S) -> int:
-        """Wait for its end and give the exit code."""
+        """Wait for the process to exit, and return its exit code."""
         return self.process.wait(within)
 
     def stop(self, *, within: float = STOPS_WITHIN_S) -> int:
-        """Ask it to stop (SIGTERM) and give the exit code."""
+        """Send SIGTERM, and return the exit code."""
         if self.is_running():
             self.signal(signal.SIGTERM)
         return self.wait(within=within)
@@ -148,7 +148,7 @@ class Project:
                 (folder / name).write_text(text)
 
     def write(self, name: str, text: str) -> Path:
-        """Write a file of the project, making its folders."""
+        """Write a file in the project, creating its directories."""
         path = self.folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
@@ -170,7 +170,7 @@ class Project:
         return self.start(str(PROGRAMS / "celery"), *arguments)
 
     def run(self, *command: str, within: float = 60.0, stdin: str = "") -> subprocess.CompletedProcess[str]:
-        """Run a command to its end and give what it printed; the caller judges the exit code."""
+        """Run a command until it exits and return its output, without checking the exit code."""
         return subprocess.run(
             command,
             cwd=self.folder,
@@ -185,9 +185,10 @@ class Project:
     def celeriac(
         self, *arguments: str, within: float = 60.0, stdin: str = "", anew: bool = False
     ) -> subprocess.CompletedProcess[str]:
-        """Run `celeriac …` to its end and give what it printed.
+        """Run a `celeriac` command until it exits, and return its output.
 
-        anew: in a process that imports everything itself, for modules of the project that stand in for others.
+        With `anew`, it runs in a fresh interpreter instead of a preloaded fork. This is needed if modules of the
+        project shadow installed ones.
         """
         if anew:
             return subprocess.run(
@@ -200,7 +201,7 @@ class Project:
         )
 
     def close(self) -> None:
-        """End everything the project ever started, by id, also what has left its process group."""
+        """Kill every process that the project has started, including those that left their process group."""
         leftovers = {process.pid: process for running in self._started for process in running.family()}
         for process in psutil.process_iter():
             try:
@@ -219,7 +220,7 @@ class Project:
 
 
 def _lives(process: psutil.Process) -> bool:
-    """Say whether it can still do anything: an orphan's entry stays until init gets round to reading it."""
+    """Return whether a process is alive. An orphan stays listed as a zombie until init reaps it."""
     try:
         return bool(process.status() != psutil.STATUS_ZOMBIE)
     except psutil.NoSuchProcess:

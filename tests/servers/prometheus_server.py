@@ -1,4 +1,4 @@
-"""A real Prometheus of our own: free loopback port, own folder, scraping one target, gone with its block."""
+"""A real Prometheus on a free loopback port, which scrapes one target."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class PrometheusServer:
     port: int
 
     def query(self, promql: str) -> list[tuple[dict[str, str], float]]:
-        """Ask an instant query of its HTTP API: labels and value of each series."""
+        """Run an instant query, and return the labels and value of each series."""
         query = urllib.parse.urlencode({"query": promql})
         with urllib.request.urlopen(
             f"http://127.0.0.1:{self.port}/api/v1/query?{query}", timeout=60
@@ -49,13 +49,13 @@ class PrometheusServer:
         return [(each["metric"], float(each["value"][1])) for each in content["data"]["result"]]
 
     def rules(self) -> list[dict[str, Any]]:
-        """Give every rule it has loaded: name, type, health, its last error."""
+        """Return each loaded rule with its name, type, health and last error."""
         with urllib.request.urlopen(f"http://127.0.0.1:{self.port}/api/v1/rules", timeout=60) as answer:
             content = json.load(answer)
         return [rule for group in content["data"]["groups"] for rule in group["rules"]]
 
     def value(self, promql: str) -> float | None:
-        """Ask a query that gives one series; None if there is none yet."""
+        """Run a query for a single series and return its value, or None if there is no data yet."""
         found = self.query(promql)
         return found[0][1] if found else None
 
@@ -66,10 +66,12 @@ def running_prometheus(
 ) -> Iterator[PrometheusServer]:
     """Run Prometheus in `folder` until the block ends, scraping `target` (host:port).
 
-    auth: "user:password" to scrape with, if the target wants one.
-    config_text: its whole configuration instead; what it names is taken from `folder`.
+    `auth` is the "user:password" for the target. `config_text` replaces the whole configuration, and its paths are
+    relative to `folder`.
 
-    Raises: FileNotFoundError if it is not installed; TimeoutError, with its log, if it does not answer.
+    Raises:
+        FileNotFoundError: If it is not installed.
+        TimeoutError: If it does not respond. The message includes its log.
     """
     program = shutil.which("prometheus")
     if program is None:

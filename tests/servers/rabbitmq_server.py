@@ -1,4 +1,4 @@
-"""A real RabbitMQ of our own: free loopback ports, own folder, gone with the test session."""
+"""A real RabbitMQ on free loopback ports, with a temporary data directory."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ STARTS_WITHIN_S = 110.0
 TRIES = 3
 #: Debian's wrapper in the PATH changes to a user of its own; this is the program itself.
 PROGRAM = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")
-#: the root folder of a newer Debian, made by scripts/install-servers where this one has an old RabbitMQ;
-#: the variable names another one, and "/" the system itself
+#: The root directory of a newer Debian, which scripts/install-servers creates if the host has an old RabbitMQ. The
+#: variable overrides it, and "/" selects the host.
 NEWER = Path(os.environ.get("CELERIAC_TEST_RABBITMQ") or "/usr/local/lib/rabbitmq-newest")
-#: mounts are seen by the server alone, and end with it
+#: The mounts are private to the server, and disappear when it exits.
 _IN_NEWER = """\
 mount --bind "$1" "$2/mnt" && mount --rbind /dev "$2/dev" && mount -t proc proc "$2/proc" || exit 1
 exec chroot "$2" "$3"
@@ -36,9 +36,9 @@ exec chroot "$2" "$3"
 
 @dataclass(frozen=True)
 class RabbitMQServer:
-    """A running server with its default user; `url` names its default virtual host.
+    """A running server with its default user.
 
-    management_port: where its management API and pages are; None if it was started without.
+    `url` names its default virtual host. `management_port` is None if the management plugin is disabled.
     """
 
     port: int
@@ -55,7 +55,7 @@ class RabbitMQServer:
         return f"http://guest:guest@127.0.0.1:{self.management_port}/api/"
 
     def ask(self, method: str, path: str, content: object = None) -> Any:
-        """Ask the management API, as `ask("GET", "queues/%2f")`."""
+        """Call the management API, as in `ask("GET", "queues/%2f")`."""
         request = urllib.request.Request(
             f"http://127.0.0.1:{self.management_port}/api/{path}",
             method=method,
@@ -70,7 +70,7 @@ class RabbitMQServer:
         return json.loads(body) if body else None
 
     def new_vhost(self) -> str:
-        """Make an empty virtual host, and give the broker URL that names it."""
+        """Create an empty virtual host, and return its broker URL."""
         name = f"vhost-{uuid.uuid4().hex}"
         self.ask("PUT", f"vhosts/{name}", {})
         self.ask("PUT", f"permissions/{name}/guest", {"configure": ".*", "write": ".*", "read": ".*"})
@@ -86,14 +86,15 @@ def running_rabbitmq(
     is_oldest: bool = False,
     files: Sequence[Path] = (),
 ) -> Iterator[RabbitMQServer]:
-    """Run the newest RabbitMQ that there is, in `folder`, until the block ends.
+    """Run the newest available RabbitMQ in `folder` until the block ends.
 
-    is_oldest: run the one that the system itself has.
-    management: with its management plugin, which takes a little longer to start.
-    settings: further lines of its rabbitmq.conf.
-    files: copied to the folder that the settings call "{folder}".
+    `is_oldest` selects the system's own version instead. `management` enables the management plugin, which slows
+    the start. `settings` are extra lines for rabbitmq.conf, and `files` are copied to the directory that they refer
+    to as "{folder}".
 
-    Raises: FileNotFoundError if there is none; TimeoutError, with its log, if it does not answer.
+    Raises:
+        FileNotFoundError: If it is not installed.
+        TimeoutError: If it does not respond. The message includes its log.
     """
     with running_node(
         folder, management=management, settings=settings, is_oldest=is_oldest, files=files
@@ -110,7 +111,7 @@ def running_node(
     is_oldest: bool = False,
     files: Sequence[Path] = (),
 ) -> Iterator[Node]:
-    """Run one as `running_rabbitmq` does, that can be killed, frozen and started again."""
+    """Like `running_rabbitmq`, but yield a node that can be killed, frozen and restarted."""
     root = None if is_oldest or not has_newer() else NEWER
     node = _started(folder, management, settings, root, files)
     try:
@@ -120,12 +121,12 @@ def running_node(
 
 
 def has_newer() -> bool:
-    """Return whether there is a newer RabbitMQ than the system's, and we may start it."""
+    """Return whether a RabbitMQ newer than the system's is installed and can be started."""
     return NEWER.is_dir() and not NEWER.samefile("/") and os.geteuid() == 0
 
 
 def _started(folder: Path, management: bool, settings: str, root: Path | None, files: Sequence[Path]) -> Node:
-    """Start a node. Four ports are found free for it, any of which may be taken until it comes to use them."""
+    """Start a node on four free ports. Another process may take one of them before the node binds it."""
     for attempt in range(1, TRIES + 1):
         node = Node(folder / f"node-{attempt}", management, settings, root, files)
         try:
@@ -141,7 +142,7 @@ def _started(folder: Path, management: bool, settings: str, root: Path | None, f
 
 
 class Node:
-    """One RabbitMQ, and the daemon that knows its name. root: of the system that it is started in; None: this one."""
+    """One RabbitMQ server and its epmd. `root` is the root directory to run it in, or None for the host."""
 
     def __init__(
         self, folder: Path, management: bool, settings: str, root: Path | None, files: Sequence[Path] = ()
@@ -190,7 +191,7 @@ class Node:
         self.start()
 
     def start(self) -> None:
-        """Start both, for the first time or again with what the server has kept."""
+        """Start both processes, keeping any data from an earlier run."""
         self._names = subprocess.Popen(self._epmd, env=self._environ, stdin=subprocess.DEVNULL)
         with self._log.open("ab") as out:
             self.process = subprocess.Popen(
@@ -203,9 +204,10 @@ class Node:
             )
 
     def wait(self) -> None:
-        """Wait until it serves.
+        """Wait until the server accepts connections.
 
-        Raises: TimeoutError, with its log, if it has ended, or does not answer in time.
+        Raises:
+            TimeoutError: If it has exited or does not respond. The message includes its log.
         """
         _wait_until_it_listens(self.server.port, self.process, self._log)
         if self.server.management_port is not None:
@@ -213,7 +215,7 @@ class Node:
 
     @contextmanager
     def frozen(self) -> Iterator[None]:
-        """Stop the server as a stalled machine would: it accepts connections and answers nothing."""
+        """Suspend the server, so that it accepts connections but never responds."""
         os.killpg(self.process.pid, signal.SIGSTOP)
         try:
             yield
@@ -221,7 +223,7 @@ class Node:
             os.killpg(self.process.pid, signal.SIGCONT)
 
     def kill(self) -> None:
-        """End both; the server may have ended by itself."""
+        """Kill both processes, if they are still running."""
         with suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()

@@ -1,4 +1,4 @@
-"""A real Redis Cluster of our own: masters and replicas on free loopback ports, gone with the test session."""
+"""A real Redis Cluster, with masters and replicas on free loopback ports."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .redis_faults import FaultyRedis
 from .redis_server import free_port
 
 FORMS_WITHIN_S = 60.0
-#: how long a master may be silent before a replica takes its place
+#: How long a master may be unresponsive before a replica takes over.
 CLUSTERED = (
     "--cluster-enabled",
     "yes",
@@ -28,14 +28,14 @@ _prefixes = count()
 
 @dataclass
 class RedisCluster:
-    """A running cluster. nodes: its servers, the masters first."""
+    """A running cluster. `nodes` lists the masters first."""
 
     nodes: list[FaultyRedis]
     folder: Path = field(default_factory=Path)
 
     @property
     def url(self) -> str:
-        """Names the first two servers, as a plan would."""
+        """A broker URL that lists the first two servers."""
         return f"redis+cluster://{self.hosts}"
 
     @property
@@ -43,7 +43,7 @@ class RedisCluster:
         return ";".join(f"127.0.0.1:{node.port}" for node in self.nodes[:2])
 
     def master_of(self, slot: int) -> FaultyRedis:
-        """The server that has a slot now, as the first that answers says. Raises: LookupError."""
+        """Return the current master of a slot, according to the first node that responds, or raise `LookupError`."""
         from redis import Redis
         from redis.exceptions import RedisError
 
@@ -75,14 +75,14 @@ class RedisCluster:
                 here.execute_command("MIGRATE", "127.0.0.1", to.port, "", 0, 5000, "KEYS", *keys)
             for client in (there, here):
                 client.execute_command("CLUSTER SETSLOT", slot, "NODE", theirs)
-        # Told by nobody, the other masters would learn it later than the next slot moves.
+        # Notify the other masters directly, because gossip would be slower than the next slot migration.
         for other in self.nodes:
             if other not in (source, to):
                 with Redis(port=other.port, host="127.0.0.1") as client, suppress(RedisError):
                     client.execute_command("CLUSTER SETSLOT", slot, "NODE", theirs)
 
     def is_whole(self) -> bool:
-        """Whether every server answers and knows all others, and each replica has what its master has."""
+        """Return whether all nodes respond and know each other, and all replicas are in sync."""
         from redis import Redis
         from redis.exceptions import RedisError
 
@@ -101,7 +101,7 @@ class RedisCluster:
         return True
 
     def space(self) -> str:
-        """A URL whose keys nobody else uses."""
+        """Return a URL with an unused key prefix."""
         return f"{self.url}/test-{next(_prefixes)}"
 
 
@@ -109,9 +109,10 @@ class RedisCluster:
 def running_cluster(
     folder: Path, masters: int = 3, replicas: int = 0, options: Sequence[str] = ()
 ) -> Iterator[RedisCluster]:
-    """Run a cluster until the block ends; each master has so many replicas. options: of each server.
+    """Run a cluster until the block ends. `options` are passed to each server.
 
-    Raises: TimeoutError if it does not form.
+    Raises:
+        TimeoutError: If the cluster does not form.
     """
     with ExitStack() as stack:
         nodes: list[FaultyRedis] = []
@@ -128,7 +129,7 @@ def running_cluster(
 
 
 def form(nodes: Sequence[FaultyRedis], masters: int) -> None:
-    """Make a cluster of servers: the first ones share the slots, the others follow them in turn."""
+    """Join servers into a cluster. The first ones become masters, and the others their replicas in turn."""
     from redis import Redis
     from redis.exceptions import ResponseError
 
@@ -148,7 +149,7 @@ def form(nodes: Sequence[FaultyRedis], masters: int) -> None:
             while True:
                 try:
                     client.execute_command("CLUSTER REPLICATE", ids[number % masters])
-                except ResponseError:  # it has not heard of that master yet
+                except ResponseError:  # The replica does not know that master yet.
                     _pause(give_up_at)
                 else:
                     break
@@ -161,7 +162,7 @@ def form(nodes: Sequence[FaultyRedis], masters: int) -> None:
 
 
 def _free_port() -> int:
-    """A free port whose neighbour 10,000 further, by which the servers speak with each other, is free as well."""
+    """Return a free port whose cluster bus port, 10,000 higher, is also free."""
     while True:
         port = free_port()
         with socket.socket() as beside:

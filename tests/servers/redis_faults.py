@@ -1,4 +1,4 @@
-"""A redis-server that a test may kill, freeze and start again, and a line to it that may be cut."""
+"""A Redis server that tests can kill, freeze and restart, and a proxy that injects network faults."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .redis_server import _wait_until_it_answers, free_port
 
 
 class FaultyRedis:
-    """A server of a test's own. What it has confirmed survives kill -9: it syncs every write."""
+    """A server for one test. It syncs every write, so confirmed data survives SIGKILL."""
 
     def __init__(self, folder: Path, *options: str, port: int = 0) -> None:
         program = shutil.which("redis-server")
@@ -40,7 +40,7 @@ class FaultyRedis:
         return self._process.pid
 
     def start(self, *options: str, waits: bool = True) -> None:
-        """Start it; waits: until it answers, which it does not while it loads."""
+        """Start the server. With `waits`, wait until it has loaded its data and responds."""
         command = [*self._command, *options]
         self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)
         if waits:
@@ -53,7 +53,7 @@ class FaultyRedis:
 
     @contextmanager
     def frozen(self) -> Iterator[None]:
-        """Stop it as a stalled machine would: it accepts connections and answers nothing."""
+        """Suspend the server, so that it accepts connections but never responds."""
         os.kill(self.pid, signal.SIGSTOP)
         try:
             yield
@@ -62,7 +62,7 @@ class FaultyRedis:
 
 
 class Proxy:
-    """A TCP line to a port that can be cut, and that can lose the reply to what has been done. lost: replies so far."""
+    """A TCP proxy that can cut connections and drop replies. `lost` counts the dropped replies."""
 
     def __init__(self, to_port: int) -> None:
         self._to_port = to_port
@@ -81,11 +81,11 @@ class Proxy:
         return f"redis://127.0.0.1:{self.port}/0"
 
     def lose_reply_to(self, marker: bytes) -> None:
-        """Lose the reply to the next request that contains `marker`."""
+        """Drop the reply to the next request that contains `marker`."""
         self._lose = marker
 
     def cut(self) -> None:
-        """End all connections; new ones can be made."""
+        """Close all connections, but keep accepting new ones."""
         with self._lock:
             pairs, self._pairs = self._pairs, set()
         for pair in pairs:
@@ -98,7 +98,7 @@ class Proxy:
 
     @contextmanager
     def stalled(self) -> Iterator[None]:
-        """Carry nothing, and end nothing: as a network that drops what it is given."""
+        """Forward nothing and close nothing, like a network that drops packets."""
         self._flowing.clear()
         try:
             yield

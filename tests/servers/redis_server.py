@@ -1,4 +1,4 @@
-"""A real redis-server of our own: free loopback port, own folder, gone with the test session."""
+"""A real Redis server on a free loopback port, with a temporary data directory."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from pathlib import Path
 from . import janitor
 
 STARTS_WITHIN_S = 60.0
-#: below those that the kernel gives to any connection, also with the 10,000 that a Redis Cluster adds for its bus
+#: Below the kernel's ephemeral ports, even with the 10,000 that a Redis Cluster adds for its bus.
 _PORTS = range(12_000, 22_000)
 _BLOCK = 200
 
@@ -34,7 +34,7 @@ class RedisServer:
         return f"redis://127.0.0.1:{self.port}/0"
 
     def database(self, number: int) -> str:
-        """The URL of database `number` (0 to 15), so that tests can keep out of each other's way."""
+        """Return the URL of database `number` (0 to 15), by which tests can isolate their data."""
         return f"redis://127.0.0.1:{self.port}/{number}"
 
     def flush(self) -> None:
@@ -46,7 +46,7 @@ class RedisServer:
 
 
 def free_port() -> int:
-    """A loopback port nobody listens on now, and nobody else is given while its server starts or restarts."""
+    """Return a free loopback port that no other test process will get, even while its server restarts."""
     _, ports = _own_ports()
     with _first_free(islice(ports, _BLOCK)) as probe:
         return int(probe.getsockname()[1])
@@ -54,7 +54,7 @@ def free_port() -> int:
 
 @cache
 def _own_ports() -> tuple[socket.socket, Iterator[int]]:
-    """Claim a block of ports for this process, by holding its first one; the others are given out in turn."""
+    """Reserve a block of ports for this process by binding the first one, and hand out the others in turn."""
     claim = _first_free(_PORTS[::_BLOCK])
     first = claim.getsockname()[1]
     return claim, cycle(range(first + 1, first + _BLOCK))
@@ -74,7 +74,9 @@ def _first_free(ports: Iterable[int]) -> socket.socket:
 def running_redis(folder: Path) -> Iterator[RedisServer]:
     """Run a redis-server in `folder` until the block ends.
 
-    Raises: FileNotFoundError if there is no redis-server; TimeoutError, with its log, if it does not answer.
+    Raises:
+        FileNotFoundError: If it is not installed.
+        TimeoutError: If it does not respond. The message includes its log.
     """
     program = shutil.which("redis-server")
     if program is None:
@@ -89,7 +91,7 @@ def running_redis(folder: Path) -> Iterator[RedisServer]:
         _wait_until_it_answers(port, process, log)
         yield RedisServer(port, folder, process.pid)
     finally:
-        # A test may have stopped it with SIGSTOP: SIGKILL ends it all the same, and it holds nothing to keep.
+        # SIGKILL also ends a server that a test has suspended, and its data is not needed.
         process.kill()
         process.wait()
 

@@ -1,4 +1,4 @@
-"""A real redis-server that speaks TLS alone and knows one user, with a certificate made for it."""
+"""A real Redis server that requires TLS and a password, with a generated certificate."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ logfile {log}
 
 @dataclass(frozen=True)
 class TlsRedisServer:
-    """A running server; its certificate signs itself, so `certificate` is its own authority.
+    """A running server with a self-signed `certificate`, which is therefore also the CA.
 
-    key: with it a client can show that certificate as its own; None if the server asks for none.
+    `key` lets a client present the same certificate. It is None if the server does not require client certificates.
     """
 
     port: int
@@ -52,10 +52,13 @@ class TlsRedisServer:
 
 @contextmanager
 def running_tls_redis(folder: Path, *, asks_for_certificates: bool = False) -> Iterator[TlsRedisServer]:
-    """Run a redis-server in `folder` until the block ends; without its password nobody may do anything.
+    """Run a password-protected redis-server in `folder` until the block ends.
 
-    asks_for_certificates: nobody may connect without a certificate that its authority has signed.
-    Raises: FileNotFoundError if there is no redis-server or openssl; TimeoutError, with its log, if it does not answer.
+    With `asks_for_certificates`, clients must also present a certificate that its CA has signed.
+
+    Raises:
+        FileNotFoundError: If redis-server or openssl is not installed.
+        TimeoutError: If it does not respond. The message includes its log.
     """
     program = _program("redis-server")
     key, certificate = folder / "key.pem", folder / "certificate.pem"

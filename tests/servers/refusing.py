@@ -1,4 +1,4 @@
-"""An address of our own at which nobody answers."""
+"""A loopback address that refuses connections."""
 
 import socket
 

@@ -1,4 +1,4 @@
-"""Watching how many slots the workers of a project have, from outside, by their heartbeat files."""
+"""Monitors the slot counts of a project's workers through their heartbeat files."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LOOK_EVERY_S = 0.2
 
 
 class Change(NamedTuple):
-    """at: seconds since the watch began; slots: by worker, of those that live."""
+    """The slot count of each live worker, `at` seconds after monitoring began."""
 
     at: float
     slots: dict[str, int]
@@ -25,10 +25,10 @@ class Change(NamedTuple):
 
 
 class SlotWatch:
-    """While the block runs, what the workers have, noted whenever it changes; `changes` grows meanwhile."""
+    """A context manager that appends to `changes` whenever a slot count changes."""
 
     def __init__(self, folder: Path, pool: str) -> None:
-        """folder: of the project."""
+        """Monitor the project in `folder`."""
         self._folder = str(folder / ".celeriac" / "workers")
         self._pool = pool
         self._ends = threading.Event()

@@ -1,4 +1,4 @@
-"""The figures of a soak: what each long test did and said, kept as JSON beside the benchmark's results."""
+"""Saves the results of soak tests as JSON, alongside the benchmark results."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ MEASURED_WITH = ("celeriac", "celery", "kombu")
 
 
 class SoakFigures:
-    """A pytest plugin that keeps the outcome, duration, properties and printed lines of every soak test.
+    """A pytest plugin that saves the outcome, duration, properties and output of every soak test.
 
-    A test tells its figures by printing them, or by pytest's `record_property`.
+    A test reports its figures by printing them, or with pytest's `record_property`.
     """
 
     def __init__(self, folder: Path = RESULTS) -> None:

@@ -1,7 +1,7 @@
-"""A stand-in for Amazon SQS, which nobody can run: moto's server on a free loopback port, gone with the test session.
+"""A stand-in for Amazon SQS: moto's server on a free loopback port.
 
-It keeps visibility timeouts, delays, long polls and receive counts as SQS does, and answers in one process: it says
-nothing of SQS's speed, of its short polls that miss messages, or of rights.
+It implements visibility timeouts, delays, long polls and receive counts. It does not reproduce SQS's speed, its
+permissions, or short polls that miss messages.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ REGION = "eu-west-1"
 
 @dataclass(frozen=True)
 class SqsServer:
-    """A running server; any key and secret are let in."""
+    """A running server, which accepts any credentials."""
 
     port: int
 
@@ -35,11 +35,11 @@ class SqsServer:
         return self.url_at(self.port)
 
     def url_at(self, port: int) -> str:
-        """Give the broker URL by which it is reached at another port, a proxy's."""
+        """Return the broker URL for reaching the server through a proxy on another port."""
         return f"sqs://key:secret@127.0.0.1:{port}"
 
     def client(self) -> Any:
-        """Give a boto3 client that sees what is really there."""
+        """Return a boto3 client for inspecting the queues directly."""
         import boto3
 
         return boto3.client(
@@ -53,9 +53,10 @@ class SqsServer:
 
 @contextmanager
 def running_sqs(folder: Path) -> Iterator[SqsServer]:
-    """Run the server until the block ends; its log is in `folder`.
+    """Run the server until the block ends, with its log in `folder`.
 
-    Raises: TimeoutError, with its log, if it does not answer.
+    Raises:
+        TimeoutError: If it does not respond. The message includes its log.
     """
     port = free_port()
     log = folder / "sqs.log"

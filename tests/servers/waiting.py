@@ -1,4 +1,4 @@
-"""Waiting for a condition, never for a while."""
+"""Waiting for a condition instead of sleeping for a fixed time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One real worker for each executor and each transport of ours, shared by all tests of this folder."""
+"""One real worker for each executor and each of Celeriac's transports, shared by all tests in this directory."""
 
 from __future__ import annotations
 
@@ -49,10 +49,10 @@ worker_eta_task_limit = 2
 
 @dataclass(frozen=True)
 class Executor:
-    """What one executor can do, and so what is asked of it.
+    """An executor and its capabilities, which determine the tests that apply to it.
 
-    keeps: of "soft" and "hard" limits, "terminate" (ending a task that runs), "parallel", "crash" (a task that takes
-        its process with it does not take the worker).
+    `keeps` may contain "soft" and "hard" (time limits), "terminate" (stopping a running task), "parallel", and
+    "crash" (the worker survives a task that kills its process).
     """
 
     name: str
@@ -60,7 +60,7 @@ class Executor:
 
     @property
     def runs_coroutines(self) -> bool:
-        """Whether the suite's tasks are coroutines on it."""
+        """Whether the suite's tasks are coroutines on this executor."""
         return self.name == "asyncio"
 
 
@@ -84,7 +84,7 @@ FULL_ONLY = {
 
 
 class Events:
-    """What a worker and its senders tell of tasks, by task id."""
+    """The task events of a worker and its senders, by task id."""
 
     def __init__(self, app: Celery) -> None:
         self._app = app
@@ -115,7 +115,7 @@ class Events:
 
 
 class Shop:
-    """A worker of one pool of a plan, and an app of the test's own to talk to it."""
+    """A worker for one pool, and the test's client app."""
 
     def __init__(self, folder: Path, executor: Executor, broker: str, results: str) -> None:
         self.executor = executor
@@ -149,30 +149,30 @@ class Shop:
         return self.sig(name, *args).apply_async(**options)
 
     def key(self) -> str:
-        """A name for what one test waits by."""
+        """Return a unique key for tasks that block until `end` is called."""
         return uuid4().hex
 
     def wait_until_running(self, key: str) -> None:
         eventually((self.folder / f"runs-{key}").exists, within=WITHIN_S)
 
     def end(self, key: str) -> None:
-        """Let the tasks that hold on to this key go on."""
+        """Unblock the tasks that are waiting on this key."""
         (self.folder / f"end-{key}").touch()
 
     def lines(self, name: str) -> list[list[str]]:
-        """What tasks, signals, hooks or requests have written: a list of words a line."""
+        """Return the lines that tasks, signals, hooks or requests have written, each as a list of words."""
         path = self.folder / name
         return [line.split(" ") for line in path.read_text().splitlines()] if path.exists() else []
 
     def told(self, name: str, task_id: str) -> list[str]:
-        """The first words of those lines that end with this task id."""
+        """Return the first word of each line that ends with this task id."""
         return [words[0] for words in self.lines(name) if words[-1] == task_id]
 
     def runs(self, task_id: str) -> int:
         return self.lines("runs").count([task_id])
 
     def letter_of(self, task_id: str) -> Letter:
-        """Wait for the letter of a task."""
+        """Wait for a task's dead letter."""
 
         def found() -> Letter | None:
             self.drain_letters()
@@ -192,7 +192,7 @@ class Shop:
                 message.ack()
 
     def inspect(self, what: str, *args: Any) -> Any:
-        """Ask the worker, as `celery inspect` does."""
+        """Query the worker, as `celery inspect` does."""
 
         def answered() -> Any:
             answers = getattr(self.app.control.inspect(destination=[self.node], timeout=5), what)(*args)
@@ -201,14 +201,14 @@ class Shop:
         return eventually(answered, within=WITHIN_S)[0]
 
     def control(self, verb: str, *args: Any, **options: Any) -> Any:
-        """Steer the worker, and give its reply."""
+        """Send a control command to the worker, and return its reply."""
         replies = getattr(self.app.control, verb)(
             *args, destination=[self.node], reply=True, timeout=WITHIN_S, **options
         )
         return replies[0][self.node]
 
     def is_idle(self) -> bool:
-        """Whether nothing is left on the queue, in hand or running."""
+        """Return whether no task is queued, reserved or running."""
         with self.app.connection_for_read() as connection:
             waiting = connection.default_channel.queue_declare("default", passive=True).message_count
         return waiting == 0 and self.inspect("active") == []
@@ -231,7 +231,7 @@ class Shop:
     ids=lambda param: f"{param[0].name}-{param[1]}",
 )
 def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
-    """A worker, by executor and transport; no test may leave a task in it."""
+    """A worker for each executor and transport. A test must not leave any task behind."""
     executor, transport = request.param
     if executor.name == "gevent":
         pytest.importorskip("gevent")

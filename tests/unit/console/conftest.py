@@ -9,7 +9,7 @@ from servers.console import app_of, made_in, relax_timeouts
 
 @pytest.fixture
 def client_of(monkeypatch):
-    """`client_of(plan, who, **options of the client)`: it ends with the test."""
+    """`client_of(plan, who, **client_options)` returns a client that is closed after the test."""
     relax_timeouts(monkeypatch)
     opened = []
 

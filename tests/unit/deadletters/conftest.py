@@ -1,4 +1,4 @@
-"""A plain Celery app on the embedded broker, with its records, in a folder of its own."""
+"""A plain Celery app with an SQLite broker and records in a temporary directory."""
 
 import pytest
 from celery import Celery
@@ -15,7 +15,7 @@ def add(x, y=0):
 
 
 class Bench:
-    """What a test needs to kill a task and to look at what became of it."""
+    """Helpers for failing a task and inspecting its dead letter."""
 
     def __init__(self, folder, url=None):
         self.url = url or f"sqlite:///{folder}/broker.db"
@@ -34,7 +34,7 @@ class Bench:
         return self.app.send_task("shop.add", args, **options).id
 
     def take(self, queue="default"):
-        """Read and ack one message; None if there is none."""
+        """Fetch and acknowledge one message, or return None if there is none."""
         message = self._reading.default_channel.basic_get(queue)
         if message is not None:
             message.ack()
@@ -44,7 +44,7 @@ class Bench:
         return self.post.publish_dead_letter(message, **{"reason": "failed", "queue": "default", **said})
 
     def letter(self, *args, **options) -> Letter:
-        """Send a task, let it die, and record its letter."""
+        """Send a task, fail it, and record its dead letter."""
         self.send(*args, **options)
         letter_id = self.capture(self.take())
         self.recorder.record_queued_letters()

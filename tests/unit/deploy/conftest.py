@@ -1,4 +1,4 @@
-"""The plan that is rendered, and what it is rendered to."""
+"""The plan that the rendering tests use."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from celeriac.origin import InstallSource
 from celeriac.plan import Plan
 
 HERE = Path(__file__).parent
-#: a variable the plan needs, and every secret a machine might have: none may be found in what is rendered
+#: A variable that the plan requires, and secrets that must never appear in a rendered file.
 SECRETS = {
     "SENTRY_DSN": "https://s3cret-dsn@sentry.example/1",
     "CELERY_BROKER_URL": "redis://:s3cret-broker@redis.example:6379/0",
@@ -24,7 +24,7 @@ SECRETS = {
 
 @pytest.fixture
 def assistant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Plan:
-    """A plan with most of what can be rendered, read where its folder is always called the same."""
+    """A plan that uses most renderable features, in a directory with a fixed name."""
     monkeypatch.setattr(
         "celeriac.deploy.dockerfile.read_install_source", lambda: InstallSource("index", "0.1.0")
     )

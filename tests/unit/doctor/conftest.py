@@ -1,4 +1,4 @@
-"""A system in a folder of its own: a plan on the embedded broker, its app, and somebody who reads a queue."""
+"""A test system in a temporary directory: a plan with an SQLite broker, its app, and an optional consumer."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from celeriac.plan import Plan
 
 
 class System:
-    """A plan, its app, and what the doctor says of it."""
+    """A plan and its app, with helpers for running the doctor's rules."""
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
@@ -36,7 +36,7 @@ class System:
         return str(self.app.send_task(task, queue=queue, **options).id)
 
     def read(self, queue: str) -> None:
-        """Read a queue as a worker does that takes nothing."""
+        """Register a consumer on a queue without fetching any message."""
         connection: Any = self._open.enter_context(self.app.connection_for_read())
         channel = connection.channel()
         declared = self.app.amqp.queues[queue]
@@ -46,7 +46,7 @@ class System:
         return run_rules(self.plan, lambda: self.app, self.problems, select_rules(rules), within_s=60)
 
     def found(self, rule: str) -> list[Any]:
-        """Judge one rule, which must be possible, and give its findings."""
+        """Run one rule and return its findings. The rule must not be skipped."""
         examination = self.examine(rule)
         assert examination.unjudged == ()
         return list(examination.findings)
@@ -59,7 +59,7 @@ class System:
 
 @pytest.fixture
 def system(tmp_path: Path) -> Iterator[Callable[..., System]]:
-    """Make a system: `system(queues=…, pools=…)`, as a Plan takes them."""
+    """`system(queues=…, pools=…)` creates a `System` from the arguments of a `Plan`."""
     made: list[System] = []
 
     def make(**fields: Any) -> System:

@@ -31,7 +31,7 @@ spec:
         app.kubernetes.io/part-of: assistant
         app.kubernetes.io/managed-by: celeriac
       annotations:
-        checksum/plan: d4038ce2ea720b98b4b207d62db3c845f3102dcc7626c8afbd66d0ca16eceb7e # restarts the pods when the plan changes
+        checksum/plan: abfe1819e077a0a5d1c0e77282fccb9c50927e8666c4acd5346e4effa66de584 # restarts the pods when the plan changes
     spec:
       serviceAccountName: assistant
       automountServiceAccountToken: false

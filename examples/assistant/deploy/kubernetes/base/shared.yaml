@@ -24,23 +24,23 @@ data:
     app     = "app.core.celery_app:celery_app"
     imports = ["app.tasks"]
     broker  = "${CELERY_BROKER_URL:-sqlite:///.celeriac/broker.db}"
-    state   = "${STATE_URL:-}"                 # records of runs and letters; a Postgres, where several hosts work
+    state   = "${STATE_URL:-}"                 # history and dead letters; use PostgreSQL for several hosts
 
-    [queues.high_priority]                     # somebody looks at the screen
+    [queues.high_priority]                     # a user is waiting for the result
     max_wait = "2s"
-    [queues.medium_priority]                   # somebody will look today
+    [queues.medium_priority]                   # the result is needed today
     max_wait = "1m"
-    [queues.low_priority]                      # nobody waits
+    [queues.low_priority]                      # background work
     max_wait = "15m"
 
     [pools.high_priority]
     queues    = ["high_priority"]
-    executor  = "processes"            # prefork's limits and letters; each slot fetches for itself
+    executor  = "processes"            # like prefork, but each slot fetches its own tasks
     autoscale = { min = 2, max = 8 }
     replicas  = 2
     prefetch  = 1
     max_tasks_per_child = 1000
-    gossip    = false                          # nobody here listens to what workers tell each other
+    gossip    = false                          # workers do not need each other's events
     time_limit = "60s"
     resources  = { cpu = "2", memory = "2GiB" }
 
@@ -67,7 +67,7 @@ data:
     grace      = "5m"
     resources  = { cpu = "1", memory = "1GiB" }
 
-    [pools.all_queues]                         # one worker for everything, on a laptop: make celery-worker-dev
+    [pools.all_queues]                         # a single worker for development: make celery-worker-dev
     queues    = ["high_priority", "medium_priority", "low_priority"]
     executor  = "processes"
     autoscale = { min = 2, max = 4 }
@@ -86,7 +86,7 @@ data:
     breaker = { name = "model", failures = 5, window = "30s", cool_down = "10s", on = ["httpx.TransportError", "httpx.HTTPStatusError"] }
     [tasks."app.tasks.web_search.*"]
     queue   = "high_priority"
-    rate    = "10/s"                           # what the search service allows, over all workers
+    rate    = "10/s"                           # the search service's limit, across all workers
     retry   = { limit = 3, backoff = "500ms", cap = "5s", on = ["httpx.TransportError", "httpx.HTTPStatusError"] }
     breaker = { name = "search", failures = 5, window = "30s", cool_down = "10s", on = ["httpx.TransportError", "httpx.HTTPStatusError"] }
     [tasks."app.tasks.images.*"]
@@ -126,23 +126,23 @@ data:
     [logs]
     format = "${LOG_FORMAT:-human}"
 
-    [deploy]                                   # what celeriac render writes
+    [deploy]                                   # settings for `celeriac render`
     variables = ["MODEL_URL", "SEARCH_URL", "SMTP_URL", "LANGFUSE_HOST", "LANGFUSE_PUBLIC_KEY"]
     secrets   = ["LANGFUSE_SECRET_KEY"]
     optional  = ["ASSISTANT_DATA", "MODEL_TOKENS_PER_S"]
-    shared    = { data = "20GiB" }             # uploads, pictures, datasets; the rows are in the database
+    shared    = { data = "20GiB" }             # a volume for uploads, images and datasets
     names = { high_priority = "celery-worker-high", medium_priority = "celery-worker-medium", low_priority = "celery-worker-low", beat = "celery-beat" }
 
-    [environments.laptop.pools.high_priority]  # make demo, make up: two CPUs leave nothing to scale to
+    [environments.laptop.pools.high_priority]  # for make demo and make up; two CPUs are too few to autoscale
     replicas  = 1
-    autoscale = { min = 8, max = 8 }           # they wait for the model, not for a CPU
+    autoscale = { min = 8, max = 8 }           # these tasks wait for the model server and use little CPU
     [environments.laptop.pools.medium_priority]
     replicas  = 1
     autoscale = { min = 1, max = 1 }
     [environments.laptop.pools.low_priority]
     autoscale = { min = 1, max = 1 }
 
-    [environments.production.celeriac]         # what deploy/ is rendered from: make render
+    [environments.production.celeriac]         # `make render` generates deploy/ from this environment
     broker = "${CELERY_BROKER_URL:-redis://redis:6379/0}"
     state  = "${STATE_URL:-postgresql://postgres/assistant}"
     [environments.production.logs]

@@ -31,7 +31,7 @@ spec:
         app.kubernetes.io/part-of: catalogue
         app.kubernetes.io/managed-by: celeriac
       annotations:
-        checksum/plan: 6285d162329a742af01f90e167b0475304a8398e3042ecbeccc02674c763a8d5 # restarts the pods when the plan changes
+        checksum/plan: 2fc60827a1074babc35da82dc29d888d6c235bf9b3c3a09ad3d2385283727103 # restarts the pods when the plan changes
     spec:
       serviceAccountName: catalogue
       automountServiceAccountToken: false

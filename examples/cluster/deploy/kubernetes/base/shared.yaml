@@ -25,17 +25,17 @@ data:
       "catalogue.orders", "catalogue.sync", "catalogue.workflow", "catalogue.data", "catalogue.monitoring",
       "catalogue.housekeeping", "catalogue.review",
     ]
-    broker  = "${BROKER_URL:-redis+cluster://127.0.0.1:7000;127.0.0.1:7001/catalogue}"    # results, too
-    state   = "${STATE_URL:-}"                  # records of runs and letters: a PostgreSQL, where several hosts work
-    needs   = ["${BROKER_URL:-}", "${SUPPLIERS_URL:-}", "${DATABASE_URL:-}"]              # MongoDB, say, would stand here too
+    broker  = "${BROKER_URL:-redis+cluster://127.0.0.1:7000;127.0.0.1:7001/catalogue}"    # also stores the results
+    state   = "${STATE_URL:-}"                  # history and dead letters; use PostgreSQL for several hosts
+    needs   = ["${BROKER_URL:-}", "${SUPPLIERS_URL:-}", "${DATABASE_URL:-}"]              # services that must be up first
 
-    [queues.high_priority_queue]                # somebody waits
+    [queues.high_priority_queue]                # a user is waiting for the result
     max_wait = "2s"
     [queues.sync_queue]
     [queues.workflow_queue]
     [queues.data_queue]
     max_wait = "1m"
-    [queues.monitoring_queue]                   # a check of yesterday tells nothing
+    [queues.monitoring_queue]                   # stale health checks are purged at startup
     purge_at_start = true
     [queues.celery]
     [queues.dead_letter]
@@ -46,7 +46,7 @@ data:
     concurrency = 4
     replicas    = 2
     prefetch    = 1
-    [pools.sync]                                # waits for suppliers: many at once, in one process
+    [pools.sync]                                # I/O-bound: many concurrent supplier requests in one process
     queues      = ["sync_queue"]
     executor    = "${SYNC_EXECUTOR:-gevent}"    # or eventlet
     concurrency = 50
@@ -54,11 +54,11 @@ data:
     queues      = ["workflow_queue"]
     executor    = "threads"
     concurrency = 4
-    [pools.data]                                # computes
+    [pools.data]                                # CPU-bound
     queues      = ["data_queue"]
     executor    = "prefork"
     concurrency = 8
-    replicas    = { min = 3, max = 6 }          # more once the first of a hundred waits longer than max_wait
+    replicas    = { min = 3, max = 6 }          # scales up when tasks wait longer than max_wait
     prefetch    = 1
     [pools.default]
     queues      = ["celery", "monitoring_queue", "dead_letter"]
@@ -73,7 +73,7 @@ data:
     prefetch            = 1
     max_tasks_per_child = 1000
     time_limit          = "1h"
-    grace               = "1h"                  # others stop within a minute
+    grace               = "1h"                  # the other pools stop within a minute
     soft_time_limit     = "55m"
     resources           = { cpu = "2", memory = "2GiB", cpu_reserved = "1", memory_reserved = "1GiB" }
 
@@ -87,7 +87,7 @@ data:
     queue    = "sync_queue"
     priority = 7
     retry    = { limit = 3, backoff = "60s", jitter = false, on = ["OSError"] }           # after 60, 120 and 240 s
-    breaker  = { name = "suppliers", failures = 5, cool_down = "60s", on = ["builtins.OSError"] }   # for all workers
+    breaker  = { name = "suppliers", failures = 5, cool_down = "60s", on = ["builtins.OSError"] }   # shared by all workers
     [tasks."catalogue.workflow.*"]
     queue    = "workflow_queue"
     priority = 6
@@ -97,7 +97,7 @@ data:
     [tasks."catalogue.data.forecast"]
     queue    = "data_queue"
     priority = 5
-    pickle   = true                             # takes an object; everything else is JSON
+    pickle   = true                             # takes a Python object; all other tasks use JSON
     results  = { expires = "1h" }
     [tasks."catalogue.monitoring.*"]
     queue    = "monitoring_queue"
@@ -135,7 +135,7 @@ data:
     secrets   = ["DATABASE_URL"]
     shared    = { data = "1GiB" }
 
-    [environments.laptop.pools.high]            # make up, make demo
+    [environments.laptop.pools.high]            # for make up and make demo
     replicas    = 1
     concurrency = 2
     [environments.laptop.pools.data]
@@ -162,7 +162,7 @@ data:
     [environments.staging.logs]
     level = "DEBUG"
 
-    [environments.production.celeriac]          # what deploy/ is rendered from: make render
+    [environments.production.celeriac]          # `make render` generates deploy/ from this environment
     broker = "${BROKER_URL:-redis+cluster://redis-0:6379;redis-1:6379/production}"
     state  = "${STATE_URL:-postgresql://postgres/catalogue}"
     [environments.production.pools.data]

@@ -31,7 +31,7 @@ spec:
         app.kubernetes.io/part-of: portfolio
         app.kubernetes.io/managed-by: celeriac
       annotations:
-        checksum/plan: 3bc03e44d980b1c72fb448abd9efd77e6fd46f544802d5ab29b49597cdd4dcd1 # restarts the pods when the plan changes
+        checksum/plan: e3ff202462a9e576ea8c0dec37ac6c42e84b25653efb642f7e185674f0b85a0a # restarts the pods when the plan changes
     spec:
       serviceAccountName: portfolio
       automountServiceAccountToken: false

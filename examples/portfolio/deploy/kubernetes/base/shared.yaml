@@ -22,16 +22,16 @@ data:
     [celeriac]
     name    = "portfolio"
     app     = "portfolio_site.celery:app"
-    broker  = ["${REDIS_URL:-redis://localhost:6379/0}", "sqlite:///.celeriac/broker.db"]   # no Redis, no harm
+    broker  = ["${REDIS_URL:-redis://localhost:6379/0}", "sqlite:///.celeriac/broker.db"]   # SQLite is the fallback
     results = "django-db"
-    state   = "${DATABASE_URL:-}"          # letters and runs beside the site's own data, where that is a PostgreSQL
+    state   = "${DATABASE_URL:-}"          # dead letters and history, in the site's database if it is PostgreSQL
 
     [celery]
     result_expires  = 3600                 # seconds
-    result_extended = true                 # names and times of tasks, for /admin/django_celery_results/
+    result_extended = true                 # store task names and times, for /admin/django_celery_results/
     cache_backend   = "django-cache"       # where CachedResult (apps/main/results.py) keeps results
 
-    [queues.high_priority]                 # somebody waits for these
+    [queues.high_priority]                 # a user is waiting for the result
     max_wait = "2s"
     [queues.default]
     max_wait = "30s"
@@ -40,7 +40,7 @@ data:
 
     [pools.high]
     queues              = ["high_priority"]
-    executor            = "processes"            # prefork's limits and letters; each slot fetches for itself
+    executor            = "processes"            # like prefork, but each slot fetches its own tasks
     concurrency         = 2
     prefetch            = 1
     soft_time_limit     = "60s"
@@ -72,11 +72,11 @@ data:
     queue = "default"
     retry = { limit = 3, backoff = "60s", cap = "10m", on = ["OSError", "django.db.OperationalError"] }
 
-    [tasks."apps.main.tasks.send_notification"]       # again after 60, 120 and 240 s
+    [tasks."apps.main.tasks.send_notification"]       # retried after 60, 120 and 240 s
     queue = "high_priority"
     retry = { limit = 3, backoff = "60s", cap = "10m", jitter = false, on = ["OSError", "smtplib.SMTPException", "django.db.OperationalError"] }
 
-    [tasks."apps.main.tasks.process_user_action"]     # again after 30 and 60 s
+    [tasks."apps.main.tasks.process_user_action"]     # retried after 30 and 60 s
     queue = "high_priority"
     retry = { limit = 2, backoff = "30s", cap = "10m", jitter = false, on = ["apps.main.actions.UnknownAction", "django.db.OperationalError"] }
 
@@ -88,18 +88,18 @@ data:
     queue = "low_priority"
     retry = { limit = 3, backoff = "60s", cap = "10m", on = ["OSError", "django.db.OperationalError"] }
 
-    # The site's own schedules are rows in the admin. This one is housekeeping: results are kept for an hour.
+    # The site's other schedules are edited in the admin. This one deletes results that are older than an hour.
     [schedules."celery.backend_cleanup"]
     task  = "celery.backend_cleanup"
     every = "1h"
 
     [sending]
-    deadline = "2s"                        # a visitor's click waits no longer for Redis
-    [sending.spool]                        # then the task waits on the site's disk, and is sent on once Redis is back
+    deadline = "2s"                        # the longest that a web request waits for Redis
+    [sending.spool]                        # after that, the task is stored on disk until Redis is back
 
-    [security]                             # who reads the broker, reads no arguments; who writes there, commands nobody
+    [security]                             # encrypt and sign messages, so broker access cannot read or forge tasks
     keys        = "${CELERIAC_KEYS:-}"
-    sender      = "${CELERIAC_SENDER:-}"   # which of the senders below this process is
+    sender      = "${CELERIAC_SENDER:-}"   # this process's name among the senders below
     signing_key = "${CELERIAC_SIGNING_KEY:-}"
 
     [records]
@@ -133,20 +133,20 @@ data:
     level   = "ERROR"
 
     [deploy]
-    variables = ["DJANGO_DEBUG", "DJANGO_ALLOWED_HOSTS"]      # what the site's code reads
+    variables = ["DJANGO_DEBUG", "DJANGO_ALLOWED_HOSTS"]      # read by the site's code
     secrets   = ["DJANGO_SECRET_KEY"]
     optional  = ["EMAIL_HOST", "EMAIL_PORT", "EMAIL_TIMEOUT", "OWNER_EMAIL", "PORTFOLIO_DATA"]
     shared    = { var = "10GiB" }
 
-    [environments.production.celeriac]     # what deploy/ is rendered from: make render
+    [environments.production.celeriac]     # `make render` generates deploy/ from this environment
     broker = "${REDIS_URL:-redis://redis:6379/0}"
     state  = "${DATABASE_URL:-postgresql://postgres/portfolio}"
     [environments.production.security]
     encrypt = true
-    [environments.production.security.senders.site]      # what a visitor can cause, and no more
+    [environments.production.security.senders.site]      # only the tasks that a visitor can trigger
     key   = "${SITE_KEY:-}"
     tasks = ["apps.main.tasks.send_notification", "apps.main.tasks.process_user_action"]
-    [environments.production.security.senders.workers]   # they send retries and what follows; beat, Flower and the admin's desk
+    [environments.production.security.senders.workers]   # workers (retries and follow-up tasks), beat, Flower and the admin
     key   = "${WORKERS_KEY:-}"
     tasks = ["*"]
     [environments.production.pools.high]

@@ -21,17 +21,17 @@ data:
   celeriac.toml: |
     [celeriac]
     name    = "showcase"
-    app     = "showcase.publisher:app"                  # knows every task; sends, chains, schedules, replays
+    app     = "showcase.publisher:app"                  # registers every task, for sending and replaying
     broker  = "${CELERY_BROKER_URL:-sqlite:///.celeriac/broker.db}"
     results = "${CELERY_RESULT_BACKEND:-}"
-    state   = "${DATABASE_URL:-}"                       # records and coordination: the site's Postgres, where it has one
+    state   = "${DATABASE_URL:-}"                       # records and coordination, in the site's PostgreSQL if it has one
 
     [queues.heavy]
     max_wait = "5m"
     [queues.light]
     max_wait = "5s"
 
-    [pools.heavy]                                       # computes: one task at a time for each process, none held back
+    [pools.heavy]                                       # CPU-bound: one task per process, with no extra prefetch
     app             = "showcase.heavy:app"
     queues          = ["heavy"]
     profile         = "cpu"
@@ -41,7 +41,7 @@ data:
     grace           = "5m"                              # two to three times the longest task
     max_memory_per_child = "512MiB"
 
-    [pools.light]                                       # waits: many at once, four held for each process
+    [pools.light]                                       # I/O-bound: high concurrency, with a prefetch of four
     app         = "showcase.light:app"
     queues      = ["light"]
     profile     = "io"
@@ -70,17 +70,17 @@ data:
     broker_api = "${RABBITMQ_API:-}"
     pools      = ["heavy"]
 
-    [logs.files.errors]                                 # every failure: task, id, queue, attempt, error
+    [logs.files.errors]                                 # logs each failure with its task, id, queue, attempt and error
     path   = "logs/errors.log"
     level  = "ERROR"
     format = "json"
 
     [deploy]
-    secrets   = ["SECRET_KEY"]                            # what the site's code reads
+    secrets   = ["SECRET_KEY"]                            # read by the site's code
     optional  = ["DEBUG", "SUBSCRIBER_URL"]
-    shared    = { media = "20GiB" }                       # pictures: rendered by workers, shown by the site
+    shared    = { media = "20GiB" }                       # pictures that the workers render and the site serves
 
-    [environments.production.celeriac]                  # what deploy/ is rendered from: make render
+    [environments.production.celeriac]                  # `make render` generates deploy/ from this environment
     broker  = "${CELERY_BROKER_URL:-amqp://rabbitmq:5672//}"
     results = "${CELERY_RESULT_BACKEND:-rpc://}"
     state   = "${DATABASE_URL:-postgresql://postgres/showcase}"

@@ -30,7 +30,7 @@ spec:
         app.kubernetes.io/part-of: showcase
         app.kubernetes.io/managed-by: celeriac
       annotations:
-        checksum/plan: 8b93655bb906fd731f1316fabc294a442b0cc158836c42c711929eb71166f1f1 # restarts the pods when the plan changes
+        checksum/plan: 148ec606e7bae8928f3ef8008b924f4e6a72b70149eef11aab3cc4b48098f920 # restarts the pods when the plan changes
     spec:
       serviceAccountName: showcase
       automountServiceAccountToken: false
