@@ -68,6 +68,8 @@ class ResultBuffer:
         self._clock = clock
         self._begun = 0
         self._waiting: list[tuple[ResultStore, Outcome]] = []
+        #: The disk syncs that must precede the next write and the next acknowledgement.
+        self._syncs: set[Callable[[], None]] = set()
         #: When the oldest buffered result was added.
         self._since = 0.0
         #: When the newest was added.
@@ -135,22 +137,43 @@ class ResultBuffer:
         if not self._not_empty.is_set():
             self._not_empty.set()
 
+    def sync_before_flush(self, sync: Callable[[], None]) -> None:
+        """Call `sync` once before the next results are written and acknowledged, or now if buffering is off."""
+        reset_if_forked()
+        with self._lock:
+            if self._begun:
+                self._syncs.add(sync)
+                return
+        sync()
+
     def flush(self) -> None:
         """Write all results that were added before this call. If the store fails, they stay buffered."""
-        if not self._begun and not self._waiting:
+        if not self._begun and not self._waiting and not self._syncs:
             return
         reset_if_forked()
         with self._writing:
-            while self._waiting:
+            while self._waiting or self._syncs:
                 with self._lock:
                     waiting, self._waiting = self._waiting, []
+                    syncs, self._syncs = self._syncs, set()
                 try:
+                    for sync in syncs:
+                        sync()
                     _write_grouped_by_store(waiting)
                 except BaseException:
                     with self._lock:
                         # Writes are idempotent, so the whole batch can be repeated.
                         self._waiting = waiting + self._waiting
+                        self._syncs |= syncs
                     raise
+
+    def flush_task(self, task_id: str) -> None:
+        """Make sure that a task's results are written. If it has none, the other results stay buffered."""
+        reset_if_forked()
+        # Wait for a write that is in progress, because it may contain the task's result.
+        with self._writing:
+            if any(outcome.task_id == task_id for _, outcome in tuple(self._waiting)):
+                self.flush()
 
     def _try_flush(self, *, waits: bool = False) -> None:
         """Flush unless another thread is flushing, or with `waits` after it. The background thread retries errors."""
@@ -171,8 +194,12 @@ class ResultBuffer:
     def _flush_forever(self) -> None:
         while True:
             self._not_empty.wait()
+            # Keep polling while results arrive. Waking this thread for each one would delay the task that adds it.
+            latest = self._latest
             time.sleep(_LINGER_S)
             if not self._waiting:
+                if self._latest != latest:
+                    continue
                 # Clear before checking again, so that a concurrent `put` is not missed.
                 self._not_empty.clear()
                 if not self._waiting:

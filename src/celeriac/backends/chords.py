@@ -179,10 +179,10 @@ class ChordBackend(ResultBackend):
             kombu.exceptions.OperationalError: If the body cannot be published. The part is then redelivered, and fires
                 the chord.
         """
-        # The store compares the part with the task's result, so write that first.
-        BUFFER.flush()
         if not request.group or not request.id:
             return
+        # The store compares the part with the task's result, so write that first.
+        BUFFER.flush_task(request.id)
         part = ChordPart(
             group_id=request.group,
             task_id=request.id,
@@ -201,6 +201,8 @@ class ChordBackend(ResultBackend):
 
     def end_chord(self, group_id: str, body: Any, *, is_mended: bool = False) -> None:
         """Publish the body of a complete chord, or fail it if a part has failed."""
+        # The body and the errbacks may read the results of the parts.
+        BUFFER.flush()
         body = maybe_signature(body, app=self.app)
         parts: list[FinishedPart] = self.attempt(self.chords.finished_parts, group_id)
         if not parts:

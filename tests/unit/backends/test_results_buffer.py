@@ -88,6 +88,18 @@ def test_results_are_written_by_one_call_to_each_place_in_their_order(
     assert store.calls == [["a", "b", "c"], ["x"]]
 
 
+def test_flush_task_writes_only_if_that_task_has_a_buffered_result(
+    buffer: ResultBuffer, store: Store
+) -> None:
+    buffer.begin()
+    buffer.put(store, result("a"))
+    buffer.put(store, result("b", "RETRY"))
+    buffer.flush_task("c")
+    assert store.calls == []
+    buffer.flush_task("b")
+    assert store.calls == [["a", "b"]]
+
+
 def test_put_flushes_a_buffer_older_than_20_ms(buffer: ResultBuffer, store: Store, clock: Clock) -> None:
     buffer.begin()
     buffer.put(store, result("a"))

@@ -44,6 +44,8 @@ class RedisChords:
         self._store: ScriptStore = backend.store
         self._keep_ms = round((backend.keep_chords_s or 0) * 1000)
         self._keep_fired_ms = round((backend.keep_fired_s or 0) * 1000)
+        #: The chord that was completed last, which is known not to have the legacy format.
+        self._finishing: str | None = None
         self._former = LegacyChords(
             self._store, prefix, keep_ms=self._keep_ms, keep_fired_ms=self._keep_fired_ms
         )
@@ -84,6 +86,8 @@ class RedisChords:
                 replace(part, payload=outcome), self._backend.keys_of_task(part.task_id)
             )
         step = _STEPS[reply]
+        if step is not ChordAction.WAIT:
+            self._finishing = part.group_id
         return ChordAction.WAIT if step is ChordAction.MEND and not self._try_claim_recovery(part) else step
 
     def _try_claim_recovery(self, part: ChordPart) -> bool:
@@ -205,6 +209,8 @@ class RedisChords:
         self._store.run("conclude", own, [state, keep_ms, group_id])
 
     def _is_legacy_chord(self, group_id: str) -> bool:
+        if group_id == self._finishing:
+            return False
         with translating_errors():
             return bool(self._store.client.exists(self._former.key(group_id)))
 
