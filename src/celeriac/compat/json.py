@@ -1,11 +1,12 @@
 """JSON encoding and decoding with msgspec, which matches kombu byte for byte in a quarter of the time.
 
-kombu still handles values that msgspec would encode differently, such as dates, signatures and non-ASCII text. It
+kombu still handles values that msgspec would encode differently, such as dates and non-ASCII text. It
 handles all values if the application has registered another serializer as "json".
 """
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Any
 
 import msgspec
@@ -16,24 +17,35 @@ from kombu.utils import json as stock
 NAME, CONTENT_TYPE = "json", "application/json"
 
 _PLAIN = frozenset({str, int, bool, type(None)})
+_SEQUENCES = frozenset({list, tuple})
 
 
 def is_plain_json(value: Any) -> bool:
     """Return whether msgspec and kombu encode a value identically, apart from escapes in strings."""
     kind = type(value)
+    if kind is float:
+        # Other floats are written with an exponent, or are not valid JSON numbers.
+        return bool(value == 0 or 1e-4 <= abs(value) < 1e16)
     # Use plain loops and few calls, because this runs for every published message.
-    if kind is dict:
-        for key, each in value.items():
+    if kind is dict or (kind not in _SEQUENCES and _is_signature_class(kind)):
+        for key, each in dict.items(value):
             if type(key) is not str or (type(each) not in _PLAIN and not is_plain_json(each)):
                 return False
         return True
-    if kind is list or kind is tuple:
+    if kind in _SEQUENCES:
         for each in value:  # noqa: SIM110
             if type(each) not in _PLAIN and not is_plain_json(each):
                 return False
         return True
-    # Other floats are written with an exponent, or are not valid JSON numbers.
-    return kind in _PLAIN or (kind is float and (value == 0 or 1e-4 <= abs(value) < 1e16))
+    return kind in _PLAIN
+
+
+@lru_cache(maxsize=256)
+def _is_signature_class(kind: type) -> bool:
+    """Return whether instances are Celery signatures that the json module encodes like plain dicts."""
+    from celery.canvas import Signature  # noqa: PLC0415 - commands that only read the broker do not import Celery
+
+    return issubclass(kind, Signature) and kind.items is Signature.items
 
 
 def encode_json(value: Any) -> str | None:

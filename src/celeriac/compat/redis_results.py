@@ -11,8 +11,10 @@ from functools import cached_property
 from typing import Any
 
 from celery import states
+from celery.backends import asynchronous
 from celery.backends import redis as stock
 from celery.backends.asynchronous import Drainer
+from celery.exceptions import TimeoutError as ResultTimeoutError
 from celery.result import ResultSet
 
 from celeriac.compat.sources import may_be_fast
@@ -22,6 +24,9 @@ COPIED = {
     "celery.backends.redis:ResultConsumer.consume_from": ("53e28a598988",),
     "celery.backends.redis:ResultConsumer._consume_from": ("c9f51e99c4e5",),
     "celery.backends.redis:ResultConsumer.cancel_for": ("ffdc87090614",),
+    "celery.backends.redis:ResultConsumer.on_state_change": ("ac5af68f9ed5",),
+    "celery.backends.redis:ResultConsumer._maybe_cancel_ready_task": ("96121e45796e",),
+    "celery.backends.asynchronous:BaseResultConsumer.on_state_change": ("384c2d775304",),
     "celery.backends.asynchronous:BaseResultConsumer._wait_for_pending": ("ac6fd3948161",),
     "celery.backends.asynchronous:AsyncBackendMixin._add_pending_result": ("8c6692165501",),
     "celery.backends.asynchronous:AsyncBackendMixin.remove_pending_result": ("4319a6333b93",),
@@ -127,6 +132,7 @@ class ResultConsumer(PlainResultConsumer):
     """
 
     _pubsub: Any
+    on_message: Any
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -168,9 +174,45 @@ class ResultConsumer(PlainResultConsumer):
             # The loop below will not run. Celery's callback raises a parent's error, which takes precedence over this
             # result.
             on_interval()
-        yield from super()._wait_for_pending(
-            result, timeout=timeout, on_interval=on_poll, on_message=on_message, **kwargs
-        )
+        if self.is_green:
+            yield from super()._wait_for_pending(
+                result, timeout=timeout, on_interval=on_poll, on_message=on_message, **kwargs
+            )
+            return
+        # As in Celery, but without a second read of a result that was just read, and without `sleep(0)`.
+        if isinstance(result, ResultSet) or result.id not in new:
+            self.on_wait_for_pending(result, timeout=timeout, **kwargs)
+        previous, self.on_message = self.on_message, on_message
+        try:
+            for _ in self.drain_events_until(result.on_ready, timeout=timeout, on_interval=on_poll):
+                yield
+        except TimeoutError:
+            raise ResultTimeoutError("The operation timed out.") from None
+        finally:
+            self.on_message = previous
+
+    def on_state_change(self, meta: dict[str, Any], message: Any) -> None:
+        """Pass a task's new state to its waiters, as Celery does.
+
+        Celery then calls `sleep(0)` to yield to other greenlets. In a thread, that delays the caller by 0.1 ms.
+        """
+        if self.is_green:
+            super().on_state_change(meta, message)
+            return
+        if self.on_message:
+            self.on_message(meta)
+        if meta["status"] not in states.READY_STATES:
+            return
+        task_id = meta["task_id"]
+        results = asynchronous._waiting_on(self._pending_results, task_id)
+        if not results:
+            self._pending_messages.put(task_id, meta)
+        for result in results:
+            result._maybe_set_cache(meta)
+            bucket = self.buckets.pop(result, None)
+            if bucket is not None:
+                bucket.append(result)
+        self.cancel_for(task_id)
 
     def drain_events_until(self, p: Any, timeout: float | None = None, on_interval: Any = None) -> Any:
         interval = _INTERVAL_S if timeout is None else min(timeout, _INTERVAL_S)

@@ -16,11 +16,12 @@ import celery
 from celery._state import _task_stack
 from celery.app import amqp as stock_amqp
 from celery.app import routes as stock
+from celery.app.defaults import DEFAULTS
 from celery.utils.functional import maybe_list
-from celery.utils.nodenames import anon_nodename
 from kombu.entity import Queue
 from kombu.exceptions import LimitExceeded
 
+from celeriac.compat.reprs import DEFAULT_LEVELS, with_fast_reprs
 from celeriac.compat.sources import may_be_fast
 
 COPIED = {
@@ -57,6 +58,14 @@ class AMQP(stock_amqp.AMQP):
     def event_dispatcher(self) -> Any:
         """The dispatcher for `task-sent` events."""
         return self._event_dispatcher
+
+    def fast_message_factory(self, create: Callable[..., Any]) -> Callable[..., Any]:
+        """Return a faster equivalent of `create` if it is Celery's own `as_task_v2`, and otherwise `create`."""
+        if create != self.as_task_v2:
+            return create
+        if "task_repr_maxlevels" not in DEFAULTS:  # added in Celery 5.7
+            return with_fast_reprs(create, lambda: DEFAULT_LEVELS)
+        return with_fast_reprs(create, SettingReader(self.app, "task_repr_maxlevels"))
 
 
 class SettingReader:
@@ -230,66 +239,6 @@ def _prepare_call(
     if task._dump_pydantic_arguments is not None and options.get("serializer") != "pickle":
         args, kwargs = task._dump_pydantic_arguments(args, kwargs)
     return args, kwargs, shadow, options
-
-
-_NUMBERS = frozenset({int, float, bool, type(None)})
-#: Celery truncates longer strings, at a length that depends on the preceding values.
-_TEXT_CHARS = 64
-_ITEMS = 8
-
-
-def with_fast_reprs(create: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap Celery's `as_task_v2` to supply the argument reprs and the origin, which are slow to compute.
-
-    This saves a fifth of the time that it takes to create a message.
-    """
-    origins: dict[int, str] = {}
-
-    def create_message(
-        task_id: str, name: str, args: Any = None, kwargs: Any = None, *rest: Any, **options: Any
-    ) -> Any:
-        if "argsrepr" not in options:
-            written = _fast_repr(args or ())
-            if written is not None:
-                options["argsrepr"] = written
-        if "kwargsrepr" not in options:
-            written = _fast_repr(kwargs or {})
-            if written is not None:
-                options["kwargsrepr"] = written
-        if options.get("origin") is None:
-            pid = os.getpid()
-            if pid not in origins:
-                origins.clear()
-                origins[pid] = anon_nodename()
-            options["origin"] = origins[pid]
-        return create(task_id, name, args, kwargs, *rest, **options)
-
-    return create_message
-
-
-def _fast_repr(values: Any) -> str | None:
-    """Return `repr(values)` if it is known to equal the output of Celery's `saferepr`, or None otherwise."""
-    kind = type(values)
-    if kind is dict:
-        if not values:
-            return "{}"
-        plain = (
-            len(values) <= _ITEMS
-            and all(map(_has_plain_repr, values))
-            and all(map(_has_plain_repr, values.values()))
-        )
-    elif kind in (tuple, list):
-        plain = len(values) <= _ITEMS and all(map(_has_plain_repr, values))
-    else:
-        return None
-    return repr(values) if plain else None
-
-
-def _has_plain_repr(value: Any) -> bool:
-    kind = type(value)
-    if kind is str:
-        return len(value) <= _TEXT_CHARS and value.isalnum() and value.isascii()
-    return kind in _NUMBERS and (kind is not int or -(10**18) < value < 10**18)
 
 
 class Router(stock.Router):

@@ -20,11 +20,12 @@ from celery.app.task import Context, Task
 from celery.backends.base import Backend
 from celery.exceptions import Ignore, Reject, Retry
 from celery.loaders.base import BaseLoader
-from celery.utils.saferepr import saferepr
 from celery.utils.threads import _LocalStack
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import safe_repr
 
+from celeriac.compat.reprs import describe_value
+from celeriac.compat.retries import trace_info_class
 from celeriac.compat.sources import may_be_fast
 
 COPIED = {
@@ -124,7 +125,7 @@ def _build_tracer(task: Any, tells: Callable[[], bool]) -> Callable[..., tuple[i
                 runtime = monotonic() - began
                 if well.receivers:
                     well.send(sender=task, result=returned, runtime=runtime)
-                text = saferepr(returned, task.resultrepr_maxsize) if is_logged or tells() else None
+                text = describe_value(returned, task.resultrepr_maxsize) if is_logged or tells() else None
                 if is_logged:
                     _log_success(context, name, text, runtime)
                 return 0, text, runtime
@@ -165,7 +166,7 @@ def _handle_exception(task: Any, context: Context, error: Exception) -> tuple[An
         (ended.handle_reject if is_rejected else ended.handle_ignore)(task, context)
     else:
         is_retry = isinstance(error, Retry)
-        ended = trace.TraceInfo(states.RETRY if is_retry else states.FAILURE, error)
+        ended = trace_info_class()(states.RETRY if is_retry else states.FAILURE, error)
         exc_info = ended.handle_error_state(task, context, call_errbacks=not is_retry)
     trace.traceback_clear(error)
     return ended, exc_info

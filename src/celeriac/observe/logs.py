@@ -16,8 +16,10 @@ from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 import msgspec
-from celery import Celery, current_task, signals
+from celery import Celery, signals
+from celery.app import trace
 
+from celeriac.compat.celery import current_task
 from celeriac.events import emit
 from celeriac.observe import task_lines
 from celeriac.observe.log_files import SharedLogFile
@@ -132,8 +134,10 @@ def install_record_factory() -> None:
     def create_record(*args: Any, **kwargs: Any) -> logging.LogRecord:
         record, task = make(*args, **kwargs), current_log_task()
         setattr(record, ATTRIBUTE, task)
+        # The buffer is read only for tasks that are running or have failed.
+        is_success = record.msg is trace.LOG_SUCCESS
         sanitize_record(record)
-        if task is not None:
+        if task is not None and not is_success:
             task_lines.buffer_record(task.id, record)
         return record
 
@@ -144,8 +148,8 @@ def install_record_factory() -> None:
 
 def current_log_task() -> LogTaskContext | None:
     """Return the task that is currently running, or None outside a task."""
-    task = current_task
-    request = task.request if task else None
+    task = current_task()
+    request = None if task is None else task.request
     if request is None or request.id is None or request.called_directly:
         return None
     info = request.delivery_info or {}

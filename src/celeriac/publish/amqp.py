@@ -18,7 +18,7 @@ from kombu.entity import Exchange, Queue
 from celeriac import wire
 from celeriac.compat import sending as compat
 from celeriac.compat.results import ResultClassSelector
-from celeriac.compat.sending import FastSender, Router, follows_from_a_task, with_fast_reprs
+from celeriac.compat.sending import FastSender, Router, follows_from_a_task
 from celeriac.plan import Plan
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.publish.batching import Done
@@ -137,8 +137,7 @@ class AMQP(compat.AMQP):
 
     @cached_property
     def create_task_message(self) -> Callable[..., Any]:
-        by_celery = super().create_task_message
-        return with_fast_reprs(by_celery) if by_celery == self.as_task_v2 else by_celery
+        return self.fast_message_factory(super().create_task_message)
 
     @cached_property
     def send_task_message(self) -> Callable[..., Any]:

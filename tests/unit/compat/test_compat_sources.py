@@ -11,7 +11,18 @@ import pytest
 from celeriac.compat import sources
 from celeriac.compat.sources import changed_functions, may_be_fast, source_digest
 
-COPIES = ("amqp_messages", "backends", "canvas", "redis_results", "results", "sending", "strategy", "tracer")
+COPIES = (
+    "amqp_messages",
+    "backends",
+    "canvas",
+    "redis_results",
+    "reprs",
+    "results",
+    "retries",
+    "sending",
+    "strategy",
+    "tracer",
+)
 SEND = "celery.app.base:Celery.send_task"
 
 

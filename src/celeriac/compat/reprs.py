@@ -1,0 +1,101 @@
+"""A fast path for Celery's `saferepr`, which describes a task's arguments and result in headers, logs and events.
+
+It handles JSON-like values that need no truncation, and leaves all others to Celery.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import Any
+
+from celery.utils.nodenames import anon_nodename
+from celery.utils.saferepr import saferepr
+
+from celeriac.compat.sources import may_be_fast
+
+#: The supported Celery versions differ only in how they truncate.
+COPIED = {
+    "celery.utils.saferepr:_saferepr": ("b6e5f78a0c6f", "e7e9131af987"),
+    "celery.utils.saferepr:reprstream": ("598a92e91932", "8ade95a7a6b4"),
+    "celery.utils.saferepr:_format_chars": ("90414dcc8529",),
+}
+
+#: Celery's default for the number of nested containers that are shown.
+DEFAULT_LEVELS = 3
+_SCALARS = frozenset({int, float, bool, type(None)})
+_BRACKETS: dict[type, tuple[str, str]] = {dict: ("{", "}"), list: ("[", "]"), tuple: ("(", ")")}
+
+
+class _NeedsCelery(Exception):
+    """A value is too long, contains itself, or has a type that the fast path does not support."""
+
+
+def describe_value(value: Any, max_chars: int | None, levels: int | None = DEFAULT_LEVELS) -> str:
+    """Return the same text as `saferepr(value, max_chars, levels)`."""
+    if max_chars and levels and may_be_fast("reprs", COPIED):
+        try:
+            text = _describe(value, max_chars, levels, ())
+            if len(text) < max_chars:
+                return text
+        except _NeedsCelery:
+            pass
+    described: str = saferepr(value, max_chars, levels)  # type: ignore[arg-type]
+    return described
+
+
+def _describe(value: Any, room: int, levels: int, parents: tuple[int, ...]) -> str:
+    """Describe a value, giving up as soon as it clearly needs more than `room` characters."""
+    kind = type(value)
+    if kind in _SCALARS:
+        return str(value)
+    if kind is str and len(value) < room:
+        return "'" + value.replace("'", "\\'") + "'"
+    if kind not in _BRACKETS:
+        raise _NeedsCelery
+    opening, closing = ("(", ",)") if kind is tuple and len(value) == 1 else _BRACKETS[kind]
+    if levels <= 0:
+        return f"{opening}...{closing}"
+    if id(value) in parents:
+        raise _NeedsCelery
+    parents += (id(value),)
+    parts = []
+    for item in value:
+        if kind is not dict:
+            part = _describe(item, room, levels - 1, parents)
+        elif type(item) is str:
+            part = f"{_describe(item, room, 0, ())}: {_describe(value[item], room, levels - 1, parents)}"
+        else:
+            raise _NeedsCelery
+        room -= len(part)
+        if room <= 0:
+            raise _NeedsCelery
+        parts.append(part)
+    return f"{opening}{', '.join(parts)}{closing}"
+
+
+def with_fast_reprs(create: Callable[..., Any], levels: Callable[[], int | None]) -> Callable[..., Any]:
+    """Wrap the bound method `as_task_v2` to supply the argument reprs and the origin, which are slow to compute.
+
+    `levels` returns the number of nested containers to show.
+    """
+    amqp: Any = create.__self__  # type: ignore[attr-defined]
+    origins: dict[int, str] = {}
+
+    def create_message(
+        task_id: str, name: str, args: Any = None, kwargs: Any = None, *rest: Any, **options: Any
+    ) -> Any:
+        shown = levels()
+        if options.get("argsrepr") is None:
+            options["argsrepr"] = describe_value(args or (), amqp.argsrepr_maxsize, shown)
+        if options.get("kwargsrepr") is None:
+            options["kwargsrepr"] = describe_value(kwargs or {}, amqp.kwargsrepr_maxsize, shown)
+        if options.get("origin") is None:
+            pid = os.getpid()
+            if pid not in origins:
+                origins.clear()
+                origins[pid] = anon_nodename()
+            options["origin"] = origins[pid]
+        return create(task_id, name, args, kwargs, *rest, **options)
+
+    return create_message
