@@ -22,7 +22,7 @@ _SEQUENCES = frozenset({list, tuple})
 
 def is_plain_json(value: Any) -> bool:
     """Return whether msgspec and kombu encode a value identically, apart from escapes in strings."""
-    kind = type(value)
+    kind: type = type(value)
     if kind is float:
         # Other floats are written with an exponent, or are not valid JSON numbers.
         return bool(value == 0 or 1e-4 <= abs(value) < 1e16)
