@@ -151,7 +151,7 @@ def broker(request: pytest.FixtureRequest) -> str:
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.full(except_for=["embedded-fastapi"])
 @pytest.mark.timeout(300)
-def test_an_adopted_project_runs_as_the_command_says(shape: str, broker: str, place: Project) -> None:
+def test_adopted_project_runs_with_the_printed_commands(shape: str, broker: str, place: Project) -> None:
     files, task, processes, options = SHAPES[shape]
     place.environ["SHOP_URL"] = broker
     for name, text in files.items():
@@ -188,7 +188,7 @@ def test_an_adopted_project_runs_as_the_command_says(shape: str, broker: str, pl
     assert up.wait() == 0
 
 
-def test_what_a_plan_cannot_take_over_is_named(place: Project) -> None:
+def test_options_that_a_plan_cannot_express_are_listed(place: Project) -> None:
     for name, text in SHAPES["fastapi"].files.items():
         with_literal_url = text.replace('os.environ["SHOP_URL"]', '"redis://127.0.0.1:1/0"')
         place.write(name, with_literal_url.replace("--logfile", "--pool=$KIND --logfile"))
@@ -198,7 +198,7 @@ def test_what_a_plan_cannot_take_over_is_named(place: Project) -> None:
     assert 'autoscale = { min = "${LEAST:-1}", max = "${MOST:-3}" }\nreplicas = 2\n' in plan
 
 
-def test_a_broker_in_the_projects_database_is_refused_with_what_to_write(place: Project) -> None:
+def test_database_broker_is_rejected_with_a_fix(place: Project) -> None:
     place.environ["SHOP_URL"] = "sqla+sqlite:///queue.sqlite3"
     for name, text in SHAPES["tasks that nobody imports"].files.items():
         place.write(name, text)

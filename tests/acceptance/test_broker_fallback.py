@@ -62,7 +62,7 @@ def test_an_app_in_python_follows_the_running_workers(project, redis_server, eve
     assert sent.stdout == "5\n", sent.stderr + worker.log
 
 
-def test_plan_and_check_say_which_broker_it_is(fallen_back):
+def test_plan_and_check_show_the_selected_broker(fallen_back):
     shown = json.loads(fallen_back.celeriac("plan", "--json").stdout)
     assert shown["broker"] == "sqlite:///.celeriac/broker.db"
     assert shown["because"].startswith("2 of 2")

@@ -131,7 +131,7 @@ def test_status_works_when_the_records_are_unusable(shop):
     assert status.stderr.strip().startswith("RECORD-")
 
 
-def test_send_waits_for_a_result_or_says_why_there_is_none(shop):
+def test_send_waits_for_the_result_or_explains_why_it_cannot(shop):
     worker = shop.start_celeriac("worker", "web")
     worker.wait_for_log("ready")
     good = shop.celeriac("send", "shop.add", "[1]", "--kwarg", "y=[2]", "--wait")

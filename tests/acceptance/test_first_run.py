@@ -49,7 +49,7 @@ def _still_running(work: Path) -> list[psutil.Process]:
 
 
 @pytest.mark.timeout(330)
-def test_the_demo_loads_every_row_exactly_once_and_says_so(tmp_path: Path) -> None:
+def test_demo_loads_and_reports_every_row_exactly_once(tmp_path: Path) -> None:
     work = tmp_path / "work"
     demo = _start(work)
     output, _ = demo.communicate(timeout=320)

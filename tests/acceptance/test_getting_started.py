@@ -35,7 +35,7 @@ def shop(project):
     return made
 
 
-def test_every_command_of_the_page_does_what_the_page_says(shop, eventually):
+def test_every_command_on_the_page_works_as_documented(shop, eventually):
     typed = commands()
     assert typed.index("celeriac up") == 1
     shell = "bash", "-c"

@@ -125,7 +125,7 @@ def test_task_that_exceeds_the_grace_period_is_requeued(impatient_shop, eventual
     assert answer["verdict"] == "waiting"
 
 
-def test_nothing_outlives_an_up_that_was_killed(impatient_shop, eventually):
+def test_no_process_outlives_a_killed_up(impatient_shop, eventually):
     shop = impatient_shop
     up = shop.start_celeriac("up")
     up.wait_for_log("ready: 3 running")
@@ -148,7 +148,7 @@ def test_killed_worker_is_restarted(shop, eventually):
     assert sent.returncode == 0, sent.stderr
 
 
-def test_a_second_up_is_refused_with_code_3_before_it_says_it_starts(shop):
+def test_second_up_exits_with_code_3_before_announcing_a_start(shop):
     up = shop.start_celeriac("up", "--only", "web")
     up.wait_for_log("ready: 1 running")
     second = shop.celeriac("up")
@@ -210,7 +210,7 @@ def test_a_worker_alone_exits_0_on_sigterm(shop):
 
 
 @pytest.mark.full
-def test_beat_sends_what_the_plan_schedules(project, eventually):
+def test_beat_sends_the_scheduled_tasks_of_the_plan(project, eventually):
     plan = PLAN.format(grace="5s") + '[schedules.tick]\ntask = "shop.add"\nevery = "1s"\nargs = [1, 2]\n'
     shop = project(plan=plan, tasks=TASKS)
     up = shop.start_celeriac("up", "--only", "web", "--only", "beat")

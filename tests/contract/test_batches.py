@@ -128,7 +128,7 @@ def test_a_limit_is_due_when_its_first_call_has_waited(
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(steps=_STEPS)
-def test_whatever_happens_each_call_is_in_one_place(
+def test_each_call_is_in_exactly_one_place_after_any_operations(
     permits: PermitStore, steps: list[tuple[str, int]]
 ) -> None:
     """Compare the store with a list."""

@@ -133,7 +133,7 @@ def test_reset_closes_the_breaker_for_all(workers: list[SharedBreaker]) -> None:
     assert all(try_enter(worker) for worker in workers)
 
 
-def test_a_store_that_cannot_be_asked_lets_nobody_through(tmp_path: Path) -> None:
+def test_breaker_admits_no_call_while_the_store_is_unavailable(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     flow = FlowControl(Plan(coordination=f"redis://127.0.0.1:{port}/0", folder=tmp_path))

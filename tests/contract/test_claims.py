@@ -286,7 +286,7 @@ def test_debounce_runs_the_last_call_after_the_quiet_period(
     assert one.call(4) != first
 
 
-def test_a_call_is_not_lost_whose_task_starts_while_it_is_written(
+def test_call_is_not_lost_if_its_task_starts_while_the_call_is_stored(
     tasks: Callable[[DuplicateRule], Tasks], time: Time
 ) -> None:
     for others_come in (False, True):
@@ -342,7 +342,7 @@ def test_concurrent_duplicate_calls_publish_one_message(tasks: Callable[[Duplica
     rule=st.sampled_from([JOIN, REPLACE, AGAIN, DuplicateRule("replace", ends_at_start=True)]),
     steps=st.lists(st.sampled_from(["call", "call", "begin", "end", "fail"]), max_size=20),
 )
-def test_whatever_happens_one_is_there_and_the_newest_call_counts(
+def test_one_task_exists_and_the_newest_call_wins_after_any_operations(
     tasks: Callable[[DuplicateRule], Tasks], rule: DuplicateRule, steps: list[str]
 ) -> None:
     one = tasks(rule)

@@ -204,7 +204,7 @@ def test_swap_requires_the_current_version(store: Coordination, name: str) -> No
     assert second.version not in (first.version, ABSENT)
 
 
-def test_a_document_that_is_not_there_cannot_be_changed(store: Coordination, name: str) -> None:
+def test_missing_document_cannot_be_updated(store: Coordination, name: str) -> None:
     assert not store.swap(name, 17, b"one")
     assert store.load(name) is None
 

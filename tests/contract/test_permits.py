@@ -79,7 +79,7 @@ def queue(permits: PermitStore) -> Queue:
     return Queue(permits)
 
 
-def test_as_many_run_as_there_are_permits(queue: Queue) -> None:
+def test_running_tasks_never_exceed_the_permits(queue: Queue) -> None:
     queue.capacity = 2
     assert [bool(queue.acquire(task)) for task in "abc"] == [True, True, False]
     assert queue.release("a") == []
@@ -125,7 +125,7 @@ def test_a_redelivered_copy_cannot_take_the_permit_of_a_live_run(queue: Queue, p
     assert permits.renew([original], LONG) == [True]
 
 
-def test_a_copy_needs_a_permit_of_its_own(queue: Queue) -> None:
+def test_duplicate_delivery_needs_its_own_permit(queue: Queue) -> None:
     queue.capacity = 2
     assert queue.acquire("a", "original")
     assert queue.acquire("a", "copy")

@@ -192,7 +192,7 @@ def test_pruning_deletes_only_settled_dead_letters_past_retention(records, now):
     assert set(records.ids(EVERY)) == {"fresh", "waits", "claimed"}
 
 
-def test_a_prefix_finds_ids_and_nothing_is_a_wildcard_in_it(records):
+def test_id_prefix_search_treats_no_character_as_a_wildcard(records):
     records.insert_letters([replace(LETTER, id=name) for name in ("ab1", "ab2", "b")])
     assert records.with_prefix("ab") == ["ab1", "ab2"]
     assert records.with_prefix("%") == []
@@ -204,7 +204,7 @@ def test_malformed_kombu_type_markers_in_headers_round_trip(records):
     assert records.get("a").headers == odd
 
 
-def test_headers_that_json_cannot_hold_are_kept_as_far_as_they_can(records):
+def test_headers_that_are_not_json_are_stored_as_far_as_possible(records):
     deep: list = []
     for _ in range(5000):
         deep = [deep]

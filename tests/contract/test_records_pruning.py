@@ -49,7 +49,7 @@ def _old_runs(count: int) -> list[Run]:
 
 
 @pytest.mark.soak
-def test_nobody_waits_more_than_50_ms_to_write_while_old_runs_are_deleted(
+def test_pruning_blocks_no_writer_for_more_than_50_ms(
     tmp_path: Path, record_property: Callable[[str, object], None], eventually: Callable[..., Any]
 ) -> None:
     runs = RunStore("sqlite:///records.db", tmp_path)

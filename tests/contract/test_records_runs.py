@@ -77,7 +77,7 @@ def test_run_round_trips(runs):
     assert runs.get("b") is None
 
 
-def test_parts_that_come_late_twice_or_in_any_order_make_one_run(runs):
+def test_late_duplicate_and_reordered_events_merge_into_one_run(runs):
     parts = [run("a", part) for part in [(3.0, "succeeded"), (1.0, "received"), (2.0, "running")]]
     runs.keep(parts[:1])
     runs.keep([parts[1], parts[1], parts[2]])
@@ -187,7 +187,7 @@ def test_search_returns_the_total_on_every_page(runs):
     assert found == ids(runs.find(EVERY))
 
 
-def test_a_prefix_finds_ids_and_nothing_is_a_wildcard_in_it(runs):
+def test_id_prefix_search_treats_no_character_as_a_wildcard(runs):
     runs.keep([run(name) for name in ("ab1", "ab2", "b")])
     assert runs.with_prefix("ab") == ["ab1", "ab2"]
     assert runs.with_prefix("_") == []

@@ -76,7 +76,7 @@ def test_depths_keep_the_maximum_and_expired_rows_are_deleted(stores):
     assert [len(stats.peak_queue_depths(period)) for period in PERIODS.values()] == [0, 0, 1]
 
 
-def test_an_event_with_details_can_be_read_without_knowing_them():
+def test_event_with_details_is_readable_by_code_that_does_not_know_them():
     class EarlierSighting(msgspec.Struct, array_like=True):
         at: float
         state: str

@@ -127,14 +127,14 @@ def test_an_unknown_task_is_pending(backend: Any) -> None:
 
 
 @pytest.mark.parametrize("value", [1, "text", None, [1, {"a": [None, 1.5]}], "ü" * 5000])
-def test_a_value_comes_back_as_it_was_stored(backend: Any, value: Any) -> None:
+def test_stored_value_round_trips(backend: Any, value: Any) -> None:
     backend.store_result("t", value, "SUCCESS")
     assert backend.get_result("t") == value
     assert backend.get_state("t") == "SUCCESS"
     assert backend.task_result_exists("t")
 
 
-def test_a_failure_comes_back_as_its_exception_with_its_traceback(app: Celery, backend: Any) -> None:
+def test_failure_round_trips_with_its_exception_and_traceback(app: Celery, backend: Any) -> None:
     backend.mark_as_failure("t", KeyError("lost"), traceback="where it was lost")
     result = app.AsyncResult("t")
     with pytest.raises(KeyError, match="lost"):
@@ -303,7 +303,7 @@ def test_a_group_is_joined_in_order_as_results_come_in(app: Celery, backend: Any
     thread.join()
 
 
-def test_a_group_with_a_failure_raises_it_and_one_that_is_late_times_out(app: Celery, backend: Any) -> None:
+def test_group_join_raises_a_failure_or_times_out(app: Celery, backend: Any) -> None:
     backend.mark_as_failure("bad", KeyError("x"))
     with pytest.raises(KeyError):
         app.GroupResult("g", [app.AsyncResult("bad")]).get(timeout=60)
@@ -311,7 +311,7 @@ def test_a_group_with_a_failure_raises_it_and_one_that_is_late_times_out(app: Ce
         app.GroupResult("g", [app.AsyncResult("never")]).get(timeout=0.05)
 
 
-def test_a_group_whose_chain_has_failed_before_it_fails_with_that_failure(app: Celery, backend: Any) -> None:
+def test_group_fails_with_the_error_of_its_failed_predecessor(app: Celery, backend: Any) -> None:
     tail = group([app.signature("add", (1,)), app.signature("add", (2,))], app=app)
     result = chain(app.signature("add", (1, 1)), app.signature("add", (1,)), tail, app=app).apply_async()
     backend.mark_as_failure(result.parent.parent.id, KeyError("first"))
@@ -350,7 +350,7 @@ def test_expired_result_is_hidden_and_deleted(app: Celery, eventually: Any) -> N
     eventually(lambda: left_in(short) == 0)
 
 
-def test_writers_delete_what_has_expired_as_fast_as_it_comes(
+def test_writers_delete_expired_results_as_fast_as_they_expire(
     app: Celery, monkeypatch: pytest.MonkeyPatch, eventually: Any
 ) -> None:
     monkeypatch.setattr("celeriac.backends.sql._PRUNE_EVERY_S", 0.05)
@@ -473,7 +473,7 @@ def test_a_redelivered_part_counts_once(three: Any, sent: Any) -> None:
     assert sent() == []
 
 
-def test_a_worker_killed_before_it_published_the_body_leaves_that_to_the_redelivery(
+def test_redelivery_publishes_the_body_after_a_worker_was_killed(
     three: Any, sent: Any, backend: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     three(0, 0)
@@ -718,7 +718,7 @@ def test_a_revoke_that_comes_after_the_success_leaves_the_chain_alone(app: Celer
     assert (backend.get_state("first"), backend.get_state("second")) == ("SUCCESS", "PENDING")
 
 
-def test_a_part_that_returned_the_id_of_another_is_not_taken_for_it(
+def test_part_that_returns_the_id_of_another_part_is_not_mistaken_for_it(
     ordered: bool, three: Any, sent: Any
 ) -> None:
     three(0, "part1")
@@ -751,9 +751,7 @@ def test_unstorable_result_is_replaced_by_an_error(
 
 
 @pytest.mark.parametrize("state", [None, 50, "", "3 of 4 żółwi\n"])
-def test_any_state_that_a_task_reports_is_stored_and_holds_up_no_later_result(
-    backend: Any, state: Any
-) -> None:
+def test_custom_state_is_stored_and_does_not_block_later_results(backend: Any, state: Any) -> None:
     """`update_state(meta=…)` has the state None."""
     run = a_run("reports", retries=1, parent_id="a parent")
     BUFFER.begin()
@@ -768,7 +766,7 @@ def test_any_state_that_a_task_reports_is_stored_and_holds_up_no_later_result(
         BUFFER.end()
 
 
-def test_a_state_without_a_task_id_is_refused_and_holds_up_no_later_result(backend: Any) -> None:
+def test_state_without_a_task_id_is_rejected_and_does_not_block_later_results(backend: Any) -> None:
     """`self.request.id` is None in a thread that a task has started."""
     task_id = uuid4()
     BUFFER.begin()
@@ -799,7 +797,9 @@ def _two(app: Celery, own: tuple[int, ...] | None = None) -> Signature:
 
 
 @pytest.mark.parametrize("shape", ["group", "chain", "chain of group", "chain of groups", "chord"])
-def test_every_first_message_of_a_body_has_a_key_of_its_own(app: Celery, sent: Any, shape: str) -> None:
+def test_each_first_message_of_a_chord_body_has_a_distinct_dedup_key(
+    app: Celery, sent: Any, shape: str
+) -> None:
     body = {
         "group": _two(app),
         "chain": app.signature("total") | app.signature("total"),
@@ -842,7 +842,7 @@ def test_an_unfinished_chord_outlives_result_expires_and_a_fired_one_does_not(
     eventually(lambda: left() == 0, within=60)
 
 
-def test_an_unfinished_chord_is_known_by_its_body_and_its_parts_until_it_ends(
+def test_unfinished_chord_has_a_manifest_until_it_ends(
     three: Any, sent: Any, app: Celery, backend: Any
 ) -> None:
     assert backend.chords.list_open_chords() == {three.group_id: (3, 0)}

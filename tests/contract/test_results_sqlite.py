@@ -59,7 +59,7 @@ def test_four_processes_that_start_at_once_make_one_file_and_lose_nothing(tmp_pa
     assert len(list(backend.read_ready(ids))) == 800
 
 
-def test_what_was_stored_survives_kill_9_at_any_point(tmp_path: Path) -> None:
+def test_stored_results_survive_sigkill_at_any_point(tmp_path: Path) -> None:
     path = tmp_path / "results.db"
     for number in range(3):
         writer = _writer(f"w{number}", path, 1_000_000)
@@ -146,7 +146,7 @@ def _refusal(path: Path, **conf: Any) -> CeleriacError:
     return refused.value
 
 
-def test_a_file_that_is_no_database_is_refused_and_left_as_it_was(tmp_path: Path) -> None:
+def test_non_database_file_is_rejected_and_not_modified(tmp_path: Path) -> None:
     path = tmp_path / "results.db"
     content = b"these are my notes, do not touch them\n" * 100
     path.write_bytes(content)
@@ -157,7 +157,7 @@ def test_a_file_that_is_no_database_is_refused_and_left_as_it_was(tmp_path: Path
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_a_database_of_something_else_is_refused_and_left_as_it_was(tmp_path: Path) -> None:
+def test_foreign_database_is_rejected_and_not_modified(tmp_path: Path) -> None:
     path = tmp_path / "results.db"
     with sqlite3.connect(path) as connection:
         connection.execute("CREATE TABLE customers (name)")
@@ -175,7 +175,7 @@ def test_a_file_of_a_newer_format_is_refused(tmp_path: Path) -> None:
     assert _refusal(path).code == "RESULT-005"
 
 
-def test_a_damaged_file_is_refused_and_left_as_it_was(tmp_path: Path) -> None:
+def test_corrupt_file_is_rejected_and_not_modified(tmp_path: Path) -> None:
     path = tmp_path / "results.db"
     backend = _backend(path)
     for index in range(300):
@@ -282,7 +282,7 @@ def test_disk_error_is_reported(tmp_path: Path) -> None:
     assert backend.get_result("t") == 1
 
 
-def test_a_refused_store_is_tried_again_until_there_is_room(tmp_path: Path) -> None:
+def test_rejected_write_is_retried_until_there_is_disk_space(tmp_path: Path) -> None:
     backend = _backend(tmp_path / "results.db")
     backend.store_result("t", 1, "SUCCESS")
     connection = backend.file.connection()

@@ -199,7 +199,7 @@ def test_queue_counts_stay_consistent_during_requeues(broker: Broker, tmp_path: 
 
 
 @leasing_only
-def test_the_bigger_priority_comes_first(broker: Broker) -> None:
+def test_higher_priority_is_delivered_first(broker: Broker) -> None:
     connection = broker.connect()
     for priority in (0, 9, 5, 1, 9):
         send(connection, priority, priority=priority)
@@ -215,7 +215,7 @@ def test_queues_are_read_in_the_order_of_preference(broker: Broker) -> None:
     assert Reader(connection, high, low).drain(4) == ["high", "high", "low", "low"]
 
 
-def test_an_acked_message_is_gone_and_an_unacked_one_comes_again(broker: Broker) -> None:
+def test_acked_message_is_deleted_and_unacked_message_is_redelivered(broker: Broker) -> None:
     connection = broker.connect()
     for name in ("first", "second"):
         send(connection, name)
@@ -255,7 +255,7 @@ def test_message_is_delivered_to_only_one_consumer(broker: Broker) -> None:
     assert sorted(number for reader in readers for number in reader.got) == list(range(60))
 
 
-def test_a_rejected_message_comes_again_if_it_was_requeued_and_never_if_not(broker: Broker) -> None:
+def test_rejected_message_is_redelivered_only_if_requeued(broker: Broker) -> None:
     connection = broker.connect()
     for name in ("dropped", "again"):
         send(connection, name)
@@ -295,7 +295,7 @@ def test_a_message_past_its_expiration_is_never_delivered(broker: Broker) -> Non
 
 
 @not_on_sqs
-def test_a_fanout_reaches_every_bound_queue_and_nobody_if_none_is_bound(broker: Broker) -> None:
+def test_fanout_reaches_exactly_the_bound_queues(broker: Broker) -> None:
     connection = broker.connect()
     news = Exchange("news", type="fanout")
     connection.Producer().publish("unheard", exchange=news, routing_key="", declare=[news])
@@ -345,7 +345,7 @@ def test_topics_match_words(broker: Broker) -> None:
 
 
 @leasing_only
-def test_a_full_queue_that_rejects_refuses_the_next_message_and_keeps_what_it_has(broker: Broker) -> None:
+def test_full_queue_rejects_new_messages_and_keeps_existing_ones(broker: Broker) -> None:
     connection = broker.connect(queues={"jobs": {"max_length": 2, "when_full": "reject"}})
     send(connection, 1)
     send(connection, 2)
@@ -428,7 +428,7 @@ def test_idempotency_key_deduplicates_publishes(broker: Broker) -> None:
 
 
 @leasing_only
-def test_a_message_to_a_queue_nobody_bound_is_refused_not_lost(broker: Broker) -> None:
+def test_unroutable_message_raises_an_error(broker: Broker) -> None:
     connection = broker.connect()
     with pytest.raises(Exception, match="BROKER-011 no queue is bound"):
         connection.Producer().publish("lost?", exchange=Exchange("nowhere"), routing_key="x", retry=False)
@@ -504,7 +504,7 @@ def test_threads_may_ack(broker: Broker) -> None:
 
 
 @slow_on_sqs
-def test_acks_in_any_order_hold_though_the_connection_closes_at_once(broker: Broker) -> None:
+def test_out_of_order_acks_survive_an_immediate_close(broker: Broker) -> None:
     connection = broker.connect()
     for number in range(200):
         send(connection, number)

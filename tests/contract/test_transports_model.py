@@ -363,18 +363,18 @@ def run(make_world: Callable[[], World], examples: int) -> None:
     )
 
 
-def test_the_sqlite_transport_does_what_the_model_does() -> None:
+def test_sqlite_transport_matches_the_model() -> None:
     run(SQLiteWorld, 15)
 
 
-def test_the_redis_transport_does_what_the_model_does(redis_server: RedisServer) -> None:
+def test_redis_transport_matches_the_model(redis_server: RedisServer) -> None:
     run(lambda: RedisWorld(redis_server), 15)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("transport", ["sqlite", "redis"])
-def test_the_transports_do_what_the_model_does_ten_thousand_times(
+def test_transports_match_the_model_in_ten_thousand_examples(
     transport: str, request: pytest.FixtureRequest
 ) -> None:
     if transport == "redis":

@@ -99,7 +99,7 @@ def redis(tls_redis: TlsRedisServer) -> Iterator[Redis]:
         yield client
 
 
-def test_the_demo_ends_by_itself_and_shows_what_each_priority_waited(laptop):
+def test_demo_finishes_and_shows_the_wait_time_of_each_priority(laptop):
     demo = laptop.make("demo", within=240)
     assert demo.returncode == 0, demo.stdout + demo.stderr
     assert "celeriac stays good for three to four months" in demo.stdout
@@ -112,18 +112,18 @@ def test_the_demo_ends_by_itself_and_shows_what_each_priority_waited(laptop):
     assert "300 emails lie in" in demo.stdout
 
 
-def test_its_own_tests_pass(laptop):
+def test_example_test_suite_passes(laptop):
     tests = laptop.make("test", within=180)
     assert tests.returncode == 0, tests.stdout
 
 
-def test_make_lists_what_there_is(laptop):
+def test_make_lists_its_targets(laptop):
     listed = laptop.make("help").stdout
     for name in TARGETS:
         assert f"make {name} " in listed
 
 
-def test_a_burst_at_low_priority_keeps_nobody_waiting_who_asks(production):
+def test_low_priority_burst_does_not_delay_interactive_tasks(production):
     production.write("burst.py", BURST)
     told = json.loads(production.sh("python", "burst.py", "600"))
     assert all(answer.endswith("stays good for three to four months.") for answer in told["answers"])
@@ -229,7 +229,7 @@ def test_celerys_own_tools_see_every_worker(production):
     events.signal_group(signal.SIGTERM)
 
 
-def test_a_search_that_cannot_work_is_retried_counted_explained_mended_and_replayed(production):
+def test_failing_search_is_retried_counted_explained_fixed_and_replayed(production):
     task_id = production.sh("celeriac", "send", SEARCH, "roots", "--kwarg", 'limit="many"').strip()
     (letter,) = eventually(
         lambda: production.json("dead", "list", "--task", SEARCH), within=WITHIN_S, every=0.5
@@ -253,7 +253,7 @@ def test_a_search_that_cannot_work_is_retried_counted_explained_mended_and_repla
     )
 
 
-def test_the_search_service_is_asked_no_more_often_than_it_allows(production):
+def test_search_service_is_called_within_its_rate_limit(production):
     send = "from app.tasks import web_search as s; print(*(s.search.delay('rice') for _ in range(60)))"
     sent = set(production.sh("python", "-c", send).split())
 
@@ -271,7 +271,7 @@ def test_the_search_service_is_asked_no_more_often_than_it_allows(production):
     assert moments[-1] - moments[0] > 4.75
 
 
-def test_a_task_that_no_program_sends_is_set_aside_and_counted(production):
+def test_unknown_task_is_dead_lettered_and_counted(production):
     sent = (
         "from app.tasks import celery_app; celery_app.send_task('app.tasks.shell.run', queue='low_priority')"
     )
@@ -283,7 +283,7 @@ def test_a_task_that_no_program_sends_is_set_aside_and_counted(production):
     assert production.metric("celeriac_letters_written_total", reason="unknown-task") == 1
 
 
-def test_a_message_that_is_none_is_set_aside_counted_and_worth_an_alert(production, redis):
+def test_malformed_message_is_dead_lettered_counted_and_alerted(production, redis):
     redis.lpush("low_priority", "this is no message", '{"body": "", "headers": {}, "properties": {}}')
     found = eventually(
         lambda: f if len(f := production.json("dead", "list", "--reason", "malformed")) == 2 else None,
@@ -308,7 +308,7 @@ def test_a_message_that_is_none_is_set_aside_counted_and_worth_an_alert(producti
     assert all(each in asked for each in ("celeriac_letters_written_total", "malformed", "unknown-task"))
 
 
-def test_a_script_takes_its_settings_from_the_environment_and_a_name_of_its_own(production):
+def test_worker_script_takes_its_settings_and_name_from_the_environment(production):
     production.environ |= {"CELERY_AUTOSCALE_MIN": "1", "CELERY_AUTOSCALE_MAX": "3"}
     production.environ |= {"MAX_TASKS_PER_CHILD": "10", "CELERY_LOGLEVEL": "warning"}
     try:
@@ -339,7 +339,7 @@ def test_a_script_takes_its_settings_from_the_environment_and_a_name_of_its_own(
         assert " INFO " not in each.log
 
 
-def test_a_password_is_changed_by_starting_the_workers_anew_and_no_task_is_lost(production, redis):
+def test_password_rotation_by_restarting_workers_loses_no_task(production, redis):
     new = "the-next-secret"
     redis.acl_setuser(USER, enabled=True, passwords=[f"+{new}"], reset=False)
     try:
@@ -377,13 +377,13 @@ def test_logs_are_json_and_hold_no_password(production):
     assert {"time", "level", "logger", "message", "process", "task_id", "queue"} <= set(ran)
 
 
-def test_all_workers_drain_and_stop_when_told(production):
+def test_all_workers_drain_and_stop_on_request(production):
     production.workers.signal_group(signal.SIGINT)
     production.workers.wait(within=WITHIN_S)
     assert "stopped cleanly" in production.workers.log
 
 
-def test_the_plan_is_rendered_for_compose_by_the_names_and_limits_it_has_there(laptop):
+def test_compose_rendering_uses_the_names_and_limits_of_the_plan(laptop):
     services = YAML(typ="safe").load(laptop.sh("celeriac", "render", "compose"))["services"]
     expected = {
         "celery-worker-high": (2, "2", "2048M"),
@@ -416,7 +416,7 @@ def test_an_import_that_fails_is_named_with_its_line(laptop):
     assert "app.tasks.images.render_card" in keys
 
 
-def test_a_task_that_is_stuck_says_why_and_a_worker_for_all_queues_frees_it(laptop):
+def test_stuck_task_is_explained_and_run_by_a_worker_for_all_queues(laptop):
     name = "app.tasks.cleanup.remove_old_files"
     send = "from app.tasks import cleanup; print(*(cleanup.remove_old_files.delay() for _ in range(3)))"
     stuck = laptop.sh("python", "-c", send).split()
@@ -467,7 +467,7 @@ def test_memory_that_grows_is_found_before_the_slot_is_replaced(laptop):
             each.write_text(text)
 
 
-def test_a_beat_that_sends_by_itself_beside_ours_is_found_with_its_process(laptop):
+def test_independent_stock_beat_is_reported_with_its_process(laptop):
     ours = laptop.start_make("celery-beat")
     ours.wait_for_log(LEADS, within=WITHIN_S)
     assert "beat-twice" not in [it["rule"] for it in laptop.doctor()]

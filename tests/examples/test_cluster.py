@@ -56,7 +56,7 @@ def running(catalogue: Catalogue) -> Iterator[Catalogue]:
     yield catalogue
 
 
-def test_its_own_tests_pass(catalogue: Catalogue) -> None:
+def test_example_test_suite_passes(catalogue: Catalogue) -> None:
     done = catalogue.make("test")
     assert done.returncode == 0, done.stdout + done.stderr
 
@@ -72,7 +72,7 @@ def test_every_order_is_confirmed_though_a_master_is_killed(tmp_path: Path) -> N
     assert "Next week gear-20 will cost 8.28." in done.stdout
 
 
-def test_the_web_application_tells_of_workers_and_of_what_is_to_be_reviewed(running: Catalogue) -> None:
+def test_web_application_reports_workers_and_tasks_to_review(running: Catalogue) -> None:
     port = free_port()
     web = running.start_make("web", PORT=str(port))
     web.wait_for_log("Uvicorn running", within=WITHIN_S)
@@ -93,7 +93,7 @@ def test_the_web_application_tells_of_workers_and_of_what_is_to_be_reviewed(runn
     web.stop(within=WITHIN_S)
 
 
-def test_while_suppliers_are_away_nobody_asks_them_and_then_the_refresh_goes_on(running: Catalogue) -> None:
+def test_breaker_stops_supplier_calls_during_an_outage_and_then_resumes(running: Catalogue) -> None:
     published = running.folder / "data" / "catalogue.json"
     before = published.stat().st_mtime_ns
     away = running.folder / "data" / "away"

@@ -165,7 +165,7 @@ def test_all_ten_items_hold_on_redis(site: Portfolio) -> None:
     assert site.environ["REDIS_URL"] in said
 
 
-def test_the_commands_send_tasks_and_say_what_comes_back(site: Portfolio, mail: Mail) -> None:
+def test_commands_send_tasks_and_print_their_results(site: Portfolio, mail: Mail) -> None:
     assert re.search(
         r"notification +ok \['writer'\]",
         site.manage("test_celery", "--task=notification", "--email", "test@portfolio.example"),
@@ -211,7 +211,7 @@ def test_a_visitor_reads_likes_and_writes(site: Portfolio, mail: Mail, browser: 
     assert page.get_by_text("All is well").is_visible()
 
 
-def test_a_like_is_taken_while_redis_is_away_and_counts_once_it_is_back(
+def test_like_is_spooled_during_a_redis_outage_and_counted_afterwards(
     site: Portfolio, redis_server: RedisServer, browser: Browser
 ) -> None:
     page = browser.open(f"{site.url}/projects/tide-tables/")
@@ -297,9 +297,7 @@ def test_flower_shows_workers_tasks_and_queues(site: Portfolio, browser: Browser
     page.get_by_role("cell", name="high_priority", exact=True).first.wait_for()
 
 
-def test_tasks_are_watched_taken_back_and_outlive_the_process_that_runs_them(
-    site: Portfolio, mail: Mail
-) -> None:
+def test_tasks_can_be_inspected_and_revoked_and_survive_their_process(site: Portfolio, mail: Mail) -> None:
     said = site.target("status")
     assert all(f"{pool}-1@" in said for pool in ("high", "default", "low"))
 
@@ -383,9 +381,7 @@ def test_a_load_is_processed_and_leaves_nothing_behind(site: Portfolio) -> None:
 
 
 @pytest.mark.soak
-def test_without_redis_a_file_carries_the_tasks_and_a_killed_worker_loses_none(
-    mail: Mail, tmp_path: Path
-) -> None:
+def test_sqlite_fallback_carries_tasks_and_survives_a_killed_worker(mail: Mail, tmp_path: Path) -> None:
     """A worker of the file's broker is killed whole; on Redis its tasks would wait for the visibility timeout."""
     made = Portfolio(
         tmp_path / "site",
@@ -426,7 +422,7 @@ def test_without_redis_a_file_carries_the_tasks_and_a_killed_worker_loses_none(
         made.close()
 
 
-def test_what_is_wrong_is_said_with_its_remedy(tmp_path: Path) -> None:
+def test_setup_problems_are_reported_with_a_fix(tmp_path: Path) -> None:
     """The troubleshooting cases, Redis aside: no tables, nobody who works, a port that is taken."""
     made = Portfolio(tmp_path / "site", REDIS_URL=f"redis://127.0.0.1:{free_port()}/0")
     try:
@@ -454,7 +450,7 @@ def test_what_is_wrong_is_said_with_its_remedy(tmp_path: Path) -> None:
         made.close()
 
 
-def test_redis_as_it_is_deployed_asks_for_the_password_and_keeps_tasks_through_a_kill(tmp_path: Path) -> None:
+def test_deployed_redis_requires_a_password_and_keeps_tasks_after_a_kill(tmp_path: Path) -> None:
     port, data = free_port(), tmp_path / "redis"
     data.mkdir()
     site = Portfolio(
@@ -492,7 +488,7 @@ def test_redis_as_it_is_deployed_asks_for_the_password_and_keeps_tasks_through_a
         site.close()
 
 
-def test_redis_shows_nothing_and_only_the_site_and_the_workers_command(
+def test_payloads_are_encrypted_and_only_the_site_and_workers_may_send(
     redis_server: RedisServer, postgres_server: PostgresServer, tmp_path: Path
 ) -> None:
     pairs = {name: new_signing_pair() for name in ("site", "workers")}
@@ -543,7 +539,7 @@ def test_redis_shows_nothing_and_only_the_site_and_the_workers_command(
 
 
 @pytest.mark.parametrize("database", ["sqlite", "postgres"])
-def test_its_own_tests_pass(database: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
+def test_example_test_suite_passes(database: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     environ = {}
     if database == "postgres":
         server: PostgresServer = request.getfixturevalue("postgres_server")

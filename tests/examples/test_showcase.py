@@ -205,14 +205,14 @@ def log_in(browser: Browser, site: str) -> Page:
     return page
 
 
-def test_make_lists_what_there_is(laptop):
+def test_make_lists_its_targets(laptop):
     listed = laptop.done("help")
     for name in TARGETS:
         assert f"make {name} " in listed
 
 
 @pytest.mark.soak
-def test_it_sets_itself_up_from_nothing(tmp_path):
+def test_showcase_sets_itself_up_from_a_fresh_copy(tmp_path):
     for each in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / each, tmp_path)
     shutil.copytree(ROOT / "src", tmp_path / "src", ignore=shutil.ignore_patterns("__pycache__"))
@@ -230,7 +230,7 @@ def test_the_demo_publishes_six_pictures_with_no_server_and_ends(laptop):
     assert all(Path(each).read_bytes().startswith(b"\x89PNG") for each in files)
 
 
-def test_its_own_tests_pass(laptop):
+def test_example_test_suite_passes(laptop):
     assert re.search(r"\d\d passed", laptop.done("test"))
 
 
@@ -277,13 +277,13 @@ def test_queues_are_seen_cleared_and_worked_on_by_workers_started_one_by_one(qui
 
 
 @pytest.mark.soak
-def test_the_tutorial_plays_on_rabbitmq_and_all_it_announces_happens(quiet):
+def test_tutorial_passes_all_its_checks_on_rabbitmq(quiet):
     said = quiet.done("tutorial", ARGS="--no-input")
     assert "All checks passed." in said
     assert "chain(heavy_task.s(5), light_task.s())" in said
 
 
-def test_a_picture_ordered_in_the_browser_is_rendered_published_and_told_of(production, subscriber, browser):
+def test_picture_ordered_in_the_browser_is_rendered_published_and_announced(production, subscriber, browser):
     page = browser.open(production.site)
     page.select_option("[name=scene]", "seahorses")
     page.click("button")
@@ -336,7 +336,7 @@ def test_failing_tasks_keep_to_their_own_queue(production):
     assert {each["fields"]["attempt"] for each in failures} == {4}
 
 
-def test_a_letter_is_replayed_in_the_admin_once_its_cause_is_mended(production, browser):
+def test_dead_letter_is_replayed_in_the_admin_after_its_cause_is_fixed(production, browser):
     task_id = production.ask("answer = picture(5, 'elsewhere').delay().parent.id")
     page = log_in(browser, production.site)
     letters = f"{production.site}/admin/celeriac/letter/"
@@ -399,7 +399,7 @@ def test_a_heavy_worker_killed_in_the_middle_of_its_work_makes_one_picture(produ
     assert run["attempts"] == 2
 
 
-def test_the_pools_are_loaded_and_their_figures_held_against_the_plan(production):
+def test_load_test_compares_pool_figures_with_the_plan(production):
     output = production.done("load_test", ARGS="--count 10 --detail 2")
     assert "10 chains sent" in output
     for task, pool in ((HEAVY, "heavy"), (LIGHT, "light")):
@@ -407,7 +407,7 @@ def test_the_pools_are_loaded_and_their_figures_held_against_the_plan(production
         assert f"[pools.{pool}]" in output
 
 
-def test_the_metrics_that_alerts_are_made_of_are_there(production):
+def test_metrics_that_alerts_use_are_exported(production):
     url = f"http://127.0.0.1:{production.environ['METRICS_PORT']}/metrics"
     production.ask("answer = [heavy_task.delay(5, 'nowhere').id, picture(1).delay().get(timeout=60)]")
 
@@ -432,7 +432,7 @@ def test_flower_shows_the_heavy_pool_and_the_brokers_queues(production, browser)
     page.get_by_text("heavy", exact=True).first.wait_for()
 
 
-def test_flower_of_the_heavy_pool_listens_where_the_showcase_says(quiet):
+def test_flower_of_the_heavy_pool_listens_on_its_documented_address(quiet):
     flower = quiet.start_make("flower_heavy")
     flower.wait_for_log("Flower listens at", within=WITHIN_S)
     assert f":{quiet.environ['FLOWER_HEAVY_PORT']}" in flower.log

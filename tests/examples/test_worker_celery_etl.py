@@ -133,7 +133,7 @@ def test_the_demo_runs_on_rabbitmq(new_etl: Callable[..., Etl], rabbitmq_server:
     assert_demo_shows_everything(done.stdout)
 
 
-def test_its_own_tests_pass(new_etl: Callable[..., Etl]) -> None:
+def test_example_test_suite_passes(new_etl: Callable[..., Etl]) -> None:
     done = new_etl().make("test", within=300)
     assert done.returncode == 0, done.stdout + done.stderr
     assert re.search(r"== \d+ passed in", done.stdout)
@@ -243,7 +243,7 @@ def test_each_worker_beat_and_flower_start_by_themselves(on_redis: Etl, running:
 
 
 @pytest.mark.parametrize("broker", ["redis", "rabbitmq"])
-def test_a_report_overtakes_what_waits_and_one_that_comes_too_late_is_not_made(
+def test_report_overtakes_queued_tasks_and_a_late_report_expires(
     broker: str, new_etl: Callable[..., Etl], request: pytest.FixtureRequest
 ) -> None:
     server = request.getfixturevalue(f"{broker}_server")
@@ -281,7 +281,7 @@ def test_celery_itself_runs_a_worker_of_a_queue(new_etl: Callable[..., Etl]) -> 
     worker.stop(within=WITHIN_S)
 
 
-def test_help_lists_what_make_can_do(new_etl: Callable[..., Etl]) -> None:
+def test_help_lists_the_make_targets(new_etl: Callable[..., Etl]) -> None:
     said = new_etl().make("help").stdout
     for target in ("demo", "up", "test", "check", "beat", "flower", "metrics", "letters"):
         assert re.search(rf"^  make {target} ", said, re.MULTILINE), target

@@ -114,7 +114,7 @@ def test_a_plain_module_keeps_routes_limits_and_its_secret(place):
     assert "ADOPT-104" not in codes(said)
 
 
-def test_a_celeryconfig_module_keeps_what_it_says(place):
+def test_settings_of_a_celeryconfig_module_are_preserved(place):
     place.write("jobs/__init__.py", "")
     place.write("jobs/celeryconfig.py", CONFIGURED)
     place.write(
@@ -253,7 +253,7 @@ def test_a_cookiecutter_layout_is_found_below_its_root(place):
     ids=["exception", "missing-module", "exit", "crash", "connection"],
 )
 @pytest.mark.full(except_for=["missing-module", "connection", "exit"])
-def test_a_project_that_breaks_is_told_in_its_own_words(place, code, text, said):
+def test_import_error_of_the_project_is_shown_unchanged(place, code, text, said):
     place.write("tasks.py", f"{text}\n{PLAIN}")
     done = place.celeriac("adopt", "-A", "tasks", within=90)
     assert done.returncode == 1
@@ -271,7 +271,7 @@ def test_an_import_that_hangs_and_floods_is_ended(place):
     assert len(caught.value.message) < 20_000
 
 
-def test_no_app_and_several_apps_are_told_apart(place):
+def test_no_app_and_several_apps_give_different_errors(place):
     empty = place.celeriac("adopt", within=60)
     assert "ADOPT-001" in empty.stderr
     place.write("one.py", "from celery import Celery\napp = Celery('one')\n")
@@ -319,7 +319,7 @@ def test_module_that_replaces_a_launcher_keeps_the_pools_and_the_apps_own_variab
     assert report["sender_line"] == "from prepared import app; import celeriac; celeriac.adopt(app)"
 
 
-def test_what_is_not_kept_is_listed_and_fails(place):
+def test_settings_that_are_not_preserved_are_listed_as_a_failure(place):
     # This setting differs between any two imports.
     place.write("tasks.py", PLAIN + "import os\napp.conf.worker_concurrency = os.getpid()\n")
     place.write("Procfile", "worker: python manage.py celery worker\n")

@@ -107,7 +107,7 @@ def test_every_object_matches_the_bundled_schema(rendered: dict[str, Any]) -> No
     assert {where: found for where, each in rendered.items() if (found := by_schema(each))} == {}
 
 
-def test_there_is_a_schema_for_each_kind_and_no_other() -> None:
+def test_there_is_exactly_one_schema_for_each_kind() -> None:
     names = {file.stem.partition("_")[0] for file in SCHEMAS.glob("*/*.json")}
     assert names == {kind.lower() for kind in KINDS}
 

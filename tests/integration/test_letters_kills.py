@@ -76,7 +76,7 @@ def post_letters(app):
     return ids
 
 
-def test_killed_recorders_lose_no_letter_and_killed_replays_send_none_twice(broker, tmp_path, eventually):
+def test_killed_recorders_lose_no_letter_and_killed_replays_duplicate_none(broker, tmp_path, eventually):
     draw = random.Random(7)
     app = Celery("shop", broker=broker)
     records = DeadLetterStore("sqlite:///records.db", tmp_path)

@@ -57,7 +57,7 @@ def lose():
 
 @pytest.mark.parametrize(("executor", "concurrency"), [("prefork", 2), ("threads", 2), ("solo", 1)])
 @pytest.mark.full(except_for=["prefork-2", "threads-2"])
-def test_a_worker_logs_as_the_plan_says(
+def test_worker_logs_as_configured_in_the_plan(
     project: Callable[..., Project], eventually: Callable[..., object], executor: str, concurrency: int
 ) -> None:
     shop = project(plan=PLAN.format(executor=executor, concurrency=concurrency), tasks=TASKS)
@@ -116,7 +116,7 @@ def test_credentials_are_redacted_without_a_logs_table(
     assert "s3cret" not in worker.log
 
 
-def test_recorder_beat_and_metrics_log_as_the_plan_says_too(project: Callable[..., Project]) -> None:
+def test_recorder_beat_and_metrics_log_as_configured_in_the_plan(project: Callable[..., Project]) -> None:
     plan = PLAN.replace(
         "[logs.files", '[schedules.often]\ntask = "shop.lose"\nevery = "1s"\n\n[logs.files', 1
     )

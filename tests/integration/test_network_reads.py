@@ -50,7 +50,7 @@ def shop(request, project):
 
 
 @pytest.mark.full(except_for=["rabbitmq"])
-def test_queues_and_workers_of_a_network_broker_are_told(shop):
+def test_queues_and_workers_of_a_network_broker_are_reported(shop):
     for queue in ("slow", "slow", "default"):
         assert shop.celeriac("send", "shop.add", "1", "2", "--queue", queue).returncode == 0
 

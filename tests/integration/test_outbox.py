@@ -220,7 +220,7 @@ def test_scoped_sessions_connections_and_async_sessions_are_accepted(
     eventually(lambda: _rows(engine) == 0)
 
 
-def test_inline_tests_run_tasks_at_once(database: str, engine: Engine, tmp_path: Path) -> None:
+def test_inline_tests_run_tasks_immediately(database: str, engine: Engine, tmp_path: Path) -> None:
     app = _app(database, tmp_path)
     with bench(app, tmp_path / "bench", "inline"), Session(engine) as session, celeriac.outbox(session):
         assert app.tasks["shop.add"].delay(1, 2).get(timeout=1) == 3

@@ -126,7 +126,7 @@ queue = "theirs"
 
 @pytest.mark.parametrize("exchange", ["direct", "topic"])
 @pytest.mark.full(except_for=["direct"])
-def test_stock_senders_and_workers_share_quorum_queues_with_ours(
+def test_stock_and_celeriac_processes_share_quorum_queues(
     exchange: str, rabbitmq_server: RabbitMQServer, redis_server: RedisServer, project: Callable[..., Project]
 ) -> None:
     environ = {

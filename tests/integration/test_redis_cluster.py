@@ -319,7 +319,7 @@ GUARDS: dict[str, tuple[tuple[str, ...], dict[str, int]]] = {
     ],
 )
 @pytest.mark.full(except_for=["1-wait_replicas-killed"])
-def test_what_dying_masters_lose_is_counted_and_ends_nobody(
+def test_losses_from_dying_masters_are_counted_and_crash_no_process(
     fault: str, rounds: int, guard: str, tmp_path: Path, record_property: Callable[[str, object], None]
 ) -> None:
     """Redis replicates asynchronously: what a master confirmed just before it died may be lost."""

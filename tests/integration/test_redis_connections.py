@@ -301,7 +301,7 @@ def test_unavailable_sentinel_is_tried_once_before_the_next(
     ],
 )
 @pytest.mark.full(except_for=["1-the master stands still-0"])
-def test_what_failovers_lose_is_counted_and_ends_nobody(
+def test_tasks_that_failovers_lose_are_counted_and_crash_no_process(
     fault: str,
     rounds: int,
     wait_replicas: int,

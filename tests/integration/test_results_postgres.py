@@ -83,7 +83,7 @@ def app(place: str) -> Iterator[Celery]:
 
 @pytest.mark.parametrize(("executor", "concurrency"), [("prefork", 2), ("threads", 4)])
 @pytest.mark.full(except_for=["prefork-2"])
-def test_values_groups_and_chords_come_back(
+def test_values_groups_and_chords_round_trip(
     executor: str, concurrency: int, place: str, project: Callable[..., Any]
 ) -> None:
     plan = PLAN.format(results=place, executor=executor, concurrency=concurrency)

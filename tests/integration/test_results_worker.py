@@ -115,7 +115,7 @@ def _runs_of_total(folder: Path) -> int:
     return len(log.read_text().splitlines()) if log.exists() else 0
 
 
-def test_results_groups_and_chords_come_back(shop: Any, app: Celery) -> None:
+def test_results_groups_and_chords_round_trip(shop: Any, app: Celery) -> None:
     def add(x: int, y: int) -> Signature:
         return app.signature("shop.add", (x, y))
 

@@ -196,7 +196,7 @@ def make(tmp_path: Path) -> Iterator[Callable[..., Shop]]:
 
 @pytest.mark.parametrize("executor", ["prefork", "asyncio", "processes", "threads"])
 @pytest.mark.full(except_for=["sqlite-asyncio", "redis-processes"])
-def test_canvases_retries_and_delays_work_with_sealed_tasks(
+def test_canvases_retries_and_delays_work_with_encrypted_tasks(
     make: Callable[..., Shop], broker: str, executor: str
 ):
     shop = make(broker, executor).open()
@@ -288,7 +288,7 @@ def test_tampered_message_becomes_a_dead_letter_and_never_runs(make: Callable[..
 
 
 @pytest.mark.full(except_for=["sqlite"])
-def test_sealed_dead_letter_can_be_shown_edited_and_replayed(make: Callable[..., Shop], broker: str):
+def test_encrypted_dead_letter_can_be_shown_edited_and_replayed(make: Callable[..., Shop], broker: str):
     shop = make(broker).open()
     shop.send("(price.s('x') | add.s(1)).apply_async()")
     letter = shop.letter("failed")
@@ -375,7 +375,7 @@ def test_keys_can_be_rotated_while_tasks_are_pending(make: Callable[..., Shop], 
 
 
 @pytest.mark.full(except_for=["sqlite"])
-def test_dead_letter_of_a_poison_task_stays_sealed(make: Callable[..., Shop], broker: str):
+def test_dead_letter_of_a_poison_task_stays_encrypted(make: Callable[..., Shop], broker: str):
     shop = make(broker, "processes").open()
     shop.send(f"die.delay('{SECRET}')")
     letter = shop.letter("poison")
@@ -427,7 +427,7 @@ tasks = ["*"]
 
 
 @pytest.mark.full(except_for=["sqlite"])
-def test_only_what_a_declared_sender_may_send_is_run(make: Callable[..., Shop], broker: str):
+def test_only_tasks_allowed_for_a_declared_sender_run(make: Callable[..., Shop], broker: str):
     as_worker = {"CELERIAC_SENDER": "worker", "CELERIAC_SIGNING_KEY": WORKER[0]}
     shop = make(broker, "prefork", access=SENDERS, **as_worker).open()
     environ = shop.project.environ

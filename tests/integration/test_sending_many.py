@@ -202,7 +202,7 @@ def test_results_are_not_subscribed_to_until_they_are_awaited(redis_app: Celery,
     assert results.get(timeout=60) == [1] * 100
 
 
-def test_a_stock_worker_could_read_what_a_group_sends(redis_app: Celery, redis: Redis) -> None:
+def test_stock_worker_can_read_the_messages_of_a_group(redis_app: Celery, redis: Redis) -> None:
     add = redis_app.tasks["many.add"]
     stock = Celery("stock", broker=redis_app.conf.broker_url, set_as_current=False)
     sent = group(add.s(i) for i in range(3)).apply_async()

@@ -73,7 +73,7 @@ def _waits(app: Celery) -> int:
         return int(channel.queue_declare(app.conf.task_default_queue, passive=True).message_count)
 
 
-def test_many_threads_send_at_once(app: Celery) -> None:
+def test_many_threads_send_concurrently(app: Celery) -> None:
     add = app.tasks["many.add"]
 
     def work(number: int) -> list[str]:
@@ -86,7 +86,7 @@ def test_many_threads_send_at_once(app: Celery) -> None:
     assert _waits(app) == 600
 
 
-def test_more_threads_than_producers_send_while_these_still_connect(
+def test_more_threads_than_producers_send_while_the_producers_connect(
     app: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = []

@@ -100,7 +100,7 @@ def test_full_queue_that_rejects_raises_queue_full(make: Any, name: str) -> None
     assert _waits(app, name) == 3
 
 
-def test_a_batch_of_which_some_were_refused_names_them(make: Any, name: str) -> None:
+def test_partly_rejected_batch_names_the_rejected_tasks(make: Any, name: str) -> None:
     app = make(queues={name: Queue(max_length=3, when_full="reject")})
     add = app.tasks["rabbits.add"]
     with pytest.raises(PartlySent) as raised:
@@ -144,7 +144,7 @@ def test_a_task_for_a_queue_that_has_gone_is_not_lost_silently(make: Any, name: 
     assert _waits(app, name) == 1
 
 
-def test_a_batch_waits_for_a_queue_that_is_not_there(make: Any, name: str) -> None:
+def test_batch_waits_for_a_missing_queue(make: Any, name: str) -> None:
     app = make()
     batch = [RawMessage(b"[%d]" % number, name, {}, {}, "application/json", "utf-8") for number in range(3)]
     hasty = SharedPublisher(app, deadline_s=3.0)

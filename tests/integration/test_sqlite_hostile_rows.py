@@ -48,7 +48,7 @@ HOSTILE: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("kind", HOSTILE)
-def test_a_hostile_row_becomes_a_letter_and_the_next_message_comes_at_once(
+def test_malformed_row_is_dead_lettered_without_delaying_the_next_message(
     tmp_path: Path, kind: str, time_budget
 ) -> None:
     with Connection(f"sqlite:///{tmp_path}/broker.db") as connection:

@@ -359,7 +359,7 @@ def test_a_worker_outlives_a_lock_that_is_held_too_long(
         ("torn header", b"SQLite format 3\0" + b"\xff" * 4000),
     ],
 )
-def test_a_damaged_file_is_refused_and_left_as_it_was(tmp_path: Path, name: str, content: bytes) -> None:
+def test_corrupt_file_is_rejected_and_not_modified(tmp_path: Path, name: str, content: bytes) -> None:
     path = tmp_path / "broker.db"
     path.write_bytes(content)
     with (
@@ -383,7 +383,7 @@ def test_corrupt_pages_are_reported_and_left_unchanged(tmp_path: Path) -> None:
     assert path.read_bytes() == bytes(content)
 
 
-def test_another_programs_database_is_refused_and_left_as_it_was(tmp_path: Path) -> None:
+def test_foreign_database_is_rejected_and_not_modified(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     with sqlite3.connect(path) as theirs:
         theirs.execute("CREATE TABLE precious (x)")
@@ -473,7 +473,7 @@ def test_a_delayed_task_follows_the_wall_clock_when_it_is_set_forward(tmp_path: 
         assert [message.decode() for message in got] == ["later"]
 
 
-def test_relaxed_durability_is_asked_for_by_the_url_and_survives_a_kill(tmp_path: Path) -> None:
+def test_relaxed_durability_is_set_in_the_url_and_survives_a_kill(tmp_path: Path) -> None:
     script = (
         "import celeriac, os, signal; from kombu import Connection, Queue\n"
         f"c = Connection('sqlite:///{tmp_path}/broker.db?durability=relaxed')\n"

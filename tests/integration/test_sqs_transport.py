@@ -270,7 +270,7 @@ def test_delay_beyond_the_sqs_limit_is_split(broker: Broker, monkeypatch: pytest
      '{"headers": {}, "properties": {"body_encoding": "base64"}, "body": "x"}'],
 )  # fmt: skip
 @pytest.mark.full(except_for=["nonsense", "{}", "bm9uc2Vuc2U="])
-def test_what_cannot_be_read_becomes_a_letter_and_the_next_message_comes(broker: Broker, body: str) -> None:
+def test_unreadable_message_is_dead_lettered_and_the_next_is_delivered(broker: Broker, body: str) -> None:
     connection = broker.connect()
     JOBS(connection.default_channel).declare()
     broker.client.send_message(QueueUrl=broker.url(), MessageBody=body)

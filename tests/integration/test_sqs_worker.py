@@ -194,7 +194,7 @@ def test_a_task_longer_than_the_lease_runs_once(shop: Shop, up: Running) -> None
 
 
 @pytest.mark.full
-def test_a_warm_stop_finishes_what_runs_and_loses_nothing(shop: Shop, up: Running) -> None:
+def test_warm_shutdown_finishes_running_tasks_and_loses_nothing(shop: Shop, up: Running) -> None:
     shop.ask("out = [t.note.delay(n).id for n in range(60)] and 0")
     eventually(lambda: len(shop.lines("noted")) >= 5)
     up.signal(signal.SIGTERM)

@@ -126,7 +126,7 @@ def test_a_task_dropped_by_cold_shutdowns_is_not_counted_as_a_death(shop):
     assert sent.state != "FAILURE"
 
 
-def test_a_warm_shutdown_finishes_what_runs_and_a_cold_one_after_it_does_not_wait_again(shop):
+def test_cold_shutdown_after_a_warm_one_does_not_wait_again(shop):
     shop = shop()
     worker = shop.start()
     finished = shop.app.send_task("shop.wait", ("short", 1))

@@ -7,7 +7,7 @@ import time
 from celeriac import events
 
 
-def test_the_same_trouble_is_logged_once_a_minute_and_counted(caplog, monkeypatch):
+def test_repeated_error_is_logged_once_a_minute_with_a_count(caplog, monkeypatch):
     told = []
     events.listen("here", lambda *event: told.append(event))
     for _ in range(5):

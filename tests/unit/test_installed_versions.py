@@ -30,7 +30,7 @@ def said_beside(folder: Path, package: str, version: str, way: str) -> str:
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_the_first_thing_said_is_that_another_celery_is_installed(tmp_path, way):
+def test_unsupported_celery_version_is_the_first_error(tmp_path, way):
     said = said_beside(tmp_path, "celery", "5.4.0", way)
     assert "APP-035 Celeriac" in said
     assert "needs celery>=5.5,<6 and kombu>=5.5,<6, and celery 5.4.0 is installed" in said
@@ -41,7 +41,7 @@ def test_a_later_kombu_is_refused_too(tmp_path):
     assert "kombu 6.0.0 is installed" in said_beside(tmp_path, "kombu", "6.0.0", "the command")
 
 
-def test_what_is_refused_is_what_the_package_does_not_ask_for(tmp_path):
+def test_rejected_versions_match_the_package_requirements(tmp_path):
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
     asked = [each for each in project["dependencies"] if each.startswith(("celery", "kombu"))]
     said = said_beside(tmp_path, "celery", "4.4", "the command")

@@ -43,7 +43,7 @@ COMMIT = "4b6b721cf0ad3dd71ee0be8ac4cc9ab0e6b7e0aa"
         ({"url": "file:///srv/celeriac", "dir_info": {"editable": True}}, "folder", "file:///srv/celeriac"),
     ],
 )
-def test_what_installed_celeriac_is_told_apart_and_installs_it_again(said, kind, url):
+def test_install_source_is_detected_and_can_be_reinstalled(said, kind, url):
     found = parse_direct_url_json(said, "0.1.0")
     assert found == InstallSource(kind, "0.1.0", url, is_editable=kind == "folder")
     requirement = Requirement(found.requirement(["redis", "postgres"]))

@@ -81,7 +81,7 @@ def main() -> None:
     print(len(found) > 100)
 
 
-def test_no_override_takes_less_than_what_it_overrides() -> None:
+def test_no_override_accepts_fewer_arguments_than_its_base_method() -> None:
     said = subprocess.run([sys.executable, __file__], capture_output=True, text=True, check=False)
     assert said.stdout.split("\n") == ["", "True", ""], said.stdout + said.stderr[-2000:]
 

@@ -25,7 +25,7 @@ def umask(request: pytest.FixtureRequest) -> object:
     os.umask(before)
 
 
-def test_what_is_made_is_for_its_owner(tmp_path: Path) -> None:
+def test_created_files_are_private_to_their_owner(tmp_path: Path) -> None:
     folder = tmp_path / ".celeriac" / "a" / "b"
     private_files.make_private_folder(folder)
     private_files.replace_file(folder / "state.json", b"{}")
@@ -45,7 +45,7 @@ def test_a_state_folder_that_was_open_to_all_is_closed(tmp_path: Path, before: i
 
 
 @pytest.mark.parametrize("shared", [0o770, 0o2770])
-def test_a_folder_that_a_team_shares_stays_so(tmp_path: Path, shared: int) -> None:
+def test_group_shared_folder_stays_shared(tmp_path: Path, shared: int) -> None:
     state = tmp_path / ".celeriac"
     state.mkdir()
     state.chmod(shared)
@@ -56,7 +56,7 @@ def test_a_folder_that_a_team_shares_stays_so(tmp_path: Path, shared: int) -> No
     assert _mode(state / "pulses" / "one") == 0o660
 
 
-def test_a_folder_of_somebody_elses_making_is_left_as_it_is(tmp_path: Path) -> None:
+def test_folder_created_by_others_is_not_modified(tmp_path: Path) -> None:
     tmp_path.chmod(0o755)
     private_files.make_private_folder(tmp_path / "var" / "shop")
     private_files.make_private_file(tmp_path / "results.db")

@@ -80,7 +80,7 @@ def test_no_character_of_a_password_ends_it_too_early() -> None:
             assert "Zk9" not in redacted(text), text
 
 
-def test_a_learnt_secret_is_hidden_without_any_sign_of_what_it_is() -> None:
+def test_registered_secret_is_hidden_in_any_context() -> None:
     Plan(broker="redis://:two%20w%40rds@h", metrics=Metrics(auth="prom:Scr4pe!t,other:Als0this"))
     for text in ("got 'two w@rds'", "two%20w%40rds", "user prom, Scr4pe!t", "Als0this"):
         assert "***" in redacted(text)
@@ -118,7 +118,7 @@ def test_data_stays_data() -> None:
     }
 
 
-def test_each_text_under_the_name_of_a_secret_is_hidden_however_it_is_kept() -> None:
+def test_every_string_under_a_secret_name_is_hidden_in_any_container() -> None:
     document = {
         "password": ["old", "new"],
         "passwords": {"ann": "a"},

@@ -9,7 +9,7 @@ import threading
 from celeriac.stopping import stop_on_signals
 
 
-def test_a_signal_that_comes_while_its_lock_is_held_stops_the_process_all_the_same() -> None:
+def test_signal_stops_the_process_even_while_its_lock_is_held() -> None:
     stopping, before = threading.Event(), signal.getsignal(signal.SIGTERM)
     with stop_on_signals(stopping.set):
         with stopping._cond:

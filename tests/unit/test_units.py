@@ -22,7 +22,7 @@ def test_a_duration_is_a_number_and_a_unit(text, seconds):
     "text",
     ["", "30", "s", "-1s", "1 s", "1S", "1s ", "1s\n", "1e3s", "1.s", "٣s", "1w", "∞s", "9" * 10 + "s"],
 )
-def test_what_is_no_duration_is_refused(text):
+def test_invalid_duration_is_rejected(text):
     with pytest.raises(ValueError, match="is not a duration"):
         parse_duration(text)
 
@@ -39,24 +39,24 @@ def test_a_size_is_a_number_and_a_unit(text, size):
 
 
 @pytest.mark.parametrize("text", ["", "512", "512MB", "512mib", "-1B", "1 KiB", "1KiB\n"])
-def test_what_is_no_size_is_refused(text):
+def test_invalid_size_is_rejected(text):
     with pytest.raises(ValueError, match="is not a size"):
         parse_size(text)
 
 
 @given(st.integers(min_value=0, max_value=10**12))
-def test_a_duration_said_is_the_duration_read(milliseconds):
+def test_duration_round_trips(milliseconds):
     span = timedelta(milliseconds=milliseconds)
     if len(format_duration(span).rstrip("mshd")) <= 9:
         assert parse_duration(format_duration(span)) == span
 
 
 @given(st.integers(min_value=0, max_value=999_999_999))
-def test_a_size_said_is_the_size_read(size):
+def test_size_round_trips(size):
     assert parse_size(format_size(size)) == size
 
 
-def test_a_duration_is_said_in_the_largest_unit_that_is_whole():
+def test_duration_is_formatted_in_the_largest_whole_unit():
     assert [format_duration(timedelta(seconds=s)) for s in (0, 0.5, 90, 3600, 86_400)] == [
         "0s",
         "500ms",
@@ -66,5 +66,5 @@ def test_a_duration_is_said_in_the_largest_unit_that_is_whole():
     ]
 
 
-def test_a_size_is_said_in_the_largest_unit_that_is_whole():
+def test_size_is_formatted_in_the_largest_whole_unit():
     assert [format_size(size) for size in (0, 1, 1536, 2**30, 2**40)] == ["0B", "1B", "1536B", "1GiB", "1TiB"]

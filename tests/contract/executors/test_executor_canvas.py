@@ -164,7 +164,7 @@ def test_a_task_may_be_replaced_by_another_a_chain_or_a_group(shop: Any) -> None
     assert shop.send("swap_for_group", [1, 2]).get(timeout=WITHIN_S) == [2, 4]
 
 
-def test_what_follows_a_replaced_task_gets_the_value_of_its_replacement(shop: Any) -> None:
+def test_successor_of_a_replaced_task_gets_the_value_of_the_replacement(shop: Any) -> None:
     result = chain(shop.sig("swap", 2, 3), shop.sig("mul", 10), app=shop.app).apply_async()
     assert result.get(timeout=WITHIN_S) == 50
     summed = chord([shop.sig("swap", 1, 1), shop.sig("give", 5)], app=shop.app)(shop.sig("total"))

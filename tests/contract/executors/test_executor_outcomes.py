@@ -38,7 +38,7 @@ def test_extended_result_names_the_task_worker_and_time(shop: Any) -> None:
 
 
 @pytest.mark.parametrize("value", [None, "ü" * 5000, [1, {"a": [None, 2.5]}], {"n": 2**60}, True], ids=type)
-def test_a_value_comes_back_as_it_was(shop: Any, value: Any) -> None:
+def test_return_value_round_trips(shop: Any, value: Any) -> None:
     assert shop.send("give", value).get(timeout=WITHIN_S) == value
 
 
@@ -126,7 +126,7 @@ def test_exhausted_retries_raise_the_last_error_and_leave_one_dead_letter(shop: 
     assert len(shop.letters_of(result.id)) == 1
 
 
-def test_autoretry_retries_what_it_names(shop: Any) -> None:
+def test_autoretry_retries_the_listed_exceptions(shop: Any) -> None:
     assert shop.send("auto", 2).get(timeout=WITHIN_S) == 2
     with pytest.raises(OSError, match="again"):
         shop.send("auto", 9).get(timeout=WITHIN_S)

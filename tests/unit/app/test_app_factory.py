@@ -265,7 +265,7 @@ def test_importing_celeriac_imports_neither_celery_nor_a_database():
     assert said.stdout.strip() == ""
 
 
-def test_every_public_name_is_there():
+def test_every_public_name_is_importable():
     for name in celeriac.__all__:
         assert getattr(celeriac, name) is not None
     with pytest.raises(AttributeError, match="no attribute 'nonsense'"):
@@ -316,7 +316,7 @@ def test_explicit_default_app_is_kept(monkeypatch: pytest.MonkeyPatch):
     assert app_of_another_thread() is own
 
 
-def test_the_fallback_of_celery_stays_if_it_was_given_a_broker(monkeypatch: pytest.MonkeyPatch):
+def test_celery_fallback_app_is_kept_if_it_has_a_broker(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(_state, "default_app", None)
     fallback = app_of_another_thread()
     fallback.conf.broker_url = "memory://"
@@ -324,7 +324,7 @@ def test_the_fallback_of_celery_stays_if_it_was_given_a_broker(monkeypatch: pyte
     assert app_of_another_thread() is fallback
 
 
-def test_the_plan_that_the_environment_names_comes_before_the_nearest(
+def test_plan_in_the_environment_takes_precedence_over_the_nearest(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     for name in ("near", "told"):
@@ -336,7 +336,7 @@ def test_the_plan_that_the_environment_names_comes_before_the_nearest(
     assert celeriac.create_app("celeriac.toml").main == "near"
 
 
-def test_an_app_without_a_plan_warns_of_the_broker_it_takes(
+def test_app_without_a_plan_warns_of_its_default_broker(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ):
     monkeypatch.chdir(tmp_path)

@@ -44,7 +44,7 @@ def test_an_existing_app_is_found_as_celery_finds_it_and_adopted(folder, path):
     assert app.conf.task_acks_late is True
 
 
-def test_an_app_that_is_celeriacs_already_is_left_as_it_is(folder):
+def test_app_that_already_uses_celeriac_is_unchanged(folder):
     (folder / "loading_own.py").write_text(
         "import celeriac\napp = celeriac.create_app(celeriac.Plan(name='own', broker='memory://'))\n"
     )
@@ -73,7 +73,7 @@ def test_load_error_names_the_missing_app(folder, path, code, said):
     assert refused.value.fix
 
 
-def test_a_package_is_missing_only_while_it_is_left_out(monkeypatch):
+def test_package_is_hidden_only_inside_the_block(monkeypatch):
     monkeypatch.delitem(sys.modules, "colorsys", raising=False)
     with hide_optional_package("colorsys"), pytest.raises(ImportError):
         import colorsys

@@ -27,7 +27,7 @@ def fail(breaker: celeriac.breaker, error: type[Exception] = OSError) -> None:
         raise error("down")
 
 
-def test_a_block_is_not_run_while_it_is_open(app):
+def test_block_does_not_run_while_the_breaker_is_open(app):
     smtp = celeriac.breaker("smtp", failures=2)
     fail(smtp)
     fail(smtp)

@@ -90,7 +90,7 @@ def test_results_and_state_that_follow_the_broker_go_with_the_choice(tmp_path, n
     assert chosen.coordination == chosen.state
 
 
-def test_results_that_were_named_stay_where_they_are(tmp_path, nobody):
+def test_explicit_result_backend_does_not_follow_the_broker(tmp_path, nobody):
     chosen = brokers.select_broker(plan_of(tmp_path, nobody, FILE, results=nobody))
     assert chosen.results == nobody
 
@@ -102,7 +102,7 @@ def test_error_lists_every_unreachable_broker(tmp_path, nobody):
     assert "secret" not in str(refused.value)
 
 
-def test_an_app_that_can_reach_none_sends_to_the_first_and_fails_there(tmp_path, nobody, caplog):
+def test_app_without_a_reachable_broker_fails_on_the_first(tmp_path, nobody, caplog):
     plan = plan_of(tmp_path, nobody, f"redis://127.0.0.1:{free_port()}/1")
     assert brokers.select_broker_or_first(plan).broker == nobody
     assert [it.event for it in caplog.records] == ["broker.none"]

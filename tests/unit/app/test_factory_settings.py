@@ -7,7 +7,7 @@ from celeriac import Plan, adopt, create_app
 from celeriac.errors import AppError
 
 
-def test_a_setting_of_the_plan_wins_over_celeriacs_and_an_apps_own_wins_over_it(tmp_path):
+def test_plan_settings_override_defaults_and_app_settings_override_the_plan(tmp_path):
     plan = Plan(folder=tmp_path, celery={"task_acks_late": False, "worker_prefetch_multiplier": 4})
     assert create_app(plan).conf.task_acks_late is False
     own = Celery("own")

@@ -76,9 +76,7 @@ def test_result_is_written_immediately_without_buffering(buffer: ResultBuffer, s
     assert store.calls == [["a"]]
 
 
-def test_results_are_written_by_one_call_to_each_place_in_their_order(
-    buffer: ResultBuffer, store: Store
-) -> None:
+def test_results_are_written_in_order_with_one_call_per_store(buffer: ResultBuffer, store: Store) -> None:
     buffer.begin()
     for task_id in "abc":
         buffer.put(store, result(task_id))
@@ -142,7 +140,7 @@ def test_results_stay_in_order_during_an_outage(buffer: ResultBuffer, store: Sto
     assert store.calls == [["a", "b"]]
 
 
-def test_a_flush_waits_for_the_one_that_writes_what_was_put_before_it(
+def test_flush_waits_for_a_concurrent_flush_of_earlier_results(
     buffer: ResultBuffer, store: Store, eventually: Callable[..., Any]
 ) -> None:
     buffer.begin()
@@ -174,7 +172,7 @@ def test_put_flushes_a_full_buffer(buffer: ResultBuffer, store: Store) -> None:
     assert [len(call) for call in store.calls] == [1000]
 
 
-def test_the_end_writes_what_is_left_and_buffers_no_longer(buffer: ResultBuffer, store: Store) -> None:
+def test_end_flushes_and_stops_buffering(buffer: ResultBuffer, store: Store) -> None:
     buffer.begin()
     buffer.put(store, result("a"))
     buffer.end()
@@ -182,7 +180,7 @@ def test_the_end_writes_what_is_left_and_buffers_no_longer(buffer: ResultBuffer,
     assert store.calls == [["a"], ["b"]]
 
 
-def test_a_forked_child_leaves_to_its_parent_what_is_buffered(buffer: ResultBuffer, store: Store) -> None:
+def test_forked_child_leaves_buffered_results_to_its_parent(buffer: ResultBuffer, store: Store) -> None:
     buffer.begin()
     buffer.put(store, result("a"))
     child = os.fork()

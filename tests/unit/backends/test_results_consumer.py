@@ -90,7 +90,7 @@ steps = st.lists(
 
 
 @given(steps)
-def test_the_same_results_are_told_of_a_task_as_in_stock_celery(told: list[tuple[str, str, int]]) -> None:
+def test_result_callbacks_match_stock_celery(told: list[tuple[str, str, int]]) -> None:
     ours, stock = Ours(), Stock()
     assert _run(ours, told) == _run(stock, told)
     noted = [each for each in ours.result_consumer.told if each[0] == "from"]

@@ -58,7 +58,7 @@ def test_the_statement_follows_the_three_rules(writes: list[tuple[str, Attempt]]
     connection.close()
 
 
-def test_an_expired_success_is_no_record() -> None:
+def test_expired_success_does_not_block_a_write() -> None:
     connection = _tables()
     assert _put(connection, "SUCCESS", NO_RUN)
     assert not _put(connection, "FAILURE", NO_RUN)
@@ -102,7 +102,7 @@ def test_a_hostile_count_in_a_header_cannot_break_a_write(hostile: Any) -> None:
     connection.close()
 
 
-def test_a_retry_that_celery_made_its_own_parent_is_of_the_same_line():
+def test_retry_that_is_its_own_parent_keeps_its_lineage():
     first, later = Context(id="t", parent_id=None, retries=0), Context(id="t", parent_id="t", retries=1)
     assert attempt_of_request("t", first).line == attempt_of_request("t", later).line, (
         "else a late RETRY hides the FAILURE after it"

@@ -25,7 +25,7 @@ def test_three_slashes_are_relative_and_four_absolute(url: str, path: str) -> No
 @pytest.mark.parametrize(
     "url", ["", "sqlite://", "sqlite:///", "sqlite:////", "sqlite://host/x.db", "sqlite:///x.db?timeout=3"]
 )
-def test_what_names_no_file_or_asks_for_an_unknown_option_is_refused(url: str) -> None:
+def test_url_without_a_file_or_with_an_unknown_option_is_rejected(url: str) -> None:
     with pytest.raises(ResultsError) as refused:
         path_from_url(url)
     assert refused.value.code == "RESULT-009"

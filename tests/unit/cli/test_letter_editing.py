@@ -51,14 +51,14 @@ def edit(tmp_path, monkeypatch):
     ],
 )
 @pytest.mark.parametrize("ends", ["\n", "\r\n"])
-def test_an_edit_is_read_however_it_was_saved(letters, edit, tmp_path, encoding, mark, ends):
+def test_edited_file_is_read_in_any_encoding(letters, edit, tmp_path, encoding, mark, ends):
     edit(encoding, mark, ends)
     with edit_interactively(letters, "0123456789") as change:
         assert change.kwargs == {"note": "Preis in €, größer"}
     assert list(tmp_path.glob("letter-*")) == [], "it is deleted once the letter is mended"
 
 
-def test_an_edit_that_is_no_call_or_comes_too_late_is_kept_and_named(letters, edit, tmp_path, capsys):
+def test_invalid_or_outdated_edit_is_kept_and_its_file_is_named(letters, edit, tmp_path, capsys):
     edit(text="import sys\nopen(sys.argv[1], 'a').write('oops')\n")
     with pytest.raises(click.UsageError, match="not a valid call"), edit_interactively(letters, "0123456789"):
         pass
@@ -74,7 +74,7 @@ def test_an_edit_that_is_no_call_or_comes_too_late_is_kept_and_named(letters, ed
     assert "größer" in kept.read_text()
 
 
-def test_a_file_left_as_it_was_changes_nothing_and_leaves_nothing(letters, edit, tmp_path):
+def test_unchanged_file_changes_nothing_and_is_deleted(letters, edit, tmp_path):
     edit(text="")
     with edit_interactively(letters, "0123456789") as change:
         assert change is None

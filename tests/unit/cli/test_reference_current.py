@@ -7,7 +7,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[3]
 
 
-def test_the_reference_page_says_what_the_commands_say():
+def test_cli_reference_page_is_current():
     ended = subprocess.run(
         [sys.executable, "scripts/cli_reference.py", "--check"],
         check=False,

@@ -67,7 +67,7 @@ def test_exit_code_depends_on_the_error_class(error, code):
     assert main.exit_code_for_error(error) == code
 
 
-def test_no_plan_and_no_app_is_an_error_that_says_what_to_do(tmp_path, monkeypatch, capsys):
+def test_missing_plan_and_app_is_an_error_with_a_fix(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     assert main.run(["plan"]) == 2
     assert "celeriac.toml" in capsys.readouterr().err
@@ -83,7 +83,7 @@ def test_a_broken_plan_gives_all_problems_and_no_traceback(tmp_path, monkeypatch
     assert "Traceback" not in said
 
 
-def test_the_plan_option_may_stand_before_and_after_the_command(tmp_path, monkeypatch, capsys):
+def test_plan_option_works_before_and_after_the_command(tmp_path, monkeypatch, capsys):
     plan = tmp_path / "plans" / "mine.toml"
     plan.parent.mkdir()
     plan.write_text('[celeriac]\nname = "mine"\n[queues.default]\n[pools.web]\nqueues = ["default"]\n')
@@ -108,7 +108,7 @@ def test_env_option_applies_the_environment_overrides(tmp_path, monkeypatch, cap
     assert "web-3" in capsys.readouterr().out
 
 
-def test_an_error_that_stays_until_a_package_is_installed_has_an_exit_code_of_its_own():
+def test_missing_package_has_its_own_exit_code():
     documented = (Path(__file__).parents[3] / "docs" / "reference" / "errors.md").read_text()
     assert [code for code in LASTING if f"**{code}**" not in documented] == []
     assert main.exit_code_for_error(RecordsError("RECORD-005", "there is no driver")) == CANNOT_START

@@ -42,12 +42,12 @@ def test_a_table_in_a_pipe_is_not_folded(capsys):
     assert "x" * 150 in capsys.readouterr().out
 
 
-def test_what_a_table_shows_is_not_markup(capsys):
+def test_table_cells_are_not_interpreted_as_markup(capsys):
     print_table(["a"], [("[red]not red[/red]",)])
     assert "[red]not red[/red]" in capsys.readouterr().out
 
 
-def test_the_nearest_word_is_named_only_if_it_is_near():
+def test_spelling_is_suggested_only_for_a_close_match():
     assert closest_match("shop.ad", ["shop.add", "shop.fail"]) == "shop.add"
     assert closest_match("xyz", ["shop.add"]) is None
 
@@ -56,7 +56,7 @@ def test_the_nearest_word_is_named_only_if_it_is_near():
     ("text", "read"),
     [("1", 1), ("1.5", 1.5), ("null", None), ('"1"', "1"), ("[1, 2]", [1, 2]), ("hello", "hello"), ("", "")],
 )
-def test_an_argument_is_json_or_else_text(text, read):
+def test_argument_is_parsed_as_json_or_kept_as_text(text, read):
     assert parse_json_or_text(text) == read
 
 

@@ -16,7 +16,7 @@ def names(plan, only=()):
     return [process.name for process in select_processes(plan, only)]
 
 
-def test_everything_runs_unless_told_otherwise():
+def test_all_processes_run_by_default():
     assert names(PLAN) == ["web-1", "batch-1", "batch-2", "recorder"]
 
 
@@ -42,7 +42,7 @@ def test_a_scale_that_cannot_be_read_is_refused(text):
         apply_scale_options(PLAN, [text])
 
 
-def test_nothing_to_run_is_refused():
+def test_empty_process_selection_is_rejected():
     with pytest.raises(CommandError) as refused:
         select_processes(apply_scale_options(PLAN, ["web=0"]), ["web"])
     assert refused.value.code in {"UP-011", "UP-012"}

@@ -105,7 +105,7 @@ def test_a_body_in_another_encoding_is_left_to_amqp() -> None:
     assert decode_delivery(delivered(Message(b"{}", content_encoding="latin-1")), 0) is None
 
 
-def test_a_message_that_has_not_come_whole_is_waited_for() -> None:
+def test_incomplete_message_is_not_decoded() -> None:
     frames = delivered(Message(b"[[1], {}, null]", **PROPERTIES))
     assert [end for end in range(len(frames)) if decode_delivery(frames[:end], 0)] == []
 

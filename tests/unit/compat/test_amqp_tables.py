@@ -66,7 +66,7 @@ def test_no_changed_byte_is_overlooked():
 
 
 @pytest.mark.parametrize("stamps", [{}, {"batch": ["a"]}])
-def test_what_a_task_does_to_its_headers_does_not_reach_the_next(stamps):
+def test_changes_to_headers_do_not_affect_the_next_message(stamps):
     sent = {**HEADERS, "stamps": stamps}
     for _ in range(3):
         headers = read(sent)

@@ -186,7 +186,7 @@ def test_a_task_is_run_as_by_celery(app, name, args, more):
 
 
 @pytest.mark.parametrize("is_prepared", [True, False])
-def test_what_follows_a_task_is_sent(app, monkeypatch, is_prepared):
+def test_successors_of_a_task_are_sent(app, monkeypatch, is_prepared):
     if not is_prepared:  # as in a slot of the executor `processes`
         monkeypatch.setattr(app, "use_fast_trace_task", False)
         monkeypatch.setattr(trace, "_localized", [])

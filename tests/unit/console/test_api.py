@@ -9,7 +9,7 @@ from celeriac.plan import Console
 from servers.console import app_of, keep, letter, made_in, relax_timeouts
 
 
-def test_every_address_answers_as_it_is_described(tmp_path, monkeypatch):
+def test_every_route_responds_as_documented(tmp_path, monkeypatch):
     relax_timeouts(monkeypatch)
     plan = made_in(tmp_path, console=Console(auth="ci:token-of-ci"))
     keep(plan, *map(letter, range(5)))

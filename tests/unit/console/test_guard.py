@@ -19,7 +19,7 @@ def console(tmp_path, client_of):
     return make
 
 
-def test_without_users_only_this_host_is_answered_and_only_by_its_own_names(console):
+def test_without_users_only_local_requests_with_local_host_names_are_accepted(console):
     assert console().get("/failures").status_code == 200
     assert console(client="::1").get("/failures").status_code == 200
     assert console(client="192.0.2.7").get("/failures").status_code == 403
@@ -30,7 +30,7 @@ def test_without_users_only_this_host_is_answered_and_only_by_its_own_names(cons
     assert told["error"]["code"] == "CONSOLE-029"
 
 
-def test_users_say_who_they_are_by_password_or_token(console):
+def test_users_authenticate_by_password_or_token(console):
     asked = console(Console(auth=AUTH), client="192.0.2.7", host="console.example")
     assert asked.get("/failures").headers["www-authenticate"].startswith("Basic")
     assert asked.get("/failures", auth=("ann", "geheim-2")).status_code == 401
@@ -43,7 +43,7 @@ def test_users_say_who_they_are_by_password_or_token(console):
     assert named.get("/failures", auth=("ann", "geheim-1")).status_code == 421
 
 
-def test_a_viewer_cannot_press_also_not_by_the_api_and_the_audit_has_it(console):
+def test_viewer_cannot_perform_actions_and_attempts_are_audited(console):
     asked = console(Console(auth=AUTH, roles={"ann": "operator", "ci": "replay, edit"}))
     keep(asked.plan, letter(1), letter(2))
     for user, status in (("vic:geheim-2", 403), ("ci:token-of-ci", 200)):
@@ -60,7 +60,7 @@ def test_a_viewer_cannot_press_also_not_by_the_api_and_the_audit_has_it(console)
     log.close()
 
 
-def test_a_form_of_another_site_does_nothing(console):
+def test_cross_site_form_is_rejected(console):
     asked = console()
     keep(asked.plan, letter(1))
     asked.get("/failures")
@@ -88,7 +88,7 @@ def test_every_answer_forbids_scripts_and_frames_of_others(console):
     assert console(host="10.1.2.3:5580", client="10.9.9.9").get("/health").text == "ok\n"
 
 
-def test_an_application_around_the_console_says_who_asks(console):
+def test_host_application_identifies_the_user(console):
     asked = console(who=lambda scope: None, host="shop.example")
     assert asked.get("/failures").status_code == 403
     asked = console(

@@ -31,7 +31,7 @@ def operated(asked, button, fields):
     return asked.get(f"/operations/{begun}", headers=JSON).json()
 
 
-def test_failures_are_grouped_by_what_broke(console):
+def test_failures_are_grouped_by_error(console):
     asked = console()
     keep(asked.plan, *(letter(number) for number in range(30)), letter(99, message="'price'"))
     faults = asked.get("/failures", headers=JSON).json()["faults"]["faults"]
@@ -44,7 +44,7 @@ def test_failures_are_grouped_by_what_broke(console):
     assert [len(first["tasks"]), len(rest["tasks"]), rest["after"]] == [25, 5, None]
 
 
-def test_a_dry_run_says_what_would_happen_and_a_replay_does_it(console):
+def test_dry_run_previews_and_replay_performs_the_action(console):
     asked = console()
     keep(asked.plan, *(letter(number) for number in range(3)))
     fault = asked.get("/failures", headers=JSON).json()["faults"]["faults"][0]["id"]
@@ -75,7 +75,7 @@ def test_a_task_is_sent_again_with_another_call(console):
     assert again.json()["error"]["code"] == "LETTER-020"
 
 
-def test_a_task_says_why_it_is_where_it_is_and_what_happened(console):
+def test_task_page_explains_the_state_and_shows_the_history(console):
     asked = console(records=RecordsTable(arguments="full"))
     keep(asked.plan, letter(1))
     told = asked.get("/tasks/task-0001", headers=JSON).json()
@@ -89,7 +89,7 @@ def test_a_task_says_why_it_is_where_it_is_and_what_happened(console):
     assert asked.get("/tasks/nobody").status_code == 200
 
 
-def test_arguments_are_hidden_as_the_plan_says_and_revealing_them_is_audited(console):
+def test_arguments_are_masked_by_the_plan_and_revealing_them_is_audited(console):
     asked = console(records=RecordsTable())
     keep(asked.plan, letter(1, args=[{"ean": "400"}, 5]))
     told = asked.get("/tasks/task-0001", headers=JSON).json()
@@ -139,7 +139,7 @@ def test_hostile_text_stays_text_and_secrets_stay_hidden_on_every_page(console):
             assert headers or "<script>alert" not in text, path
 
 
-def test_what_cannot_be_read_is_refused_with_a_code(console):
+def test_invalid_input_is_rejected_with_an_error_code(console):
     asked = console()
     for path, code in (
         ("/tasks?state=odd", "CONSOLE-018"),
@@ -157,7 +157,7 @@ def test_what_cannot_be_read_is_refused_with_a_code(console):
         assert answer.json()["error"]["code"] == "CONSOLE-015"
 
 
-def test_the_own_code_of_a_project_comes_first():
+def test_project_frames_come_first_in_a_traceback():
     last, first = parse_frames(TRACEBACK)
     assert (last.file, last.line, last.function, last.is_own) == (
         "/srv/shop/shop/imports.py",
@@ -170,7 +170,7 @@ def test_the_own_code_of_a_project_comes_first():
     assert parse_frames(None) == parse_frames('  File "x", line 1')[1:] == ()
 
 
-def test_every_page_can_be_read_of_a_system_where_nothing_ever_happened(console):
+def test_every_page_loads_for_an_unused_system(console):
     asked = console()
     for part in SECTIONS:
         for page in part.pages:
@@ -181,7 +181,7 @@ def test_every_page_can_be_read_of_a_system_where_nothing_ever_happened(console)
                 assert asked.get(page.path, headers=JSON).json()
 
 
-def test_what_matches_a_search_is_replayed_or_cancelled_as_a_whole(console):
+def test_search_results_can_be_replayed_or_cancelled_in_bulk(console):
     asked = console(records=RecordsTable())
     keep(asked.plan, *(letter(number) for number in range(4)))
     now = time.time()
@@ -254,7 +254,7 @@ def test_a_queue_is_emptied_and_the_letters_never_are(console):
     assert {it["name"]: it["ready"] for it in queues}["low"] == 0
 
 
-def test_a_workflow_shows_its_parts_and_what_it_waits_for(console):
+def test_workflow_shows_its_steps_and_the_one_it_is_waiting_for(console):
     asked = console(records=RecordsTable())
     now = time.time()
 

@@ -56,7 +56,7 @@ def sign_in(console, user, to="/failures?since=1h"):
     return console.get(post_to_provider(to_provider, data={"sub": user}).headers["location"])
 
 
-def test_who_signs_in_comes_to_the_page_that_was_asked_for_with_the_rights_of_the_plan(console):
+def test_sign_in_returns_to_the_requested_page_with_the_permissions_of_the_plan(console):
     asked = console()
     keep(asked.plan, letter(1), letter(2))
     assert sign_in(asked, "1").headers["location"] == f"{URL}/failures?since=1h"
@@ -106,13 +106,13 @@ def test_the_allow_list_admits_viewers(console, entry):
 
 
 @pytest.mark.parametrize("user", ["3", "4", "5", "6"])
-def test_an_unproved_address_and_a_user_without_one_sign_nobody_in(console, user):
+def test_unverified_or_missing_email_cannot_sign_in(console, user):
     asked = console()
     assert sign_in(asked, user).status_code == 403
     assert asked.get("/failures").status_code == 401
 
 
-def test_programs_use_their_token_and_strangers_get_nothing(console):
+def test_api_clients_use_a_token_and_anonymous_requests_are_rejected(console):
     asked = console()
     assert asked.get("/failures", headers={"authorization": "Bearer token-of-ci"}).status_code == 200
     assert asked.get("/failures", headers={"authorization": "Bearer other"}).status_code == 401
@@ -121,7 +121,7 @@ def test_programs_use_their_token_and_strangers_get_nothing(console):
     assert asked.get("/failures").status_code == 401
 
 
-def test_an_answer_that_nobody_here_has_asked_for_signs_nobody_in(console):
+def test_unsolicited_provider_response_does_not_sign_in(console):
     first, second = console(), console()
     to_provider = first.get("/signin").headers["location"]
     back = post_to_provider(to_provider, data={"sub": "1"}).headers["location"]
@@ -130,7 +130,7 @@ def test_an_answer_that_nobody_here_has_asked_for_signs_nobody_in(console):
     assert first.get(denied.headers["location"]).status_code == 403
 
 
-def test_the_page_to_come_back_to_is_one_of_the_console(console):
+def test_return_url_must_be_a_console_page(console):
     asked = console()
     begun = asked.get("/signin", params={"to": "@evil.example/"}).headers["location"]
     back = asked.get(post_to_provider(begun, data={"sub": "1"}).headers["location"])
@@ -145,6 +145,6 @@ def test_a_session_ends_after_some_hours(console, monkeypatch):
     assert asked.get("/failures").status_code == 401
 
 
-def test_a_provider_that_cannot_be_reached_is_said(console):
+def test_unreachable_provider_is_reported(console):
     answer = console(issuer=f"http://127.0.0.1:{free_port()}").get("/signin")
     assert (answer.status_code, "CONSOLE-032" in answer.text) == (503, True)

@@ -155,7 +155,7 @@ def test_an_unknown_filter_is_rejected(console):
         ({"all": True}, []),
     ],
 )
-def test_a_bulk_cancel_takes_what_the_search_shows(busy, body, left):
+def test_bulk_cancel_applies_to_the_search_results(busy, body, left):
     operation = finished(busy, "/tasks/cancel", body)
     assert operation["done"] == 3 - len(left)
     assert listed(busy, "state=ready,scheduled") == left

@@ -25,7 +25,7 @@ def queue(ready: int) -> QueueReport:
         ([1000] + [100 - number for number in range(15)], 860.0),
     ],
 )
-def test_a_queue_that_shrinks_says_when_it_is_empty(lengths, empty_in_s):
+def test_shrinking_queue_has_an_estimated_time_to_empty(lengths, empty_in_s):
     now = [0.0]
     trends = QueueTrends(Clock(steady=lambda: now[0]))
     for length in lengths:

@@ -17,5 +17,5 @@ from celeriac.control.progress import Progress, parse_progress
         ("LOADING", None, Progress(said="LOADING")),
     ],
 )
-def test_progress_is_read_from_what_a_task_says(state, told, progress):
+def test_progress_is_parsed_from_task_state(state, told, progress):
     assert parse_progress(state, told) == progress

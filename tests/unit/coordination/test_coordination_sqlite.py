@@ -142,7 +142,7 @@ def test_a_url_that_names_no_store_is_refused(url: str, code: str) -> None:
     assert raised.value.code == code
 
 
-def test_a_server_that_is_not_there_is_unavailable_and_its_password_hidden() -> None:
+def test_unreachable_server_is_unavailable_and_its_password_is_hidden() -> None:
     for url in ("redis://:geheim@127.0.0.1:1/0", "postgresql://shop:geheim@127.0.0.1:1/shop"):
         store = open_coordination(url)
         with pytest.raises(CoordinationUnavailable) as raised:
@@ -178,7 +178,7 @@ def test_older_schema_is_upgraded_without_losing_data(store: SqlCoordination, fi
     again.close()
 
 
-def test_places_and_lines_that_nobody_uses_are_deleted(
+def test_unused_reservations_and_rate_states_are_deleted(
     store: SqlCoordination, machine: Machine, file: Path
 ) -> None:
     for who in "abc":

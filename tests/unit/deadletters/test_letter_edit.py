@@ -128,7 +128,7 @@ def test_content_the_app_does_not_accept_is_never_decoded(bench, tmp_path):
         ({"task": "t", "id": "i"}, b"[" * 100_000),
     ],
 )
-def test_what_a_worker_could_not_run_is_unreadable(bench, headers, body):
+def test_message_that_a_worker_cannot_run_is_unreadable(bench, headers, body):
     with pytest.raises(Unreadable):
         decode_call(replace(bench.letter(1), headers=headers, body=body), ACCEPT)
 

@@ -70,7 +70,7 @@ def test_any_message_becomes_a_letter_that_the_records_take(
 
 
 @pytest.mark.parametrize("headers", [None, [], "text", 7])
-def test_headers_that_are_no_object_do_not_keep_a_letter_from_being_read(headers):
+def test_letter_with_non_object_headers_is_readable(headers):
     letter = letter_from_message(
         message() if headers is None else SimpleNamespace(**{**vars(message()), "headers": headers})
     )
@@ -96,7 +96,7 @@ def test_a_death_written_as_text_is_read_too():
     )
 
 
-def test_runs_that_ended_with_their_worker_count_too():
+def test_runs_that_crashed_their_worker_are_counted():
     def runs(reason, attempts, deliveries):
         told = {"letter": "L", "reason": reason, "attempts": attempts, "deliveries": deliveries}
         return letter_from_message(message(headers={wire.DEATH: json.dumps(told)})).runs
@@ -104,7 +104,7 @@ def test_runs_that_ended_with_their_worker_count_too():
     assert (runs("failed", 2, 0), runs("failed", 1, 1), runs("poison", 1, 3)) == (2, 2, 3)
 
 
-def test_a_message_of_celerys_first_protocol_says_its_task_in_the_body():
+def test_protocol_1_message_has_its_task_name_in_the_body():
     letter = letter_from_message(
         message(b'{"task": "t", "id": "i", "taskset": "g", "args": [], "kwargs": {}}')
     )

@@ -47,14 +47,14 @@ def dead(bench, count):
     return [bench.capture(bench.take()) for _ in range(count)]
 
 
-def test_letters_are_recorded_as_they_come(bench, running, eventually):
+def test_letters_are_recorded_as_they_arrive(bench, running, eventually):
     running(bench.recorder)
     ids = dead(bench, 5)
     assert eventually(lambda: {letter.id for letter in bench.all()} == set(ids))
     assert eventually(lambda: bench.take("celeriac.dead") is None)
 
 
-def test_catching_up_records_what_waits_and_then_nothing(bench):
+def test_catch_up_records_each_queued_letter_once(bench):
     ids = dead(bench, 3)
     assert bench.recorder.record_queued_letters() == 3
     assert {letter.id for letter in bench.all()} == set(ids)
@@ -94,7 +94,7 @@ def test_while_the_records_are_locked_nothing_is_acked_and_nothing_lost(
     assert eventually(lambda: bench.records.get(letter_id) is not None)
 
 
-def test_what_is_no_letter_at_all_is_recorded_too(bench):
+def test_message_that_is_not_a_dead_letter_is_recorded_too(bench):
     with bench.app.producer_or_acquire() as producer:
         for body, options in (
             (b"\xff\xfe", {"content_type": "application/octet-stream", "content_encoding": "binary"}),
@@ -132,7 +132,7 @@ def test_settled_letters_are_pruned_by_the_plan_and_others_kept(bench, running, 
     assert eventually(lambda: [letter.id for letter in bench.all()] == [second])
 
 
-def test_catching_up_also_records_what_a_killed_recorder_held(bench):
+def test_catch_up_records_letters_that_a_killed_recorder_held(bench):
     (letter_id,) = dead(bench, 1)
     holding = subprocess.run([sys.executable, "-c", HOLDS_AND_DIES, bench.url], check=False)
     assert holding.returncode == 9

@@ -56,7 +56,7 @@ def test_a_replay_sends_the_same_task_again_from_its_first_try(bench):
     assert bench.records.get(letter.id).state == "replayed"
 
 
-def test_an_old_eta_and_an_old_expiry_do_not_come_along(bench):
+def test_replay_drops_the_old_eta_and_expiry(bench):
     letter = bench.letter(1, expires=0.5)
     assert letter.headers["expires"]
     bench.replayer.replay(letter.id)
@@ -64,7 +64,7 @@ def test_an_old_eta_and_an_old_expiry_do_not_come_along(bench):
     assert (message.headers["eta"], message.headers["expires"]) == (None, None)
 
 
-def test_a_second_replay_says_it_was_already_replayed(bench):
+def test_second_replay_is_rejected_as_already_replayed(bench):
     letter = bench.letter(1)
     bench.replayer.replay(letter.id)
     with pytest.raises(LetterError, match="LETTER-002"):
@@ -123,7 +123,7 @@ def test_a_key_too_old_to_be_trusted_is_not_relied_on(bench):
         DeadLetterReplayer(bench.app, bench.records, later).replay(letter.id)
 
 
-def test_a_letter_edited_between_the_look_and_the_claim_is_sent_as_edited(bench, monkeypatch):
+def test_letter_edited_between_read_and_claim_is_sent_with_the_edit(bench, monkeypatch):
     letter = bench.letter(1)
     claim = bench.records.claim_all
 
@@ -150,7 +150,7 @@ def test_unreadable_dead_letter_cannot_be_replayed_until_it_is_edited(bench):
     assert bench.take().payload[0] == [1]
 
 
-def test_a_replay_to_another_queue_goes_there(bench):
+def test_replay_can_target_another_queue(bench):
     letter = bench.letter(1)
     assert bench.replayer.replay(letter.id, queue="other").queue == "other"
     assert bench.take("other") is not None
@@ -190,7 +190,7 @@ def test_protocol_1_replay_resets_retries_and_expiry(bench):
     assert (payload["retries"], payload["expires"], payload["args"]) == (0, None, [1])
 
 
-def test_a_discarded_letter_and_one_that_never_was_are_refused(bench):
+def test_discarded_and_unknown_letters_cannot_be_replayed(bench):
     letter = bench.letter(1)
     bench.records.discard(letter.id)
     with pytest.raises(LetterError, match="LETTER-003"):
@@ -207,7 +207,7 @@ def test_a_letter_without_a_queue_needs_one_named(bench):
     assert bench.replayer.replay("no-queue", queue="default").queue == "default"
 
 
-def test_many_letters_are_replayed_in_steps_and_those_that_cannot_are_named(bench, monkeypatch):
+def test_bulk_replay_uses_batches_and_reports_each_failure(bench, monkeypatch):
     monkeypatch.setattr(replay, "_BATCH_SIZE", 4)
     letters = [bench.letter(number).id for number in range(10)]
     bench.replayer.replay(letters[3])
@@ -248,7 +248,7 @@ def test_interrupted_batch_is_completed_without_duplicates(bench, monkeypatch):
     assert bench.take() is None
 
 
-def test_a_broker_that_goes_away_leaves_one_letter_in_doubt_and_the_others_waiting(bench, monkeypatch):
+def test_broker_outage_leaves_one_letter_in_doubt_and_the_others_waiting(bench, monkeypatch):
     letters = [bench.letter(number).id for number in range(4)]
     sent = []
 

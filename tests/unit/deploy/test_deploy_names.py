@@ -87,7 +87,7 @@ def test_no_object_takes_the_file_of_the_shared_ones():
         render(plan({"web": A}, deploy=Deploy(names={"web": "shared"})), "kubernetes")
 
 
-def test_long_names_are_cut_to_what_a_cluster_takes_and_stay_apart():
+def test_long_names_are_truncated_for_kubernetes_and_stay_distinct():
     long = "a-pool-for-" + "x" * 80
     pools = {f"{long}1": A, f"{long}2": A, "ends-in-a-dot.": A}
     objects = every_object(render(plan(pools, name="S" * 90), "kubernetes"))
@@ -111,7 +111,7 @@ def test_colliding_directories_get_distinct_volumes():
 
 
 @pytest.mark.parametrize("name", ["shop", "3d", "x" * 100, "Shop.", "a.-b", "a_b"])
-def test_users_images_and_dashboards_get_names_that_they_can_have(name):
+def test_users_images_and_dashboards_get_valid_names(name):
     made = plan({}, name=name)
     assert re.fullmatch(r"[a-z_][a-z0-9_-]{0,31}", system_user_name(made))
     assert re.fullmatch(r"[a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*:latest", container_image(made))

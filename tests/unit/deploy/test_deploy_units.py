@@ -35,13 +35,13 @@ def test_the_command_line_is_that_of_every_replica(assistant):
     ]
 
 
-def test_it_is_killed_after_its_grace():
+def test_unit_is_killed_after_its_grace_period():
     unit = one(plan(pools={"web": Pool(queues=("a",), grace=90 * SECOND, time_limit=30 * SECOND)}))
     assert unit.stop_after == 95 * SECOND
     assert "[pools.web].grace" in unit.stop_reason
 
 
-def test_it_is_not_killed_before_twice_the_longest_task():
+def test_unit_is_not_killed_before_twice_the_longest_time_limit():
     unit = one(plan(pools={"web": Pool(queues=("a",), grace=60 * SECOND, time_limit=50 * SECOND)}))
     assert unit.stop_after == 105 * SECOND
 
@@ -55,17 +55,17 @@ def test_a_policys_limit_counts_in_the_pools_that_read_its_queue():
     assert one(given, "other").longest is None
 
 
-def test_beats_are_as_many_as_the_plan_says():
+def test_beat_replicas_follow_the_plan():
     given = plan(schedules={"s": Schedule(task="t", every=SECOND)}, beat=Beat(replicas=2))
     assert one(given, "beat").replicas == Replicas(min=2, max=2)
 
 
-def test_a_name_of_its_own_is_what_targets_call_it():
+def test_custom_name_is_used_by_all_targets():
     given = plan(pools={"web": Pool(queues=("a",))}, deploy=Deploy(names={"web": "worker"}))
     assert one(given).title == "worker"
 
 
-def test_flower_under_a_prefix_is_asked_there_whether_it_lives():
+def test_flower_health_check_uses_its_url_prefix():
     given = plan(flower=Flower(), flowers={"heavy": Flower(url_prefix="/ops/flower")})
     assert one(given, "flower").health == "/healthcheck"
     assert one(given, "flower-heavy").health == "/ops/flower/healthcheck"

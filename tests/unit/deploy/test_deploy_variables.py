@@ -48,7 +48,7 @@ def documents(files: dict[str, str]):
     return [each for text in files.values() for each in YAML(typ="safe", pure=True).load_all(text) if each]
 
 
-def test_every_service_of_compose_is_given_them(shop):
+def test_every_compose_service_gets_the_variables(shop):
     [document] = documents(render(shop(), "compose"))
     for name, service in document["services"].items():
         given = service["environment"]
@@ -60,7 +60,7 @@ def test_every_service_of_compose_is_given_them(shop):
         assert given["TIMEOUT_S"] is None
 
 
-def test_every_container_of_a_cluster_reads_them_from_the_secret(shop):
+def test_every_kubernetes_container_reads_the_variables_from_the_secret(shop):
     deployments = [each for each in documents(render(shop(), "kubernetes")) if each["kind"] == "Deployment"]
     assert len(deployments) == 3
     for each in deployments:
@@ -72,12 +72,12 @@ def test_every_container_of_a_cluster_reads_them_from_the_secret(shop):
             assert optional.items() >= {"MODEL_URL": False, "SALT": False, "TIMEOUT_S": True}.items()
 
 
-def test_the_example_environment_asks_for_them(shop):
+def test_env_example_lists_the_variables(shop):
     lines = render(shop(), "env")[".env.example"].splitlines()
     assert {"MODEL_URL=", "SALT=", "DATABASE_URL=", "#TIMEOUT_S="} <= set(lines)
 
 
-def test_a_shell_reads_each_default_of_the_example_environment_as_the_plan_has_it(shop, tmp_path):
+def test_shell_reads_each_default_in_env_example_unchanged(shop, tmp_path):
     plan = """\
 optional = ["GREETING"]
 [celery]
@@ -102,7 +102,7 @@ auth = "${METRICS_AUTH:-prom:two words; `id`}"
 
 
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-8-sig"])
-def test_check_reads_the_projects_environment_as_people_save_it(shop, tmp_path, encoding):
+def test_check_reads_dotenv_in_any_common_encoding(shop, tmp_path, encoding):
     plan = shop(deploy="")
     (tmp_path / ".env").write_bytes("MODEL_URL=x\r\nSALT=é\r\n".encode(encoding))
     [missing] = check_targets(plan)
@@ -110,7 +110,7 @@ def test_check_reads_the_projects_environment_as_people_save_it(shop, tmp_path, 
 
 
 @pytest.mark.parametrize("target", TARGETS)
-def test_the_head_of_a_file_names_the_command_that_writes_it(shop, tmp_path, target):
+def test_file_header_names_the_render_command(shop, tmp_path, target):
     shop(
         deploy='[environments.staging.celeriac]\nname = "s"\n[environments.staging.pools.web.replicas]\nmin=1\nmax=2'
     )
@@ -128,7 +128,7 @@ def test_a_diff_shows_the_variables_of_passwords(shop, tmp_path):
     assert "***" not in said.stdout
 
 
-def test_check_names_what_the_projects_environment_has_and_no_container_gets(shop):
+def test_check_names_dotenv_variables_that_no_container_gets(shop):
     text = "# Set it\nMODEL_URL=x\n#TIMEOUT_S=3\nDATABASE_URL=\nCELERY_LOGLEVEL=info\nREDIS_PASSWORD=a\n"
     [missing] = check_targets(shop(deploy="", env_example=text))
     assert (missing.code, missing.severity) == ("PLAN-191", "warning")
@@ -166,7 +166,7 @@ def test_a_shared_folder_is_one_claim_that_every_pod_mounts(shop):
         assert {"name": volume["name"], "mountPath": "/app/data/in"} in spec["containers"][0]["volumeMounts"]
 
 
-def test_the_command_line_warns_of_them_when_checking_and_rendering(shop, tmp_path):
+def test_check_and_render_warn_of_variables_that_are_not_forwarded(shop, tmp_path):
     shop(deploy='image = "a:1"', env_example="MODEL_URL=x\n")
     plan = ["--plan", str(tmp_path / "celeriac.toml")]
     for command in (["check", "--no-app"], ["render", "compose"]):

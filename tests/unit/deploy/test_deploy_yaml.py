@@ -77,12 +77,12 @@ def test_a_text_stays_a_text(text, version):
 
 @settings(deadline=None, max_examples=50)
 @given(tree=st.dictionaries(st.text("abc", min_size=1, max_size=3), TREES, max_size=4))
-def test_what_is_written_is_read_back(tree):
+def test_yaml_round_trips(tree):
     for version in ("1.1", "1.2"):
         assert read(dump(tree), version) == tree
 
 
-def test_notes_stand_beside_values_and_above_tables():
+def test_comments_follow_scalars_and_precede_mappings():
     written = dump(
         {"a": Commented(1, "one"), "b": Commented({"c": {"d": Commented([1, 2], "two")}}, "three")},
         head="top\n\nmore",
@@ -90,7 +90,7 @@ def test_notes_stand_beside_values_and_above_tables():
     assert written == "# top\n#\n# more\na: 1 # one\n# three\nb:\n  c:\n    d: [1, 2] # two\n"
 
 
-def test_a_note_in_a_list_of_tables_stands_at_its_depth():
+def test_comment_in_a_list_of_mappings_is_indented():
     written = dump({"a": [{"m": 1, "t": Commented({"k": 2}, "why")}]})
     assert written == "a:\n  - m: 1\n    # why\n    t:\n      k: 2\n"
 
@@ -106,7 +106,7 @@ def test_a_shared_table_is_written_once_and_named_again():
     assert dump({"x": table, "w": {"z": table}}) == "x: &env\n  K: v\nw:\n  z: *env\n"
 
 
-def test_a_note_of_a_shared_table_stands_above_it():
+def test_comment_of_an_anchored_mapping_precedes_it():
     assert dump({"x": Commented(Anchored("env", {"K": "v"}), "why")}) == "# why\nx: &env\n  K: v\n"
 
 
@@ -114,6 +114,6 @@ def test_several_documents_are_parted():
     assert dump_all([{"a": 1}, {"b": 2}]) == "a: 1\n---\nb: 2\n"
 
 
-def test_plain_is_what_a_reader_sees():
+def test_stripped_value_equals_the_parsed_yaml():
     tree = {"a": Commented([Commented(1, "x")], "y"), "b": Anchored("s", {"c": Commented("d", "z")})}
     assert strip_comments_and_anchors(tree) == {"a": [1], "b": {"c": "d"}} == read(dump(tree), "1.2")

@@ -22,13 +22,13 @@ def test_examples_carry_rendered_files():
 
 
 @pytest.mark.parametrize("folder", RENDERED, ids=lambda folder: str(folder.relative_to(EXAMPLES)))
-def test_what_an_example_carries_is_what_its_plan_is_rendered_to(folder: Path):
+def test_rendered_files_of_an_example_are_current(folder: Path):
     plan = read_plan_as_written(folder.parents[1] / "celeriac.toml", "production")
     differences = list(RenderedFolder(folder, folder.name).differences(render(plan, folder.name)))
     assert differences == []
 
 
-def test_the_command_at_the_head_of_compose_asks_for_every_variable_it_needs():
+def test_command_in_the_compose_header_generates_every_required_variable():
     example = EXAMPLES / "portfolio"
     text = (example / "deploy" / "compose" / "compose.yaml").read_text()
     [environment] = re.findall(r"celeriac(?: --env (\w+))? render env > .env", text)
@@ -39,7 +39,7 @@ def test_the_command_at_the_head_of_compose_asks_for_every_variable_it_needs():
 
 
 @pytest.mark.parametrize("folder", sorted({folder.parents[1] for folder in RENDERED}), ids=lambda it: it.name)
-def test_an_example_installs_what_its_production_needs(folder: Path):
+def test_example_installs_the_extras_of_its_production_plan(folder: Path):
     listed = [line for file in folder.glob("requirements.txt") for line in file.read_text().splitlines()]
     listed += (
         tomllib.loads((folder / "pyproject.toml").read_text()).get("project", {}).get("dependencies", [])

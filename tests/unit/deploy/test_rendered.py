@@ -20,7 +20,7 @@ from celeriac.plan import Metrics, Plan, Pool, Queue
 QUESTIONS = Path(__file__).with_name("grafana_questions.txt")
 
 
-def test_the_dashboards_ask_what_they_are_known_to_ask(assistant):
+def test_dashboard_queries_match_the_recorded_list(assistant):
     """The other targets are compared byte by byte where examples carry them, see test_examples_rendered."""
     asked = []
     for path, text in render(assistant, "grafana").items():
@@ -34,7 +34,7 @@ def test_the_dashboards_ask_what_they_are_known_to_ask(assistant):
 
 
 @pytest.mark.parametrize("target", TARGETS)
-def test_no_secret_of_this_machine_is_in_what_is_rendered(assistant, target):
+def test_rendered_files_contain_no_local_secret(assistant, target):
     for path, text in render(assistant, target).items():
         assert "s3cret" not in text, path
 
@@ -44,7 +44,7 @@ def test_the_same_plan_gives_the_same_files(assistant, target):
     assert render(assistant, target) == render(assistant, target)
 
 
-def test_what_is_no_target_is_refused_with_those_that_are(assistant):
+def test_unknown_target_is_rejected_with_the_known_ones(assistant):
     with pytest.raises(DeployError, match="kompose") as refused:
         render(assistant, "kompose")
     assert refused.value.known == tuple(TARGETS)

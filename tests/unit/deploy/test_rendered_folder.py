@@ -26,25 +26,25 @@ def code_of(tmp_path, files, **options) -> str:
     return refused.value.code
 
 
-def test_files_are_written_and_told_apart(rendered):
+def test_written_files_are_classified_by_change(rendered):
     assert (rendered / "sub" / "b.yaml").read_text() == "b: 1\n"
     again = folder(rendered).write({**FILES, "a.yaml": "a: 2\n", "c.yaml": "c: 1\n"})
     assert again == WriteResult(new=("c.yaml",), changed=("a.yaml",), same=("sub/b.yaml",))
 
 
-def test_what_is_rendered_no_more_is_removed(rendered):
+def test_obsolete_files_are_removed(rendered):
     assert folder(rendered).write({"a.yaml": "a: 1\n"}).removed == ("sub/b.yaml",)
     assert not (rendered / "sub" / "b.yaml").exists()
 
 
-def test_what_was_changed_by_hand_is_never_overwritten(rendered):
+def test_manually_edited_file_is_not_overwritten(rendered):
     (rendered / "a.yaml").write_text("a: mine\n")
     assert code_of(rendered, {**FILES, "a.yaml": "a: 2\n", "sub/b.yaml": "b: 2\n"}) == "DEPLOY-002"
     assert (rendered / "a.yaml").read_text() == "a: mine\n"
     assert (rendered / "sub" / "b.yaml").read_text() == "b: 1\n"  # nothing of it was written
 
 
-def test_what_was_changed_by_hand_is_not_removed_either(rendered):
+def test_manually_edited_file_is_not_removed(rendered):
     (rendered / "sub" / "b.yaml").write_text("b: mine\n")
     assert code_of(rendered, {"a.yaml": "a: 1\n"}) == "DEPLOY-002"
 
@@ -91,7 +91,7 @@ def test_unreadable_ledger_is_reported(rendered):
         folder(rendered)
 
 
-def test_a_file_that_is_no_text_is_not_read_as_one(tmp_path):
+def test_binary_file_is_not_read_as_text(tmp_path):
     (tmp_path / "a.yaml").write_bytes(b"\xff\xfe\x00")
     assert code_of(tmp_path, FILES) == "DEPLOY-004"
 

@@ -50,7 +50,7 @@ def test_every_alert_has_its_runbook_with_its_severity_and_wait():
 
 
 @pytest.mark.parametrize("alert", ALERTS, ids=lambda alert: alert.name)
-def test_the_address_of_a_runbook_leads_to_its_section_also_as_released_versions_write_it(alert: Alert):
+def test_runbook_url_leads_to_its_section_in_current_and_released_formats(alert: Alert):
     assert alert.runbook_url("docs/runbooks.md") == f"docs/runbooks.md#{alert.full_name.lower()}"
     moved = DOCS.parent / alert.runbook_url("docs/runbooks")
     assert f"(../runbooks.md#{alert.full_name.lower()})" in moved.read_text()
@@ -75,7 +75,7 @@ def test_every_command_of_a_page_exists_with_its_options(page: Path):
 @pytest.mark.parametrize(
     ("when_full", "then"), [("block", "wait"), ("reject", "get an error"), ("spool", "spool their tasks")]
 )
-def test_the_alert_for_a_full_queue_says_what_becomes_of_senders(when_full: WhenFull, then: str) -> None:
+def test_full_queue_alert_describes_the_effect_on_senders(when_full: WhenFull, then: str) -> None:
     plan = Plan(queues={"a": Queue(max_length=10, when_full=when_full)}, metrics=Metrics())
     (full,) = (alert for group in rule_groups(plan) for alert in group.alerts if alert.name == "QueueFull")
     assert f"senders {then}" in full.description

@@ -69,7 +69,7 @@ def test_a_plan_that_is_ready_keeps_all_fifteen_items(tmp_path):
         ('auth = "${FLOWER_AUTH}"', "", "flower: no auth"),
     ],
 )
-def test_what_is_missing_is_named_with_its_place_and_fix(tmp_path, changed, into, where):
+def test_missing_items_are_reported_with_location_and_fix(tmp_path, changed, into, where):
     plan = read_plan(written(tmp_path, READY.replace(changed, into, 1)), environ={"FLOWER_AUTH": "ann:pw"})
     [item] = [it for it in evaluate_checklist(plan, JSON) if not it.kept]
     assert item.where == where

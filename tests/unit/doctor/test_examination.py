@@ -62,7 +62,7 @@ def test_rules_are_selected_by_code_or_name_and_typos_get_a_suggestion():
     assert slip.value.fix == 'write "queue-unread"'
 
 
-def test_each_rule_has_a_code_and_a_name_of_its_own():
+def test_each_rule_has_a_unique_code_and_name():
     assert len({rule.code for rule in RULES}) == len({rule.name for rule in RULES}) == len(RULES)
     assert [rule.code for rule in RULES] == sorted(rule.code for rule in RULES)
     assert all(rule.about for rule in RULES)

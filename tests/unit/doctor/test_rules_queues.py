@@ -24,21 +24,21 @@ def test_a_queue_with_messages_and_no_reader_is_named_with_its_figures_and_the_p
     assert "celeriac worker slow" in found.fix
 
 
-def test_a_queue_with_messages_and_a_reader_is_no_finding(system):
+def test_queue_with_messages_and_a_consumer_has_no_finding(system):
     shop = system(**MANY)
     shop.send("shop.add", "low")
     shop.read("low")
     assert shop.found("queue-unread") == []
 
 
-def test_tasks_that_only_wait_for_their_time_count_as_waiting(system):
+def test_delayed_tasks_count_as_waiting(system):
     shop = system(**MANY)
     shop.send("shop.add", "low", countdown=3600)
     (found,) = shop.found("queue-unread")
     assert (found.facts["ready"], found.facts["delayed"]) == (0, 1)
 
 
-def test_a_queue_is_late_when_its_oldest_message_has_waited_longer_than_the_plan_asks(system):
+def test_queue_is_late_when_its_oldest_message_exceeds_max_wait(system):
     shop = system(
         queues={"default": Queue(max_wait=timedelta(milliseconds=10))},
         pools={"web": Pool(queues=("default",))},

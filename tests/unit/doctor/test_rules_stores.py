@@ -82,7 +82,7 @@ def test_dead_letters_of_unknown_tasks_have_their_own_rule(system):
     assert "no worker knew shop.price, which was sent 2 times" in found.message
 
 
-def test_a_fix_may_be_pasted_whatever_the_name_of_the_task_is(system, tmp_path):
+def test_suggested_command_is_quoted_for_any_task_name(system, tmp_path):
     shop = system(**ONE)
     name = "x'; touch PWNED; echo '\n\x1b[2J"
     keep_letters(shop, "unknown-task", task=name)
@@ -95,7 +95,7 @@ def test_a_fix_may_be_pasted_whatever_the_name_of_the_task_is(system, tmp_path):
     assert not list(tmp_path.glob("PWNED"))
 
 
-def test_schedules_without_a_beat_are_trouble_once_something_runs(system):
+def test_schedules_without_a_beat_are_reported_once_any_process_runs(system):
     shop = system(**ONE, schedules={"report": SCHEDULE})
     assert shop.found("beat-none") == []
     shop.read("default")
@@ -104,7 +104,7 @@ def test_schedules_without_a_beat_are_trouble_once_something_runs(system):
     assert "no beat is leading: report is not being sent" in found.message
 
 
-def test_a_beat_that_leads_is_no_finding_and_one_that_has_died_is(system):
+def test_dead_beat_is_reported_and_a_leading_beat_is_not(system):
     shop = system(**ONE, schedules={"report": SCHEDULE})
     shop.read("default")
     lead(shop, os.getpid())
@@ -197,7 +197,7 @@ def test_a_store_that_does_not_answer_is_named(system, store, rule):
     assert "Connection refused" in found.message
 
 
-def test_records_that_do_not_answer_are_named_and_their_letters_not_judged(system):
+def test_unreachable_records_are_reported_and_dead_letter_rules_are_skipped(system):
     shop = system(**ONE, state=f"postgresql://ann:secret@127.0.0.1:{free_port()}/records")
     examined = shop.examine("records-away", "letters-waiting")
     assert [it.rule for it in examined.findings] == ["records-away"]
@@ -205,7 +205,7 @@ def test_records_that_do_not_answer_are_named_and_their_letters_not_judged(syste
     assert [(it.rule, it.look) for it in examined.unjudged] == [("letters-waiting", "letters")]
 
 
-def test_stores_of_files_that_are_not_made_yet_are_no_finding(system):
+def test_sqlite_files_that_do_not_exist_yet_have_no_finding(system):
     shop = system(**ONE)
     for rule in ("results-away", "coordination-away", "records-away", "broker-away"):
         assert shop.found(rule) == []
@@ -249,7 +249,7 @@ def test_a_problem_of_the_plan_keeps_its_code_and_a_warning_is_advice(system):
     assert [it.level == "advice" for it in found] == [it.severity == "warning" for it in shop.problems]
 
 
-def test_an_import_that_fails_is_trouble_and_keeps_what_needs_the_app_from_being_judged(system):
+def test_failed_import_is_reported_and_rules_that_need_the_app_are_skipped(system):
     shop = system(**ONE)
     shop.problems = [
         AppError("APP-011", "the app cannot be loaded", at="tasks.py:3", fix="fix the code there")

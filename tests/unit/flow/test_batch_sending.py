@@ -75,7 +75,7 @@ def test_a_full_batch_is_one_message_and_the_rest_waits(app: Any) -> None:
     assert message.headers["id"] not in {*message.headers["celeriac-calls"], late.id}
 
 
-def test_many_calls_sent_at_once_make_whole_batches_in_order(app: Any) -> None:
+def test_calls_sent_together_form_full_batches_in_order(app: Any) -> None:
     send_many([(app.tasks["save"], (number,)) for number in range(10)])
     assert lists(app) == [[0, 1, 2], [3, 4, 5], [6, 7, 8]]
 
@@ -109,7 +109,7 @@ def test_a_call_with_other_than_one_argument_is_refused(app: Any, args: Any, kwa
     assert not take_all(app)
 
 
-def test_who_is_awaited_by_others_runs_by_itself(app: Any) -> None:
+def test_call_that_other_tasks_depend_on_runs_alone(app: Any) -> None:
     save = app.tasks["save"]
     save.apply_async((1,), link=save.s())
     chain(save.s(2), save.s())()
@@ -126,7 +126,9 @@ def test_a_delayed_call_waits_at_the_broker_first(app: Any) -> None:
     assert not app.celeriac.gate.store.permits.active_limit_names("", 10)
 
 
-def test_without_the_store_a_call_goes_to_its_queue(app: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_call_goes_to_its_queue_if_the_store_is_unavailable(
+    app: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def park(*_: object, **__: object) -> int:
         raise CoordinationUnavailable("COORD-006", "the coordination store is unavailable.")
 
@@ -163,7 +165,7 @@ def test_a_batch_that_is_too_large_becomes_two(tmp_path: Path) -> None:
     app.close()
 
 
-def test_an_expired_call_is_left_to_a_worker_that_says_so(app: Any) -> None:
+def test_expired_call_is_left_for_a_worker_to_revoke(app: Any) -> None:
     save = app.tasks["save"]
     late = save.apply_async((1,), expires=0.01)
     time.sleep(0.02)
@@ -176,7 +178,7 @@ def test_an_expired_call_is_left_to_a_worker_that_says_so(app: Any) -> None:
     assert batch.headers["expires"] > alone.headers["expires"]
 
 
-def test_what_is_sealed_is_sealed_in_the_batch(tmp_path: Path) -> None:
+def test_encrypted_calls_stay_encrypted_in_the_batch(tmp_path: Path) -> None:
     app = make(tmp_path, security=Security(keys=new_key(), encrypt=True))
     for number in range(3):
         app.tasks["save"].delay(f"secret {number}")
@@ -188,7 +190,7 @@ def test_what_is_sealed_is_sealed_in_the_batch(tmp_path: Path) -> None:
     app.close()
 
 
-def test_why_tells_what_a_call_waits_for_and_where_it_went(app: Any) -> None:
+def test_why_explains_a_waiting_call_and_names_its_batch(app: Any) -> None:
     save, plan = app.tasks["save"], app.celeriac.plan
     first = save.delay(1)
     answer = explain(plan, app, first.id)
@@ -221,7 +223,7 @@ def test_without_a_worker_or_a_broker_a_call_is_a_list_of_one(app: Any, tmp_path
     app.conf.task_always_eager = False
 
 
-def test_inline_tests_run_what_was_sent_together(app: Any, tmp_path: Path) -> None:
+def test_inline_tests_run_calls_as_one_batch(app: Any, tmp_path: Path) -> None:
     save = app.tasks["save"]
     folder = tmp_path / "bench"
     folder.mkdir()

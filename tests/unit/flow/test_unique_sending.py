@@ -44,7 +44,7 @@ def app(tmp_path: Path) -> Iterator[Any]:
     made.close()
 
 
-def test_equal_is_what_has_the_same_arguments_however_they_are_written(app: Any) -> None:
+def test_calls_with_equivalent_arguments_are_duplicates(app: Any) -> None:
     sync = app.tasks["sync"]
     first = sync.delay(1)
     assert {sync.delay(number=1).id, sync.delay(1, name="x").id} == {first.id}
@@ -59,7 +59,7 @@ def test_equal_calls_of_one_batch_are_sent_once(app: Any) -> None:
     assert len(take_all(app)) == 2
 
 
-def test_whoever_is_awaited_by_its_id_is_sent(app: Any) -> None:
+def test_call_that_is_awaited_by_id_is_always_sent(app: Any) -> None:
     sync = app.tasks["sync"]
     sync.delay(1)
     group(sync.s(1), sync.s(1)).apply_async()
@@ -111,7 +111,7 @@ def test_a_call_that_is_kept_for_after_the_running_one_can_be_cancelled(app: Any
     assert [message.headers["id"] for message in take_all(app)] == [first.id]
 
 
-def test_why_tells_what_they_wait_for(app: Any) -> None:
+def test_why_explains_what_duplicates_are_waiting_for(app: Any) -> None:
     index = app.tasks["index"].delay(1)
     assert "It runs when no other call came for 5m." in explain(app.celeriac.plan, app, index.id).sentence
     first, later = app.tasks["again"].delay(1), app.tasks["again"].delay(1)

@@ -17,7 +17,7 @@ PLAN = Plan(
 )
 
 
-def test_secrets_are_no_arguments():
+def test_secrets_are_not_passed_as_arguments():
     flower = Flower(
         address="127.0.0.1:5001", auth="ada:secret", url_prefix="/ops/flower/", broker_api="http://u:p@h"
     )
@@ -25,7 +25,7 @@ def test_secrets_are_no_arguments():
     assert told == ["--address=127.0.0.1", "--port=5001", "--url_prefix=ops/flower"]
 
 
-def test_the_history_of_each_flower_is_a_file_of_its_own():
+def test_each_flower_has_its_own_history_file():
     kept = [
         flower_arguments(Flower(address=f"[::1]:{port}", keep_history=True), Path("/kept")) for port in (1, 2)
     ]
@@ -33,13 +33,13 @@ def test_the_history_of_each_flower_is_a_file_of_its_own():
 
 
 @pytest.mark.parametrize("said", ["", "/", "/api", "/api/"])
-def test_the_management_api_may_be_said_without_its_path(said):
+def test_management_api_url_may_omit_its_path(said):
     assert normalize_api_url(f"http://u:p@h:15672{said}") == "http://u:p@h:15672/api/"
     assert normalize_api_url(f"https://h/rabbit{said or '/'}").startswith("https://h/rabbit/")
     assert normalize_api_url("") == ""
 
 
-def test_a_group_is_its_workers_and_what_is_sent_to_their_queues():
+def test_pool_filter_matches_its_workers_and_tasks_sent_to_its_queues():
     group = FlowerPoolFilter(PLAN, ("batch",))
     assert [group.includes_worker(name) for name in ("batch-1@host", "web-1@host", "batch2-1@host")] == [
         True,

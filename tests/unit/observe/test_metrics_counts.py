@@ -52,7 +52,7 @@ def test_counts_of_several_processes_are_summed(tmp_path: Path) -> None:
     assert sums[TOOK] == (0.0, 30.0, 0.0, 15.0)
 
 
-def test_what_a_process_counted_before_its_kill_is_not_lost(tmp_path: Path) -> None:
+def test_counts_of_a_killed_process_are_kept(tmp_path: Path) -> None:
     in_child(lambda: CountsFile(tmp_path).increment(DONE, 7.0), then_kill=True)
     assert CountsFolder(tmp_path).read()[DONE] == (7.0,)
 
@@ -121,11 +121,11 @@ def test_truncated_file_yields_only_complete_entries(length: int) -> None:
     assert all(values in {(1.0,), (1.0, 2.0, 3.0)} for values in found.values())
 
 
-def test_an_entry_is_read_as_it_was_written() -> None:
+def test_entry_round_trips() -> None:
     key = ("sent", 'a "name" with ünicode', "")
     assert dict(read_entries(encode_file({key: (1.5,)}))) == {key: (1.5,)}
     assert len(encode_entry(key, (1.5,))) % 8 == 0
 
 
-def test_nothing_counted_yet_is_nothing(tmp_path: Path) -> None:
+def test_empty_folder_has_no_counts(tmp_path: Path) -> None:
     assert CountsFolder(tmp_path / "not there").read() == {}

@@ -66,7 +66,7 @@ def test_a_queue_of_two_pools_counts_in_both(ask):
     assert told["workers"] == 3.5
 
 
-def test_a_pool_nobody_declared_is_not_found_and_the_others_are_named(ask):
+def test_unknown_pool_is_not_found_and_known_pools_are_listed(ask):
     assert ask("/scale/hgih") == (
         HTTPStatus.NOT_FOUND,
         "the plan declares no such pool; known: high, low\n",
@@ -93,7 +93,7 @@ def test_scale_endpoint_requires_the_metrics_password(ask, path):
         "Bearer prometheus:other,keda:s3cret",
     ],
 )
-def test_the_password_is_taken_as_a_pair_or_as_the_variable_holds_it(ask, given):
+def test_password_is_accepted_as_a_pair_or_as_the_whole_variable(ask, given):
     assert ask("/scale/high", auth="prometheus:other,keda:s3cret", given=given)[0] == HTTPStatus.OK
 
 

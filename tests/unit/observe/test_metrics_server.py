@@ -40,7 +40,7 @@ def server(pages: SlowPages) -> Iterator[MetricsServer]:
     server.stop()
 
 
-def test_a_scraper_that_went_away_leaves_no_traceback(
+def test_disconnected_scraper_logs_no_traceback(
     server: MetricsServer, pages: SlowPages, capfd: pytest.CaptureFixture[str]
 ) -> None:
     earlier_threads = set(threading.enumerate())

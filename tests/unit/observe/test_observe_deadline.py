@@ -40,7 +40,7 @@ def test_hanging_source_is_not_waited_for_twice(time_budget) -> None:
     eventually(ask)
 
 
-def test_a_source_that_fails_gives_nothing_and_is_asked_again() -> None:
+def test_failed_source_returns_none_and_is_retried() -> None:
     answers = iter([OSError("gone"), "back"])
 
     def source() -> str:

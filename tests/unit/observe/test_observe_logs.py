@@ -60,7 +60,7 @@ def heard(as_before: None) -> Iterator[Callable[..., logging.LogRecord]]:
     logger.removeHandler(handler)
 
 
-def test_credentials_are_hidden_wherever_in_a_message_they_come_from(
+def test_credentials_are_hidden_in_every_part_of_a_message(
     heard: Callable[..., logging.LogRecord],
 ) -> None:
     for record in (
@@ -93,7 +93,7 @@ def test_credentials_in_the_fields_of_an_event_are_hidden(heard: Callable[..., l
     assert "s3cret" not in JsonFormatter().format(record)
 
 
-def test_a_record_without_credentials_stays_as_it_was_made(heard: Callable[..., logging.LogRecord]) -> None:
+def test_record_without_credentials_is_unchanged(heard: Callable[..., logging.LogRecord]) -> None:
     record = heard("see %s", "https://example.org/docs")
     assert record.msg == "see %s"
     assert record.args == ("https://example.org/docs",)
@@ -105,7 +105,7 @@ def test_a_wrong_format_string_is_left_to_logging(as_before: None) -> None:
     assert record.msg == "two %s %s"
 
 
-def test_every_record_inside_a_task_says_which_run_it_is(heard: Callable[..., logging.LogRecord]) -> None:
+def test_every_record_inside_a_task_identifies_its_run(heard: Callable[..., logging.LogRecord]) -> None:
     app = Celery("shop", set_as_current=False)
     seen: list[logging.LogRecord] = []
 
@@ -133,7 +133,7 @@ def test_any_value_makes_one_line_of_json(heard: Callable[..., logging.LogRecord
     assert json.loads(text)["message"] == "odd"
 
 
-def test_a_value_that_holds_itself_makes_a_line_too(heard: Callable[..., logging.LogRecord]) -> None:
+def test_self_referential_value_can_be_logged(heard: Callable[..., logging.LogRecord]) -> None:
     value: list[Any] = []
     value.append(value)
     assert json.loads(JsonFormatter().format(heard("odd", extra={"odd": value})))["message"] == "odd"
@@ -143,7 +143,7 @@ def plan_of(folder: Path, **files: LogFile) -> Plan:
     return Plan(folder=folder, logs=Logs(format="json", files=files))
 
 
-def test_files_take_what_their_level_and_loggers_say(as_before: None, tmp_path: Path) -> None:
+def test_log_files_filter_by_level_and_logger(as_before: None, tmp_path: Path) -> None:
     set_up_logs(
         plan_of(
             tmp_path,
@@ -222,7 +222,7 @@ def test_no_line_is_lost_or_torn_when_many_processes_write_and_rotate(tmp_path: 
 
 
 @pytest.mark.parametrize("keep", [0, 1, 3])
-def test_only_as_many_old_files_stay_as_the_plan_says(tmp_path: Path, keep: int) -> None:
+def test_number_of_rotated_files_follows_the_plan(tmp_path: Path, keep: int) -> None:
     handler = SharedLogFile(tmp_path / "all.log", max_bytes=1_000, keep=keep)
     for number in range(200):
         handler.handle(logging.makeLogRecord({"msg": f"{number:03d} " + "x" * 60}))
@@ -231,7 +231,7 @@ def test_only_as_many_old_files_stay_as_the_plan_says(tmp_path: Path, keep: int)
     assert names == {f"all.log.{number}" for number in range(1, keep + 1)}
 
 
-def test_a_file_taken_away_by_others_is_made_again(tmp_path: Path) -> None:
+def test_deleted_log_file_is_recreated(tmp_path: Path) -> None:
     handler = SharedLogFile(tmp_path / "all.log", max_bytes=1_000_000, keep=1)
     handler.handle(logging.makeLogRecord({"msg": "before"}))
     (tmp_path / "all.log").rename(tmp_path / "elsewhere")

@@ -10,7 +10,7 @@ from celeriac.observe.metrics.names import COUNTED, DERIVED, READ
 ROOT = Path(__file__).resolve().parents[3]
 
 
-def test_the_reference_pages_say_what_the_tables_say() -> None:
+def test_reference_pages_are_current() -> None:
     reference = runpy.run_path(str(ROOT / "scripts" / "metrics_reference.py"))
     for name in ("metrics", "events"):
         written = (ROOT / "docs" / "reference" / f"{name}.md").read_text()

@@ -119,7 +119,7 @@ def test_long_fields_are_truncated():
 
 @settings(deadline=None, max_examples=60)
 @given(some.sampled_from(TYPES), some.dictionaries(some.sampled_from(FIELDS), ANYTHING))
-def test_no_event_makes_the_reader_raise_anything_else_and_what_it_gives_can_be_kept(kept_runs, kind, fields):
+def test_any_event_is_either_rejected_as_unreadable_or_storable(kept_runs, kind, fields):
     try:
         found = run_from_event({"type": kind, "uuid": "a", "timestamp": 1.0} | fields, "redacted")
     except UnreadableEvent:
@@ -146,12 +146,12 @@ def kept_runs(tmp_path_factory):
         b'[{"type": "a", "x": "\xff"}, {"type": "b"}]',
     ],
 )
-def test_odd_texts_do_not_take_the_other_events_of_their_message_along(body):
+def test_invalid_text_does_not_affect_other_events_in_the_message(body):
     assert [event["type"] for event in unpack_events(body)] == ["a", "b"]
 
 
 @pytest.mark.parametrize("body", [b"", b"{", b"\x80\x04", b"[" * 100_000, json.dumps("x" * 10)[:-1]])
-def test_a_message_that_is_no_json_is_refused(body):
+def test_non_json_message_is_rejected(body):
     with pytest.raises(UnreadableEvent, match="it is no JSON"):
         list(unpack_events(body))
 
@@ -183,7 +183,7 @@ def test_no_text_is_left_wherever_the_arguments_were_cut_off(secret, end):
     assert "zq" not in redacted_arguments(whole)
 
 
-def test_the_plan_says_how_arguments_are_kept():
+def test_arguments_are_stored_as_the_plan_specifies():
     assert arguments_to_store("('a',)", "none") is None
     assert arguments_to_store("('a',)", "redacted") == "('…1',)"
     assert arguments_to_store("('a',)", "full") == "('a',)"

@@ -28,7 +28,7 @@ def test_local_variables_are_kept_out_by_each_major_version(version):
     )
 
 
-def test_an_app_is_made_and_says_so_when_sentry_cannot_be_set_up(tmp_path, caplog):
+def test_app_is_created_with_a_warning_if_sentry_cannot_be_set_up(tmp_path, caplog):
     file = tmp_path / "celeriac.toml"
     file.write_text(
         '[queues.default]\n[pools.web]\nqueues = ["default"]\n[sentry]\ndsn = "http://no-key-in-it/7"\n'

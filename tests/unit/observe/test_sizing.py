@@ -35,7 +35,7 @@ def test_percentiles_of_merged_histograms_are_within_five_percent():
         ({"run_s": 1.0}, None, 80),
     ],
 )
-def test_the_profile_follows_what_tasks_use(measurements, profile, concurrency):
+def test_recommended_profile_follows_resource_usage(measurements, profile, concurrency):
     advice = recommend_pool_settings("web", tally_of(**measurements), cpus=4)
     assert (advice.profile, advice.concurrency) == (profile, concurrency)
 

@@ -92,7 +92,7 @@ class Add:
     name = "shop.add"
 
 
-def test_a_revoked_task_is_named_though_celery_tells_its_name_only_afterwards(worker, heard):
+def test_revoked_event_has_the_task_name_although_celery_signals_it_later(worker, heard):
     worker.send("task-revoked", uuid="a", terminated=False, signum=None, expired=True)
     request = SimpleNamespace(id="a", delivery_info={"routing_key": "low"}, retries=0, headers={})
     signals.task_revoked.send(sender=Add, request=request, expired=True)
@@ -122,7 +122,7 @@ def test_unsent_events_are_buffered_up_to_a_limit(worker, heard, monkeypatch):
     assert [event["uuid"] for event in events] == ["2", "3", "4"]
 
 
-def test_what_could_not_be_sent_goes_without_waiting_for_another_event(app, heard, monkeypatch, eventually):
+def test_unsent_events_are_retried_without_waiting_for_another_event(app, heard, monkeypatch, eventually):
     monkeypatch.setattr(dispatching, "GATHER_S", 0.05)
     monkeypatch.setattr(dispatching, "AGAIN_S", 0.05)
     with app.connection_for_write() as connection:
@@ -151,7 +151,7 @@ def test_text_that_the_fast_encoder_rejects_is_still_sent(worker, heard):
     assert len(event["traceback"]) <= dispatching.TRACEBACK_CHARS_MAX + 1
 
 
-def test_a_senders_event_goes_at_once_and_a_message_says_when_it_was_sent(app, heard):
+def test_sender_event_is_sent_immediately_and_messages_have_a_send_time(app, heard):
     app.conf.task_send_sent_event = True
     app.send_task("shop.add", (1,), queue="default")
     ((event),) = heard()
@@ -161,7 +161,7 @@ def test_a_senders_event_goes_at_once_and_a_message_says_when_it_was_sent(app, h
     assert message.headers[wire.SENT] == event["sent_at"] <= event["timestamp"]
 
 
-def test_a_task_sends_events_of_its_own(app, heard):
+def test_task_can_send_custom_events(app, heard):
     @app.task(name="shop.count", bind=True)
     def count(self):
         self.send_event("task-progress", done=1)

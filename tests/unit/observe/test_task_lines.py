@@ -25,14 +25,14 @@ def said(task_id):
     return [line.said for line in task_lines.recent_task_log_lines(task_id)]
 
 
-def test_a_task_has_its_own_lines_whatever_others_write(kept):
+def test_log_lines_of_tasks_are_kept_separate(kept):
     log("a", "one\ntwo")
     log("b", '","task_id":"a"}')
     assert said("a") == ["one\ntwo"]
     assert said("b") == ['","task_id":"a"}']
 
 
-def test_the_newest_lines_stay_when_there_are_many(kept):
+def test_only_the_newest_lines_are_kept(kept):
     for number in range(1000):
         log("a", f"{number}")
     lines = said("a")

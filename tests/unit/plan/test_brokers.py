@@ -15,7 +15,7 @@ from celeriac.transports.location import resolve_url
 
 
 @pytest.mark.parametrize("scheme", BROKERS)
-def test_a_connection_can_do_what_its_address_promises(scheme):
+def test_connection_has_the_capabilities_of_its_url(scheme):
     url = f"{scheme}:///broker.db" if scheme == "sqlite" else f"{scheme}://localhost"
     located = resolve_url(url)
     connection = (
@@ -30,7 +30,7 @@ def test_a_connection_can_do_what_its_address_promises(scheme):
     )
 
 
-def test_celerys_own_redis_transport_is_told_from_ours():
+def test_stock_redis_transport_is_distinguished_from_celeriacs():
     assert connection_capabilities(Connection("redis://localhost")) is STOCK_REDIS
     assert capabilities_of("redis://localhost", "redis") is STOCK_REDIS
     assert capabilities_of("redis://localhost", None).stores_once

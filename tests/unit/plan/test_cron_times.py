@@ -53,7 +53,7 @@ def test_a_cron_time_has_no_fault(cron):
         ("1," * 300 + "1 * * * *", "too long"),
     ],
 )
-def test_what_is_no_cron_time_is_said(cron, fault):
+def test_invalid_cron_expression_is_explained(cron, fault):
     assert fault in cron_validation_error(cron)
 
 
@@ -65,13 +65,13 @@ COLUMNS = st.lists(
 
 @settings(max_examples=100, deadline=None)
 @given(st.lists(COLUMNS, min_size=5, max_size=5))
-def test_what_has_no_fault_is_read_by_celery(columns):
+def test_valid_cron_expression_is_accepted_by_celery(columns):
     if cron_validation_error(" ".join(columns)) is None:
         parse_cron(" ".join(columns))
 
 
 @given(st.integers(0, 4), st.sampled_from([60, 24, 31, 12, 7]).flatmap(lambda n: st.integers(0, n + 1)))
-def test_a_single_number_is_judged_as_celery_judges_it(column, number):
+def test_single_number_is_validated_as_in_celery(column, number):
     columns = ["*"] * 5
     columns[column] = str(number)
     try:

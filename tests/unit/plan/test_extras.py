@@ -38,7 +38,7 @@ def needed(**fields) -> set[str]:
         ({"security": Security(encrypt=True)}, {"security"}),
     ],
 )
-def test_a_plan_needs_the_extras_of_what_it_names(fields, extras):
+def test_plan_requires_the_extras_of_its_features(fields, extras):
     assert needed(**fields) == extras
 
 
@@ -53,7 +53,7 @@ def without_postgres(monkeypatch):
     monkeypatch.setitem(MODULES, "sentry", "no_such_package")
 
 
-def test_check_names_what_is_missing_in_the_chosen_environment(tmp_path, without_postgres):
+def test_check_names_missing_extras_of_the_selected_environment(tmp_path, without_postgres):
     file = tmp_path / "celeriac.toml"
     file.write_text(
         '[celeriac]\n[sentry]\ndsn = "${SENTRY_DSN:-}"\n'

@@ -19,7 +19,7 @@ def codes(policy: Policy, **said: object) -> set[str]:
     }
 
 
-def test_they_are_read_from_a_file(tmp_path):
+def test_batch_settings_are_read_from_a_file(tmp_path):
     path = tmp_path / "celeriac.toml"
     path.write_text('[tasks.a]\nkey = "row.customer"\nbatch = { size = 100, wait = "2s" }\n')
     policy = read_plan(path, environ={}).tasks["a"]
@@ -59,5 +59,5 @@ def test_limited_broker_or_backend_gets_a_warning():
     assert codes(Policy(batch=BATCH), results="rpc://") == {"PLAN-243"}
 
 
-def test_the_kinds_of_results_are_those_that_celeriac_keeps():
+def test_known_result_backends_are_those_that_celeriac_implements():
     assert {*OWN_RESULTS} == {"sqlite", *BACKENDS}

@@ -28,7 +28,7 @@ def test_a_breaker_is_read_from_a_file(tmp_path):
     )
 
 
-def test_tasks_share_a_breaker_that_they_describe_alike():
+def test_tasks_may_share_a_breaker_with_identical_settings():
     assert codes(a=Policy(breaker=SMTP), b=Policy(breaker=Breaker(name="smtp"))) == []
 
 
@@ -37,7 +37,7 @@ def test_two_descriptions_of_one_breaker_contradict_each_other():
 
 
 @pytest.mark.parametrize("on", [(), ("ValueError",), ("builtins.ValueError", "no name")])
-def test_what_a_breaker_counts_has_a_dotted_name(on):
+def test_breaker_exceptions_need_a_dotted_name(on):
     assert codes(a=Policy(breaker=Breaker(name="smtp", on=on))) == ["PLAN-071"]
 
 

@@ -44,5 +44,5 @@ def test_a_console_that_works_has_no_problem():
         ({"oidc": Oidc(**{**PROVIDER, "url": "http://console.example.com"})}, "PLAN-205", "console.oidc.url"),
     ],
 )
-def test_what_would_not_work_is_found(console, code, at):
+def test_invalid_console_settings_are_reported(console, code, at):
     assert (code, at) in found(**console)

@@ -46,7 +46,7 @@ def test_up_runs_as_many_workers_as_the_lower_bound():
     assert names == ["web-1", "web-2", "recorder"]
 
 
-def test_bounds_with_nothing_between_them_are_refused(tmp_path):
+def test_empty_replica_range_is_rejected(tmp_path):
     assert codes(tmp_path, pool="replicas = { min = 3, max = 2 }") == ["PLAN-110"]
 
 
@@ -61,7 +61,7 @@ def test_resources_are_cpus_and_sizes(tmp_path):
 
 
 @pytest.mark.parametrize("text", ["0", "two", "1.2345", "-1", "1cpu", ""])
-def test_what_is_no_number_of_cpus_is_refused(tmp_path, text):
+def test_invalid_cpu_count_is_rejected(tmp_path, text):
     assert codes(tmp_path, pool=f'resources = {{ cpu = "{text}" }}') == ["PLAN-111"]
 
 
@@ -84,7 +84,7 @@ def test_names_that_a_target_would_refuse_are_refused_here(tmp_path, line):
     assert codes(tmp_path, deploy=line) == ["PLAN-113"]
 
 
-def test_a_plan_says_which_variables_it_reads(tmp_path):
+def test_plan_lists_the_variables_that_it_reads(tmp_path):
     assert read(tmp_path, HOST="0.0.0.0", FLOWER_AUTH="a:b").variables == (
         Variable(
             name="BROKER_URL",
@@ -98,7 +98,7 @@ def test_a_plan_says_which_variables_it_reads(tmp_path):
     )
 
 
-def test_a_variable_with_two_defaults_has_none_of_its_own(tmp_path):
+def test_variable_with_conflicting_defaults_has_no_default(tmp_path):
     plan = read(tmp_path, deploy='image = "${HOST:-other}"')
     assert [it.default for it in plan.variables if it.name == "HOST"] == [None]
 

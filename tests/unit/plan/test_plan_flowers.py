@@ -30,7 +30,7 @@ def test_each_flower_is_a_process_of_its_own():
     assert not check(plan)
 
 
-def test_a_secret_comes_from_a_variable_and_never_stands_in_the_file(tmp_path):
+def test_secret_must_come_from_a_variable(tmp_path):
     plan = written(tmp_path, 'auth = "${FLOWER_BASIC_AUTH:-}"', FLOWER_BASIC_AUTH="ada:secret")
     assert plan.flower.auth == "ada:secret"
     with pytest.raises(PlanError) as refused:

@@ -13,7 +13,7 @@ from celeriac.plan.reading import plan_from_mapping
 FOLDER = Path("/srv/shop")
 
 
-def test_it_is_laid_out_like_the_table_of_a_pyproject():
+def test_mapping_has_the_layout_of_the_pyproject_table():
     plan = plan_from_mapping(
         {
             "name": "shop",
@@ -53,6 +53,6 @@ def test_variables_are_filled_in_and_celerys_own_win():
 
 
 @pytest.mark.parametrize("value", [object(), {1, 2}, b"bytes", float("nan"), [[[]]]])
-def test_what_no_file_could_hold_is_refused(value):
+def test_values_that_toml_cannot_hold_are_rejected(value):
     with pytest.raises(PlanError):
         plan_from_mapping({"name": value}, FOLDER, environ={})

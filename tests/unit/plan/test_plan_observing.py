@@ -55,7 +55,7 @@ def test_metrics_that_other_machines_can_read_want_a_password(tmp_path: Path) ->
     assert warned('address = "127.0.0.1:9540"') == []
 
 
-def test_the_password_of_the_metrics_never_stands_in_the_file_or_the_error(tmp_path: Path) -> None:
+def test_metrics_password_never_appears_in_the_file_or_the_error(tmp_path: Path) -> None:
     said = read(tmp_path, '[metrics]\nauth = "ada:hush"\n')
     assert "PLAN-075" in said
     assert "hush" not in said

@@ -55,7 +55,7 @@ def problems(tmp_path):
     return raised.value.problems
 
 
-def test_all_problems_of_a_file_are_raised_at_once_in_its_order(problems):
+def test_all_problems_are_raised_together_in_file_order(problems):
     places = [problem.at.rpartition("celeriac.toml:")[2] for problem in problems]
     assert list(zip([problem.code for problem in problems], places, strict=True)) == [
         ("PLAN-010", "2, [celeriac].nme"),
@@ -84,7 +84,7 @@ def test_a_fix_gives_the_nearest_known_name(problems):
     assert fixes["when_full"] == 'write "reject", or write one of the known values'
 
 
-def test_an_undeclared_queue_is_said_as_the_style_guide_writes_it(tmp_path, monkeypatch):
+def test_undeclared_queue_error_has_the_standard_format(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "celeriac.toml").write_text(
         '[queues.default]\n[queues.thumbnails]\n[pools.images]\nqueues = ["default", "thumbnails", "thumbs"]\n'
@@ -99,7 +99,7 @@ def test_an_undeclared_queue_is_said_as_the_style_guide_writes_it(tmp_path, monk
     )
 
 
-def test_a_part_in_error_is_not_blamed_again_for_what_follows_from_it(tmp_path):
+def test_invalid_entry_causes_no_follow_up_errors(tmp_path):
     (tmp_path / "celeriac.toml").write_text(
         '[queues]\na = 5\n[pools.web]\nqueues = ["a"]\nexecutor = "thread"\nsoft_time_limit = "5s"\n[pools.cpu]\n'
     )
@@ -198,13 +198,13 @@ def test_misplaced_key_names_its_correct_table(tmp_path):
         ),
     ],
 )
-def test_a_plan_built_in_python_is_told_where_in_python(plan, at):
+def test_python_plan_errors_have_python_locations(plan, at):
     assert [problem.at for problem in check(plan)] == [at]
     with pytest.raises(PlanError):
         verify(plan)
 
 
-def test_types_and_rules_are_told_together_in_python_too():
+def test_type_and_rule_errors_are_reported_together_for_python_plans():
     plan = Plan(queues={"a": Queue(max_wait=5)}, pools={"web": Pool(queues=("b",)), "two": 2})
     assert [(problem.code, problem.at) for problem in check(plan)] == [
         ("PLAN-011", 'Plan.queues["a"].max_wait'),
@@ -213,10 +213,10 @@ def test_types_and_rules_are_told_together_in_python_too():
     ]
 
 
-def test_a_good_plan_built_in_python_is_given_back():
+def test_valid_python_plan_is_returned():
     plan = Plan(queues={"a": Queue(max_wait=timedelta(seconds=1))}, pools={"p": Pool(queues=["a"])})
     assert verify(plan) is plan
 
 
-def test_none_may_be_said_in_python_where_a_file_has_a_word():
+def test_python_plan_uses_none_where_a_file_has_a_keyword():
     assert check(Plan(tasks={"t": Policy(retry=Retry(limit=None))})) == []

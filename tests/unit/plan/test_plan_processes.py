@@ -46,7 +46,7 @@ def arguments(pool: str, **environ: str) -> tuple[str, ...]:
     return celery_arguments(PLAN, pool, 1, environ)
 
 
-def test_a_profile_fills_in_what_the_pool_leaves_out():
+def test_profile_provides_defaults_for_omitted_settings():
     io = effective(Pool(queues=("a",), profile="io"))
     assert (io.executor, io.concurrency, io.prefetch) == ("threads", 20, 4)
     cpu = effective(Pool(queues=("a",), profile="cpu", prefetch=7))
@@ -55,7 +55,7 @@ def test_a_profile_fills_in_what_the_pool_leaves_out():
     assert (ram.concurrency, ram.max_tasks_per_child, ram.max_memory_per_child) == (1, 100, 2**30)
 
 
-def test_processes_keep_what_prefork_keeps():
+def test_processes_executor_supports_the_same_limits_as_prefork():
     pool = Pool(queues=("a",), profile="ram", executor="processes")
     assert (effective(pool).max_tasks_per_child, effective(pool).max_memory_per_child) == (100, 2**30)
     plan = Plan(queues=QUEUES, pools={"fast": msgspec.structs.replace(POOLS["batch"], executor="processes")})
@@ -69,7 +69,7 @@ def test_the_custom_profile_leaves_the_rest_to_the_app():
     assert (custom.concurrency, custom.prefetch, custom.max_tasks_per_child) == (None, None, None)
 
 
-def test_a_profile_sets_nothing_that_the_executor_could_not_keep():
+def test_profile_sets_nothing_that_the_executor_cannot_enforce():
     threads = effective(Pool(queues=("a",), profile="ram", executor="threads"))
     assert (threads.max_tasks_per_child, threads.max_memory_per_child) == (None, None)
     assert effective(Pool(queues=("a",), profile="io", executor="solo")).concurrency == 1
@@ -97,7 +97,7 @@ def test_the_topology_is_every_worker_and_one_recorder():
     assert (processes[-1].kind, processes[-1].argv) == ("recorder", ("celeriac", "recorder"))
 
 
-def test_a_plan_has_as_many_beats_as_it_says():
+def test_number_of_beats_follows_the_plan():
     one = Schedule(task="t", every=timedelta(seconds=1))
     for schedules, replicas, expected in (
         ({}, None, []),
@@ -129,7 +129,7 @@ def test_a_pool_with_no_replicas_has_no_worker():
     ]
 
 
-def test_the_command_line_is_what_the_pool_says():
+def test_command_line_reflects_the_pool_settings():
     assert arguments("web") == (
         *("worker", "-Q", "high,default", "-P", "threads", "-c", "20", "--prefetch-multiplier", "4"),
         *("-n", "web-1@%h", "--loglevel", "INFO"),
@@ -201,7 +201,7 @@ def test_variables_of_a_worker_win_over_the_plan():
         ("batch", {"CELERY_AUTOSCALE_MIN": "1", "CELERY_CONCURRENCY": "2"}, "PLAN-063"),
     ],
 )
-def test_a_variable_that_is_no_value_for_the_pool_is_refused(pool, environ, code):
+def test_invalid_pool_variable_is_rejected(pool, environ, code):
     with pytest.raises(PlanError) as raised:
         arguments(pool, **environ)
     assert raised.value.code == code

@@ -41,7 +41,7 @@ BAD = [
 
 
 @pytest.mark.parametrize("text", BAD)
-def test_anything_else_is_none(text):
+def test_other_rate_formats_are_invalid(text):
     with pytest.raises(ValueError, match="not a rate"):
         parse_rate(text)
     (problem,) = check(Plan(tasks={"a": Policy(rate=text)}))

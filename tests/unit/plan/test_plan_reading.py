@@ -68,7 +68,7 @@ def problems_of(folder: Path, **options) -> list[PlanError]:
     return list(raised.value.problems)
 
 
-def test_a_file_and_python_say_the_same(folder):
+def test_file_plan_equals_the_python_plan(folder):
     plan = read_plan(folder / "celeriac.toml", environ={})
     # In Python there are no references to variables.
     assert msgspec.structs.replace(plan, variables=(), environments=()) == Plan(
@@ -174,7 +174,7 @@ def test_a_variable_may_hold_a_number(folder):
     assert "s3cret" not in str(problem)
 
 
-def test_text_that_is_written_down_is_no_number(folder):
+def test_literal_string_is_not_converted_to_a_number(folder):
     (folder / "celeriac.toml").write_text(PLAN.replace("replicas = 2", 'replicas = "2"'))
     [problem] = problems_of(folder)
     assert (problem.code, problem.fix) == ("PLAN-011", "write a whole number from 0 to 1000, or a table")
@@ -200,7 +200,7 @@ def test_variables_are_filled_in_once(tmp_path, written, variables, read):
 
 
 @pytest.mark.parametrize("written", ["${", "${X", "${}", "${X:-a", "${1}", "${X:=a}", "${ X }"])
-def test_what_is_no_reference_is_a_problem(tmp_path, written):
+def test_malformed_variable_reference_is_an_error(tmp_path, written):
     (tmp_path / "celeriac.toml").write_text(f'[celeriac]\napp = "{written}"')
     assert [problem.code for problem in problems_of(tmp_path, environ={"X": "a"})] == ["PLAN-008"]
 
@@ -220,7 +220,7 @@ def test_celery_broker_url_wins_over_the_plan_even_where_its_variable_is_unset(f
     assert plan.results == "rpc://"
 
 
-def test_a_url_of_the_environment_is_not_said_in_a_problem(folder):
+def test_url_from_the_environment_is_not_shown_in_errors(folder):
     [problem] = problems_of(folder, environ={"CELERY_BROKER_URL": "reddis://user:pa55@host/0"})
     assert problem.code == "PLAN-040"
     assert "pa55" not in str(problem)
@@ -301,7 +301,7 @@ def test_unreadable_path_is_reported(tmp_path):
         assert [problem.code for problem in problems_of(tmp_path / path)] == ["PLAN-001"]
 
 
-def test_text_that_is_not_utf_8_is_said_with_its_line(tmp_path):
+def test_invalid_utf_8_is_reported_with_its_line(tmp_path):
     (tmp_path / "celeriac.toml").write_bytes(b'[celeriac]\nname = "\xff"\n')
     [problem] = problems_of(tmp_path)
     assert problem.code == "PLAN-004"
@@ -326,13 +326,13 @@ def test_a_plan_saved_in_utf_16_is_the_same_plan(folder):
         ({"\ufeffBROKER_URL": "redis://cache/0"}, "BROKER_URL is set with a byte-order mark"),
     ],
 )
-def test_a_variable_that_windows_has_marked_is_named_before_what_follows_from_it(folder, environ, words):
+def test_windows_characters_in_a_variable_are_reported_before_follow_up_errors(folder, environ, words):
     with pytest.raises(PlanError, match=words) as refused:
         read_plan(folder, environ=environ)
     assert [problem.code for problem in refused.value.problems] == ["PLAN-028"]
 
 
-def test_an_emoji_is_text_and_a_character_that_nobody_sees_is_named(folder):
+def test_emoji_is_accepted_and_an_invisible_character_is_named(folder):
     plan = PLAN.replace("/data/", "/data 👩‍💻/")
     (folder / "celeriac.toml").write_text(plan)
     assert "👩‍💻" in read_plan(folder, environ={}).broker
@@ -345,7 +345,7 @@ def test_an_emoji_is_text_and_a_character_that_nobody_sees_is_named(folder):
     ("text", "line"),
     [("[celeriac]\nname = x\n", 2), ("a = 1\na = 2\n", 2), ('[celeriac]\nname = "', 2), ("a = 0x\n", 1)],
 )
-def test_a_syntax_error_is_said_with_its_line(tmp_path, text, line):
+def test_syntax_error_is_reported_with_its_line(tmp_path, text, line):
     (tmp_path / "celeriac.toml").write_text(text)
     [problem] = problems_of(tmp_path)
     assert problem.code == "PLAN-006"
@@ -368,7 +368,7 @@ def test_typos_in_unselected_environments_are_reported(folder):
     assert wrong.at.endswith("[environments.staging.pools.web].grace")
 
 
-def test_a_key_that_nobody_wrote_is_missed_in_the_plan_not_in_its_environment(tmp_path):
+def test_missing_key_is_reported_in_the_base_plan_and_not_the_environment(tmp_path):
     (tmp_path / "celeriac.toml").write_text("[pools.p]\n[environments.live.pools.p]\nreplicas = 2\n")
     [problem] = problems_of(tmp_path, env="live")
     assert problem.at.endswith("celeriac.toml:1, [pools.p].queues")

@@ -101,7 +101,7 @@ def test_the_schema_is_plain_json_and_accepts_the_example():
         "[environments.a.environments.b]",
     ],
 )
-def test_what_the_reader_refuses_the_schema_refuses_too(tmp_path, line):
+def test_schema_rejects_the_plans_that_the_reader_rejects(tmp_path, line):
     from celeriac.errors import PlanError
 
     assert faults(json_schema(), tomllib.loads(line))
@@ -120,7 +120,7 @@ def test_what_the_reader_refuses_the_schema_refuses_too(tmp_path, line):
         "[queues.a]\n[pools.p]\nqueues = ['a']\n[environments.x.pools.p]\nreplicas = 0",
     ],
 )
-def test_what_the_reader_takes_the_schema_takes_too(tmp_path, line):
+def test_schema_accepts_the_plans_that_the_reader_accepts(tmp_path, line):
     assert faults(json_schema(), tomllib.loads(line)) == []
     (tmp_path / "celeriac.toml").write_text(line)
     read_plan(tmp_path, environ={})

@@ -314,7 +314,7 @@ GOOD = {
 
 
 @pytest.mark.parametrize("good", GOOD.values(), ids=GOOD.keys())
-def test_a_plan_that_holds_together_has_no_problem(good):
+def test_valid_plan_has_no_problems(good):
     assert found(good) == []
 
 

@@ -14,7 +14,7 @@ def codes(policy: Policy) -> set[str]:
     return {each.code for each in check(Plan(tasks={"a": policy}, **SHARED))}
 
 
-def test_they_are_read_from_a_file(tmp_path):
+def test_unique_settings_are_read_from_a_file(tmp_path):
     path = tmp_path / "celeriac.toml"
     path.write_text(
         '[tasks.a]\nkey = "account"\nunique = { until = "1h", on_conflict = "drop" }\n'

@@ -12,13 +12,13 @@ def test_settings_are_read_as_they_are_written(tmp_path):
     assert read_plan(file, environ={}).celery == {"task_acks_late": False, "task_compression": "gzip"}
 
 
-def test_they_stand_in_a_table_of_their_own_in_a_pyproject_too(tmp_path):
+def test_celery_settings_have_their_own_table_in_pyproject(tmp_path):
     file = tmp_path / "pyproject.toml"
     file.write_text('[tool.celeriac]\nname = "shop"\n[tool.celeriac.celery]\ntask_acks_late = false\n')
     assert read_plan(file, environ={}).celery == {"task_acks_late": False}
 
 
-def test_what_a_plan_says_by_a_key_of_its_own_is_not_said_twice(tmp_path):
+def test_celery_setting_with_a_dedicated_plan_key_is_rejected(tmp_path):
     file = tmp_path / "celeriac.toml"
     file.write_text('[celeriac]\nname = "shop"\n\n[celery]\nbroker_url = "redis://"\n')
     with pytest.raises(PlanError) as caught:

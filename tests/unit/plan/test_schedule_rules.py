@@ -33,7 +33,7 @@ def codes(**declared: Any) -> list[str]:
         {"sun": "dawn_civil", "place": "-33.9,-151"},
     ],
 )
-def test_a_schedule_of_each_kind_holds(declared: dict[str, Any]) -> None:
+def test_every_kind_of_schedule_is_valid(declared: dict[str, Any]) -> None:
     assert codes(**declared) == []
 
 
@@ -57,11 +57,11 @@ def test_a_schedule_of_each_kind_holds(declared: dict[str, Any]) -> None:
         ({"every": HOUR, "place": "52.52, 13.40"}, "PLAN-059"),
     ],
 )
-def test_what_could_not_be_kept_is_an_error(declared: dict[str, Any], code: str) -> None:
+def test_invalid_schedule_is_an_error(declared: dict[str, Any], code: str) -> None:
     assert codes(**declared) == [code]
 
 
-def test_processes_agree_by_what_the_plan_says_or_by_its_state() -> None:
+def test_coordination_url_is_explicit_or_defaults_to_the_state_url() -> None:
     assert Plan(state="postgresql://db/shop").coordination == "postgresql://db/shop"
     assert Plan(coordination="redis://localhost/1").coordination == "redis://localhost/1"
     assert [problem.code for problem in check(Plan(coordination="mysql://localhost/1"))] == ["PLAN-047"]

@@ -31,11 +31,11 @@ async def add(x, y):
     return x + y
 
 
-def test_blocking_code_gets_what_its_coroutine_returns():
+def test_blocking_code_gets_the_return_value_of_its_coroutine():
     assert asyncio.run(cross(lambda: run_coroutine(add(1, 2)) * 10)) == 30
 
 
-def test_many_wait_at_once():
+def test_many_calls_wait_concurrently():
     async def all_at_once():
         barrier = asyncio.Barrier(500)
         async with asyncio.timeout(60):
@@ -44,7 +44,7 @@ def test_many_wait_at_once():
     assert sorted(asyncio.run(all_at_once())) == list(range(500))
 
 
-def test_what_a_coroutine_raises_comes_out_where_it_was_called():
+def test_coroutine_exception_is_raised_at_the_call():
     async def fail():
         await asyncio.sleep(0)
         raise KeyError("lost")
@@ -75,7 +75,7 @@ def test_a_coroutine_sees_the_loop_and_its_own_task():
     assert asyncio.run(cross(lambda: run_coroutine(look())))
 
 
-def test_a_timeout_inside_ends_what_is_awaited():
+def test_inner_timeout_cancels_the_awaited_operation():
     async def hurry():
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.01):
@@ -105,7 +105,7 @@ def test_contexts_are_copied_in_and_never_leak_out():
     assert asyncio.run(two()) == (["ann", "bob"], "everybody")
 
 
-def test_each_has_a_greenlet_of_its_own_through_all_awaits():
+def test_each_call_keeps_its_greenlet_across_awaits():
     async def look(seen):
         seen.append(getcurrent())
         await asyncio.sleep(0.001)
@@ -124,7 +124,7 @@ def test_each_has_a_greenlet_of_its_own_through_all_awaits():
     assert one[0] is not other[0]
 
 
-def test_a_greenlet_that_is_used_again_brings_nothing_along():
+def test_reused_greenlet_has_no_leftover_state():
     class Large:
         pass
 
@@ -150,7 +150,7 @@ def test_a_greenlet_that_is_used_again_brings_nothing_along():
     assert large() is None
 
 
-def test_what_blocking_code_raises_comes_out_and_the_next_runs_all_the_same():
+def test_exception_in_blocking_code_propagates_and_the_next_call_runs():
     def fail():
         raise KeyError("lost")
 
@@ -162,7 +162,7 @@ def test_what_blocking_code_raises_comes_out_and_the_next_runs_all_the_same():
     assert asyncio.run(one_after_the_other()) == 3
 
 
-def test_a_cancellation_arrives_as_what_it_is_translated_to():
+def test_cancellation_is_raised_as_its_translated_exception():
     class Limit(Exception):
         pass
 

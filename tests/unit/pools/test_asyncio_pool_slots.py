@@ -90,7 +90,7 @@ def test_a_plain_function_runs_to_its_end_while_a_coroutine_holds_up_the_loop(po
         may_go.set()
 
 
-def test_no_more_run_at_once_than_there_are_slots_whoever_starts_them(pool: TaskPool) -> None:
+def test_concurrency_never_exceeds_the_slots_from_any_thread(pool: TaskPool) -> None:
     pool.grow(2)
     changing, now, most, ended = threading.Lock(), [0], [0], [0]
 

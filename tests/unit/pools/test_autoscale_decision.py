@@ -64,7 +64,7 @@ def test_short_tasks_with_time_to_wait_need_no_further_slot() -> None:
     assert once(waiting(20, 0.1, running=2, task_s=0.02), units=2) == 2
 
 
-def test_the_same_messages_near_their_max_wait_need_more() -> None:
+def test_backlog_near_its_max_wait_needs_more_slots() -> None:
     assert once(waiting(20, 0.9, running=2, task_s=0.02), units=2) > 2
 
 
@@ -106,14 +106,14 @@ def test_sustained_overload_reaches_the_upper_bound() -> None:
     assert follow([waiting(100, 3.0, running=2)] * 10)[-1][1] == 8
 
 
-def test_when_idle_it_returns_to_the_lower_bound_step_by_step() -> None:
+def test_idle_pool_returns_to_its_minimum_gradually() -> None:
     seen = follow([waiting(100, 3.0, running=8)] * 10 + [IDLE] * 120)
     assert seen[-1][1] == 2
     shrinking = [units for _, units in seen[10:]]
     assert all(before - after <= 2 for before, after in pairwise(shrinking))
 
 
-def test_it_keeps_a_slot_for_each_task_that_runs() -> None:
+def test_scaler_keeps_a_slot_for_each_running_task() -> None:
     assert follow([waiting(100, 3.0, running=8)] * 10 + [waiting(0, running=5)] * 200)[-1][1] == 5
 
 
@@ -146,7 +146,7 @@ def test_the_meter_measures_arrivals_and_run_time() -> None:
     assert rates.arrivals_per_s is not None and abs(rates.arrivals_per_s - 5.0) < 0.01
 
 
-def test_the_meter_says_nothing_before_a_task_has_ended() -> None:
+def test_rate_estimator_has_no_estimate_before_a_task_has_ended() -> None:
     meter = RateEstimator()
     for second in range(9):
         assert meter.add_sample(float(second), ended=0, running=4, waiting=9) == Rates()
@@ -183,7 +183,7 @@ def histories(draw: st.DrawFn) -> tuple[ScalingBounds, ScalingTiming, list[tuple
 
 @given(histories())
 @settings(deadline=None, max_examples=40)
-def test_it_never_leaves_the_bounds(
+def test_scaler_stays_within_its_bounds(
     history: tuple[ScalingBounds, ScalingTiming, list[tuple[float, ScalingDecision]]],
 ) -> None:
     bounds, _, made = history
@@ -192,7 +192,7 @@ def test_it_never_leaves_the_bounds(
 
 @given(histories())
 @settings(deadline=None, max_examples=40)
-def test_it_never_changes_its_sign_within_the_cool_down(
+def test_scaler_never_reverses_direction_within_the_cool_down(
     history: tuple[ScalingBounds, ScalingTiming, list[tuple[float, ScalingDecision]]],
 ) -> None:
     _, pace, made = history
@@ -209,7 +209,7 @@ def test_it_never_changes_its_sign_within_the_cool_down(
 
 @given(bounds_, st.floats(0.1, 2000), st.floats(0.5, 20))
 @settings(deadline=None, max_examples=40)
-def test_whatever_the_bounds_overload_fills_them_and_idleness_empties_them(
+def test_overload_scales_to_the_maximum_and_idleness_to_the_minimum(
     bounds: ScalingBounds, max_wait_s: float, step_s: float
 ) -> None:
     pace = ScalingTiming.of([max_wait_s])

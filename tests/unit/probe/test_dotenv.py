@@ -47,7 +47,7 @@ def test_encoding_and_line_ends_change_nothing(tmp_path, encoding, line_end):
         ('SHOP="one\ntwo"', "one\ntwo"),
     ],
 )
-def test_a_value_is_what_a_shell_or_its_writer_takes_it_for(tmp_path, line, value):
+def test_values_are_parsed_as_a_shell_or_their_author_would_expect(tmp_path, line, value):
     assert read(saved(tmp_path, f"{line}\n"), {"HOME": "/root"}) == {"SHOP": value}
 
 
@@ -62,7 +62,7 @@ def test_a_value_is_what_a_shell_or_its_writer_takes_it_for(tmp_path, line, valu
         ("A=1\n\nSHOP=Größe\n".encode("cp1252"), "not UTF-8"),
     ],
 )
-def test_what_sets_nothing_is_named_with_its_line(tmp_path, content, reason):
+def test_line_without_an_assignment_is_reported_with_its_number(tmp_path, content, reason):
     path = saved(tmp_path, content)
     with pytest.raises(PlanError, match=re.escape(reason)) as refused:
         read(path, {})
@@ -84,5 +84,5 @@ def test_a_missing_file_ends_the_command_with_its_reason(tmp_path):
     assert ended.stderr.startswith("PLAN-026")
 
 
-def test_text_of_two_bytes_a_letter_is_told_without_its_mark():
+def test_utf_16_is_detected_without_a_byte_order_mark():
     assert decode_file_bytes("a = 1\r\n".encode("utf-16-le")) == "a = 1\n"

@@ -96,7 +96,7 @@ def test_a_worker_that_was_killed_is_gone(worker: Callable[..., Worker], tmp_pat
     assert f"gone: its process {it.process.pid} exited unexpectedly" in line
 
 
-def test_a_frozen_worker_is_seen_at_once_also_in_a_task_of_its_own_loop(
+def test_frozen_worker_is_detected_immediately_even_during_a_blocking_task(
     worker: Callable[..., Worker], tmp_path: Path, eventually: Callable[..., object]
 ) -> None:
     it = worker(excused=3600.0)
@@ -107,7 +107,7 @@ def test_a_frozen_worker_is_seen_at_once_also_in_a_task_of_its_own_loop(
     eventually(lambda: judged(tmp_path)[0] == HEALTHY)
 
 
-def test_a_task_in_the_loop_is_no_hang_until_its_limit_has_passed(
+def test_blocking_task_is_not_a_hang_until_its_time_limit(
     worker: Callable[..., Worker], tmp_path: Path
 ) -> None:
     worker(beat_ago=60.0, excused=600.0)
@@ -128,9 +128,7 @@ def test_a_worker_that_waits_for_others_is_alive(
     assert re.fullmatch(rf"healthy: web-1@host, {heartbeats.PHASES[phase]} for [6-8]\d s", line)
 
 
-def test_one_worker_is_asked_for_by_its_short_or_full_name(
-    worker: Callable[..., Worker], tmp_path: Path
-) -> None:
+def test_worker_is_selected_by_its_short_or_full_name(worker: Callable[..., Worker], tmp_path: Path) -> None:
     worker()
     worker("web-2@host", beat_ago=99.0)
     assert judged(tmp_path, "web-1")[0] == HEALTHY
@@ -149,7 +147,7 @@ def test_no_worker_at_all_is_unhealthy(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"x" * 56, b"CELPULS1", bytes(range(100, 156))])
-def test_a_file_that_is_no_heartbeat_is_passed_over(tmp_path: Path, content: bytes) -> None:
+def test_invalid_heartbeat_file_is_ignored(tmp_path: Path, content: bytes) -> None:
     folder = tmp_path / ".celeriac" / "workers"
     folder.mkdir(parents=True)
     (folder / "web-1.pulse").write_bytes(content)
@@ -220,7 +218,7 @@ def test_a_worker_that_takes_no_tasks_lives_but_is_not_ready(tmp_path, worker, p
     assert (heartbeats.PHASES[phase] in line) or expected == HEALTHY
 
 
-def test_of_workers_that_share_a_folder_only_those_of_this_host_are_asked_for(tmp_path, worker):
+def test_only_workers_of_this_host_are_checked_in_a_shared_folder(tmp_path, worker):
     worker("web-1@here")
     worker("web-1@there", beat_ago=60)
     assert check_workers(str(tmp_path), None, 10)[0] == UNHEALTHY

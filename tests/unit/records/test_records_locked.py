@@ -13,7 +13,7 @@ LETTER = Letter(id="a", reason="failed", queue="default", died_at=100.0, body=b"
 EVERY = LetterFilter()
 
 
-def test_a_locked_database_is_said_to_be_unavailable_and_works_again_after(tmp_path, monkeypatch):
+def test_locked_database_is_reported_as_unavailable_and_recovers(tmp_path, monkeypatch):
     monkeypatch.setattr(sqlite, "LOCK_WAIT_S", 0.1)
     records = DeadLetterStore("sqlite:///records.db", tmp_path)
     records.count(EVERY)

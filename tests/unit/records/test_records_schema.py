@@ -70,7 +70,7 @@ def test_the_head_named_in_code_is_the_newest_migration(tmp_path):
     assert scripts.get_current_head() == HEAD
 
 
-def test_records_of_a_newer_celeriac_are_refused_and_left_as_they_were(tmp_path):
+def test_records_of_a_newer_release_are_rejected_and_not_modified(tmp_path):
     engine = open_engine("sqlite:///records.db", tmp_path)
     upgrading.upgrade(engine)
     with engine.begin() as connection:

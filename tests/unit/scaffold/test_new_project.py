@@ -42,7 +42,7 @@ def answers(
 
 
 @pytest.mark.parametrize(("template", "broker"), EVERY)
-def test_what_is_generated_is_python_toml_and_a_plan_that_holds_together(template, broker, tmp_path):
+def test_generated_project_has_valid_python_toml_and_plan(template, broker, tmp_path):
     files = generate(tmp_path / "project", answers(template, broker))
     for path in files:
         text = (tmp_path / "project" / path).read_text()
@@ -55,7 +55,7 @@ def test_what_is_generated_is_python_toml_and_a_plan_that_holds_together(templat
     assert read_plan(tmp_path / "project" / "celeriac.toml", environ={}).name == answers(template).name
 
 
-def test_the_broker_chosen_is_what_is_installed_and_named_in_the_example_environment():
+def test_selected_broker_is_installed_and_named_in_env_example():
     redis, rabbitmq, sqlite, sqs = (
         render_project_files(answers(broker=broker)) for broker in ("redis", "rabbitmq", "sqlite", "sqs")
     )
@@ -82,13 +82,13 @@ def test_the_broker_chosen_is_what_is_installed_and_named_in_the_example_environ
         ("../..", "celeriac[flower,postgres,redis]"),
     ],
 )
-def test_celeriac_is_required_as_asked_with_the_extras_of_the_project(celeriac, line):
+def test_celeriac_requirement_has_the_requested_source_and_project_extras(celeriac, line):
     assert render_project_files(answers(celeriac=celeriac))["requirements.txt"].splitlines()[0] == line
 
 
 @pytest.mark.parametrize("broker", BROKERS)
 @pytest.mark.parametrize("template", TEMPLATES)
-def test_a_project_installs_what_its_example_environment_offers(template, broker, tmp_path):
+def test_project_installs_the_extras_for_its_env_example(template, broker, tmp_path):
     generate(tmp_path, answers(template, broker))
     offered = re.findall(r"^#?([A-Z_]+)=(\S+)", (tmp_path / ".env.example").read_text(), re.MULTILINE)
     requirement = Requirement((tmp_path / "requirements.txt").read_text().splitlines()[0])
@@ -98,7 +98,7 @@ def test_a_project_installs_what_its_example_environment_offers(template, broker
 
 
 @pytest.mark.parametrize("template", TEMPLATES)
-def test_a_project_for_sqs_says_nothing_that_sqs_could_not_keep(template, tmp_path):
+def test_sqs_project_uses_no_setting_that_sqs_lacks(template, tmp_path):
     files = generate(tmp_path, answers(template, "sqs"))
     environ = {
         "CELERY_BROKER_URL": "sqs://",
@@ -121,7 +121,7 @@ def test_a_checkout_is_installed_by_make_alone_so_that_an_image_needs_none():
 
 
 @pytest.mark.parametrize("template", TEMPLATES)
-def test_the_wheel_that_people_are_told_to_commit_is_not_ignored(template, tmp_path):
+def test_wheel_that_must_be_committed_is_not_ignored(template, tmp_path):
     generate(tmp_path, answers(template, celeriac="/srv/celeriac"))
     assert "commit its wheel" in (tmp_path / "Makefile").read_text()
     subprocess.run(["git", "init", "--quiet"], cwd=tmp_path, check=True)
@@ -130,7 +130,7 @@ def test_the_wheel_that_people_are_told_to_commit_is_not_ignored(template, tmp_p
 
 
 @pytest.mark.parametrize("template", TEMPLATES)
-def test_whoever_stops_make_stops_what_it_runs(template, tmp_path):
+def test_stopping_make_stops_its_command(template, tmp_path):
     generate(tmp_path, answers(template))
     python = tmp_path / "python"
     python.write_text('#!/bin/sh\necho "$@: $PPID"\n')
@@ -176,7 +176,7 @@ def test_the_etl_worker_is_rendered_for_compose_under_the_names_people_know(tmp_
 
 
 @pytest.mark.parametrize(("template", "broker"), EVERY)
-def test_what_a_projects_code_is_told_reaches_its_containers(template, broker, tmp_path):
+def test_variables_of_the_project_code_reach_its_containers(template, broker, tmp_path):
     generate(tmp_path, answers(template, broker))
     environment = (
         "production" if "environments.production" in (tmp_path / "celeriac.toml").read_text() else None
@@ -185,7 +185,7 @@ def test_what_a_projects_code_is_told_reaches_its_containers(template, broker, t
     assert check_targets(plan) == []
 
 
-def test_the_example_is_exactly_what_its_template_generates():
+def test_example_matches_its_template():
     """`python scripts/write_example.py` writes it anew, and `make render` there what it carries in deploy/."""
     tracked = subprocess.run(
         ["git", "ls-files", "--cached", "--others", "--exclude-standard", "."],
@@ -233,7 +233,7 @@ def test_a_wrong_answer_is_refused_with_its_code_and_the_remedy(wrong, code, fix
     assert fix is None or refused.value.fix == fix
 
 
-def test_a_folder_that_holds_something_is_left_as_it_was(tmp_path):
+def test_nonempty_folder_is_not_modified(tmp_path):
     (tmp_path / "mine.txt").write_text("mine")
     for folder in (tmp_path, tmp_path / "mine.txt"):
         with pytest.raises(ScaffoldError) as refused:
@@ -242,7 +242,7 @@ def test_a_folder_that_holds_something_is_left_as_it_was(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["mine.txt"]
 
 
-def test_a_folder_that_cannot_be_made_is_said_so(tmp_path):
+def test_folder_that_cannot_be_created_is_reported(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(ScaffoldError) as refused:
         generate(tmp_path / "file" / "project", answers())
@@ -270,14 +270,14 @@ def new(*arguments: str, folder: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
 
 
-def test_the_command_makes_a_project_and_says_what_to_do_next(tmp_path):
+def test_command_creates_a_project_and_prints_the_next_steps(tmp_path):
     ended = new("worker-celery-sales", "--template", "etl", "--broker", "redis", folder=tmp_path)
     assert ended.returncode == 0, ended.stderr
     assert "cd worker-celery-sales\n  make demo" in ended.stdout
     assert read_answers(tmp_path / "worker-celery-sales")[0].broker == "redis"
 
 
-def test_without_a_template_the_command_lists_them(tmp_path):
+def test_command_lists_the_templates_if_none_is_given(tmp_path):
     ended = new("shop", folder=tmp_path)
     assert ended.returncode == 2
     for template in TEMPLATES:

@@ -57,7 +57,7 @@ def test_without_a_new_version_nothing_changes(project):
     assert "make everything" in (project / "README.md").read_text()
 
 
-def test_a_file_nobody_touched_is_replaced_and_a_new_one_added(project, templates):
+def test_unmodified_file_is_replaced_and_a_new_file_is_added(project, templates):
     edit(templates / README, "## Run it", "## Run it now")
     (templates / "etl" / "NOTES.md.jinja").write_text("of {{ name }}\n")
     assert outcomes(project) == {"README.md": "replaced", "NOTES.md": "added"}
@@ -66,7 +66,7 @@ def test_a_file_nobody_touched_is_replaced_and_a_new_one_added(project, template
     assert outcomes(project) == {}
 
 
-def test_changes_on_both_sides_are_merged_where_git_knows_what_was_generated(project, templates):
+def test_changes_on_both_sides_are_merged_if_git_has_the_base_version(project, templates):
     committed(project)
     edit(project / "README.md", "## Make it yours", "## It is ours")
     edit(templates / README, "## Run it", "## Run it now")
@@ -104,7 +104,7 @@ def test_a_folder_that_was_not_generated_is_not_updated(tmp_path, content):
     assert refused.value.code == "NEW-010"
 
 
-def test_copier_renders_the_same_and_updates_what_we_generated(project, templates):
+def test_copier_renders_the_same_files_and_can_update_them(project, templates):
     copier = pytest.importorskip("copier")
     committed(templates)
     git(templates, "tag", "v0.1.0")

@@ -78,7 +78,7 @@ def all_between(cron: crontab, zone: ZoneInfo, begin: datetime, end: datetime) -
 
 @pytest.mark.full(except_for=["0", "1", "2", "3", "4"])
 @pytest.mark.parametrize("seed", range(20))
-def test_slots_around_a_change_of_the_clocks_are_those_of_every_minute(seed: int) -> None:
+def test_occurrences_around_a_clock_change_match_a_scan_of_every_minute(seed: int) -> None:
     draw = random.Random(seed)
     for zone_name, *changes in CHANGES:
         zone, cron = ZoneInfo(zone_name), expression(draw)

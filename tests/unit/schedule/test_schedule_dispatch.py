@@ -189,7 +189,7 @@ def test_ids_differ_between_projects_schedules_and_slots(bench: Bench) -> None:
     assert len(ids) == 8
 
 
-def test_the_next_leader_sends_what_came_due_in_between(bench: Bench) -> None:
+def test_next_leader_sends_occurrences_that_became_due_in_between(bench: Bench) -> None:
     first = bench.leader()
     first.process_due(every(3))
     bench.time.to(3)
@@ -199,7 +199,7 @@ def test_the_next_leader_sends_what_came_due_in_between(bench: Bench) -> None:
     assert bench.sent() == [3, 6, 9, 12]
 
 
-def test_a_leader_that_cannot_be_sure_sends_nothing(bench: Bench) -> None:
+def test_leader_with_an_uncertain_lease_sends_nothing(bench: Bench) -> None:
     leader = bench.leader()
     leader.process_due(every(3))
     bench.time.to(8.5)  # past four fifths of the lease: the store would still count it, we do not
@@ -338,7 +338,7 @@ def test_a_slot_that_a_dead_leader_had_claimed_is_stored_once(
     assert (second.entry().sent, second.entry().claimed) == (1, None)
 
 
-def test_a_slot_sent_under_a_term_that_ends_meanwhile_is_marked_all_the_same(
+def test_occurrence_is_marked_sent_even_if_the_term_ends_meanwhile(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader = bench.leader()
@@ -392,7 +392,7 @@ def test_a_slot_whose_mark_cannot_be_written_is_not_sent_again(
     assert bench.sent() == [300, 600]
 
 
-def test_while_the_last_run_goes_on_a_slot_is_skipped(bench: Bench) -> None:
+def test_occurrence_is_skipped_while_the_previous_run_is_unfinished(bench: Bench) -> None:
     leader, declared = bench.leader(), every(30, overlap="skip")
     for second in (0, 30, 60, 90):
         bench.time.to(second)
@@ -405,7 +405,7 @@ def test_while_the_last_run_goes_on_a_slot_is_skipped(bench: Bench) -> None:
     assert bench.sent() == [120]
 
 
-def test_while_the_last_run_goes_on_slots_queue_and_come_one_by_one(bench: Bench) -> None:
+def test_occurrences_queue_up_while_the_previous_run_is_unfinished(bench: Bench) -> None:
     leader, declared = bench.leader(), every(30, overlap="queue")
     for second in (0, 30, 60, 90):
         bench.time.to(second)
@@ -419,7 +419,7 @@ def test_while_the_last_run_goes_on_slots_queue_and_come_one_by_one(bench: Bench
     assert leader.entry().waiting == ()
 
 
-def test_only_so_many_slots_queue(bench: Bench) -> None:
+def test_number_of_queued_occurrences_is_limited(bench: Bench) -> None:
     leader, declared = bench.leader(), every(1, overlap="queue", catch_up="all")
     leader.process_due(declared)
     bench.time.to(WAITING_MAX + 11)
@@ -429,7 +429,7 @@ def test_only_so_many_slots_queue(bench: Bench) -> None:
     assert bench.sent() == [1]
 
 
-def test_a_run_of_which_nothing_is_known_any_more_holds_nothing_up(bench: Bench) -> None:
+def test_run_with_an_unknown_state_does_not_block_the_schedule(bench: Bench) -> None:
     leader, declared = bench.leader(), every(86_400, overlap="skip")
     for day in (0, 1, 2, 3):
         bench.time.to(day * 86_400 + 43_200)
@@ -438,7 +438,7 @@ def test_a_run_of_which_nothing_is_known_any_more_holds_nothing_up(bench: Bench)
     assert leader.entry().skipped == 1
 
 
-def test_a_result_is_kept_where_the_end_is_asked_for(bench: Bench) -> None:
+def test_result_is_stored_if_the_overlap_policy_needs_it(bench: Bench) -> None:
     leader = bench.leader()
     said = []
     for overlap in ("allow", "skip"):
@@ -450,7 +450,7 @@ def test_a_result_is_kept_where_the_end_is_asked_for(bench: Bench) -> None:
     assert said == [True, False], "the task ignores its results; the schedule cannot"
 
 
-def test_a_paused_schedule_sends_nothing_and_goes_on_with_its_next_slot(bench: Bench) -> None:
+def test_paused_schedule_sends_nothing_and_resumes_with_its_next_occurrence(bench: Bench) -> None:
     from msgspec.structs import replace
 
     leader = bench.leader()
@@ -471,7 +471,7 @@ def test_a_paused_schedule_sends_nothing_and_goes_on_with_its_next_slot(bench: B
     assert leader.entry().missed == 0
 
 
-def test_a_schedule_with_other_slots_does_not_send_those_of_the_past(bench: Bench) -> None:
+def test_changed_schedule_does_not_send_past_occurrences(bench: Bench) -> None:
     leader = bench.leader()
     leader.process_due(every(1000, catch_up="all"))
     bench.time.to(900)
@@ -497,7 +497,7 @@ def test_a_schedule_that_was_seen_to_be_off_does_not_catch_up(bench: Bench) -> N
     assert bench.sent() == [1200]
 
 
-def test_where_no_beat_has_seen_a_schedule_its_slots_count_from_when_it_was_made(bench: Bench) -> None:
+def test_new_schedule_counts_occurrences_from_its_creation(bench: Bench) -> None:
     bench.time.to(1000)
     bench.leader().process_due(every(300, since=START + 700, catch_up="all"))
     assert bench.sent() == [900]
@@ -511,7 +511,7 @@ def test_saving_a_schedule_unchanged_loses_no_slot(bench: Bench) -> None:
     assert bench.sent() == [300]
 
 
-def test_a_schedule_of_one_slot_is_off_once_it_was_sent(bench: Bench) -> None:
+def test_one_off_schedule_is_disabled_after_it_is_sent(bench: Bench) -> None:
     leader, once = bench.leader(), every(300, is_single=True)
     leader.process_due(once)
     bench.time.to(700)
@@ -520,7 +520,7 @@ def test_a_schedule_of_one_slot_is_off_once_it_was_sent(bench: Bench) -> None:
     assert leader.process_due(once) == 200, "where it is seen again, somebody has switched it on"
 
 
-def test_a_clocked_row_is_sent_though_its_time_was_over_when_it_was_seen(bench: Bench) -> None:
+def test_clocked_row_is_sent_even_if_its_time_had_passed_when_it_was_read(bench: Bench) -> None:
     def clocked(after_start_s: float) -> DeclaredSchedule:
         slots = OneOffTime(START + after_start_s)
         return DeclaredSchedule(
@@ -566,7 +566,7 @@ def test_a_name_of_any_length_has_a_page(bench: Bench) -> None:
         assert leader.ledger.read(name) == page
 
 
-def test_a_schedule_that_is_paused_until_a_time_goes_on_by_itself_after_it(bench: Bench) -> None:
+def test_schedule_paused_until_a_time_resumes_automatically(bench: Bench) -> None:
     from msgspec.structs import replace
 
     leader = bench.leader()

@@ -82,7 +82,7 @@ def test_a_leader_stops_trusting_its_term_before_the_store_does(
     assert a.acquire_or_renew_lease() == term, "nobody followed: the store gives it the same term again"
 
 
-def test_time_counts_from_before_the_renewal_was_asked(
+def test_lease_time_counts_from_before_the_renewal_request(
     beat: Callable[[], LeaderElection], store: SqlCoordination, time: Time, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a = beat()
@@ -113,7 +113,7 @@ def test_resigned_leader_is_replaced_immediately(beat: Callable[[], LeaderElecti
     assert b.seconds_until_next_attempt <= 2.5
 
 
-def test_while_the_store_is_away_a_leader_leads_on_until_its_time_is_up(
+def test_leader_keeps_leading_during_an_outage_until_its_lease_expires(
     beat: Callable[[], LeaderElection], store: SqlCoordination, time: Time, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b = beat(), beat()

@@ -86,7 +86,7 @@ def slots_sent(app: Celery) -> list[str]:
     return sorted(message.headers["celeriac-schedule"] for message in take_all(app))
 
 
-def test_what_is_due_together_is_sent_together(beat: Callable[..., Any]) -> None:
+def test_schedules_that_are_due_together_are_sent_together(beat: Callable[..., Any]) -> None:
     declared = {
         f"{number:04}": {
             "task": "shop.note",
@@ -109,7 +109,7 @@ def test_what_is_due_together_is_sent_together(beat: Callable[..., Any]) -> None
     )
 
 
-def test_one_that_cannot_be_sent_holds_up_no_other(beat: Callable[..., Any]) -> None:
+def test_unsendable_schedule_does_not_block_the_others(beat: Callable[..., Any]) -> None:
     declared: dict[str, Any] = {
         f"{number:04}": {"task": "shop.note", "schedule": 60.0, "args": (number,)} for number in range(20)
     }
@@ -121,7 +121,7 @@ def test_one_that_cannot_be_sent_holds_up_no_other(beat: Callable[..., Any]) -> 
     assert slots_sent(scheduler.app) == sorted(declared.keys() - {"0007"})
 
 
-def test_entries_that_are_changed_while_it_runs_are_taken_up(beat: Callable[..., Any]) -> None:
+def test_entries_changed_at_runtime_are_picked_up(beat: Callable[..., Any]) -> None:
     scheduler, time = beat(beat_schedule={"old": {"task": "shop.note", "schedule": 60.0}})
     work_off(scheduler)
     scheduler.add(name="new", task="shop.note", schedule=60.0)
@@ -153,7 +153,7 @@ def test_the_cleanup_of_results_is_scheduled_where_the_backend_needs_it(
     assert set(slots_sent(scheduler.app)) == {"report", *cleanup}
 
 
-def test_one_that_was_off_after_its_slot_is_sent_again_once_it_is_turned_on(beat: Callable[..., Any]) -> None:
+def test_one_off_schedule_is_sent_again_after_it_is_reenabled(beat: Callable[..., Any]) -> None:
     scheduler, time = beat()
     row = DeclaredSchedule(
         "once", "shop.note", IntervalTimes(timedelta(seconds=60)), is_single=True, since=START

@@ -51,7 +51,7 @@ def tick_until(scheduler: Scheduler, done: Callable[[], object]) -> None:
         time.sleep(min(scheduler.tick(), 0.05))
 
 
-def test_it_sends_and_ends_its_term_when_it_is_closed(make: Callable[..., Celery]) -> None:
+def test_scheduler_sends_tasks_and_resigns_when_closed(make: Callable[..., Celery]) -> None:
     app = make(quick())
     scheduler = Scheduler(app)
     found: list[Any] = []
@@ -66,7 +66,7 @@ def test_it_sends_and_ends_its_term_when_it_is_closed(make: Callable[..., Celery
     other.close()
 
 
-def test_closed_in_the_middle_of_a_tick_it_waits_for_the_end(
+def test_close_during_a_tick_waits_for_the_tick_to_end(
     make: Callable[..., Celery], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As Celery's own signal handler does: it closes the scheduler, wherever it is, and raises SystemExit."""
@@ -90,7 +90,7 @@ def test_closed_in_the_middle_of_a_tick_it_waits_for_the_end(
     assert scheduler._leadership.unexpired_lease_term() is None
 
 
-def test_for_the_banner_nothing_is_opened(make: Callable[..., Celery], tmp_path: Path) -> None:
+def test_banner_opens_no_connection(make: Callable[..., Celery], tmp_path: Path) -> None:
     scheduler = Scheduler(make(quick()), lazy=True)
     assert "shop/beat, 90s" in scheduler.info
     assert list(tmp_path.iterdir()) == []

@@ -113,7 +113,7 @@ def test_looking_forward_and_back_name_the_same_slots(cron: str, zone: str, mome
 
 @settings(max_examples=60, deadline=None)
 @given(every_ms=st.integers(1, 10**10), moment=st.floats(1.5e9, 2.5e9))
-def test_slots_of_a_span_are_strictly_later_and_lie_a_span_apart(every_ms: int, moment: float) -> None:
+def test_interval_occurrences_are_strictly_later_and_one_interval_apart(every_ms: int, moment: float) -> None:
     found = slots(every=timedelta(milliseconds=every_ms))
     first = found.next_occurrence_after(moment)
     assert first is not None
@@ -124,7 +124,7 @@ def test_slots_of_a_span_are_strictly_later_and_lie_a_span_apart(every_ms: int, 
     assert found.latest_occurrence_in_range(second, after=first) == second
 
 
-def test_a_span_counts_from_1970_so_that_every_beat_agrees() -> None:
+def test_interval_is_aligned_to_the_epoch_so_that_all_beats_agree() -> None:
     assert slots(every=timedelta(minutes=5)).next_occurrence_after(utc("2026-01-01T10:03")) == utc(
         "2026-01-01T10:05"
     )
@@ -142,7 +142,7 @@ def test_a_single_slot_in_the_skipped_hour_is_the_first_moment_after_it() -> Non
     assert slots(at="2026-03-29T02:15", timezone=BERLIN).next_occurrence_after(0) == utc("2026-03-29T01:00")
 
 
-def test_the_sun_sets_once_a_day_whenever_one_asks() -> None:
+def test_solar_schedule_has_one_sunset_per_day_from_any_start() -> None:
     found = slots(sun="sunset", place="52.52, 13.40")
     week = [
         datetime.fromtimestamp(each, UTC) for each in islice(_following(found, utc("2026-06-20T00:00")), 7)
@@ -183,7 +183,7 @@ def test_schedules_of_celery_have_the_same_slots(app: Celery) -> None:
     assert times_from_celery(solar("sunset", 52.52, 13.4, app=app)).text == "sunset at 52.52, 13.4"
 
 
-def test_a_schedule_of_an_unknown_kind_is_asked(app: Celery) -> None:
+def test_custom_schedule_class_computes_its_own_times(app: Celery) -> None:
     class Odd(BaseSchedule):
         """Due at the next full minute with an odd number."""
 
@@ -201,7 +201,7 @@ def test_a_schedule_of_an_unknown_kind_is_asked(app: Celery) -> None:
     )
 
 
-def test_a_crontab_that_changes_the_answer_is_asked_too(app: Celery) -> None:
+def test_crontab_subclass_that_overrides_timing_computes_its_own_times(app: Celery) -> None:
     class Later(crontab):
         def remaining_estimate(self, last_run_at: datetime) -> timedelta:
             return super().remaining_estimate(last_run_at) + timedelta(seconds=5)

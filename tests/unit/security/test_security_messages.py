@@ -71,7 +71,7 @@ def refusal(by: MessageGuard, parts: dict[str, Any]) -> MessageRefused:
     return refused.value
 
 
-def test_what_was_sealed_opens_with_its_arguments_and_without_marks():
+def test_encrypted_message_decrypts_to_its_arguments_without_security_headers():
     message = came(sent(guard()))
     guard().open(message)
     assert message.payload == [[1, 2], {}, NOTHING]
@@ -79,13 +79,13 @@ def test_what_was_sealed_opens_with_its_arguments_and_without_marks():
     assert wire.SEALED in original_message(message).headers
 
 
-def test_a_sealed_body_shows_nothing_of_the_arguments_and_is_never_the_same_twice():
+def test_ciphertext_hides_the_arguments_and_never_repeats():
     first, second = (sent(guard(), args=("planted secret",))["body"] for _ in range(2))
     assert b"planted" not in first
     assert first != second
 
 
-def test_a_sealed_body_is_packed_before_it_is_sealed():
+def test_body_is_compressed_before_it_is_encrypted():
     parts = sent(guard(), args=("a" * 10_000,), compression="gzip")
     assert len(parts["body"]) < 1000
     message = came(parts)
@@ -144,7 +144,7 @@ def test_a_body_with_any_bit_turned_is_refused(place: int, bit: int):
         max_leaves=8,
     )
 )
-def test_whatever_is_in_a_header_of_the_team_survives_and_is_held_fast(value: Any):
+def test_application_headers_are_preserved_and_authenticated(value: Any):
     parts = sent(guard(), team=value)
     guard().open(came(parts))
     parts["headers"]["team"] = [value]
@@ -172,7 +172,7 @@ def test_a_message_in_the_old_protocol_is_forged():
         guard().protect_outgoing(json.loads(body), {}, {}, serializer="json")
 
 
-def test_old_keys_open_and_the_newest_seals():
+def test_old_keys_decrypt_and_the_newest_key_encrypts():
     before = sent(guard(keys=OLD))
     both = guard(keys=f"{NEW}, {OLD}")
     both.open(came(before))
@@ -181,7 +181,7 @@ def test_old_keys_open_and_the_newest_seals():
     assert refusal(guard(keys=NEW), before).reason == "unreadable"
 
 
-def test_a_policy_seals_its_own_tasks_and_what_leads_to_them():
+def test_policy_encrypts_its_tasks_and_the_messages_that_trigger_them():
     policies = {"shop.pay": Policy(encrypt=True)}
     by = guard(policies, encrypt=False)
     assert wire.SEALED not in sent(by)["headers"]
@@ -190,7 +190,7 @@ def test_a_policy_seals_its_own_tasks_and_what_leads_to_them():
     assert wire.SEALED in sent(by, embed={**NOTHING, "chain": [link]})["headers"]
 
 
-def test_a_forged_message_cannot_lead_to_a_sealed_task():
+def test_forged_message_cannot_trigger_an_encrypted_task():
     policies = {"shop.pay": Policy(encrypt=True)}
     link = {"task": "shop.pay", "args": ["mine"]}
     forged = sent(guard(encrypt=False), embed={**NOTHING, "callbacks": [link]})
@@ -216,11 +216,11 @@ def test_a_signed_message_of_a_declared_sender_is_run():
     assert wire.SIGNED not in message.headers
 
 
-def test_an_unsigned_message_is_forged_though_it_is_sealed():
+def test_unsigned_message_is_rejected_even_if_encrypted():
     assert refusal(web(), sent(guard())).code == "SEC-013"
 
 
-def test_nobody_can_sign_for_another():
+def test_sender_cannot_sign_as_another_sender():
     parts = sent(web(encrypt=False))
     parts["headers"][wire.SIGNED]["by"] = "worker"
     assert refusal(web(encrypt=False), parts).code == "SEC-014"
@@ -230,7 +230,7 @@ def test_nobody_can_sign_for_another():
     assert refusal(web(encrypt=False), parts).code == "SEC-013"
 
 
-def test_a_sender_may_not_send_what_is_not_theirs_nor_what_leads_there():
+def test_sender_cannot_send_or_trigger_forbidden_tasks():
     with pytest.raises(SecurityError, match="SEC-006"):
         sent(web(), task="admin.drop")
     everything = {**SENDERS, "web": Sender(key=WEB[1], tasks=("*",))}
@@ -264,7 +264,7 @@ def test_missing_or_wrong_sender_identity_cannot_publish():
         sent(web(signing_key=WORKER[0]))
 
 
-def test_no_key_and_a_bad_key_are_said_without_showing_it():
+def test_missing_or_invalid_key_is_reported_without_revealing_it():
     with pytest.raises(SecurityError, match="SEC-001"):
         guard(keys="").require_keys()
     with pytest.raises(SecurityError, match="SEC-002") as told:
@@ -289,7 +289,7 @@ def test_settings_and_pickles_of_an_app_hold_no_key():
         guard_of(pickle.loads(pickle.dumps(app)))
 
 
-def test_code_that_wants_a_task_sealed_is_refused_where_the_plan_names_no_keys():
+def test_policy_that_requires_encryption_is_rejected_without_keys():
     app = celeriac.create_app(Plan(broker="memory://"))
 
     @app.task(name="shop.pay", policy=Policy(encrypt=True), shared=False)
@@ -299,7 +299,7 @@ def test_code_that_wants_a_task_sealed_is_refused_where_the_plan_names_no_keys()
         app.finalize()
 
 
-def test_an_app_that_sends_by_a_class_of_its_own_is_refused():
+def test_app_with_a_custom_amqp_class_is_rejected():
     from celery import Celery
 
     app = Celery("own", amqp="celery.app.amqp:AMQP")
@@ -308,7 +308,7 @@ def test_an_app_that_sends_by_a_class_of_its_own_is_refused():
         celeriac.adopt(app, Plan(security=Security(keys=NEW, encrypt=True), broker="memory://"))
 
 
-def test_what_a_message_leads_to_is_found_however_deep():
+def test_triggered_tasks_are_found_at_any_depth():
     deep: Any = {"task": "shop.last"}
     for _ in range(500):
         deep = {"task": "celery.group", "kwargs": {"tasks": [deep]}}

@@ -54,7 +54,7 @@ _IN_A_SCRIPT = "ERR Error running script (call to f_63513ef721c1): @user_script:
         (f"{_IN_A_SCRIPT}WRONGTYPE Operation against a key", RedisErrorKind.WRONG),
     ],
 )
-def test_a_refusal_is_judged_as_redis_py_raises_it(reply: str, refusal: RedisErrorKind) -> None:
+def test_errors_raised_by_redis_py_are_classified(reply: str, refusal: RedisErrorKind) -> None:
     assert classify_error(BaseParser.parse_error(reply)) is refusal
 
 

@@ -21,7 +21,7 @@ def test_a_relative_file_is_taken_from_the_folder_and_its_parents_are_made(tmp_p
     assert (tmp_path / ".celeriac" / "records.db").exists()
 
 
-def test_an_absolute_file_is_taken_as_it_is(tmp_path):
+def test_absolute_path_is_used_unchanged(tmp_path):
     path = tmp_path / "r.db"
     assert open_engine(f"sqlite:///{path}", tmp_path / "elsewhere").url.database == str(path)
 
@@ -42,7 +42,7 @@ def test_a_url_that_cannot_hold_records_is_refused_without_its_password(url, cod
     assert "secret" not in str(refused.value)
 
 
-def test_a_folder_that_cannot_be_made_is_said(tmp_path):
+def test_folder_that_cannot_be_created_is_reported(tmp_path):
     (tmp_path / "file").write_text("")
     with pytest.raises(RecordsError, match="RECORD-004"):
         open_engine("sqlite:///file/records.db", tmp_path)

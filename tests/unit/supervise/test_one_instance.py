@@ -39,7 +39,7 @@ def test_stale_lock_file_is_ignored(tmp_path):
         assert (tmp_path / LOCK).read_text() == f"{os.getpid()}\n"
 
 
-def test_what_runs_can_be_read_while_it_runs_and_not_after(tmp_path):
+def test_state_file_is_readable_only_while_the_supervisor_runs(tmp_path):
     plan = Plan(folder=tmp_path)
     with SupervisorLock(plan.state_folder) as instance:
         instance.write_state_file(STATE_NOW)

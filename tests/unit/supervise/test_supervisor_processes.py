@@ -162,7 +162,7 @@ def wait_until_ready(up: Running, count: int) -> None:
     )
 
 
-def test_it_says_ready_once_every_process_has_said_so(supervise):
+def test_supervisor_is_ready_once_every_process_is(supervise):
     up = supervise(FLOW)
     up.wait_for_log("ready: 3 running")
     for name in ("recorder", "web-1", "beat"):
@@ -227,7 +227,7 @@ def test_a_process_that_can_never_start_is_not_tried_again(supervise, eventually
     assert up.log.count("no such package") == 1
 
 
-def test_a_worker_that_overstays_its_grace_is_killed_and_the_exit_code_says_so(supervise, eventually):
+def test_worker_that_exceeds_its_grace_period_is_killed_with_a_nonzero_exit_code(supervise, eventually):
     up = supervise([("web-1", "worker", STUBBORN)], grace=0.3)
     wait_until_ready(up, 1)
     pid = state_of(up, "web-1")["pid"]
@@ -237,7 +237,7 @@ def test_a_worker_that_overstays_its_grace_is_killed_and_the_exit_code_says_so(s
     eventually(lambda: is_gone(pid))
 
 
-def test_a_second_ctrl_c_kills_at_once_and_with_everything_started(supervise, eventually):
+def test_second_ctrl_c_immediately_kills_all_descendants(supervise, eventually):
     up = supervise([("web-1", "worker", STUBBORN), ("web-2", "worker", PARENT)], grace=3600)
     wait_until_ready(up, 2)
     log = up.wait_for_log("children ")
@@ -250,7 +250,7 @@ def test_a_second_ctrl_c_kills_at_once_and_with_everything_started(supervise, ev
 
 
 @pytest.mark.parametrize("script", [POLITE, STUBBORN])
-def test_nothing_outlives_a_supervisor_that_was_killed(supervise, eventually, script):
+def test_no_process_outlives_a_killed_supervisor(supervise, eventually, script):
     up = supervise([("web-1", "worker", script), ("recorder", "recorder", script)], grace=0.5)
     wait_until_ready(up, 2)
     pids = [state_of(up, name)["pid"] for name in ("web-1", "recorder")]
@@ -286,7 +286,7 @@ def test_a_line_without_end_does_not_fill_the_memory(supervise):
     assert max(map(len, up.log.splitlines())) < 2_000_000
 
 
-def test_an_edit_of_the_code_starts_the_workers_again_and_only_them(supervise, eventually):
+def test_code_edit_restarts_only_the_workers(supervise, eventually):
     up = supervise(FLOW, reload=True)
     wait_until_ready(up, 3)
     before = {name: state_of(up, name)["pid"] for name in ("web-1", "recorder", "beat")}
@@ -309,7 +309,7 @@ def test_broken_code_is_restarted_after_the_next_edit(supervise):
     assert up.stop() == 0
 
 
-def test_an_edited_plan_changes_what_runs_and_a_broken_one_does_not(supervise):
+def test_edited_plan_is_applied_and_a_broken_one_is_ignored(supervise):
     up = supervise([("web-1", "worker", POLITE)], reload=True)
     wait_until_ready(up, 1)
 

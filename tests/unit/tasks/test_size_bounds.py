@@ -68,14 +68,14 @@ def test_a_message_above_the_bound_is_refused_and_nothing_is_sent(app: Celery, w
         assert connection.default_channel.basic_get("default") is None
 
 
-def test_what_follows_from_an_accepted_task_may_be_a_little_larger(app: Celery) -> None:
+def test_follow_up_message_may_slightly_exceed_the_size_limit(app: Celery) -> None:
     app.tasks["shop.add"].apply_async((LARGE,), retries=1)
     replayed(app, LARGE, **{wire.GENERATION: 1})
     replayed(app, LARGE, **{wire.HELD: 1})
     replayed(app, LARGE * 20, **{wire.DEATH: {}})
 
 
-def test_what_no_worker_would_unpack_is_refused(app: Celery) -> None:
+def test_message_too_large_to_decompress_is_rejected(app: Celery) -> None:
     with pytest.raises(Unsendable, match="when decompressed"):
         app.send_task("shop.add", ("x" * (128 * 1024 * 1024),), compression="gzip")
 

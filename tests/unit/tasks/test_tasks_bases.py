@@ -24,7 +24,7 @@ def delays_s(retry: Retry, attempts: int, draw: float = 1.0) -> list[float]:
     return [next_delay(attempt, retry, draw).total_seconds() for attempt in range(1, attempts + 1)]
 
 
-def test_the_presets_wait_as_they_say():
+def test_retry_presets_have_their_documented_delays():
     assert (HEAVY.limit, delays_s(HEAVY, 3)) == (3, [1, 2, 4])
     assert (LIGHT.limit, delays_s(LIGHT, 9)) == (None, [1, 2, 4, 8, 16, 32, 60, 60, 60])
     assert delays_s(LIGHT, 8, draw=0.5) == [0.5, 1, 2, 4, 8, 16, 30, 30], "jitter"
@@ -32,7 +32,7 @@ def test_the_presets_wait_as_they_say():
     assert (STEADY.limit, delays_s(STEADY, 3, draw=0.1)) == (3, [60, 60, 60])
 
 
-def test_a_base_gives_its_policy_and_the_task_its_own_wins(app):
+def test_task_policy_overrides_the_policy_of_its_base_class(app):
     @app.task(shared=False, base=celeriac.HeavyTask)
     def heavy(): ...
 
@@ -122,7 +122,7 @@ class Watch(celeriac.Hooks):
         self.seen.append(("failure", repr(error)))
 
 
-def test_hooks_are_called_at_their_moments(app):
+def test_hooks_are_called_at_each_lifecycle_event(app):
     watch = celeriac.add_hooks(app, Watch())
 
     @app.task(shared=False, name="shop.add")
@@ -184,7 +184,7 @@ def test_a_hook_that_does_not_admit_a_run_keeps_it_from_running(app):
     assert ran == ["fine"]
 
 
-def test_hooks_of_one_app_hear_nothing_of_another(app, tmp_path):
+def test_hooks_are_not_called_for_another_app(app, tmp_path):
     watch = celeriac.add_hooks(app, Watch())
     other = celeriac.create_app(
         Plan(name="other", broker="memory://", results="cache+memory://", folder=tmp_path)

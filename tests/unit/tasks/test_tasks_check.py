@@ -59,7 +59,7 @@ add = app.signature("shop.add", (1, 2))
         app.signature("shop.add", ([[[[["deep"]]]]],)),
     ],
 )
-def test_what_celery_sends_passes(signature):
+def test_messages_sent_by_celery_are_valid(signature):
     validate_task_message(sent(signature))
 
 
@@ -83,7 +83,7 @@ def test_limits_that_would_leak_a_slot_are_refused(limits):
         validate_task_message(message([[], {}, None], timelimit=limits))
 
 
-def test_a_message_may_nest_as_deep_as_a_worker_can_pass_it_on():
+def test_nesting_is_accepted_up_to_the_depth_that_a_worker_can_republish():
     deep: list[Any] = []
     for _ in range(390):
         deep = [deep]
@@ -94,7 +94,7 @@ def test_a_message_may_nest_as_deep_as_a_worker_can_pass_it_on():
         validate_task_message(message([[deep], {}, None]))
 
 
-def test_many_brackets_side_by_side_are_no_nesting():
+def test_many_sibling_brackets_do_not_count_as_nesting():
     validate_task_message(message([[[[] for _ in range(10_000)]], {}, None]))
 
 
@@ -130,7 +130,7 @@ NAMES = [
     payload=anything | st.tuples(anything, anything, anything),
     headers=st.dictionaries(st.sampled_from(NAMES), anything),
 )
-def test_nothing_in_a_message_raises_anything_but_malformed(payload, headers):
+def test_validation_raises_only_malformed_task(payload, headers):
     try:
         validate_task_message(message(payload, **headers))
     except (MalformedTask, KombuError):

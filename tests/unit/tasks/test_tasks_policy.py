@@ -27,7 +27,7 @@ def test_the_plan_wins_over_the_decorator_field_by_field():
     )
 
 
-def test_a_policy_sets_what_celery_reads_from_a_task():
+def test_policy_sets_the_task_attributes_that_celery_reads():
     app = shop(
         add=Policy(
             priority=7,

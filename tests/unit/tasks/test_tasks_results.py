@@ -54,7 +54,7 @@ def result(request: Any, app: Celery) -> Any:
     return request.param(app)
 
 
-def test_it_holds_what_celerys_holds(app: Celery) -> None:
+def test_result_has_the_same_attributes_as_celerys(app: Celery) -> None:
     ours, theirs = _ours(app), _celerys(app)
     assert isinstance(ours, AsyncResult)
     assert not isinstance(theirs, AsyncResult)
@@ -64,7 +64,7 @@ def test_it_holds_what_celerys_holds(app: Celery) -> None:
     assert ours.on_ready is ours.on_ready
 
 
-def test_it_is_pickled_as_celerys_and_copied_as_itself(app: Celery) -> None:
+def test_result_is_pickled_as_celerys_class_and_copied_as_its_own(app: Celery) -> None:
     assert pickle.dumps(_ours(app)) == pickle.dumps(_celerys(app))
     assert pickle.loads(pickle.dumps(_ours(app))) == _ours(app)
     assert isinstance(copy.copy(_ours(app)), AsyncResult)
@@ -94,7 +94,7 @@ def test_callbacks_run_in_order_when_the_result_is_ready(result: Any) -> None:
 
 
 @needs_no_server
-def test_a_barrier_that_comes_later_or_second_is_told_as_well(result: Any) -> None:
+def test_late_or_second_barrier_is_notified_too(result: Any) -> None:
     told: list[int] = []
     first, second, late = (
         barrier(callback=promise(lambda n=number: told.append(n)), size=1) for number in range(3)
@@ -107,7 +107,7 @@ def test_a_barrier_that_comes_later_or_second_is_told_as_well(result: Any) -> No
 
 
 @needs_no_server
-def test_a_result_that_came_before_anybody_asked_is_found(app: Celery, result: Any) -> None:
+def test_result_that_arrived_before_the_first_wait_is_found(app: Celery, result: Any) -> None:
     told: list[int] = []
     app.backend._pending_messages.put("one", DONE)
     result.then(barrier(callback=promise(lambda: told.append(1)), size=1), weak=True)
@@ -150,6 +150,6 @@ def test_patched_celery_functions_are_called(app: Celery) -> None:
     assert isinstance(_ours(app), AsyncResult)
 
 
-def test_an_app_with_an_amqp_class_of_its_own_has_celerys_results(app: Celery) -> None:
+def test_app_with_a_custom_amqp_class_uses_celerys_results(app: Celery) -> None:
     app.amqp = stock_amqp.AMQP(app)
     assert type(_ours(app)) is app.AsyncResult

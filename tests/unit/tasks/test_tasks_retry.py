@@ -84,7 +84,7 @@ def test_without_a_limit_a_task_is_retried_past_celerys_own():
     assert len(runs) == 8
 
 
-def test_a_task_called_directly_raises_what_it_raised():
+def test_directly_called_task_raises_its_own_exception():
     app = shop()
 
     @app.task(shared=False, name="flaky", policy=celeriac.Policy(retry=QUICK))
@@ -97,7 +97,7 @@ def test_a_task_called_directly_raises_what_it_raised():
 
 
 @pytest.mark.parametrize("said", [Ignore(), Reject("no"), Retry("later")])
-def test_what_a_task_says_to_celery_passes_untouched(said):
+def test_celery_control_exceptions_pass_through_unchanged(said):
     app, runs = shop(), []
 
     @app.task(shared=False, name="says", policy=celeriac.Policy(retry=celeriac.Retry(backoff=timedelta(0))))
@@ -133,7 +133,7 @@ def test_a_bound_task_keeps_its_signature_and_its_self():
         bound.delay()
 
 
-def test_memory_errors_and_exits_are_told_apart_from_failures_only_in_a_worker():
+def test_memory_errors_and_exits_count_as_crashes_only_in_a_worker():
     app = shop()
 
     @app.task(shared=False, name="big")

@@ -86,7 +86,7 @@ def _seen(signature: Any) -> Any:
 
 @given(arguments, words, options, st.booleans(), arguments, words, options)
 @settings(max_examples=80, deadline=None)
-def test_it_is_cloned_as_celery_clones_it(
+def test_signature_is_cloned_as_in_celery(
     args: Any, kwargs: Any, said: Any, immutable: bool, more: Any, named: Any, other: Any
 ) -> None:
     ours, stock = _both(args, kwargs, said, immutable)
@@ -118,7 +118,7 @@ def test_it_is_cloned_as_celery_clones_it(
     ),
 )
 @settings(max_examples=80, deadline=None)
-def test_it_is_frozen_as_celery_freezes_it(args: Any, said: Any, how: Any) -> None:
+def test_signature_is_frozen_as_in_celery(args: Any, said: Any, how: Any) -> None:
     ours, stock = _both(args, {}, said, False)
     with (
         mock.patch("celeriac.compat.canvas.uuid", lambda: "new"),
@@ -135,7 +135,7 @@ def test_it_is_frozen_as_celery_freezes_it(args: Any, said: Any, how: Any) -> No
 
 @given(arguments, words, options, st.booleans(), arguments, words, options)
 @settings(max_examples=100, deadline=None)
-def test_it_is_sent_with_what_celery_sends_it_with(
+def test_signature_is_sent_with_the_same_options_as_in_celery(
     args: Any, kwargs: Any, said: Any, immutable: bool, more: Any, named: Any, other: Any
 ) -> None:
     sent: list[Any] = []
@@ -151,7 +151,7 @@ def test_it_is_sent_with_what_celery_sends_it_with(
     assert [list(options) for _, options in sent[:2]] == [list(options) for _, options in sent[2:]]
 
 
-def test_one_of_a_type_that_somebody_has_registered_is_cloned_by_that_type() -> None:
+def test_signature_of_a_registered_type_is_cloned_by_that_type() -> None:
     class Own(canvas.Signature):
         @classmethod
         def from_dict(cls, d: Any, app: Any = None) -> Any:
@@ -204,7 +204,7 @@ CANVAS = {
 
 @pytest.mark.parametrize("hear", [False, True], ids=["unheard", "heard"])
 @pytest.mark.parametrize("kind", CANVAS)
-def test_canvas_leaves_as_stock_celery_sends_it(kind: str, hear: bool) -> None:
+def test_canvas_produces_the_same_messages_as_stock_celery(kind: str, hear: bool) -> None:
     ours, stock = (_sent(app, CANVAS[kind](app), hear) for app in APPS)
     assert ours == stock
     assert ours[0]

@@ -48,7 +48,7 @@ def test_an_exception_may_be_a_class_or_the_end_of_its_name():
         retried.none(exception=wanted)
 
 
-def test_a_failing_assertion_lists_what_there_was():
+def test_failing_assertion_lists_the_actual_entries():
     with pytest.raises(AssertionError) as raised:
         expect(sending(args=[5]), sending("shop.mail")).one("shop.pay", args=(6,), queue="low")
     said = str(raised.value).splitlines()
@@ -65,7 +65,7 @@ def test_a_field_that_does_not_exist_is_an_error_and_no_mismatch():
         expect(sending()).none(que="low")
 
 
-def test_it_waits_for_what_a_worker_does():
+def test_assertion_waits_for_a_worker():
     asked = []
 
     def read():

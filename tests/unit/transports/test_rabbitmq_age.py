@@ -35,12 +35,12 @@ def queue(held, ready, acked=None, step_s=5):
         ({}, None),  # a RabbitMQ that keeps no counts
     ],
 )
-def test_the_oldest_message_came_when_as_many_had_come_as_have_left(monkeypatch, answer, age_s):
+def test_oldest_message_age_is_derived_from_the_publish_and_delivery_counts(monkeypatch, answer, age_s):
     monkeypatch.setattr(management, "get_json", lambda api, path: answer)
     assert management.oldest_message_age_s("http://broker", "/", "default") == age_s
 
 
-def test_what_is_older_than_ten_minutes_is_looked_up_by_the_minute(monkeypatch):
+def test_age_over_ten_minutes_uses_per_minute_samples(monkeypatch):
     asked = []
 
     def ask(api, path):
@@ -54,7 +54,7 @@ def test_what_is_older_than_ten_minutes_is_looked_up_by_the_minute(monkeypatch):
     assert all(path.startswith("queues/shop%2Fone/a%20b?") for path in asked)
 
 
-def test_what_is_older_than_all_counts_has_waited_for_an_hour(monkeypatch):
+def test_message_older_than_all_samples_has_an_age_of_one_hour(monkeypatch):
     monkeypatch.setattr(management, "get_json", lambda api, path: queue([3] * 60, [3] * 60, step_s=60))
     assert management.oldest_message_age_s("http://broker", "/", "default") == 3600
 

@@ -32,7 +32,7 @@ def test_a_connection_is_named_by_the_scheme_of_the_plan(broker: str, named: str
 
 
 @pytest.mark.parametrize("broker", ["redis+socket:///run/redis.sock", "redis+cluster://h:7000;h:7001/shop"])
-def test_a_broker_named_by_celerys_variable_has_our_transport(
+def test_broker_from_celerys_variable_uses_celeriacs_transport(
     broker: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CELERY_BROKER_URL", broker)
@@ -42,7 +42,7 @@ def test_a_broker_named_by_celerys_variable_has_our_transport(
 
 @pytest.mark.parametrize("scheme", ["sentinel", "redis+cluster", "rediss+cluster"])
 @pytest.mark.parametrize("is_pooled", [False, True])
-def test_a_connection_that_turns_to_another_server_keeps_our_transport(scheme: str, is_pooled: bool) -> None:
+def test_failover_keeps_celeriacs_transport(scheme: str, is_pooled: bool) -> None:
     app = app_on(f"{scheme}://a:26379/0;{scheme}://b:26379/0")
     connection = app.pool.acquire() if is_pooled else app.connection_for_write()
     before = type(connection.transport)

@@ -91,12 +91,12 @@ def test_a_body_comes_back_byte_for_byte(size: int) -> None:
 
 
 @pytest.mark.parametrize(("body", "read"), [("TQ==", b"M"), ("", "")])
-def test_base64_of_others_is_read_as_python_reads_it(body: str, read: bytes | str) -> None:
+def test_foreign_base64_is_decoded_as_python_does(body: str, read: bytes | str) -> None:
     assert to_payload(_fetched(body))["body"] == read
 
 
 @pytest.mark.parametrize("body", ["TQ", "T Q==", "T\nQ==", "Té==", "====", "T"])
-def test_what_is_no_base64_is_malformed(body: str) -> None:
+def test_invalid_base64_is_malformed(body: str) -> None:
     with pytest.raises(MalformedEnvelope, match="base64"):
         to_payload(_fetched(body))
 

@@ -52,7 +52,7 @@ def test_from_the_second_message_on_no_script_is_run(redis_server: Any, server: 
     assert scripts_run(sends) == 1
 
 
-def test_large_messages_arrive_whole_and_none_by_script(redis_server: Any, server: Any) -> None:
+def test_large_messages_are_pushed_intact_without_a_script(redis_server: Any, server: Any) -> None:
     sends = storing(redis_server)
     large = bytes(range(256)) * 40_000
     for number in (1, 2):
@@ -71,9 +71,7 @@ def test_a_batch_arrives_in_its_order_and_once(redis_server: Any, server: Any) -
     assert scripts_run(sends) <= 2
 
 
-def test_a_first_try_that_the_server_reads_after_the_second_comes_to_nothing(
-    redis_server: Any, server: Any
-) -> None:
+def test_first_attempt_that_arrives_after_the_retry_has_no_effect(redis_server: Any, server: Any) -> None:
     late, other = storing(redis_server), storing(redis_server)
     for number in (1, 2):
         send(late, number)
@@ -83,7 +81,7 @@ def test_a_first_try_that_the_server_reads_after_the_second_comes_to_nothing(
     assert server.lrange("q", 0, -1) == [b"3", b"2", b"1"]
 
 
-def test_a_try_after_one_that_was_stored_is_known(redis_server: Any, server: Any) -> None:
+def test_retry_of_a_stored_send_is_deduplicated(redis_server: Any, server: Any) -> None:
     sends, again = storing(redis_server), storing(redis_server)
     for number in (1, 2):
         send(sends, number)
@@ -101,9 +99,7 @@ def test_messages_between_others_that_need_the_script_arrive_once(redis_server: 
     assert sorted(map(int, server.lrange("q", 0, -1))) == list(range(1, 13))
 
 
-def test_a_key_that_is_no_list_refuses_a_message_however_often_it_is_sent(
-    redis_server: Any, server: Any
-) -> None:
+def test_key_of_the_wrong_type_rejects_every_attempt(redis_server: Any, server: Any) -> None:
     sends = storing(redis_server)
     for number in (1, 2):
         send(sends, number)
@@ -116,7 +112,7 @@ def test_a_key_that_is_no_list_refuses_a_message_however_often_it_is_sent(
     assert send(sends, 3, is_new=False) == "sent"
 
 
-def test_a_user_who_may_not_watch_sends_by_script(redis_server: Any, server: Any) -> None:
+def test_user_without_watch_permission_sends_by_script(redis_server: Any, server: Any) -> None:
     server.acl_setuser("w", enabled=True, passwords=["+w"], keys="*", commands=["+@all", "-watch"])
     try:
         sends = storing(redis_server, username="w", password="w")
@@ -126,7 +122,7 @@ def test_a_user_who_may_not_watch_sends_by_script(redis_server: Any, server: Any
     assert server.llen("q") == 5
 
 
-def test_a_lost_connection_is_told_and_the_next_send_opens_another(redis_server: Any, server: Any) -> None:
+def test_lost_connection_is_reported_and_the_next_send_reconnects(redis_server: Any, server: Any) -> None:
     sends = storing(redis_server)
     for number in (1, 2):
         send(sends, number)

@@ -39,7 +39,7 @@ def test_a_child_forked_in_the_middle_of_a_write_can_use_the_file(tmp_path: Path
     assert ends == [0] * FORKS
 
 
-def test_a_process_that_looks_at_the_broker_keeps_its_own_lease(tmp_path: Path) -> None:
+def test_inspecting_the_broker_keeps_the_lease_of_the_same_process(tmp_path: Path) -> None:
     page = StartedMessages(tmp_path, 7)
     assert _fork_and_ask(lambda: has_consumer_process_exited(tmp_path, 7)) is False
     page.mark(3)

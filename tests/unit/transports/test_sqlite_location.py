@@ -15,7 +15,7 @@ def test_three_slashes_are_relative_and_four_absolute() -> None:
     assert parse_url("sqlite:////a/b.db") == BrokerUrl(Path("/a/b.db"), "full", 10.0)
 
 
-def test_options_say_how_safe_a_commit_is_and_how_long_a_lease_lasts() -> None:
+def test_url_options_set_durability_and_lease() -> None:
     assert parse_url("sqlite:////b.db?durability=relaxed&lease=30s") == BrokerUrl(
         Path("/b.db"), "relaxed", 30.0
     )
@@ -41,6 +41,6 @@ def test_a_folder_may_have_any_name(folder: str) -> None:
         "sqlite:///b.db?timeout=3",
     ],
 )
-def test_what_does_not_say_where_the_broker_lives_is_refused(url: str) -> None:
+def test_url_without_a_file_path_is_rejected(url: str) -> None:
     with pytest.raises(BrokerError, match="BROKER-001"):
         parse_url(url)

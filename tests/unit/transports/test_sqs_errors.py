@@ -43,7 +43,7 @@ def refused(code: str, message: str = "", status: int = 400) -> ClientError:
         (EndpointConnectionError(endpoint_url="http://sqs"), "BROKER-066", True),
     ],
 )
-def test_each_error_has_its_code_and_says_whether_it_may_pass(
+def test_each_error_has_a_code_and_is_classified_as_transient_or_not(
     error: Any, code: str, is_passing: bool
 ) -> None:
     told = to_broker_error(error, "jobs")

@@ -70,7 +70,7 @@ def leases(client: Client) -> Iterator[MakeLeases]:
         yield make
 
 
-def test_room_is_what_may_be_held_less_what_is_held_and_claimed(client: Client, leases: MakeLeases) -> None:
+def test_capacity_is_the_limit_minus_held_and_claimed_messages(client: Client, leases: MakeLeases) -> None:
     held = leases(limit=4)
     held.hold(JOBS, ["a"])
     assert held.capacity() == 3
@@ -107,7 +107,7 @@ def test_leases_are_renewed_ten_at_a_time_and_each_queue_by_itself(
     assert {url for url, handles in client.renewed if "m" in handles} == {MAIL}
 
 
-def test_what_was_given_back_is_not_hidden_again(client: Client, leases: MakeLeases) -> None:
+def test_released_message_is_not_hidden_again(client: Client, leases: MakeLeases) -> None:
     held = leases()
     held.hold(JOBS, ["a", "b"])
     held.release_with_delay(JOBS, "a", 0)
@@ -140,7 +140,7 @@ def test_permanently_rejected_ack_is_dropped(client: Client, leases: MakeLeases)
     assert client.renewed == client.deleted == []
 
 
-def test_renewing_goes_on_when_sqs_is_away_or_has_lost_a_message(
+def test_renewal_continues_after_an_outage_or_a_lost_message(
     client: Client, leases: MakeLeases, caplog: pytest.LogCaptureFixture
 ) -> None:
     held = leases()

@@ -69,7 +69,7 @@ def receiver(queue: Queue, leases: VisibilityLeases) -> Iterator[Any]:
     leases.close()
 
 
-def test_it_waits_at_an_empty_queue_and_asks_at_once_while_messages_come(
+def test_receiver_long_polls_an_empty_queue_and_polls_immediately_under_load(
     queue: Queue, leases: VisibilityLeases, receiver: Any
 ) -> None:
     queue.answers = [["a"], ["b"]]
@@ -78,7 +78,7 @@ def test_it_waits_at_an_empty_queue_and_asks_at_once_while_messages_come(
     assert queue.asked[:2] == [(2, 1), (1, 0)]
 
 
-def test_it_asks_for_nothing_while_there_is_no_room(
+def test_receiver_does_not_poll_without_capacity(
     queue: Queue, leases: VisibilityLeases, receiver: Any
 ) -> None:
     leases.hold(URL, ["x", "y"])
@@ -89,7 +89,7 @@ def test_it_asks_for_nothing_while_there_is_no_room(
     assert queue.asked[0][0] == 1
 
 
-def test_what_comes_when_the_room_is_taken_is_given_back(
+def test_messages_beyond_the_capacity_are_requeued(
     queue: Queue, leases: VisibilityLeases, receiver: Any
 ) -> None:
     def fill(url: str, count: int, wait_s: int) -> list[dict[str, Any]]:
@@ -104,7 +104,9 @@ def test_what_comes_when_the_room_is_taken_is_given_back(
     eventually(lambda: (queue.taken, queue.given_back) == (["a"], ["b"]))
 
 
-def test_it_reads_on_after_any_error(queue: Queue, receiver: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_receiver_continues_after_any_error(
+    queue: Queue, receiver: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level("INFO", "celeriac.broker")
     queue.answers = [RuntimeError("nobody foresaw it"), ["a"]]
     receiver()
@@ -113,7 +115,7 @@ def test_it_reads_on_after_any_error(queue: Queue, receiver: Any, caplog: pytest
     eventually(lambda: "reading queue jobs again" in caplog.text)
 
 
-def test_what_cannot_be_taken_is_left_to_sqs_and_the_next_message_is_taken(
+def test_unacceptable_message_is_left_at_sqs_and_the_next_is_accepted(
     queue: Queue, leases: VisibilityLeases, receiver: Any
 ) -> None:
     def take(url: str, message: dict[str, Any]) -> None:
@@ -128,7 +130,7 @@ def test_what_cannot_be_taken_is_left_to_sqs_and_the_next_message_is_taken(
     eventually(lambda: leases.capacity() == 1)
 
 
-def test_what_was_on_its_way_when_it_was_stopped_is_given_back(queue: Queue, receiver: Any) -> None:
+def test_messages_in_flight_at_stop_are_requeued(queue: Queue, receiver: Any) -> None:
     is_asked, may_answer = threading.Event(), threading.Event()
 
     def late(url: str, count: int, wait_s: int) -> list[dict[str, Any]]:

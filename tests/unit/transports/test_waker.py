@@ -54,7 +54,7 @@ def test_an_end_that_was_hung_up_counts_as_readable() -> None:
         os.close(reading)
 
 
-def test_a_loop_that_is_woken_often_before_it_comes_round_is_woken_once() -> None:
+def test_repeated_wakes_before_an_iteration_wake_the_loop_once() -> None:
     reading, writing = os.pipe()
     os.set_blocking(reading, False)
     waker = Waker(reading, writing)

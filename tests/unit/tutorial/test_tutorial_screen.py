@@ -59,7 +59,7 @@ def test_without_unicode_plain_letters_do():
     assert "█" in text
 
 
-def test_moving_queues_are_told_in_few_lines_where_nothing_can_be_drawn(monkeypatch):
+def test_queue_progress_is_printed_as_a_few_lines_without_a_terminal(monkeypatch):
     paper = io.StringIO()
     now = [100.0]
     monkeypatch.setattr("time.monotonic", lambda: now[0])

@@ -52,7 +52,7 @@ def state_of(*states: str) -> str:
 
 @settings(deadline=None, max_examples=60)
 @given(some.lists(RUNS, min_size=1, max_size=8), some.randoms(use_true_random=False))
-def test_any_order_and_any_repetition_come_to_the_same_run(parts, random):
+def test_merge_is_commutative_and_idempotent(parts, random):
     expected = reduce(merge_runs, parts)
     shuffled = [*parts, *random.choices(parts, k=3)]
     random.shuffle(shuffled)
@@ -100,7 +100,7 @@ def test_a_recorder_that_starts_late_still_gets_the_end_right():
     assert compute_run_outcome(late).started_at is None
 
 
-def test_a_replay_begins_a_life_of_its_own():
+def test_replay_starts_a_new_generation():
     dead = seen("received", "running", "dead", attempt=1)
     again = Run(
         task_id="id", history=(RunEvent(9.0, "received", "b", 1, 1), RunEvent(9.5, "running", "b", 1, 1))
@@ -110,7 +110,7 @@ def test_a_replay_begins_a_life_of_its_own():
     assert outcome.ended_at is None
 
 
-def test_an_id_used_again_after_its_end_begins_anew_and_a_redelivery_does_not():
+def test_reused_id_starts_a_new_generation_and_a_redelivery_does_not():
     done = seen("received", "running", "succeeded", sent_at=0.5)
     redelivered = Run(task_id="id", history=(RunEvent(8.0, "received", "b", 1, 0, 0.5),))
     assert compute_run_outcome(merge_runs(done, redelivered)).state == "succeeded"
@@ -118,7 +118,7 @@ def test_an_id_used_again_after_its_end_begins_anew_and_a_redelivery_does_not():
     assert compute_run_outcome(merge_runs(done, sent_anew)).state == "received"
 
 
-def test_a_send_that_is_told_late_is_no_news_of_a_task_that_runs_or_has_ended():
+def test_late_sent_event_does_not_change_a_running_or_finished_task():
     sent = RunEvent(3.0, "sent", attempt=1, sent_at=3.0)
     running = seen("received", "running", attempt=1)
     assert compute_run_outcome(merge_runs(running, Run(task_id="id", history=(sent,)))).state == "running"
@@ -126,7 +126,7 @@ def test_a_send_that_is_told_late_is_no_news_of_a_task_that_runs_or_has_ended():
     assert compute_run_outcome(merge_runs(quick, Run(task_id="id", history=(sent,)))).state == "succeeded"
 
 
-def test_the_send_of_what_was_received_is_known_by_its_moment_whatever_the_senders_clock_says():
+def test_sent_event_is_matched_by_send_time_despite_clock_skew():
     ahead = 100.0
     history = (
         RunEvent(1.0, "received", "a", 1, sent_at=ahead),
@@ -145,7 +145,7 @@ def test_a_later_attempt_is_later_though_its_hosts_clock_is_behind():
     assert compute_run_outcome(merge_runs(first, second)).state == "running"
 
 
-def test_attempts_count_the_starts_and_what_says_how_many_there_were():
+def test_attempts_count_the_starts_and_the_reported_retries():
     assert compute_run_outcome(seen("received", "running", "received", "running")).attempts == 2
     assert compute_run_outcome(Run(task_id="id", history=(RunEvent(1.0, "failed", None, 4),))).attempts == 4
     assert compute_run_outcome(seen("received")).attempts == 0
@@ -158,7 +158,7 @@ def test_the_wait_counts_from_the_eta_if_that_is_later():
     assert compute_run_outcome(replace(run, description=Description(eta=99.0))).wait_s == 0.0
 
 
-def test_the_run_time_is_the_workers_own_else_from_start_to_end():
+def test_run_time_is_the_reported_one_or_else_start_to_end():
     assert compute_run_outcome(seen("running", "failed")).run_s == 1.0
     timed = Run(task_id="id", history=(RunEvent(5.0, "succeeded", run_s=0.25),))
     assert compute_run_outcome(merge_runs(seen("running"), timed)).run_s == 0.25
@@ -171,7 +171,7 @@ def test_a_task_retried_without_end_keeps_its_newest_sightings():
     assert run.history[-1].at == 2.0 * SIGHTINGS_MAX
 
 
-def test_the_message_itself_describes_a_task_better_than_what_happened_to_it_later():
+def test_full_description_takes_precedence_over_later_events():
     full = replace(seen("received"), description=Description(True, 1.0, "t", "q", args="(1,)"))
     later = replace(seen("running"), description=Description(False, 2.0, "t", "q"))
     assert merge_runs(full, later).description.args == "(1,)"

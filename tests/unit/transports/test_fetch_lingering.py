@@ -85,7 +85,7 @@ def test_messages_that_come_quickly_one_by_one_are_fetched_together(time):
     assert arrivals.fetches < arrivals.ran / 4
 
 
-def test_a_message_that_comes_alone_is_fetched_at_once(time):
+def test_single_message_is_fetched_immediately(time):
     arrivals = Arrivals(time, every_s=0.005)
     run(arrivals, 1000)
     assert time.slept < 1000 * 0.0001

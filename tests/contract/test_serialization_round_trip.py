@@ -71,7 +71,7 @@ json_values = st.recursive(
 @seed(20)
 @settings(max_examples=40, deadline=None, database=None, suppress_health_check=list(HealthCheck))
 @given(args=st.lists(json_values, max_size=3), header=json_values, serializer=st.sampled_from(SERIALIZERS))
-def test_what_the_serializers_write_is_read_equal(
+def test_serialized_messages_round_trip(
     app: Celery, queue: Queue, args: list[Any], header: Any, serializer: str
 ) -> None:
     try:

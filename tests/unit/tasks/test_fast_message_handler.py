@@ -118,7 +118,7 @@ def test_a_pool_in_this_process_is_given_the_body_that_was_decoded_here(deliver:
         {"stamped_headers": ["team"], "stamps": {"team": "a"}},
     ],
 )
-def test_an_unusual_message_goes_the_way_of_celery(deliver: Deliver, unusual: dict[str, Any]) -> None:
+def test_unusual_message_uses_celerys_own_handler(deliver: Deliver, unusual: dict[str, Any]) -> None:
     (request,) = deliver(**unusual)
     assert isinstance(request.body, bytes | str | memoryview)
     assert request.content_type == "application/json"

@@ -212,7 +212,7 @@ def test_a_task_without_an_outcome_runs_as_often_as_the_plan_allows_and_is_poiso
     assert shop.works()
 
 
-def test_a_task_whose_result_can_never_be_stored_has_failed_and_is_no_poison(shops):
+def test_task_with_an_unstorable_result_fails_and_is_not_poison(shops):
     shop = shops["prefork"]
     letter = shop.letter_of(shop.send("shop.die", "unstored", "unstored"))
     assert (letter.reason, letter.deliveries, shop.runs("unstored")) == ("failed", 2, 2)
@@ -231,7 +231,7 @@ def test_a_task_that_kills_its_process_runs_as_often_as_the_plan_allows_and_is_p
 
 
 @every_pool
-def test_a_rejected_task_is_a_letter_and_an_ignored_one_is_none(shops, pool):
+def test_rejected_task_is_dead_lettered_and_ignored_task_is_not(shops, pool):
     shop = shops[pool]
     ignored, rejected = shop.send("shop.ignore"), shop.send("shop.reject")
     assert shop.letter_of(rejected).reason == "rejected"

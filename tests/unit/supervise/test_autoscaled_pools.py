@@ -101,7 +101,7 @@ def pool(project: Callable[..., Project]) -> Callable[..., Web]:
     return lambda *arguments: Web(project(), *arguments)
 
 
-def test_workers_come_and_the_newest_goes_once_it_has_finished(
+def test_workers_are_added_and_the_newest_is_drained_first(
     pool: Callable[..., Web], eventually: Eventually
 ) -> None:
     web = pool()
@@ -119,7 +119,7 @@ def test_workers_come_and_the_newest_goes_once_it_has_finished(
     eventually(lambda: sorted(re.findall(r"(web-\d) +\| finished", web.up.log)) == ["web-2", "web-3"])
 
 
-def test_there_are_never_more_than_the_plan_allows_while_one_drains(
+def test_worker_count_stays_within_the_maximum_while_one_drains(
     pool: Callable[..., Web], eventually: Eventually
 ) -> None:
     web = pool()
@@ -152,7 +152,7 @@ def test_stop_signals_each_worker_once_and_leaves_no_process(
     assert not [it for it in family if it.is_running() and it.status() != psutil.STATUS_ZOMBIE]
 
 
-def test_an_edit_starts_all_of_them_again(pool: Callable[..., Web], eventually: Eventually) -> None:
+def test_edit_restarts_all_autoscaled_workers(pool: Callable[..., Web], eventually: Eventually) -> None:
     web = pool("--reload")
     web.project.write("done", "")
     web.want(2)
@@ -166,7 +166,7 @@ def test_an_edit_starts_all_of_them_again(pool: Callable[..., Web], eventually: 
     eventually(lambda: list(web.states().values()) == ["ready"] * 2, within=60)
 
 
-def test_a_pool_with_two_bounds_is_elastic_and_others_cost_nothing() -> None:
+def test_only_pools_with_a_replica_range_are_autoscaled() -> None:
     plan = Plan(
         queues={"default": Queue()},
         pools={

@@ -8,33 +8,33 @@ from celeriac.worker import crashes
 from celeriac.worker.crashes import LocalCrashCounter, unfinished_delivery_count
 
 
-def test_the_brokers_count_is_read_from_where_it_keeps_it():
+def test_delivery_count_is_read_from_the_brokers_header():
     assert unfinished_delivery_count(Message(delivery_info={"deliveries": 2})) == 2
     assert unfinished_delivery_count(Message(headers={"x-delivery-count": 3})) == 3
     assert unfinished_delivery_count(Message(headers={"x-delivery-count": "many"})) == 0
     assert unfinished_delivery_count(Message()) == 0
 
 
-def test_deaths_add_up_where_nobody_else_counts():
+def test_crashes_are_counted_locally_if_the_broker_does_not_count():
     count = LocalCrashCounter()
     assert [count.add("a", 0) for _ in range(3)] == [1, 2, 3]
     assert count.add("b", 0) == 1
 
 
-def test_the_higher_of_both_counts_holds():
+def test_higher_of_the_two_counts_applies():
     count = LocalCrashCounter()
     assert count.add("a", 4) == 5
     assert count.add("a", 0) == 6
 
 
-def test_a_task_that_has_ended_starts_anew():
+def test_crash_count_is_reset_when_a_task_ends():
     count = LocalCrashCounter()
     count.add("a", 0)
     count.forget("a")
     assert count.add("a", 0) == 1
 
 
-def test_only_so_many_tasks_are_remembered(monkeypatch):
+def test_number_of_remembered_tasks_is_limited(monkeypatch):
     monkeypatch.setattr(crashes, "_REMEMBERED", 2)
     count = LocalCrashCounter()
     for name in "abc":

@@ -26,12 +26,12 @@ def test_a_path_is_taken_from_the_projects_folder(tmp_path):
     assert asked(tmp_path, tmp_path / "plans").name == "far"
 
 
-def test_a_plan_is_taken_as_it_is(tmp_path):
+def test_plan_object_is_used_unchanged(tmp_path):
     plan = Plan(name="made", queues={"default": Queue()})
     assert asked(tmp_path, plan) is plan
 
 
-def test_without_settings_the_nearest_file_is_found_else_the_defaults_hold(tmp_path):
+def test_without_settings_the_nearest_file_or_the_defaults_apply(tmp_path):
     inner = tmp_path / "inner"
     inner.mkdir()
     assert asked(inner) == Plan(folder=inner)
@@ -39,7 +39,7 @@ def test_without_settings_the_nearest_file_is_found_else_the_defaults_hold(tmp_p
     assert asked(inner).name == "near"
 
 
-def test_the_variable_comes_before_all_settings(tmp_path, monkeypatch):
+def test_environment_variable_overrides_all_settings(tmp_path, monkeypatch):
     (tmp_path / "told.toml").write_text('[celeriac]\nname = "told"\n')
     monkeypatch.setenv("CELERIAC_PLAN", str(tmp_path / "told.toml"))
     assert asked(tmp_path, "missing.toml", {"name": "never read"}).name == "told"
@@ -48,7 +48,7 @@ def test_the_variable_comes_before_all_settings(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("path", "values", "code"), [("a.toml", {}, "WEB-001"), (5, None, "WEB-003"), (None, ["web"], "WEB-003")]
 )
-def test_what_is_no_one_plan_is_refused(tmp_path, path, values, code):
+def test_ambiguous_or_invalid_plan_setting_is_rejected(tmp_path, path, values, code):
     with pytest.raises(IntegrationError) as raised:
         asked(tmp_path, path, values)
     assert raised.value.code == code
@@ -65,7 +65,7 @@ def test_a_missing_file_is_a_problem_of_the_plan(tmp_path):
         asked(tmp_path, "missing.toml")
 
 
-def test_what_celeriac_is_told_reaches_the_framework_too(tmp_path):
+def test_command_options_also_reach_the_framework(tmp_path):
     plan = Plan(source=tmp_path / "celeriac.toml")
     told = project_environment(["--env", "staging", "status"], plan, "proj.celery:app", FLASK_APP="shop")
     assert (told["CELERIAC_ENV"], told["CELERIAC_APP"], told["FLASK_APP"]) == (

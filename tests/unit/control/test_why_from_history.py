@@ -81,7 +81,7 @@ def keep(plan, *made: Run) -> None:
         runs.keep(made)
 
 
-def test_why_answers_by_the_history_when_nothing_else_knows_the_task(plan):
+def test_why_falls_back_to_the_history(plan):
     app = create_app(plan)
     assert explain(plan, app, "t-1").verdict == "unknown"
     keep(plan, run(*RAN_TWICE, ("succeeded", "b")))
@@ -147,7 +147,7 @@ def test_untrusted_dead_letter_is_only_used_as_a_last_resort(plan, reason):
     assert explain(plan, app, "t-2").verdict == "succeeded"
 
 
-def test_a_run_is_shown_by_the_beginning_of_its_id_with_its_family(plan):
+def test_run_is_shown_by_id_prefix_with_its_related_runs(plan):
     keep(plan, run(("succeeded", "a"), task_id="root"))
     keep(
         plan,
@@ -175,7 +175,7 @@ def test_follow_yields_only_new_changes(plan, monkeypatch):
     assert found.run.task_id == "new", "it is found although its worker's clock is behind"
 
 
-def test_a_task_that_waits_for_the_broker_in_the_spool_is_found_there(tmp_path):
+def test_spooled_task_is_found_in_the_spool(tmp_path):
     spool = Sending(deadline=timedelta(seconds=0.3), spool=Spool())
     plan = Plan(folder=tmp_path, broker="redis://127.0.0.1:1", results="sqlite:///r.db", sending=spool)
     app = create_app(plan)

@@ -93,7 +93,7 @@ def test_patched_celery_functions_are_called(app: Celery) -> None:
     assert _ways(app) == 1
 
 
-def test_an_app_class_with_a_send_task_of_its_own_is_asked() -> None:
+def test_custom_send_task_method_is_called() -> None:
     names: list[str] = []
 
     class Own(Celery):
@@ -139,7 +139,7 @@ def test_a_setting_is_read_under_each_of_its_names() -> None:
     assert read() is app.conf.task_always_eager
 
 
-def test_a_task_goes_where_the_plan_the_call_and_the_settings_say() -> None:
+def test_task_is_routed_by_the_plan_the_call_and_the_settings() -> None:
     plan = Plan(
         name="routes",
         broker="memory://",

@@ -49,7 +49,7 @@ def test_requests_that_change_while_they_are_copied_are_copied_again():
     assert len(kept) == 2
 
 
-def test_a_slot_tells_of_its_tasks_while_they_change(monkeypatch):
+def test_slot_reports_its_tasks_while_they_change(monkeypatch):
     active, kept = changing("a", "b")
     monkeypatch.setattr(state, "active_requests", active)
     told = CommandServer(SimpleNamespace(timer=Timer()), None)._describe_tasks()

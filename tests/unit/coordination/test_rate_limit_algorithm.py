@@ -74,9 +74,7 @@ RATES = st.builds("{}/{}".format, st.integers(1, 40), st.sampled_from("smh"))
         st.sampled_from([-60_000, -1, 0, 3_000, 80_000, 900_000, 30_000_000]), min_size=1, max_size=9
     ),
 )
-def test_no_window_ever_sees_more_starts_than_the_rate_says(
-    said: str, gaps: list[int], lags: list[int]
-) -> None:
+def test_starts_in_any_window_never_exceed_the_rate(said: str, gaps: list[int], lags: list[int]) -> None:
     known = parse_rate(said)
     comings, at = [START], START
     for gap in gaps:

@@ -30,12 +30,12 @@ def test_redis_broker_is_the_default_coordination_store(broker, place):
     assert Plan(broker=broker).coordination == place
 
 
-def test_a_server_of_the_state_and_what_the_plan_names_come_first():
+def test_state_server_and_explicit_coordination_url_take_precedence():
     assert Plan(broker="redis://h", state="postgresql://db/shop").coordination == "postgresql://db/shop"
     assert Plan(broker="redis://h", coordination="sqlite:///a.db").coordination == "sqlite:///a.db"
 
 
-def test_it_goes_along_with_the_broker_that_is_chosen():
+def test_coordination_url_follows_the_selected_broker():
     plan = Plan(broker=("redis://h/0", "sqlite:///.celeriac/broker.db"))
     assert plan.coordination == "redis://h/0"
     assert plan.on(plan.brokers[1], "the other is away").coordination == FILE

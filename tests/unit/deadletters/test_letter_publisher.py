@@ -48,7 +48,7 @@ def test_dead_letter_is_the_original_message_with_a_failure_record(bench):
     assert abs(death["died_at"] - time.time()) < 60
 
 
-def test_a_letter_names_the_class_that_was_raised_where_only_a_base_of_it_arrived(bench):
+def test_letter_names_the_raised_class_if_only_its_base_was_received(bench):
     bench.send(1)
     bench.capture(bench.take(), exception=OSError("away"), kind=ConnectionResetError)
     death = bench.take("celeriac.dead").headers[wire.DEATH]
@@ -66,7 +66,7 @@ def test_a_compressed_message_is_a_letter_a_worker_could_decode(bench, method):
     assert message.headers["compression"] == died.headers["compression"]
 
 
-def test_a_body_that_cannot_be_decompressed_stays_as_it_came(bench):
+def test_body_that_cannot_be_decompressed_is_stored_unchanged(bench):
     with bench.app.producer_or_acquire() as producer:
         producer.publish(
             b"not gzip",

@@ -63,13 +63,13 @@ def test_a_run_begins_and_the_next_waits_for_its_place(store, machine):
     assert refusal(made, HOURLY, "search", "2") is None
 
 
-def test_a_retry_of_a_task_counts_as_a_run_of_its_own(store):
+def test_retry_counts_as_a_separate_run(store):
     made = flow(store)
     assert refusal(made, HOURLY, "search", "1") is None
     assert refusal(made, HOURLY, "search", "1") is not None
 
 
-def test_a_message_that_is_delivered_again_has_the_place_it_had(store, machine):
+def test_redelivered_message_keeps_its_reservation(store, machine):
     made = flow(store)
     refusal(made, HOURLY, "search", "1")
     first = refusal(made, HOURLY, "search", "2")
@@ -90,14 +90,14 @@ def test_each_task_and_each_plan_has_its_rate_for_itself(store):
     assert refusal(flow(store), HOURLY, "search.web", "4") is not None
 
 
-def test_names_too_long_for_a_key_are_told_apart(store):
+def test_overlong_names_get_distinct_keys(store):
     made = flow(store)
     assert refusal(made, HOURLY, "x" * 1000 + "a", "i" * 1000 + "1") is None
     assert refusal(made, HOURLY, "x" * 1000 + "b", "i" * 1000 + "1") is None
     assert refusal(made, HOURLY, "x" * 1000 + "a", "i" * 1000 + "2") is not None
 
 
-def test_who_expires_before_his_place_waits_until_then_and_takes_none(store):
+def test_task_that_expires_before_its_turn_waits_without_a_reservation(store):
     made = flow(store)
     refusal(made, HOURLY, "search", "1")
     hasty = refusal(made, HOURLY, "search", "2", timedelta(seconds=20))
@@ -108,7 +108,7 @@ def test_who_expires_before_his_place_waits_until_then_and_takes_none(store):
     assert next_one.wait < timedelta(hours=1, seconds=2)
 
 
-def test_waiting_for_a_rate_is_no_failure_for_a_breaker_and_an_open_breaker_takes_no_place(store):
+def test_rate_wait_is_not_a_breaker_failure_and_open_breaker_reserves_no_turn(store):
     made = flow(store)
     guarded = Policy(rate="1/h", breaker=Breaker(name="service", failures=1))
     assert refusal(made, guarded, "search", "1") is None
@@ -124,7 +124,7 @@ def test_waiting_for_a_rate_is_no_failure_for_a_breaker_and_an_open_breaker_take
     assert made.rules.build_rate_limiter("search", "1/h").time_until_reservation("kept out") is None
 
 
-def test_without_the_store_nothing_runs_and_everything_waits_a_little(tmp_path):
+def test_tasks_are_deferred_briefly_while_the_store_is_unavailable(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     made = FlowControl(Plan(coordination=f"redis://127.0.0.1:{port}/0", folder=tmp_path))
@@ -140,6 +140,6 @@ def test_without_the_store_nothing_runs_and_everything_waits_a_little(tmp_path):
     assert told == [("flow", "rate.blind", "search")]
 
 
-def test_a_rate_that_is_none_runs_nothing(store):
+def test_invalid_rate_runs_no_task(store):
     with pytest.raises(FlowError, match="FLOW-008"):
         refusal(flow(store), Policy(rate="5/d"), "search", "1")

@@ -35,7 +35,7 @@ WORKER = {"queues": "high,low", "concurrency": "4"}
         ),
     ],
 )
-def test_a_worker_is_read_wherever_it_is_started(tmp_path, name, text):
+def test_worker_command_is_found_in_every_kind_of_file(tmp_path, name, text):
     file = tmp_path / name
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text(text)
@@ -68,7 +68,7 @@ def test_a_variable_with_a_default_is_kept_and_one_without_is_unknown(tmp_path):
         "\n      - celery\n      - -A\n      - shop\n      - worker\n      - -Qhigh,low\n      - -c4",
     ],
 )
-def test_a_compose_file_says_the_whole_command_and_how_many_there_are(tmp_path, command):
+def test_compose_file_provides_the_command_and_the_replicas(tmp_path, command):
     (tmp_path / "compose.yaml").write_text(
         f"services:\n  db:\n    image: postgres\n  work:\n    deploy: {{replicas: 3}}\n    command: {command}\n"
     )
@@ -76,12 +76,12 @@ def test_a_compose_file_says_the_whole_command_and_how_many_there_are(tmp_path, 
     assert (line.options, line.replicas, line.at) == (WORKER, "3", "compose.yaml:6")
 
 
-def test_the_line_after_one_that_goes_on_has_its_own_number(tmp_path):
+def test_line_after_a_continued_line_has_the_right_number(tmp_path):
     (tmp_path / "start.sh").write_text("export A=1 \\\n  B=2\ncelery -A shop worker -Q high,low -c 4\n")
     assert find_celery_command_lines(tmp_path)[0].at == "start.sh:3"
 
 
-def test_a_beat_is_told_from_a_worker_and_comments_are_no_commands(tmp_path):
+def test_beat_is_distinguished_from_a_worker_and_comments_are_ignored(tmp_path):
     (tmp_path / "Procfile").write_text(
         "# celery -A shop worker\nbeat: celery -A shop beat -S django --pidfile=\nweb: gunicorn shop\n"
     )

@@ -138,7 +138,7 @@ def _sent_by(app: Celery, args: Any, kwargs: Any, said: dict[str, Any]) -> Any:
     deadline=None,
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
-def test_any_call_leaves_as_stock_celery_sends_it(
+def test_any_call_produces_the_same_message_as_stock_celery(
     apps: tuple[Celery, Celery], args: list[Any], kwargs: dict[str, Any], said: dict[str, Any]
 ) -> None:
     ours, stock = (_sent_by(app, args, kwargs, said) for app in apps)
@@ -161,14 +161,14 @@ def test_arguments_are_written_in_headers_as_celery_writes_them(args: Any, kwarg
 _REPRS = Celery("reprs", set_as_current=False)
 
 
-def test_the_app_sends_by_a_producer_of_ours(apps: tuple[Celery, Celery]) -> None:
+def test_app_sends_with_celeriacs_producer(apps: tuple[Celery, Celery]) -> None:
     with apps[0].producer_or_acquire() as producer:
         assert isinstance(producer, Publisher)
     with apps[1].producer_or_acquire() as producer:
         assert not isinstance(producer, Publisher)
 
 
-def test_an_app_with_an_amqp_class_of_its_own_keeps_it() -> None:
+def test_app_keeps_its_custom_amqp_class() -> None:
     app = Celery("own", amqp="celery.app.amqp:AMQP", set_as_current=False)
 
     class Own(app.amqp_cls if isinstance(app.amqp_cls, type) else object):  # type: ignore[misc]
