@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
+from uuid import uuid4
 
 import psycopg
 import pytest
@@ -28,6 +29,17 @@ def stop_endless_loops() -> Iterator[None]:
 def keep_fetched_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a stall from looking like a slow task, which would requeue the fetched messages and reorder them."""
     monkeypatch.setattr("celeriac.transports.delivery._LATE_S", 3600.0)
+
+
+@pytest.fixture(scope="session")
+def postgres_broker_database(request: pytest.FixtureRequest) -> str:
+    return str(request.getfixturevalue("postgres_server").new_database())
+
+
+@pytest.fixture
+def postgres_broker_url(postgres_broker_database: str) -> str:
+    """The URL of an empty broker. A new schema is created faster than a new database."""
+    return f"{postgres_broker_database}?schema=broker_{uuid4().hex}"
 
 
 @pytest.fixture(scope="session")

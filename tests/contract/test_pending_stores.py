@@ -37,6 +37,7 @@ BATCHED = '[tasks."shop.*"]\nbatch = { size = 100, wait = "1h" }\n'
 SEARCHABLE = [
     "sqlite",
     "redis",
+    "postgres",
     pytest.param("cluster", marks=pytest.mark.full),
     "spool",
     "outbox-sqlite",
@@ -125,6 +126,8 @@ def broker_url(request: pytest.FixtureRequest, kind: str) -> str:
         return server.url
     if kind == "cluster":
         return request.getfixturevalue("redis_cluster").space()
+    if kind == "postgres":
+        return request.getfixturevalue("postgres_broker_url")
     if kind == "rabbitmq":
         return request.getfixturevalue("rabbitmq_server").new_vhost()
     return "sqlite:///broker.db"
@@ -173,7 +176,7 @@ def subject(
     for name in ("shop.order", "shop.mail"):
         (sender or app).task(name=name, shared=False)(do_nothing)
     with PendingTasks.of(app) as pending:
-        is_broker = kind in ("sqlite", "redis", "cluster", *COUNTING)
+        is_broker = kind in ("sqlite", "redis", "cluster", "postgres", *COUNTING)
         store = pending.broker if is_broker else pending.stores[0]
         yield Subject(app, sender or app, store, "ready" if is_broker else next(iter(store.states)), sending)
     app.close()

@@ -50,7 +50,7 @@ class Broker:
             connection.release()
 
 
-LEASING = ["sqlite", "redis", "cluster"]
+LEASING = ["sqlite", "redis", "cluster", "postgres"]
 #: What RabbitMQ has no means for, or gives by the publisher, the worker or a queue's arguments: delays, bounds and
 #: priorities there are in `integration/test_rabbitmq_*.py` and `integration/test_sending_rabbitmq.py`.
 leasing_only = pytest.mark.parametrize("broker", LEASING, indirect=True)
@@ -71,6 +71,8 @@ def broker(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Broker]:
         broker = Broker(server.url, "celeriac.transports.redis.transport:Transport")
     elif request.param == "cluster":
         broker = Broker(*resolve_url(request.getfixturevalue("redis_cluster").space()))
+    elif request.param == "postgres":
+        broker = Broker(*resolve_url(request.getfixturevalue("postgres_broker_url")))
     elif request.param == "sqs":
         location = resolve_url(request.getfixturevalue("sqs_server").url)
         broker = Broker(*location, region=REGION, queue_name_prefix=f"{uuid4().hex}-", wait_time_seconds=1)

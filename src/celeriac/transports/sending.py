@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from kombu.exceptions import InconsistencyError
+from kombu.transport.virtual.exchange import TopicExchange
 
 from celeriac import wire
 from celeriac.errors import BrokerError, QueueFull
@@ -65,6 +66,28 @@ class OutgoingMessage(NamedTuple):
     def is_persistent(self) -> bool:
         """Whether it must survive a power failure (AMQP delivery mode 2)."""
         return self.message["properties"].get("delivery_mode") != 1
+
+
+_TOPICS = TopicExchange(None)
+
+
+def match_bindings(
+    message: OutgoingMessage, exchange_type: str, bound: Sequence[tuple[str, str]]
+) -> list[str]:
+    """Return the queues that a message is routed to, given its exchange's routing keys and queues.
+
+    Raises:
+        Unroutable: If a direct exchange has no matching queue. Topic and fanout exchanges may have none.
+    """
+    if exchange_type == "fanout":
+        return sorted({queue for _, queue in bound})
+    if exchange_type == "topic":
+        table = [(key, _TOPICS.key_to_pattern(key), queue) for key, queue in bound]
+        return sorted(_TOPICS.lookup(table, message.exchange, message.routing_key, None))
+    names = sorted({queue for key, queue in bound if key == message.routing_key})
+    if not names:
+        raise unroutable_error(message.exchange, message.routing_key, bound)
+    return names
 
 
 class NoRoomYet(Exception):

@@ -1,0 +1,202 @@
+"""Read-only inspection of the PostgreSQL broker. It never creates the tables."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Any, Literal, NamedTuple
+
+from celeriac import wire
+from celeriac.transports.admin import (
+    ConsumerState,
+    Deferrals,
+    MessageLocation,
+    MessageMatch,
+    QueueState,
+    to_message_match,
+)
+from celeriac.transports.payload import MalformedEnvelope, decode_envelope
+from celeriac.transports.postgres.database import SLOW_TIMEOUT_S, Database
+from celeriac.transports.postgres.rows import storable_text
+from celeriac.transports.postgres.schema import NOW
+
+#: One statement, so that a message that changes its state meanwhile is counted once.
+_QUEUES = f"""
+WITH clock AS MATERIALIZED (SELECT {NOW} AS moment), counts AS (
+    SELECT queue AS name, count(*) FILTER (WHERE owner IS NULL AND due IS NULL) AS ready, count(due) AS delayed,
+        count(*) FILTER (WHERE due <= (SELECT moment FROM clock)) AS due, count(owner) AS unacked,
+        min(sent) FILTER (WHERE owner IS NULL AND due IS NULL) AS oldest
+    FROM {{schema}}.celeriac_messages WHERE %(only)s::text[] IS NULL OR queue = ANY(%(only)s) GROUP BY queue
+)
+SELECT name, coalesce(ready, 0), coalesce(delayed, 0), coalesce(due, 0), coalesce(unacked, 0),
+    (SELECT moment FROM clock) - oldest,
+    (SELECT count(*) FROM {{schema}}.celeriac_consumers AS c WHERE q.name = ANY(c.queues))
+FROM (counts FULL JOIN {{schema}}.celeriac_queues USING (name)) AS q
+WHERE %(only)s::text[] IS NULL OR name = ANY(%(only)s)
+"""
+_DEFERRED = f"""
+SELECT queue, deferred_by, count(*), min(first_sent) FROM {{schema}}.celeriac_messages
+WHERE due > (SELECT {NOW}) AND deferred_by IS NOT NULL GROUP BY 1, 2 ORDER BY 1, 2
+"""
+_CONSUMERS = """
+SELECT c.id, c.name, c.host, c.pid, c.queues, held.total, held.running FROM {schema}.celeriac_consumers AS c, LATERAL (
+    SELECT count(*) AS total, count(*) FILTER (WHERE m.id = ANY(c.running)) AS running
+    FROM {schema}.celeriac_messages AS m WHERE m.owner = c.id
+) AS held ORDER BY c.name, c.id
+"""
+_FIND = """
+SELECT m.queue, m.task, m.owner, m.due, m.sent, m.deliveries,
+    (SELECT envelope FROM {schema}.celeriac_payloads WHERE id = m.id),
+    (SELECT m.id = ANY(running) FROM {schema}.celeriac_consumers WHERE id = m.owner),
+    CASE WHEN m.owner IS NULL AND m.due IS NULL THEN (
+        SELECT count(*) FROM {schema}.celeriac_messages WHERE queue = m.queue AND owner IS NULL AND due IS NULL
+            AND (-lane, txid, id) < (-m.lane, m.txid, m.id)
+    ) END
+FROM (
+    SELECT * FROM {schema}.celeriac_messages WHERE task_id = %(task_id)s
+        AND (%(queue)s::text IS NULL OR queue = %(queue)s) ORDER BY -id LIMIT 1
+) AS m
+"""
+_SEARCH = """
+SELECT p.envelope, p.body FROM {schema}.celeriac_payloads AS p JOIN {schema}.celeriac_messages AS m USING (id)
+WHERE m.task_id IS NOT NULL AND (position(%(text)b IN p.body) > 0 OR position(%(text)b IN p.envelope) > 0)
+ORDER BY id LIMIT %(limit)s
+"""
+#: A standby's feedback (a session without a database) and a slot hold back vacuum in every database.
+_OLDEST_SNAPSHOT = """
+SELECT * FROM (
+    SELECT 'session' AS kind, pid::text, pid, usename::text, application_name, state,
+        date_part('epoch', clock_timestamp() - xact_start) AS age_s,
+        greatest(age(backend_xmin), age(backend_xid)) AS transactions
+    FROM pg_stat_activity WHERE pid <> pg_backend_pid() AND (datname = current_database() OR datname IS NULL)
+        AND pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum) AND backend_type IS DISTINCT FROM 'autovacuum worker'
+    UNION ALL SELECT 'prepared transaction', gid, NULL, owner::text, NULL, NULL,
+        date_part('epoch', clock_timestamp() - prepared), age(transaction)
+    FROM pg_prepared_xacts WHERE database = current_database()
+    UNION ALL SELECT 'replication slot', slot_name::text, active_pid, NULL, NULL, NULL, NULL, age(xmin)
+    FROM pg_replication_slots
+) AS holders WHERE transactions IS NOT NULL ORDER BY transactions DESC, age_s DESC NULLS FIRST LIMIT 1
+"""
+
+
+class SnapshotHolder(NamedTuple):
+    """What keeps vacuum from removing the rows of finished tasks.
+
+    Attributes:
+        name: The session's process id, the prepared transaction's id or the slot's name.
+        age_s: The age of its transaction. It is None for another user's session without `pg_read_all_stats`.
+        transactions: The number of transactions that have started since its snapshot.
+    """
+
+    kind: Literal["session", "prepared transaction", "replication slot"]
+    name: str
+    pid: int | None
+    user: str | None
+    application: str | None
+    state: str | None
+    age_s: float | None
+    transactions: int
+
+
+class PostgresAdmin:
+    """The `BrokerAdmin` for PostgreSQL. A database without the broker's tables is reported as an empty broker."""
+
+    is_searchable = True
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+
+    def queues(self, only: Collection[str] | None = None) -> list[QueueState]:
+        """Return all queues, including Celery's internal ones."""
+        rows = self._database.read(_QUEUES, {"only": None if only is None else list(only)})
+        deferred = self._database.read(_DEFERRED) if only is None and any(row[2] for row in rows) else []
+        return [
+            QueueState(
+                name=name,
+                ready=ready,
+                delayed=delayed,
+                due=due,
+                deferred=tuple(Deferrals(*item) for queue, *item in deferred if queue == name),
+                unacked=unacked,
+                oldest_age_s=None if age_s is None else max(age_s, 0.0),
+                consumers=consumers,
+            )
+            for name, ready, delayed, due, unacked, age_s, consumers in sorted(rows)
+        ]
+
+    def consumers(self) -> list[ConsumerState]:
+        """Return the consumers that hold a lease, including dead ones that have not been reaped."""
+        return [
+            ConsumerState(
+                id=str(number),
+                name=name,
+                host=host,
+                pid=pid,
+                queues=tuple(sorted(queues)),
+                unacked=unacked,
+                running=running,
+            )
+            for number, name, host, pid, queues, unacked, running in self._database.read(_CONSUMERS)
+        ]
+
+    def workers_without_lease(self) -> list[str]:
+        """Return no names, because every consumer of this broker holds a lease."""
+        return []
+
+    def find(self, task_id: str, queue: str | None = None) -> MessageLocation | None:
+        """Locate a task's newest message."""
+        rows = self._database.read(_FIND, {"task_id": storable_text(task_id), "queue": queue})
+        if not rows:
+            return None
+        name, task, owner, due, sent, deliveries, envelope, is_running, ahead = rows[0]
+        headers: dict[str, Any] = {}
+        with suppress(MalformedEnvelope):
+            headers = decode_envelope(envelope)["headers"]
+        state: Literal["ready", "delayed", "fetched", "running"] = "ready" if due is None else "delayed"
+        consumer = None
+        if owner is not None:
+            state = "running" if is_running else "fetched"
+            consumer = next((found for found in self.consumers() if found.id == str(owner)), None)
+        return MessageLocation(
+            queue=name,
+            task=task,
+            state=state,
+            ahead=ahead,
+            due_at=due,
+            sent_at=sent,
+            consumer=consumer,
+            deliveries=deliveries,
+            key=str(headers.get(wire.KEY) or ""),
+            deferred_by=headers.get(wire.BLOCKED),
+            preview=wire.preview_from_headers(headers),
+        )
+
+    def search_messages(self, text: str, at_most: int = 100) -> list[MessageMatch]:
+        """Return the tasks whose messages contain `text`. This reads all messages."""
+        values = {"text": text.encode("utf-8", "surrogatepass"), "limit": at_most}
+        matches = []
+        for envelope, body in self._database.read(_SEARCH, values, timeout_s=SLOW_TIMEOUT_S):
+            with suppress(MalformedEnvelope):
+                matches.append(to_message_match(decode_envelope(envelope)["headers"], body))
+        return [match for match in matches if match is not None]
+
+    def has_tables(self) -> bool:
+        """Return whether the broker's tables exist."""
+        return self._database.has_tables()
+
+    def oldest_snapshot(self) -> SnapshotHolder | None:
+        """Return the holder of the oldest snapshot, however young, or None if there is none."""
+        with self._database.session() as session:
+            row = session.execute(_OLDEST_SNAPSHOT).fetchone()
+        return None if row is None else SnapshotHolder(*row)
+
+    def dead_rows(self) -> int:
+        """Return the server's estimate of the message rows that vacuum has not removed yet."""
+        rows = self._database.read(
+            "SELECT n_dead_tup FROM pg_stat_user_tables WHERE schemaname = %s AND relname = 'celeriac_messages'",
+            (self._database.url.schema,),
+        )
+        return rows[0][0] if rows else 0
+
+    def close(self) -> None:
+        self._database.close()

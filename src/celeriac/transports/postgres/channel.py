@@ -1,0 +1,191 @@
+"""The kombu channel of the PostgreSQL broker: consuming and acknowledging."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from celeriac.errors import BrokerError, BrokerUnavailable
+from celeriac.events import emit
+from celeriac.transports.channel import LeasingChannel
+from celeriac.transports.postgres.delivery import FetchedMessage, PostgresDeliverer
+from celeriac.transports.postgres.editing import EditingChannel
+from celeriac.transports.postgres.lease import new_token, renew_lease
+from celeriac.transports.postgres.rows import (
+    STORED,
+    HeldMessage,
+    encode_body,
+    group_by_claim,
+    to_json,
+    to_stored_row,
+)
+from celeriac.transports.sqlite.envelope import to_letter
+
+#: Replaces a message with its dead letter. A message that was consumed without acknowledgement has no row any more.
+_DEAD_LETTER = """
+WITH letter AS (
+    INSERT INTO {schema}.celeriac_messages (queue, priority, lane, size, task_id, task)
+    SELECT %(queue)s, 0, 0, %(size)s, %(task_id)s, %(task)s
+    WHERE {schema}.celeriac_ack(%(held)s) = 1 OR %(is_deleted)s RETURNING id
+)
+INSERT INTO {schema}.celeriac_payloads SELECT id, %(is_text)s, %(envelope)s, %(body)s::bytea FROM letter
+"""
+_TAKE_OVER = f"""
+WITH held AS (SELECT id, claim FROM {{schema}}.celeriac_messages WHERE owner = %(dead)s FOR UPDATE), m AS (
+    UPDATE {{schema}}.celeriac_messages AS m SET owner = %(successor)s, claim = %(claim)s, started = false
+    FROM held WHERE m.id = held.id RETURNING m.*, held.claim AS old_claim
+)
+SELECT {STORED}, m.old_claim FROM m LEFT JOIN {{schema}}.celeriac_payloads AS p USING (id) ORDER BY m.id
+"""
+
+
+class Channel(LeasingChannel, EditingChannel):
+    """A channel. All channels of a connection share its lease.
+
+    Attributes:
+        started: The messages whose tasks are running.
+        unmarked: The delivered messages against which a crash counts only once their start has been recorded.
+    """
+
+    def __init__(self, connection: Any, **kwargs: Any) -> None:
+        self.started: set[HeldMessage] = set()
+        self.unmarked: set[HeldMessage] = set()
+        super().__init__(connection, **kwargs)
+        self._delivery = PostgresDeliverer(self, connection.clock)
+
+    # Consuming.
+
+    @property
+    def active_queues(self) -> list[str]:
+        return self.consumed_queue_names
+
+    def basic_consume(
+        self, queue: str, no_ack: bool, callback: Callable[..., Any], consumer_tag: str, **kwargs: Any
+    ) -> None:
+        super().basic_consume(queue, no_ack, callback, consumer_tag, **kwargs)
+        self._delivery.stop_pausing()
+
+    def on_notification(self, queue: str | None) -> None:
+        """Note that a queue may have new messages, or that any may have if `queue` is None."""
+        if queue is None or queue in self.consumed_queue_names:
+            self._delivery.on_notification()
+
+    def _fetch_one(self, queue: str, *, no_ack: bool) -> FetchedMessage | None:
+        fetched = self._delivery.fetch([] if no_ack else [queue], [queue] if no_ack else [], 1, 1)
+        return fetched[0] if fetched else None
+
+    def length_for_max_length(self, queue: str) -> int:
+        """Return the number of a queue's ready and delayed messages."""
+        return self._size(queue)
+
+    def promote_delayed(self, queue: str, at_most: int) -> int:
+        self._delivery.stop_pausing()
+        return super().promote_delayed(queue, at_most)
+
+    # Acknowledging.
+
+    def held_message(self, delivery_tag: str) -> HeldMessage:
+        return HeldMessage.from_tag(delivery_tag)
+
+    def mark(self, held: HeldMessage) -> None:
+        self.started.add(held)
+        if held in self.unmarked:
+            self.unmarked.discard(held)
+            try:
+                self.database.write(
+                    "UPDATE {schema}.celeriac_messages SET started = true WHERE claim = %s AND id = %s", held
+                )
+            except BrokerError as error:
+                emit("broker", "broker.trouble", error=error.message)
+
+    def clear_started_mark(self, held: HeldMessage) -> None:
+        self.started.discard(held)
+        self.unmarked.discard(held)
+
+    def remove(self, acked: Sequence[HeldMessage]) -> int:
+        """Delete acknowledged messages, and return how many this consumer still held."""
+        held = to_json(group_by_claim(acked))
+        return self.database.write("SELECT * FROM {schema}.celeriac_ack(%s)", (held,))[0][0]
+
+    def requeue(self, messages: Sequence[HeldMessage], *, was_delivered: bool, crashes: int = 0) -> None:
+        """Requeue the messages that are still held, and add `crashes` to their counts."""
+        requeued = self.database.write(
+            "SELECT * FROM {schema}.celeriac_requeue(%s, %s, %s)",
+            (to_json(group_by_claim(messages)), was_delivered, crashes),
+        )
+        for held in messages:
+            self.clear_started_mark(held)
+        self._delivery.stop_pausing()
+        self.connection.notify(queue for (queue,) in requeued)
+
+    def return_to_queue(self, messages: Sequence[HeldMessage]) -> None:
+        self.requeue(messages, was_delivered=True)
+
+    def requeue_rejected(self, held: HeldMessage) -> None:
+        """Requeue a rejected message. The delivery is counted if its task had started."""
+        self.requeue([held], was_delivered=True, crashes=int(held in self.started))
+
+    def dead_letter(self, item: FetchedMessage, why: str, reason: str = "malformed") -> None:
+        """Dead-letter a malformed or poison message."""
+        transport, (held, stored) = self.connection, item
+        envelope, body, letter = to_letter(stored, "postgresql", reason, why, transport.clock.wall())
+        content = encode_body(body)
+        values = {
+            "queue": transport.letters_queue,
+            "size": len(envelope) + len(content or b""),
+            "task_id": stored.task_id,
+            "task": stored.task,
+            "held": to_json(group_by_claim([held])),
+            "is_deleted": not held.claim,
+            "is_text": isinstance(body, str),
+            "envelope": envelope,
+            "body": content,
+        }
+        try:
+            self.database.write(_DEAD_LETTER, values)
+        except BrokerUnavailable as error:
+            if not held.claim:
+                raise
+            # The message is requeued once the server is back, and the next consumer tries again.
+            self.qos.append(None, held.tag)
+            self.qos.reject(held.tag, requeue=True)
+            emit("broker", "broker.trouble", error=error.message)
+            return
+        if reason == "poison":
+            emit("broker", "broker.poison", letter=letter)
+        else:
+            emit("broker", "broker.set_aside", queue=stored.queue, reason=why)
+        transport.notify([transport.letters_queue])
+
+    # Acting for the consumers of other processes.
+
+    @property
+    def consumer_id(self) -> str:
+        """The id by which another process can take over this one's messages, or "" before it consumes."""
+        return str(self.lease.consumer) if self.lease is not None else ""
+
+    def guard(self) -> None:
+        """Do nothing, because the lease already protects this consumer's messages until it expires."""
+
+    def renew_consumer(self, consumer: str) -> float:
+        """Extend another consumer's lease if it still exists, and return the length of a lease in seconds."""
+        return renew_lease(self.connection, int(consumer))["lease_s"] or self.database.options.lease
+
+    def requeue_undelivered(self, messages: Sequence[tuple[str, str]]) -> None:
+        """Requeue another consumer's prefetched messages, given by queue and delivery tag."""
+        self.requeue([HeldMessage.from_tag(tag) for _, tag in messages], was_delivered=False)
+
+    def _dead_consumer_messages(self, consumer: str) -> Iterable[tuple[str, FetchedMessage]]:
+        claim = new_token()
+        rows = self.database.write(
+            _TAKE_OVER, {"dead": int(consumer), "successor": self.lease.consumer, "claim": claim}
+        )
+        return [
+            (HeldMessage(row[-1], row[0]).tag, FetchedMessage(HeldMessage(claim, row[0]), to_stored_row(row)))
+            for row in rows
+        ]
+
+    def end_dead_consumer(self, consumer: str) -> None:
+        """End a dead consumer's lease, and requeue its remaining messages without counting a delivery."""
+        requeued = self.database.write("SELECT * FROM {schema}.celeriac_release(%s, false)", (int(consumer),))
+        self.connection.notify(queue for (queue,) in requeued)

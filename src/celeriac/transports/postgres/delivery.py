@@ -1,0 +1,191 @@
+"""Claiming batches of messages, and deciding when an idle consumer queries the server again."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from celeriac.transports import delivery
+from celeriac.transports.delivery import BATCH_MAX, LOOK_EVERY_S
+from celeriac.transports.postgres.database import SLOW_TIMEOUT_S
+from celeriac.transports.postgres.lease import new_token
+from celeriac.transports.postgres.notifier import COALESCE_S
+from celeriac.transports.postgres.rows import HeldMessage, group_by_claim, to_json, to_stored_row
+from celeriac.transports.sqlite.envelope import StoredRow, to_payload
+from celeriac.wire import REVOKED
+
+#: Without notifications, the polling interval grows from the first value to the second while the queues stay empty.
+_POLL_MIN_S, _POLL_MAX_S = 0.005, 0.1
+#: Every idle consumer receives each notification. One whose last few fetches were empty waits between fetches, longer
+#: after each, so that many idle consumers do not all query the server for every task.
+_MISSES_ALLOWED, _PAUSE_STEP_S, _PAUSE_MAX_S = 4, 0.002, 0.05
+_CURSORS_KEPT = 100
+
+
+class FetchedMessage(NamedTuple):
+    held: HeldMessage
+    stored: StoredRow
+
+
+class _Rescan:
+    """Schedules a search from the start of an index, which is slow while an old snapshot prevents vacuum."""
+
+    def __init__(self, min_interval_s: float, max_share: float) -> None:
+        self._min_interval_s, self._max_share = min_interval_s, max_share
+        self.next_at = 0.0
+
+    def record(self, started_at: float) -> None:
+        now = time.monotonic()
+        self.next_at = now + max(self._min_interval_s, (now - started_at) / self._max_share)
+
+
+class _Cursor:
+    """Where the next fetch from one set of queues resumes its searches."""
+
+    def __init__(self) -> None:
+        self.position: object = None
+        self.due_from: float | None = None
+        # A position is exact, unless a crash or failover that a pooler hid has made the server reuse transaction ids.
+        self.ready_rescan = _Rescan(30.0, 0.002)
+        # A long transaction can commit a delayed message after its due time.
+        self.delayed_rescan = _Rescan(1.0, 0.01)
+
+
+class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
+    """Delivers a channel's messages. The event loop asks far more often than this queries the server."""
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self._cursors: dict[frozenset[str], _Cursor] = {}
+        #: The number of consecutive empty fetches.
+        self._misses = 0
+        self._queried_at = self._notified_at = -math.inf
+        self._due_at = math.inf
+
+    def deliverable_payload(self, item: FetchedMessage) -> dict[str, Any] | None:
+        transport, (held, stored) = self._channel.connection, item
+        payload = to_payload(stored, held.tag)
+        is_poison = stored.deliveries >= transport.letters_after and stored.queue != transport.letters_queue
+        # The worker revokes a marked task without running it.
+        if is_poison and REVOKED not in payload["headers"]:
+            why = f"its worker died {stored.deliveries} times while running it"
+            self._channel.dead_letter(item, why, "poison")
+            return None
+        if held.claim and (stored.redelivered or transport.letters_after <= 1):
+            self._channel.unmarked.add(held)
+        if transport.takes_early:
+            payload["properties"]["delivery_info"]["sent_as"] = f"{stored.id}.{stored.sent}"
+        return payload
+
+    def _queue_of_item(self, item: FetchedMessage) -> str:
+        return item.stored.queue
+
+    def _tag_of_item(self, item: FetchedMessage) -> str:
+        return item.held.tag
+
+    def _is_leased(self, item: FetchedMessage) -> bool:
+        return bool(item.held.claim)
+
+    def _requeue_items(self, items: Sequence[FetchedMessage]) -> None:
+        self._channel.requeue([item.held for item in items], was_delivered=False)
+
+    # Scheduling.
+
+    def on_notification(self) -> None:
+        """Note that a consumed queue may have messages. Any thread may call this."""
+        self._notified_at = time.monotonic()
+
+    def stop_pausing(self) -> None:
+        """Let the next iteration query the server."""
+        self._misses = 0
+        self.request_fetch()
+
+    def _next_query_at(self) -> float:
+        if not self._misses:
+            return -math.inf
+        poll_s = LOOK_EVERY_S
+        if not self._channel.connection.notifier.is_listening:
+            poll_s = min(_POLL_MIN_S * self._misses, _POLL_MAX_S)
+        next_at, notified_at = min(self._queried_at + poll_s, self._due_at), self._notified_at
+        if notified_at + COALESCE_S <= self._queried_at:
+            return next_at
+        wanted_at = notified_at if notified_at >= self._queried_at else notified_at + COALESCE_S
+        if self._misses >= _MISSES_ALLOWED and not self._channel.is_unacked_only():
+            wanted_at = max(wanted_at, self._queried_at + min(self._misses * _PAUSE_STEP_S, _PAUSE_MAX_S))
+        return min(next_at, wanted_at)
+
+    def _fetch_batch(self, wall: float) -> Sequence[FetchedMessage]:
+        self.next_due_time = None
+        # Connecting to an unreachable server would block the loop. The lease thread keeps trying.
+        if self._channel.lease.is_failing:
+            return ()
+        if (now := time.monotonic()) >= self._next_query_at():
+            self._queried_at, self._due_at = now, math.inf
+            self._misses += 1
+            if fetched := self.fetch(*self._channel.consumed_queues(), self._fetch_capacity(), BATCH_MAX):
+                self._misses = 0
+                return fetched
+        self.next_due_time = self._clock.wall() + max(self._next_query_at() - time.monotonic(), 0.0)
+        return ()
+
+    # Fetching.
+
+    def fetch(
+        self, acking: list[str], no_ack: list[str], capacity: int, no_ack_capacity: int
+    ) -> list[FetchedMessage]:
+        """Send the buffered acknowledgements and claim messages, in one statement."""
+        channel, lease, claim = self._channel, self._channel.lease, new_token()
+        queues = list(dict.fromkeys(no_ack + acking))
+        if len(self._cursors) > _CURSORS_KEPT:
+            self._cursors.clear()
+        # The cursor is put back only after a success, because a failure may have been a crash of the server.
+        cursor = self._cursors.pop(frozenset(queues), None) or _Cursor()
+        started_at = time.monotonic()
+        rescans_ready = started_at >= cursor.ready_rescan.next_at
+        rescans_delayed = started_at >= cursor.delayed_rescan.next_at and not rescans_ready
+        request = {
+            "consumer": lease.consumer,
+            "claim": claim,
+            "queues": queues,
+            "no_ack": no_ack,
+            "capacity": capacity,
+            "per_queue": channel.order.fetch_limit_per_queue(capacity, acking),
+            "no_ack_capacity": no_ack_capacity,
+            # Recording each start would cost a commit per task, so it is done only for redeliveries.
+            "presume_started": channel.connection.letters_after > 1,
+            "position": None if rescans_ready else cursor.position,
+            "due_from": None if rescans_delayed else cursor.due_from,
+        }
+        if acked := channel.qos.drain_acked():
+            request["acks"] = group_by_claim(acked)
+        started_at = time.monotonic()
+        try:
+            *rows, (*_, summary) = channel.database.write(
+                "SELECT * FROM {schema}.celeriac_fetch(%s)",
+                (to_json(request),),
+                timeout_s=SLOW_TIMEOUT_S if rescans_ready else 0.0,
+            )
+        except BaseException:
+            lease.abandon_claim(claim)
+            channel.qos.rebuffer_acks(acked)
+            channel.qos.in_doubt |= bool(acked)
+            raise
+        channel.qos.report_late_acks(len(acked) - summary["removed"])
+        if rescans_ready:
+            cursor.ready_rescan.record(started_at)
+        if rescans_delayed:
+            cursor.delayed_rescan.record(started_at)
+        cursor.position, cursor.due_from = summary["position"], summary["due_from"]
+        self._cursors[frozenset(queues)] = cursor
+        if summary["due_in_s"] is not None:
+            # A due message remains if another consumer is making it ready.
+            self._due_at = time.monotonic() + max(summary["due_in_s"], _POLL_MIN_S)
+        if not rows and not summary["is_leased"]:
+            lease.renew()
+        fetched = [
+            FetchedMessage(HeldMessage(0 if row[1] in no_ack else claim, row[0]), to_stored_row(row))
+            for row in rows
+        ]
+        return channel.order.sort_into_delivery_order(fetched, self._queue_of_item, lambda _: 0)

@@ -1,0 +1,169 @@
+"""Listing, cancelling and rescheduling individual messages."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from typing import Any
+
+from celeriac.transports.payload import MalformedEnvelope
+from celeriac.transports.postgres.database import SLOW_TIMEOUT_S
+from celeriac.transports.postgres.queues import SendingChannel
+from celeriac.transports.postgres.rows import (
+    STORED,
+    array_literal,
+    deferral_of,
+    encode_body,
+    storable_text,
+    to_stored_row,
+)
+from celeriac.transports.postgres.schema import NOW
+from celeriac.transports.sqlite.envelope import to_payload
+from celeriac.wire import REVOKED, MessageFilter, RewrittenMessage, mark_revoked, rewrite_envelope
+
+#: The number of rows in one search, and the number of messages that are read or revoked at once.
+_ROWS_PER_SEARCH, _ROWS_PER_PAGE = 5000, 200
+_MESSAGES = f"SELECT {STORED} FROM {{schema}}.celeriac_messages AS m JOIN {{schema}}.celeriac_payloads AS p USING (id)"
+#: Both changes lock the message's row before its payload, like an acknowledgement.
+_WITHDRAW = f"""
+WITH changes AS (
+    SELECT * FROM unnest(%(ids)s::bigint[], %(envelopes)b::bytea[]) AS c (id, envelope)
+), hidden AS (
+    UPDATE {{schema}}.celeriac_messages SET due = greatest(%(until)s, {NOW}), deferred_by = NULL
+    WHERE id = ANY(%(ids)s::bigint[]) AND owner IS NULL RETURNING id
+)
+UPDATE {{schema}}.celeriac_payloads AS p SET envelope = c.envelope FROM changes AS c
+WHERE p.id = ANY(ARRAY(SELECT id FROM hidden)) AND p.id = c.id RETURNING p.id
+"""
+_REWRITE = f"""
+WITH delayed AS (
+    SELECT id FROM {{schema}}.celeriac_messages WHERE id = %(id)s AND due IS NOT NULL FOR UPDATE
+), changed AS (
+    UPDATE {{schema}}.celeriac_payloads
+    SET envelope = %(envelope)s, body = coalesce(%(body)s, body), is_text = is_text AND %(body)s::bytea IS NULL
+    WHERE id = (SELECT id FROM delayed) AND envelope = %(old_envelope)s AND body IS NOT DISTINCT FROM %(old_body)s
+    RETURNING id, length(envelope) + coalesce(length(body), 0) AS size
+)
+UPDATE {{schema}}.celeriac_messages AS m SET due = greatest(%(due)s, {NOW}), task = %(task)s, size = changed.size,
+    deferred_by = %(deferred_by)s, first_sent = %(first_sent)s
+FROM changed WHERE m.id = changed.id RETURNING m.id
+"""
+
+
+class EditingChannel(SendingChannel):
+    """Implements `celeriac.transports.driver.EditableChannel`."""
+
+    def withdraw(
+        self, queues: Sequence[str], choice: MessageFilter, until: float | None
+    ) -> Iterator[list[Any]]:
+        """Yield matching tasks in pages, each marked as revoked and delayed until `until`.
+
+        A worker revokes the tasks that have not been deleted with `forget` by then. If `until` is None, nothing is
+        changed.
+        """
+        # A listing begins with the delayed messages, as on Redis, so that a caller can stop after them.
+        for condition in ("due IS NOT NULL", "due IS NULL") if until is None else ("true",):
+            for ids in self._matching_ids(queues, choice, condition):
+                messages = self._read_tasks(
+                    "m.id = ANY(%s::bigint[]) AND m.owner IS NULL", array_literal(ids)
+                )
+                if until is not None and messages:
+                    values = {
+                        "ids": array_literal(message.celeriac_stored.id for message in messages),
+                        "envelopes": [mark_revoked(message.celeriac_stored.envelope) for message in messages],
+                        "until": until,
+                    }
+                    hidden = {number for (number,) in self.database.write(_WITHDRAW, values)}
+                    messages = [message for message in messages if message.celeriac_stored.id in hidden]
+                yield messages
+
+    def _matching_ids(
+        self, queues: Sequence[str], choice: MessageFilter, condition: str
+    ) -> Iterator[list[int]]:
+        task_ids = None if choice.ids is None else [storable_text(task_id) for task_id in choice.ids]
+        # The first search is short, because most listings need only one page.
+        last, limit = 0, _ROWS_PER_PAGE
+        while True:
+            rows = self.database.read(
+                "SELECT id, task_id, task, sent FROM {schema}.celeriac_messages"
+                f" WHERE id > %(last)s AND owner IS NULL AND {condition} AND task IS NOT NULL"
+                " AND queue = ANY(%(queues)s) AND (%(ids)s::text[] IS NULL OR task_id = ANY(%(ids)s))"
+                " ORDER BY id LIMIT %(limit)s",
+                {"last": last, "queues": list(queues), "ids": task_ids, "limit": limit},
+                timeout_s=SLOW_TIMEOUT_S,
+            )
+            ids = [row[0] for row in rows if choice.matches(*row[1:])]
+            for start in range(0, len(ids), _ROWS_PER_PAGE):
+                yield ids[start : start + _ROWS_PER_PAGE]
+            if len(rows) < limit:
+                return
+            last, limit = rows[-1][0], min(limit * 2, _ROWS_PER_SEARCH)
+
+    def _read_tasks(self, condition: str, *values: Any) -> list[Any]:
+        """Return the messages that meet a condition, except for malformed and revoked ones."""
+        messages = []
+        for row in self.database.read(f"{_MESSAGES} WHERE {condition} ORDER BY m.id", values):
+            stored = to_stored_row(row)
+            try:
+                payload = to_payload(stored, str(stored.id))
+            except MalformedEnvelope:
+                # A worker will dead-letter it.
+                continue
+            if REVOKED not in payload["headers"]:
+                message: Any = self.Message(payload, channel=self)
+                message.celeriac_stored = stored
+                messages.append(message)
+        return messages
+
+    def forget(self, messages: Sequence[Any]) -> None:
+        """Delete messages that `withdraw` returned, after writing their buffered results."""
+        self.connection.before_acks.flush()
+        self.database.read(
+            "WITH gone AS (DELETE FROM {schema}.celeriac_messages WHERE id = ANY(%s::bigint[]) AND owner IS NULL"
+            " RETURNING id) DELETE FROM {schema}.celeriac_payloads WHERE id = ANY(ARRAY(SELECT id FROM gone))",
+            (array_literal(int(message.delivery_tag) for message in messages),),
+        )
+
+    def revoke_reserved(self, queues: Sequence[str], ids: Collection[str]) -> None:
+        """Mark claimed tasks as revoked, so that they do not run again if their worker dies."""
+        condition = "m.owner IS NOT NULL AND m.queue = ANY(%s) AND m.task_id = ANY(%s)"
+        for message in self._read_tasks(condition, list(queues), [storable_text(task_id) for task_id in ids]):
+            stored = message.celeriac_stored
+            self.database.write(
+                "UPDATE {schema}.celeriac_payloads SET envelope = %s WHERE id = %s",
+                (mark_revoked(stored.envelope), stored.id),
+            )
+
+    def promote_delayed(self, queue: str, at_most: int) -> int:
+        """Make delayed messages ready before they are due, and return their number."""
+        return len(
+            self.database.read(
+                "UPDATE {schema}.celeriac_messages SET due = NULL, txid = DEFAULT WHERE id = ANY(ARRAY("
+                " SELECT id FROM {schema}.celeriac_messages WHERE queue = %s AND due IS NOT NULL"
+                " ORDER BY due LIMIT %s FOR UPDATE SKIP LOCKED)) RETURNING id",
+                (queue, at_most),
+            )
+        )
+
+    def find_delayed(self, queues: Sequence[str], task_id: str) -> Any:
+        """Return the delayed message of a task, or None if these queues have none."""
+        condition = "m.due IS NOT NULL AND m.queue = ANY(%s) AND m.task_id = %s"
+        return next(iter(self._read_tasks(condition, list(queues), storable_text(task_id))), None)
+
+    def rewrite(self, message: Any, new: RewrittenMessage) -> bool:
+        """Replace a message that `find_delayed` returned. Return False if it has changed or is no longer delayed."""
+        stored = message.celeriac_stored
+        deferred_by, first_sent = deferral_of(new.headers)
+        values = {
+            "id": stored.id,
+            "old_envelope": stored.envelope,
+            "old_body": encode_body(stored.body),
+            "envelope": rewrite_envelope(stored.envelope, new),
+            "body": new.body,
+            "task": storable_text(new.headers["task"]),
+            "due": new.due_at,
+            "deferred_by": deferred_by,
+            "first_sent": first_sent,
+        }
+        is_changed = bool(self.database.write(_REWRITE, values))
+        self.connection.notify([stored.queue])
+        return is_changed

@@ -1,0 +1,163 @@
+"""The PostgreSQL broker's lease: one row per consumer, which expires on the server's clock."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from celeriac.errors import BrokerError
+from celeriac.events import emit
+from celeriac.transports import lease
+from celeriac.transports.postgres.rows import array_literal
+from celeriac.transports.postgres.schema import NOW
+from celeriac.transports.waker import Waker
+
+if TYPE_CHECKING:
+    from celeriac.transports.postgres.transport import Transport
+
+_SWEEP_EVERY_S = 5.0
+#: The number of renewals that look for the messages of a failed fetch. The server may commit it long after the failure.
+_LOST_CLAIM_CHECKS = 600
+
+
+def new_token() -> int:
+    """Return a positive random `bigint`. Unlike a sequence's value, it is not issued again after a failover."""
+    return secrets.randbits(62) + 1
+
+
+def renew_lease(
+    transport: Transport, consumer: int, running: str | None = None, lost_claims: str | None = None
+) -> dict[str, Any]:
+    """Renew any consumer's lease, reap the expired ones, and return the reply of `celeriac_renew`."""
+    reply: dict[str, Any] = transport.database.write(
+        "SELECT * FROM {schema}.celeriac_renew(%s, %s, %s)", (consumer, running, lost_claims)
+    )[0][0]
+    for name, returned in reply["reaped"]:
+        if returned:
+            emit("broker", "broker.lease_lapsed", consumer=name, returned=returned)
+    transport.notify(reply["requeued"])
+    return reply
+
+
+class Lease(lease.Lease):
+    """The lease of one kombu connection.
+
+    Attributes:
+        consumer: The current id. Messages that were fetched under an earlier id have been requeued.
+        is_failing: Whether the last renewal failed.
+    """
+
+    def __init__(self, transport: Transport, *, name: str | None, on_tick: Callable[[], None]) -> None:
+        super().__init__(name=name, lease_s=transport.database.options.lease, on_tick=on_tick)
+        self._transport = transport
+        self._database = transport.database
+        self._queues: dict[str, None] = {}
+        self._stored_queues: list[str] = []
+        #: The number of each failed fetch's last check, and its claim.
+        self._lost_claims: deque[tuple[int, int]] = deque()
+        self._renewals = 0
+        self._renewed_at = self._sweep_at = 0.0
+        self._sweeps = self.is_failing = False
+        self._register()
+        # Reap now, because a short-lived process would exit before its first renewal.
+        self._sweeps = renew_lease(transport, self.consumer)["sweeps"]
+        self._renewed_at = time.monotonic()
+        self.waker = Waker()
+        self._loop.start()
+
+    @property
+    def reaches_server(self) -> bool:
+        """Whether a renewal has succeeded within the last half of the lease."""
+        return time.monotonic() - self._renewed_at < max(self._lease_s / 2, 2.0)
+
+    def _register(self) -> None:
+        consumer, queues = new_token(), list(self._queues)
+        self._database.write(
+            "INSERT INTO {schema}.celeriac_consumers (id, name, host, pid, queues, lease_s, expires)"
+            f" VALUES (%s, %s, %s, %s, %s, %s, {NOW} + %s)",
+            (consumer, self._name, self._host, os.getpid(), queues, self._lease_s, self._lease_s),
+        )
+        self.consumer, self._stored_queues = consumer, queues
+
+    def read(self, queue: str) -> None:
+        with self._changing:
+            self._queues[queue] = None
+            self._transport.notifier.subscribe(self._on_notification, self._database.options)
+            self._store_queues()
+
+    def unregister_queue(self, queue: str) -> None:
+        with self._changing:
+            self._queues.pop(queue, None)
+            self._store_queues()
+
+    def _store_queues(self) -> None:
+        queues = list(self._queues)
+        if queues != self._stored_queues:
+            self._database.write(
+                "UPDATE {schema}.celeriac_consumers SET queues = %s WHERE id = %s", (queues, self.consumer)
+            )
+            if left := [queue for queue in self._stored_queues if queue not in queues]:
+                self._database.write("SELECT * FROM {schema}.celeriac_leave_queues(%s)", (left,))
+            self._stored_queues = queues
+
+    def _on_notification(self, queue: str | None) -> None:
+        if queue is None or queue in self._queues:
+            for channel in list(self._transport.channels):
+                channel.on_notification(queue)
+            self.waker.wake()
+
+    def abandon_claim(self, claim: int) -> None:
+        """Have the next renewals requeue the messages of a fetch that failed but may have been committed."""
+        self._lost_claims.append((self._renewals + _LOST_CLAIM_CHECKS, claim))
+
+    def renew(self) -> None:
+        """Renew the lease, or register under a new id if it has been reaped."""
+        with self._changing:
+            requested_at = time.monotonic()
+            running = [
+                held.id for channel in list(self._transport.channels) for held in tuple(channel.started)
+            ]
+            lost = array_literal(claim for _, claim in tuple(self._lost_claims))
+            try:
+                reply = renew_lease(
+                    self._transport, self.consumer, array_literal(sorted(running)[:1000]), lost
+                )
+                if reply["lease_s"] is None:
+                    # Reaping deleted this consumer's temporary queues, such as its mailbox.
+                    self._transport.repeat_declarations(self._queues)
+                    self._register()
+                    emit("broker", "broker.lease_lapsed", consumer=self._name, returned="all that it held")
+                self._store_queues()
+            except BrokerError:
+                self.is_failing = True
+                raise
+            self._renewals += 1
+            while self._lost_claims and self._lost_claims[0][0] < self._renewals:
+                self._lost_claims.popleft()
+            self._renewed_at, self._sweeps = requested_at, reply["sweeps"]
+            was_failing, self.is_failing = self.is_failing, False
+            if was_failing or reply["lease_s"] is None:
+                self._on_notification(None)
+
+    def _renew_if_due(self) -> None:
+        if time.monotonic() - self._renewed_at >= min(1.0, self._lease_s / 5):
+            self.renew()
+        now = time.monotonic()
+        if self._sweeps and now >= self._sweep_at:
+            self._sweep_at = now + _SWEEP_EVERY_S
+            if self._database.write("SELECT * FROM {schema}.celeriac_sweep()")[0][0]:
+                self._sweep_at = now
+
+    def _release(self) -> None:
+        self._transport.notifier.unsubscribe(self._on_notification)
+        requeued = self._database.write(
+            "SELECT * FROM {schema}.celeriac_release(%s, false)", (self.consumer,)
+        )
+        self._transport.notify(queue for (queue,) in requeued)
+
+    def _disconnect(self) -> None:
+        self.waker.close()

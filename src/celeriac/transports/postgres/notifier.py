@@ -1,0 +1,129 @@
+"""Notifications that wake idle consumers.
+
+A transaction that notifies holds a server-wide lock until its commit has reached the disk. Notifications are therefore
+sent after the commit, in a transaction that writes nothing. A process notifies each queue at most once in `COALESCE_S`,
+and consumers fetch a second time that long after each notification.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+import zlib
+from collections.abc import Callable, Iterable
+from contextlib import closing, suppress
+from weakref import WeakKeyDictionary
+
+from celeriac.errors import BrokerError, PlanError
+from celeriac.plan.postgres import PostgresUrl
+from celeriac.stores.forks import ProcessLocal, protect_inherited_from_gc, reset_after_fork, reset_if_forked
+from celeriac.transports.postgres.database import ConnectionPool, Database, Options, connect
+
+# isort: split
+import psycopg
+
+COALESCE_S = 0.005
+#: How long the listener takes to notice that it is not needed, and how long it waits before it reconnects.
+_CHECK_S = 0.25
+_RECONNECT_S = 1.0
+_QUEUES_REMEMBERED = 1000
+
+#: Called with the name of a queue that may have new messages, or with None if any queue may have.
+Subscriber = Callable[[str | None], None]
+
+
+class Notifier:
+    """Sends one process's notifications, and receives them on one connection while there are subscribers.
+
+    Attributes:
+        is_listening: Whether notifications arrive. They do not behind a pooler or during an outage.
+    """
+
+    def __init__(self, url: PostgresUrl) -> None:
+        self._url = url
+        self._channel = f"celeriac_broker_{zlib.crc32(str(url.schema).encode()):08x}"
+        self._session: object = None
+        self._reset()
+        reset_after_fork(self, Notifier._reset)
+
+    def _reset(self) -> None:
+        if self._session is not None:
+            protect_inherited_from_gc(self._session)
+        self._lock = threading.RLock()
+        self._subscribers: list[Subscriber] = []
+        self._listener: threading.Thread | None = None
+        self._notified_at: dict[str, float] = {}
+        self.is_listening = False
+
+    def notify(self, database: Database, queues: Iterable[str], *, coalesce: bool = True) -> None:
+        """Wake the consumers of these queues. A failure is ignored, because they also poll."""
+        now, names = time.monotonic(), set(queues)
+        if coalesce:
+            names = {name for name in names if now - self._notified_at.get(name, -1.0) >= COALESCE_S}
+        if len(self._notified_at) > _QUEUES_REMEMBERED:
+            self._notified_at.clear()
+        for name in names:
+            self._notified_at[name] = now
+            with suppress(BrokerError):
+                database.read("SELECT pg_notify(%s, %s)", (self._channel, name))
+            if not self.is_listening:
+                self._dispatch(name)
+
+    def subscribe(self, subscriber: Subscriber, options: Options) -> None:
+        reset_if_forked()
+        with self._lock:
+            if subscriber not in self._subscribers:
+                self._subscribers.append(subscriber)
+            if self._listener is None:
+                self._listener = threading.Thread(
+                    target=self._listen, args=(options,), name="celeriac-broker-listener", daemon=True
+                )
+                self._listener.start()
+
+    def unsubscribe(self, subscriber: Subscriber) -> None:
+        """Remove a subscriber. It is not called after this returns."""
+        with self._lock, suppress(ValueError):
+            self._subscribers.remove(subscriber)
+
+    def _dispatch(self, queue: str | None) -> None:
+        with self._lock:
+            for subscriber in self._subscribers:
+                subscriber(queue)
+
+    def _listen(self, options: Options) -> None:
+        while True:
+            with self._lock:
+                if not self._subscribers:
+                    self._listener = None
+                    return
+            try:
+                with closing(connect(self._url, options)) as session:
+                    if session.is_pooled:
+                        # `_listener` stays set, so that no other thread tries again.
+                        return
+                    self._session = session
+                    session.execute(f"LISTEN {self._channel}")
+                    self.is_listening = True
+                    self._dispatch(None)
+                    while self._subscribers:
+                        for notification in session.notifies(timeout=_CHECK_S):
+                            self._dispatch(notification.payload)
+                            if not self._subscribers:
+                                break
+                    self.is_listening = False
+            except (psycopg.Error, PlanError, OSError):
+                self.is_listening = False
+                self._dispatch(None)
+                time.sleep(_RECONNECT_S)
+
+
+_notifiers: WeakKeyDictionary[ConnectionPool, Notifier] = WeakKeyDictionary()
+_notifiers_lock = ProcessLocal(threading.Lock)
+
+
+def shared_notifier(pool: ConnectionPool) -> Notifier:
+    """Return this process's notifier for the database of a pool."""
+    with _notifiers_lock.get():
+        if pool not in _notifiers:
+            _notifiers[pool] = Notifier(pool.url)
+        return _notifiers[pool]

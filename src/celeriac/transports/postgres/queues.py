@@ -1,0 +1,191 @@
+"""The publishing side of a PostgreSQL channel: queues, exchanges and bindings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import cached_property
+from typing import Any
+from uuid import uuid4
+
+from kombu.exceptions import ChannelError
+from kombu.transport import virtual
+
+from celeriac.transports.postgres.database import SLOW_TIMEOUT_S, Database
+from celeriac.transports.postgres.schema import NOW
+from celeriac.transports.sending import OutgoingMessage, PublishBatch
+
+#: The number of messages that a purge deletes in one transaction.
+_PURGED_AT_ONCE = 20_000
+#: Redeclaring an unchanged permanent queue writes nothing. For a temporary one, it restarts the expiry.
+_DECLARE_QUEUE = f"""
+INSERT INTO {{schema}}.celeriac_queues (name, message_ttl_s, unused_ttl_s, auto_delete)
+SELECT %(name)s, %(message_ttl_s)s::float8, %(unused_ttl_s)s::float8, %(auto_delete)s WHERE NOT EXISTS (
+    SELECT FROM {{schema}}.celeriac_queues WHERE name = %(name)s AND unused_ttl_s IS NULL
+        AND %(unused_ttl_s)s IS NULL AND message_ttl_s IS NOT DISTINCT FROM %(message_ttl_s)s
+)
+ON CONFLICT (name) DO UPDATE
+SET message_ttl_s = excluded.message_ttl_s, unused_ttl_s = excluded.unused_ttl_s, used = {NOW}
+"""
+
+
+class DeclaredQueue:
+    """The reply to a declaration. It counts the messages only on demand, because that is slow for a long queue."""
+
+    consumer_count = 0
+
+    def __init__(self, queue: str, count: Callable[[str], int]) -> None:
+        self.queue = queue
+        self._count = count
+
+    @cached_property
+    def message_count(self) -> int:
+        return self._count(self.queue)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter((self.queue, self.message_count, self.consumer_count))
+
+    def __getitem__(self, index: Any) -> Any:
+        return self.queue if index == 0 else tuple(self)[index]
+
+
+class SendingChannel(virtual.Channel):
+    """Publishes messages, and stores exchanges, queues and bindings in the database."""
+
+    supports_fanout = True
+    supports_batch_publish = True
+    # Bodies are stored unchanged, as text or bytes.
+    body_encoding = None
+
+    def __init__(self, connection: Any, **kwargs: Any) -> None:
+        super().__init__(connection, **kwargs)
+        self.database: Database = connection.database
+
+    def ensure_tables(self) -> None:
+        """Create the broker's tables, unless they exist."""
+        self.database.has_tables(create=True)
+
+    # Declaring.
+
+    def exchange_declare(
+        self,
+        exchange: str | None = None,
+        type: str = "direct",  # noqa: A002
+        *args: Any,
+        **kwargs: Any,
+    ) -> None:
+        super().exchange_declare(exchange, type, *args, **kwargs)
+        self.database.write(
+            "INSERT INTO {schema}.celeriac_exchanges VALUES (%s, %s) ON CONFLICT DO NOTHING",
+            (exchange or f"amq.{type or 'direct'}", type or "direct"),
+        )
+
+    def exchange_delete(self, exchange: str, if_unused: bool = False, nowait: bool = False) -> None:
+        if not (if_unused and self.get_table(exchange)):
+            self.database.read(
+                "WITH unbound AS (DELETE FROM {schema}.celeriac_bindings WHERE exchange = %(name)s)"
+                " DELETE FROM {schema}.celeriac_exchanges WHERE name = %(name)s",
+                {"name": exchange},
+            )
+        self.state.exchanges.pop(exchange, None)
+
+    def queue_declare(self, queue: str | None = None, passive: bool = False, **kwargs: Any) -> Any:
+        name = queue or f"amq.gen-{uuid4()}"
+        if not passive:
+            self._new_queue(name, **kwargs)
+            return DeclaredQueue(name, self._size)
+        declared = DeclaredQueue(name, self._size)
+        query = "SELECT 1 FROM {schema}.celeriac_queues WHERE name = %s"
+        if not (declared.message_count or self.database.read(query, (name,))):
+            raise ChannelError(f"NOT_FOUND - no queue {name!r}", (50, 10), "Channel.queue_declare", "404")
+        return declared
+
+    def _new_queue(self, queue: str, **kwargs: Any) -> None:
+        arguments = kwargs.get("arguments") or {}
+        if max_length := arguments.get("x-max-length"):
+            self.connection.queue_bounds.setdefault(queue, {"max_length": max_length, "when_full": "reject"})
+        values = {
+            "name": queue,
+            "message_ttl_s": _ms_to_seconds(arguments.get("x-message-ttl")),
+            "unused_ttl_s": _ms_to_seconds(arguments.get("x-expires")),
+            "auto_delete": bool(kwargs.get("auto_delete")),
+        }
+        self.connection.declare(queue, None, _DECLARE_QUEUE, values)
+
+    def queue_bind(
+        self, queue: str, exchange: str | None = None, routing_key: str = "", *_: Any, **__: Any
+    ) -> None:
+        binding = (exchange or "amq.direct", routing_key or "", queue)
+        statement = "INSERT INTO {schema}.celeriac_bindings VALUES (%s, %s, %s) ON CONFLICT DO NOTHING"
+        self.connection.declare(queue, binding, statement, binding)
+
+    def queue_unbind(
+        self, queue: str, exchange: str | None = None, routing_key: str = "", *_: Any, **__: Any
+    ) -> None:
+        binding = (exchange or "amq.direct", routing_key or "", queue)
+        self.connection.declarations.get(queue, {}).pop(binding, None)
+        self.database.read(
+            "DELETE FROM {schema}.celeriac_bindings WHERE (exchange, routing_key, queue) = (%s, %s, %s)",
+            binding,
+        )
+
+    def queue_delete(
+        self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any
+    ) -> None:
+        readers = "SELECT 1 FROM {schema}.celeriac_consumers WHERE %s = ANY(queues)"
+        if (if_empty and self._size(queue)) or (if_unused and self.database.read(readers, (queue,))):
+            return
+        self.connection.declarations.pop(queue, None)
+        self.database.read(
+            "SELECT * FROM {schema}.celeriac_delete_queue(%s)", (queue,), timeout_s=SLOW_TIMEOUT_S
+        )
+
+    def list_bindings(self) -> list[tuple[str, str, str]]:
+        return self.database.read("SELECT queue, exchange, routing_key FROM {schema}.celeriac_bindings")
+
+    def get_table(self, exchange: str) -> list[tuple[str, str, str]]:
+        return [(key, "", queue) for queue, name, key in self.list_bindings() if name == exchange]
+
+    def queue_names(self) -> list[str]:
+        """Return the names of the queues that are declared or have messages."""
+        query = "SELECT name FROM {schema}.celeriac_queues UNION SELECT DISTINCT queue FROM {schema}.celeriac_messages"
+        return sorted(name for (name,) in self.database.read(query, timeout_s=SLOW_TIMEOUT_S))
+
+    def _size(self, queue: str) -> int:
+        rows = self.database.read("SELECT count(*) FROM {schema}.celeriac_waiting WHERE queue = %s", (queue,))
+        return rows[0][0] if rows else 0
+
+    def _purge(self, queue: str) -> int:
+        statement, purged = "SELECT * FROM {schema}.celeriac_purge(%s, %s)", 0
+        while True:
+            rows = self.database.read(statement, (queue, _PURGED_AT_ONCE), timeout_s=SLOW_TIMEOUT_S)
+            last = rows[0][0] if rows else 0
+            purged += last
+            # Workers may have claimed a few of the selected messages meanwhile.
+            if last < _PURGED_AT_ONCE / 2:
+                return purged
+
+    # Publishing.
+
+    def basic_publish(
+        self, message: Mapping[str, Any], exchange: str, routing_key: str, **kwargs: Any
+    ) -> None:
+        self.connection.writer.send((self.build_outgoing_message(message, exchange, routing_key),))
+
+    def build_outgoing_message(
+        self, message: Mapping[str, Any], exchange: str, routing_key: str
+    ) -> OutgoingMessage:
+        declared = self.state.exchanges.get(exchange)
+        return OutgoingMessage(
+            message, exchange or "", routing_key or "", declared["type"] if declared else None
+        )
+
+    def create_publish_batch(self, max_size: int) -> PublishBatch:
+        return PublishBatch(self, self.connection.writer, max_size)
+
+    def wake_consumers(self, queues: Iterable[str]) -> None:
+        """Notify the consumers of messages that another connection has committed."""
+        self.connection.notify(queues)
+
+
+def _ms_to_seconds(milliseconds: object) -> float | None:
+    return milliseconds / 1000 if isinstance(milliseconds, int | float) else None

@@ -1,0 +1,141 @@
+"""Conversion between messages and the values that PostgreSQL stores. Envelopes are the same as on SQLite."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+
+from celeriac import wire
+from celeriac.transports.admin import DEFERRAL_REASONS
+from celeriac.transports.payload import Body
+from celeriac.transports.sqlite.envelope import StoredRow, to_row
+
+#: The property under which a message remembers an unconfirmed send, as on Redis.
+ATTEMPT = "celeriac-attempt"
+#: The columns that `to_stored_row` reads, from `celeriac_messages AS m` and `celeriac_payloads AS p`.
+STORED = (
+    "m.id, m.queue, m.priority, m.deliveries, m.redelivered, m.sent, m.task_id, m.task, "
+    "p.envelope, p.body, p.is_text"
+)
+#: How long an idempotency key is remembered. That of a deferred task only has to outlast the original message.
+_ONCE_KEPT_S, _HELD_KEPT_S = 30 * 86_400, 3600
+
+
+class MessageColumns(msgspec.Struct, omit_defaults=True, kw_only=True):
+    """One message in a call of `celeriac_send`, without its content."""
+
+    queue: str
+    priority: int
+    envelope_size: int
+    body_size: int | None = None
+    is_text: bool = False
+    due: float | None = None
+    ttl_s: float | None = None
+    task_id: str | None = None
+    task: str | None = None
+    deferred_by: str | None = None
+    first_sent: float | None = None
+    once: str | None = None
+    once_s: int | None = None
+
+
+class HeldMessage(NamedTuple):
+    """A claimed message. `claim` identifies the fetch, and is 0 if the message needs no acknowledgement."""
+
+    claim: int
+    id: int
+
+    @property
+    def tag(self) -> str:
+        """The delivery tag."""
+        return f"{self.claim}-{self.id}"
+
+    @classmethod
+    def from_tag(cls, tag: str) -> HeldMessage:
+        claim, number = tag.split("-")
+        return cls(int(claim), int(number))
+
+
+def encode_message(
+    message: Mapping[str, Any], queue: str, now: float, copy: int = 0
+) -> tuple[MessageColumns, bytes, bytes | None]:
+    """Return the columns, envelope and body of a kombu payload. `copy` numbers the queues that it is routed to."""
+    if ATTEMPT in message["properties"]:
+        properties = {name: value for name, value in message["properties"].items() if name != ATTEMPT}
+        message = {**message, "properties": properties}
+    row = to_row(message, queue, now)
+    body = encode_body(row.body)
+    columns = MessageColumns(
+        queue=queue,
+        priority=int(row.priority),
+        envelope_size=len(row.envelope),
+        body_size=None if body is None else len(body),
+        is_text=isinstance(row.body, str),
+        due=row.due,
+        ttl_s=None if row.expires is None else row.expires - now,
+        task_id=row.task_id and storable_text(row.task_id),
+        task=row.task and storable_text(row.task),
+    )
+    if row.due is not None:
+        columns.deferred_by, columns.first_sent = deferral_of(message["headers"])
+    if row.once is not None:
+        columns.once = receipt_key(f"once {copy} {row.once}")
+        columns.once_s = _HELD_KEPT_S if row.once.startswith(wire.HELD_ONCE) else _ONCE_KEPT_S
+    return columns, row.envelope, body
+
+
+def deferral_of(headers: Mapping[str, Any]) -> tuple[str | None, float | None]:
+    """Return why a worker has deferred a delayed task, and when the task was first sent."""
+    reason, place = headers.get(wire.BLOCKED), headers.get(wire.PLACE)
+    if reason not in DEFERRAL_REASONS:
+        return None, None
+    return reason, place / 1e6 if isinstance(place, int) and 0 < place < 2**63 else None
+
+
+def encode_body(body: Body) -> bytes | None:
+    return body.encode("utf-8", "surrogatepass") if isinstance(body, str) else body
+
+
+def to_stored_row(row: Sequence[Any]) -> StoredRow:
+    """Convert a row that starts with the `STORED` columns."""
+    body = row[9]
+    if row[10] and body is not None:
+        try:
+            body = body.decode("utf-8", "surrogatepass")
+        except UnicodeDecodeError:
+            # The worker dead-letters a body that it cannot decode.
+            body = row[9]
+    return StoredRow(row[0], row[1], row[2], row[3], row[4], row[5], row[6], row[7], row[8], body)
+
+
+def storable_text(text: str) -> str:
+    """Escape NUL characters and lone surrogates, which PostgreSQL's text cannot hold."""
+    if text.isprintable():
+        return text
+    return text.encode("utf-8", "backslashreplace").decode().replace("\0", "\\0")
+
+
+def receipt_key(name: str) -> str:
+    """Hash a name of any length into a value for a `uuid` column."""
+    return hashlib.blake2b(name.encode("utf-8", "surrogatepass"), digest_size=16).hexdigest()
+
+
+def group_by_claim(messages: Iterable[HeldMessage]) -> dict[int, str]:
+    """Return the `held` argument of `celeriac_ack` and `celeriac_requeue`."""
+    ids: defaultdict[int, list[int]] = defaultdict(list)
+    for claim, number in messages:
+        ids[claim].append(number)
+    return {claim: array_literal(numbers) for claim, numbers in ids.items()}
+
+
+def array_literal(numbers: Iterable[int]) -> str:
+    """Format integers as an array, which is much faster than psycopg's adaptation of a list."""
+    return "{" + ",".join(map(str, numbers)) + "}"
+
+
+def to_json(value: object) -> str:
+    return msgspec.json.encode(value).decode()

@@ -1,0 +1,73 @@
+"""The broker's SQL for other programs to run: migrations, autoscalers and the application's transactions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from importlib.resources import files
+from typing import Any
+
+from celeriac.clock import SYSTEM
+from celeriac.plan.postgres import PostgresUrl
+from celeriac.transports.postgres.rows import encode_message
+
+VERSION = 1
+#: The tables that every user of the broker reads and writes.
+TABLES = tuple(
+    f"celeriac_{name}"
+    for name in ("messages", "payloads", "receipts", "consumers", "queues", "exchanges", "bindings")
+)
+#: The server's time in seconds since the epoch.
+NOW = "date_part('epoch', clock_timestamp())"
+
+#: Nearly all rows of a queue are short-lived, so the default threshold of 20% and the default pace are too slow.
+_VACUUM = (
+    "autovacuum_vacuum_scale_factor = 0.01, autovacuum_vacuum_threshold = 1000, "
+    "autovacuum_vacuum_cost_limit = 2000, vacuum_index_cleanup = on"
+)
+#: A queue can grow from nothing to millions of rows between two runs of ANALYZE, so plans must not follow statistics.
+_FUNCTION = (
+    "LANGUAGE plpgsql\n"
+    "SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off\n"
+    "SET plan_cache_mode = force_generic_plan"
+)
+
+
+def schema_sql(url: PostgresUrl) -> str:
+    """Return the statements that create the broker's tables and functions in an existing schema."""
+    template = files(__package__).joinpath("schema.sql").read_text(encoding="utf-8")
+    return template.format(schema=f'"{url.schema}"', version=VERSION, vacuum=_VACUUM, function=_FUNCTION)
+
+
+def backlog_query(schema: str, queues: Iterable[str]) -> str:
+    """Return a query without parameters that counts the ready, due and claimed messages of some queues."""
+    names = ", ".join("E'" + name.replace("\\", "\\\\").replace("'", "''") + "'" for name in queues)
+    return (
+        f'SELECT count(*) FROM "{schema}".celeriac_messages'
+        f" WHERE queue IN ({names or 'NULL'}) AND (due IS NULL OR due <= {NOW})"
+    )
+
+
+def insert_statement(schema: str, queue: str, message: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+    """Return a statement and its parameters that store a kombu payload in the caller's transaction.
+
+    The statement locks no existing row and sends no notification. It ignores idempotency keys and length limits.
+    """
+    columns, envelope, body = encode_message(message, queue, SYSTEM.wall())
+    statement = f"""
+        WITH message AS (
+            INSERT INTO "{schema}".celeriac_messages (queue, priority, lane, size, due, expires, task_id, task)
+            VALUES (
+                %(queue)s, %(priority)s, %(lane)s, %(size)s, %(due)s, {NOW} + %(ttl_s)s, %(task_id)s, %(task)s
+            ) RETURNING id
+        )
+        INSERT INTO "{schema}".celeriac_payloads
+        SELECT id, %(is_text)s, CAST(%(envelope)s AS bytea), CAST(%(body)s AS bytea) FROM message
+    """
+    names = ("queue", "priority", "due", "ttl_s", "task_id", "task", "is_text")
+    return statement, {
+        **{name: getattr(columns, name) for name in names},
+        "lane": columns.priority * 2,
+        "size": len(envelope) + len(body or b""),
+        "envelope": envelope,
+        "body": body,
+    }

@@ -1,0 +1,145 @@
+"""Publishing to PostgreSQL. Each send is one atomic statement, and is stored once however often it is retried."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import Counter
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from celeriac.transports.postgres.rows import ATTEMPT, encode_message, receipt_key, to_json
+from celeriac.transports.sending import (
+    NoRoomYet,
+    OutgoingMessage,
+    match_bindings,
+    queue_full_error,
+    retry_while_full,
+)
+
+if TYPE_CHECKING:
+    from celeriac.transports.postgres.transport import Transport
+
+#: Counting a queue is slow if it is long. After a count, a sender may therefore fill this share of the free room
+#: without counting again, for this many seconds.
+_UNCOUNTED_SHARE, _UNCOUNTED_S = 0.01, 1.0
+#: How long a count's position is used to start the next count.
+_POSITION_KEPT_S = 60.0
+
+
+class _Count(NamedTuple):
+    """A bounded queue's last count, and how many more messages may be sent without another."""
+
+    counted_at: float
+    allowance: int
+    position: object
+
+
+class MessageWriter:
+    """Stores one kombu connection's messages and notifies their consumers.
+
+    The server keeps a receipt for each send. After a failure the send's id stays attached to its messages, so that
+    the server recognizes them if they are published again. The next send deletes the receipt of a confirmed one.
+    """
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+        self._counts: dict[str, _Count] = {}
+        self._confirmed: str | None = None
+
+    def send(self, outgoing: Sequence[OutgoingMessage]) -> None:
+        """Store all messages or none, waiting if a blocking queue is full.
+
+        Raises:
+            QueueFull: If a queue is full.
+            Unroutable: If no queue is bound for a message.
+            BrokerError: If the server is unavailable or rejects the statement.
+        """
+        routes = self._route(outgoing)
+        queues = {queue for route in routes for queue in route}
+        if queues:
+            retry_while_full(lambda: self._store(outgoing, routes), self._transport.room_patience_s)
+            self._transport.notify(queues)
+
+    def _route(self, outgoing: Sequence[OutgoingMessage]) -> list[list[str]]:
+        bindings = {
+            exchange: self._transport.database.read(
+                "SELECT b.routing_key, b.queue, e.type FROM (SELECT %s::text AS name) AS wanted"
+                " LEFT JOIN {schema}.celeriac_exchanges AS e ON e.name = wanted.name"
+                " LEFT JOIN {schema}.celeriac_bindings AS b ON b.exchange = wanted.name",
+                (exchange,),
+            )
+            for exchange in {message.exchange for message in outgoing if message.exchange}
+        }
+        routes = []
+        for message in outgoing:
+            if not message.exchange:
+                routes.append([message.routing_key])
+                continue
+            rows = bindings[message.exchange]
+            kind = message.type or (rows[0][2] if rows else None) or "direct"
+            routes.append(match_bindings(message, kind, [row[:2] for row in rows if row[1] is not None]))
+        return routes
+
+    def _store(self, outgoing: Sequence[OutgoingMessage], routes: Sequence[Sequence[str]]) -> None:
+        earlier = _unconfirmed_attempt(outgoing)
+        attempt = earlier or (os.urandom(16).hex(), 1, len(outgoing))
+        receipt = receipt_key(f"send {attempt[0]} {attempt[1]}")
+        now, bounds = self._transport.clock.wall(), self._transport.queue_bounds
+        messages, content = [], []
+        adds: Counter[str] = Counter()
+        for message, route in zip(outgoing, routes, strict=True):
+            for copy, queue in enumerate(route):
+                columns, envelope, body = encode_message(message.message, queue, now, copy)
+                messages.append(columns)
+                content += (envelope, body or b"")
+                if queue in bounds and bounds[queue].get("max_length") and message.is_new_work:
+                    adds[queue] += 1
+        request: dict[str, Any] = {"receipt": receipt, "confirmed": self._confirmed, "messages": messages}
+        if limits := self._limits_to_check(adds):
+            request["limits"] = limits
+        if not any(message.is_persistent for message in outgoing):
+            request["transient"] = True
+        try:
+            ((reply,),) = self._transport.database.write(
+                "SELECT * FROM {schema}.celeriac_send(%s, %b)", (to_json(request), b"".join(content))
+            )
+        except BaseException:
+            for message in outgoing:
+                message.message["properties"][ATTEMPT] = attempt
+            raise
+        # The receipt of a retried send stays until it expires, because the first attempt may still be on its way.
+        self._confirmed = None if earlier else receipt
+        for queue, count in reply["lengths"].items():
+            room = bounds[queue]["max_length"] - count["length"] - adds[queue]
+            self._counts[queue] = _Count(time.monotonic(), int(room * _UNCOUNTED_SHARE), count)
+        if queue := reply.get("full"):
+            full = queue_full_error(queue, reply["lengths"][queue]["length"], bounds[queue]["max_length"])
+            raise NoRoomYet(full) if bounds[queue].get("when_full", "block") == "block" else full
+        if earlier:
+            for message in outgoing:
+                message.message["properties"].pop(ATTEMPT, None)
+
+    def _limits_to_check(self, adds: Counter[str]) -> dict[str, Any]:
+        limits = {}
+        for queue, number in adds.items():
+            count = self._counts.get(queue)
+            age_s = time.monotonic() - count.counted_at if count else _POSITION_KEPT_S
+            if count and age_s < _UNCOUNTED_S and number <= count.allowance:
+                self._counts[queue] = count._replace(allowance=count.allowance - number)
+                continue
+            limits[queue] = {
+                "max_length": self._transport.queue_bounds[queue]["max_length"],
+                "adds": number,
+                "position": count.position if count and age_s < _POSITION_KEPT_S else None,
+            }
+        return limits
+
+
+def _unconfirmed_attempt(outgoing: Sequence[OutgoingMessage]) -> tuple[Any, ...] | None:
+    """Return the id, number and size of the unconfirmed send of exactly these messages, if there was one."""
+    attempt = outgoing[0].message["properties"].get(ATTEMPT)
+    if not isinstance(attempt, tuple) or attempt[2:] != (len(outgoing),):
+        return None
+    is_shared = all(message.message["properties"].get(ATTEMPT) == attempt for message in outgoing)
+    return attempt if is_shared else None

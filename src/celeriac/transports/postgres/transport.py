@@ -1,0 +1,90 @@
+"""The kombu transport of the PostgreSQL broker."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from importlib.metadata import version
+from typing import Any
+
+from kombu.transport import virtual
+
+from celeriac.errors import BrokerUnavailable
+from celeriac.plan.brokers import POSTGRES
+from celeriac.redaction import redacted_url
+from celeriac.transports.postgres.channel import Channel
+from celeriac.transports.postgres.database import Database, Options, shared_pool
+from celeriac.transports.postgres.lease import Lease
+from celeriac.transports.postgres.notifier import shared_notifier
+from celeriac.transports.postgres.sending import MessageWriter
+from celeriac.transports.transport import LeasingTransport
+
+
+class Transport(LeasingTransport, virtual.Transport):
+    """The transport for `postgresql://user:password@host/database?schema=name` and `django://ALIAS`.
+
+    It accepts the options of `LeasingTransport`, and these:
+
+    - `connect_timeout`, `socket_timeout`: The seconds allowed for connecting (5) and for one statement (10).
+    - `max_connections`: The number of connections that all threads of a process share for statements (2). A process
+      that consumes has one more for notifications.
+    """
+
+    capabilities = POSTGRES
+    Channel = Channel
+    can_parse_url = True
+    default_port = 5432
+    driver_type = "postgresql"
+    driver_name = "psycopg"
+    implements = virtual.Transport.implements.extend(
+        asynchronous=True,
+        batch_publish=True,
+        exchange_type=frozenset(["direct", "topic", "fanout"]),
+    )
+    connection_errors = (*virtual.Transport.connection_errors, BrokerUnavailable)
+
+    def __init__(self, client: Any, **kwargs: Any) -> None:
+        super().__init__(client, **kwargs)
+        self.database = Database(shared_pool(client.hostname), Options.read(self._options))
+        self.notifier = shared_notifier(self.database.pool)
+        self.writer = MessageWriter(self)
+        #: The statements that declared each queue and its bindings.
+        self.declarations: dict[str, dict[object, tuple[str, Any]]] = {}
+
+    def driver_version(self) -> str:
+        return version("psycopg")
+
+    def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
+        return uri if include_password else redacted_url(uri)
+
+    @property
+    def reaches_server(self) -> bool:
+        """Whether the server is reachable. During an outage the transport reconnects without raising errors."""
+        return self.lease is None or bool(self.lease.reaches_server)
+
+    def establish_connection(self) -> Any:
+        with self.database.session():
+            return super().establish_connection()
+
+    def close_connection(self, connection: Any) -> None:
+        try:
+            super().close_connection(connection)
+        finally:
+            self.database.close()
+
+    def notify(self, queues: Iterable[str]) -> None:
+        """Wake the consumers of queues whose messages have been committed."""
+        self.notifier.notify(self.database, queues)
+
+    def declare(self, queue: str, binding: object, statement: str, values: Any) -> None:
+        """Declare a queue, or one of its bindings, and remember how."""
+        self.database.write(statement, values)
+        self.declarations.setdefault(queue, {})[binding] = statement, values
+
+    def repeat_declarations(self, queues: Iterable[str]) -> None:
+        """Declare queues and their bindings again."""
+        for queue in queues:
+            for statement, values in list(self.declarations.get(queue, {}).values()):
+                self.database.write(statement, values)
+
+    def _new_lease(self, channel: Any) -> Lease:
+        return Lease(self, name=self._options.get("consumer_name"), on_tick=self._run_maintenance)
