@@ -291,6 +291,8 @@ def _profile_cells(profile: ProfileName, columns: tuple[str, ...]) -> Iterator[s
             yield "–"
         elif column == "max_memory_per_child":
             yield f"`{format_size(value)}`"
+        elif (profile, column) == ("custom", "executor"):
+            yield "[automatic](../how-to/workers.md#the-default-executor)"
         elif (profile, column) == ("cpu", "concurrency"):
             yield "one per CPU"
         else:

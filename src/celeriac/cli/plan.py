@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import redirect_stdout, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -23,7 +25,10 @@ from celeriac.cli.output import (
 from celeriac.errors import CeleriacError, CommandError, PlanError
 
 if TYPE_CHECKING:
+    from celery import Celery
+
     from celeriac.plan import Plan, Process
+    from celeriac.pools.choice import ExecutorChoice
 
 
 @click.command()
@@ -33,7 +38,8 @@ if TYPE_CHECKING:
 def plan_command(project: Project, schema: bool, as_json: bool) -> None:
     """Show the plan's processes and their command lines.
 
-    For each worker, the equivalent plain Celery command is shown too.
+    For each worker, this also shows its executor, the reason for that choice, and the equivalent plain Celery command.
+    If a pool does not name its executor, the app is imported to determine it.
     """
     from celeriac.plan import json_schema, topology
 
@@ -42,6 +48,7 @@ def plan_command(project: Project, schema: bool, as_json: bool) -> None:
         return
     plan = project.find_broker()
     processes = topology(plan)
+    choices = {pool: predict_executor(project, plan, pool) for pool in plan.pools}
     if as_json:
         print_json(
             {
@@ -57,6 +64,10 @@ def plan_command(project: Project, schema: bool, as_json: bool) -> None:
                 "state": plan.state,
                 "queues": plan.queues,
                 "pools": plan.pools,
+                "executors": {
+                    pool: {"executor": choice.executor, "reason": choice.reason}
+                    for pool, choice in choices.items()
+                },
                 "tasks": plan.tasks,
                 "schedules": plan.schedules,
                 "letters": plan.letters,
@@ -69,29 +80,61 @@ def plan_command(project: Project, schema: bool, as_json: bool) -> None:
                         "grace": process.grace,
                         "argv": process.argv,
                         "env": process.env,
-                        "celery": celery_command_line(plan, process),
+                        "celery": celery_command_line(plan, process, choices),
                     }
                     for process in processes
                 ],
             }
         )
         return
-    show_plan(plan, processes)
+    show_plan(plan, processes, choices)
 
 
-def celery_command_line(plan: Plan, process: Process) -> str | None:
-    """The plain Celery command a worker comes to; None for what is not a Celery worker."""
+def predict_executor(project: Project, plan: Plan, pool: str) -> ExecutorChoice:
+    """Return the executor that a pool's workers will choose, or "auto" if the app cannot be imported here."""
+    from celeriac.pools.choice import ExecutorChoice, choose_executor
+
+    try:
+        # The app's own output must not become part of the JSON.
+        with redirect_stdout(sys.stderr):
+            return choose_executor(plan, pool, partial(_load_app_with_tasks, project, pool))
+    except PlanError:
+        raise
+    except (
+        Exception,
+        SystemExit,
+    ) as error:  # The app may need packages or settings that only the workers have.
+        problem = error.code if isinstance(error, CeleriacError) else type(error).__name__
+        return ExecutorChoice(
+            "auto", f"the app cannot be imported here ({problem}), so the worker chooses at startup"
+        )
+
+
+def _load_app_with_tasks(project: Project, pool: str) -> Celery:
+    app = project.load_pool_app(pool)
+    app.loader.import_default_modules()
+    app.finalize(auto=True)
+    return app
+
+
+def celery_command_line(plan: Plan, process: Process, choices: Mapping[str, ExecutorChoice]) -> str | None:
+    """Return the plain Celery command that is equivalent to a worker, or None for any other process."""
+    from msgspec.structs import replace
+
     from celeriac.plan import celery_arguments, celery_environ
 
     if process.pool is None or process.replica is None:
         return None
+    choice = choices[process.pool]
+    if choice.is_automatic and choice.executor == "processes":
+        plan = replace(plan, pools={process.pool: replace(plan.pools[process.pool], executor="processes")})
     app = plan.pools[process.pool].app or plan.app
     named = ("-A", app) if app else ()
     set_before = [f"{name}={value}" for name, value in celery_environ(plan, process.pool).items()]
     return shlex.join([*set_before, "celery", *named, *celery_arguments(plan, process.pool, process.replica)])
 
 
-def show_plan(plan: Plan, processes: tuple[Process, ...]) -> None:
+def show_plan(plan: Plan, processes: tuple[Process, ...], choices: Mapping[str, ExecutorChoice]) -> None:
     """Print the plan for people."""
     from celeriac.cli.output import describe_broker, print_table
     from celeriac.units import format_duration
@@ -120,11 +163,15 @@ def show_plan(plan: Plan, processes: tuple[Process, ...]) -> None:
                 for name, settings in plan.queues.items()
             ],
         )
+    if choices:
+        echo()
+        rows = [(pool, choice.executor, choice.reason) for pool, choice in choices.items()]
+        print_table(["pool", "executor", "reason"], rows)
     echo()
     for process in processes:
         echo(process.name, bold=True)
         echo(f"  {shlex.join(process.argv)}")
-        line = celery_command_line(plan, process)
+        line = celery_command_line(plan, process, choices)
         if line:
             echo(f"  = {line}")
 

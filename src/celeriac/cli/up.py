@@ -271,6 +271,7 @@ def show_processes(plan: Plan, processes: Sequence[Process], elastic: Sequence[s
     """Print the broker, the processes that are about to start, and the plan's warnings."""
     from celeriac.cli.output import describe_broker, print_table
     from celeriac.plan import check, effective
+    from celeriac.plan.workers import named_executor
 
     rows: list[tuple[object, ...]] = []
     for process in processes:
@@ -280,7 +281,9 @@ def show_processes(plan: Plan, processes: Sequence[Process], elastic: Sequence[s
             rows.append((process.name, process.kind, "", reads))
             continue
         slots = f"{pool.autoscale.min}-{pool.autoscale.max}" if pool.autoscale else pool.concurrency
-        rows.append((process.name, pool.executor, slots or "per CPU", ", ".join(pool.queues)))
+        # The supervisor does not import the app, on which the default depends. Each worker logs its choice.
+        executor = named_executor(plan.pools[str(process.pool)]) or "auto"
+        rows.append((process.name, executor, slots or "per CPU", ", ".join(pool.queues)))
     echo(f"{plan.name}: {plan.source or plan.app}")
     echo(f"broker: {describe_broker(plan)}")
     print_table(["process", "runs", "slots", "queues"], rows)

@@ -78,7 +78,9 @@ def worker_command(project: Project, pool: str, replica: int | None, purge_once:
         wait_for_services(plan)
     app = project.load_pool_app(pool)
     from celeriac.app.loading import run_worker
+    from celeriac.pools.choice import install_executor_choice
 
+    install_executor_choice(app, plan, pool)
     use_compact_log_format(app)
     warn_if_root()
     if pool in plan.pools:

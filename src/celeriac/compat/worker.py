@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import weakref
 from collections.abc import Iterator
 from types import FrameType
 from typing import Any
@@ -72,6 +73,12 @@ def scheduled_requests(timer: Any) -> Iterator[dict[str, Any]]:
     """Yield the tasks in a worker's timer, in the format of `celery inspect scheduled`."""
     found: Iterator[dict[str, Any]] = control._iter_schedule_requests(timer)
     return found
+
+
+def signal_receivers(signal: Any) -> list[object]:
+    """Return the receivers of a Celery signal, for all senders."""
+    receivers = (item() if isinstance(item, weakref.ref) else item for _, item in signal.receivers)
+    return [receiver for receiver in receivers if receiver is not None]
 
 
 def exit_by_signal(signum: int, frame: FrameType | None) -> None:

@@ -6,7 +6,8 @@ A profile is a set of defaults for one kind of task. Settings in the plan overri
   from the pool's `resources`, or else from the host.
 - ram: prefork with one slot and a prefetch of 1. The process is replaced after 100 tasks or above 1 GiB, to free leaked
   and fragmented memory.
-- custom: prefork, with all other settings taken from the Celery app.
+- custom: all settings are taken from the Celery app. The worker starts as prefork, and switches to processes unless
+  the app names an executor or requires prefork (see `celeriac.pools.choice`).
 
 With the asyncio executor, the defaults are 100 slots and a prefetch of 1, regardless of the profile.
 """
@@ -93,6 +94,20 @@ def effective(pool: Pool) -> Pool:
     return msgspec.structs.replace(pool, **values)
 
 
+def named_executor(pool: Pool) -> str | None:
+    """Return the executor that a pool or its profile specifies, or None if the worker chooses one at startup."""
+    return pool.executor if pool.profile == "custom" else effective(pool).executor
+
+
+def worker_settings(pool: Pool, environ: Mapping[str, str] | None = None) -> Pool:
+    """Return the pool with its profile's defaults and the overrides from the environment applied.
+
+    Raises:
+        PlanError: If a variable is invalid for the pool.
+    """
+    return _apply_environment(effective(pool), os.environ if environ is None else environ)
+
+
 def max_concurrency(pool: Pool) -> int | None:
     """Return the maximum concurrency of one of a pool's workers, or None if it depends on the host."""
     if pool.autoscale is not None:
@@ -141,7 +156,7 @@ def celery_arguments(
             fix=suggest_spelling_or(pool, plan.pools, f"add [pools.{truncate_text(pool)}]"),
         )
     variables = os.environ if environ is None else environ
-    settings = _apply_environment(effective(declared), variables)
+    settings = worker_settings(declared, variables)
     level = variables.get("CELERY_LOGLEVEL") or (plan.logs.level if plan.logs else "INFO")
     if level.upper() not in LOG_LEVELS:
         raise PlanError(

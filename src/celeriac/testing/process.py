@@ -21,6 +21,7 @@ from celeriac.app import load_app
 from celeriac.app.loading import run_worker
 from celeriac.errors import TestingError
 from celeriac.plan import Plan, Pool, celery_arguments, celery_environ, read_plan
+from celeriac.pools.choice import install_executor_choice
 from celeriac.stores.children import detached_child_options, kill_process_group
 from celeriac.supervise import parent_link
 from celeriac.testing.expect import wait_until
@@ -137,7 +138,10 @@ def _main(options: WorkerOptions) -> None:
             (folder / "worker.ready").touch()
 
         signals.worker_ready.connect(notify_ready, weak=False)
-        run_worker(app, celery_arguments(*worker_plan_and_pool(here, options.pool))[1:])
+        worker_plan, pool = worker_plan_and_pool(here, options.pool)
+        arguments = celery_arguments(worker_plan, pool)
+        install_executor_choice(app, worker_plan, pool)
+        run_worker(app, arguments[1:])
 
 
 if __name__ == "__main__":

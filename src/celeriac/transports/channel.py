@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from abc import abstractmethod
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
 from typing import Any
 
@@ -46,6 +46,14 @@ class LeasingChannel(ChannelFeatures, Channel):
     @abstractmethod
     def _dead_consumer_messages(self, consumer: str) -> Iterable[tuple[str, Any]]:
         """Return a dead consumer's messages with their delivery tags, oldest first."""
+
+    @abstractmethod
+    def renew_consumer(self, consumer: str) -> float:
+        """Extend the lease of another process on this host, unless it has expired. Return its length in seconds."""
+
+    @abstractmethod
+    def requeue_undelivered(self, undelivered: Sequence[tuple[str, str]]) -> None:
+        """Requeue another process's prefetched messages, by queue and delivery tag, if it still holds them."""
 
     # Consuming.
 
@@ -160,6 +168,32 @@ class LeasingChannel(ChannelFeatures, Channel):
         self._delivery.requeue_stalled()
         if self.held is not None:
             self.held.write_acks()
+
+    # Called by a process that runs tasks in its event loop.
+
+    @property
+    def undelivered_count(self) -> int:
+        """The number of prefetched messages. They are the last ones of the latest batch."""
+        count: int = self._delivery.undelivered_count
+        return count
+
+    def report_batches(self, callback: Callable[[Sequence[tuple[str, str]]], None]) -> None:
+        """Pass the queues and delivery tags of every batch of more than one message to `callback`."""
+        self._delivery.on_batch = callback
+
+    def release_prefetched(self) -> None:
+        """Requeue the prefetched messages without counting a delivery, and write the acknowledgements."""
+        try:
+            self._delivery.requeue_and_reset_batch()
+        except BrokerUnavailable as error:
+            # The lease thread tries again.
+            emit("broker", "broker.trouble", error=error.message)
+        else:
+            self.qos.write_acks()
+
+    def stop_delivering(self) -> None:
+        """Deliver no more messages, because the process is about to exit. Any thread may call this."""
+        self._delivery.is_stopped = True
 
     # Acknowledging.
 

@@ -13,7 +13,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Generic, TypeVar
 
 from celeriac.clock import Clock
@@ -57,6 +57,10 @@ class MessageDeliverer(ABC, Generic[Item]):
         self._has_left_acks = False
         self._thread: int | None = None
         self.next_due_time: float | None = None
+        #: Set by a consumer that is about to exit, so that its prefetched messages stay undelivered.
+        self.is_stopped = False
+        #: Called with the queue and the delivery tag of each message, for every batch of more than one.
+        self.on_batch: Callable[[Sequence[tuple[str, str]]], None] | None = None
 
     # Implemented by drivers.
 
@@ -80,6 +84,10 @@ class MessageDeliverer(ABC, Generic[Item]):
     def _queue_of_item(self, item: Item) -> str: ...
 
     @abstractmethod
+    def _tag_of_item(self, item: Item) -> str:
+        """Return the delivery tag that the message has in `deliverable_payload`."""
+
+    @abstractmethod
     def _is_leased(self, item: Item) -> bool:
         """Return whether a message is leased. Those that are consumed without acknowledgements cannot be requeued."""
 
@@ -93,6 +101,10 @@ class MessageDeliverer(ABC, Generic[Item]):
     def undelivered_messages(self) -> Sequence[Item]:
         """The messages that have been fetched but not delivered."""
         return tuple(self._waiting)
+
+    @property
+    def undelivered_count(self) -> int:
+        return len(self._waiting)
 
     @property
     def poll_interval_s(self) -> float:
@@ -117,7 +129,7 @@ class MessageDeliverer(ABC, Generic[Item]):
         channel, started, delivered = self._channel, time.monotonic(), 0
         self._thread = threading.get_ident()
         try:
-            while channel.qos.can_consume() or channel.is_unacked_only():
+            while not self.is_stopped and (channel.qos.can_consume() or channel.is_unacked_only()):
                 if not self._waiting and not self._refill_buffer():
                     break
                 try:
@@ -187,6 +199,8 @@ class MessageDeliverer(ABC, Generic[Item]):
         self._is_failing = False
         if has_lingered:
             self._lingers_left = _LINGERING_FETCHES if len(found) > 1 else max(self._lingers_left - 1, 0)
+        if self.on_batch is not None and len(found) > 1:
+            self.on_batch([(self._queue_of_item(item), self._tag_of_item(item)) for item in found])
         self._waiting.extend(found)
         if found:
             self._should_look = True
@@ -218,8 +232,12 @@ class MessageDeliverer(ABC, Generic[Item]):
     def requeue_stalled(self) -> None:
         """Requeue messages that have waited too long behind a slow task. The lease thread calls this."""
         if self._waiting and time.monotonic() - self._fetched_at > _LATE_S:
-            self._batch = 1
-            self.requeue_all()
+            self.requeue_and_reset_batch()
+
+    def requeue_and_reset_batch(self) -> None:
+        """Requeue the undelivered messages because of a slow task, and fetch single messages again."""
+        self._batch = 1
+        self.requeue_all()
 
     def drop_surplus_replies(self, queue: str) -> None:
         """Discard surplus replies to a remote control command, which the next command would count as its own."""

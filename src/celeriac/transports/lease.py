@@ -30,9 +30,11 @@ class Lease(ABC):
 
     Attributes:
         waker: Wakes this process's event loop.
+        renews_in_transactions: Whether a renewal holds locks in the broker across several calls.
     """
 
     waker: Any
+    renews_in_transactions = False
 
     def __init__(self, *, name: str | None, lease_s: float, on_tick: Callable[[], None]) -> None:
         self._host = socket.gethostname()
@@ -42,6 +44,8 @@ class Lease(ABC):
         self._pid = os.getpid()
         self._changing = threading.RLock()
         self._is_closed = False
+        self._renewal_lock = threading.Lock()
+        self._is_suspended = False
         interval_s = min(TICK_S, lease_s / 5)
         self._loop = BackgroundLoop(
             "lease", self._tick, interval_s, first_delay_s=interval_s, on_error=_report_lease_error
@@ -83,8 +87,29 @@ class Lease(ABC):
             )
         self._disconnect()
 
+    def suspend_renewals(self) -> None:
+        """Leave renewals to the parent process, if they use transactions.
+
+        A task that holds the GIL could stop the lease thread inside a transaction, which would block other processes.
+        """
+        if self.renews_in_transactions:
+            with self._renewal_lock:
+                self._is_suspended = True
+
+    def resume_renewals(self) -> None:
+        """Undo `suspend_renewals`. A due renewal happens now, because the next task may suspend them again."""
+        if self._is_suspended:
+            with self._renewal_lock:
+                self._is_suspended = False
+                try:
+                    self._renew_if_due()
+                except BrokerError as error:
+                    _report_lease_error(error)
+
     def _tick(self) -> None:
-        self._renew_if_due()
+        with self._renewal_lock:
+            if not self._is_suspended:
+                self._renew_if_due()
         self._on_tick()
 
 

@@ -22,10 +22,13 @@ from celeriac.compat.billiard import clear_terminate_handler_fired
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.pools.processes.commands import CommandServer
 from celeriac.pools.processes.messages import CurrentMessageFile
+from celeriac.pools.processes.rate_limits import RateLimitFile
 from celeriac.pools.processes.slot import GUARD, WIRE
 from celeriac.pools.processes.slot_memory import SlotHealth, SlotMemory
+from celeriac.pools.processes.slow_tasks import PrefetchFile, SlowTaskGuard
 from celeriac.pools.processes.work import SlotPool
 from celeriac.stores.loops import loop_failures
+from celeriac.transports.channel import LeasingChannel
 from celeriac.transports.driver import channel_features, transport_features
 
 #: The exit code of a slot that has reached its task limit or its memory limit.
@@ -41,7 +44,7 @@ state: Any = celery_state
 class SlotController:
     """Stands in for Celery's `WorkController` in a slot, with the attributes that the consumer uses.
 
-    `options` are Celery's pool options, such as `timeout`. `count` is the number of slots that share the rate limits.
+    `options` are Celery's pool options, such as `timeout`. `number` is the slot's number, starting at 1.
     """
 
     semaphore = None
@@ -61,10 +64,14 @@ class SlotController:
         consumer: Any,
         options: dict[str, Any],
         settings: dict[str, Any],
-        count: int,
+        prefetched: PrefetchFile,
+        rate_limits: RateLimitFile,
+        number: int,
     ) -> None:
         self.app, self.hostname = app, hostname
-        self._memory, self._line, self.count = memory, line, count
+        self._memory, self._line, self.number = memory, line, number
+        self.slow_tasks, self.rate_limits = SlowTaskGuard(prefetched), rate_limits
+        self._channel: Any = None
         self._copy, self._descriptors = copy, descriptors
         self._make_consumer, self._settings = consumer, settings
         self._scheduled_calls: deque[Callable[[], Any]] = deque()
@@ -83,12 +90,14 @@ class SlotController:
         clear_terminate_handler_fired()
         set_event_loop(None)
         process_initializer(self.app, self.hostname)
+        self._memory.mark_initialized()
         gc.enable()
         # `process_initializer` clears the revoked tasks, so restore the parent's.
         state.revoked.update(revoked)
         state.revoked_stamps.update(stamps)
         state.should_stop = state.should_terminate = None
         self._set_consumer_name()
+        self._deselect_broadcast_queues()
         try:
             self._consume()
         finally:
@@ -103,11 +112,14 @@ class SlotController:
         self.pool = SlotPool(
             self._memory,
             app=self.app,
+            slow_tasks=self.slow_tasks,
             limits=(self.soft_time_limit or 0.0, self.time_limit or 0.0),
             max_tasks=options.get("maxtasksperchild"),
             max_memory_kib=options.get("max_memory_per_child"),
             on_recycle=self._request_recycle,
         )
+        # Until a pool is started, Celery formats a debug message for every task.
+        self.pool.start()
         self.consumer = self._make_consumer(
             self._execute_request,
             hostname=self.hostname,
@@ -122,6 +134,7 @@ class SlotController:
             worker_options={"without_mingle": True},
             **self._settings,
         )
+        self.slow_tasks.consumer = self.consumer
         threading.Thread(
             target=CommandServer(self, self._line).serve, name="celeriac-slot-answers", daemon=True
         ).start()
@@ -138,10 +151,27 @@ class SlotController:
         if connection_capabilities(self.app.connection_for_read()).inherits:
             conf.broker_transport_options = {**conf.broker_transport_options, "consumer_name": self.hostname}
 
+    def _deselect_broadcast_queues(self) -> None:
+        queues = self.app.amqp.queues
+        queues.deselect([name for name in queues.consume_from if not self.may_consume(queues[name].exchange)])
+
+    def may_consume(self, exchange: Any) -> bool:
+        """Return whether this slot consumes an exchange's queues. Only one does if each would get every message."""
+        is_fanout = getattr(exchange, "type", None) == "fanout"
+        return self.number == 1 or not (
+            is_fanout and connection_capabilities(self.app.connection_for_read()).is_redis
+        )
+
     def stop(self) -> None:
         """Finish the running task, requeue prefetched tasks and exit. Any thread may call this."""
         state.should_stop = self.exitcode
+        self._stop_deliveries()
         self.call_soon(_noop_to_wake_loop)
+
+    def _stop_deliveries(self) -> None:
+        # A message that was delivered but did not run would be requeued with the redelivered flag.
+        if isinstance(self._channel, LeasingChannel):
+            self._channel.stop_delivering()
 
     def call_soon(self, call: Callable[[], Any]) -> None:
         """Schedule a call on the event loop, between two tasks. Any thread may call this."""
@@ -151,6 +181,8 @@ class SlotController:
 
     def watch_wakeup_pipe(self, hub: Any) -> None:
         """Register the wake-up pipe and the health report with the loop. This is repeated after reconnecting."""
+        self._channel = self.consumer.task_consumer.channel
+        self.slow_tasks.watch_channel(self._channel)
         hub.add_reader(self._wakeup_pipe[0], self._run_scheduled_calls)
         self._health_timer = hub.call_repeatedly(_REPORT_INTERVAL_S, self._report_health)
         self._report_health()
@@ -169,12 +201,6 @@ class SlotController:
 
     def register_with_event_loop(self, hub: Any) -> None:
         """Do nothing, because a slot's pool does not use the event loop."""
-
-    def scale_bucket_to_slot(self, bucket: Any) -> Any:
-        """Scale a token bucket down to this slot's share of the worker's rate limit."""
-        if bucket is not None:
-            bucket.fill_rate /= self.count
-        return bucket
 
     def _run_scheduled_calls(self) -> None:
         os.read(self._wakeup_pipe[0], 4096)
@@ -228,6 +254,7 @@ class SlotController:
         if state.should_stop is None:
             self.exitcode = RECYCLE_EXIT_CODE
             state.should_stop = RECYCLE_EXIT_CODE
+            self._stop_deliveries()
 
 
 def _noop_to_wake_loop() -> None:

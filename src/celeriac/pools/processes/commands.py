@@ -10,6 +10,7 @@ from typing import Any
 
 from celery.worker import state
 from celery.worker.control import Panel
+from kombu.entity import Exchange
 from kombu.utils.encoding import safe_repr
 
 from celeriac.compat.worker import scheduled_requests
@@ -33,8 +34,15 @@ def command_handlers(pool: Any) -> dict[str, Callable[..., Any]]:
     wrapped: dict[str, Callable[..., Any]] = {
         name: partial(_handle_command, pool, name, handler) for name, handler in Panel.data.items()
     }
+    wrapped["stats"] = partial(_report_stats, pool, wrapped["stats"])
     wrapped["scheduled"] = wrapped["dump_schedule"] = partial(_list_scheduled_tasks, pool)
     return wrapped
+
+
+def _report_stats(pool: Any, handler: Callable[..., Any], panel_state: Any, **arguments: Any) -> Any:
+    # The parent's own count does not follow the pool's size.
+    prefetch_count = pool.limit * panel_state.consumer.prefetch_multiplier
+    return {**handler(panel_state, **arguments), "prefetch_count": prefetch_count}
 
 
 def _list_scheduled_tasks(pool: Any, panel_state: Any, **_: Any) -> list[dict[str, Any]]:
@@ -129,6 +137,8 @@ class CommandServer:
                     self._line.send((number, self._describe_tasks()))
                 elif command == "stop":
                     self._slot.stop()
+                elif command == "release":
+                    self._slot.slow_tasks.release_during_task()
                 elif command == "revoke":
                     state.revoked.update(arguments["task_ids"])
                 elif command == "stamps":
@@ -168,16 +178,15 @@ class CommandServer:
             # Celery copies a task's time limits when it builds the task's strategy.
             consumer.update_strategies()
         elif command == "add_consumer":
-            consumer.add_task_queue(**arguments)
+            known = self._slot.app.amqp.queues.get(arguments["queue"])
+            if self._slot.may_consume(known.exchange if known else Exchange(type=arguments["exchange_type"])):
+                consumer.add_task_queue(**arguments)
         elif command == "cancel_consumer":
             consumer.cancel_task_queue(arguments["queue"])
         elif command in ("enable_events", "disable_events"):
             groups = consumer.event_dispatcher.groups
             if groups:
                 (groups.add if command == "enable_events" else groups.discard)("task")
-        elif command == "count":
-            self._slot.count = arguments["count"]
-            consumer.reset_rate_limits()
 
 
 def _describe_request(request: Any) -> dict[str, Any]:

@@ -38,7 +38,7 @@ _PARTS = (
 )
 
 
-def _open_anonymous_file() -> int:
+def open_anonymous_file() -> int:
     """Return the descriptor of an anonymous file, which is in memory if this Python has `memfd_create`."""
     if sys.platform == "linux" and hasattr(os, "memfd_create"):
         return os.memfd_create("celeriac-slot", os.MFD_CLOEXEC)
@@ -50,7 +50,7 @@ class CurrentMessageFile:
     """A file with a slot's current message. The parent creates it before forking."""
 
     def __init__(self) -> None:
-        self._file = _open_anonymous_file()
+        self._file = open_anonymous_file()
 
     def write(self, message: Any) -> None:
         """Store a message, replacing the previous one."""

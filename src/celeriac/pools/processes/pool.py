@@ -9,6 +9,7 @@ from contextlib import suppress
 from multiprocessing.connection import wait
 from typing import Any
 
+from celery import signals
 from celery.concurrency.base import BasePool
 from celery.utils.log import get_logger
 from celery.worker import state
@@ -17,6 +18,7 @@ from celeriac.errors import AppError
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.pools.forking import prepare_to_fork
 from celeriac.pools.processes.child import RECYCLE_EXIT_CODE
+from celeriac.pools.processes.keeper import LeaseKeeper
 from celeriac.pools.processes.mirror import StateMirror
 from celeriac.pools.processes.recovery import DeadSlot, recover_slot
 from celeriac.pools.processes.slot import Slot
@@ -62,6 +64,7 @@ class TaskPool(BasePool):
         self._hub: Any = None
         self._has_logged_error = False
         self._watchdog = BackgroundLoop("time-limits", self._check_slots, _WATCH_EVERY_S)
+        self._lease_keeper = LeaseKeeper(self.app, lambda: self.slots)
         self._next_start_at = 0.0
         self._pause_s = _FIRST_PAUSE_S
         self._handlers: tuple[Any, ...] = ()
@@ -77,6 +80,7 @@ class TaskPool(BasePool):
         self._start_missing_slots()
         self._handlers = _shutdown_handlers()
         self._watchdog.start()
+        self._lease_keeper.start()
 
     def on_close(self) -> None:
         """Tell the slots to finish their current tasks and exit."""
@@ -117,16 +121,16 @@ class TaskPool(BasePool):
         """Add slots."""
         self.limit += n
         self._start_missing_slots()
-        self._broadcast_slot_count()
 
     def shrink(self, n: int = 1) -> None:
         """Remove slots, idle ones first. A busy slot finishes its task before it exits."""
         staying = [slot for slot in self.slots if not slot.is_retiring]
         n = min(n, len(staying) - 1)
         self.limit -= max(n, 0)
-        for slot in sorted(staying, key=lambda slot: slot.run() is not None)[: max(n, 0)]:
+        # The first slot stays, because it consumes the broadcast queues.
+        staying.sort(key=lambda slot: (slot.number == 1, slot.run() is not None, -slot.number))
+        for slot in staying[: max(n, 0)]:
             slot.stop()
-        self._broadcast_slot_count()
 
     @property
     def info(self) -> dict[str, Any]:
@@ -135,6 +139,7 @@ class TaskPool(BasePool):
             **super().info,
             "processes": [slot.pid for slot in self.slots],
             "max-tasks-per-child": options.get("maxtasksperchild") or "N/A",
+            "put-guarded-by-semaphore": False,
             "timeouts": (options.get("soft_timeout") or 0, options.get("timeout") or 0),
         }
 
@@ -207,6 +212,8 @@ class TaskPool(BasePool):
             slot.receive_descriptors()
             if slot.exit_code() is not None:
                 self._on_slot_exit(slot)
+            else:
+                self._kill_if_stuck_at_startup(slot)
         self._recover_dead_slots()
         if not self.is_stopping:
             self._start_missing_slots()
@@ -230,12 +237,17 @@ class TaskPool(BasePool):
 
     def _start_slot(self, slot: Slot) -> None:
         others = [other for other in self.slots if other is not slot]
-        self._starter.start(slot, others=others, consumer=self._consumer, hub=self._hub, count=self.limit)
+        signals.worker_before_create_process.send(sender=self)
+        self._starter.start(slot, others=others, consumer=self._consumer, hub=self._hub)
         self._watch_for_exit(slot)
 
-    def _broadcast_slot_count(self) -> None:
-        """Send the number of slots to each slot, so that they can divide the worker's rate limits."""
-        self.broadcast("count", count=self.limit)
+    def _kill_if_stuck_at_startup(self, slot: Slot) -> None:
+        timeout_s = self.app.conf.worker_proc_alive_timeout
+        if not slot.memory.is_initialized and time.monotonic() - slot.started_at > timeout_s:
+            logger.error(
+                "Slot-%d did not start within worker_proc_alive_timeout (%s s)", slot.number, timeout_s
+            )
+            slot.signal(signal.SIGKILL)
 
     def _watch_for_exit(self, slot: Slot) -> None:
         """Make the event loop check the slots as soon as this slot's process exits."""
@@ -258,8 +270,7 @@ class TaskPool(BasePool):
         if self._hub is not None:
             with suppress(Exception):
                 self._hub.remove_reader(slot.process.sentinel)
-        slot.close_pipes()
-        slot.process = None
+        slot.disconnect()
         if code in (0, RECYCLE_EXIT_CODE):
             self._pause_s = _FIRST_PAUSE_S
             self._release_slot(slot)
@@ -303,6 +314,7 @@ class TaskPool(BasePool):
         now = time.monotonic()
         for slot in list(self.slots):
             slot.enforce_time_limits(now)
+            slot.report_slow_task(now)
         if not self.is_stopping and _shutdown_handlers() != self._handlers:
             # Celery is waiting in a signal handler and will then cancel the running tasks, so start no new ones.
             self._dropping_since = now
@@ -338,6 +350,7 @@ class TaskPool(BasePool):
             self._recover_dead_slots()
             time.sleep(_WATCH_EVERY_S)
         self._watchdog.stop()
+        self._lease_keeper.stop()
 
 
 def _not_ready_reason(slot: Slot) -> str:

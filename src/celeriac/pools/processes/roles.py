@@ -10,6 +10,7 @@ from celery.worker.consumer.control import Control
 
 from celeriac.compat.worker import FixedPrefetch
 from celeriac.pools.processes.commands import command_handlers
+from celeriac.pools.processes.rate_limits import SharedTokenBucket
 
 
 class IdleTaskConsumer:
@@ -113,6 +114,7 @@ def slot_consumer_class(base: Any) -> Any:
             super().on_close()
 
         def bucket_for_task(self, type: Any) -> Any:  # noqa: A002 - Celery's name
-            return self.controller.scale_bucket_to_slot(super().bucket_for_task(type))
+            bucket = super().bucket_for_task(type)
+            return bucket and SharedTokenBucket(self.controller.rate_limits, type.name, bucket.fill_rate)
 
     return Slot

@@ -7,8 +7,8 @@ import signal
 import socket
 import threading
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 from typing import Any, Literal, NamedTuple
@@ -17,6 +17,7 @@ from billiard.context import ForkProcess
 
 from celeriac.pools.processes.messages import CurrentMessageFile, InheritedConnection
 from celeriac.pools.processes.slot_memory import SlotMemory, SlotRun
+from celeriac.pools.processes.slow_tasks import SLOW_S, PrefetchFile
 from celeriac.stores.slots import SLOT
 
 #: Seconds for `finally` blocks before SIGKILL, after a hard time limit and after a revocation.
@@ -55,6 +56,7 @@ class Slot:
     def __init__(self, number: int, names: list[str]) -> None:
         self.number = number
         self.memory, self.copy = SlotMemory(names), CurrentMessageFile()
+        self.prefetched = PrefetchFile()
         self.order: Termination | None = None
         self.is_retiring = False
         self.is_unsettled = False
@@ -68,6 +70,10 @@ class Slot:
         self._kill_at = 0.0
         self._soft_limited_run = 0
         self._request_number = 0
+        self._slow_run = 0
+        self._send_lock = threading.RLock()
+        # Keeps the shared memory and the files open while the lease keeper's thread reads them.
+        self._close_lock = threading.RLock()
         # Prevents the process from being reaped, and its id reused, while a signal is being sent.
         self._reap_lock = threading.RLock()
 
@@ -85,6 +91,8 @@ class Slot:
             raise SystemExit(live(self.memory, child_pipe, self.copy, child_socket))
 
         self.process = ForkProcess(target=run, name=f"Slot-{self.number}", daemon=True)
+        # Celery's `%i` in a log file name, and applications that assign a GPU to each process, read this.
+        self.process.index = self.number - 1
         self.process.start()
         child_pipe.close()
         child_socket.close()
@@ -121,6 +129,35 @@ class Slot:
             elif run.soft_s and spent_s >= run.soft_s and self._soft_limited_run != run.number:
                 self.raise_soft_limit(run.number)
 
+    def report_slow_task(self, now: float) -> None:
+        """Tell the process, once per run, to release the work that is waiting behind a slow task."""
+        run = self.run()
+        if run is not None and run.number != self._slow_run and now - run.since > SLOW_S:
+            self._slow_run = run.number
+            # The main thread may be blocked on a full pipe, which must not delay the time limits.
+            if self._send_lock.acquire(blocking=False):
+                try:
+                    self.send_command("release")
+                finally:
+                    self._send_lock.release()
+
+    def running_consumer(self) -> tuple[str, SlotRun] | None:
+        """Return the consumer id and the running task, or None if the slot is idle or holds no lease."""
+        with self._close_lock:
+            run = self.run()
+            consumer = self.memory.read_consumer_id() if run is not None else ""
+        return (consumer, run) if run is not None and consumer else None
+
+    @contextmanager
+    def lock_prefetched(self, run: SlotRun) -> Iterator[Sequence[tuple[str, str]]]:
+        """Yield the messages that are prefetched behind a run, and keep the slot from starting them meanwhile."""
+        with self._close_lock:
+            if self.process is None:
+                yield ()
+                return
+            with self.prefetched.locked():
+                yield self.prefetched.read_last(run.prefetched) if self.run() == run else ()
+
     def raise_soft_limit(self, number: int) -> None:
         """Raise SoftTimeLimitExceeded in this run."""
         self._soft_limited_run = number
@@ -144,16 +181,17 @@ class Slot:
 
     def send_command(self, command: str, **arguments: Any) -> None:
         """Send a command to the process, if it is running."""
-        if self.line is not None:
-            with suppress(OSError):
-                self.line.send((0, command, arguments))
+        self._send(0, command, arguments)
+
+    def _send(self, number: int, command: str, arguments: dict[str, Any]) -> None:
+        with self._send_lock, suppress(OSError):
+            if self.line is not None:
+                self.line.send((number, command, arguments))
 
     def request_task_list(self) -> int:
         """Ask the process for its active, reserved and scheduled tasks."""
         self._request_number += 1
-        if self.line is not None:
-            with suppress(OSError):
-                self.line.send((self._request_number, "tell", {}))
+        self._send(self._request_number, "tell", {})
         return self._request_number
 
     def receive_task_list(self, deadline: float) -> dict[str, Any] | None:
@@ -205,6 +243,12 @@ class Slot:
                 end.close()
         self.line = self.descriptors = None
 
+    def disconnect(self) -> None:
+        """Close the pipes of a process that has exited, while no other thread is sending a command."""
+        with self._send_lock:
+            self.close_pipes()
+        self.process = None
+
     def release(self) -> None:
         """Close the consumer lock and the duplicate socket, so that the broker can redeliver remaining messages.
 
@@ -217,5 +261,7 @@ class Slot:
         """Release all of the slot's resources."""
         self.close_pipes()
         self.release()
-        self.copy.close()
-        self.memory.close()
+        with self._close_lock:
+            self.copy.close()
+            self.prefetched.close()
+            self.memory.close()

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 _NUMBER = struct.Struct("<Q")
 _TIME = struct.Struct("<d")
-#: The sequence number, monotonic and wall start times, soft and hard limits, task id, name and delivery tag.
-_RUN = struct.Struct("<Qdddd256s256s512s")
+#: The fields of `SlotRun`.
+_RUN = struct.Struct("<QddddQ256s256s512s")
 #: The numbers of the runs for which a soft and a hard termination were requested.
 _SOFT_AT, _HARD_AT = _RUN.size, _RUN.size + _NUMBER.size
 _CONSUMER = struct.Struct("<Q64s")
@@ -19,7 +19,9 @@ _CONSUMER_AT = _HARD_AT + _NUMBER.size
 #: The reporting process's id, why it cannot consume, and which of its background loops have failed.
 _HEALTH = struct.Struct("<Q200s200s")
 _HEALTH_AT = _CONSUMER_AT + _CONSUMER.size
-_COUNTS_AT = _HEALTH_AT + _HEALTH.size
+#: Whether the process has finished its `worker_process_init` handlers.
+_INITIALIZED_AT = _HEALTH_AT + _HEALTH.size
+_COUNTS_AT = _INITIALIZED_AT + _NUMBER.size
 
 
 class SlotHealth(NamedTuple):
@@ -39,6 +41,7 @@ class SlotRun(NamedTuple):
         began: The start time in epoch seconds.
         soft_s: The soft time limit, or 0 for none.
         hard_s: The hard time limit, or 0 for none.
+        prefetched: The number of messages that the slot had fetched but not delivered when the task started.
         tag: The message's delivery tag.
     """
 
@@ -47,6 +50,7 @@ class SlotRun(NamedTuple):
     began: float
     soft_s: float
     hard_s: float
+    prefetched: int
     task_id: str
     name: str
     tag: str
@@ -70,7 +74,7 @@ class SlotMemory:
 
     # Methods for the slot.
 
-    def begin(self, task_id: str, name: str, tag: str, soft_s: float, hard_s: float) -> int:
+    def begin(self, task_id: str, name: str, tag: str, soft_s: float, hard_s: float, prefetched: int) -> int:
         """Record that a task has started, and return the run's number."""
         number = self._number = self._number + 2
         _NUMBER.pack_into(self._map, 0, number - 1)
@@ -83,6 +87,7 @@ class SlotMemory:
             time.time(),
             soft_s,
             hard_s,
+            prefetched,
             task_id.encode(errors="replace")[:256],
             name.encode(errors="replace")[:256],
             tag.encode(errors="replace")[:512],
@@ -96,6 +101,10 @@ class SlotMemory:
     def end(self) -> None:
         """Record that the slot is idle."""
         _TIME.pack_into(self._map, _NUMBER.size, 0.0)
+
+    def mark_initialized(self) -> None:
+        """Record that the process has finished its `worker_process_init` handlers."""
+        _NUMBER.pack_into(self._map, _INITIALIZED_AT, 1)
 
     def set_consumer_id(self, consumer: str) -> None:
         """Record the id of the slot's broker consumer."""
@@ -115,6 +124,7 @@ class SlotMemory:
         """Prepare the memory for the slot's next process, keeping the counters."""
         self._number = (_NUMBER.unpack_from(self._map, 0)[0] // 2 + 1) * 2
         _CONSUMER.pack_into(self._map, _CONSUMER_AT, 0, b"")
+        _NUMBER.pack_into(self._map, _INITIALIZED_AT, 0)
         self._counts = self.task_start_counts()
         self.end()
 
@@ -123,7 +133,9 @@ class SlotMemory:
     def run(self) -> SlotRun | None:
         """Return the running task, or None if the slot is idle or is writing the record right now."""
         for _ in range(3):
-            number, since, began, soft_s, hard_s, task_id, name, tag = _RUN.unpack_from(self._map, 0)
+            number, since, began, soft_s, hard_s, prefetched, task_id, name, tag = _RUN.unpack_from(
+                self._map, 0
+            )
             if number % 2 == 0 and _NUMBER.unpack_from(self._map, 0)[0] == number:
                 if not since:
                     return None
@@ -133,6 +145,7 @@ class SlotMemory:
                     began,
                     soft_s,
                     hard_s,
+                    prefetched,
                     _decode_padded(task_id),
                     _decode_padded(name),
                     _decode_padded(tag),
@@ -142,6 +155,11 @@ class SlotMemory:
     def request_termination(self, number: int, *, softly: bool) -> None:
         """Mark a run for termination. The slot checks this mark when it receives the signal."""
         _NUMBER.pack_into(self._map, _SOFT_AT if softly else _HARD_AT, number)
+
+    @property
+    def is_initialized(self) -> bool:
+        """Whether the process has finished its `worker_process_init` handlers."""
+        return bool(_NUMBER.unpack_from(self._map, _INITIALIZED_AT)[0])
 
     def read_health(self) -> SlotHealth:
         """Return the slot's latest health report."""

@@ -9,6 +9,7 @@ from typing import Any
 from celery.worker.consumer.events import Events
 
 from celeriac.pools.processes.child import SlotController
+from celeriac.pools.processes.rate_limits import RateLimitFile
 from celeriac.pools.processes.roles import slot_consumer_class
 from celeriac.pools.processes.slot import Slot
 
@@ -18,6 +19,7 @@ class SlotStarter:
 
     def __init__(self, app: Any, hostname: str, options: dict[str, Any]) -> None:
         self._app, self._hostname, self._options = app, hostname, options
+        self._rate_limits = RateLimitFile()
 
     def preload(self) -> None:
         """Create the objects that all slots need before forking, so that they share the memory."""
@@ -28,7 +30,7 @@ class SlotStarter:
         gc.collect()
         gc.freeze()
 
-    def start(self, slot: Slot, *, others: Iterable[Slot], consumer: Any, hub: Any, count: int) -> None:
+    def start(self, slot: Slot, *, others: Iterable[Slot], consumer: Any, hub: Any) -> None:
         """Fork a process for a slot.
 
         Args:
@@ -36,7 +38,6 @@ class SlotStarter:
             others: The pool's other slots, whose descriptors the child closes.
             consumer: The parent's consumer, if it exists yet.
             hub: The parent's event loop, if it exists yet.
-            count: The worker's total number of slots.
         """
         settings = {
             "initial_prefetch_count": consumer.prefetch_multiplier if consumer else 1,
@@ -65,7 +66,9 @@ class SlotStarter:
                 consumer=slot_consumer_class(type(consumer).base_class),
                 options=options,
                 settings=settings,
-                count=count,
+                prefetched=slot.prefetched,
+                rate_limits=self._rate_limits,
+                number=slot.number,
             ).run_until_stopped()
 
         slot.start(run_slot, clear)

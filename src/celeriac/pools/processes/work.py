@@ -18,6 +18,7 @@ from celery.utils.log import get_logger
 
 from celeriac.compat.worker import exit_by_signal
 from celeriac.pools.processes.slot_memory import SlotMemory
+from celeriac.pools.processes.slow_tasks import SlowTaskGuard
 
 logger = get_logger(__name__)
 
@@ -28,6 +29,7 @@ class SlotPool(BasePool):
     Args:
         memory: The slot's shared memory.
         app: The Celery app.
+        slow_tasks: Releases the slot's batched work when a task is slow.
         limits: The default soft and hard time limits in seconds, or 0 for none.
         max_tasks: The number of tasks after which to recycle the process, or None.
         max_memory_kib: The memory use above which to recycle the process, or None.
@@ -42,13 +44,14 @@ class SlotPool(BasePool):
         memory: SlotMemory,
         *,
         app: Any,
+        slow_tasks: SlowTaskGuard,
         limits: tuple[float, float],
         max_tasks: int | None,
         max_memory_kib: int | None,
         on_recycle: Callable[[], None],
     ) -> None:
         super().__init__(1, app=app)
-        self._memory = memory
+        self._memory, self._slow_tasks = memory, slow_tasks
         self._soft_s, self._hard_s = limits
         self._max_tasks, self._max_memory_kib = max_tasks, max_memory_kib
         self._on_recycle = on_recycle
@@ -83,23 +86,28 @@ class SlotPool(BasePool):
         timeout: float | None = None,
         **_: Any,
     ) -> None:
-        request = self.request
+        request, slow_tasks = self.request, self._slow_tasks
         self._timeout_callback = timeout_callback
         self._run_soft_s = self._soft_s if soft_timeout is None else soft_timeout
         accept_callback(self._pid, time.monotonic())
+        prefetched = slow_tasks.prepare(request.name)
+        started_at = time.monotonic()
         number = self._memory.begin(
             request.id,
             request.name,
             str(request.message.delivery_tag),
             self._run_soft_s,
             self._hard_s if timeout is None else timeout,
+            prefetched,
         )
+        slow_tasks.enter_task()
         try:
             self._number = number
             try:
                 outcome = target(*args, **kwargs or {})
             finally:
                 self._number = 0
+                slow_tasks.leave_task()
         except (SystemExit, KeyboardInterrupt):
             # The parent is terminating this process. Leave the task marked as running for it to recover.
             raise
@@ -110,6 +118,7 @@ class SlotPool(BasePool):
         else:
             callback(outcome)
             self._memory.end()
+        slow_tasks.finish(request.name, time.monotonic() - started_at)
         self._check_recycle_limits()
 
     def _check_recycle_limits(self) -> None:

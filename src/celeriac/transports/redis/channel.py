@@ -24,7 +24,7 @@ from celeriac.transports.redis.envelope import encode
 from celeriac.transports.redis.errors import FULL
 from celeriac.transports.redis.notifier import BroadcastReceiver
 from celeriac.transports.redis.queues import ClusterSendingChannel, SendingChannel
-from celeriac.transports.redis.scripts import ACK, MOVE
+from celeriac.transports.redis.scripts import ACK, INTRODUCE, MOVE, RENEW
 from celeriac.transports.redis.sending import MessageStore, QueuedMessage
 from celeriac.transports.sending import OutgoingMessage
 
@@ -259,6 +259,23 @@ class LeasingChannel(Leasing, SendingChannel):
 
     def guard(self) -> None:
         """Do nothing, because the lease already protects this consumer's messages until it expires."""
+
+    def renew_consumer(self, consumer: str) -> float:
+        lease_s: float = self.connection.lease_s
+        lease_ms, keys = round(lease_s * 1000), self.keys
+        queues = self._queues_of_consumer(consumer)
+        if queues:
+            self._server.run(
+                INTRODUCE, [keys.consumer_key(consumer), keys.consumers], (consumer, lease_ms * 3)
+            )
+        for queue in queues:
+            self._server.run(
+                RENEW, [keys.leases_key(queue), keys.renewals_key(queue)], (consumer, lease_ms, 0)
+            )
+        return lease_s
+
+    def requeue_undelivered(self, undelivered: Sequence[tuple[str, str]]) -> None:
+        self._delivery.requeue_held([self.held_message(tag) for _, tag in undelivered], "-", self._server)
 
     def _dead_consumer_messages(self, consumer: str) -> Iterator[tuple[str, FetchedMessage]]:
         # The messages stay under the dead consumer's lease until `end_dead_consumer` ends it.

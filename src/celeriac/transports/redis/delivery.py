@@ -80,6 +80,9 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
     def _queue_of_item(self, item: FetchedMessage) -> str:
         return item.held.queue
 
+    def _tag_of_item(self, item: FetchedMessage) -> str:
+        return item.held.tag
+
     def _is_leased(self, item: FetchedMessage) -> bool:
         return item.held.number > 0
 
@@ -306,13 +309,14 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             return FetchedMessage(held, int(parked[:1]), None, raw)
         return FetchedMessage(held._replace(mark=mark), int(parked[:1]), int(count), raw)
 
-    def requeue_held(self, helds: Sequence[HeldMessage], mark: str) -> int:
+    def requeue_held(self, helds: Sequence[HeldMessage], mark: str, server: Any = None) -> int:
         """Requeue messages at their original positions, and return how many the consumer still held.
 
         `mark` is "-" for undelivered messages, "0" to flag them as redelivered, and "1" to also count a crash.
+        `server` defaults to the lease's client.
         """
         requeued = 0
-        server, keys = self._channel.lease.server, self._channel.keys
+        server, keys = server or self._channel.lease.server, self._channel.keys
         ordered = sorted(helds, key=lambda held: (held.queue, held.consumer, -held.number))
         for (queue, consumer), group in groupby(ordered, key=lambda held: (held.queue, held.consumer)):
             numbers = [held.number for held in group]

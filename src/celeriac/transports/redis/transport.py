@@ -37,6 +37,7 @@ class Transport(LeasingTransport, stock.Transport):
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
         self.at = f"{client.hostname or 'localhost'}:{client.port or self.default_port}/{client.virtual_host}"
+        self.lease_s = float(self._options.get("lease", LEASE_S))
         self.wait_replicas = _number_of_replicas(self._options.get("wait_replicas", 0))
 
     def _new_lease(self, channel: Any) -> Lease:
@@ -44,7 +45,7 @@ class Transport(LeasingTransport, stock.Transport):
             channel.create_dedicated_client,
             channel.keys,
             name=self._options.get("consumer_name"),
-            lease_s=float(self._options.get("lease", LEASE_S)),
+            lease_s=self.lease_s,
             on_tick=self._run_maintenance,
             running=self._running_messages,
         )

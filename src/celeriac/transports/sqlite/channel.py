@@ -40,6 +40,9 @@ class SQLiteDeliverer(delivery.MessageDeliverer[Fetched]):
     def _queue_of_item(self, item: Fetched) -> str:
         return item[1].queue
 
+    def _tag_of_item(self, item: Fetched) -> str:
+        return f"{item[0]}-{item[1].id}"
+
     def _is_leased(self, item: Fetched) -> bool:
         return bool(item[0])
 
@@ -161,6 +164,17 @@ class Channel(LeasingChannel, SendingChannel):
     def guard(self) -> LivenessLock | None:
         """Return a guard that reserves this consumer's messages for its holder if this process dies."""
         return LivenessLock(self.store.location.folder, self.lease.number) if self.lease is not None else None
+
+    def renew_consumer(self, consumer: str) -> float:
+        with self.store.writing() as db:
+            consumers.renew(db, int(consumer), self.connection.clock)
+            row = db.execute("SELECT lease_s FROM consumers WHERE id = ?", (int(consumer),)).fetchone()
+        return float(row[0] if row else self.store.location.lease_s)
+
+    def requeue_undelivered(self, undelivered: Sequence[tuple[str, str]]) -> None:
+        with self.store.writing() as db:
+            messages.requeue(db, (self.held_message(tag) for _, tag in undelivered), redelivered=False)
+        notifier.notify(self.store.location.folder, {queue for queue, _ in undelivered})
 
     def _dead_consumer_messages(self, consumer: str) -> list[tuple[str, Fetched]]:
         successor = self.lease.number

@@ -24,6 +24,8 @@ _SWEEP_EVERY_S = 5.0
 class Lease(lease.Lease):
     """The lease of one process. Messages that were fetched under an earlier `number` have been requeued."""
 
+    renews_in_transactions = True
+
     def __init__(
         self,
         location: BrokerUrl,

@@ -1,0 +1,83 @@
+"""The parent's substitute for a slot's lease thread, which cannot run while a task holds the GIL."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any
+
+from celeriac.events import emit
+from celeriac.pools.processes.slot import Slot
+from celeriac.pools.processes.slot_memory import SlotRun
+from celeriac.stores.loops import BackgroundLoop
+from celeriac.transports.lease import TICK_S
+
+#: How long a task may run before the parent requeues the messages behind it. It must exceed `SLOW_S`.
+_REQUEUE_AFTER_S = 0.5
+
+
+class LeaseKeeper:
+    """Renews the leases of busy slots, and requeues the messages that are prefetched behind their tasks.
+
+    It connects to the broker when it first sees a running task. `slots` returns the pool's current slots.
+    """
+
+    def __init__(self, app: Any, slots: Callable[[], Iterable[Slot]]) -> None:
+        self._app, self._slots = app, slots
+        self._connection: Any = None
+        #: The consumer id of each slot, and the time at which its lease should be renewed.
+        self._renewals: dict[int, tuple[str, float]] = {}
+        #: The process id and the run behind which each slot's messages were last requeued.
+        self._requeued: dict[int, tuple[int, int]] = {}
+        self._loop = BackgroundLoop(
+            "slot-leases", self._serve_slots, TICK_S, on_error=_report_error, on_stop=self._disconnect
+        )
+
+    def start(self) -> None:
+        self._loop.start()
+
+    def stop(self) -> None:
+        self._loop.stop()
+
+    def _serve_slots(self) -> None:
+        try:
+            for slot in list(self._slots()):
+                if (running := slot.running_consumer()) is not None:
+                    consumer, run = running
+                    self._renew_if_due(slot, consumer)
+                    self._requeue_if_stalled(slot, run)
+        except Exception:
+            self._disconnect()
+            raise
+
+    def _renew_if_due(self, slot: Slot, consumer: str) -> None:
+        now = time.monotonic()
+        renewed_consumer, due_at = self._renewals.get(slot.number, ("", 0.0))
+        if consumer != renewed_consumer or now >= due_at:
+            lease_s = self._channel().renew_consumer(consumer)
+            self._renewals[slot.number] = consumer, now + min(lease_s / 5, 1.0)
+
+    def _requeue_if_stalled(self, slot: Slot, run: SlotRun) -> None:
+        is_stalled = run.prefetched and time.monotonic() - run.since > _REQUEUE_AFTER_S
+        if is_stalled and self._requeued.get(slot.number) != (slot.pid, run.number):
+            with slot.lock_prefetched(run) as messages:
+                if messages:
+                    self._channel().requeue_undelivered(messages)
+            self._requeued[slot.number] = slot.pid, run.number
+
+    def _channel(self) -> Any:
+        if self._connection is None:
+            self._connection = self._app.connection_for_read()
+            self._connection.ensure_connection(max_retries=0)
+        return self._connection.default_channel
+
+    def _disconnect(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            with suppress(Exception):  # It may already be broken.
+                connection.release()
+
+
+def _report_error(error: Exception) -> None:
+    emit("broker", "broker.trouble", error=getattr(error, "message", repr(error)))
