@@ -293,6 +293,7 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         "autoscaling is suspended because the broker is not responding: {error}",
     ),
     "scale.sees": (logging.INFO, "the broker is responding again; autoscaling has resumed"),
+    "worker.executor": (logging.INFO, "using the {executor} executor: {reason}"),
     "worker.finishing": (logging.INFO, "stopping; still running {count}: {tasks}"),
     "worker.fixed_size": (
         logging.WARNING,
@@ -342,6 +343,14 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         "cannot consume from queue {queue}, retrying; other queues are not affected: {error}",
     ),
     "rabbitmq.queue_available": (logging.INFO, "consuming from queue {queue} again"),
+    "rabbitmq.queue_locked": (
+        logging.WARNING,
+        "queue {queue} belongs to a lost connection or to a worker with the same name; using a replacement",
+    ),
+    "rabbitmq.policies_unknown": (
+        logging.WARNING,
+        "cannot read RabbitMQ's queue expiry policies from broker_api: {error}",
+    ),
     "rabbitmq.blocked": (
         logging.WARNING,
         "RabbitMQ is blocking publishers because of a memory or disk alarm",

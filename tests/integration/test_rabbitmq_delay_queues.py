@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -14,6 +14,7 @@ from kombu import Queue
 from kombu.common import Broadcast
 
 import celeriac
+from celeriac.errors import BrokerError
 from celeriac.runtime import runtime_of
 from celeriac.transports.rabbitmq import delay_queues
 from servers.rabbitmq_server import RabbitMQServer
@@ -84,9 +85,36 @@ def test_level_deleted_just_after_it_was_checked_is_recreated(
     monkeypatch.setattr(delay_queues, "_FRESH_S", 3600)
     jobs = Queue("checked")
     broker.delay(jobs, eventually, 2**20)
-    broker.connection.default_channel.queue_delete("celery_delayed_20")
+    broker.connection.default_channel.queue_delete("celery_delayed_16")
     broker.delay(jobs, eventually, 2**20)
-    eventually(lambda: broker.count("celery_delayed_20") == 1)
+    eventually(lambda: broker.count("celery_delayed_16") == 1)
+
+
+@pytest.mark.parametrize("source", ["policies", "operator-policies", "option"])
+def test_task_returns_to_its_queue_before_the_delay_queues_can_expire(
+    source: str, broker: Broker, rabbitmq_server: RabbitMQServer, eventually: Eventually
+) -> None:
+    url = f"{rabbitmq_server.url.removesuffix('/')}{broker.virtual_host}"
+    options = {"delay_queue_expiry": 605} if source == "option" else {}
+    plan = celeriac.Plan(
+        broker=url, broker_api=rabbitmq_server.api, celery={"broker_transport_options": options}
+    )
+    policy = {"pattern": "^celery_delayed_", "definition": {"expires": 605_000}, "apply-to": "queues"}
+    with ExitStack() as stack, celeriac.create_app(plan) as app:
+        if source != "option":
+            rabbitmq_server.ask("PUT", f"{source}/{broker.virtual_host}/expiry", policy)
+            stack.callback(rabbitmq_server.ask, "DELETE", f"{source}/{broker.virtual_host}/expiry")
+        before = broker.count("celery_delayed_8") or 0
+        Broker(app, broker.connection, broker.virtual_host).delay(Queue("yearly"), eventually, 365 * 86_400)
+        eventually(lambda: broker.count("celery_delayed_8") == before + 1)
+
+
+@pytest.mark.parametrize("value", ["30m", 0, True])
+def test_invalid_expiry_option_is_a_coded_error(value: object) -> None:
+    plan = celeriac.Plan(broker="amqp://127.0.0.1:1//")
+    app = celeriac.create_app(plan, broker_transport_options={"delay_queue_expiry": value})
+    with pytest.raises(BrokerError, match="BROKER-659"):
+        app.connection_for_write().connect()
 
 
 def test_delayed_broadcast_stays_in_the_worker(broker: Broker, eventually: Eventually) -> None:

@@ -54,14 +54,6 @@ import json, time
 from celeriac import create_app
 app = create_app()
 import shop_tasks as t
-
-def has_consumer(connection, queue):
-    try:
-        with connection.channel() as channel:
-            return channel.queue_declare(queue, passive=True).consumer_count > 0
-    except connection.channel_errors:
-        return False
-
 {what}
 print(json.dumps(out))
 """
@@ -143,10 +135,6 @@ def test_delayed_task_reaches_a_recreated_queue(shop: Project) -> None:
         "t.now.apply_async(countdown=1.5).get(timeout=60)\n"
         "with app.connection_for_write() as connection:\n"
         "    connection.default_channel.queue_delete('default')\n"
-        "    if connection.connection.server_properties['version'].startswith('3.10'):\n"
-        "        # This version does not cancel the consumer, so wait until the worker has noticed.\n"
-        "        while not has_consumer(connection, 'default'):\n"
-        "            time.sleep(0.5)\n"
         "t.now.delay().get(timeout=60)\n"
         "out = [t.now.apply_async(countdown=1.5).get(timeout=60)]",
     )

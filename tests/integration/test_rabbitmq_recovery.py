@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
 from typing import Any
 
+import amqp
 import pytest
+from amqp import spec
 from amqp.exceptions import PreconditionFailed
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
+from kombu.exceptions import OperationalError
 
 import celeriac
 from celeriac.deadletters.recorder import DeadLetterRecorder
@@ -169,6 +173,102 @@ def test_exclusive_queue_that_stays_locked_is_replaced(host: Host, eventually: E
         eventually(lambda: worker.received() == ["task"])
         eventually(lambda: host.publish("", "command", exchange="control") or "command" in worker.received())
         worker.connection.close()
+
+
+def test_locked_mailbox_does_not_keep_a_worker_from_starting(host: Host, eventually: Eventually) -> None:
+    name = "web@host.celery.pidbox"
+    host.admin.default_channel.queue_declare(name, exclusive=True)
+    worker = Worker(
+        host.connect(), Queue(name, Exchange("control", type="fanout"), exclusive=True, durable=False)
+    )
+    host.publish("", "command", exchange="control")
+    eventually(lambda: worker.received() == ["command"])
+
+
+def test_unanswered_request_does_not_block_the_other_queues(
+    host: Host, eventually: Eventually, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with closing(Proxy(host.server.port)) as proxy:
+        worker = Worker(host.connect(proxy.port), Queue("stuck"), Queue("jobs"))
+        send_method = type(worker.channel).send_method
+
+        def ignore_stuck_consumer(
+            channel: Any, method: Any, layout: Any = None, args: Any = None, *more: Any, **options: Any
+        ) -> Any:
+            if method != spec.Basic.Consume or args[1] != "stuck":
+                return send_method(channel, method, layout, args, *more, **options)
+            channel.connection.reply_timeout_s = 0.5
+            return channel.wait(options["wait"])
+
+        monkeypatch.setattr(type(worker.channel), "send_method", ignore_stuck_consumer)
+        proxy.cut()
+        host.publish("jobs", "task")
+        eventually(lambda: "task" in worker.received(), within=60)
+        assert worker.transport.unavailable_queues == ["stuck"]
+        monkeypatch.undo()
+        host.publish("stuck", "late")
+        eventually(lambda: "late" in worker.received(), within=60)
+        worker.connection.close()
+
+
+def test_other_frames_do_not_extend_the_wait_for_a_reply(host: Host) -> None:
+    connection = host.connect().connection
+    channel = connection.channel()
+    channel.queue_declare("events", durable=True, auto_delete=False)
+
+    def publish_next(_: Any) -> None:
+        # Each event arrives within the timeout, but after a pause.
+        timers.append(threading.Timer(0.2, host.publish, ("events", "event")))
+        timers[-1].start()
+
+    timers: list[threading.Timer] = []
+    channel.basic_consume("events", no_ack=True, callback=publish_next)
+    publish_next(None)
+    connection.reply_timeout_s = 1.0
+    with pytest.raises(TimeoutError):
+        channel.wait(spec.Queue.DeclareOk)
+    assert not connection.connected
+    for timer in timers:
+        timer.join()
+
+
+def test_consumer_that_vanishes_without_notice_is_restarted(host: Host, eventually: Eventually) -> None:
+    worker = Worker(host.connect(), Queue("jobs"))
+    (server_tag,) = worker.channel.callbacks
+    amqp.Channel.basic_cancel(worker.channel, server_tag)
+    host.publish("jobs", "task")
+    eventually(lambda: worker.channel.request_consumer_check() or worker.received() == ["task"])
+
+
+def test_event_producer_survives_a_failed_publish_with_failover_urls(
+    host: Host, eventually: Eventually
+) -> None:
+    Queue("events")(host.admin.default_channel).declare()
+    with closing(Proxy(host.server.port)) as proxy:
+        first = host.url.replace(f":{host.server.port}/", f":{proxy.port}/")
+        with celeriac.create_app(celeriac.Plan(broker=f"{first};{host.url}")) as app:
+            connection: Any = app.connection_for_write().ensure_connection()
+            connection.transport.keep_connected()
+            producer = connection.Producer()
+            producer.publish({}, "events")
+            eventually(lambda: host.count("events") == 1)
+            proxy.refuse()
+
+            def publish_heartbeat() -> bool:
+                with suppress(OperationalError):
+                    producer.publish({}, "events", retry=True)
+                return host.count("events") > 1
+
+            eventually(publish_heartbeat)
+            connection.close()
+
+
+def test_channel_opened_during_a_failover_can_publish(host: Host, eventually: Eventually) -> None:
+    settings = BrokerSettings(f"amqp://127.0.0.1:1//;{host.url}")
+    with settings.connection(30) as connection, connection.channel() as channel:
+        Queue("jobs")(channel).declare()
+        connection.Producer(channel).publish({}, "jobs")
+        eventually(lambda: host.count("jobs") == 1)
 
 
 def test_connection_loss_before_the_first_read_is_recovered(host: Host, eventually: Eventually) -> None:

@@ -107,6 +107,31 @@ def test_failover_list_whose_first_server_is_down(protected, tmp_path):
     assert "secret" not in app.backend.as_uri()
 
 
+@pytest.mark.parametrize("executor", ["threads", pytest.param("processes", marks=pytest.mark.full)])
+def test_running_worker_follows_a_failover_list(project, redis_server, executor):
+    redis_server.flush()
+    with closing(Proxy(redis_server.port)) as proxy:
+        plan = f"""
+[celeriac]
+imports = ["shop_tasks"]
+broker = "{proxy.url};{redis_server.database(0)}"
+[celery]
+broker_transport_options = {{ lease = 4 }}
+[queues.default]
+[pools.web]
+queues = ["default"]
+executor = "{executor}"
+concurrency = 1
+"""
+        tasks = "from celery import shared_task\n@shared_task\ndef answer():\n    return 42\n"
+        shop = project(plan=plan, tasks=tasks)
+        worker = shop.start_celeriac("worker", "web")
+        worker.wait_for_log("ready")
+        proxy.refuse()
+        done = shop.celeriac("send", "shop_tasks.answer", "--wait", "60")
+        assert "42" in done.stdout.split(), done.stdout + done.stderr + worker.log
+
+
 def test_sentinel_master_name_of_the_broker(redis_server, tmp_path):
     port, config = free_port(), tmp_path / "sentinel.conf"
     config.write_text(f"port {port}\nbind 127.0.0.1\nsentinel monitor shop 127.0.0.1 {redis_server.port} 2\n")

@@ -6,8 +6,8 @@ import _socket
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from amqp import spec  # type: ignore[import-untyped]
@@ -23,6 +23,8 @@ from celeriac.compat.sources import may_be_fast
 _READ_BYTES = 65_536
 #: Buffered messages are written to the socket once they reach this size.
 _WRITTEN_BYTES = 65_536
+#: How long a read waits once a reply is overdue. The reply may have arrived while a callback was running.
+_OVERDUE_READ_S = 0.05
 
 
 class BufferedSocket(TCPTransport):
@@ -107,9 +109,44 @@ class BufferedSocket(TCPTransport):
 
 
 class Connection(pyamqp.Connection):
-    """A connection that decodes a whole delivery at once, and knows whether RabbitMQ is blocking it."""
+    """A connection that decodes a whole delivery at once, and knows whether RabbitMQ is blocking it.
+
+    Attributes:
+        reply_timeout_s: How long a request may wait for its reply. A socket timeout cannot limit that, because every
+            unrelated frame restarts it.
+    """
 
     is_blocked = False
+    reply_timeout_s: float | None = None
+    _reply_deadline: float | None = None
+
+    @contextmanager
+    def awaiting_reply(self) -> Iterator[None]:
+        """Apply `reply_timeout_s` to a block. A timeout ends the connection, whose late reply would be misread."""
+        if self.reply_timeout_s is None:
+            yield
+            return
+        outer_deadline, self._reply_deadline = self._reply_deadline, time.monotonic() + self.reply_timeout_s
+        try:
+            yield
+        except TimeoutError:
+            if self.connected:
+                # Keep the descriptor open until the event loop has stopped watching it.
+                self._transport.connected = False
+                with suppress(OSError):
+                    self._transport.sock.shutdown(socket.SHUT_RDWR)
+            raise
+        finally:
+            self._reply_deadline = outer_deadline
+
+    def wait(self, *args: Any, **kwargs: Any) -> Any:
+        with self.awaiting_reply():
+            return super().wait(*args, **kwargs)
+
+    def drain_events(self, timeout: float | None = None) -> None:
+        if timeout is None and self._reply_deadline is not None:
+            timeout = max(self._reply_deadline - time.monotonic(), _OVERDUE_READ_S)
+        super().drain_events(timeout)
 
     def _on_blocked(self) -> Any:
         self.is_blocked = True
@@ -167,6 +204,12 @@ class RecoverableChannel(pyamqp.Channel):
     """A kombu channel that can be reopened, with hooks for when the broker closes it or cancels a consumer."""
 
     Message = Message
+
+    def wait(self, *args: Any, **kwargs: Any) -> Any:
+        if not isinstance(self.connection, Connection):
+            return super().wait(*args, **kwargs)
+        with self.connection.awaiting_reply():
+            return super().wait(*args, **kwargs)
 
     def write_messages(self, messages: Iterable[tuple[Any, Mapping[str, Any]]]) -> None:
         """Publish messages, each with its `basic_publish` arguments, in few writes and without waiting for replies.

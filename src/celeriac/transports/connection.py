@@ -22,7 +22,9 @@ _SCHEMES = {
 _MAX_DRAWS = 100
 
 
-class _FailoverConnection(OpeningConnection):
+class FailoverConnection(OpeningConnection):
+    """A kombu connection that tries every address of a failover list."""
+
     @property
     def has_failover(self) -> bool:
         """Whether the URL lists alternative addresses to try when one is unavailable."""
@@ -48,6 +50,32 @@ class _FailoverConnection(OpeningConnection):
                     raise
             failed.add(untried)
             self.switch(untried)
+
+    def channel(self) -> Any:
+        """Open a channel. Connect first, because failing over replaces the transport that would own the channel."""
+        if self.has_failover:
+            _ = self.connection
+        return super().channel()
+
+    def maybe_switch_next(self) -> None:
+        """Change to the next address, unless the transport replaces lost connections itself.
+
+        kombu calls this after a failed publish. It closes all channels, which their producers would keep using.
+        """
+        if self.cycle and not getattr(self.transport, "reconnects", False):
+            super().maybe_switch_next()
+
+    def would_fail_over(self) -> bool:
+        """Return whether the current address is unavailable and another one responds."""
+        candidate: Any = self.clone()
+        try:
+            candidate.ensure_connection(max_retries=0)
+        except Exception:  # Each client library has its own exception classes.
+            return False
+        else:
+            return (candidate.hostname, candidate.port) != (self.hostname, self.port)
+        finally:
+            candidate.collect()
 
     def _is_current(self, url: str) -> bool:
         parts, default_port = url_to_parts(url), self.transport.default_port
@@ -76,7 +104,7 @@ class _FailoverConnection(OpeningConnection):
         return _Pool(self, limit, **kwargs)
 
 
-class Connection(_FailoverConnection):
+class Connection(FailoverConnection):
     """The connection class of every app that uses one of Celeriac's network transports."""
 
     def __init__(self, hostname: Any = "localhost", *args: Any, **kwargs: Any) -> None:
@@ -105,7 +133,7 @@ class Connection(_FailoverConnection):
         return super().ensure(obj, fun, errback, max_retries, *args, **kwargs)
 
 
-class _Pooled(_FailoverConnection, PooledConnection):
+class _Pooled(FailoverConnection, PooledConnection):
     """A connection that belongs to a pool."""
 
 

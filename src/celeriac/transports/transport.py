@@ -13,7 +13,9 @@ from typing import Any
 from kombu.transport import base
 
 from celeriac.clock import SYSTEM, Clock
+from celeriac.errors import BrokerUnavailable
 from celeriac.polling import wait_until_readable
+from celeriac.transports.connection import FailoverConnection
 from celeriac.transports.driver import TransportFeatures
 from celeriac.transports.lease import Lease
 from celeriac.transports.sending import ROOM_PATIENCE_S
@@ -21,6 +23,8 @@ from celeriac.transports.unacked import BeforeAcks, load_before_acks_buffer
 
 #: The longest that the loop sleeps, which limits the effect of a missed notification.
 SLEEP_S = 1.0
+#: How often a consumer that cannot reach its server tries the other addresses of a failover list.
+_FAILOVER_CHECK_S = 5.0
 
 
 class DeliveringTransport(TransportFeatures, base.Transport):
@@ -151,6 +155,8 @@ class LeasingTransport(DeliveringTransport):
         self._lease_pid = 0
         self._alarm: Any = None
         self._alarm_at: float | None = None
+        self._has_failover = isinstance(client, FailoverConnection) and client.has_failover
+        self._check_failover_at = 0.0
 
     @abstractmethod
     def _new_lease(self, channel: Any) -> Lease:
@@ -187,7 +193,23 @@ class LeasingTransport(DeliveringTransport):
         for channel in self.channels:
             channel.request_fetch()
 
+    def _raise_if_other_address_serves(self) -> None:
+        """End the connection, so that its owner reconnects to the address at which senders are now publishing."""
+        client: Any = self.client
+        if time.monotonic() < self._check_failover_at:
+            return
+        if client.would_fail_over():
+            raise BrokerUnavailable(
+                "BROKER-660",
+                "the broker is unavailable, and another address in its failover list responds.",
+                at=f"{client.hostname}:{client.port}",
+                fix="workers reconnect by themselves; repair the server, or remove it from the list",
+            )
+        self._check_failover_at = time.monotonic() + _FAILOVER_CHECK_S
+
     def _deliver_all(self) -> int:
+        if self._has_failover and not self.reaches_server:
+            self._raise_if_other_address_serves()
         # Deliver broadcasts first, so that a task that was sent after its revocation cannot run before it.
         channels = sorted(self.channels, key=lambda channel: not channel.is_unacked_only())
         broadcasts = sum(channel.receive_broadcasts() for channel in channels)

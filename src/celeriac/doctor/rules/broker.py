@@ -224,9 +224,9 @@ def check_cluster_nodes_up(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_queue_expiry_policies(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A RabbitMQ policy deletes queues that hold tasks.
 
-    A queue with an `expires` policy is deleted with its tasks if nothing consumes from it for that period. Workers and
-    the recorder keep the delay queues in use. It is trouble if the period is shorter than 20 minutes. This is checked
-    only if the plan specifies the management API in `broker_api`.
+    A queue with an `expires` policy is deleted with its tasks if nothing consumes from it for that period. Workers
+    return delayed tasks to their own queues before the delay queues can expire. It is trouble if the period is
+    shorter than 20 minutes. This is checked only if the plan specifies the management API in `broker_api`.
     """
     for expiry in snapshot.expiries.result():
         period = format_duration(timedelta(seconds=expiry.after_s))

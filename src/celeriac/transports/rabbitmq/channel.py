@@ -48,6 +48,8 @@ class _Subscription:
         limit: The prefetch limit with which the current consumer was started.
         needs_declaration: The queue may have been deleted or become unavailable.
         needs_check: The server must confirm that the consumer still exists.
+        seems_lost: The last check found no consumer. A busy quorum queue can also respond that way.
+        queue_identity: Identifies the queue on a server that can replace it without notice.
         is_throttled: The consumer was stopped because it holds more messages than the prefetch count allows.
     """
 
@@ -62,6 +64,8 @@ class _Subscription:
     started_at: float = 0.0
     needs_declaration: bool = False
     needs_check: bool = False
+    seems_lost: bool = False
+    queue_identity: str | None = None
     is_throttled: bool = False
 
 
@@ -204,6 +208,7 @@ class Channel(ChannelFeatures, RecoverableChannel):
             return tag
         try:
             with self._ignore_recoverable_disconnect():
+                self._identify_queue(subscription)
                 self._start_consumer(subscription)
         except ChannelError as error:
             if owner is None or not owner.is_worker or no_ack:
@@ -244,6 +249,10 @@ class Channel(ChannelFeatures, RecoverableChannel):
                 raise
             self.needs_maintenance = True
 
+    def _identify_queue(self, subscription: _Subscription) -> None:
+        if self.owner is not None and self.owner.is_worker:
+            subscription.queue_identity = self.owner.topology.identify_queue(subscription.queue)
+
     def _start_consumer(self, subscription: _Subscription) -> None:
         if self._server_prefetch_count != (prefetch_count := self._prefetch_count):
             super().basic_qos(0, prefetch_count, False)
@@ -262,7 +271,7 @@ class Channel(ChannelFeatures, RecoverableChannel):
             return
         subscription.server_tag, subscription.started_at = tag, time.monotonic()
         subscription.limit = prefetch_count or sys.maxsize
-        subscription.needs_declaration = subscription.is_throttled = False
+        subscription.needs_declaration = subscription.is_throttled = subscription.seems_lost = False
 
     def _find_subscription(self, server_tag: str) -> _Subscription | None:
         return self._subscriptions.get(server_tag.rpartition(".")[0]) or self._subscriptions.get(server_tag)
@@ -342,11 +351,15 @@ class Channel(ChannelFeatures, RecoverableChannel):
     def maintain_consumers(self) -> None:
         """Restart stopped consumers and apply a changed prefetch count. Called by the thread that reads."""
         self.needs_maintenance = False
-        for subscription in list(self._subscriptions.values()):
-            if self._subscriptions.get(subscription.tag) is subscription and not self._maintain_subscription(
-                subscription
-            ):
-                self.needs_maintenance = True
+        try:
+            for subscription in list(self._subscriptions.values()):
+                is_current = self._subscriptions.get(subscription.tag) is subscription
+                if is_current and not self._maintain_subscription(subscription):
+                    self.needs_maintenance = True
+        except BaseException:
+            # A callback that ran during a request can raise anything. The remaining consumers must still start.
+            self.needs_maintenance = True
+            raise
 
     def _maintain_subscription(self, subscription: _Subscription) -> bool:
         """Return True if the subscription needs no further attention."""
@@ -356,23 +369,43 @@ class Channel(ChannelFeatures, RecoverableChannel):
             while subscription.cancelled_tags:
                 super().basic_cancel(subscription.cancelled_tags.pop())
             if subscription.server_tag is not None and subscription.needs_check:
-                has_consumers = topology.has_consumers(queue)
-                subscription.needs_check = has_consumers is None
-                if has_consumers is False:
-                    self.on_consumer_cancelled(subscription.server_tag)
+                self._check_consumer(subscription, subscription.server_tag)
                 return False
             if subscription.server_tag is not None:
                 return self._apply_prefetch(subscription, subscription.server_tag)
             if subscription.is_throttled and self._deliveries.count(subscription.tag) >= self._prefetch_limit:
                 return False
-            if subscription.needs_declaration and not topology.redeclare_queue_and_bindings(queue):
-                return False
+            if subscription.needs_declaration:
+                if not topology.redeclare_queue_and_bindings(queue):
+                    return False
+                self._identify_queue(subscription)
             self._start_consumer(subscription)
         except ChannelError as error:
             topology.mark_consumer_refused(queue, error)
             return False
+        except TimeoutError:
+            topology.mark_request_timed_out(queue)
+            raise
         topology.mark_available(queue)
         return True
+
+    def _check_consumer(self, subscription: _Subscription, server_tag: str) -> None:
+        """Restart a consumer that the server has dropped without notice.
+
+        Raises:
+            RecoverableConnectionError: If the queue has been replaced. Only a new channel receives its messages.
+        """
+        assert self.owner is not None
+        topology, queue = self.owner.topology, subscription.queue
+        has_consumers = topology.has_consumers(queue)
+        if has_consumers is None:
+            return
+        subscription.needs_check = False
+        if subscription.queue_identity and topology.was_replaced(queue, subscription.queue_identity):
+            raise RecoverableConnectionError(f'queue "{queue}" was deleted without notice')
+        if subscription.seems_lost and not has_consumers:
+            self.on_consumer_cancelled(server_tag)
+        subscription.seems_lost = not has_consumers
 
     @property
     def _prefetch_limit(self) -> int:

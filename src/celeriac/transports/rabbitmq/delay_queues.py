@@ -6,16 +6,19 @@ dead-lettering from a queue while 32 of its messages cannot be delivered, so wit
 task queue would block the shared levels.
 
 None of these queues has a consumer, so a queue expiry policy would delete them with their messages. Fetching a message
-and requeueing it is the only way to mark a quorum queue as used.
+and requeueing it is the only way to mark a quorum queue as used. A message's path is marked when it is published, and a
+long delay is split into stages that are shorter than the expiry period. The message is then back in its own queue
+before its path can expire, even if no process is running.
 """
 
 from __future__ import annotations
 
 import hashlib
+import math
 import re
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -31,12 +34,20 @@ from kombu.transport.native_delayed_delivery import (
     level_name,
 )
 
+from celeriac.errors import BrokerError
 from celeriac.events import emit
+from celeriac.transports.rabbitmq import management
 
 #: The prefix of all queues and exchanges that are used for delays.
 PREFIX = "celery_delayed_"
-#: About eight years. A task that is due even later passes through the levels again.
-MAX_DELAY_S = 2**MAX_NUMBER_OF_BITS_TO_USE - 1
+#: The longest stage of a delay, about 18 hours. It is safe under an unknown expiry policy of a day or more.
+MAX_STAGE_S = 2**16
+#: The transport option that states the expiry period of the delay queues, in seconds.
+_EXPIRY_OPTION = "delay_queue_expiry"
+#: How long the expiry policies are cached.
+_POLICIES_TTL_S = 60.0
+#: How long the event loop waits for the upkeep, which may itself be waiting for an unavailable queue.
+_LOCK_TIMEOUT_S = 10.0
 #: For this long after a queue was marked as used, it is assumed to exist.
 _FRESH_S = 5.0
 #: How often the workers that share the upkeep are counted.
@@ -62,6 +73,25 @@ def delayed_route(queue: str) -> tuple[str, str]:
 def sample_delay_entity_names(queues: Iterable[str]) -> list[str]:
     """Return one name of each kind that delaying the tasks of these queues uses."""
     return [_LEVELS[-1], _LEVELS[0], CELERY_DELAYED_DELIVERY_EXCHANGE, *map(exit_queue_name, queues)]
+
+
+def stated_expiry_s(transport_options: Mapping[str, Any]) -> float | None:
+    """Return the expiry period of the delay queues, if the transport options state one.
+
+    Raises:
+        BrokerError: If it is not a positive number.
+    """
+    value = transport_options.get(_EXPIRY_OPTION)
+    if value is None:
+        return None
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < math.inf:
+        raise BrokerError(
+            "BROKER-659",
+            f"`delay_queue_expiry` is {value!r}, but must be a positive number of seconds.",
+            at="[celery] broker_transport_options",
+            fix="write the period of RabbitMQ's expiry policy, such as delay_queue_expiry = 1800",
+        )
+    return float(value)
 
 
 def count_delayed(channel: Any) -> int:
@@ -93,10 +123,19 @@ class DelayQueues:
     Args:
         connect: Returns a new, unopened connection.
         level_type: Returns the queue type of the levels, "quorum" or "classic".
+        management_url: The management API, from which expiry policies are read.
     """
 
-    def __init__(self, connect: Callable[[], Connection], level_type: Callable[[], str]) -> None:
-        self._connect, self._level_type = connect, level_type
+    def __init__(
+        self,
+        connect: Callable[[], Connection],
+        level_type: Callable[[], str],
+        management_url: str | None = None,
+    ) -> None:
+        self._connect, self._level_type, self._management_url = connect, level_type, management_url
+        self._policies: list[management.ExpiryPolicy] = []
+        self._read_policies_at = 0.0
+        self._longest_stages_s: dict[str, int] = {}
         self._lock = threading.Lock()
         self._connection: Any = None
         self._workers, self._recount_at = 1, 0.0
@@ -106,13 +145,46 @@ class DelayQueues:
         self._exits: dict[str, str] = {}
 
     def route(self, queue: str, delay_s: int) -> tuple[str, str]:
-        """Return the exchange and routing key that delay a message, after checking that its path exists."""
-        delay_s = min(delay_s, MAX_DELAY_S)
+        """Return the exchange and routing key for the first stage of a delay, after checking that its path exists."""
+        if delay_s > (longest_s := self._longest_stage_s(queue)):
+            # A power of two passes through only one level.
+            delay_s = 1 << longest_s.bit_length() - 1
         levels = [level_name(level) for level in range(delay_s.bit_length()) if delay_s >> level & 1]
-        with self._lock:
+        if not self._lock.acquire(timeout=_LOCK_TIMEOUT_S):
+            raise TimeoutError("the delay queues do not respond")
+        try:
             if queue not in self._exits or not all(map(self._is_fresh, [*levels, self._exits[queue]])):
                 self._with_channel(lambda channel: self._ensure_delay_queues(channel, levels, [queue]))
             return level_name(MAX_LEVEL), calculate_routing_key(delay_s, self._exits[queue])
+        finally:
+            self._lock.release()
+
+    def _longest_stage_s(self, queue: str) -> int:
+        if time.monotonic() >= self._read_policies_at:
+            self._read_policies()
+        if not self._policies:
+            return MAX_STAGE_S
+        if queue not in self._longest_stages_s:
+            names = [*_LEVELS, exit_queue_name(queue)]
+            periods_s = [policy.after_s for policy in self._policies if any(map(policy.applies_to, names))]
+            # Half of the period is left for a busy broker.
+            stages_s = [max(int(period_s - _FRESH_S) // 2, 1) for period_s in periods_s]
+            self._longest_stages_s[queue] = min([MAX_STAGE_S, *stages_s])
+        return self._longest_stages_s[queue]
+
+    def _read_policies(self) -> None:
+        self._read_policies_at = time.monotonic() + _POLICIES_TTL_S
+        settings: Any = self._connect()
+        if expiry_s := stated_expiry_s(settings.transport_options):
+            self._policies = [management.ExpiryPolicy("", expiry_s)]
+        elif self._management_url:
+            try:
+                self._policies = management.list_expiry_policies(
+                    self._management_url, settings.virtual_host or "/"
+                )
+            except (OSError, ValueError) as error:
+                emit("broker", "rabbitmq.policies_unknown", error=error)
+        self._longest_stages_s = {}
 
     def invalidate(self) -> None:
         """Declare everything again on the next use, because RabbitMQ could not route a message."""
@@ -219,9 +291,13 @@ class DelayQueues:
 
     def _with_channel(self, action: Callable[[Any], Any]) -> Any:
         if self._connection is not None:
-            # The server may have closed an idle connection.
-            with suppress(*self._connection.connection_errors):
+            connection_errors = self._connection.connection_errors
+            try:
                 return self._run_on_new_channel(action)
+            except TimeoutError:
+                raise
+            except connection_errors:
+                pass  # The server may have closed an idle connection.
         self._connection = self._connect()
         return self._run_on_new_channel(action)
 
@@ -229,13 +305,16 @@ class DelayQueues:
         try:
             self._connection.ensure_connection(max_retries=1, interval_start=0)
             # Celeriac's channel would buffer the requeue and accept a queue with other arguments.
-            with Channel(self._connection.connection, auto_decode=False) as channel:
-                channel.open()
-                return action(channel)
+            channel = Channel(self._connection.connection, auto_decode=False)
+            channel.open()
+            result = action(channel)
+            # Closing the channel after a timeout would wait for a second one.
+            channel.close()
         except BaseException:
             connection, self._connection = self._connection, None
             connection.collect()
             raise
+        return result
 
     @contextmanager
     def _temporary_connection(self) -> Iterator[Connection]:

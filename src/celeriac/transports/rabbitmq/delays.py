@@ -82,14 +82,19 @@ class RabbitMQDelays:
         connect: Returns a new connection to the broker, and accepts `transport_options`.
         publish: `SharedPublisher.publish`.
         queue_type: Returns the queue type of the delay levels.
+        management_url: The management API, from which expiry policies are read.
     """
 
     def __init__(
-        self, connect: Callable[..., Connection], publish: Callable[..., None], queue_type: Callable[[], str]
+        self,
+        connect: Callable[..., Connection],
+        publish: Callable[..., None],
+        queue_type: Callable[[], str],
+        management_url: str | None = None,
     ) -> None:
         self._publish = publish
         self._ladder = ProcessLocal(
-            lambda: DelayQueues(lambda: connection_with_timeouts(connect), queue_type)
+            lambda: DelayQueues(lambda: connection_with_timeouts(connect), queue_type, management_url)
         )
         self._retry_at = 0.0
         self._consumed_queues: Callable[[], Iterable[Queue]] = tuple

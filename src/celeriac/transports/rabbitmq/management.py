@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 from collections import Counter
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import quote, unquote, urlsplit
 
 _TIMEOUT_S = 3.0
@@ -16,6 +17,20 @@ _TIMEOUT_S = 3.0
 _RETENTION_S = ((600, 5), (3600, 60))
 #: The counters of messages that have left a queue permanently.
 _REMOVAL_COUNTERS = ("ack", "deliver_no_ack", "get_no_ack")
+
+
+class ExpiryPolicy(NamedTuple):
+    """A policy that deletes the queues that match `pattern` once they have been unused for `after_s` seconds."""
+
+    pattern: str
+    after_s: float
+
+    def applies_to(self, queue: str) -> bool:
+        """Return whether the pattern matches a queue. Syntax that only RabbitMQ understands counts as a match."""
+        try:
+            return re.search(self.pattern, queue) is not None
+        except re.error:
+            return True
 
 
 def get_json(api: str, path: str) -> Any:
@@ -57,6 +72,16 @@ def list_expiring_queues(api: str, virtual_host: str) -> list[tuple[str, str, fl
             policies = " and ".join(filter(None, (queue.get("policy"), queue.get("operator_policy"))))
             expiries.append((queue["name"], policies, expires_ms / 1000))
     return expiries
+
+
+def list_expiry_policies(api: str, virtual_host: str) -> list[ExpiryPolicy]:
+    """Return the policies and operator policies with an expiry, including those that another policy overrides."""
+    return [
+        ExpiryPolicy(policy["pattern"], expires_ms / 1000)
+        for kind in ("policies", "operator-policies")
+        for policy in get_json(api, f"{kind}/{quote(virtual_host, safe='')}")
+        if (expires_ms := dict(policy["definition"]).get("expires"))
+    ]
 
 
 def unacked_counts(api: str, virtual_host: str) -> dict[str, int]:

@@ -20,17 +20,27 @@ from amqp.protocol import queue_declare_ok_t  # type: ignore[import-untyped]
 
 from celeriac.compat.amqp import QueueProbe
 from celeriac.events import emit
+from celeriac.transports.rabbitmq.identity import establish_identity, has_identity
 
 if TYPE_CHECKING:
     from celeriac.transports.rabbitmq.transport import Transport
 
 #: A queue that takes longer to respond to a probe counts as unavailable.
 _PROBE_TIMEOUT_S = 5.0
+#: A probe can keep waiting for a leader that has been replaced, so a new one is sent after this time.
+_PROBE_LIFETIME_S = 15.0
 _FIRST_RETRY_S, _LONGEST_RETRY_S = 0.5, 5.0
+#: A request that times out costs the connection. The next connection starts the other consumers during this time.
+_FIRST_TIMEOUT_RETRY_S = 4.0
 #: A refused consumer closes its channel, which requeues the messages of the channel's other consumers.
 _LONGEST_CONSUME_RETRY_S = 60.0
 #: The first RabbitMQ version with a default delivery limit, and with -1 as the value that disables it.
 _LIMITED_SINCE = 4
+#: The first RabbitMQ version that is known to notify the consumers of a deleted quorum queue.
+_NOTIFIES_SINCE = 4
+#: The suffix of the queues for remote control commands and their replies.
+_MAILBOX_SUFFIX = ".pidbox"
+_UNRESPONSIVE = "the queue does not respond"
 
 
 class QueueOptions(NamedTuple):
@@ -103,6 +113,8 @@ class Topology:
 
         For a worker, a queue on a node that is down is not an error. It is declared once it becomes available.
         """
+        if options.exclusive and name.endswith(_MAILBOX_SUFFIX):
+            return self._declare_or_substitute(name, options)
         if not (self._transport.is_worker and name) or options.exclusive:
             return self._declare_queue(name, options)
         if self._wait_for_probe(name):
@@ -178,8 +190,14 @@ class Topology:
 
     @contextmanager
     def _temporary_channel(self) -> Iterator[Any]:
-        with self._transport.exclusive_reading(), self._require_connection().channel() as channel:
-            yield channel
+        with self._transport.exclusive_reading():
+            connection = self._require_connection()
+            channel = connection.channel()
+            try:
+                yield channel
+            finally:
+                if connection.connected:
+                    channel.close()
 
     def _require_connection(self) -> Any:
         if not self._transport.is_connected():
@@ -217,8 +235,10 @@ class Topology:
             binding for record in self._channel_declarations() for binding in record.bindings.get(queue, ())
         ]
         try:
-            if options is not None:
-                self._redeclare(queue, options, bindings)
+            if options is not None and options.exclusive and bindings:
+                self._declare_or_substitute(queue, options)
+            elif options is not None:
+                self._declare_queue(queue, options)
             for binding in bindings:
                 for record in self._channel_declarations():
                     if binding.exchange in record.exchanges:
@@ -229,31 +249,55 @@ class Topology:
             return False
         return True
 
-    def _redeclare(self, queue: str, options: QueueOptions, bindings: list[Binding]) -> None:
+    def _declare_or_substitute(self, queue: str, options: QueueOptions) -> Any:
+        """Declare an exclusive queue, under another name if a different connection owns it.
+
+        RabbitMQ keeps the queue of a lost connection for as long as its node is down. Commands and events arrive
+        through exchanges, so a queue with another name receives them too.
+        """
         try:
-            self._declare_queue(queue, options)
+            return self._declare_queue(queue, options)
         except (ResourceLocked, NotFound):
-            if not (options.exclusive and bindings):
-                raise
-            # The lost connection still owns the queue, which RabbitMQ keeps for as long as its node is down.
-            # Commands and events arrive through exchanges, so a queue with another name receives them too.
             self._substitutes[queue] = f"{os.urandom(4).hex()}.{queue}"
-            self._declare_queue(queue, options)
+            emit("broker", "rabbitmq.queue_locked", queue=queue)
+            return self._declare_queue(queue, options)
 
     def has_consumers(self, queue: str) -> bool | None:
         """Return whether a queue exists and has consumers, or None if the caller must ask again later."""
         if not self._get_queue_probe(queue).is_done:
             return None
-        return self._probes.pop(queue).consumer_count > 0
+        self.mark_available(queue)
+        probe = self._probes.pop(queue)
+        # Other errors, such as a missing permission, say nothing about the consumers.
+        return not isinstance(probe.error, NotFound) if probe.error else probe.consumer_count > 0
 
-    @property
-    def may_delete_queues_silently(self) -> bool:
-        """Whether the server may delete a quorum queue without cancelling its consumers, as RabbitMQ 3.10 does."""
-        return _server_version(self._transport.link) < (4,)
+    def identify_queue(self, queue: str) -> str | None:
+        """Return the identity of a queue that the server can replace without notice, and otherwise None."""
+        options = self.declared_queue_options(queue)
+        if options is None or "x-queue-type" in self.differing.get(queue, ""):
+            return None
+        connection = self._require_connection()
+        arguments = self._queue_argument_candidates(queue, options, connection)[0]
+        if arguments.get("x-queue-type") != "quorum" or _server_version(connection) >= (_NOTIFIES_SINCE,):
+            return None
+        with self._temporary_channel() as channel:
+            return establish_identity(channel, queue)
+
+    def was_replaced(self, queue: str, identity: str) -> bool:
+        """Return whether a queue has been deleted since `identify_queue` returned `identity`."""
+        with self._temporary_channel() as channel, suppress(ChannelError):
+            return not has_identity(channel, queue, identity)
+        return False
 
     def _get_queue_probe(self, queue: str) -> QueueProbe:
+        probe = self._probes.get(queue)
+        if probe and not probe.is_done and time.monotonic() - probe.started_at > _PROBE_LIFETIME_S:
+            self._record_outage(queue, _UNRESPONSIVE)
+            del self._probes[queue]
         if queue not in self._probes:
-            self._probes[queue] = QueueProbe(self._require_connection(), queue, self._transport.wake)
+            self._probes[queue] = QueueProbe(
+                self._require_connection(), self.queue_name_at_server(queue), self._transport.wake
+            )
         return self._probes[queue]
 
     def _poll_probe(self, queue: str) -> bool:
@@ -262,7 +306,7 @@ class Topology:
         is_slow = time.monotonic() - probe.started_at > _PROBE_TIMEOUT_S
         if not probe.is_done:
             if is_slow and queue not in self._outages:
-                self._record_outage(queue, "the queue does not respond")
+                self._record_outage(queue, _UNRESPONSIVE)
             return False
         del self._probes[queue]
         if is_slow and isinstance(probe.error, NotFound) and "no queue" not in str(probe.error):
@@ -290,16 +334,26 @@ class Topology:
         """Record that RabbitMQ has refused a consumer."""
         self._record_outage(queue, error, _LONGEST_CONSUME_RETRY_S)
 
+    def mark_request_timed_out(self, queue: str) -> None:
+        """Record that a request for a queue was not answered."""
+        self._record_outage(queue, _UNRESPONSIVE, _LONGEST_CONSUME_RETRY_S, _FIRST_TIMEOUT_RETRY_S)
+
     def mark_available(self, queue: str) -> None:
         """Record that a queue can be consumed from."""
         if self._outages.pop(queue, None):
             emit("broker", "rabbitmq.queue_available", queue=queue)
 
-    def _record_outage(self, queue: str, error: object, longest_s: float = _LONGEST_RETRY_S) -> None:
+    def _record_outage(
+        self,
+        queue: str,
+        error: object,
+        longest_s: float = _LONGEST_RETRY_S,
+        shortest_s: float = _FIRST_RETRY_S,
+    ) -> None:
         earlier = self._outages.get(queue)
         if earlier is None:
             emit("broker", "rabbitmq.queue_unavailable", queue=queue, error=error)
-        delay_s = min(earlier.delay_s * 2, longest_s) if earlier else _FIRST_RETRY_S
+        delay_s = min(max(earlier.delay_s * 2 if earlier else 0.0, shortest_s), longest_s)
         self._outages[queue] = _Outage(str(error), delay_s, time.monotonic() + delay_s)
 
 

@@ -29,6 +29,7 @@ from celeriac.plan.brokers import RABBITMQ, RABBITMQ_TLS
 from celeriac.transports.lease import TICK_S
 from celeriac.transports.rabbitmq.alarms import ALARMS
 from celeriac.transports.rabbitmq.channel import Channel
+from celeriac.transports.rabbitmq.delay_queues import stated_expiry_s
 from celeriac.transports.rabbitmq.reconnecting import Reconnector
 from celeriac.transports.rabbitmq.topology import Topology
 from celeriac.transports.transport import DeliveringTransport
@@ -37,10 +38,10 @@ from celeriac.transports.waker import Waker
 
 #: How long one loop iteration may deliver messages before the loop does its other work.
 _DELIVERY_SLICE_S = 0.020
-#: The timeout for each request while channels and consumers are being restored.
-_RECOVERY_TIMEOUT_S = 10.0
+#: How long a worker's event loop waits for a reply before it gives up the connection.
+_REPLY_TIMEOUT_S = 15.0
 _RECOVERY_RETRY_S = 1.0
-#: How often consumers are verified on a server that can drop them without notice.
+#: How often a worker verifies that its consumers still exist.
 _CONSUMER_CHECK_S = 15.0
 #: How long another thread waits for the event loop to stop reading.
 _READ_LOCK_TIMEOUT_S = 1.0
@@ -111,6 +112,7 @@ class Transport(DeliveringTransport, RecoverableTransport):
         options = client.transport_options or {}
         self.before_acks = load_before_acks_buffer(options)
         self.topology = Topology(self, options)
+        stated_expiry_s(options)  # Reject an invalid value now, rather than at the first delayed task.
         self.channels: list[Channel] = []
         self.link: Any = None
         self.reconnects = self.is_worker = False
@@ -154,7 +156,13 @@ class Transport(DeliveringTransport, RecoverableTransport):
                 at=client.host,
                 fix="connect by a name in the certificate, or set server_hostname or ca_certs in broker_use_ssl",
             ) from error
+        if self.is_worker:
+            self._limit_reply_time()
         return self.link
+
+    def _limit_reply_time(self) -> None:
+        if self.link is not None:
+            self.link.reply_timeout_s = _REPLY_TIMEOUT_S
 
     def _raise_if_alarm_active(self, client: Any) -> None:
         hostname = "127.0.0.1" if client.hostname in (None, "localhost") else client.hostname
@@ -236,6 +244,12 @@ class Transport(DeliveringTransport, RecoverableTransport):
 
     def prepare_worker(self, consumer: Any) -> None:
         self.is_worker = True
+        self._limit_reply_time()
+
+    def keep_connected(self) -> None:
+        """Replace a lost or unresponsive connection in the background, although it does not consume."""
+        self.reconnects = True
+        self._limit_reply_time()
 
     @property
     def reaches_server(self) -> bool:
@@ -331,6 +345,8 @@ class Transport(DeliveringTransport, RecoverableTransport):
 
     def is_connected(self) -> bool:
         """Return whether the connection is usable, after switching to its replacement if that is ready."""
+        if self.link is None:
+            return False
         if self._reconnector is None and not self._is_restoring:
             if self.link.connected:
                 return True
@@ -351,11 +367,11 @@ class Transport(DeliveringTransport, RecoverableTransport):
         self._reconnector = None
         self.link = connection
         self.replace_connection(connection)
+        self._limit_reply_time()
         try:
-            with connection.transport.having_timeout(_RECOVERY_TIMEOUT_S):
-                for channel in self.channels:
-                    channel.reopen(connection)
-                self.topology.restore_exchanges()
+            for channel in self.channels:
+                channel.reopen(connection)
+            self.topology.restore_exchanges()
         except (*self.connection_errors, ChannelError) as error:
             self._reconnect(error, _RECOVERY_RETRY_S)
             return False
@@ -367,12 +383,12 @@ class Transport(DeliveringTransport, RecoverableTransport):
 
     def _maintain_channels(self) -> bool:
         """Restart stopped consumers. Return False if the connection failed."""
+        self._limit_reply_time()
         try:
-            with self.link.transport.having_timeout(_RECOVERY_TIMEOUT_S):
-                # In reverse, so that the control channel delivers revocations before the first channel's tasks.
-                for channel in reversed(list(self.channels)):
-                    if channel.needs_maintenance:
-                        channel.maintain_consumers()
+            # In reverse, so that the control channel delivers revocations before the first channel's tasks.
+            for channel in reversed(list(self.channels)):
+                if channel.needs_maintenance:
+                    channel.maintain_consumers()
         except self.connection_errors as error:
             self._reconnect(error, _RECOVERY_RETRY_S)
         return self._reconnector is None
@@ -429,10 +445,7 @@ class Transport(DeliveringTransport, RecoverableTransport):
         """Send acknowledgements and heartbeats while the loop is running a task or waiting to shut down."""
         last_heartbeat_at = last_check_at = time.monotonic()
         while not stopped.wait(TICK_S):
-            if (
-                time.monotonic() - last_check_at > _CONSUMER_CHECK_S
-                and self.topology.may_delete_queues_silently
-            ):
+            if time.monotonic() - last_check_at > _CONSUMER_CHECK_S:
                 last_check_at = time.monotonic()
                 for channel in list(self.channels):
                     channel.request_consumer_check()

@@ -1,0 +1,58 @@
+"""Telling a quorum queue from an earlier one of the same name, which AMQP itself cannot do.
+
+If a quorum queue is deleted and recreated at once, RabbitMQ 3.10 moves its consumers to the new queue without telling
+their clients, and then withholds their deliveries until the channel closes.
+
+A queue's identity is a random token in an argument of an auto-delete exchange. The exchange is bound only to that
+queue, so RabbitMQ deletes both together. Nothing is ever published to it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from typing import Any
+
+from amqp.exceptions import ChannelError, NotFound, PreconditionFailed  # type: ignore[import-untyped]
+
+#: The documented permissions for crash counts cover this prefix.
+_EXCHANGE_PREFIX = "celeriac.started.consuming."
+_CURRENT_TOKEN = re.compile(r"current is '(\w+)'")
+
+
+def establish_identity(channel: Any, queue: str) -> str | None:
+    """Return a queue's identity, after giving it one if necessary. Return None if RabbitMQ refuses that."""
+    try:
+        identity = _declare_exchange(channel, queue, os.urandom(8).hex())
+        channel.queue_bind(queue, _exchange_name(queue))
+    except ChannelError:
+        return None
+    return identity
+
+
+def has_identity(channel: Any, queue: str, identity: str) -> bool:
+    """Return whether a queue is still the one for which `establish_identity` returned `identity`."""
+    try:
+        channel.exchange_declare(_exchange_name(queue), "direct", passive=True)
+    except NotFound:
+        return False
+    return _declare_exchange(channel, queue, identity) == identity
+
+
+def _declare_exchange(channel: Any, queue: str, token: str) -> str | None:
+    """Declare the exchange with a token, and return the token that it has."""
+    try:
+        # This is the only argument that RabbitMQ compares with that of an existing exchange.
+        arguments = {"alternate-exchange": token}
+        channel.exchange_declare(
+            _exchange_name(queue), "direct", durable=True, auto_delete=True, arguments=arguments
+        )
+    except PreconditionFailed as refusal:
+        current = _CURRENT_TOKEN.search(str(refusal.reply_text))
+        return current[1] if current else None
+    return token
+
+
+def _exchange_name(queue: str) -> str:
+    return _EXCHANGE_PREFIX + hashlib.sha256(queue.encode()).hexdigest()[:12]
