@@ -28,6 +28,8 @@ GENERATION = "celeriac-replay"
 LETTER = "celeriac-letter"
 #: On the dead letter of a chord's body: the idempotency key with which the chord itself would publish the body.
 CHORD = "celeriac-chord"
+#: On a task in a chain whose body is not JSON: its id and the later tasks. See `celeriac.backends.successors`.
+SUCCESSORS = "celeriac-successors"
 #: On a task: when it was sent, in epoch seconds. It is used to measure the wait time.
 SENT = "celeriac-sent"
 #: On a task: a list of labels that its sender chose, by which the console can find it.

@@ -26,7 +26,7 @@ def flaky(*_):
 
 @shared_task
 def total(values):
-    return sum(values)
+    return sum(total(value) if isinstance(value, list) else value for value in values)
 
 @shared_task
 def errback(name):
@@ -38,7 +38,7 @@ SCENARIO = """
 import subprocess, time
 import celeriac
 app = celeriac.create_app()
-from celery import chord
+from celery import chord, group
 from shop_tasks import *
 
 def inner():
@@ -50,6 +50,10 @@ parts = {
     "chain continuing after a chord": one.si() | inner() | one.si(),
     "chain as the body": chord([one.si(), flaky.si()], total.s() | one.si()),
     "three levels": chord([one.si(), inner()], total.s()),
+    "group as the body": chord([one.si(), flaky.si()], group(total.s(), one.si())),
+    "group with a chain as the body": chord([one.si(), flaky.si()], group(total.s() | one.si(), one.si())),
+    "chain ending in a group as the body": chord([one.si(), flaky.si()], total.s() | group(one.si(), one.si())),
+    "chain ending in a group": flaky.si() | group(one.si(), one.si()),
 }
 results = {
     name: chord([one.si(), part], total.s().on_error(errback.si(name)))() for name, part in parts.items()
@@ -88,4 +92,4 @@ def test_inner_failure_fails_the_outer_chord_until_it_is_replayed(project):
     worker.wait_for_log("ready")
 
     done = shop.run("python", "-c", SCENARIO, within=110)
-    assert done.stdout.splitlines()[-1:] == ["[12, 12, 2, 2, 13]"], done.stderr + worker.log
+    assert done.stdout.splitlines()[-1:] == ["[12, 12, 2, 2, 13, 13, 3, 3, 3]"], done.stderr + worker.log

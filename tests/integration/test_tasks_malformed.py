@@ -172,6 +172,18 @@ def test_task_sent_with_a_rejected_serializer_fails_for_its_caller(shop):
     assert [letter.reason for letter in eventually(shop.take_letters)] == ["malformed"]
 
 
+@pytest.mark.parametrize("shape", ["chain", "chord", "chain in a chord"])
+def test_task_sent_with_a_rejected_serializer_fails_its_canvas(shop, shape):
+    def add(**options):
+        return shop.app.signature("shop.add", (2, 3), immutable=True, **options)
+
+    part = add(serializer="pickle") if shape == "chord" else add(serializer="pickle") | add() | add()
+    result = (part if shape == "chain" else chord([add(), part], add(), app=shop.app)).apply_async()
+    eventually(lambda: shop.app.AsyncResult(result.id).state == "FAILURE")
+    assert "pickle" in str(shop.app.AsyncResult(result.id).result)
+    assert [letter.reason for letter in eventually(shop.take_letters)] == ["malformed"]
+
+
 @pytest.mark.full(except_for=["prefork on sqlite"])
 def test_zip_bomb_becomes_a_dead_letter_without_being_decompressed(shop):
     packed = zlib.compress(b"[" + b" " * 140_000_000 + b"]", 1)

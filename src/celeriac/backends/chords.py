@@ -10,7 +10,7 @@ the redelivered part publishes the body again.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum
 from typing import Any, NamedTuple, Protocol
 
@@ -20,12 +20,14 @@ from celery.app.task import Context
 from celery.canvas import Signature, group, maybe_signature
 from celery.exceptions import ChordError
 from celery.result import GroupResult, allow_join_result, result_from_tuple
+from celery.utils.functional import maybe_list
 from kombu.exceptions import OperationalError
 
 from celeriac.backends.base import Payload, ResultBackend
 from celeriac.backends.buffer import BUFFER
 from celeriac.backends.order import Attempt, attempt_of_request
-from celeriac.backends.unfinished import PendingChords
+from celeriac.backends.successors import Successor, final_tasks, read_successors_header
+from celeriac.backends.unfinished import PendingChords, decode_manifest
 from celeriac.compat.celery import CHAIN, CHORD
 from celeriac.events import emit
 from celeriac.wire import ONCE
@@ -181,6 +183,10 @@ class ChordBackend(ResultBackend):
         """
         if not request.group or not request.id:
             return
+        if getattr(request, "subtask_type", None) in ("group", "chain", "chord"):
+            # Celery passes each remaining step of a failed chain as one task, even if the step is a group.
+            self._fail_final_parts(vars(request), state, result)
+            return
         # The store compares the part with the task's result, so write that first.
         BUFFER.flush_task(request.id)
         part = ChordPart(
@@ -239,17 +245,43 @@ class ChordBackend(ResultBackend):
     def fail_chord(self, group_id: str, body: Signature, failure: ChordError) -> None:
         """Fail the body and call its errbacks. The chord can still be mended."""
         emit("backends", "chord.failed", group_id=group_id, error=failure)
-        try:
-            # Celery reads the traceback of the exception that is being handled.
-            raise failure
-        except ChordError:
-            self.chord_error_from_stack(body, failure)
-        # Celery does not tell an enclosing chord that this body, which is one of its parts, will not run.
-        options = _last_task(body).options
-        if options.get("chord") and options.get("task_id") and options.get("group_index") is not None:
-            request = Context(options, id=options["task_id"], group=options.get("group_id"))
-            self.on_chord_part_return(request, states.FAILURE, failure)
+        # Celery fails a group by revoking its members, after which no replay could run them.
+        error = (failure.__cause__ or failure) if isinstance(body, group) else failure
+        for member in _without_groups(body):
+            try:
+                # Celery reads the traceback of the exception that is being handled.
+                raise failure
+            except ChordError:
+                self.chord_error_from_stack(member, error)
+            for task in final_tasks(member):
+                task_id = task["options"].get("task_id")
+                if task_id not in (None, member.id):
+                    self.mark_as_failure(task_id, error)
+        # Celery does not tell an enclosing chord that this body, which is among its parts, will not run.
+        self._fail_final_parts(body, states.FAILURE, failure)
         self.attempt(self.chords.mark_failed, group_id)
+
+    def _fail_final_parts(self, signature: Mapping[str, Any], state: str, error: BaseException) -> None:
+        """Count the last tasks of a canvas that will not run as failed parts of their chord, if they have one."""
+        for task in final_tasks(signature):
+            options = task["options"]
+            if options.get("chord") and options.get("task_id") and options.get("group_index") is not None:
+                request = Context(options, id=options["task_id"], group=options.get("group_id"))
+                self.on_chord_part_return(request, state, error)
+
+    def fail_canvas_from_headers(self, headers: Mapping[str, Any], error: Exception) -> None:
+        """Fail the chain and the chord of a task whose body, which describes them, cannot be deserialized."""
+        successors = read_successors_header(headers)
+        for task in successors:
+            self.mark_as_failure(task.task_id, error)
+        for task in (Successor(headers["id"], headers.get("group"), headers.get("group_index")), *successors):
+            manifest = task.group_id and self.attempt(self.chords.read_manifest, task.group_id)
+            if task.group_id and manifest:
+                body = decode_manifest(self.app, task.group_id, manifest).body
+                request = Context(
+                    id=task.task_id, group=task.group_id, group_index=task.group_index, chord=body
+                )
+                self.on_chord_part_return(request, states.FAILURE, error)
 
     def joined(self, group_id: str, parts: list[FinishedPart]) -> list[Any]:
         """Return the parts' values, nested like the header."""
@@ -306,13 +338,15 @@ def _first_tasks(signature: Any) -> list[Any]:
     return [signature]
 
 
-def _last_task(signature: Any) -> Any:
-    """Return the signature whose result is that of a whole chain or chord."""
-    if isinstance(signature, CHAIN) and signature.tasks:
-        return _last_task(maybe_signature(signature.tasks[-1]))
-    if isinstance(signature, CHORD) and signature.body is not None:
-        return _last_task(maybe_signature(signature.body))
-    return signature
+def _without_groups(signature: Signature) -> Iterator[Signature]:
+    """Yield the signature, or if it is a group, its members with the group's errbacks."""
+    if not isinstance(signature, group):
+        yield signature
+        return
+    for member in _as_signatures(signature.tasks):
+        for errback in maybe_list(signature.options.get("link_error")) or ():
+            member.append_to_list_option("link_error", errback)
+        yield from _without_groups(member)
 
 
 def _as_signatures(tasks: Iterable[Any]) -> list[Any]:

@@ -16,6 +16,7 @@ from kombu.common import Broadcast
 from kombu.entity import Exchange, Queue
 
 from celeriac import wire
+from celeriac.backends.successors import add_successors_header
 from celeriac.compat import sending as compat
 from celeriac.compat.results import ResultClassSelector
 from celeriac.compat.sending import FastSender, Router, follows_from_a_task
@@ -210,6 +211,8 @@ class TaskSender:
         """
         if "after" in said:
             said["headers"] = {**(said.get("headers") or {}), **dependency_headers(said.pop("after"))}
+        if (said.get("serializer") or self._serializer) != "json":
+            add_successors_header(message[0], message[2])
         guard = self._guard
         if guard is not None:
             guard.hide_arguments(name, message)

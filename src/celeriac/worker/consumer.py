@@ -19,6 +19,7 @@ from celery.worker.consumer.mingle import Mingle
 from celery.worker.strategy import default as celery_default
 from kombu.exceptions import ContentDisallowed, DecodeError, OperationalError
 
+from celeriac.backends.chords import ChordBackend
 from celeriac.compat.kombu import queue_of_delivery
 from celeriac.compat.strategy import build_fast_message_handler, direct_ack_handler_options
 from celeriac.errors import MessageRefused
@@ -28,9 +29,11 @@ from celeriac.redaction import sanitize
 from celeriac.runtime import DelayScheduler, release_waiting_tasks, runtime_of
 from celeriac.security import guard_of
 from celeriac.tasks.policy import adjust_soft_limit, apply_policies, set_default_time_limit
+from celeriac.transports.connection import Connection
 from celeriac.transports.driver import channel_features, transport_features
 from celeriac.transports.rabbitmq.alarms import ALARMS
 from celeriac.transports.rabbitmq.delays import RabbitMQDelays
+from celeriac.transports.rabbitmq.transport import Transport as RabbitMQTransport
 from celeriac.wire import REVOKED, crash_count_from_headers
 from celeriac.worker.check import (
     MalformedTask,
@@ -74,6 +77,16 @@ class Consumer(CeleryConsumer):
         if isinstance(delays, RabbitMQDelays) and connection_capabilities(connection).delays == "queues":
             queues: Any = self.app.amqp.queues
             delays.start_keep_alive(lambda: list(queues.consume_from.values()))
+        return connection
+
+    def connection_for_write(self, url: Any = None, heartbeat: Any = None) -> Any:
+        """Open the connection on which the event loop publishes events."""
+        connection = super().connection_for_write(url, heartbeat)
+        if isinstance(connection.transport, RabbitMQTransport):
+            connection.transport.keep_connected()
+        if isinstance(connection, Connection):
+            # After a failed publish, kombu would change address and close the channel that the dispatcher keeps.
+            connection.cycle = None
         return connection
 
     def shutdown(self) -> None:
@@ -177,6 +190,7 @@ class Consumer(CeleryConsumer):
             if isinstance(exc, ContentDisallowed) and _has_task_headers(message):
                 # Only the serializer is wrong, so a real caller may be waiting for the result.
                 self._store_failure(message.headers, exc)
+                self._fail_canvas_of_unread_task(message.headers, exc)
             self._dead_letter(message, "malformed", exc)
         signals.task_rejected.send(sender=self, message=message, exc=exc)
 
@@ -209,6 +223,20 @@ class Consumer(CeleryConsumer):
             emit("tasks", "task.outcome_unstored", task=name, task_id=task_id, error=repr(failure))
         if self.event_dispatcher:
             self.event_dispatcher.send("task-failed", uuid=task_id, exception=sanitize(repr(error)))
+
+    def _fail_canvas_of_unread_task(self, headers: dict[str, Any], error: Exception) -> None:
+        backend = self.app.backend
+        try:
+            if isinstance(backend, ChordBackend):
+                backend.fail_canvas_from_headers(headers, error)
+        except Exception as failure:
+            emit(
+                "tasks",
+                "task.outcome_unstored",
+                task=headers["task"],
+                task_id=headers["id"],
+                error=repr(failure),
+            )
 
     def _on_unhandled_error(self, message: Any, error: Exception) -> None:
         """Handle an exception that escaped Celery's handler and would otherwise stop the worker."""
