@@ -210,3 +210,36 @@ def test_releases_replace_each_other_with_tasks_in_flight(
         assert ran == {f"{name} {label}": 1 for name in rounds for label in (*EARLY, *LATE)}
         for release in (after, before):
             assert len(json.loads(site.command(release, "dead", "list", "--json"))) == len(rounds)
+
+
+MOVE = """
+import sys, celeriac
+from celeriac.control import moving
+from celeriac.errors import CommandError
+moving._RUNS_TIMEOUT_S = 0
+try:
+    moving.move_between_brokers(celeriac.read_plan("celeriac.toml"), *sys.argv[1:])
+except CommandError as error:
+    print(error.code)
+"""
+GATED_TASK = """
+@shared_task(name="shop.gated")
+def gated():
+    record("started")
+    while not os.path.exists("gate"):
+        time.sleep(0.05)
+"""
+
+
+def test_move_waits_for_a_limited_task_on_a_worker_of_the_previous_release(project, previous_source):
+    old, new = "sqlite:///old/broker.db", "sqlite:///new/broker.db"
+    plan = PLAN.replace("[records]", "") + '"shop.gated" = { concurrency = 1 }\n'
+    shop = project(plan=plan, tasks=TASKS + GATED_TASK, environ={"SHOP_BROKER": old})
+    site = Installation(shop, previous_source)
+    site.start_worker("old")
+    try:
+        site.command("old", "send", "shop.gated")
+        eventually(site.ran, within=120)
+        assert site.run("new", "-c", MOVE, old, new).split() == ["UP-081"]
+    finally:
+        (shop.folder / "gate").touch()

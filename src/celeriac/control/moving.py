@@ -16,7 +16,7 @@ import msgspec
 from celeriac.app.pending import PendingTasks
 from celeriac.app.pending.siblings import app_for_plan_broker, count_unfinished_chords, plan_for_broker
 from celeriac.control.acting import audited, format_count
-from celeriac.control.broker import LoadApp
+from celeriac.control.broker import LoadApp, queues_without_letters
 from celeriac.control.worker_queries import require_reachable_broker
 from celeriac.coordination import ABSENT, open_coordination
 from celeriac.errors import CommandError, redacted
@@ -87,7 +87,12 @@ def move_between_brokers(
         audited(plan, "move", f"{redacted(source)} to {redacted(target)}") as entry,
         PendingTasks(old, lambda: old_app) as pending,
         closing(FlowContext(old, app=app)) as old_flow,
-        suspend_limited_tasks(old_flow, get_flow_control(new_app).context, _RUNS_TIMEOUT_S) as has_workers,
+        suspend_limited_tasks(
+            old_flow,
+            get_flow_control(new_app).context,
+            _RUNS_TIMEOUT_S,
+            lambda: _has_consumers(old, lambda: old_app),
+        ) as has_workers,
     ):
         schedules = _move_schedules(old, new)
         export = pending.export(new_app, on_progress)
@@ -107,6 +112,15 @@ def move_between_brokers(
         scheduled=remaining.known(state="scheduled"),
         chords=count_unfinished_chords(old_app) if export.queues and old.results != new.results else 0,
         unseen=tuple(f"The {gap.store} may still hold tasks: {gap.message}." for gap in export.gaps),
+    )
+
+
+def _has_consumers(plan: Plan, load: LoadApp) -> bool:
+    """Return whether a worker is consuming tasks. SQS reports only the messages that are in flight."""
+    return any(
+        queue.unacked if queue.consumers is None else queue.consumers
+        for queue in queues_without_letters(plan, load)
+        if queue.name != plan.letters.queue
     )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import glob
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from itertools import islice
@@ -86,13 +86,16 @@ def export_blocked_tasks(source: FlowContext, app: Celery) -> Iterator[Mapping[s
 
 
 @contextmanager
-def suspend_limited_tasks(source: FlowContext, target: FlowContext, timeout_s: float) -> Iterator[bool]:
+def suspend_limited_tasks(
+    source: FlowContext, target: FlowContext, timeout_s: float, has_consumers: Callable[[], bool] = bool
+) -> Iterator[bool]:
     """Keep the workers of `source` from running limited tasks during a block that exports them.
 
     Each store only knows its own permits, so a task that runs under the old one would not count in the new one.
 
     Args:
         timeout_s: How long to wait for the running tasks to finish.
+        has_consumers: Returns whether the old broker has workers. Those of e689fc88 leave no trace in the store.
 
     Yields:
         Whether there were workers to stop.
@@ -109,7 +112,11 @@ def suspend_limited_tasks(source: FlowContext, target: FlowContext, timeout_s: f
         for name, item in policies.items()
         if item.concurrency or item.limit or item.rate or item.unique
     ]
-    if not limited or not is_any_worker_sweeping_store(source) or _is_same_store(source, target):
+
+    def has_workers() -> bool:
+        return is_any_worker_sweeping_store(source) or has_consumers()
+
+    if not limited or not has_workers() or _is_same_store(source, target):
         yield False
         return
     source.steering.refresh()
@@ -123,18 +130,18 @@ def suspend_limited_tasks(source: FlowContext, target: FlowContext, timeout_s: f
             if name in paused:
                 _mark_as_copied(source, target, name, pause)
         time.sleep(_PAUSE_TAKES_S)
-        _wait_for_running_tasks(source, timeout_s)
+        _wait_for_running_tasks(source, timeout_s, has_workers)
         yield True
     finally:
         for name in paused:
             steering.resume(name)
 
 
-def _wait_for_running_tasks(source: FlowContext, timeout_s: float) -> None:
+def _wait_for_running_tasks(source: FlowContext, timeout_s: float, has_workers: Callable[[], bool]) -> None:
     give_up_at = time.monotonic() + timeout_s
     while (
         busy := [item.limit for item in _limits_with_permits_in_use(source) if item.running]
-    ) and is_any_worker_sweeping_store(source):
+    ) and has_workers():
         if time.monotonic() >= give_up_at:
             raise CommandError(
                 "UP-081",
