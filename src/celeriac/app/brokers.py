@@ -27,8 +27,10 @@ _OPTIONS = "broker_transport_options"
 #: Connects to a URL, and returns the reason for a failure or None.
 Probe = Callable[[str], str | None]
 
-#: A process never changes its selection.
+#: A process never changes its selection once it has used the broker.
 _made: dict[tuple[Path, tuple[str, ...]], BrokerSelection] = {}
+#: The selections that this process made by testing connections, and that bind no other process.
+_probed: set[BrokerSelection] = set()
 
 
 def select_broker(
@@ -53,9 +55,10 @@ def select_broker(
         elif override:
             _made[key] = _explicit_broker_choice(override)
         else:
-            _made[key] = choices.active_broker_selection(key[0]) or _select_first_reachable(
-                plan, None, try_url
-            )
+            active = choices.active_broker_selection(key[0])
+            _made[key] = active or _select_first_reachable(plan, None, try_url)
+            if active is None:
+                _probed.add(_made[key])
             _warn_if_running_processes_use_other_broker(plan, _made[key])
     selection = _made[key]
     broker = selection.find_selected_broker(plan.brokers)
@@ -120,6 +123,15 @@ def select_broker_or_first(plan: Plan, conf: Any = None) -> Plan:
         return plan
 
 
+def forget_fallback_selection(plan: Plan) -> bool:
+    """Make `select_broker` select again if this process has fallen back. Return whether it has."""
+    key = (plan.state_folder.absolute(), plan.brokers)
+    if _made.get(key) not in _probed or _made[key].find_selected_broker(plan.brokers) == plan.brokers[0]:
+        return False
+    _probed.remove(_made.pop(key))
+    return True
+
+
 def _select_first_reachable(
     plan: Plan, before: BrokerSelection | None, try_url: Probe | None
 ) -> BrokerSelection:
@@ -158,7 +170,10 @@ def _warn_if_running_processes_use_other_broker(plan: Plan, selection: BrokerSel
 
     def compare_broker_selections(**_: object) -> None:
         nonlocal checked_at
-        if time.monotonic() - checked_at < _CHECK_INTERVAL_S:
+        if (
+            time.monotonic() - checked_at < _CHECK_INTERVAL_S
+            or _made.get((folder, plan.brokers)) is not selection
+        ):
             return
         checked_at = time.monotonic()
         theirs = choices.active_broker_selection(folder)

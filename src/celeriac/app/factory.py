@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import weakref
 from collections.abc import Iterable
-from dataclasses import replace
 from difflib import get_close_matches
 from operator import attrgetter
 from pathlib import Path
@@ -14,18 +13,15 @@ from typing import Any
 from celery import Celery, concurrency, signals
 from celery.app.amqp import AMQP as CeleryAMQP  # noqa: N811 - a class, not a constant
 from celery.app.defaults import SETTING_KEYS
-from kombu.connection import Connection as KombuConnection
 from kombu.utils.imports import symbol_by_name
 
-from celeriac.app.brokers import select_broker_or_first
+from celeriac.app.connection_settings import ConnectionSettings, broker_dependent_settings
 from celeriac.app.misrouting import warn_of_ignored_dotenv
 from celeriac.app.settings import (
     SOFT_SHUTDOWN,
     absolute_url,
     beat_schedule,
     default_celery_settings,
-    task_queues,
-    transport_options,
 )
 from celeriac.backends import BACKENDS
 from celeriac.compat.celery import copy_customizations, current_apps, forget_connections
@@ -47,11 +43,10 @@ from celeriac.plan import (
     uses_message_security,
     verify,
 )
-from celeriac.plan.brokers import capabilities_of
 from celeriac.plan.effective import register_settings
 from celeriac.publish.amqp import AMQP, drain_spool_in_workers
 from celeriac.publish.shared import SharedPublisher
-from celeriac.runtime import POLICIES_SETTING, Runtime, attach_runtime, plan_with_only_policies, runtime_of
+from celeriac.runtime import POLICIES_SETTING, Runtime, attach_runtime, plan_with_only_policies
 from celeriac.security import install_message_guard
 from celeriac.tasks.policy import (
     apply_policies,
@@ -59,8 +54,6 @@ from celeriac.tasks.policy import (
     apply_policy_to_new_tasks,
     merge_policy,
 )
-from celeriac.transports.connection import Connection
-from celeriac.transports.location import resolve_url
 from celeriac.transports.rabbitmq.crashes import RabbitMQCrashCounter
 from celeriac.transports.rabbitmq.delays import RabbitMQDelays
 from celeriac.worker.check import limit_decompression
@@ -208,6 +201,7 @@ def _install_runtime(app: Celery, plan: Plan) -> Celery:
         app.connection_for_write,
         SharedPublisher(app).publish,
         lambda: app.conf.broker_native_delayed_delivery_queue_type,
+        plan.broker_api or (plan.flower.broker_api if plan.flower else None),
     )
     deaths = RabbitMQCrashCounter(app.connection_for_write)
     attach_runtime(
@@ -288,25 +282,17 @@ def _warn_of_tasks_bound_before_adoption(app: Celery) -> None:
 
 def _finish_configuration(app: Celery, plan: Plan) -> None:
     conf = app.conf
-    if plan.brokers and not conf.value_set_for("broker_url"):
-        plan = select_broker_or_first(plan, conf)
-        attach_runtime(app, replace(runtime_of(app), plan=plan, gate=FlowControl(plan, app=app)))
+    connection_settings = ConnectionSettings(app, plan)
+    plan = connection_settings.plan
     settings: dict[str, Any] = {
         **default_celery_settings(plan),
-        "broker_url": absolute_url(plan.broker, plan.folder),
-        "result_backend": absolute_url(plan.results, plan.folder),
+        **broker_dependent_settings(plan),
         "worker_consumer": _CONSUMER,
         **plan.celery,
     }
-    if plan.queues and "task_queues" not in plan.celery:
-        settings["task_queues"] = task_queues(plan)
     if not conf.value_set_for(SOFT_SHUTDOWN):
         limit_shutdown_to_one_grace_period(app)
     _apply_defaults(conf, settings, plan)
-    conf.broker_transport_options = {
-        **plan.celery.get("broker_transport_options", {}),
-        **(conf.broker_transport_options or {}),
-    }
     if plan == Plan(folder=plan.folder) and conf.broker_url == settings["broker_url"]:
         emit("app", "app.no_plan", folder=plan.folder.absolute(), broker=conf.broker_url)
     conf.include = [*conf.include, *(name for name in plan.imports if name not in conf.include)]
@@ -314,15 +300,7 @@ def _finish_configuration(app: Celery, plan: Plan) -> None:
     conf.beat_schedule = {**beat_schedule(plan), **conf.beat_schedule}
     # Celery asks the loader before its own table of backends, so that other apps of this process keep stock's.
     app.loader.override_backends = {**BACKENDS, **app.loader.override_backends}
-    located = resolve_url(conf.broker_url or "")
-    if located is not None and not conf.value_set_for("broker_transport"):
-        conf.broker_transport = located.transport
-    # A team, or its plan, may have named another transport for that broker, Celery's own among them.
-    is_ours = located is not None and conf.broker_transport == located.transport
-    if is_ours and app.amqp.Connection is KombuConnection:
-        app.amqp.Connection = Connection
-    if is_ours or capabilities_of(conf.broker_url or "").is_file:
-        conf.broker_transport_options = {**transport_options(plan), **conf.broker_transport_options}
+    connection_settings.apply_and_watch()
 
 
 def _apply_defaults(conf: Any, settings: dict[str, Any], plan: Plan) -> None:

@@ -85,6 +85,11 @@ def forget_connections(app: Any) -> None:
         app._local = threading.local()
 
 
+def has_used_broker(app: Any) -> bool:
+    """Return whether the app has routed a task, or prepared to publish or consume."""
+    return app._pool is not None or app.amqp._producer_pool is not None or "queues" in vars(app.amqp)
+
+
 def copy_customizations(old: Any, new: Any) -> None:
     """Copy the options and queues that a program has set on one `app.amqp` to another."""
     for name, value in vars(old).items():

@@ -1,0 +1,136 @@
+"""The Celery settings that follow from an app's broker.
+
+Celery allows connection settings to be assigned at any time before they are used, so these are derived again whenever
+application code changes one.
+"""
+
+from __future__ import annotations
+
+from copy import copy
+from dataclasses import replace
+from typing import Any
+
+from kombu.connection import Connection as KombuConnection
+
+from celeriac.app.brokers import forget_fallback_selection, select_broker_or_first
+from celeriac.app.settings import absolute_url, task_queues, transport_options
+from celeriac.compat.celery import forget_connections, has_used_broker
+from celeriac.compat.settings import WatchedDict, watch_assignments
+from celeriac.flow import FlowControl
+from celeriac.plan import Plan
+from celeriac.plan.brokers import capabilities_of
+from celeriac.runtime import attach_runtime, runtime_of
+from celeriac.transports.connection import Connection
+from celeriac.transports.location import resolve_url
+from celeriac.transports.settings import CONNECTION_SETTINGS
+
+_WATCHED = ("broker_url", *CONNECTION_SETTINGS)
+
+
+def broker_dependent_settings(plan: Plan) -> dict[str, Any]:
+    """Return the default settings that differ between the brokers of a plan."""
+    settings: dict[str, Any] = {
+        "broker_url": absolute_url(plan.broker, plan.folder),
+        "result_backend": absolute_url(plan.results, plan.folder),
+    }
+    if plan.queues:
+        settings["task_queues"] = task_queues(plan)
+    return settings
+
+
+class ConnectionSettings:
+    """Selects an app's broker and transport, and completes its transport options.
+
+    Args:
+        app: The Celery app.
+        declared: The app's plan, before a broker is selected.
+
+    Attributes:
+        plan: The plan with its selected broker.
+    """
+
+    def __init__(self, app: Any, declared: Plan) -> None:
+        self._app, self._declared, self.plan = app, declared, declared
+        self._selects_broker = bool(declared.brokers) and not app.conf.value_set_for("broker_url")
+        self._derived_transport: str | None = None
+        self._derived_options: dict[str, Any] = {}
+        self._applied: list[Any] | None = None
+        self._options = WatchedDict({}, self._on_assignment)
+        if self._selects_broker:
+            # `config_from_object` replaces the settings with which the broker was selected.
+            if runtime_of(app).plan is not declared and not has_used_broker(app):
+                forget_fallback_selection(declared)
+                forget_connections(app)
+            self._select_broker()
+
+    def apply_and_watch(self) -> None:
+        """Derive the settings now, and again after each change."""
+        self._apply_transport()
+        watch_assignments(self._app.conf, self._on_assignment)
+
+    def _select_broker(self) -> None:
+        app = self._app
+        self.plan = select_broker_or_first(self._declared, app.conf)
+        attach_runtime(app, replace(runtime_of(app), plan=self.plan, gate=FlowControl(self.plan, app=app)))
+
+    def _read_watched(self) -> list[Any]:
+        values = (self._app.conf.get(name) for name in _WATCHED)
+        return [copy(value) if isinstance(value, dict) else value for value in values]
+
+    def _on_assignment(self) -> None:
+        if self._applied is None or self._applied == self._read_watched():
+            return
+        self._applied = None  # Ignore this method's own assignments.
+        try:
+            self._remove_derived_settings()
+            self._reconsider_fallback()
+        finally:
+            self._apply_transport()
+
+    def _remove_derived_settings(self) -> None:
+        conf = self._app.conf
+        if self._derived_transport is not None and conf.broker_transport == self._derived_transport:
+            conf.pop("broker_transport", None)
+        options = dict(conf.broker_transport_options or {})
+        conf.broker_transport_options = {
+            name: value
+            for name, value in options.items()
+            if (name, value) not in self._derived_options.items()
+        }
+
+    def _reconsider_fallback(self) -> None:
+        """Select the broker again, because the new settings may be what a preferred one was lacking."""
+        app, before = self._app, broker_dependent_settings(self.plan)
+        if not self._selects_broker or app.conf.broker_url != before["broker_url"] or has_used_broker(app):
+            return
+        if self.plan.because is None or forget_fallback_selection(self._declared):
+            self._select_broker()
+            for name, value in broker_dependent_settings(self.plan).items():
+                if app.conf.get(name) == before[name]:
+                    app.conf[name] = value
+            forget_connections(app)
+
+    def _apply_transport(self) -> None:
+        app, conf = self._app, self._app.conf
+        if isinstance(conf.broker_url, list | tuple):
+            conf.broker_url = ";".join(conf.broker_url)
+        located = resolve_url(conf.broker_url or "")
+        self._derived_transport = None
+        if located is not None and not conf.value_set_for("broker_transport"):
+            conf.broker_transport = self._derived_transport = located.transport
+        # The app or its plan may name another transport for that broker, such as kombu's own.
+        is_ours = located is not None and conf.broker_transport == located.transport
+        if is_ours and app.amqp.Connection is KombuConnection:
+            app.amqp.Connection = Connection
+        uses_plan_options = is_ours or capabilities_of(conf.broker_url or "").is_file
+        defaults = transport_options(self.plan) if uses_plan_options else {}
+        own = {
+            **self.plan.celery.get("broker_transport_options", {}),
+            **(conf.broker_transport_options or {}),
+        }
+        self._derived_options = {name: value for name, value in defaults.items() if name not in own}
+        # The application may hold a reference to this dict.
+        self._options.clear()
+        self._options.update(defaults | own)
+        conf.broker_transport_options = self._options
+        self._applied = self._read_watched()
