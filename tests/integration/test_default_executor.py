@@ -199,7 +199,7 @@ def test_started_event_arrives_while_the_task_is_running(shop):
 
 @pytest.mark.full(except_for=["redis"])
 def test_broadcast_task_runs_once_per_worker(shop):
-    key, queue = uuid4().hex, Queue("news", Exchange("news", type="fanout"))
+    key, queue = uuid4().hex, Queue("news", Exchange("news", type="fanout"), "news")
     shop.control("add_consumer", "news", exchange="news", exchange_type="fanout")
     # The slot subscribes shortly after the reply.
     eventually(lambda: shop.send("probe-news", queue=queue) and shop.runs("probe-news"), within=WITHIN_S)

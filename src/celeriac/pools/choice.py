@@ -7,7 +7,6 @@ that expects every message to pass through the worker's main process.
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
@@ -18,6 +17,7 @@ from celery.worker.control import Panel
 from kombu.utils.imports import symbol_by_name
 
 from celeriac.compat.worker import signal_receivers
+from celeriac.events import emit
 from celeriac.plan import Plan, Pool
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.plan.workers import POOLS, cpu_count, named_executor, worker_settings
@@ -77,7 +77,7 @@ def install_executor_choice(app: Celery, plan: Plan, pool: str) -> None:
         def __init__(self, worker: Any, **options: Any) -> None:
             super().__init__(worker, **options)
             choice = _apply_choice(worker, choose_executor(plan, pool, lambda: app))
-            logging.getLogger(__name__).info("using the %s executor: %s", choice.executor, choice.reason)
+            emit("worker", "worker.executor", executor=choice.executor, reason=choice.reason)
 
     app.steps["worker"].add(ExecutorStep)
 
