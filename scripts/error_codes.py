@@ -120,7 +120,7 @@ class TextResolver:
                 found = self.texts(value, depth)
             case ast.Call(func=ast.Name(id="install_command"), args=[extra]):
                 found = [f"`pip install 'celeriac[{name}]'`" for name in self.texts(extra, depth)]
-            case ast.Call(func=ast.Name(id="suggest_spelling_or"), args=[_, _, alternative]):
+            case ast.Call(func=ast.Name(id="spelling_suggestion_or_fix"), args=[_, _, alternative]):
                 found = [f"correct the spelling, or {text}" for text in self.texts(alternative, depth)]
             case ast.Call(func=ast.Name(id=name), args=[value, *_]) if name in FORMATTERS:
                 found = self.texts(value, depth)

@@ -188,7 +188,7 @@ def restore_loggers() -> Iterator[None]:
         (logger, logger.level, logger.propagate, logger.disabled, logger.handlers[:]) for logger in loggers
     ]
     root_level = logging.root.level
-    events._troubles.clear()
+    events._throttle_state.clear()
     yield
     for logger, *state in before:
         logger.level, logger.propagate, logger.disabled, logger.handlers = state

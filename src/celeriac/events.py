@@ -138,9 +138,9 @@ VOCABULARY: dict[str, tuple[int, str]] = {
     "runs.dropped": (logging.WARNING, "the recorder dropped {count} task events: {reason}"),
     "app.no_plan": (
         logging.WARNING,
-        "NO PLAN in {folder} or above, and CELERIAC_PLAN is not set: this process uses a broker of its own, "
-        "{broker}, which workers of a plan elsewhere do not read. Start it in the project's folder, set "
-        'CELERIAC_PLAN to the plan\'s file, or write create_app("/path/to/celeriac.toml")',
+        "NO PLAN in {folder} or its parents, and CELERIAC_PLAN is not set. This process is using the default "
+        "broker {broker}, so your project's workers may never receive its tasks. Start it in the project's "
+        'directory, set CELERIAC_PLAN to the plan file, or call create_app("/path/to/celeriac.toml")',
     ),
     "app.early_tasks": (
         logging.WARNING,
@@ -411,9 +411,9 @@ _THROTTLED_EVENTS = frozenset(
     )
 )
 _LOGGED_EVERY_S = 60.0
-_TROUBLES_MAX = 1000
+_THROTTLE_STATE_MAX = 1000
 #: For each event and error: when it was last logged, and how many repeats have been suppressed since.
-_troubles: dict[tuple[str, str], tuple[float, int]] = {}
+_throttle_state: dict[tuple[str, str], tuple[float, int]] = {}
 
 
 def emit(room: str, event: str, **fields: Any) -> None:
@@ -433,13 +433,13 @@ def emit(room: str, event: str, **fields: Any) -> None:
 def _repeat_count_suffix(event: str, fields: Mapping[str, Any]) -> str | None:
     """Return the repeat count to append to a throttled message, or None to suppress the message."""
     error, now = (event, str(fields.get("error"))), time.monotonic()
-    logged_at, since = _troubles.get(error, (now - _LOGGED_EVERY_S, 0))
+    logged_at, since = _throttle_state.get(error, (now - _LOGGED_EVERY_S, 0))
     if now - logged_at < _LOGGED_EVERY_S:
-        _troubles[error] = logged_at, since + 1
+        _throttle_state[error] = logged_at, since + 1
         return None
-    if len(_troubles) >= _TROUBLES_MAX:
-        _troubles.clear()
-    _troubles[error] = now, 0
+    if len(_throttle_state) >= _THROTTLE_STATE_MAX:
+        _throttle_state.clear()
+    _throttle_state[error] = now, 0
     if not since:
         return ""
     minutes = round((now - logged_at) / 60)

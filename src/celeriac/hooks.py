@@ -70,10 +70,13 @@ class HookList:
         for hooks in self._hooks:
             hooks.admit(run)
 
-    def tell(self, moment: str, *facts: Any) -> None:
+    def call_each(self, moment: str, *facts: Any) -> None:
         """Call the method named `moment` on each of the hooks. Exceptions are logged and not propagated."""
         for hooks in self._hooks:
             call_hook_safely(getattr(hooks, moment), *facts)
+
+    # The name of earlier releases.
+    tell = call_each
 
 
 def call_hook_safely(hook: Callable[..., object], *facts: Any, **more: Any) -> None:
@@ -106,19 +109,19 @@ def connect_hooks(app: Celery, hooks: HookList) -> None:
 
     def on_start(task: Any = None, **_: Any) -> None:
         if belongs_to_app(task):
-            hooks.tell("on_start", run_from_request(task, task.request))
+            hooks.call_each("on_start", run_from_request(task, task.request))
 
     def on_success(sender: Any = None, result: Any = None, **_: Any) -> None:
         if belongs_to_app(sender):
-            hooks.tell("on_success", run_from_request(sender, sender.request), result)
+            hooks.call_each("on_success", run_from_request(sender, sender.request), result)
 
     def on_retry(sender: Any = None, request: Any = None, reason: Any = None, **_: Any) -> None:
         if belongs_to_app(sender):
-            hooks.tell("on_retry", run_from_request(sender, request), getattr(reason, "exc", None))
+            hooks.call_each("on_retry", run_from_request(sender, request), getattr(reason, "exc", None))
 
     def on_failure(sender: Any = None, exception: Any = None, **_: Any) -> None:
         if belongs_to_app(sender):
-            hooks.tell("on_failure", run_from_request(sender, sender.request), exception)
+            hooks.call_each("on_failure", run_from_request(sender, sender.request), exception)
 
     for signal, receiver in (
         (signals.task_prerun, on_start),

@@ -203,7 +203,7 @@ def dead_letter_callback(app: Celery) -> Callable[[Letter], None] | None:
 
     def report_dead_letter(letter: Letter) -> None:
         task_id = letter.task_id or ""
-        runtime.hooks.tell("handle_dead_letter", task_id, letter.reason)
+        runtime.hooks.call_each("handle_dead_letter", task_id, letter.reason)
         # Sending the handler for its own dead letters would loop forever.
         if handler is None or letter.task == handler:
             return

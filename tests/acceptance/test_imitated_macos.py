@@ -54,7 +54,7 @@ counts = CountsFile(Path("counts"))
 for number in range(400):
     counts.add_to_histogram(("run", f"task-{number}"), 1.0, [0.1] * 20)
 if os.fork() == 0:
-    print(len(CountsFolder(Path("counts")).read()), counts.path.exists(), flush=True)
+    print(len(CountsFolder(Path("counts")).read_totals()), counts.path.exists(), flush=True)
     os._exit(0)
 os.wait()
 """

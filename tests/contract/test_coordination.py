@@ -169,16 +169,16 @@ def test_claim_is_exclusive_and_idempotent(store: Coordination, name: str) -> No
 
 def test_only_the_owner_can_release_a_claim(store: Coordination, name: str) -> None:
     assert store.claim(name, "a", LONG)
-    assert not store.unclaim(name, "b")
-    assert store.unclaim(name, "a")
-    assert not store.unclaim(name, "a")
+    assert not store.release_claim(name, "b")
+    assert store.release_claim(name, "a")
+    assert not store.release_claim(name, "a")
     assert store.claim(name, "b", LONG)
 
 
 def test_claim_expires(store: Coordination, name: str, eventually: Eventually) -> None:
     assert store.claim(name, "a", SHORT)
     eventually(lambda: store.claim(name, "b", LONG), within=60)
-    assert not store.unclaim(name, "a")
+    assert not store.release_claim(name, "a")
 
 
 def test_only_one_concurrent_claim_succeeds(url: str, name: str) -> None:
@@ -190,34 +190,34 @@ def test_only_one_concurrent_claim_succeeds(url: str, name: str) -> None:
 
 
 def test_swap_requires_the_current_version(store: Coordination, name: str) -> None:
-    assert store.load(name) is None
-    assert store.swap(name, ABSENT, b"one")
-    assert not store.swap(name, ABSENT, b"other")
-    first = store.load(name)
+    assert store.load_document(name) is None
+    assert store.compare_and_swap(name, ABSENT, b"one")
+    assert not store.compare_and_swap(name, ABSENT, b"other")
+    first = store.load_document(name)
     assert first is not None
     assert first.value == b"one"
-    assert store.swap(name, first.version, b"\x00\xff two")
-    assert not store.swap(name, first.version, b"three")
-    second = store.load(name)
+    assert store.compare_and_swap(name, first.version, b"\x00\xff two")
+    assert not store.compare_and_swap(name, first.version, b"three")
+    second = store.load_document(name)
     assert second is not None
     assert second.value == b"\x00\xff two"
     assert second.version not in (first.version, ABSENT)
 
 
 def test_missing_document_cannot_be_updated(store: Coordination, name: str) -> None:
-    assert not store.swap(name, 17, b"one")
-    assert store.load(name) is None
+    assert not store.compare_and_swap(name, 17, b"one")
+    assert store.load_document(name) is None
 
 
 def test_expired_document_version_is_not_reused(
     store: Coordination, name: str, eventually: Eventually
 ) -> None:
-    assert store.swap(name, ABSENT, b"one", SHORT)
-    first = store.load(name)
-    eventually(lambda: store.load(name) is None, within=60)
-    assert first is None or not store.swap(name, first.version, b"two")
-    assert store.swap(name, ABSENT, b"one")
-    again = store.load(name)
+    assert store.compare_and_swap(name, ABSENT, b"one", SHORT)
+    first = store.load_document(name)
+    eventually(lambda: store.load_document(name) is None, within=60)
+    assert first is None or not store.compare_and_swap(name, first.version, b"two")
+    assert store.compare_and_swap(name, ABSENT, b"one")
+    again = store.load_document(name)
     assert again is not None
     assert first is None or again.version != first.version
 
@@ -226,40 +226,40 @@ def test_swap_without_a_ttl_clears_the_earlier_ttl(
     store: Coordination, name: str, eventually: Eventually
 ) -> None:
     for ttl in GROWING_TTLS:
-        version = store.swap(name, ABSENT, b"short", ttl)
+        version = store.compare_and_swap(name, ABSENT, b"short", ttl)
         assert version
-        if store.swap(name, version, b"long"):
+        if store.compare_and_swap(name, version, b"long"):
             break
-    assert store.swap(f"{name}/other", ABSENT, b"a later one", ttl)
-    eventually(lambda: store.load(f"{name}/other") is None, within=60)
-    assert store.load(name) is not None
+    assert store.compare_and_swap(f"{name}/other", ABSENT, b"a later one", ttl)
+    eventually(lambda: store.load_document(f"{name}/other") is None, within=60)
+    assert store.load_document(name) is not None
 
 
 def test_swap_many_skips_documents_with_stale_versions(store: Coordination, name: str) -> None:
     keys = [f"{name}/{number}" for number in range(1000)]
-    assert store.load_many(keys) == [None] * 1000
-    assert store.load_many([]) == []
-    assert store.swap_many([]) == []
+    assert store.load_documents(keys) == [None] * 1000
+    assert store.load_documents([]) == []
+    assert store.compare_and_swap_many([]) == []
     changes = [ConditionalWrite(key, ABSENT, key.encode()) for key in keys]
-    versions = store.swap_many(changes)
+    versions = store.compare_and_swap_many(changes)
     assert len(set(versions) - {ABSENT}) == 1000
-    assert store.swap_many(changes) == [ABSENT] * 1000
-    found = store.load_many([*keys[::-1], name])
+    assert store.compare_and_swap_many(changes) == [ABSENT] * 1000
+    found = store.load_documents([*keys[::-1], name])
     assert found == [
         *[*(VersionedValue(key.encode(), it) for key, it in zip(keys, versions, strict=True))][::-1],
         None,
     ]
-    meanwhile = store.swap(keys[1], versions[1], b"by another")
+    meanwhile = store.compare_and_swap(keys[1], versions[1], b"by another")
     mixed = [
         ConditionalWrite(keys[0], versions[0], b"mine"),
         ConditionalWrite(keys[1], versions[1], b"mine"),
         ConditionalWrite(f"{name}/new", ABSENT, b"mine"),
         ConditionalWrite(f"{name}/gone", 17, b"mine"),
     ]
-    first, second, third, fourth = store.swap_many(mixed)
+    first, second, third, fourth = store.compare_and_swap_many(mixed)
     assert first and third
     assert (second, fourth) == (ABSENT, ABSENT)
-    held = store.load_many([each.key for each in mixed])
+    held = store.load_documents([each.key for each in mixed])
     assert held == [
         VersionedValue(b"mine", first),
         VersionedValue(b"by another", meanwhile),
@@ -272,27 +272,29 @@ def test_swap_many_writes_nothing_under_an_ended_term(store: Coordination, name:
     term = store.acquire(name, "a", LONG)
     assert term is not None
     changes = [ConditionalWrite(f"{name}/{number}", ABSENT, b"") for number in range(3)]
-    assert all(store.swap_many(changes[:2], under=term))
+    assert all(store.compare_and_swap_many(changes[:2], under=term))
     assert store.release(term)
-    assert store.swap_many(changes, under=term) == [ABSENT] * 3
+    assert store.compare_and_swap_many(changes, under=term) == [ABSENT] * 3
 
 
 def test_swap_many_applies_the_ttl_to_every_document(
     store: Coordination, name: str, eventually: Eventually
 ) -> None:
     keys = [f"{name}/{number}" for number in range(3)]
-    assert all(store.swap_many([ConditionalWrite(key, ABSENT, b"") for key in keys], SHORT))
-    eventually(lambda: store.load_many(keys) == [None] * 3, within=60)
-    assert all(store.swap_many([ConditionalWrite(key, ABSENT, b"again") for key in keys]))
+    assert all(store.compare_and_swap_many([ConditionalWrite(key, ABSENT, b"") for key in keys], SHORT))
+    eventually(lambda: store.load_documents(keys) == [None] * 3, within=60)
+    assert all(store.compare_and_swap_many([ConditionalWrite(key, ABSENT, b"again") for key in keys]))
 
 
 def test_only_one_concurrent_swap_succeeds(url: str, name: str) -> None:
     with_version = open_coordination(url)
-    assert with_version.swap(name, ABSENT, b"start")
-    read = with_version.load(name)
+    assert with_version.compare_and_swap(name, ABSENT, b"start")
+    read = with_version.load_document(name)
     assert read is not None
-    got = _at_once(8, lambda store, who: store.swap(name, read.version, f"by {who}".encode()), url)
-    written = with_version.load(name)
+    got = _at_once(
+        8, lambda store, who: store.compare_and_swap(name, read.version, f"by {who}".encode()), url
+    )
+    written = with_version.load_document(name)
     assert written is not None
     assert sorted(got) == [ABSENT] * 7 + [written.version]
     with_version.close()
@@ -301,39 +303,39 @@ def test_only_one_concurrent_swap_succeeds(url: str, name: str) -> None:
 def test_under_a_term_only_its_holder_writes(store: Coordination, name: str) -> None:
     term = store.acquire(name, "a", LONG)
     assert term is not None
-    assert store.swap(name, ABSENT, b"one", under=term)
-    read = store.load(name)
+    assert store.compare_and_swap(name, ABSENT, b"one", under=term)
+    read = store.load_document(name)
     assert read is not None
-    assert not store.swap(name, read.version, b"two", under=term._replace(number=term.number - 1))
-    assert not store.swap(name, read.version, b"two", under=term._replace(holder="b"))
-    assert store.swap(name, read.version, b"two", under=term)
+    assert not store.compare_and_swap(name, read.version, b"two", under=term._replace(number=term.number - 1))
+    assert not store.compare_and_swap(name, read.version, b"two", under=term._replace(holder="b"))
+    assert store.compare_and_swap(name, read.version, b"two", under=term)
 
 
 def test_expired_term_cannot_write(store: Coordination, name: str, eventually: Eventually) -> None:
     old = store.acquire(name, "a", SHORT)
     eventually(lambda: store.current(name) is None, within=60)
-    assert not store.swap(name, ABSENT, b"late", under=old)
+    assert not store.compare_and_swap(name, ABSENT, b"late", under=old)
     new = store.acquire(name, "b", LONG)
-    assert not store.swap(name, ABSENT, b"late", under=old)
-    assert store.swap(name, ABSENT, b"in time", under=new)
+    assert not store.compare_and_swap(name, ABSENT, b"late", under=old)
+    assert store.compare_and_swap(name, ABSENT, b"in time", under=new)
 
 
 # Counters
 
 
 def test_amounts_add_up_and_nothing_is_lost_between_threads(url: str, store: Coordination, name: str) -> None:
-    assert store.add(name, LONG, 0) == 0
-    totals = _at_once(6, lambda opened, _who: [opened.add(name, LONG) for _ in range(5)][-1], url)
+    assert store.add_to_counter(name, LONG, 0) == 0
+    totals = _at_once(6, lambda opened, _who: [opened.add_to_counter(name, LONG) for _ in range(5)][-1], url)
     assert max(totals) == 30
-    assert store.add(name, LONG, 12) == 42
-    assert store.add(name, LONG, 0) == 42
+    assert store.add_to_counter(name, LONG, 12) == 42
+    assert store.add_to_counter(name, LONG, 0) == 42
 
 
 def test_counts_expire_from_the_window(store: Coordination, name: str, eventually: Eventually) -> None:
     span = timedelta(milliseconds=200)
-    assert store.add(name, span, 5) == 5
-    eventually(lambda: store.add(name, span, 0) == 0, within=60)
-    assert store.add(name, span, 2) == 2
+    assert store.add_to_counter(name, span, 5) == 5
+    eventually(lambda: store.add_to_counter(name, span, 0) == 0, within=60)
+    assert store.add_to_counter(name, span, 2) == 2
 
 
 def test_the_window_slides(store: Coordination, name: str) -> None:
@@ -341,16 +343,16 @@ def test_the_window_slides(store: Coordination, name: str) -> None:
     for seconds in (0.5, 3, 9, 27):
         began, counts = time.monotonic(), []
         while time.monotonic() - began < 0.8 * seconds:
-            counts.append(store.add(f"{name}/{seconds}", timedelta(seconds=seconds)))
+            counts.append(store.add_to_counter(f"{name}/{seconds}", timedelta(seconds=seconds)))
         if len(counts) > 1 and time.monotonic() - began < 0.9 * seconds:
             break
     assert counts == list(range(1, len(counts) + 1))
 
 
 def test_counts_are_cleared(store: Coordination, name: str) -> None:
-    store.add(name, LONG, 3)
-    store.clear(name)
-    assert store.add(name, LONG, 1) == 1
+    store.add_to_counter(name, LONG, 3)
+    store.reset_counter(name)
+    assert store.add_to_counter(name, LONG, 1) == 1
 
 
 # Turns

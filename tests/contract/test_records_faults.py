@@ -34,7 +34,7 @@ def test_dead_letters_are_grouped_by_error_newest_first(records):
             replace(LETTER, id="c", died_at=NOW - 5, message="'price'"),
         ]
     )
-    faults, number = records.faults(("waiting",), steps=2, step_s=3600)
+    faults, number = records.failure_groups(("waiting",), steps=2, step_s=3600)
     assert number == 2
     assert [(it.message, it.letters, it.steps) for it in faults] == [
         ("'price'", 1, (0, 1)),
@@ -47,8 +47,8 @@ def test_dead_letters_are_grouped_by_error_newest_first(records):
 def test_fault_disappears_when_its_dead_letters_are_settled(records):
     records.insert_letters([LETTER])
     records.discard("a")
-    assert records.faults(("waiting", "replaying")) == ([], 0)
-    assert records.faults(("discarded",))[1] == 1
+    assert records.failure_groups(("waiting", "replaying")) == ([], 0)
+    assert records.failure_groups(("discarded",))[1] == 1
 
 
 @pytest.mark.parametrize(

@@ -79,17 +79,17 @@ def test_only_one_concurrent_claim_succeeds(records):
 def test_a_claim_taken_over_can_no_longer_be_settled_by_its_first_holder(records):
     records.insert_letters([LETTER])
     records.claim("a", "first", "default")
-    assert records.take_over("a", "second", "first")
-    assert not records.take_over("a", "third", "first")
-    assert not records.settle("a", "first")
-    assert records.settle("a", "second")
+    assert records.take_over_replay("a", "second", "first")
+    assert not records.take_over_replay("a", "third", "first")
+    assert not records.mark_replayed("a", "first")
+    assert records.mark_replayed("a", "second")
     assert records.get("a").state == "replayed"
 
 
 def test_a_released_letter_waits_again(records):
     records.insert_letters([LETTER])
     records.claim("a", "mine", "other")
-    assert records.release("a", "mine")
+    assert records.release_claim("a", "mine")
     assert records.get("a") == replace(LETTER, recorded_at=1000.0)
 
 
@@ -97,14 +97,14 @@ def test_a_claimed_letter_can_neither_be_discarded_nor_edited(records):
     records.insert_letters([LETTER])
     records.claim("a", "mine", "default")
     assert not records.discard("a")
-    assert not records.amend(replace(LETTER, body=b"new"), None)
+    assert not records.store_edited_message(replace(LETTER, body=b"new"), None)
 
 
 def test_an_edit_that_began_before_another_was_written_is_refused(records):
     records.insert_letters([LETTER])
     begun = records.get("a")
-    assert records.amend(replace(begun, body=b"mine"), begun.edited_at)
-    assert not records.amend(replace(begun, body=b"yours"), begun.edited_at)
+    assert records.store_edited_message(replace(begun, body=b"mine"), begun.edited_at)
+    assert not records.store_edited_message(replace(begun, body=b"yours"), begun.edited_at)
     assert records.get("a").body == b"mine"
 
 
@@ -133,10 +133,10 @@ def test_offset_pages_are_contiguous_for_any_states(records, states):
 
 
 def test_tasks_that_have_letters_are_named_once_each_in_order(records):
-    assert records.tasks() == []
+    assert records.task_names() == []
     records.insert_letters([replace(LETTER, id=f"{n}", task=("b", "a", None, "c")[n % 4]) for n in range(12)])
-    assert records.tasks() == ["a", "b", "c"]
-    assert records.tasks(limit=2) == ["a", "b"]
+    assert records.task_names() == ["a", "b", "c"]
+    assert records.task_names(limit=2) == ["a", "b"]
 
 
 @pytest.mark.parametrize(
@@ -186,7 +186,7 @@ def test_pruning_deletes_only_settled_dead_letters_past_retention(records, now):
     now.now += 100
     records.claim("claimed", "mine", "default")
     records.claim("fresh", "mine", "default")
-    records.settle("fresh", "mine")
+    records.mark_replayed("fresh", "mine")
     now.now += 50
     assert records.prune(timedelta(seconds=120)) == 1
     assert set(records.ids(EVERY)) == {"fresh", "waits", "claimed"}
@@ -194,8 +194,8 @@ def test_pruning_deletes_only_settled_dead_letters_past_retention(records, now):
 
 def test_id_prefix_search_treats_no_character_as_a_wildcard(records):
     records.insert_letters([replace(LETTER, id=name) for name in ("ab1", "ab2", "b")])
-    assert records.with_prefix("ab") == ["ab1", "ab2"]
-    assert records.with_prefix("%") == []
+    assert records.ids_with_prefix("ab") == ["ab1", "ab2"]
+    assert records.ids_with_prefix("%") == []
 
 
 def test_malformed_kombu_type_markers_in_headers_round_trip(records):

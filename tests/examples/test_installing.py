@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.scaffold import TEMPLATES, TemplateOptions, generate
+from celeriac.scaffold import TEMPLATES, TemplateOptions, generate_project
 from celeriac.scaffold.answers import WORKERS
 from servers.project import Project
 from servers.redis_server import free_port
@@ -143,7 +143,9 @@ def test_a_new_project_installs_checks_tests_and_runs(
 ) -> None:
     name = f"worker-celery-{template}" if template in WORKERS else "shop"
     wheel = Path(sources["a wheel"]).as_uri()
-    generate(project.folder, TemplateOptions(name=name, template=template, celeriac=f"celeriac @ {wheel}"))
+    generate_project(
+        project.folder, TemplateOptions(name=name, template=template, celeriac=f"celeriac @ {wheel}")
+    )
     install = (str(python), "-m", "pip", "install", "--quiet", "-r", "requirements-dev.txt")
     for command in (install, *(("make", f"PYTHON={python}", each) for each in ("check", "test", "demo"))):
         done = project.run(*command, within=WITHIN_S)

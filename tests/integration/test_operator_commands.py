@@ -16,12 +16,12 @@ from kombu.transport.native_delayed_delivery import MAX_LEVEL, level_name
 import celeriac
 from celeriac.app.pending import PendingTasks
 from celeriac.app.pending.forwarding import forward_fallback_tasks
-from celeriac.app.pending.monitor import PendingMonitor
+from celeriac.app.pending.monitor import PendingTaskCounter
 from celeriac.app.pending.siblings import app_for_other_broker, plan_for_broker
 from celeriac.control import broker, cancelling, pausing
 from celeriac.control.moving import move_between_brokers
 from celeriac.control.why import explain
-from celeriac.control.work import WorkReader
+from celeriac.control.work import WorkloadReader
 from celeriac.errors import BrokerError, CommandError
 from celeriac.observe.metrics import names
 from celeriac.observe.metrics.exposition import ScrapeSources
@@ -122,7 +122,7 @@ def test_task_in_a_fallback_broker_is_shown_and_forwarded(make_app):
     task_id = app_for_other_broker(app, plan_for_broker(plan, SECOND)).send_task("shop.add").id
     assert broker.queues_without_letters(plan)[0].staged == 1
     assert SECOND in explain(plan, app, task_id).sentence
-    assert WorkReader(plan, lambda: app)().ready["default"] == 1
+    assert WorkloadReader(plan, lambda: app)().ready["default"] == 1
     with PendingTasks.of(app) as pending:
         forward_fallback_tasks(pending, app)
         assert [(task.id, task.state) for task in pending.scan(TaskFilter()).tasks] == [(task_id, "ready")]
@@ -153,7 +153,7 @@ def test_autoscaling_counts_due_tasks_and_ignores_paused_queues(make_app):
     plan, app = make_app("")
     for countdown in (None, 0.05, 600):
         app.send_task("shop.add", countdown=countdown)
-    read = WorkReader(plan, lambda: app)
+    read = WorkloadReader(plan, lambda: app)
     eventually(lambda: read().ready["default"] == 2)
     pausing.pause(plan, lambda: app, ["queue:default"])
     assert read().ready["default"] == 0
@@ -163,7 +163,9 @@ def test_metrics_mark_an_unavailable_store_instead_of_counting_zero(make_app, tm
     plan, app = make_app("", '[sending.spool]\npath = "spool.db"')
     app.send_task("shop.add")
     (tmp_path / "spool.db").write_text("This is not a database. " * 100)
-    readings = ScrapeSources(plan, pending=PendingMonitor(plan, lambda: app, timeout_s=60).count).read()
+    readings = ScrapeSources(
+        plan, pending=PendingTaskCounter(plan, lambda: app, timeout_s=60).count
+    ).read_all_sources()
     assert (readings[names.STORE_UP]["spool",], readings[names.STORE_UP]["broker",]) == ((0.0,), (1.0,))
     assert readings[names.QUEUE_STAGED] == {}
     assert readings[names.QUEUE_RUNNABLE]["default",] == (1.0,)

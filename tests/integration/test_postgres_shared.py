@@ -70,7 +70,7 @@ def _use_coordination(url: str) -> None:
 
 def _use_records(url: str) -> None:
     records = DeadLetterStore(url)
-    records.tasks()
+    records.task_names()
     records.close()
 
 

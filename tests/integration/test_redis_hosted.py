@@ -94,7 +94,7 @@ def test_scripts_touch_only_the_keys_that_they_declare(redis_server, tmp_path):
     with Redis.from_url(redis_server.url, encoding_errors="replace") as client, client.monitor() as monitor:
         term = store.acquire("leader", "me", timedelta(minutes=1))
         assert store.renew(term, timedelta(minutes=1))
-        store.add("count", timedelta(minutes=1))
+        store.add_to_counter("count", timedelta(minutes=1))
         app.backend.store_result(app.send_task("shop.add", countdown=0).id, 1, "SUCCESS")
         with app.connection_for_read() as connection:
             app.amqp.default_queue(connection.default_channel).get().ack()

@@ -23,7 +23,7 @@ from celeriac.adopting.discovery import (
     find_celery_command_lines,
     find_task_modules,
 )
-from celeriac.adopting.snapshot import IncludeError, Snapshot, SnapshotFailure, SnapshotRequest
+from celeriac.adopting.snapshot import AppSnapshot, IncludeError, SnapshotFailure, SnapshotRequest
 from celeriac.adopting.writing import PoolDraft, comma_separated_values, draft_pools, render_plan_toml
 from celeriac.errors import AdoptError
 from celeriac.plan.brokers import BROKERS, scheme_of
@@ -43,7 +43,7 @@ def snapshot_app_in_subprocess(
     *,
     environ: Mapping[str, str] | None = None,
     deadline_s: float = DEADLINE_S,
-) -> Snapshot:
+) -> AppSnapshot:
     """Import an app in a subprocess and return its snapshot.
 
     Args:
@@ -101,11 +101,11 @@ def snapshot_app_in_subprocess(
     return _decode_snapshot(answer[0], folder, request)
 
 
-def _decode_snapshot(answer: bytes, folder: Path, request: SnapshotRequest) -> Snapshot:
+def _decode_snapshot(answer: bytes, folder: Path, request: SnapshotRequest) -> AppSnapshot:
     app_path = request.app
     read = msgspec.json.decode(answer)
     if "snapshot" in read:
-        return msgspec.convert(read["snapshot"], Snapshot)
+        return msgspec.convert(read["snapshot"], AppSnapshot)
     failure = msgspec.convert(read["failure"], SnapshotFailure)
     message = failure.message.rstrip(".")
     refused = f" (it tried to connect to {', '.join(failure.connected[:3])})" if failure.connected else ""
@@ -226,7 +226,7 @@ def adopt_project(
     variables = _find_url_env_variables(before, place.root, request, timeout_s)
     launched = [line for line in lines if line.launcher]
 
-    def draft_and_snapshot(pins: Mapping[str, Any]) -> tuple[str, Snapshot]:
+    def draft_and_snapshot(pins: Mapping[str, Any]) -> tuple[str, AppSnapshot]:
         beats = int(_project_uses_beat(before, lines))
         text = render_plan_toml(
             before, place.path, pools, pins, beats=beats, imports=request.includes, environ=variables
@@ -267,7 +267,7 @@ def adopt_project(
 
 
 def _find_url_env_variables(
-    before: Snapshot, root: Path, request: SnapshotRequest, timeout_s: float
+    before: AppSnapshot, root: Path, request: SnapshotRequest, timeout_s: float
 ) -> dict[str, str]:
     """Return the environment variables from which the app takes its broker URL and its result backend URL.
 
@@ -294,13 +294,13 @@ def _find_url_env_variables(
     }
 
 
-def _broker_and_result_urls(snapshot: Snapshot) -> list[tuple[str, str]]:
+def _broker_and_result_urls(snapshot: AppSnapshot) -> list[tuple[str, str]]:
     """Return the broker and result backend URLs, each with the variable that Celery itself reads it from."""
     return [("CELERY_BROKER_URL", snapshot.broker), ("CELERY_RESULT_BACKEND", snapshot.results)]
 
 
 def _find_launcher_differences(
-    snapshot: Snapshot, launched: Sequence[CommandLine], app_path: str | None
+    snapshot: AppSnapshot, launched: Sequence[CommandLine], app_path: str | None
 ) -> list[Difference]:
     """Return a difference for each launcher, unless `-A` names a module of the project that can replace it."""
     is_new = app_path is not None and all(line.app != app_path for line in launched)
@@ -310,11 +310,13 @@ def _find_launcher_differences(
     return [Difference(what=f"the setup of {name}", before="runs", after="does not run") for name in names]
 
 
-def _is_in_site_packages(snapshot: Snapshot) -> bool:
+def _is_in_site_packages(snapshot: AppSnapshot) -> bool:
     return snapshot.file is not None and "site-packages" in Path(snapshot.file).parts
 
 
-def _plan_setup_code_for_senders(snapshot: Snapshot, *, is_launched: bool) -> tuple[str | None, str | None]:
+def _plan_setup_code_for_senders(
+    snapshot: AppSnapshot, *, is_launched: bool
+) -> tuple[str | None, str | None]:
     """Return the statement that applies the plan in senders, and the project's file to add it to."""
     if snapshot.has_plan:
         return None, None
@@ -340,7 +342,7 @@ def _settings_from_options(lines: Sequence[CommandLine]) -> dict[str, Any]:
     return settings
 
 
-def _require_known_broker(snapshot: Snapshot, place: AppLocation) -> None:
+def _require_known_broker(snapshot: AppSnapshot, place: AppLocation) -> None:
     """Raise ADOPT-007 for a broker that plans do not support, such as a table in the project's database."""
     scheme = scheme_of(snapshot.broker)
     if scheme in BROKERS:
@@ -357,8 +359,8 @@ def _require_known_broker(snapshot: Snapshot, place: AppLocation) -> None:
 
 
 def _take_snapshot_with_plan(
-    text: str, root: Path, request: SnapshotRequest, before: Snapshot, timeout_s: float
-) -> Snapshot:
+    text: str, root: Path, request: SnapshotRequest, before: AppSnapshot, timeout_s: float
+) -> AppSnapshot:
     # Plans never contain passwords. If the project's code has one in a URL, pass that URL in the environment.
     environ = {
         variable: url
@@ -372,6 +374,6 @@ def _take_snapshot_with_plan(
         return snapshot_app_in_subprocess(root, with_plan, environ=environ, deadline_s=timeout_s)
 
 
-def _project_uses_beat(snapshot: Snapshot, lines: list[CommandLine]) -> bool:
+def _project_uses_beat(snapshot: AppSnapshot, lines: list[CommandLine]) -> bool:
     is_started = any(line.kind == "beat" or "beat" in line.options for line in lines)
     return is_started or bool(snapshot.schedules) or snapshot.has_database_schedules

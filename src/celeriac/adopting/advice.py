@@ -9,7 +9,7 @@ import msgspec
 
 from celeriac.adopting.comparison import has_priorities, uses_redis_broker
 from celeriac.adopting.discovery import CommandLine
-from celeriac.adopting.snapshot import Snapshot
+from celeriac.adopting.snapshot import AppSnapshot
 from celeriac.adopting.writing import PoolDraft, unsupported_options
 from celeriac.app.settings import SETTINGS
 
@@ -42,7 +42,7 @@ def make_advice(code: str, message: str, *, at: str, fix: str) -> Advice:
 
 
 def collect_advice(
-    snapshot: Snapshot, lines: Sequence[CommandLine], pools: Sequence[PoolDraft], pins: Mapping[str, Any]
+    snapshot: AppSnapshot, lines: Sequence[CommandLine], pools: Sequence[PoolDraft], pins: Mapping[str, Any]
 ) -> list[Advice]:
     """Return the suggested improvements, most important first."""
     return [
@@ -59,7 +59,7 @@ def collect_advice(
     ]
 
 
-def _advice_on_launcher_programs(snapshot: Snapshot, lines: Sequence[CommandLine]) -> Iterator[Advice]:
+def _advice_on_launcher_programs(snapshot: AppSnapshot, lines: Sequence[CommandLine]) -> Iterator[Advice]:
     launchers = {line.launcher: line.at for line in reversed(lines) if line.launcher}
     if snapshot.has_celery_command and not launchers:
         launchers["the `celery` management command"] = "INSTALLED_APPS"
@@ -72,7 +72,7 @@ def _advice_on_launcher_programs(snapshot: Snapshot, lines: Sequence[CommandLine
         )
 
 
-def _advice_on_import_problems(snapshot: Snapshot) -> Iterator[Advice]:
+def _advice_on_import_problems(snapshot: AppSnapshot) -> Iterator[Advice]:
     if snapshot.unimported:
         yield make_advice(
             "ADOPT-105",
@@ -90,7 +90,7 @@ def _advice_on_import_problems(snapshot: Snapshot) -> Iterator[Advice]:
         )
 
 
-def _broken_setting_advice(snapshot: Snapshot) -> Iterator[Advice]:
+def _broken_setting_advice(snapshot: AppSnapshot) -> Iterator[Advice]:
     for name in snapshot.unknown:
         yield make_advice(
             "ADOPT-101",
@@ -124,7 +124,7 @@ def _broken_setting_advice(snapshot: Snapshot) -> Iterator[Advice]:
             )
 
 
-def _advice_on_unsafe_settings(snapshot: Snapshot) -> Iterator[Advice]:
+def _advice_on_unsafe_settings(snapshot: AppSnapshot) -> Iterator[Advice]:
     settings = snapshot.settings
     unsafe = {"pickle", "application/x-python-serialize", "yaml"} & set(
         map(str, settings["accept_content"] or ())
@@ -165,7 +165,7 @@ def _advice_on_unsafe_settings(snapshot: Snapshot) -> Iterator[Advice]:
         )
 
 
-def _time_limit_advice(snapshot: Snapshot, pools: Sequence[PoolDraft]) -> Iterator[Advice]:
+def _time_limit_advice(snapshot: AppSnapshot, pools: Sequence[PoolDraft]) -> Iterator[Advice]:
     if snapshot.settings["task_time_limit"] or all("time_limit" in pool.values for pool in pools):
         return
     unlimited = [name for name, task in snapshot.tasks.items() if not task.get("time_limit")]
@@ -178,7 +178,7 @@ def _time_limit_advice(snapshot: Snapshot, pools: Sequence[PoolDraft]) -> Iterat
         )
 
 
-def _advice_on_redis_broker(snapshot: Snapshot, pins: Mapping[str, Any]) -> Iterator[Advice]:
+def _advice_on_redis_broker(snapshot: AppSnapshot, pins: Mapping[str, Any]) -> Iterator[Advice]:
     if not uses_redis_broker(snapshot):
         return
     if "broker_transport" not in {*pins, *snapshot.own}:

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from celeriac.adopting.snapshot import Snapshot
+from celeriac.adopting.snapshot import AppSnapshot
 from celeriac.app.settings import absolute_url
 from celeriac.errors import redacted
 from celeriac.plan.brokers import capabilities_of, scheme_of
@@ -50,7 +50,7 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True):
     after: Any
 
 
-def settings_to_pin(before: Snapshot, after: Snapshot, *, has_pool_limits: bool) -> dict[str, Any]:
+def settings_to_pin(before: AppSnapshot, after: AppSnapshot, *, has_pool_limits: bool) -> dict[str, Any]:
     """Return the `[celery]` settings that make the app behave as it did without a plan.
 
     Args:
@@ -83,7 +83,7 @@ def settings_to_pin(before: Snapshot, after: Snapshot, *, has_pool_limits: bool)
     return pins
 
 
-def uses_kombu_redis(snapshot: Snapshot) -> bool:
+def uses_kombu_redis(snapshot: AppSnapshot) -> bool:
     """Return whether the app uses kombu's Redis transport, which a plan replaces with Celeriac's."""
     return (
         uses_redis_broker(snapshot)
@@ -92,7 +92,7 @@ def uses_kombu_redis(snapshot: Snapshot) -> bool:
     )
 
 
-def queue_order_to_preserve(snapshot: Snapshot) -> str | None:
+def queue_order_to_preserve(snapshot: AppSnapshot) -> str | None:
     """Return the `queue_order_to_preserve` that pools need to keep kombu's default, or None if the app's own
     order applies.
     """
@@ -100,21 +100,21 @@ def queue_order_to_preserve(snapshot: Snapshot) -> str | None:
     return "round_robin" if is_default else None
 
 
-def _transport_options(snapshot: Snapshot) -> dict[str, Any]:
+def _transport_options(snapshot: AppSnapshot) -> dict[str, Any]:
     return snapshot.settings[_OPTIONS] or {}
 
 
-def _queue_differences(before: Snapshot, after: Snapshot) -> list[Difference]:
+def _queue_differences(before: AppSnapshot, after: AppSnapshot) -> list[Difference]:
     shared = {name: after.declarations[name] for name in before.declarations if name in after.declarations}
     return _mapping_differences("queue", before.declarations, shared)
 
 
-def uses_redis_broker(snapshot: Snapshot) -> bool:
+def uses_redis_broker(snapshot: AppSnapshot) -> bool:
     """Return whether the app's broker is Redis."""
     return capabilities_of(snapshot.broker).is_redis
 
 
-def has_priorities(snapshot: Snapshot) -> bool:
+def has_priorities(snapshot: AppSnapshot) -> bool:
     """Return whether the app's configuration sets a task priority. Priorities passed when sending are not detected."""
     declared = [task.get("priority") for task in snapshot.tasks.values()]
     routed = [(task.get("route") or {}).get("priority") for task in snapshot.tasks.values()]
@@ -123,7 +123,7 @@ def has_priorities(snapshot: Snapshot) -> bool:
     )
 
 
-def snapshot_differences(before: Snapshot, after: Snapshot, root: Path) -> list[Difference]:
+def snapshot_differences(before: AppSnapshot, after: AppSnapshot, root: Path) -> list[Difference]:
     """Return all differences between two snapshots. An empty list means that the plan changes nothing.
 
     Relative paths of broker files are resolved against `root`, the directory in which both snapshots were taken.
@@ -168,7 +168,7 @@ def _redact_if_url(value: Any) -> Any:
     return redacted(value) if isinstance(value, str) else value
 
 
-def _setting_differences(before: Snapshot, after: Snapshot) -> list[Difference]:
+def _setting_differences(before: AppSnapshot, after: AppSnapshot) -> list[Difference]:
     return [
         Difference(what=name, before=value, after=after.settings.get(name))
         for name, value in before.settings.items()
@@ -176,7 +176,7 @@ def _setting_differences(before: Snapshot, after: Snapshot) -> list[Difference]:
     ]
 
 
-def _effective_setting_value(before: Snapshot, name: str) -> Any:
+def _effective_setting_value(before: AppSnapshot, name: str) -> Any:
     """Return the effective value of a setting without the plan, resolving None to its fallback."""
     value = before.settings.get(name)
     if value is None and name in _MEANWHILE:

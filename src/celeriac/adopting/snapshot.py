@@ -48,7 +48,7 @@ class SnapshotRequest(msgspec.Struct, frozen=True, kw_only=True):
     allow_connections: bool = False
 
 
-class Snapshot(msgspec.Struct, kw_only=True):
+class AppSnapshot(msgspec.Struct, kw_only=True):
     """An app's configuration as plain values. Other objects are represented by the name of their type.
 
     Attributes:
@@ -103,7 +103,7 @@ class SnapshotFailure(msgspec.Struct, kw_only=True):
     connected: list[str]
 
 
-Taken = Snapshot | SnapshotFailure
+Taken = AppSnapshot | SnapshotFailure
 
 
 class IncludeError(Exception):
@@ -126,7 +126,7 @@ def intercept_network_connections(*, allow: bool) -> list[str]:
     return attempts
 
 
-def take_snapshot(request: SnapshotRequest, connected: list[str]) -> Snapshot:
+def take_snapshot(request: SnapshotRequest, connected: list[str]) -> AppSnapshot:
     """Import the app and its tasks as a worker would, and return its configuration."""
     app = _load_app(request.app, request.plan)
     app.loader.import_default_modules()
@@ -150,7 +150,7 @@ def take_snapshot(request: SnapshotRequest, connected: list[str]) -> Snapshot:
     tasks = {
         name: _describe_task(app, task) for name, task in app.tasks.items() if not name.startswith("celery.")
     }
-    return Snapshot(
+    return AppSnapshot(
         name=app.main or request.app.partition(".")[0].partition(":")[0],
         settings={name: to_json_value(conf[name]) for name in names},
         own=own,
@@ -355,7 +355,7 @@ def main(arguments: list[str]) -> None:
             missing=error.name if isinstance(error, ModuleNotFoundError) else None,
             connected=connected,
         )
-    kind = "snapshot" if isinstance(taken, Snapshot) else "failure"
+    kind = "snapshot" if isinstance(taken, AppSnapshot) else "failure"
     with os.fdopen(int(descriptor), "wb") as out:
         out.write(msgspec.json.encode({kind: msgspec.structs.asdict(taken)}, enc_hook=str))
     # Exit without waiting for threads or anything else that the project started.

@@ -11,7 +11,7 @@ import msgspec
 
 from celeriac.adopting.comparison import queue_order_to_preserve
 from celeriac.adopting.discovery import CommandLine, expand_variable_defaults
-from celeriac.adopting.snapshot import Snapshot
+from celeriac.adopting.snapshot import AppSnapshot
 from celeriac.errors import redacted
 from celeriac.plan.brokers import capabilities_of
 
@@ -57,7 +57,7 @@ class PoolDraft(msgspec.Struct, frozen=True, kw_only=True):
     at: str
 
 
-def draft_pools(snapshot: Snapshot, lines: Sequence[CommandLine]) -> list[PoolDraft]:
+def draft_pools(snapshot: AppSnapshot, lines: Sequence[CommandLine]) -> list[PoolDraft]:
     """Return a pool for each distinct worker command, and one with no replicas for any unconsumed queues."""
     unsaid = tuple(snapshot.queues)
     drafts: list[PoolDraft] = []
@@ -134,7 +134,7 @@ def unsupported_options(line: CommandLine) -> dict[str, str]:
 
 
 def render_plan_toml(
-    snapshot: Snapshot,
+    snapshot: AppSnapshot,
     app_path: str,
     pools: Sequence[PoolDraft],
     pins: Mapping[str, Any],
@@ -218,7 +218,7 @@ def _toml_number(text: str) -> str:
     return text if text.isdecimal() else json.dumps(text)
 
 
-def _must_disable_time_limit(draft: PoolDraft, drafts: Sequence[PoolDraft], snapshot: Snapshot) -> bool:
+def _must_disable_time_limit(draft: PoolDraft, drafts: Sequence[PoolDraft], snapshot: AppSnapshot) -> bool:
     """Return whether a pool must opt out of the default time limit itself.
 
     The app-wide setting cannot be used for that when other pools have time limits.
@@ -233,7 +233,7 @@ def _with_unlimited_run_time(draft: PoolDraft) -> PoolDraft:
     return msgspec.structs.replace(draft, values={**draft.values, "time_limit": '"3650d"'})
 
 
-def _routed_queues(snapshot: Snapshot) -> list[str]:
+def _routed_queues(snapshot: AppSnapshot) -> list[str]:
     return [task["queue"]["name"] for task in snapshot.tasks.values() if isinstance(task["queue"], dict)]
 
 

@@ -58,7 +58,7 @@ from celeriac.transports.rabbitmq.crashes import RabbitMQCrashCounter
 from celeriac.transports.rabbitmq.delays import RabbitMQDelays
 from celeriac.worker.check import limit_decompression
 
-#: base class that Celery gives tasks -> ours; Celery chooses by the framework it finds itself in
+#: Celeriac's replacement for each of Celery's default task classes, which depend on the web framework.
 _TASKS = {
     Celery.task_cls: "celeriac.tasks.task:Task",
     "celery.contrib.django.task:DjangoTask": "celeriac.integrations.django.task:Task",
@@ -178,7 +178,7 @@ def _prepare_flow_control(sender: Any, **_: Any) -> None:
 
 
 def _enable_transactional_sending(app: Celery) -> None:
-    # Only who has an outbox imports SQLAlchemy for it.
+    # Import SQLAlchemy only if the plan has an outbox.
     symbol_by_name("celeriac.publish.outbox.relay:relay_outbox_in_workers")(app)
 
 
@@ -188,7 +188,7 @@ def _prepare_worker_on_init(**kwargs: Any) -> None:
 
 
 def _prepare_live_inspection(**_: Any) -> None:
-    # Workers alone have the command; others need not import what it takes.
+    # Only workers need these control commands and their imports.
     symbol_by_name("celeriac.app.live:prepare_live_inspection")()
 
 
@@ -226,7 +226,7 @@ def _install_runtime(app: Celery, plan: Plan) -> Celery:
         app.steps["worker"].add(symbol_by_name("celeriac.app.pending.forwarding:ForwardingStep"))
     enable_security(app, plan)
     app.conf[POLICIES_SETTING] = plan_with_only_policies(plan)
-    # In every process: the recorder reads what workers could not unpack.
+    # This applies to every process, because the recorder reads the messages that workers could not decompress.
     limit_decompression()
     observe(app, plan)
     signals.worker_init.connect(select_consumer_class, weak=False, dispatch_uid="celeriac.app.factory")
@@ -239,7 +239,7 @@ def _install_runtime(app: Celery, plan: Plan) -> Celery:
     if plan.records is not None:
         enable_task_events(app)
 
-    # Celery reads the team's own configuration at first use, perhaps long after this; what it says is known only then.
+    # Celery loads the app's own configuration on first use, which may be much later.
     def complete_configuration(**_: Any) -> None:
         _finish_configuration(app, plan)
         apply_policy_to_new_tasks(app)
@@ -298,7 +298,7 @@ def _finish_configuration(app: Celery, plan: Plan) -> None:
     conf.include = [*conf.include, *(name for name in plan.imports if name not in conf.include)]
     conf.task_routes = [*_normalize_routes(conf.task_routes), Router(plan_with_only_policies(plan))]
     conf.beat_schedule = {**beat_schedule(plan), **conf.beat_schedule}
-    # Celery asks the loader before its own table of backends, so that other apps of this process keep stock's.
+    # Celery checks the loader before its global table of backends, so other apps in this process are not affected.
     app.loader.override_backends = {**BACKENDS, **app.loader.override_backends}
     connection_settings.apply_and_watch()
 
@@ -306,7 +306,7 @@ def _finish_configuration(app: Celery, plan: Plan) -> None:
 def _apply_defaults(conf: Any, settings: dict[str, Any], plan: Plan) -> None:
     """Apply the settings that the app has not set. Warn if it overrides the plan's broker or result backend."""
     if isinstance(conf.broker_url, list | tuple):
-        # One cluster's addresses, which everybody else has as kombu writes them.
+        # The addresses belong to one cluster. Other code expects them as one string, in kombu's format.
         conf.broker_url = ";".join(conf.broker_url)
     for name, value in settings.items():
         if not conf.value_set_for(name):
@@ -331,13 +331,13 @@ def select_consumer_class(sender: Any, **_: Any) -> None:
     pool = concurrency.get_implementation(sender.pool_cls)
     if pool.__module__ == "celery.concurrency.prefork":
         sender.pool_cls = symbol_by_name("celeriac.pools.prefork:TaskPool")
-    # By a name on the class: importing an executor costs every sender of tasks what only its workers need.
+    # Use an attribute of the class, because importing the executors would slow down every sender.
     casting = getattr(pool, "casting", None)
     if casting is not None:
         sender.consumer_cls = symbol_by_name(casting)(symbol_by_name(sender.consumer_cls))
 
 
-#: weakly, as the signal must not keep an app that nobody uses any more, and its connections
+#: A weak collection, so that the signal does not keep an unused app and its connections alive.
 _granted: weakref.WeakSet[Celery] = weakref.WeakSet()
 
 
@@ -391,7 +391,7 @@ class Router:
     def __call__(
         self, name: str, args: Any, kwargs: Any, options: dict[str, Any], task: Any = None, **_: Any
     ) -> dict[str, Any] | None:
-        """Return the queue and priority of a task; None leaves it to the next router, or the default queue."""
+        """Return a task's queue and priority, or None to leave the choice to the next router."""
         return self.route_from_policy(name, task)
 
     def route_from_policy(self, name: str, task: Any) -> dict[str, Any] | None:

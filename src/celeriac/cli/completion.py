@@ -65,5 +65,5 @@ def _matching_names(incomplete: str, ctx: click.Context, names: Callable[[Plan],
     # Offer no names if the plan is missing or invalid.
     with contextlib.suppress(CeleriacError):
         if project.plan_file is not None:
-            return sorted(name for name in names(project.declared) if name.startswith(incomplete))
+            return sorted(name for name in names(project.declared_plan) if name.startswith(incomplete))
     return []

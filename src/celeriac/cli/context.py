@@ -44,7 +44,7 @@ class Project:
         self.held: Plan | None = None
 
     @cached_property
-    def declared(self) -> Plan:
+    def declared_plan(self) -> Plan:
         """The plan before a broker is selected. It is read once, with `read_plan`."""
         from celeriac.plan.effective import register_settings
 
@@ -60,7 +60,7 @@ class Project:
         """Return the app's settings, which may contain connection options that the plan lacks."""
         from celeriac.events import emit
 
-        if self.declared.app is None or self._is_loading_app or self._app_error is not None:
+        if self.declared_plan.app is None or self._is_loading_app or self._app_error is not None:
             return None
         try:
             settings: Any = self.app().conf
@@ -87,25 +87,25 @@ class Project:
         return self.held
 
     def _plan_with_broker(self, *, hold: bool) -> Plan:
-        if not self.declared.brokers:
-            return self.declared
+        if not self.declared_plan.brokers:
+            return self.declared_plan
         from celeriac.app.brokers import select_broker
 
-        return select_broker(self.declared, hold=hold, try_url=self._probe_broker)
+        return select_broker(self.declared_plan, hold=hold, try_url=self._probe_broker)
 
     def _probe_broker(self, url: str) -> str | None:
         from celeriac.cli.probing import probe_broker_with_app_settings
 
-        return probe_broker_with_app_settings(self.declared, url, self._option_environ)
+        return probe_broker_with_app_settings(self.declared_plan, url, self._option_environ)
 
-    def find_broker(self) -> Plan:
+    def plan_with_reachable_broker(self) -> Plan:
         """Return the plan with its selected broker. If none is reachable, `because` has the reason."""
         from msgspec.structs import replace
 
         try:
             return self.plan
         except AppError as error:
-            return replace(self.declared, because=error.message)
+            return replace(self.declared_plan, because=error.message)
 
     @property
     def plan_file(self) -> Path | None:
@@ -175,7 +175,7 @@ class Project:
         Raises:
             AppError: If the app cannot be found or imported.
         """
-        with _reporting_import_errors(self.declared):
+        with _reporting_import_errors(self.declared_plan):
             app = self._app
             if with_tasks:
                 app.loader.import_default_modules()
@@ -190,10 +190,10 @@ class Project:
         """
         from celeriac.app.loading import load_app, prepare_for_pool
 
-        own = self.declared.pools[pool].app
-        with _reporting_import_errors(self.declared):
-            app = self.app() if own is None else load_app(self.declared, own)
-            prepare_for_pool(app, self.declared, pool)
+        own = self.declared_plan.pools[pool].app
+        with _reporting_import_errors(self.declared_plan):
+            app = self.app() if own is None else load_app(self.declared_plan, own)
+            prepare_for_pool(app, self.declared_plan, pool)
         return app
 
     @cached_property
@@ -201,7 +201,7 @@ class Project:
         from celeriac.app import load_app
 
         # The app selects its broker on first use, and will select the same one as this command.
-        plan = self.declared
+        plan = self.declared_plan
         self._is_loading_app = True
         try:
             app = load_app(plan, self.app_path)

@@ -57,7 +57,7 @@ def list_dead_letters(project: Project, limit: int, as_json: bool, **options: An
     with open_dead_letter_service(project) as letters:
         page = letters.page(criteria, limit)
         if as_json:
-            print_json([letters.document(letter) for letter in page])
+            print_json([letters.to_json_document(letter) for letter in page])
             return
         if not page:
             echo("No dead letters." if _has_no_filter(options) else "No dead letters match.")
@@ -112,7 +112,7 @@ def show_dead_letter(project: Project, letter_id: str, as_json: bool) -> None:
         view = letters.show(letters.resolve(letter_id))
         if as_json:
             extra = {"unreadable": view.unreadable, "children": list(view.children)}
-            print_json(letters.document(view.letter) | extra)
+            print_json(letters.to_json_document(view.letter) | extra)
         else:
             print_letter(view)
 

@@ -65,7 +65,7 @@ def doctor_command(
     wanted = select_rules(rules)
     problems = (
         []
-        if project.declared.observing
+        if project.declared_plan.observing
         else _find_plan_problems(project, import_timeout_s or IMPORTS_WITHIN_S)
     )
     broken = [problem for problem in problems if isinstance(problem, AppError)]
@@ -75,7 +75,7 @@ def doctor_command(
             raise broken[0]
         return project.app(with_tasks=True)
 
-    plan = project.find_broker()
+    plan = project.plan_with_reachable_broker()
     found = run_rules(plan, load_app_with_timeout, problems, wanted)
     # The fast paths of this process are irrelevant for an application that is only observed.
     fast_paths = {} if rules or plan.observing else fast_path_states()
@@ -102,7 +102,7 @@ def _run_checklist(project: Project, rules: Sequence[str], as_json: bool) -> int
 
     if rules:
         raise click.UsageError("--checklist cannot be combined with a RULE")
-    items = evaluate_checklist(project.declared, project.app(with_tasks=True).conf)
+    items = evaluate_checklist(project.declared_plan, project.app(with_tasks=True).conf)
     if as_json:
         print_json({"ok": all(item.kept for item in items), "checklist": items})
         return 0
@@ -120,11 +120,11 @@ def _find_plan_problems(project: Project, timeout_s: float) -> list[CeleriacErro
     from celeriac.plan import check
     from celeriac.plan.effective import register_settings
 
-    plan = project.declared
+    plan = project.declared_plan
     try:
         with _interrupt_after_timeout(timeout_s):
             return find_problems(project, no_app=False)
-    except _Overdue as overdue:
+    except _ImportTimeout as overdue:
         # Connect with the plan's settings, instead of importing the app again for its own.
         register_settings(plan, project, lambda _: None)
         at = f"{overdue.file}:{overdue.line}"
@@ -182,7 +182,7 @@ def _to_json_document(found: DoctorReport) -> dict[str, object]:
     }
 
 
-class _Overdue(BaseException):
+class _ImportTimeout(BaseException):
     """The import timed out. This is not an `Exception`, so that application code does not catch it."""
 
     def __init__(self, file: str, line: int) -> None:
@@ -200,7 +200,7 @@ def _interrupt_after_timeout(seconds: float) -> Iterator[None]:
 
     def on_timeout(_number: int, frame: FrameType | None) -> None:
         code = frame.f_code.co_filename if frame else "?"
-        raise _Overdue(code, frame.f_lineno if frame else 0)
+        raise _ImportTimeout(code, frame.f_lineno if frame else 0)
 
     before = signal.signal(signal.SIGALRM, on_timeout)
     signal.setitimer(signal.ITIMER_REAL, seconds)

@@ -150,7 +150,7 @@ def edit_interactively(letters: DeadLetterService, letter_id: str) -> Iterator[C
 
     If the block fails, a modified file is kept and its path is printed.
     """
-    call = letters.editable(letter_id)
+    call = letters.editable_call(letter_id)
     before = {"task": call.task, "args": call.args, "kwargs": call.kwargs}
     descriptor, name = tempfile.mkstemp(prefix=f"letter-{letter_id[:8]}-", suffix=".json")
     with os.fdopen(descriptor, "w", encoding="utf-8") as file:

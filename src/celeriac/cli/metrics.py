@@ -37,14 +37,14 @@ def metrics_command(project: Project, address: str | None, counts_only: bool) ->
     import os
     import threading
 
-    from celeriac.app.pending.monitor import PendingMonitor
+    from celeriac.app.pending.monitor import PendingTaskCounter
     from celeriac.control.broker import count_dead_letters, paused_queues
-    from celeriac.control.work import BrokerReader, WorkReader
+    from celeriac.control.work import BrokerReader, WorkloadReader
     from celeriac.events import emit
     from celeriac.observe.logs import set_up_logs
     from celeriac.observe.metrics.counts import CountsFolder, counter_files_folder
     from celeriac.observe.metrics.exposition import MetricsCollector, ScrapeSources
-    from celeriac.observe.metrics.scaling import ScaleCalculator
+    from celeriac.observe.metrics.scaling import PoolSizeCalculator
     from celeriac.observe.metrics.server import Endpoints, MetricsServer
     from celeriac.plan.tables.observing import Metrics
     from celeriac.stopping import stop_on_signals
@@ -58,15 +58,17 @@ def metrics_command(project: Project, address: str | None, counts_only: bool) ->
         sources = ScrapeSources(
             plan,
             broker=BrokerReader(plan, project.app),
-            pending=PendingMonitor(plan, project.app).count,
+            pending=PendingTaskCounter(plan, project.app).count,
             letters=lambda: count_dead_letters(plan),
             schedules=(lambda: read_schedules(project)) if plan.schedules or plan.beat.replicas else None,
             spool=spool,
             outbox=make_outbox_reader(project, plan),
             paused=lambda: paused_queues(plan) or (),
         )
-        scaling = ScaleCalculator(plan, WorkReader(plan, project.app))
-    exposition = MetricsCollector(CountsFolder(counter_files_folder(plan)).read, sources.read)
+        scaling = PoolSizeCalculator(plan, WorkloadReader(plan, project.app))
+    exposition = MetricsCollector(
+        CountsFolder(counter_files_folder(plan)).read_totals, sources.read_all_sources
+    )
     metrics = plan.metrics or Metrics()
     pages = Endpoints(exposition.registry(), sources, metrics.auth, scaling)
     server = MetricsServer(address or metrics.address, pages)

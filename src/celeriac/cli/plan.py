@@ -1,4 +1,4 @@
-"""`celeriac plan`, `check` and `render`: the plan worked out, proved, and as the files of other tools."""
+"""`celeriac plan`, `check` and `render`: show the plan, validate it, and generate deployment files from it."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def plan_command(project: Project, schema: bool, as_json: bool) -> None:
     if schema:
         print_schema(json_schema())
         return
-    plan = project.find_broker()
+    plan = project.plan_with_reachable_broker()
     processes = topology(plan)
     choices = {pool: predict_executor(project, plan, pool) for pool in plan.pools}
     if as_json:
@@ -118,7 +118,7 @@ def _load_app_with_tasks(project: Project, pool: str) -> Celery:
 
 
 def celery_command_line(plan: Plan, process: Process, choices: Mapping[str, ExecutorChoice]) -> str | None:
-    """Return the plain Celery command that is equivalent to a worker, or None for any other process."""
+    """Return the equivalent plain Celery command for a worker, or None for any other process."""
     from msgspec.structs import replace
 
     from celeriac.plan import celery_arguments, celery_environ
@@ -135,7 +135,7 @@ def celery_command_line(plan: Plan, process: Process, choices: Mapping[str, Exec
 
 
 def show_plan(plan: Plan, processes: tuple[Process, ...], choices: Mapping[str, ExecutorChoice]) -> None:
-    """Print the plan for people."""
+    """Print the plan as text."""
     from celeriac.cli.output import describe_broker, print_table
     from celeriac.units import format_duration
 
@@ -210,9 +210,9 @@ def check_command(project: Project, no_app: bool, as_json: bool) -> int:
     if errors:
         echo(f"{len(errors)} error{'s' if len(errors) > 1 else ''}", err=True)
         return 1
-    plan = project.declared
+    plan = project.declared_plan
     if plan.brokers:
-        echo(f"broker: {describe_broker(project.find_broker())}")
+        echo(f"broker: {describe_broker(project.plan_with_reachable_broker())}")
     # The app's own schedules are sent too; those of the plan are among them once it is loaded.
     schedules = plan.schedules if no_app else project.app().conf.beat_schedule
     counts = ((plan.queues, "queue"), (plan.pools, "pool"), (schedules, "schedule"))
@@ -224,19 +224,19 @@ def check_command(project: Project, no_app: bool, as_json: bool) -> int:
 
 
 def problem_severity(problem: CeleriacError) -> str:
-    """Return how bad it is: an app that cannot be imported is always an error."""
+    """Return "error" or "warning". An app that cannot be imported is always an error."""
     return problem.severity if isinstance(problem, PlanError) else "error"
 
 
 def find_problems(project: Project, no_app: bool) -> list[CeleriacError]:
-    """Read the plan, import the app unless told not to, and gather what is wrong with either."""
+    """Return the problems of the plan and, unless `no_app` is set, of its app."""
     from celeriac.app.misrouting import find_foreign_apps
     from celeriac.compat.sending import argument_mismatch
-    from celeriac.plan import check, check_calls
+    from celeriac.plan import check, check_schedule_arguments
     from celeriac.pools.time_limits import check_time_limits
 
     try:
-        plan = project.declared
+        plan = project.declared_plan
     except PlanError as error:
         return list(error.problems)
     if no_app:
@@ -254,7 +254,7 @@ def find_problems(project: Project, no_app: bool) -> list[CeleriacError]:
     }
     return [
         *check(plan, set(tasks), installed=True),
-        *check_calls(plan, refused),
+        *check_schedule_arguments(plan, refused),
         *check_time_limits(plan, app),
         *find_foreign_apps(app, plan),
         *_find_unusable_plan_warnings(plan, tasks),
@@ -284,16 +284,16 @@ def _find_unusable_plan_warnings(plan: Plan, task_names: Iterable[str]) -> Itera
 
 
 def find_deployment_warnings(project: Project) -> list[PlanError]:
-    """Return what the plan's targets would lack, if it says anything of them; else it is told when rendering."""
+    """Return the deployment warnings if the plan has a `[deploy]` table. Otherwise only `render` shows them."""
     from celeriac.plan import Deploy, check_targets
 
-    with suppress(PlanError):  # told already
-        return check_targets(project.declared) if project.declared.deploy != Deploy() else []
+    with suppress(PlanError):  # `find_problems` reports it.
+        return check_targets(project.declared_plan) if project.declared_plan.deploy != Deploy() else []
     return []
 
 
 def complete_deploy_targets(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
-    """Complete the name of a target in a shell."""
+    """Complete the name of a render target."""
     from celeriac.deploy.targets import TARGETS
 
     return [name for name in TARGETS if name.startswith(incomplete)]
@@ -318,22 +318,22 @@ def complete_deploy_targets(_ctx: click.Context, _param: click.Parameter, incomp
 def render_command(project: Project, target: str, output: Path | None, compare: bool, force: bool) -> int:
     """Write the plan as files for Compose, Kubernetes, systemd and other tools.
 
-    TARGET is compose, dockerfile, env, grafana, helm, keda, kubernetes, prometheus, sql, systemd or supervisor. The
-    same plan gives the same files on every machine, because only environment variables without a default in the plan
-    are read. Files that were changed by hand are never overwritten without --force. --diff compares with DIR, or with
-    the plan's folder.
+    TARGET is compose, dockerfile, env, grafana, helm, keda, kubernetes, prometheus, systemd or supervisor. A plan
+    produces the same files on every machine, because only variables without a default in the plan are read from the
+    environment. Files that were edited by hand are not overwritten without --force. --diff compares with DIR, or
+    with the plan's directory.
     """
     from celeriac.deploy.folder import RenderedFolder
     from celeriac.deploy.targets import render
     from celeriac.plan import check_targets
 
-    plan = plan_as_written(project)
+    plan = read_plan_with_variable_defaults(project)
     files = render(plan, target)
     if target in _IN_CONTAINERS:
         for warning in check_targets(plan):
             echo(f"warning: {warning}", fg="yellow", err=True)
     if compare:
-        lines = list(RenderedFolder(output or plan.folder, target).differences(files))
+        lines = list(RenderedFolder(output or plan.folder, target).diff_lines(files))
         for line in lines:
             echo(line, fg=_COLOURS.get(line[:1]))
         return 1 if lines else 0
@@ -354,17 +354,19 @@ _COLOURS = {"+": "green", "-": "red", "@": "cyan"}
 
 
 def print_files(files: dict[str, str]) -> None:
-    """Print the files; of several, each under its path."""
+    """Print rendered files. If there are several, each is preceded by its path."""
     for path, text in files.items():
         if len(files) > 1:
             echo(f"# ---- {path}")
         echo_unredacted(text, nl=False)
 
 
-def plan_as_written(project: Project) -> Plan:
-    """Read the plan as every machine reads it: a variable with a default has that, whatever this environment says.
+def read_plan_with_variable_defaults(project: Project) -> Plan:
+    """Read the plan, using a variable's default instead of the environment wherever it has one.
 
-    Raises: CommandError UP-013 if there is no plan file; PlanError if it does not hold.
+    Raises:
+        CommandError: UP-013 if there is no plan file.
+        PlanError: If the plan is invalid.
     """
     from celeriac.deploy.targets import read_plan_as_written
 

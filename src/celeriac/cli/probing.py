@@ -54,11 +54,11 @@ def probe_broker_with_app_settings(plan: Plan, url: str, environ: Mapping[str, s
     return reason
 
 
-def _main(app_path: str, index: str) -> int:
+def _probe_in_subprocess(app_path: str, index: str) -> int:
     plan = read_plan(os.environ[PLAN_VARIABLE], env=os.environ.get("CELERIAC_ENV"))
     reason = probe_broker_with_settings(plan, plan.brokers[int(index)], load_app(plan, app_path).conf)
     return _REACHABLE if reason is None else 1
 
 
 if __name__ == "__main__":
-    sys.exit(_main(*sys.argv[1:]))
+    sys.exit(_probe_in_subprocess(*sys.argv[1:]))

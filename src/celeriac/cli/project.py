@@ -65,15 +65,21 @@ def init_command() -> None:
 def new_command(
     name: Path, template: str | None, broker: str, requirement: str | None, updating: bool
 ) -> None:
-    """Create a project in the folder NAME: tasks, plan, tests, Dockerfile, CI, ready to run.
+    """Create a project in the directory NAME, with tasks, a plan, tests, a Dockerfile and CI.
 
-    A folder that holds something is refused. Projects of the templates etl, ml and analytics are called
+    The directory must be empty or not exist yet. For the templates etl, ml and analytics, NAME must have the form
     worker-celery-PURPOSE.
     """
-    from celeriac.scaffold import TEMPLATES, TemplateOptions, default_requirement, generate, update
+    from celeriac.scaffold import (
+        TEMPLATES,
+        TemplateOptions,
+        default_requirement,
+        generate_project,
+        update_project,
+    )
 
     if updating:
-        _show_changes(update(name, requirement))
+        _print_file_changes(update_project(name, requirement))
         return
     if template is None:
         raise CommandError(
@@ -89,14 +95,14 @@ def new_command(
         broker=broker,
         celeriac=requirement or default_requirement(),
     )
-    files = generate(name, answers)
+    files = generate_project(name, answers)
     echo(
         f"{name}: {len(files)} files. Next:\n\n  cd {shell_quote(name)}\n  make demo\n\nREADME.md "
         "describes the project."
     )
 
 
-def _show_changes(changes: list[FileChange]) -> None:
+def _print_file_changes(changes: list[FileChange]) -> None:
     words = {
         "added": "new",
         "replaced": "replaced",
@@ -110,7 +116,7 @@ def _show_changes(changes: list[FileChange]) -> None:
 
 
 _STDOUT = Path("-")
-#: told together: each has the same remedy
+#: These are reported together, because they have the same fix.
 _KEPT = "ADOPT-150"
 
 
@@ -202,9 +208,9 @@ def adopt_command(
         print_json({"plan": None if path == _STDOUT else str(path), **_to_json_document(adoption)})
     elif path == _STDOUT:
         echo_unredacted(adoption.text, nl=False)
-        _show_adoption(adoption, "the plan", err=True)
+        _print_adoption_result(adoption, "the plan", err=True)
     else:
-        _show_adoption(adoption, str(path))
+        _print_adoption_result(adoption, str(path))
     return 1 if adoption.differences else 0
 
 
@@ -255,7 +261,7 @@ def _to_json_document(adoption: AdoptionResult) -> dict[str, object]:
     return document
 
 
-def _show_adoption(adoption: AdoptionResult, path: str, *, err: bool = False) -> None:
+def _print_adoption_result(adoption: AdoptionResult, path: str, *, err: bool = False) -> None:
     tasks, schedules = (
         format_count_with_noun(adoption.tasks, "task"),
         format_count_with_noun(adoption.schedules, "schedule"),
@@ -305,13 +311,14 @@ def _show_adoption(adoption: AdoptionResult, path: str, *, err: bool = False) ->
     help="Create the project in this new or empty directory and keep it. By default, it is temporary.",
 )
 def tutorial_command(*, names: Sequence[str], list_: bool, no_input: bool, folder: Path | None) -> None:
-    """See Celeriac at work in ten minutes.
+    """Take a ten-minute interactive tour of Celeriac.
 
-    A task, workers that start one by one, a chain, many chains with the queues drawn as they move, a retry, a dead
-    letter and its replay, a killed worker, a schedule. It makes a small project of its own, with the broker in a file,
-    and needs no other. Each step says what to look at, waits for Enter, and counts whether it happened.
+    The tutorial covers tasks, workers, chains, retries, dead letters, a killed worker and a schedule. It creates a
+    temporary project with an SQLite broker, so it needs no server. Each step explains what to watch, waits for
+    Enter, and verifies the outcome.
 
-    Exit codes: 0 all of it happened, 1 something did not, 130 you left; nothing it started runs on in either case.
+    The exit code is 0 if all checks passed, 1 if one failed, and 130 if you quit. All of its processes are stopped
+    on exit.
     """
     from celeriac.tutorial import (
         STEPS,
@@ -340,7 +347,7 @@ def tutorial_command(*, names: Sequence[str], list_: bool, no_input: bool, folde
             afterwards. Lines with a check mark were verified in the broker or the task history."""
         )
         run_steps(session, steps)
-    screen.end(
+    screen.print_closing_message(
         f"To keep experimenting: cd {shell_quote(folder)}; celeriac up"
         if folder
         else "To start your own project, see docs/getting-started.md"

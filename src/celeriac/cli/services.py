@@ -40,7 +40,7 @@ def recorder_command(project: Project) -> None:
     from celeriac.supervise.parent_link import notify_ready
     from celeriac.transports.rabbitmq.delays import RabbitMQDelays
 
-    set_up_logs(project.declared, (os.environ.get("CELERY_LOGLEVEL") or "").upper() or None)
+    set_up_logs(project.declared_plan, (os.environ.get("CELERY_LOGLEVEL") or "").upper() or None)
     plan = project.lock_broker_choice()
     letters = plan.letters
     with (

@@ -38,7 +38,7 @@ def stats_command(
     from celeriac.observe.sizing import MIB, pool_advice, task_statistics
     from celeriac.records.stats import PERIODS, StatsStore
 
-    plan = project.declared
+    plan = project.declared_plan
     with closing(StatsStore(plan.state, plan.folder)) as stats:
         tasks = task_statistics(stats.totals_by_task(PERIODS[period], task=task, queue=queue))
         pools = pool_advice(plan, PERIODS[period], stats.stats_by_queue(PERIODS[period]))

@@ -91,7 +91,7 @@ def up_command(
         )
 
     wanted = list_processes_to_run()
-    wait_for_services(project.declared)
+    wait_for_services(project.declared_plan)
     plan = project.lock_broker_choice()
     environ = {**os.environ, **project.child_environ}
 
@@ -164,7 +164,7 @@ def restart_command(project: Project, pool: str | None, timeout: float, delay: f
 
     if math.isnan(timeout + delay):
         raise click.BadParameter("--timeout and --delay must be numbers.")
-    plan = project.declared
+    plan = project.declared_plan
     if pool is not None and pool not in plan.pools:
         raise unknown_pool_error(pool, plan, "POOL")
     state = read_supervisor_state(plan)

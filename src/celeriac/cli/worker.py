@@ -51,9 +51,9 @@ def worker_command(project: Project, pool: str, replica: int | None, purge_once:
     """
     from celeriac.plan import celery_arguments, celery_environ
 
-    if pool in project.declared.pools:
+    if pool in project.declared_plan.pools:
         # Celery reads these when its pools are first imported, so set them before any such import.
-        os.environ.update(celery_environ(project.declared, pool))
+        os.environ.update(celery_environ(project.declared_plan, pool))
 
     from celeriac.observe.heartbeat import heartbeats_folder
     from celeriac.origin import install_command

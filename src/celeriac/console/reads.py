@@ -60,7 +60,7 @@ def letters_by_error(context: ConsoleContext) -> ReadResult[Faults]:
     """Return the dead letters grouped by error."""
 
     def read_failure_groups() -> Faults:
-        listed, groups = context.letters.faults(_MAX_FAULTS, steps=_SPARKLINE_HOURS, step_s=3600.0)
+        listed, groups = context.letters.failure_groups(_MAX_FAULTS, steps=_SPARKLINE_HOURS, step_s=3600.0)
         more = groups - len(listed)
         total = context.letters.count(LetterFilter(states=OPEN)) if more else 0
         return Faults(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Literal
 from celeriac.control import cancelling
 from celeriac.control.acting import audited, format_count
 from celeriac.control.letters import DeadLetterService, Outcome
-from celeriac.control.operations import Progress, Stopped
+from celeriac.control.operations import OperationProgress, OperationStopped
 from celeriac.plan import Plan
 from celeriac.records import LetterFilter
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 _BATCH = 100
 
 LetterVerb = Literal["replay", "discard"]
-Work = Callable[[Progress], None]
+Work = Callable[[OperationProgress], None]
 #: Returns the ids of the selected tasks, and a sentence for each store that could not be searched.
 Selection = Callable[[], tuple[list[str], list[str]]]
 
@@ -44,7 +44,7 @@ def replay_or_discard_letters(
         queue: Replay to this queue instead of the original one.
     """
 
-    def process_letter_batches(progress: Progress) -> None:
+    def process_letter_batches(progress: OperationProgress) -> None:
         with nullcontext() if dry_run else _audit_operation(plan, progress):
             for batch in _batches_until_stopped(letters.matching(wanted), progress):
                 if verb == "replay":
@@ -60,13 +60,13 @@ def replay_or_discard_tasks(
 ) -> Work:
     """Return an operation that replays or discards the unresolved dead letters of the selected tasks."""
 
-    def process_task_batches(progress: Progress) -> None:
+    def process_task_batches(progress: OperationProgress) -> None:
         with _audit_operation(plan, progress):
             task_ids = _collect_selected_ids(select, progress)
             ids = [
                 letter_id
                 for start in range(0, len(task_ids), _BATCH)
-                for letter_id in letters.open_of(task_ids[start : start + _BATCH])
+                for letter_id in letters.waiting_letter_ids_of_tasks(task_ids[start : start + _BATCH])
             ]
             for batch in _batches_until_stopped(ids, progress):
                 _add_outcome_to_progress(
@@ -79,7 +79,7 @@ def replay_or_discard_tasks(
 def cancel_tasks(plan: Plan, load: Callable[[], Celery], select: Selection) -> Work:
     """Return an operation that cancels the selected tasks."""
 
-    def cancel_in_batches(progress: Progress) -> None:
+    def cancel_in_batches(progress: OperationProgress) -> None:
         with _audit_operation(plan, progress):
             for batch in _batches_until_stopped(_collect_selected_ids(select, progress), progress):
                 cancelled = cancelling.cancel(plan, load(), batch)
@@ -93,13 +93,13 @@ def cancel_tasks(plan: Plan, load: Callable[[], Celery], select: Selection) -> W
 
 
 @contextmanager
-def _audit_operation(plan: Plan, progress: Progress) -> Iterator[None]:
+def _audit_operation(plan: Plan, progress: OperationProgress) -> Iterator[None]:
     """Write one audit entry for an operation, with its target and how far it got."""
     is_stopped = False
     with audited(plan, progress.operation.verb, progress.operation.about) as entry:
         try:
             yield
-        except Stopped:
+        except OperationStopped:
             is_stopped = True
         operation = progress.operation
         entry.outcome = (
@@ -108,24 +108,24 @@ def _audit_operation(plan: Plan, progress: Progress) -> Iterator[None]:
             f"{format_count(operation.failed, 'failure')}"
         )
     if is_stopped:
-        raise Stopped
+        raise OperationStopped
 
 
-def _collect_selected_ids(select: Selection, progress: Progress) -> list[str]:
+def _collect_selected_ids(select: Selection, progress: OperationProgress) -> list[str]:
     ids, gaps = select()
     for gap in gaps:
         progress.record_failure(gap)
     return ids
 
 
-def _batches_until_stopped(ids: Sequence[str], progress: Progress) -> Iterator[Sequence[str]]:
+def _batches_until_stopped(ids: Sequence[str], progress: OperationProgress) -> Iterator[Sequence[str]]:
     progress.set_total(len(ids))
     for start in range(0, len(ids), _BATCH):
         progress.raise_if_stop_requested()
         yield ids[start : start + _BATCH]
 
 
-def _add_outcome_to_progress(outcome: Outcome, progress: Progress) -> None:
+def _add_outcome_to_progress(outcome: Outcome, progress: OperationProgress) -> None:
     progress.advance(len(outcome.done))
     for failure in outcome.failed:
         progress.record_failure(failure.error)

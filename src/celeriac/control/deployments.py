@@ -54,15 +54,15 @@ def once_per_deployment(plan: Plan, action: Callable[[], object]) -> None:
     """
     key, holder = f"deployment:{deployment_id(plan)}", uuid4().hex
     with closing(open_coordination(plan.coordination, plan.folder)) as store:
-        while store.load(key) is None:
+        while store.load_document(key) is None:
             term = store.acquire(key, holder, _LEASE)
             if term is None:
                 time.sleep(_POLL_S)
                 continue
             try:
-                if store.load(key) is None:
+                if store.load_document(key) is None:
                     action()
                     # The record never expires, so that a worker that restarts months later does not purge again.
-                    store.swap(key, ABSENT, b"purged")
+                    store.compare_and_swap(key, ABSENT, b"purged")
             finally:
                 store.release(term)

@@ -134,9 +134,9 @@ class DeadLetterService:
         """Return a page of letters, newest first, starting after the letter `after` or at the offset `skip`."""
         return self._records.find(wanted, limit, after, skip)
 
-    def tasks(self) -> list[str]:
+    def task_names(self) -> list[str]:
         """Return the first hundred names of tasks that have dead letters, sorted."""
-        return self._records.tasks()
+        return self._records.task_names()
 
     def count(self, wanted: LetterFilter) -> int:
         """Count letters."""
@@ -152,7 +152,7 @@ class DeadLetterService:
         Raises:
             LetterError: If no letter matches, or several do.
         """
-        ids = self._records.with_prefix(prefix, limit=5)
+        ids = self._records.ids_with_prefix(prefix, limit=5)
         ids = ids or [letter.id for letter in self._records.find(LetterFilter(task_id=prefix), limit=1)]
         if prefix in ids:
             return prefix
@@ -187,22 +187,22 @@ class DeadLetterService:
         """
         return require_letter(self._records, letter_id)
 
-    def call(self, letter: Letter) -> DecodedCall | None:
+    def decoded_call(self, letter: Letter) -> DecodedCall | None:
         """Return a letter's call, or None if it cannot be decoded."""
         try:
             return decode_call(letter, self._app.conf.accept_content, guard_of(self._app))
         except Unreadable:
             return None
 
-    def open_of(self, task_ids: Sequence[str]) -> list[str]:
+    def waiting_letter_ids_of_tasks(self, task_ids: Sequence[str]) -> list[str]:
         """Return the ids of the letters of these tasks that are in the state "waiting"."""
         return self._records.ids(LetterFilter(task_ids=tuple(task_ids), states=("waiting",)))
 
-    def span(self, wanted: LetterFilter) -> tuple[float | None, float | None]:
+    def failure_time_range(self, wanted: LetterFilter) -> tuple[float | None, float | None]:
         """Return the earliest and latest failure times of the matching letters, in epoch seconds."""
-        return self._records.span(wanted)
+        return self._records.failure_time_range(wanted)
 
-    def editable(self, letter_id: str) -> DecodedCall:
+    def editable_call(self, letter_id: str) -> DecodedCall:
         """Return a letter's call for editing, or an empty call if it cannot be decoded."""
         return editable_call(self._require_unresolved_letter(letter_id), self._app)
 
@@ -214,7 +214,9 @@ class DeadLetterService:
         """
         with audited(self._plan, "edit", f"letter {letter_id}"):
             letter = self._require_unresolved_letter(letter_id)
-            if not self._records.amend(edit_letter_call(letter, change, self._app), letter.edited_at):
+            if not self._records.store_edited_message(
+                edit_letter_call(letter, change, self._app), letter.edited_at
+            ):
                 raise LetterError(
                     "LETTER-016",
                     f"dead letter {letter.id} was changed by another process during this edit.",
@@ -275,27 +277,29 @@ class DeadLetterService:
             entry.outcome = _describe_outcome("discarded", outcome)
             return outcome
 
-    def faults(self, limit: int = 50, *, steps: int = 0, step_s: float = 3600.0) -> tuple[list[Fault], int]:
+    def failure_groups(
+        self, limit: int = 50, *, steps: int = 0, step_s: float = 3600.0
+    ) -> tuple[list[Fault], int]:
         """Group unresolved letters by error, and return the most recent groups and the total number of groups.
 
         Each group also counts its failures in the last `steps` intervals of `step_s` seconds.
         """
-        return self._records.faults(OPEN, limit, steps=steps, step_s=step_s)
+        return self._records.failure_groups(OPEN, limit, steps=steps, step_s=step_s)
 
     def matching(self, wanted: LetterFilter) -> list[str]:
         """Return the ids of the matching letters, oldest first."""
         return self._records.ids(wanted)
 
     def export(self, wanted: LetterFilter) -> Iterator[dict[str, Any]]:
-        """Yield each matching letter, newest first, in the format of `document`."""
+        """Yield each matching letter, newest first, in the format of `to_json_document`."""
         page = self._records.find(wanted, _PAGE)
         while page:
             for letter in page:
-                yield self.document(letter)
+                yield self.to_json_document(letter)
             page = self._records.find(wanted, _PAGE, page[-1])
 
-    def document(self, letter: Letter) -> dict[str, Any]:
-        """Return a letter as JSON values, with the body in base64 and `call` as None if it is malformed."""
+    def to_json_document(self, letter: Letter) -> dict[str, Any]:
+        """Return a letter as JSON values, with the body in base64 and `decoded_call` as None if it is malformed."""
         fields = msgspec.structs.asdict(letter)
         fields["body"] = base64.b64encode(letter.body).decode()
         try:
@@ -341,6 +345,15 @@ class DeadLetterService:
 
     def _discard_one(self, letter_id: str) -> None:
         self._records.discard(self._require_unresolved_letter(letter_id).id)
+
+    # The names of earlier releases.
+    span = failure_time_range
+    editable = editable_call
+    document = to_json_document
+    open_of = waiting_letter_ids_of_tasks
+    call = decoded_call
+    tasks = task_names
+    faults = failure_groups
 
 
 def _apply_to_each_letter(

@@ -16,7 +16,7 @@ from celeriac.errors import FlowError
 from celeriac.flow import FlowControl, get_flow_control
 from celeriac.flow.names import KeyNames
 from celeriac.flow.overrides import READ_EVERY_S, LimitOverride, OverrideStore, apply_override
-from celeriac.plan import Plan, Policy, SharedLimit, matching_tasks_key
+from celeriac.plan import Plan, Policy, SharedLimit, matching_task_pattern
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -178,5 +178,5 @@ def _plan_table_declaring_limit(plan: Plan, lane: str) -> str | None:
     return (
         name
         if KeyNames(plan.name).parse_permit_queue_name(lane)[0] == "limit" or name in plan.tasks
-        else matching_tasks_key(plan, name)
+        else matching_task_pattern(plan, name)
     )

@@ -66,11 +66,11 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
         return self.state != "running"
 
 
-class Stopped(Exception):
+class OperationStopped(Exception):
     """Raised inside an operation when it has been asked to stop."""
 
 
-class Progress:
+class OperationProgress:
     """The object through which an operation's work function reports its progress."""
 
     def __init__(
@@ -105,7 +105,7 @@ class Progress:
             self.operation = replace(self.operation, seen_at=time.time())
             self._save(self.operation)
             if self._stops():
-                raise Stopped
+                raise OperationStopped
 
 
 class BulkOperationService:
@@ -117,7 +117,9 @@ class BulkOperationService:
         self._closing = threading.Event()
         self._threads: list[threading.Thread] = []
 
-    def start(self, verb: str, about: str, work: Callable[[Progress], Any], back: str = "") -> Operation:
+    def start(
+        self, verb: str, about: str, work: Callable[[OperationProgress], Any], back: str = ""
+    ) -> Operation:
         """Run `work` in a new thread on behalf of the current user.
 
         Raises:
@@ -143,7 +145,7 @@ class BulkOperationService:
 
     def get(self, operation_id: str) -> Operation:
         """Return an operation, or raise `ConsoleError` if there is none with this id."""
-        found = self._store.load(self._store_key(operation_id)) if len(operation_id) < 40 else None
+        found = self._store.load_document(self._store_key(operation_id)) if len(operation_id) < 40 else None
         if found is None:
             raise ConsoleError(
                 "CONSOLE-010",
@@ -157,7 +159,7 @@ class BulkOperationService:
 
     def list_recent(self) -> list[Operation]:
         """Return the most recent operations, newest first."""
-        found = self._store.load(self._store_key("all"))
+        found = self._store.load_document(self._store_key("all"))
         ids: list[str] = [] if found is None else msgspec.json.decode(found.value)
         operations = []
         for operation_id in ids:
@@ -181,7 +183,7 @@ class BulkOperationService:
             self._request_stop(operation_id)
 
     def _request_stop(self, operation_id: str) -> None:
-        self._store.swap(self._store_key(f"{operation_id}:stop"), ABSENT, b"1", _KEPT)
+        self._store.compare_and_swap(self._store_key(f"{operation_id}:stop"), ABSENT, b"1", _KEPT)
 
     def wait(self, operation_id: str, within_s: float) -> Operation:
         """Wait up to `within_s` seconds for an operation to end, and return its state."""
@@ -200,15 +202,17 @@ class BulkOperationService:
             thread.join(max(deadline - time.monotonic(), 0))
         self._store.close()
 
-    def _run_operation(self, operation: Operation, work: Callable[[Progress], Any]) -> None:
+    def _run_operation(self, operation: Operation, work: Callable[[OperationProgress], Any]) -> None:
         stop = self._store_key(f"{operation.id}:stop")
-        progress = Progress(
-            operation, self._save, lambda: self._closing.is_set() or self._store.load(stop) is not None
+        progress = OperationProgress(
+            operation,
+            self._save,
+            lambda: self._closing.is_set() or self._store.load_document(stop) is not None,
         )
         state: OperationState = "done"
         try:
             work(progress)
-        except Stopped:
+        except OperationStopped:
             state = "stopped"
         except CeleriacError as error:
             state = "failed"
@@ -223,17 +227,23 @@ class BulkOperationService:
     def _save(self, operation: Operation) -> None:
         key, value = self._store_key(operation.id), msgspec.json.encode(operation)
         for _ in range(_TRIES):
-            found = self._store.load(key)
-            if self._store.swap(key, ABSENT if found is None else found.version, value, _KEPT) != ABSENT:
+            found = self._store.load_document(key)
+            if (
+                self._store.compare_and_swap(key, ABSENT if found is None else found.version, value, _KEPT)
+                != ABSENT
+            ):
                 return
 
     def _add_to_recent_operations(self, operation_id: str) -> None:
         key = self._store_key("all")
         for _ in range(_TRIES):
-            found = self._store.load(key)
+            found = self._store.load_document(key)
             ids: list[str] = [] if found is None else msgspec.json.decode(found.value)
             value = msgspec.json.encode([operation_id, *ids][:_LISTED_MAX])
-            if self._store.swap(key, ABSENT if found is None else found.version, value, _KEPT) != ABSENT:
+            if (
+                self._store.compare_and_swap(key, ABSENT if found is None else found.version, value, _KEPT)
+                != ABSENT
+            ):
                 return
 
     def _store_key(self, name: str) -> str:

@@ -46,7 +46,7 @@ def find_letter_by_prefix(plan: Plan, name: str) -> Letter | None:
     if len(name) < _PREFIX_CHARS:
         return None
     with closing(DeadLetterStore(plan.state, plan.folder)) as records:
-        ids = records.with_prefix(name, limit=2)
+        ids = records.ids_with_prefix(name, limit=2)
         return records.get(ids[0]) if len(ids) == 1 else None
 
 

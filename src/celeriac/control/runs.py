@@ -122,11 +122,11 @@ class History:
         """Return a page like `page`, in bounded time. Conditions that have no index search only the newest runs."""
         return self._runs.search(wanted, limit, after)
 
-    def parts_of_workflows(self, limit: int) -> list[RunRecord]:
+    def recent_workflow_runs(self, limit: int) -> list[RunRecord]:
         """Return the most recently updated runs that were sent by another task or belong to a group."""
         return self._runs.parts_of_workflows(limit)
 
-    def with_prefix(self, prefix: str, limit: int = 50) -> list[RunRecord]:
+    def runs_with_id_prefix(self, prefix: str, limit: int = 50) -> list[RunRecord]:
         """Return the runs whose task id starts with `prefix`, in the order of their ids."""
         found = (self._runs.get(match) for match in self._runs.with_prefix(prefix, limit))
         return [match for match in found if match is not None]
@@ -212,6 +212,10 @@ class History:
     @cached_property
     def _letters(self) -> DeadLetterStore:
         return DeadLetterStore(self._plan.state, self._plan.folder, self._clock)
+
+    # The names of earlier releases.
+    parts_of_workflows = recent_workflow_runs
+    with_prefix = runs_with_id_prefix
 
 
 def run_to_json(seen: RunRecord) -> dict[str, object]:

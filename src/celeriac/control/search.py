@@ -273,7 +273,7 @@ class TaskSearch:
         text = query.text
         if text is None or query.ids is not None:
             return query
-        runs = self._history.with_prefix(text) if len(text) >= _MIN_PREFIX_CHARS else []
+        runs = self._history.runs_with_id_prefix(text) if len(text) >= _MIN_PREFIX_CHARS else []
         ids = [run.run.task_id for run in runs]
         if text in ids or self._history.get(text) or self._letters.count(LetterFilter(task_id=text)):
             ids = [text]

@@ -8,7 +8,7 @@ from typing import Any
 from celeriac.app.brokers import supports_remote_control
 from celeriac.app.pending import PendingTasks
 from celeriac.app.pending.demand import count_runnable_tasks
-from celeriac.app.pending.monitor import PendingMonitor
+from celeriac.app.pending.monitor import PendingTaskCounter
 from celeriac.control.broker import LoadApp, consumers, queue_states
 from celeriac.control.worker_queries import live_heartbeats, pool_of_worker
 from celeriac.observe.metrics.scaling import WorkloadReading
@@ -16,7 +16,7 @@ from celeriac.observe.metrics.sources import BrokerReading
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 
-__all__ = ["BrokerReader", "WorkReader", "pool_of_worker"]
+__all__ = ["BrokerReader", "WorkloadReader", "pool_of_worker"]
 
 #: KEDA waits 3 s for an answer. These two timeouts must fit into that together.
 _STORE_TIMEOUT_S = 1.4
@@ -36,13 +36,13 @@ class BrokerReader:
         return BrokerReading(queues=queue_states(self._plan, self._broker, self._load, age_if_empty=0.0))
 
 
-class WorkReader:
+class WorkloadReader:
     """A `WorkloadSource` that counts the runnable tasks of all stores, and the running tasks of each pool."""
 
     def __init__(self, plan: Plan, load: LoadApp) -> None:
         self._plan = plan
         self._load = load
-        self._monitor = PendingMonitor(plan, load, _STORE_TIMEOUT_S)
+        self._monitor = PendingTaskCounter(plan, load, _STORE_TIMEOUT_S)
 
     def __call__(self) -> WorkloadReading:
         runnable = count_runnable_tasks(self._plan, self._monitor.count())

@@ -74,7 +74,7 @@ class Workflow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @dataclass
-class _Step:
+class _WorkflowStep:
     task: str
     group_id: str | None
     #: The state of each task by id.
@@ -198,8 +198,8 @@ def _planned_steps(run: RunRecord) -> tuple[PlannedStep, ...]:
     return run.detail("steps") or ()
 
 
-def _build_steps(runs: list[RunRecord]) -> list[_Step]:
-    steps: list[_Step] = []
+def _build_steps(runs: list[RunRecord]) -> list[_WorkflowStep]:
+    steps: list[_WorkflowStep] = []
     by_key: dict[tuple[str, str], int] = {}
     by_id: dict[str, int] = {}
     for run in runs:
@@ -207,7 +207,7 @@ def _build_steps(runs: list[RunRecord]) -> list[_Step]:
         key = (description.task or "?", description.group_id or task_id)
         if key not in by_key:
             by_key[key] = len(steps)
-            steps.append(_Step(key[0], description.group_id))
+            steps.append(_WorkflowStep(key[0], description.group_id))
         by_id[task_id] = by_key[key]
         steps[by_key[key]].states[task_id] = run.outcome.state
     for run in runs:
@@ -227,7 +227,7 @@ def _build_steps(runs: list[RunRecord]) -> list[_Step]:
                     ]
                     by_id[planned_id] = started[0] if started else len(steps)
                     if not started:
-                        steps.append(_Step(planned.task, None, {planned.task_id or "": NOT_SENT}))
+                        steps.append(_WorkflowStep(planned.task, None, {planned.task_id or "": NOT_SENT}))
                 step = steps[by_id[planned_id]]
                 step.planned = max(step.planned, planned.count)
                 step.after |= previous
@@ -236,7 +236,7 @@ def _build_steps(runs: list[RunRecord]) -> list[_Step]:
     return steps
 
 
-def _build_nodes(steps: list[_Step]) -> tuple[Node, ...]:
+def _build_nodes(steps: list[_WorkflowStep]) -> tuple[Node, ...]:
     depths = [0] * len(steps)
     # Bounded by the number of steps, because reused task ids can form a cycle.
     for _ in range(min(len(steps), 100)):
@@ -248,7 +248,7 @@ def _build_nodes(steps: list[_Step]) -> tuple[Node, ...]:
     return tuple(_build_node(number, step, depths[number]) for number, step in enumerate(steps))
 
 
-def _build_node(number: int, step: _Step, depth: int) -> Node:
+def _build_node(number: int, step: _WorkflowStep, depth: int) -> Node:
     states = Counter(step.states.values()) + Counter({NOT_SENT: step.planned - len(step.states)})
     return Node(
         number=number,

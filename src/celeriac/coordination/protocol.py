@@ -60,7 +60,7 @@ class Coordination(Protocol):
     """
 
     @property
-    def at(self) -> str:
+    def redacted_url(self) -> str:
         """The store's URL, with the password hidden."""
 
     @property
@@ -86,13 +86,13 @@ class Coordination(Protocol):
     def claim(self, key: str, owner: str, ttl: timedelta) -> bool:
         """Claim `key` for `ttl`. Return False if another owner has it. Claiming it again resets the expiry."""
 
-    def unclaim(self, key: str, owner: str) -> bool:
+    def release_claim(self, key: str, owner: str) -> bool:
         """Release a claim. Return False if `owner` did not hold it."""
 
-    def load(self, key: str) -> VersionedValue | None:
+    def load_document(self, key: str) -> VersionedValue | None:
         """Return a document, or None if it does not exist or has expired."""
 
-    def swap(
+    def compare_and_swap(
         self,
         key: str,
         version: int,
@@ -104,36 +104,36 @@ class Coordination(Protocol):
 
         Args:
             key: The document's key.
-            version: The version that `load` returned, or `ABSENT` to create the document.
+            version: The version that `load_document` returned, or `ABSENT` to create the document.
             value: The content, at most 64 KiB.
             ttl: The time until it expires, or None for no expiry.
             under: Only write if this is the current term of its lease. The check and the write are atomic.
         """
 
-    def load_many(self, keys: Sequence[str]) -> list[VersionedValue | None]:
-        """Read up to 1,000 documents atomically, and return them in the order of `keys`. See `load`."""
+    def load_documents(self, keys: Sequence[str]) -> list[VersionedValue | None]:
+        """Read up to 1,000 documents atomically, and return them in the order of `keys`. See `load_document`."""
 
     def document_keys(self, prefix: str) -> list[str]:
         """Return the keys of the documents with a prefix. This may read every key of the store."""
 
-    def swap_many(
+    def compare_and_swap_many(
         self,
         changes: Sequence[ConditionalWrite],
         ttl: timedelta | None = None,
         under: LeaseTerm | None = None,
     ) -> list[int]:
-        """Write up to 1,000 documents with distinct keys in one atomic operation. See `swap`.
+        """Write up to 1,000 documents with distinct keys in one atomic operation. See `compare_and_swap`.
 
         Each document is written if its own version is unchanged, regardless of the others.
         """
 
-    def add(self, key: str, span: timedelta, amount: int = 1) -> int:
+    def add_to_counter(self, key: str, span: timedelta, amount: int = 1) -> int:
         """Add `amount` to a sliding-window counter and return its total. An amount of 0 only reads the counter.
 
         An amount stays in the window for between 90% and 100% of `span`. Always use the same span for a key.
         """
 
-    def clear(self, key: str) -> None:
+    def reset_counter(self, key: str) -> None:
         """Reset a counter."""
 
     def request_rate_slot(

@@ -75,7 +75,7 @@ class ServerDocumentReader:
         self._store = store
 
     def read(self, key: str) -> bytes | None:
-        found = self._store.load(key)
+        found = self._store.load_document(key)
         return None if found is None else found.value
 
     def may_have_permit_queues(self) -> bool:

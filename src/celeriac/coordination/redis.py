@@ -230,7 +230,7 @@ class RedisCoordination:
         self.permits: PermitStore = RedisPermits(self._run_script, self._key)
 
     @property
-    def at(self) -> str:
+    def redacted_url(self) -> str:
         return redacted(self._url)
 
     def close(self) -> None:
@@ -262,15 +262,15 @@ class RedisCoordination:
     def claim(self, key: str, owner: str, ttl: timedelta) -> bool:
         return bool(self._run_named_script("claim", [self._key("claim", key)], owner, to_ms(ttl)))
 
-    def unclaim(self, key: str, owner: str) -> bool:
+    def release_claim(self, key: str, owner: str) -> bool:
         return bool(self._run_named_script("unclaim", [self._key("claim", key)], owner))
 
-    def load(self, key: str) -> VersionedValue | None:
+    def load_document(self, key: str) -> VersionedValue | None:
         with self._translate_errors():
             read: Any = self._client.hmget(self._key("document", key), ["value", "version"])
         return None if read[1] is None else VersionedValue(read[0], int(read[1]))
 
-    def swap(
+    def compare_and_swap(
         self,
         key: str,
         version: int,
@@ -278,9 +278,9 @@ class RedisCoordination:
         ttl: timedelta | None = None,
         under: LeaseTerm | None = None,
     ) -> int:
-        return self.swap_many([ConditionalWrite(key, version, value)], ttl, under)[0]
+        return self.compare_and_swap_many([ConditionalWrite(key, version, value)], ttl, under)[0]
 
-    def load_many(self, keys: Sequence[str]) -> list[VersionedValue | None]:
+    def load_documents(self, keys: Sequence[str]) -> list[VersionedValue | None]:
         found = self._run_named_script("load", [self._key("document", key) for key in keys]) if keys else []
         return [None if version is None else VersionedValue(value, int(version)) for value, version in found]
 
@@ -290,7 +290,7 @@ class RedisCoordination:
             found = {key.decode() for key in self._client.scan_iter(match=pattern, count=5000)}
         return sorted(key.removeprefix(self._key("document", "")) for key in found)
 
-    def swap_many(
+    def compare_and_swap_many(
         self,
         changes: Sequence[ConditionalWrite],
         ttl: timedelta | None = None,
@@ -312,10 +312,10 @@ class RedisCoordination:
         )
         return [new if is_done else ABSENT for new, is_done in zip(fresh, written, strict=True)]
 
-    def add(self, key: str, span: timedelta, amount: int = 1) -> int:
+    def add_to_counter(self, key: str, span: timedelta, amount: int = 1) -> int:
         return int(self._run_named_script("add", [self._key("count", key)], to_ms(span), amount))
 
-    def clear(self, key: str) -> None:
+    def reset_counter(self, key: str) -> None:
         with self._translate_errors():
             self._client.delete(self._key("count", key))
 
@@ -360,9 +360,9 @@ class RedisCoordination:
                 raise CoordinationUnavailable(
                     "COORD-003",
                     f"the coordination store is unavailable: {detail}.",
-                    at=self.at,
+                    at=self.redacted_url,
                     fix="start the server, or fix [celeriac].coordination",
                 ) from error
             raise CoordinationError(
-                "COORD-004", f"the coordination store failed: {detail}.", at=self.at
+                "COORD-004", f"the coordination store failed: {detail}.", at=self.redacted_url
             ) from error

@@ -49,7 +49,7 @@ from celeriac.coordination.rate_limit_sql import (
 )
 from celeriac.coordination.tables import (
     add_permit_tables,
-    begin_writing,
+    begin_write_transaction,
     boots,
     claims,
     counts,
@@ -87,18 +87,22 @@ class SqlCoordination:
     @property
     def permits(self) -> PermitStore:
         if not self._has_permits:
-            with self._coded_errors():
-                self._ensure_ready()
+            with self._translate_errors():
+                self._ensure_tables()
                 add_permit_tables(self._engine)
             self._has_permits = True
         return SqlPermits(
             Database(
-                self._reading, self._write_transaction, self._now_expression, self._read_now, self._insert
+                self._read_connection,
+                self._write_transaction,
+                self._now_expression,
+                self._read_database_time,
+                self._insert,
             )
         )
 
     @property
-    def at(self) -> str:
+    def redacted_url(self) -> str:
         return display_url(self._engine)
 
     def close(self) -> None:
@@ -126,14 +130,14 @@ class SqlCoordination:
         return None if number is None else LeaseTerm(name, holder, int(number))
 
     def renew(self, term: LeaseTerm, ttl: timedelta) -> bool:
-        return self._set_expiry(term, ttl.total_seconds())
+        return self._set_lease_expiry(term, ttl.total_seconds())
 
     def release(self, term: LeaseTerm) -> bool:
-        return self._set_expiry(term, 0.0)
+        return self._set_lease_expiry(term, 0.0)
 
     def current(self, name: str) -> LeaseTerm | None:
         query = select(leases.c.holder, leases.c.number).where(leases.c.name == name)
-        with self._reading() as connection:
+        with self._read_connection() as connection:
             row = connection.execute(query.where(leases.c.lapses_at > self._now_expression())).first()
         return None if row is None else LeaseTerm(name, row[0], int(row[1]))
 
@@ -149,20 +153,20 @@ class SqlCoordination:
             ).returning(claims.c.key)
             return connection.execute(taken).first() is not None
 
-    def unclaim(self, key: str, owner: str) -> bool:
+    def release_claim(self, key: str, owner: str) -> bool:
         gone = claims.delete().where(
             claims.c.key == key, claims.c.owner == owner, claims.c.lapses_at > self._now_expression()
         )
         with self._write_transaction() as connection:
             return connection.execute(gone).rowcount == 1
 
-    def load(self, key: str) -> VersionedValue | None:
+    def load_document(self, key: str) -> VersionedValue | None:
         query = select(documents.c.value, documents.c.version).where(documents.c.key == key)
-        with self._reading() as connection:
-            row = connection.execute(query.where(self._is_unexpired())).first()
+        with self._read_connection() as connection:
+            row = connection.execute(query.where(self._unexpired_condition())).first()
         return None if row is None else VersionedValue(bytes(row[0]), int(row[1]))
 
-    def swap(
+    def compare_and_swap(
         self,
         key: str,
         version: int,
@@ -170,21 +174,21 @@ class SqlCoordination:
         ttl: timedelta | None = None,
         under: LeaseTerm | None = None,
     ) -> int:
-        return self.swap_many([ConditionalWrite(key, version, value)], ttl, under)[0]
+        return self.compare_and_swap_many([ConditionalWrite(key, version, value)], ttl, under)[0]
 
-    def load_many(self, keys: Sequence[str]) -> list[VersionedValue | None]:
+    def load_documents(self, keys: Sequence[str]) -> list[VersionedValue | None]:
         query = select(documents.c.key, documents.c.value, documents.c.version)
-        with self._reading() as connection:
-            rows = connection.execute(query.where(documents.c.key.in_(keys), self._is_unexpired()))
+        with self._read_connection() as connection:
+            rows = connection.execute(query.where(documents.c.key.in_(keys), self._unexpired_condition()))
             found = {key: VersionedValue(bytes(value), int(version)) for key, value, version in rows}
         return [found.get(key) for key in keys]
 
     def document_keys(self, prefix: str) -> list[str]:
         query = select(documents.c.key).where(func.substr(documents.c.key, 1, len(prefix)) == prefix)
-        with self._reading() as connection:
-            return list(connection.execute(query.where(self._is_unexpired())).scalars())
+        with self._read_connection() as connection:
+            return list(connection.execute(query.where(self._unexpired_condition())).scalars())
 
-    def swap_many(
+    def compare_and_swap_many(
         self,
         changes: Sequence[ConditionalWrite],
         ttl: timedelta | None = None,
@@ -197,7 +201,7 @@ class SqlCoordination:
                 return [ABSENT] * len(changes)
             keys = [change.key for change in changes]
             held = select(documents.c.key, documents.c.version).where(
-                documents.c.key.in_(keys), self._is_unexpired()
+                documents.c.key.in_(keys), self._unexpired_condition()
             )
             # Lock the rows, so that their versions cannot change between the comparison and the write.
             rows = connection.execute(held.order_by(documents.c.key).with_for_update())
@@ -231,14 +235,18 @@ class SqlCoordination:
         fresh = self._insert(documents).values(key=bindparam("at"), lapses_at=lapses_at)
         same = {name: fresh.excluded[name] for name in ("value", "version", "lapses_at")}
         statement = fresh.on_conflict_do_update(
-            index_elements=["key"], set_=same, where=~self._is_unexpired()
+            index_elements=["key"], set_=same, where=~self._unexpired_condition()
         )
         return set(connection.execute(statement.returning(documents.c.key), new).scalars())
 
-    def add(self, key: str, span: timedelta, amount: int = 1) -> int:
+    def add_to_counter(self, key: str, span: timedelta, amount: int = 1) -> int:
         width_s = span.total_seconds() / _BUCKETS
-        with self._write_transaction(survives_power_loss=False) if amount else self._reading() as connection:
-            bucket = int(self._read_now(connection) / width_s)
+        with (
+            self._write_transaction(survives_power_loss=False)
+            if amount
+            else self._read_connection() as connection
+        ):
+            bucket = int(self._read_database_time(connection) / width_s)
             if amount:
                 lapses_at = (bucket + _BUCKETS) * width_s
                 fresh = self._insert(counts).values(
@@ -252,7 +260,7 @@ class SqlCoordination:
             recent = select(func.sum(counts.c.amount)).where(counts.c.key == key)
             return int(connection.execute(recent.where(counts.c.bucket > bucket - _BUCKETS)).scalar() or 0)
 
-    def clear(self, key: str) -> None:
+    def reset_counter(self, key: str) -> None:
         with self._write_transaction() as connection:
             connection.execute(counts.delete().where(counts.c.key == key))
 
@@ -262,24 +270,24 @@ class SqlCoordination:
         # A power loss only drops the latest rate state, and also ends the processes that relied on it.
         with self._write_transaction(survives_power_loss=False) as connection:
             line = lock_rate_state(connection, self._insert, key)
-            request = RateRequest(key, who, pace, patience, self._read_now(connection))
+            request = RateRequest(key, who, pace, patience, self._read_database_time(connection))
             return request_rate_slot(connection, self._insert, line, request)
 
     def time_until_reservation(self, key: str, who: str) -> timedelta | None:
-        with self._reading() as connection:
-            return time_until_reservation(connection, key, who, self._read_now(connection))
+        with self._read_connection() as connection:
+            return time_until_reservation(connection, key, who, self._read_database_time(connection))
 
-    def _set_expiry(self, term: LeaseTerm, after_s: float) -> bool:
+    def _set_lease_expiry(self, term: LeaseTerm, after_s: float) -> bool:
         # A power loss can drop the new expiry, but it also ends the holder that relied on it.
         with self._write_transaction(survives_power_loss=False) as connection:
             statement = (
                 leases.update()
-                .where(*self._is_current_term(term))
+                .where(*self._current_term_condition(term))
                 .values(lapses_at=self._now_expression() + after_s)
             )
             return connection.execute(statement).rowcount == 1
 
-    def _is_current_term(self, term: LeaseTerm) -> tuple[ColumnElement[bool], ...]:
+    def _current_term_condition(self, term: LeaseTerm) -> tuple[ColumnElement[bool], ...]:
         return (
             leases.c.name == term.name,
             leases.c.holder == term.holder,
@@ -287,12 +295,12 @@ class SqlCoordination:
             leases.c.lapses_at > self._now_expression(),
         )
 
-    def _is_unexpired(self) -> ColumnElement[bool]:
+    def _unexpired_condition(self) -> ColumnElement[bool]:
         return or_(documents.c.lapses_at.is_(None), documents.c.lapses_at > self._now_expression())
 
     def _holds_lease(self, connection: Connection, term: LeaseTerm) -> bool:
         # The row lock prevents a new holder from acquiring the lease until the fenced write commits.
-        query = select(leases.c.number).where(*self._is_current_term(term)).with_for_update(read=True)
+        query = select(leases.c.number).where(*self._current_term_condition(term)).with_for_update(read=True)
         return connection.execute(query).first() is not None
 
     def _now_expression(self) -> ColumnElement[float]:
@@ -300,33 +308,33 @@ class SqlCoordination:
             return literal(self._clock.steady() + self._ahead_s, Float)
         return cast(func.extract("epoch", func.clock_timestamp()), DOUBLE_PRECISION)
 
-    def _read_now(self, connection: Connection) -> float:
+    def _read_database_time(self, connection: Connection) -> float:
         if self._is_sqlite:
             return self._clock.steady() + self._ahead_s
         return float(connection.execute(select(self._now_expression())).scalar_one())
 
     @contextmanager
-    def _reading(self) -> Iterator[Connection]:
-        with self._coded_errors():
-            self._ensure_ready()
+    def _read_connection(self) -> Iterator[Connection]:
+        with self._translate_errors():
+            self._ensure_tables()
             with connected(self._engine) as connection:
                 yield connection
 
     @contextmanager
     def _write_transaction(self, *, survives_power_loss: bool = True) -> Iterator[Connection]:
-        with self._coded_errors():
-            self._ensure_ready()
+        with self._translate_errors():
+            self._ensure_tables()
             with connected(self._engine) as connection:
                 if self._is_sqlite:
                     # Without fsync, the file is locked for a tenth of the time.
                     level = "FULL" if survives_power_loss else "NORMAL"
                     connection.exec_driver_sql(f"PRAGMA synchronous={level}")
-                begin_writing(connection)
+                begin_write_transaction(connection)
                 yield connection
                 connection.commit()
         self._delete_expired_rows()
 
-    def _ensure_ready(self) -> None:
+    def _ensure_tables(self) -> None:
         if self._is_ready:
             return
         create_tables(self._engine)
@@ -342,7 +350,7 @@ class SqlCoordination:
             if ahead_s is not None:
                 return float(ahead_s)
         with connected(self._engine) as connection:
-            begin_writing(connection)
+            begin_write_transaction(connection)
             statement = self._insert(boots).values(
                 boot=boot_id(), ahead_s=self._clock.wall() - self._clock.steady()
             )
@@ -365,7 +373,7 @@ class SqlCoordination:
             )
 
     @contextmanager
-    def _coded_errors(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             yield
         except DBAPIError as error:
@@ -373,11 +381,11 @@ class SqlCoordination:
                 raise CoordinationUnavailable(
                     "COORD-006",
                     f"the coordination store is unavailable: {error.orig}.",
-                    at=self.at,
+                    at=self.redacted_url,
                     fix="start the server, release its lock, or free some space",
                 ) from error
             raise CoordinationError(
-                "COORD-007", f"the coordination store failed: {error.orig}.", at=self.at
+                "COORD-007", f"the coordination store failed: {error.orig}.", at=self.redacted_url
             ) from error
 
 

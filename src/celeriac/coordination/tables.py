@@ -154,7 +154,7 @@ def create_tables(engine: Engine) -> None:
         if _schema_version(connection) == VERSION:
             return
     with connected(engine) as connection:
-        begin_writing(connection)
+        begin_write_transaction(connection)
         if connection.dialect.name != "sqlite":
             connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": _POSTGRES_LOCK})
             create_missing_schema(connection)
@@ -187,7 +187,7 @@ def add_permit_tables(engine: Engine) -> None:
         if _has_group_column(connection):
             return
     with connected(engine) as connection:
-        begin_writing(connection)
+        begin_write_transaction(connection)
         if connection.dialect.name != "sqlite":
             connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": _POSTGRES_LOCK})
         metadata.create_all(connection, [limits, permits])
@@ -205,7 +205,7 @@ def _has_group_column(connection: Connection) -> bool:
     )
 
 
-def begin_writing(connection: Connection) -> None:
+def begin_write_transaction(connection: Connection) -> None:
     """Begin a write transaction.
 
     On SQLite, this waits for the write lock, so that the data read in the transaction cannot change. On PostgreSQL,

@@ -101,7 +101,7 @@ class DeadLetterReplayer:
         found = self._records.get_all(list(claimed))
         letters = {letter_id: found[letter_id] for letter_id in ids if letter_id in found}
         outcomes |= self._publish_claimed_letters(letters, token)
-        settled = self._records.settle_all(
+        settled = self._records.mark_all_replayed(
             [letter_id for letter_id in letters if letter_id not in outcomes], token
         )
         for letter_id in settled:
@@ -139,7 +139,7 @@ class DeadLetterReplayer:
                 continue
             if letter.state == "waiting":
                 waiting.setdefault(target, []).append(letter_id)
-            elif self._records.take_over(letter_id, token, letter.claim):
+            elif self._records.take_over_replay(letter_id, token, letter.claim):
                 claimed.add(letter_id)
         for target, letter_ids in waiting.items():
             claimed |= self._records.claim_all(letter_ids, token, target)
@@ -284,7 +284,7 @@ class DeadLetterReplayer:
         return {}
 
     def _release_claim_of_unsent_letter(self, letter_id: str, token: str, reason: str) -> LetterError:
-        self._records.release(letter_id, token)
+        self._records.release_claim(letter_id, token)
         return LetterError(
             "LETTER-010",
             f"dead letter {letter_id} was not sent: {reason}",

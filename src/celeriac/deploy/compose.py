@@ -10,10 +10,10 @@ from celeriac.deploy.env import (
     REDIS_MAXMEMORY,
     LocalServer,
     ServerKind,
+    compose_service_user_name,
     env_variables_to_forward,
     escape_for_compose,
     local_servers,
-    server_user_name,
 )
 from celeriac.deploy.targets import require_unique_names
 from celeriac.deploy.units import (
@@ -27,7 +27,7 @@ from celeriac.deploy.units import (
     volume_names,
     worker_resources,
 )
-from celeriac.deploy.yaml import Anchored, Commented, dump
+from celeriac.deploy.yaml import AnchoredMapping, Commented, dump
 from celeriac.plan import Plan
 
 FILE = "compose.yaml"
@@ -41,7 +41,7 @@ If this file is in another directory, use `docker compose --project-directory . 
 
 
 #: The logging options of every service.
-LOGGING = Anchored("logging", {"driver": "json-file", "options": {"max-size": "20m", "max-file": "5"}})
+LOGGING = AnchoredMapping("logging", {"driver": "json-file", "options": {"max-size": "20m", "max-file": "5"}})
 _HEALTHCHECK_TIMING = {"interval": "5s", "timeout": "5s", "retries": 12}
 
 
@@ -49,7 +49,7 @@ def render(plan: Plan) -> dict[str, str]:
     """Return compose.yaml."""
     local = local_servers(plan)
     servers = backing_service_definitions(plan, local)
-    environment = Anchored("environment", _environment_variables(plan, local))
+    environment = AnchoredMapping("environment", _environment_variables(plan, local))
     folders = volume_names(plan, taken=("state", *(f"{kind}-data" for kind in servers)))
     services: dict[str, Any] = {}
     all_units = deployment_units(plan)
@@ -93,7 +93,7 @@ def _environment_variables(plan: Plan, local: tuple[LocalServer, ...]) -> dict[s
     for address in local:
         password = f"${{{PASSWORDS[address.kind]}:?set it in .env}}"
         values[address.variable] = Commented(
-            address.url(server_user_name(plan), password, escape_for_compose(address.path)),
+            address.url(compose_service_user_name(plan), password, escape_for_compose(address.path)),
             f"[celeriac].{address.key}, using the service defined below",
         )
     for variable in env_variables_to_forward(plan, frozenset(server.key for server in local)):
@@ -110,7 +110,11 @@ def _environment_variables(plan: Plan, local: tuple[LocalServer, ...]) -> dict[s
 
 
 def _service_definition(
-    plan: Plan, unit: DeploymentUnit, environment: Anchored, servers: list[str], folders: dict[str, str]
+    plan: Plan,
+    unit: DeploymentUnit,
+    environment: AnchoredMapping,
+    servers: list[str],
+    folders: dict[str, str],
 ) -> dict[str, Any]:
     service: dict[str, Any] = {
         "image": container_image(plan),
@@ -255,7 +259,7 @@ def _rabbitmq_service(plan: Plan, address: LocalServer) -> dict[str, Any]:
         "image": "rabbitmq:4-management-alpine",
         "hostname": Commented("rabbitmq", "RabbitMQ locates its data by host name"),
         "environment": {
-            "RABBITMQ_DEFAULT_USER": server_user_name(plan),
+            "RABBITMQ_DEFAULT_USER": compose_service_user_name(plan),
             "RABBITMQ_DEFAULT_PASS": _password_reference("rabbitmq"),
             "RABBITMQ_DEFAULT_VHOST": escape_for_compose(unquote(address.path.removeprefix("/"))) or "/",
         },
@@ -270,17 +274,17 @@ def _rabbitmq_service(plan: Plan, address: LocalServer) -> dict[str, Any]:
 
 
 def _postgres_service(plan: Plan, address: LocalServer) -> dict[str, Any]:
-    database = escape_for_compose(unquote(address.path.removeprefix("/"))) or server_user_name(plan)
+    database = escape_for_compose(unquote(address.path.removeprefix("/"))) or compose_service_user_name(plan)
     return {
         "image": "postgres:17-alpine",
         "environment": {
-            "POSTGRES_USER": server_user_name(plan),
+            "POSTGRES_USER": compose_service_user_name(plan),
             "POSTGRES_PASSWORD": _password_reference("postgres"),
             "POSTGRES_DB": database,
         },
         "volumes": ["postgres-data:/var/lib/postgresql/data"],
         "healthcheck": {
-            "test": ["CMD", "pg_isready", "-U", server_user_name(plan), "-d", database],
+            "test": ["CMD", "pg_isready", "-U", compose_service_user_name(plan), "-d", database],
             **_HEALTHCHECK_TIMING,
         },
     }

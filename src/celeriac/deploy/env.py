@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from celeriac.deploy.units import purges_at_start, render_command_line
+from celeriac.deploy.units import has_purge_at_start_queues, render_command_line
 from celeriac.plan import Plan, Variable
 from celeriac.plan.reading import OVERRIDES
 from celeriac.plan.topology import FLOWER, flower_instances
@@ -141,7 +141,7 @@ def _implicit_env_variables(plan: Plan) -> Iterator[Variable]:
     unprotected = tuple(place for place in _flower_auth_keys(plan) if place not in referenced)
     if unprotected:
         yield Variable(name="FLOWER_BASIC_AUTH", default="", at=unprotected, secret=True)
-    if purges_at_start(plan):
+    if has_purge_at_start_queues(plan):
         yield Variable(
             name="CELERIAC_DEPLOYMENT", default="", at=("purge_at_start: a new value purges again",)
         )
@@ -154,7 +154,7 @@ def _flower_auth_keys(plan: Plan) -> list[str]:
     ]
 
 
-def server_user_name(plan: Plan) -> str:
+def compose_service_user_name(plan: Plan) -> str:
     """Return the user name for the RabbitMQ and PostgreSQL services that Compose runs."""
     return re.sub(r"[^a-z0-9_]", "_", plan.name.lower())
 
@@ -186,7 +186,9 @@ def render(plan: Plan) -> dict[str, str]:
             "",
             f"# {keys}; set it for systemd and Kubernetes, which do not start {addresses[0].kind} for you",
         ]
-        lines += [f"#{name}={_quote_env_value(addresses[0].url(server_user_name(plan), 'PASSWORD'))}"]
+        lines += [
+            f"#{name}={_quote_env_value(addresses[0].url(compose_service_user_name(plan), 'PASSWORD'))}"
+        ]
     for variable in env_variables_to_forward(plan, frozenset(server.key for server in servers)):
         usage = ", ".join(variable.at)
         if set(variable.at) & set(_flower_auth_keys(plan)):

@@ -33,7 +33,7 @@ class RenderedFolder:
         self._target = target
         self._ledger = _read_rendered_hashes(folder / LEDGER)
 
-    def differences(self, files: Mapping[str, str]) -> Iterator[str]:
+    def diff_lines(self, files: Mapping[str, str]) -> Iterator[str]:
         """Yield the lines of a unified diff from the files on disk to the rendered files."""
         for path in sorted({*files, *self._obsolete_files(files)}):
             old, new = self._read_file(path), files.get(path)

@@ -98,7 +98,7 @@ def container_command(unit: DeploymentUnit) -> tuple[str, ...]:
     return (*unit.argv, "--address", f"{ALL_INTERFACES}:{unit.port}")
 
 
-def purges_at_start(plan: Plan) -> bool:
+def has_purge_at_start_queues(plan: Plan) -> bool:
     """Return whether any queue is emptied once per deployment."""
     return any(queue.purge_at_start for queue in plan.queues.values())
 
@@ -164,7 +164,7 @@ def _build_unit(plan: Plan, process: Process) -> DeploymentUnit:
         name=name,
         title=title,
         kind=process.kind,
-        argv=(*argv, "--purge-once") if purges_at_start(plan) else argv,
+        argv=(*argv, "--purge-once") if has_purge_at_start_queues(plan) else argv,
         replicas=pool.workers,
         pool=pool,
         longest=longest,

@@ -17,7 +17,7 @@ class Commented(msgspec.Struct, frozen=True):
     text: str
 
 
-class Anchored(msgspec.Struct, frozen=True):
+class AnchoredMapping(msgspec.Struct, frozen=True):
     """A mapping that is written once with an anchor, and as an alias wherever it appears again."""
 
     name: str
@@ -60,8 +60,8 @@ def dump_all(documents: Sequence[dict[str, Any] | list[Any]], head: str = "") ->
 
 
 def strip_comments_and_anchors(value: Any) -> Any:
-    """Return a value with all `Commented` and `Anchored` wrappers removed."""
-    if isinstance(value, Commented | Anchored):
+    """Return a value with all `Commented` and `AnchoredMapping` wrappers removed."""
+    if isinstance(value, Commented | AnchoredMapping):
         return strip_comments_and_anchors(value.value)
     if isinstance(value, dict):
         return {key: strip_comments_and_anchors(item) for key, item in value.items()}
@@ -87,7 +87,7 @@ class _Writer:
             return lines
         for item in value:
             inside = item.value if isinstance(item, Commented) else item
-            if isinstance(inside, Anchored) or not _needs_block_style(inside):
+            if isinstance(inside, AnchoredMapping) or not _needs_block_style(inside):
                 lines += self._entry_lines("-", item, indent)
                 continue
             if isinstance(item, Commented):
@@ -101,7 +101,7 @@ class _Writer:
         note = value.text if isinstance(value, Commented) else ""
         inside = value.value if isinstance(value, Commented) else value
         blanks = " " * indent
-        if isinstance(inside, Anchored):
+        if isinstance(inside, AnchoredMapping):
             name, inside = inside.name, inside.value
             if name in self._shared:
                 lines = [f"{blanks}{lead} *{name}"]

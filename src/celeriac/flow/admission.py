@@ -22,8 +22,8 @@ from celeriac.flow.claims import NewCallDecision
 from celeriac.flow.context import FlowContext
 from celeriac.flow.deadline import StoreDeadline
 from celeriac.flow.declarations import is_any_worker_sweeping_store
-from celeriac.flow.dependencies import Dependencies
-from celeriac.flow.dispatcher import Dispatcher, RoutingDecision
+from celeriac.flow.dependencies import TaskDependencyTracker
+from celeriac.flow.dispatcher import PermitDispatcher, RoutingDecision
 from celeriac.flow.messages import (
     CALL_HEADERS,
     Headers,
@@ -131,8 +131,8 @@ class FlowAdmission:
         self,
         context: FlowContext,
         rules: LimitRules,
-        dispatcher: Dispatcher,
-        dependencies: Dependencies,
+        dispatcher: PermitDispatcher,
+        dependencies: TaskDependencyTracker,
         unique: UniqueTasks,
     ) -> None:
         self._context = context
@@ -185,7 +185,7 @@ class FlowAdmission:
             return headers, None
         return _apply_duplicate_decision(decision, headers, properties)
 
-    def abandon(self, messages: Sequence[Headers]) -> None:
+    def release_unsent_calls(self, messages: Sequence[Headers]) -> None:
         """Release the claims and reservations of calls that were not sent."""
 
         def release_claims_and_reservations() -> None:
@@ -241,7 +241,7 @@ class FlowAdmission:
         except Exception as error:
             self._confirm_uniqueness_claims(progress.pop_newly_accepted())
             unsent = progress.unsent_messages(messages)
-            self.abandon([message.headers for message in unsent])
+            self.release_unsent_calls([message.headers for message in unsent])
             if (partial := progress.partial_send_error(error, unsent)) is not None:
                 raise partial from error
             raise

@@ -118,7 +118,7 @@ class BatchCollector:
                 ConditionalWrite(_batch_lookup_key(call_id), ABSENT, batch_id.encode())
                 for call_id in dict.fromkeys(call_ids)
             ]
-            self._context.store.swap_many(changes, _LOOKUP_TTL)
+            self._context.store.compare_and_swap_many(changes, _LOOKUP_TTL)
 
     def _merge_calls_into_batches(
         self, calls: Sequence[EncodedMessage]
@@ -212,7 +212,7 @@ def _mark_to_run_alone(call: EncodedMessage) -> EncodedMessage:
 
 def batch_id_of(store: Coordination, call_id: str) -> str | None:
     """Return the id of the batch that a call has joined, if it has."""
-    found = store.load(_batch_lookup_key(call_id))
+    found = store.load_document(_batch_lookup_key(call_id))
     return None if found is None else found.value.decode()
 
 

@@ -65,7 +65,7 @@ class SharedBreaker:
                 state, version = self._load_state()
                 if state.state == "closed":
                     return AdmittedCall(state, version)
-                if self._store.load(self._state_timer_key(state)) is not None:
+                if self._store.load_document(self._state_timer_key(state)) is not None:
                     raise self._breaker_open_error(state)
                 probing = state.with_new_state("probing", self._clock.wall())
                 probe = HalfOpenProbeLease(self._store, self._state_timer_key(probing), self._probe_ttl)
@@ -91,7 +91,7 @@ class SharedBreaker:
             return
         settings = self.settings
         with self._suppress_store_outages():
-            failures = self._store.add(f"{self._key}:{passage.standing.turn}", settings.window)
+            failures = self._store.add_to_counter(f"{self._key}:{passage.standing.turn}", settings.window)
             if failures < settings.failures:
                 return
             state, version = self._load_state()
@@ -114,7 +114,7 @@ class SharedBreaker:
 
     def recent_failure_count(self, standing: BreakerState) -> int:
         """Return the number of failures within the window since the breaker entered this state."""
-        return self._store.add(f"{self._key}:{standing.turn}", self.settings.window, 0)
+        return self._store.add_to_counter(f"{self._key}:{standing.turn}", self.settings.window, 0)
 
     def reset(self) -> None:
         """Close the breaker."""
@@ -140,11 +140,11 @@ class SharedBreaker:
         after = current.with_new_state("open" if state == "open" else "closed", self._clock.wall())
         if state == "open":
             # Write the timer first, because an open breaker without one would allow a probe immediately.
-            self._store.swap(self._state_timer_key(after), ABSENT, b"", self.settings.cool_down)
+            self._store.compare_and_swap(self._state_timer_key(after), ABSENT, b"", self.settings.cool_down)
         return bool(self._store_state(version, after))
 
     def _load_state(self) -> tuple[BreakerState, int]:
-        found = self._store.load(self._key)
+        found = self._store.load_document(self._key)
         if found is None:
             return BreakerState(), ABSENT
         try:
@@ -154,7 +154,7 @@ class SharedBreaker:
             return BreakerState(), found.version
 
     def _store_state(self, version: int, state: BreakerState) -> int:
-        return self._store.swap(
+        return self._store.compare_and_swap(
             self._key, version, encode_state(state), max(_KEPT, self.settings.cool_down * 10)
         )
 
@@ -255,7 +255,7 @@ class HalfOpenProbeLease:
         self._store = store
         self._timer = timer
         self._ttl = ttl
-        self._version = store.swap(timer, ABSENT, b"", ttl)
+        self._version = store.compare_and_swap(timer, ABSENT, b"", ttl)
         interval_s = ttl.total_seconds() / 3
         self._loop = BackgroundLoop("breaker-probe", self._renew, interval_s, first_delay_s=interval_s)
 
@@ -268,7 +268,7 @@ class HalfOpenProbeLease:
         self._loop.stop()
 
     def _renew(self) -> None:
-        self._version = self._store.swap(self._timer, self._version, b"", self._ttl)
+        self._version = self._store.compare_and_swap(self._timer, self._version, b"", self._ttl)
         if not self._version:
             # It expired while this process was stalled. Another call may probe, and this one no longer counts.
             self.stop_renewing()

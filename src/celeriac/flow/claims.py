@@ -372,7 +372,7 @@ class UniquenessClaimStore:
 
     def load_claim(self, name: str) -> UniquenessClaim | None:
         """Return a claim, if it exists."""
-        found = self._store().load(claim_key(name))
+        found = self._store().load_document(claim_key(name))
         return decode_claim(found.value) if found is not None and found.value else None
 
     def import_claim(self, name: str, claim: UniquenessClaim) -> bool:
@@ -393,8 +393,8 @@ class UniquenessClaimStore:
         """Keep the older revisions of a task from running once it has no claim."""
         ttl = _HISTORY_TTL + timedelta(seconds=max(latest_due - self._clock.wall(), 0))
         key, store = _revision_key(task_id), self._store()
-        found = store.load(key)
-        store.swap(key, ABSENT if found is None else found.version, str(edition).encode(), ttl)
+        found = store.load_document(key)
+        store.compare_and_swap(key, ABSENT if found is None else found.version, str(edition).encode(), ttl)
 
     def record_started_call(self, name: str, task_id: str, place: int, *, is_holder: bool) -> str | None:
         """Record the newest call that has started. If a newer one already has, return its id instead.
@@ -403,7 +403,7 @@ class UniquenessClaimStore:
         """
         key, store = f"newest:{name}", self._store()
         while True:
-            found = store.load(key)
+            found = store.load_document(key)
             newest_place, newest_id, was_holder = (
                 msgspec.json.decode(found.value) if found else (0, "", False)
             )
@@ -411,7 +411,7 @@ class UniquenessClaimStore:
                 return str(newest_id)
             is_holder = is_holder or (newest_id == task_id and was_holder)
             value = msgspec.json.encode([max(place, newest_place), task_id, is_holder])
-            if store.swap(key, found.version if found else ABSENT, value, _HISTORY_TTL) != ABSENT:
+            if store.compare_and_swap(key, found.version if found else ABSENT, value, _HISTORY_TTL) != ABSENT:
                 return None
 
     def _supersede_older_claim_revisions(self, claim: UniquenessClaim) -> None:
@@ -420,7 +420,7 @@ class UniquenessClaimStore:
 
     def oldest_runnable_revision(self, task_id: str) -> int:
         """Return the oldest revision that may run once a task has no claim."""
-        found = self._store().load(_revision_key(task_id))
+        found = self._store().load_document(_revision_key(task_id))
         return 0 if found is None else int(found.value)
 
     def _revision_after_claim_end(self, task_id: str) -> int:
@@ -434,7 +434,7 @@ class UniquenessClaimStore:
     ) -> T:
         store, key = self._store(), claim_key(name)
         for attempt in range(_MAX_ATTEMPTS):
-            found = store.load(key)
+            found = store.load_document(key)
             claim = decode_claim(found.value) if found is not None and found.value else None
             wanted, answer = compute_claim_update(claim)
             if wanted == claim:
@@ -444,7 +444,7 @@ class UniquenessClaimStore:
                 remaining = timedelta(seconds=wanted.ends_at - self._clock.wall())
                 ttl = max(remaining, _DELETE) if wanted.ends_at else None
             value = b"" if wanted is None else _encode(wanted)
-            if store.swap(key, ABSENT if found is None else found.version, value, ttl) != ABSENT:
+            if store.compare_and_swap(key, ABSENT if found is None else found.version, value, ttl) != ABSENT:
                 return answer
             if attempt:
                 time.sleep(_POLL_S * random())  # noqa: S311 - jitter

@@ -19,8 +19,8 @@ from celeriac.flow.admission import FlowAdmission
 from celeriac.flow.batches import BatchCollector
 from celeriac.flow.breaker import SharedBreaker, import_failure_classes
 from celeriac.flow.context import FlowContext
-from celeriac.flow.dependencies import Dependencies
-from celeriac.flow.dispatcher import Dispatcher
+from celeriac.flow.dependencies import TaskDependencyTracker
+from celeriac.flow.dispatcher import PermitDispatcher
 from celeriac.flow.execution import ExecutionGuard
 from celeriac.flow.identity import has_flow_control, is_unique_or_debounced
 from celeriac.flow.messages import Headers, default_ticket, reserved_limits
@@ -55,8 +55,8 @@ class FlowControl:
         self.steering = context.steering
         self.rules = rules = LimitRules(context)
         self.batches = BatchCollector(context)
-        self.dependencies = dependencies = Dependencies(context)
-        self.dispatcher = dispatcher = Dispatcher(context, rules, self.batches, dependencies)
+        self.dependencies = dependencies = TaskDependencyTracker(context)
+        self.dispatcher = dispatcher = PermitDispatcher(context, rules, self.batches, dependencies)
         self.unique = unique = UniqueTasks(context, rules, dispatcher)
         self.admission = FlowAdmission(context, rules, dispatcher, dependencies, unique)
         self.outcomes = OutcomeReporter(context, dependencies, dispatcher)

@@ -23,13 +23,13 @@ _ANY_WORKER = "worker"
 def announce_worker_limits(context: FlowContext, families: Collection[str]) -> set[str]:
     """Renew this worker's declarations when they are half expired, and return those of all live workers."""
     key, now = context.names.document_key("declared"), time.time()
-    found = context.store.load(key)
+    found = context.store.load_document(key)
     live = _unexpired_declarations(found.value if found else None, now)
     own = {*families, _ANY_WORKER}
     if any(live.get(name, 0.0) < now + _TTL_S / 2 for name in own):
         live |= dict.fromkeys(own, now + _TTL_S)
         # If another worker was faster, the next sweep tries again.
-        context.store.swap(key, found.version if found else ABSENT, msgspec.json.encode(live))
+        context.store.compare_and_swap(key, found.version if found else ABSENT, msgspec.json.encode(live))
     return set(live)
 
 

@@ -68,7 +68,7 @@ def awaited_task_key(task_id: str) -> str:
     return f"outcome:{digest_if_too_long(task_id)}"
 
 
-class Dependencies:
+class TaskDependencyTracker:
     """The waits of one app. Every method that uses the store raises `CoordinationError` if it is unavailable."""
 
     def __init__(self, context: FlowContext) -> None:
@@ -97,7 +97,7 @@ class Dependencies:
             chunk = task_ids[start : start + _CHUNK]
             changes = []
             for task_id, found in zip(
-                chunk, self._context.store.load_many(list(map(awaited_task_key, chunk))), strict=True
+                chunk, self._context.store.load_documents(list(map(awaited_task_key, chunk))), strict=True
             ):
                 state = self._stored_state(task_id)
                 # A known state that is not final means that the task is running again, after a replay.
@@ -109,7 +109,7 @@ class Dependencies:
                                 awaited_task_key(task_id), found.version if found else ABSENT, value
                             )
                         )
-            self._context.store.swap_many(changes, OUTCOME_TTL)
+            self._context.store.compare_and_swap_many(changes, OUTCOME_TTL)
 
     def record_outcomes(self, outcomes: Mapping[str, str | None]) -> list[ParkedMessage]:
         """Record the outcomes that any task is waiting for, and return the hand-offs of the dependents.
@@ -124,7 +124,7 @@ class Dependencies:
             queues = store.permits.read_limit_usage(
                 [self._names.permit_queue_name("after", task_id) for task_id in chunk]
             )
-            documents = store.load_many(list(map(awaited_task_key, chunk)))
+            documents = store.load_documents(list(map(awaited_task_key, chunk)))
             for task_id, queue, found in zip(chunk, queues, documents, strict=True):
                 if found is None and not queue.parked:
                     continue
@@ -248,7 +248,7 @@ class Dependencies:
         ]
 
     def _read_final_state(self, task_id: str) -> str | None:
-        found = self._context.store.load(awaited_task_key(task_id))
+        found = self._context.store.load_document(awaited_task_key(task_id))
         if found is not None and found.value:
             return found.value.decode()
         state = self._context.result_state(task_id)
@@ -263,8 +263,11 @@ class Dependencies:
     def _store_outcome(self, task_id: str, state: str) -> None:
         store, key = self._context.store, awaited_task_key(task_id)
         while True:
-            found = store.load(key)
-            if store.swap(key, found.version if found else ABSENT, state.encode(), OUTCOME_TTL) != ABSENT:
+            found = store.load_document(key)
+            if (
+                store.compare_and_swap(key, found.version if found else ABSENT, state.encode(), OUTCOME_TTL)
+                != ABSENT
+            ):
                 return
 
     def _enable_outcome_tracking(self, *, tracks_outcomes: bool) -> None:
@@ -272,9 +275,9 @@ class Dependencies:
         store, key = self._context.store, self._names.document_key("after")
         value = b"after" if tracks_outcomes else b"event"
         while not self._is_announced:
-            found = store.load(key)
+            found = store.load_document(key)
             is_stored = found is not None and found.value in (b"after", value)
-            if is_stored or store.swap(key, found.version if found else ABSENT, value) != ABSENT:
+            if is_stored or store.compare_and_swap(key, found.version if found else ABSENT, value) != ABSENT:
                 self._is_announced = tracks_outcomes
                 return
 

@@ -24,7 +24,7 @@ from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.flow.batches import BatchCollector
 from celeriac.flow.context import FlowContext
-from celeriac.flow.dependencies import Dependencies
+from celeriac.flow.dependencies import TaskDependencyTracker
 from celeriac.flow.messages import (
     Headers,
     decode_stored_message,
@@ -70,11 +70,15 @@ def reservation_ttl(kind: str) -> timedelta:
     return SHARED_RESERVATION if kind == "limit" else RESERVATION
 
 
-class Dispatcher:
+class PermitDispatcher:
     """Routes, parks and hands off the messages of one app."""
 
     def __init__(
-        self, context: FlowContext, rules: LimitRules, batches: BatchCollector, dependencies: Dependencies
+        self,
+        context: FlowContext,
+        rules: LimitRules,
+        batches: BatchCollector,
+        dependencies: TaskDependencyTracker,
     ) -> None:
         self._context = context
         self._names = context.names

@@ -14,8 +14,8 @@ from celeriac.coordination.permits import Permit, PermitRequest
 from celeriac.errors import CoordinationError, NotNow, Unmet
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
-from celeriac.flow.dependencies import Dependencies, describe_dependency, parse_dependency
-from celeriac.flow.dispatcher import Dispatcher, reservation_ttl
+from celeriac.flow.dependencies import TaskDependencyTracker, describe_dependency, parse_dependency
+from celeriac.flow.dispatcher import PermitDispatcher, reservation_ttl
 from celeriac.flow.exceptions import OUTAGE_WAIT, MustQueue, Superseded
 from celeriac.flow.leases import PermitLeases
 from celeriac.flow.messages import Headers, permit_ticket, queue_position, reserved_limits
@@ -42,7 +42,7 @@ class _RunAttempt:
         return str(self.headers["task"])
 
     @property
-    def key(self) -> str:
+    def limit_key(self) -> str:
         return str(self.headers.get(wire.KEY) or "")
 
 
@@ -57,8 +57,8 @@ class ExecutionGuard:
         self,
         context: FlowContext,
         rules: LimitRules,
-        dispatcher: Dispatcher,
-        dependencies: Dependencies,
+        dispatcher: PermitDispatcher,
+        dependencies: TaskDependencyTracker,
         unique: UniqueTasks,
         guard_with: Callable[[Breaker], AbstractContextManager[None]],
     ) -> None:
@@ -125,13 +125,13 @@ class ExecutionGuard:
             raise _no_permit_error(
                 limit, f"{describe_dependency(*parse_dependency(headers[wire.AFTER][0]))} is waited for"
             )
-        if limit := self._rules.pause_limit_for(run.policy, run.task, run.key):
+        if limit := self._rules.pause_limit_for(run.policy, run.task, run.limit_key):
             raise _no_permit_error(limit, f"{limit.family} is paused")
 
     def _acquire_permits(self, run: _RunAttempt, held: Collection[str]) -> None:
         limits: Sequence[Limit] = [
             *self._rules.uniqueness_limit_for(run.policy, run.task, run.headers),
-            *self._rules.concurrency_limits_for(run.policy, run.task, run.key),
+            *self._rules.concurrency_limits_for(run.policy, run.task, run.limit_key),
         ]
         ticket, place = permit_ticket(run.headers), queue_position(run.headers)
         for limit in limits:
@@ -164,7 +164,7 @@ class ExecutionGuard:
 
     def _apply_rate_limits(self, run: _RunAttempt) -> None:
         task_id = run.headers["id"]
-        if rate := self._rules.task_rate_limit(run.policy, run.task, run.key):
+        if rate := self._rules.task_rate_limit(run.policy, run.task, run.limit_key):
             rate.admit_run(task_id, run.expires_in)
         if rate := self._rules.shared_rate_limit(run.policy):
             run.is_waiting_for_shared_rate = True

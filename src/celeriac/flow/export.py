@@ -29,7 +29,7 @@ from celeriac.flow.claims import DeferredDuplicateCall, UniquenessClaim, Uniquen
 from celeriac.flow.context import FlowContext
 from celeriac.flow.control import FlowControl, get_flow_control
 from celeriac.flow.declarations import is_any_worker_sweeping_store
-from celeriac.flow.dependencies import OUTCOME_TTL, Dependencies, awaited_task_key, parse_dependency
+from celeriac.flow.dependencies import OUTCOME_TTL, TaskDependencyTracker, awaited_task_key, parse_dependency
 from celeriac.flow.dispatcher import reservation_ttl
 from celeriac.flow.identity import digest
 from celeriac.flow.messages import decode_stored_message, encode_stored_message
@@ -73,8 +73,8 @@ def export_blocked_tasks(source: FlowContext, app: Celery) -> Iterator[Mapping[s
             permits.cancel_reservation(limit, ticket, _NO_PLACE)
     # Replaced messages move with the broker's queues, and must stay outdated.
     for key in source.store.document_keys("edition:"):
-        if found := source.store.load(key):
-            target.store.swap(key, ABSENT, found.value, OUTCOME_TTL)
+        if found := source.store.load_document(key):
+            target.store.compare_and_swap(key, ABSENT, found.value, OUTCOME_TTL)
     for name, claim in iter_claims(source.store, source.names):
         if claim.edition > target.unique.claims.oldest_runnable_revision(claim.task_id):
             target.unique.claims.supersede_older_revisions(claim.task_id, claim.edition, claim.latest_due)
@@ -182,7 +182,7 @@ def _copied_marker_key(source: FlowContext, name: str, item: Pause | LimitOverri
 
 
 def _mark_as_copied(source: FlowContext, target: FlowContext, name: str, item: Pause | LimitOverride) -> None:
-    target.store.swap(_copied_marker_key(source, name, item), ABSENT, b"1")
+    target.store.compare_and_swap(_copied_marker_key(source, name, item), ABSENT, b"1")
 
 
 def _is_same_store(source: FlowContext, target: FlowContext) -> bool:
@@ -193,8 +193,8 @@ def _is_same_store(source: FlowContext, target: FlowContext) -> bool:
     ):
         return False
     key = f"probe:{uuid4().hex}"
-    source.store.swap(key, ABSENT, b"", timedelta(minutes=1))
-    return target.store.load(key) is not None
+    source.store.compare_and_swap(key, ABSENT, b"", timedelta(minutes=1))
+    return target.store.load_document(key) is not None
 
 
 def _copy_overrides(source: FlowContext, target: FlowControl) -> None:
@@ -205,11 +205,11 @@ def _copy_overrides(source: FlowContext, target: FlowControl) -> None:
     source.steering.refresh()
     # A repeated move must not undo a `resume` or a `limits --reset` in the new store.
     for name, pause in source.steering.active_pauses().items():
-        if target.store.load(_copied_marker_key(source, name, pause)) is None:
+        if target.store.load_document(_copied_marker_key(source, name, pause)) is None:
             new.pause(name, pause.until)
             _mark_as_copied(source, target.context, name, pause)
     for name, change in old.limit_overrides().items():
-        if target.store.load(_copied_marker_key(source, name, change)) is None:
+        if target.store.load_document(_copied_marker_key(source, name, change)) is None:
             if name not in new.limit_overrides():
                 new.override_limit(name, change)
             _mark_as_copied(source, target.context, name, change)
@@ -218,11 +218,11 @@ def _copy_overrides(source: FlowContext, target: FlowControl) -> None:
 
 def _release_tasks_with_finished_waits(source: FlowContext, target: FlowControl) -> None:
     """Release moved tasks whose predecessor or event has since been recorded in the old store."""
-    names, dependencies = target.context.names, Dependencies(source)
+    names, dependencies = target.context.names, TaskDependencyTracker(source)
     for key in source.store.document_keys(awaited_task_key("")):
-        found, known = source.store.load(key), target.store.load(key)
+        found, known = source.store.load_document(key), target.store.load_document(key)
         if found and found.value and not (known and known.value):
-            target.store.swap(key, known.version if known else ABSENT, found.value, OUTCOME_TTL)
+            target.store.compare_and_swap(key, known.version if known else ABSENT, found.value, OUTCOME_TTL)
             target.dispatcher.release_all_parked_tasks(
                 names.permit_queue_name("after", key.removeprefix(awaited_task_key("")))
             )
@@ -245,15 +245,15 @@ def _move_parked_entries(
         applied = source.permits.transfer_parked_tasks(transfers, RESEND_AFTER)
         entries = [entry.handoff for entry, is_applied in zip(transfers, applied, strict=True) if is_applied]
     messages = [_decode_for_target_broker(target, entry.message) for entry in entries]
-    dependencies = Dependencies(source)
+    dependencies = TaskDependencyTracker(source)
     for message in messages:
         for kind, subject in map(parse_dependency, message.headers.get(wire.AFTER) or ()):
             if kind == "event" and dependencies.is_wait_finished(
                 source.names.permit_queue_name(kind, subject), {}
             ):
                 target.dependencies.record_event(subject)
-            elif kind == "after" and (found := source.store.load(awaited_task_key(subject))):
-                target.store.swap(awaited_task_key(subject), ABSENT, found.value, OUTCOME_TTL)
+            elif kind == "after" and (found := source.store.load_document(awaited_task_key(subject))):
+                target.store.compare_and_swap(awaited_task_key(subject), ABSENT, found.value, OUTCOME_TTL)
     target.dependencies.request_predecessor_outcomes(messages)
     target.dispatcher.publish_or_park(messages)
     for entry, message in zip(entries, messages, strict=True):

@@ -198,29 +198,29 @@ def _canonical_json(value: object, *, keeps_types: bool = False) -> str:
         keeps_types: Whether the value travels as a pickle, which tells a tuple from a list and 1 from "1" as a key.
     """
 
-    def normalize(item: Any) -> Any:
+    def normalize_value(item: Any) -> Any:
         kind = type(item)
         if item is None or kind in (str, int, float, bool):
             return item
         if kind is dict or (isinstance(item, dict) and not keeps_types):
-            return {normalize_key(key): normalize(inner) for key, inner in item.items()}
+            return {normalize_key(key): normalize_value(inner) for key, inner in item.items()}
         if kind is list or (isinstance(item, list | tuple) and not keeps_types):
-            return list(map(normalize, item))
+            return list(map(normalize_value, item))
         if kind is tuple:
-            return {"\0tuple": list(map(normalize, item))}
+            return {"\0tuple": list(map(normalize_value, item))}
         if kind in (set, frozenset):
-            return {"\0set": sorted(json.dumps(normalize(inner), sort_keys=True) for inner in item)}
+            return {"\0set": sorted(json.dumps(normalize_value(inner), sort_keys=True) for inner in item)}
         return normalize_object(item)
 
     def normalize_key(key: Any) -> str:
         if type(key) is str or (isinstance(key, str) and not keeps_types):
             return key
-        return "\0" * keeps_types + json.dumps(normalize(key), sort_keys=True)
+        return "\0" * keeps_types + json.dumps(normalize_value(key), sort_keys=True)
 
     def normalize_object(item: Any) -> Any:
         if not keeps_types:
             if hasattr(item, "model_dump"):
-                return normalize(item.model_dump(mode="json"))
+                return normalize_value(item.model_dump(mode="json"))
             try:
                 return json.loads(kombu_json.dumps(item))
             except (TypeError, ValueError):
@@ -231,7 +231,7 @@ def _canonical_json(value: object, *, keeps_types: bool = False) -> str:
             # Nothing that cannot be pickled can be sent, so this is a default value of the task's function.
             return {"\0default": f"{type(item).__module__}.{type(item).__qualname__}"}
 
-    return json.dumps(normalize(value), sort_keys=True)
+    return json.dumps(normalize_value(value), sort_keys=True)
 
 
 @lru_cache(maxsize=256)

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
-from celeriac.flow.dependencies import Dependencies
-from celeriac.flow.dispatcher import Dispatcher
+from celeriac.flow.dependencies import TaskDependencyTracker
+from celeriac.flow.dispatcher import PermitDispatcher
 from celeriac.stores.loops import BackgroundLoop
 
 #: A task without a stored result can finish just before its dependent is sent. It is reported again at these ages.
@@ -19,7 +19,7 @@ _IDLE_DELAY_S = 1.0
 _MAX_REMEMBERED = 50_000
 
 
-class _Outcome(NamedTuple):
+class _TaskOutcome(NamedTuple):
     task_id: str
     state: str | None
     has_result: bool
@@ -29,12 +29,14 @@ class _Outcome(NamedTuple):
 class OutcomeReporter:
     """Collects outcomes, and records them once the plan uses `after=`."""
 
-    def __init__(self, context: FlowContext, dependencies: Dependencies, dispatcher: Dispatcher) -> None:
+    def __init__(
+        self, context: FlowContext, dependencies: TaskDependencyTracker, dispatcher: PermitDispatcher
+    ) -> None:
         self._steering = context.steering
         self._dependencies = dependencies
         self._dispatcher = dispatcher
         #: The outcomes that are waiting for their first report, and for each repetition.
-        self._stages: list[deque[_Outcome]] = [deque(maxlen=_MAX_REMEMBERED) for _ in (0, *_REPEAT_AT_S)]
+        self._stages: list[deque[_TaskOutcome]] = [deque(maxlen=_MAX_REMEMBERED) for _ in (0, *_REPEAT_AT_S)]
         self._is_tracking = self._is_idle = False
         self._loop = BackgroundLoop(
             "outcomes",
@@ -45,7 +47,7 @@ class OutcomeReporter:
 
     def add_finished_task(self, task_id: str, state: str | None, *, has_result: bool) -> None:
         """Note that a task has finished. This never blocks."""
-        self._stages[0].append(_Outcome(task_id, state, has_result, time.monotonic()))
+        self._stages[0].append(_TaskOutcome(task_id, state, has_result, time.monotonic()))
         if not self._loop.is_running:
             self._loop.start()
         elif self._is_tracking and self._is_idle:

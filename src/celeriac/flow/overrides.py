@@ -149,7 +149,7 @@ class OverrideStore:
 
     def limit_overrides(self) -> Changes:
         """Return the overrides, including those that were made for an earlier plan."""
-        found = self._store.load(overrides_key(self._plan_name))
+        found = self._store.load_document(overrides_key(self._plan_name))
         return _decode_document(found.value if found else None, LimitOverride)
 
     def override_limit(self, name: str, change: LimitOverride | None) -> bool:
@@ -170,13 +170,13 @@ class OverrideStore:
         change: Callable[[dict[str, Item]], dict[str, Item]],
     ) -> bool:
         for _ in range(_TRIES):
-            found = self._store.load(key)
+            found = self._store.load_document(key)
             known = read(found.value if found else None)
             changed = change(known)
             if changed == known:
                 return False
             version = found.version if found else ABSENT
-            if self._store.swap(key, version, msgspec.json.encode(changed)) != ABSENT:
+            if self._store.compare_and_swap(key, version, msgspec.json.encode(changed)) != ABSENT:
                 return True
         raise FlowError(
             "FLOW-010",

@@ -35,7 +35,7 @@ from celeriac.flow.messages import decode_stored_message, default_ticket, queue_
 from celeriac.flow.names import PERMIT_KINDS, REASONS, Kind, Limit, ParkedGroup, digest_if_too_long
 from celeriac.flow.unique import claim_name_of_marker, iter_claims, waiting_duplicate_marker
 from celeriac.pending import BlockedReason, PendingCount, PendingState, PendingTask, Revoke, TaskFilter
-from celeriac.plan import Plan, matching_tasks_key
+from celeriac.plan import Plan, matching_task_pattern
 from celeriac.publish.batching import EncodedMessage
 
 #: Tasks that `remove` takes out at once. It must finish with them before the sweeper resends them.
@@ -232,7 +232,7 @@ class BlockedTasks:
             for task in filter(self._is_call_still_in_claim, self._decode_entries([found[0]])):
                 return task, found[1]
         # Release e689fc88 points from a held call to its claim.
-        pointer = self._context.store.load(f"kept:{digest_if_too_long(task_id)}")
+        pointer = self._context.store.load_document(f"kept:{digest_if_too_long(task_id)}")
         name = pointer.value.decode().removeprefix("claim:") if pointer is not None else ""
         claim = self._claims.load_claim(name) if name.startswith(self._names.prefix) else None
         if claim is not None and task_id in claim.held and task_id != claim.task_id:
@@ -270,7 +270,7 @@ class BlockedTasks:
             policy.unique and policy.unique.on_conflict in ("again", "replace")
             for policy in self._plan.tasks.values()
         )
-        if not may_hold or store.load(self._names.document_key(CLAIMS_MARKED)) is not None:
+        if not may_hold or store.load_document(self._names.document_key(CLAIMS_MARKED)) is not None:
             return []
         markers = [
             waiting_duplicate_marker(self._names, name, task_id, call.message)
@@ -292,7 +292,7 @@ class BlockedTasks:
         if kind in ("limit", "paused"):
             blocked_by = subject
         elif kind == "task":
-            blocked_by = matching_tasks_key(self._plan, headers["task"]) or headers["task"]
+            blocked_by = matching_task_pattern(self._plan, headers["task"]) or headers["task"]
         elif kind in ("after", "event") and headers.get(wire.AFTER):
             blocked_by, due_at = parse_dependency(headers[wire.AFTER][0])[1], wait_deadline(headers) or None
             if kind == "event":

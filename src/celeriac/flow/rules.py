@@ -10,7 +10,7 @@ from celeriac.flow.context import FlowContext
 from celeriac.flow.messages import Headers
 from celeriac.flow.names import Limit
 from celeriac.flow.rates import SharedRateLimiter
-from celeriac.plan import Policy, matching_tasks_key
+from celeriac.plan import Policy, matching_task_pattern
 
 #: A process may park a task just after a pause has ended, because its view is up to a second old.
 _PAUSE_SWEEP = timedelta(seconds=1)
@@ -120,7 +120,7 @@ class LimitRules:
         return task if policy.key is None else f"{self._plan_entry_name(task)}={key}"
 
     def _plan_entry_name(self, task: str) -> str:
-        return matching_tasks_key(self._plan, task) or task
+        return matching_task_pattern(self._plan, task) or task
 
     def _task_concurrency_limit(self, policy: Policy, task: str) -> tuple[int | None, str | None]:
         if policy.concurrency is None and policy.rate is None:

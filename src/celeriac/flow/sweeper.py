@@ -27,8 +27,8 @@ from celeriac.coordination.permits import (
 from celeriac.flow.batches import BatchCollector
 from celeriac.flow.context import FlowContext
 from celeriac.flow.declarations import announce_worker_limits
-from celeriac.flow.dependencies import Dependencies, wait_deadline
-from celeriac.flow.dispatcher import RESERVATION, Dispatcher
+from celeriac.flow.dependencies import TaskDependencyTracker, wait_deadline
+from celeriac.flow.dispatcher import RESERVATION, PermitDispatcher
 from celeriac.flow.identity import has_flow_control
 from celeriac.flow.legacy import CLAIMS_MARKED, classify_legacy_message
 from celeriac.flow.messages import Headers, decode_stored_message, queue_position
@@ -72,9 +72,9 @@ class Sweeper:
         self,
         context: FlowContext,
         rules: LimitRules,
-        dispatcher: Dispatcher,
+        dispatcher: PermitDispatcher,
         batches: BatchCollector,
-        dependencies: Dependencies,
+        dependencies: TaskDependencyTracker,
         unique: UniqueTasks,
     ) -> None:
         self._context = context
@@ -115,7 +115,9 @@ class Sweeper:
             except Exception as error:
                 delays[limit.limit] = RESEND_AFTER
                 errors.append(error)
-                self._context.store.load(CLAIMS_MARKED)  # Give up at once if the store itself is unavailable.
+                self._context.store.load_document(
+                    CLAIMS_MARKED
+                )  # Give up at once if the store itself is unavailable.
         self._context.permits.postpone_sweeps(delays)
         if errors:
             raise errors[0]
@@ -161,12 +163,12 @@ class Sweeper:
         ):
             return
         key = self._names.document_key(CLAIMS_MARKED)
-        found = context.store.load(key)
+        found = context.store.load_document(key)
         if found is None or time.time() - float(found.value) > (
             _MARK_CLAIMS_EVERY_S if self._has_marked_claims else 60
         ):
             self._unique.add_missing_duplicate_markers()
-            context.store.swap(key, found.version if found else ABSENT, str(time.time()).encode())
+            context.store.compare_and_swap(key, found.version if found else ABSENT, str(time.time()).encode())
         self._has_marked_claims = True
 
     def _is_undeclared_limit(self, kind: str, family: str) -> bool:

@@ -28,7 +28,7 @@ from celeriac.flow.claims import (
     decode_claim,
 )
 from celeriac.flow.context import FlowContext
-from celeriac.flow.dispatcher import Dispatcher
+from celeriac.flow.dispatcher import PermitDispatcher
 from celeriac.flow.exceptions import OUTAGE_WAIT, Superseded
 from celeriac.flow.messages import (
     Headers,
@@ -79,7 +79,7 @@ def iter_claims(store: Coordination, names: KeyNames) -> Iterator[tuple[str, Uni
     keys = store.document_keys(claim_key(names.permit_queue_name("equal", "")))
     for start in range(0, len(keys), _CHUNK):
         chunk = keys[start : start + _CHUNK]
-        for key, found in zip(chunk, store.load_many(chunk), strict=True):
+        for key, found in zip(chunk, store.load_documents(chunk), strict=True):
             if found is not None and found.value:
                 yield key.removeprefix(claim_key("")), decode_claim(found.value)
 
@@ -100,7 +100,7 @@ def claim_name_of_marker(names: KeyNames, marker: ParkedMessage) -> str:
 class UniqueTasks:
     """The unique and debounced tasks of one app. Store errors propagate, except where a method says otherwise."""
 
-    def __init__(self, context: FlowContext, rules: LimitRules, dispatcher: Dispatcher) -> None:
+    def __init__(self, context: FlowContext, rules: LimitRules, dispatcher: PermitDispatcher) -> None:
         self._context = context
         self._rules = rules
         self._dispatcher = dispatcher
@@ -278,7 +278,7 @@ class UniqueTasks:
         """Keep new calls from joining revoked tasks that no worker has discarded yet."""
         for start in range(0, len(task_ids), _CHUNK):
             chunk = dict.fromkeys(task_ids[start : start + _CHUNK])
-            self._context.store.swap_many(
+            self._context.store.compare_and_swap_many(
                 [ConditionalWrite(_revoked_key(task_id), ABSENT, b"") for task_id in chunk], _REVOKED_TTL
             )
 
@@ -350,7 +350,7 @@ class UniqueTasks:
         )
 
     def _is_revoked(self, task_id: str) -> bool:
-        return self._context.store.load(_revoked_key(task_id)) is not None
+        return self._context.store.load_document(_revoked_key(task_id)) is not None
 
     def _is_running(self, name: str) -> bool:
         return self._context.permits.read_limit_usage([name])[0].running > 0

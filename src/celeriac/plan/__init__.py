@@ -7,8 +7,8 @@ with its location and a fix. The package does not import Celery.
 
 # Import this submodule first. A later import would replace the function `effective` in this namespace.
 import celeriac.plan.effective  # noqa: F401
-from celeriac.plan.check import check, check_calls, check_targets, verify
-from celeriac.plan.model import Plan, Variable, matching_tasks_key, policy_for, uses_message_security
+from celeriac.plan.check import check, check_schedule_arguments, check_targets, verify
+from celeriac.plan.model import Plan, Variable, matching_task_pattern, policy_for, uses_message_security
 from celeriac.plan.reading import PLAN_VARIABLE, find_plan, plan_variables, read_plan
 from celeriac.plan.schema import json_schema
 from celeriac.plan.tables.deploying import Deploy, Scaler
@@ -85,14 +85,14 @@ __all__ = [
     "celery_arguments",
     "celery_environ",
     "check",
-    "check_calls",
+    "check_schedule_arguments",
     "check_targets",
     "console_process",
     "effective",
     "find_plan",
     "is_guarded",
     "json_schema",
-    "matching_tasks_key",
+    "matching_task_pattern",
     "plan_variables",
     "policy_for",
     "read_plan",

@@ -191,7 +191,7 @@ MEMORY = Capabilities(name="memory", is_local=True)
 FILESYSTEM = Capabilities(name="filesystem", is_local=True)
 
 
-class Scheme(msgspec.Struct, frozen=True):
+class BrokerScheme(msgspec.Struct, frozen=True):
     """An entry of the broker registry.
 
     Attributes:
@@ -214,35 +214,37 @@ _RABBITMQ_MODULE = "celeriac.transports.rabbitmq.transport"
 _POSTGRES_TRANSPORT = "celeriac.transports.postgres.transport:Transport"
 
 REGISTRY = (
-    Scheme("sqlite", SQLITE),
-    Scheme("redis", REDIS, f"{_REDIS_MODULE}:Transport"),
-    Scheme("rediss", REDIS, f"{_REDIS_MODULE}:Transport"),
-    Scheme("redis+socket", REDIS_ELSEWHERE, f"{_REDIS_MODULE}:Transport", alias="celeriac-redis+socket"),
-    Scheme("sentinel", REDIS_ELSEWHERE, f"{_REDIS_MODULE}:SentinelTransport", discovers_servers=True),
-    Scheme(
+    BrokerScheme("sqlite", SQLITE),
+    BrokerScheme("redis", REDIS, f"{_REDIS_MODULE}:Transport"),
+    BrokerScheme("rediss", REDIS, f"{_REDIS_MODULE}:Transport"),
+    BrokerScheme(
+        "redis+socket", REDIS_ELSEWHERE, f"{_REDIS_MODULE}:Transport", alias="celeriac-redis+socket"
+    ),
+    BrokerScheme("sentinel", REDIS_ELSEWHERE, f"{_REDIS_MODULE}:SentinelTransport", discovers_servers=True),
+    BrokerScheme(
         "redis+cluster",
         REDIS_CLUSTER,
         f"{_REDIS_MODULE}:ClusterTransport",
         alias="celeriac-cluster",
         discovers_servers=True,
     ),
-    Scheme(
+    BrokerScheme(
         "rediss+cluster",
         REDIS_CLUSTER,
         f"{_REDIS_MODULE}:TlsClusterTransport",
         alias="celeriac-tls-cluster",
         discovers_servers=True,
     ),
-    Scheme("postgresql", POSTGRES, _POSTGRES_TRANSPORT),
-    Scheme("postgres", POSTGRES, _POSTGRES_TRANSPORT),
-    Scheme("postgresql+psycopg", POSTGRES, _POSTGRES_TRANSPORT, alias="celeriac-psycopg"),
-    Scheme(DJANGO_SCHEME, POSTGRES, _POSTGRES_TRANSPORT),
-    Scheme("amqp", RABBITMQ, f"{_RABBITMQ_MODULE}:Transport"),
-    Scheme("amqps", RABBITMQ_TLS, f"{_RABBITMQ_MODULE}:TlsTransport"),
-    Scheme("pyamqp", RABBITMQ, f"{_RABBITMQ_MODULE}:Transport"),
-    Scheme("sqs", SQS, "celeriac.transports.sqs.transport:Transport"),
-    Scheme("memory", MEMORY),
-    Scheme("filesystem", FILESYSTEM),
+    BrokerScheme("postgresql", POSTGRES, _POSTGRES_TRANSPORT),
+    BrokerScheme("postgres", POSTGRES, _POSTGRES_TRANSPORT),
+    BrokerScheme("postgresql+psycopg", POSTGRES, _POSTGRES_TRANSPORT, alias="celeriac-psycopg"),
+    BrokerScheme(DJANGO_SCHEME, POSTGRES, _POSTGRES_TRANSPORT),
+    BrokerScheme("amqp", RABBITMQ, f"{_RABBITMQ_MODULE}:Transport"),
+    BrokerScheme("amqps", RABBITMQ_TLS, f"{_RABBITMQ_MODULE}:TlsTransport"),
+    BrokerScheme("pyamqp", RABBITMQ, f"{_RABBITMQ_MODULE}:Transport"),
+    BrokerScheme("sqs", SQS, "celeriac.transports.sqs.transport:Transport"),
+    BrokerScheme("memory", MEMORY),
+    BrokerScheme("filesystem", FILESYSTEM),
 )
 BROKERS = {scheme.name: scheme.capabilities for scheme in REGISTRY}
 _SCHEMES = {name: scheme for scheme in REGISTRY for name in (scheme.name, scheme.alias) if name}
@@ -278,7 +280,7 @@ def split_failover_urls(broker: str) -> list[str]:
     return re.split(r";(?=[\w+.-]+://)", broker)
 
 
-def find_scheme(url: str) -> Scheme | None:
+def find_scheme(url: str) -> BrokerScheme | None:
     """Return the registry entry for a URL, or None if its scheme is not registered."""
     name = scheme_of(url)
     return _SCHEMES.get(name) or _SCHEMES.get(name.removeprefix("celeriac-"))
@@ -315,7 +317,7 @@ def cluster_node_urls(url: str) -> list[str]:
     ]
 
 
-def prefix_of_cluster(url: str) -> str:
+def cluster_key_prefix(url: str) -> str:
     """Return the key prefix that the path of a Redis Cluster URL specifies."""
     found = _CLUSTER.match(url)
     path = found["rest"].partition("?")[0].strip("/") if found else ""
@@ -325,7 +327,7 @@ def prefix_of_cluster(url: str) -> str:
 def key_prefix_of(url: str) -> str:
     """Return the key prefix of a coordination URL: its `global_keyprefix` parameter, or the path of a cluster URL."""
     found = _KEY_PREFIX.search(url)
-    return unquote(found[1]) if found else prefix_of_cluster(url)
+    return unquote(found[1]) if found else cluster_key_prefix(url)
 
 
 def is_host_local_store(url: str) -> bool:

@@ -46,11 +46,11 @@ def check(plan: Plan, task_names: Iterable[str] | None = None, *, installed: boo
     typed = Plan(**fields, folder=plan.folder, source=plan.source, environment=plan.environment)
     run_validation_rules(typed, report, None if task_names is None else frozenset(task_names))
     if installed:
-        extras.validate(typed, report)
+        extras.report_missing_extras(typed, report)
     return report.problems()
 
 
-def check_calls(plan: Plan, refused: Mapping[str, str]) -> list[PlanError]:
+def check_schedule_arguments(plan: Plan, refused: Mapping[str, str]) -> list[PlanError]:
     """Return an error for each schedule whose arguments do not match its task's signature.
 
     Args:

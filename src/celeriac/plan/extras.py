@@ -81,7 +81,7 @@ def _find_required_extras(plan: Plan) -> Iterator[RequiredExtra]:
         yield RequiredExtra("sentry", ("sentry",), is_idle=not plan.sentry.dsn)
 
 
-def validate(plan: Plan, report: ProblemReport) -> None:
+def report_missing_extras(plan: Plan, report: ProblemReport) -> None:
     """Report required extras that are not installed."""
     for need in required_extras(plan):
         if not need.is_idle and not is_installed(need.extra):

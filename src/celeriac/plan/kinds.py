@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_typ
 import msgspec
 
 from celeriac.plan.model import Plan
-from celeriac.plan.tables import Bytes, NoneKeyword, OneOrMore, Range, Secret, StringFormat
+from celeriac.plan.tables import ByteSizeMarker, NoneKeyword, OneOrMore, Range, SecretMarker, StringFormat
 
 Base = Literal["text", "number", "truth", "duration", "size", "choice", "list", "map", "table", "any"]
 
@@ -141,13 +141,13 @@ def _apply_annotations(kind: FieldType, marks: list[Any]) -> FieldType:
             kind = msgspec.structs.replace(kind, low=mark.low, high=mark.high)
         elif isinstance(mark, NoneKeyword):
             kind = msgspec.structs.replace(kind, none_word=mark.word)
-        elif isinstance(mark, Secret):
+        elif isinstance(mark, SecretMarker):
             kind = msgspec.structs.replace(kind, secret=True)
         elif isinstance(mark, StringFormat):
             kind = msgspec.structs.replace(kind, form=mark)
         elif isinstance(mark, OneOrMore):
             kind = msgspec.structs.replace(kind, several=True)
-        elif isinstance(mark, Bytes):
+        elif isinstance(mark, ByteSizeMarker):
             kind = msgspec.structs.replace(kind, base="size")
     return kind
 

@@ -116,7 +116,7 @@ class FileLocations:
     def _lines(self) -> dict[PlanPath, int]:
         return self._read_lines()
 
-    def at(self, path: PlanPath) -> str:
+    def format_location(self, path: PlanPath) -> str:
         line, environment = self._find_definition(path)
         file_path = self._layout.file_path(path, environment)
         bracket = self._layout.table_header_depth(path, environment)
@@ -142,7 +142,7 @@ class FileLocations:
 class PythonLocations:
     """Locations in a plan that was built in Python."""
 
-    def at(self, path: PlanPath) -> str:
+    def format_location(self, path: PlanPath) -> str:
         return "".join(["Plan", *_python_accessors(path)])
 
     def sort_line_number(self, path: PlanPath) -> int:

@@ -14,7 +14,7 @@ import msgspec
 
 from celeriac import redaction
 from celeriac.plan.brokers import default_coordination_url, default_database_url, default_results_url
-from celeriac.plan.tables import OneOrMore, Range, Secret
+from celeriac.plan.tables import OneOrMore, Range, SecretMarker
 from celeriac.plan.tables.deploying import Deploy
 from celeriac.plan.tables.observing import Alerts, Console, Flower, Logs, Metrics, Sentry, Tracing
 from celeriac.plan.tables.queues import Pool, Queue
@@ -99,7 +99,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     app: str | None = None
     imports: tuple[str, ...] = ()
     broker: Annotated[str, OneOrMore()] = "sqlite:///.celeriac/broker.db"
-    broker_api: Annotated[str, Secret()] = ""
+    broker_api: Annotated[str, SecretMarker()] = ""
     results: str = ""
     state: str = ""
     coordination: str = ""
@@ -199,11 +199,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
 def policy_for(plan: Plan, task_name: str) -> Policy:
     """Return the most specific policy that matches a task, or an empty `Policy`. Entries are never merged."""
-    entry = matching_tasks_key(plan, task_name)
+    entry = matching_task_pattern(plan, task_name)
     return Policy() if entry is None else plan.tasks[entry]
 
 
-def matching_tasks_key(plan: Plan, task_name: str) -> str | None:
+def matching_task_pattern(plan: Plan, task_name: str) -> str | None:
     """Return the key of the most specific `[tasks]` entry that matches a task, or None.
 
     An exact name takes precedence. Globs are ranked by the length of their literal prefix, then by their number of

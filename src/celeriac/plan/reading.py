@@ -13,7 +13,7 @@ from celeriac.plan.check import run_validation_rules
 from celeriac.plan.document import PlanDocument, read_plan_document
 from celeriac.plan.locations import PythonLocations, absolute_path, display_path
 from celeriac.plan.model import Plan, Variable
-from celeriac.plan.report import ProblemReport, suggest_spelling_or, truncate_text
+from celeriac.plan.report import ProblemReport, spelling_suggestion_or_fix, truncate_text
 from celeriac.plan.shape import ValueConverter
 from celeriac.plan.variables import (
     ExpandedString,
@@ -153,7 +153,7 @@ def _apply_environment(
             "PLAN-016",
             f'the plan has no environment "{name}".',
             known=document.environments,
-            fix=suggest_spelling_or(environment, document.environments, f"add [environments.{name}]"),
+            fix=spelling_suggestion_or_fix(environment, document.environments, f"add [environments.{name}]"),
         )
         return document.values
     return _merge_tables(document.values, overlay)

@@ -22,7 +22,7 @@ _LONGEST_COMPARED = 64
 class Locations(Protocol):
     """Maps key paths to locations in the plan's source."""
 
-    def at(self, path: PlanPath) -> str:
+    def format_location(self, path: PlanPath) -> str:
         """Return a location for display, such as "celeriac.toml:41, [pools.images].queues"."""
 
     def sort_line_number(self, path: PlanPath) -> int:
@@ -59,7 +59,12 @@ class ProblemReport:
             self._omitted[severity] += 1
             return
         problem = PlanError(
-            code, message, at=self.places.at(path), known=truncate_list(known), fix=fix, severity=severity
+            code,
+            message,
+            at=self.places.format_location(path),
+            known=truncate_list(known),
+            fix=fix,
+            severity=severity,
         )
         self._store_problem(self.places.sort_line_number(path), problem)
 
@@ -81,7 +86,7 @@ class ProblemReport:
             "PLAN-010",
             f'"{truncate_text(name)}" is not a key of {owner}.',
             known=names,
-            fix=fix or suggest_spelling_or(name, names, "remove it"),
+            fix=fix or spelling_suggestion_or_fix(name, names, "remove it"),
         )
 
     def add_type_error(self, path: PlanPath, found: str, expected: str, fix: str | None = None) -> None:
@@ -107,7 +112,7 @@ class ProblemReport:
         """Return all errors and warnings in file order."""
         ordered = [problem for _, problem in sorted(self._found, key=lambda found: found[0])]
         return ordered + [
-            _omitted_problems_error(count, severity, self.places.at(()))
+            _omitted_problems_error(count, severity, self.places.format_location(()))
             for severity, count in self._omitted.items()
         ]
 
@@ -153,7 +158,7 @@ def closest_match(name: str, known: Iterable[str]) -> str | None:
     return close[0] if close else None
 
 
-def suggest_spelling_or(name: str, known: Iterable[str], otherwise: str) -> str:
+def spelling_suggestion_or_fix(name: str, known: Iterable[str], otherwise: str) -> str:
     """Return the fix for an unknown name: a spelling suggestion if there is one, followed by `otherwise`."""
     close = closest_match(name, known)
     return f'write "{close}", or {otherwise}' if close else otherwise

@@ -10,18 +10,18 @@ import msgspec
 
 from celeriac.plan.kinds import Field, FieldType, describe_type, table_fields_by_name
 from celeriac.plan.model import Plan
-from celeriac.plan.report import PlanPath, ProblemReport, suggest_spelling_or, truncate_text
+from celeriac.plan.report import PlanPath, ProblemReport, spelling_suggestion_or_fix, truncate_text
 from celeriac.plan.suggestions import fix_for_table_key
 from celeriac.plan.variables import ExpandedString, UnresolvedString
 from celeriac.units import format_duration, format_size, parse_duration, parse_size
 from celeriac_probe.dotenv import find_unprintable_character
 
 
-class _Invalid:
+class _InvalidValueSentinel:
     """Sentinel for a value that has been reported as invalid. The field is treated as omitted."""
 
 
-_INVALID = _Invalid()
+_INVALID = _InvalidValueSentinel()
 #: Most message consumers cannot handle integers beyond 64 bits.
 _INT64_LIMIT = 2**63
 _TABLE_EXAMPLES = {
@@ -190,7 +190,7 @@ class ValueConverter:
             "PLAN-014",
             f"{path[-1]} is {_describe_value(value)}, which is not an accepted value.",
             known=kind.choices,
-            fix=suggest_spelling_or(str(value), kind.choices, "write one of the known values"),
+            fix=spelling_suggestion_or_fix(str(value), kind.choices, "write one of the known values"),
         )
         return _INVALID
 

@@ -24,7 +24,7 @@ import msgspec
 
 from celeriac.errors import PlanError
 from celeriac.plan.model import Plan
-from celeriac.plan.report import suggest_spelling_or, truncate_list, truncate_text
+from celeriac.plan.report import spelling_suggestion_or_fix, truncate_list, truncate_text
 from celeriac.plan.tables.queues import Autoscale, Pool, ProfileName
 from celeriac.units import parse_cpus
 
@@ -153,7 +153,7 @@ def celery_arguments(
             "PLAN-060",
             f'the plan has no pool "{truncate_text(pool)}".',
             known=truncate_list(plan.pools),
-            fix=suggest_spelling_or(pool, plan.pools, f"add [pools.{truncate_text(pool)}]"),
+            fix=spelling_suggestion_or_fix(pool, plan.pools, f"add [pools.{truncate_text(pool)}]"),
         )
     variables = os.environ if environ is None else environ
     settings = worker_settings(declared, variables)
@@ -164,7 +164,7 @@ def celery_arguments(
             f'CELERY_LOGLEVEL is "{truncate_text(level)}", which is not a log level.',
             at="the environment",
             known=LOG_LEVELS,
-            fix=suggest_spelling_or(level.upper(), LOG_LEVELS, "set a known level"),
+            fix=spelling_suggestion_or_fix(level.upper(), LOG_LEVELS, "set a known level"),
         )
     return ("worker", *_celery_options(settings), "-n", f"{pool}-{replica}@%h", "--loglevel", level.upper())
 

@@ -26,16 +26,16 @@ from celeriac.publish.confirmed import Refused
 from celeriac.publish.outage import KEEPER
 from celeriac.security import MessageGuard
 
-#: the publisher that collects what the running code sends
+#: The publisher that is collecting a batch in the current context.
 COLLECTING: ContextVar[Publisher | None] = ContextVar("celeriac-collecting", default=None)
-#: shared by all usual messages: a batch of thousands keeps one for each
+#: The default publish options. They are shared, because a large batch would otherwise hold a copy for each message.
 _USUAL: dict[str, Any] = {"mandatory": False, "immediate": False}
-#: between two tries, at least; kombu's own policy begins with none, which makes a refusing server busy
+#: The minimum retry delay. kombu's policy starts with none, which would overload a failing server.
 _PAUSE_S = 0.05
 
 
 class Fallback(Protocol):
-    """What becomes of messages that the broker does not take."""
+    """Handles the messages that the broker does not accept."""
 
     def bypasses_broker(self, messages: Sequence[EncodedMessage]) -> bool:
         """Store messages in the outbox, or in the spool after a recent failure. Return False to publish them."""
@@ -49,16 +49,17 @@ class Fallback(Protocol):
         left: Sequence[Sequence[EncodedMessage]],
         in_doubt: bool,
     ) -> None:
-        """Keep what was not sent, or raise.
+        """Store the unsent messages, or raise an exception.
 
-        sent: what the broker has taken. left: the steps it has not, the first of them perhaps in doubt.
+        `sent` has the messages that the broker accepted, and `left` the remaining batches. The first of those may
+        have been stored without a confirmation.
         """
         ...
 
     def on_queue_full(
         self, error: Exception, step: Sequence[EncodedMessage], queue: str, *, sent: Sequence[EncodedMessage]
     ) -> list[EncodedMessage]:
-        """Keep what goes to a full queue and return the others, or raise."""
+        """Store the messages for a full queue and return the others, or raise an exception."""
         ...
 
 
@@ -124,12 +125,12 @@ class Admission(Protocol):
     def send(self, messages: Sequence[EncodedMessage], delivery: Delivery) -> None:
         """Publish the messages that may run, and store the others. After an error, nothing unsent is left behind."""
 
-    def abandon(self, messages: Sequence[Mapping[str, Any]]) -> None:
+    def release_unsent_calls(self, messages: Sequence[Mapping[str, Any]]) -> None:
         """Undo `add_headers_and_claim` for the headers of calls that will not be sent."""
 
 
 class Publisher(ValidatingProducer):
-    """kombu's producer, with a channel of its own for as long as it lives.
+    """A kombu producer that keeps one channel for its whole lifetime.
 
     Sending raises `NotSent`, which is an `OperationalError`, or `QueueFull`.
 
@@ -149,14 +150,14 @@ class Publisher(ValidatingProducer):
         blocking: Collection[str] = (),
         guard: MessageGuard | None = None,
     ) -> None:
-        """blocking: queues that a sender waits for when they are full. guard: seals and signs tasks."""
+        """Create a publisher that waits for room in the `blocking` queues, and encrypts and signs with `guard`."""
         super().__init__(connection, auto_declare=True)
         self.deadline_s = deadline_s
         self.fallback = fallback
         self._blocking = blocking
         self._guard = guard
         client = self.connection
-        # A file is written, or it is not.
+        # A write to a local file never has an unknown outcome.
         self._can_be_in_doubt = not connection_capabilities(client).is_file
         self._failures: tuple[type[Exception], ...] = (
             OperationalError,
@@ -197,10 +198,10 @@ class Publisher(ValidatingProducer):
         done: Done | None = None,
         **properties: Any,
     ) -> None:
-        """Send a message, as kombu's own method does.
+        """Publish a message. This accepts kombu's arguments, and two more.
 
-        chord: the body of the chord it is a part of. done: called once the message was taken, in a batch after the
-        whole batch was.
+        `chord` is the body of the chord whose header includes the task. `done` is called once the broker has
+        accepted the message, or its whole batch.
         """
         headers = {} if headers is None else headers
         declare = [] if declare is None else declare
@@ -243,7 +244,7 @@ class Publisher(ValidatingProducer):
             )
         except Exception:
             if admission is not None:
-                admission.abandon([headers])
+                admission.release_unsent_calls([headers])
             raise
         arguments: dict[str, Any] = _USUAL
         if mandatory or immediate:
@@ -264,7 +265,8 @@ class Publisher(ValidatingProducer):
             chord,
             done,
         )
-        # A command that somebody waits for, inside a batch, must not wait for its end.
+        # A control command must not be delayed until the end of a batch, because its caller may be waiting for a
+        # reply.
         collected = self._collected if prepared.is_task else self._told
         if collected is not None:
             collected.append(prepared)
@@ -287,7 +289,7 @@ class Publisher(ValidatingProducer):
         raise merged
 
     def encode_message(self, body: Any, **said: Any) -> EncodedMessage:
-        """Return the message of a task as `publish`, given the same, would send it."""
+        """Return the task message that `publish` would send for these arguments."""
         before, self._collected = self._collected, []
         try:
             self.publish(body, **said)
@@ -297,11 +299,10 @@ class Publisher(ValidatingProducer):
 
     @contextmanager
     def collecting(self, policy: dict[str, Any] | None = None) -> Iterator[None]:
-        """Send the tasks that are published in the block when it ends, in as few steps as the broker allows.
+        """Collect the tasks that are published in the block, and send them in batches when it ends.
 
-        Who asks the pool for a publisher in the block gets this one: a chain or chord in a group does.
-        What raises in the block is raised on, and nothing of it is sent. Blocks within each other are one.
-        Raises, at the end: PartlySent, NotSent, QueueFull.
+        Inside the block, the pool returns this publisher, so chains and chords within a group join the batch. If
+        the block raises an exception, nothing is sent. Nested blocks are part of the outermost one.
         """
         if self._collected is not None:
             yield
@@ -314,7 +315,7 @@ class Publisher(ValidatingProducer):
             yield
         except Exception:
             if self.admission is not None and self._collected_ids:
-                self.admission.abandon([message.headers for message in collected])
+                self.admission.release_unsent_calls([message.headers for message in collected])
             raise
         finally:
             COLLECTING.set(before)
@@ -330,21 +331,21 @@ class Publisher(ValidatingProducer):
         finally:
             self._told = None
         if other_messages:
-            # Events of what was sent leave together, too.
+            # The events of the sent tasks are batched too.
             self.deliver_batches(split_into_batches(other_messages), True, policy or {})
 
     @property
     def is_collecting_in_thread(self) -> bool:
-        """Return whether it collects what this thread sends; a coroutine may remember a batch that is over."""
+        """Whether this thread is collecting a batch. A coroutine may still refer to one that has ended."""
         return self._collected is not None and self._collector == get_ident()
 
     def begin_batch(self) -> None:
-        """Collect until `__exit__`, which sends what was collected unless the block failed."""
+        """Start collecting tasks. `__exit__` sends them, unless the block has failed."""
         self._open_batch = self.collecting()
         self._open_batch.__enter__()
 
     def reuse_in_batch(self) -> Publisher:
-        """Return this publisher once more, to be used and released within the block that collects."""
+        """Return this publisher for a nested use, which must release it before the batch ends."""
         self._joined += 1
         return self
 
@@ -455,19 +456,19 @@ class Publisher(ValidatingProducer):
 
     def _should_wait_for_capacity(self, refused: Refused, messages: Sequence[EncodedMessage]) -> bool:
         if refused.lacks_queue:
-            # It is declared anew.
+            # Make the next attempt declare the queue again.
             self.connection.declared_entities.clear()
         return refused.lacks_queue or self._all_queues_block_when_full(messages)
 
     def _all_queues_block_when_full(self, messages: Sequence[EncodedMessage]) -> bool:
-        # What follows from accepted work is never refused for want of room: it waits.
+        # A retry continues accepted work, so it waits for room instead of being rejected.
         return all(message.queue in self._blocking or message.headers.get("retries") for message in messages)
 
     def _should_give_up(self, tries: int, began: float, give_up_at: float, policy: dict[str, Any]) -> bool:
         max_retries = policy.get("max_retries")
         if max_retries is not None and tries > max_retries:
             return True
-        # A further try may take as long as the last one did.
+        # Assume that the next attempt takes as long as the last one.
         now = time.monotonic()
         return now + _retry_delay_s(tries, policy) + (now - began) > give_up_at
 
@@ -477,7 +478,7 @@ class Publisher(ValidatingProducer):
             self.maybe_declare(entity)
 
     def _discard_channel(self) -> None:
-        """Let go of a connection that has failed, without the farewell that a frozen broker would not answer."""
+        """Drop a failed connection without the closing handshake, which a frozen broker would not answer."""
         connection = self.connection
         connection.collect(socket_timeout=0.1)
         self.revive(connection)

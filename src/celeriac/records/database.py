@@ -71,7 +71,7 @@ class Database:
 
     @contextmanager
     def _reading(self) -> Iterator[Connection]:
-        with self._coded_errors():
+        with self._translate_errors():
             is_outdated = not self._is_upgraded and _engine_revision(self._engine) not in (None, HEAD)
             if not is_outdated:
                 self._ensure_schema()
@@ -85,7 +85,7 @@ class Database:
     @contextmanager
     def _transaction(self, keeps_revision: str | None = None) -> Iterator[Connection]:
         """Provide a transaction. The schema is migrated first, unless it is at `keeps_revision`."""
-        with self._coded_errors():
+        with self._translate_errors():
             if (
                 self._is_upgraded
                 or keeps_revision is None
@@ -105,7 +105,7 @@ class Database:
                 connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": _POSTGRES_RUNS_LOCK})
             yield connection
 
-    def _locked_revision(self, connection: Connection) -> str | None:
+    def _lock_schema_revision(self, connection: Connection) -> str | None:
         """Return the schema's revision in a `_merge_transaction` block, and delay any migration until the
         block ends.
         """
@@ -126,7 +126,7 @@ class Database:
         if self._dialect != "sqlite":
             with self._merge_transaction() as connection, self._step.measure_and_adjust():
                 return connection.execute(some).rowcount
-        with self._coded_errors():
+        with self._translate_errors():
             self._ensure_schema()
             with connected(self._engine) as connection:
                 # Skip fsync so that other writers wait less. Rows that a power loss restores are deleted again.
@@ -149,7 +149,7 @@ class Database:
     def _reclaim_space(self) -> None:
         """Return some of the free pages of an SQLite file to the file system."""
         if self._dialect == "sqlite":
-            with self._coded_errors(), connected(self._engine) as connection:
+            with self._translate_errors(), connected(self._engine) as connection:
                 driver: Any = connection.connection.driver_connection
                 reclaim_space(driver, _GIVE_BACK_FOR_S)
 
@@ -159,7 +159,7 @@ class Database:
             self._is_upgraded = True
 
     @contextmanager
-    def _coded_errors(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             yield
         except DBAPIError as error:

@@ -59,7 +59,7 @@ class DeadLetterStore(Database):
             return 0
         # Commands that only list letters record the queued ones first, and must not lock the older release out.
         with self._merge_transaction(keeps_revision=_BEFORE_FAULTS) as connection:
-            has_faults = self._locked_revision(connection) != _BEFORE_FAULTS
+            has_faults = self._lock_schema_revision(connection) != _BEFORE_FAULTS
             new = insert_if_new(connection, batch, self._clock.wall(), has_faults=has_faults)
             mark_runs_dead(connection, batch)
             return new
@@ -77,7 +77,7 @@ class DeadLetterStore(Database):
             found = (from_row(dict(row)) for row in connection.execute(query).mappings())
             return {letter.id: letter for letter in found}
 
-    def with_prefix(self, prefix: str, limit: int = 10) -> list[str]:
+    def ids_with_prefix(self, prefix: str, limit: int = 10) -> list[str]:
         """Return up to `limit` ids that start with `prefix`."""
         query = select(letters.c.id).where(prefix_condition(letters.c.id, prefix, self._dialect))
         with self._reading() as connection:
@@ -93,7 +93,7 @@ class DeadLetterStore(Database):
         with self._reading() as connection:
             return [from_row(dict(row)) for row in connection.execute(query).mappings()]
 
-    def tasks(self, limit: int = 100) -> list[str]:
+    def task_names(self, limit: int = 100) -> list[str]:
         """Return up to `limit` sorted names of tasks that have dead letters. Each name costs one index lookup."""
         name = select(func.min(letters.c.task).label("task")).cte("names", recursive=True)
         later = select(func.min(letters.c.task)).where(letters.c.task > name.c.task).scalar_subquery()
@@ -114,7 +114,7 @@ class DeadLetterStore(Database):
         with self._reading() as connection:
             return int(connection.execute(query).scalar_one())
 
-    def span(self, wanted: LetterFilter) -> tuple[float | None, float | None]:
+    def failure_time_range(self, wanted: LetterFilter) -> tuple[float | None, float | None]:
         """Return the earliest and latest failure times of the matching dead letters. Both are None if none match."""
         ends = func.min(letters.c.died_at), func.max(letters.c.died_at)
         with self._reading() as connection:
@@ -132,7 +132,7 @@ class DeadLetterStore(Database):
             found = connection.execute(query.order_by(number.desc(), last.desc())).mappings()
             return [LetterCount(**row) for row in found]
 
-    def faults(
+    def failure_groups(
         self, states: Sequence[State], limit: int = 50, *, steps: int = 0, step_s: float = 3600.0
     ) -> tuple[list[Fault], int]:
         """Return the most recent faults of the dead letters in these states, and the total number of faults.
@@ -196,7 +196,7 @@ class DeadLetterStore(Database):
             ids, "waiting", state="replaying", replayed_to=queue, **self._claim_columns(token)
         )
 
-    def take_over(self, letter_id: str, token: str, holder: str | None) -> bool:
+    def take_over_replay(self, letter_id: str, token: str, holder: str | None) -> bool:
         """Take over an interrupted replay from `holder`. Return False if `holder` no longer has the claim."""
         return bool(
             self._update_letters(
@@ -207,16 +207,16 @@ class DeadLetterStore(Database):
             )
         )
 
-    def settle(self, letter_id: str, token: str) -> bool:
+    def mark_replayed(self, letter_id: str, token: str) -> bool:
         """Mark a dead letter as replayed after publishing it. Return False if the claim `token` was taken over."""
-        return bool(self.settle_all([letter_id], token))
+        return bool(self.mark_all_replayed([letter_id], token))
 
-    def settle_all(self, ids: Sequence[str], token: str) -> set[str]:
+    def mark_all_replayed(self, ids: Sequence[str], token: str) -> set[str]:
         """Mark dead letters as replayed after publishing them. Return the ids that `token` still claimed."""
         changes = {"state": "replayed", "replayed_at": self._clock.wall()}
         return self._update_letters(ids, "replaying", letters.c.claim == token, **changes)
 
-    def release(self, letter_id: str, token: str) -> bool:
+    def release_claim(self, letter_id: str, token: str) -> bool:
         """Release the claim on a dead letter that was certainly not published. Return False if it was taken over."""
         changes = dict.fromkeys(("claim", "claimed_at", "replayed_to"))
         return bool(
@@ -233,7 +233,7 @@ class DeadLetterStore(Database):
         """Mark dead letters as discarded, without deleting them. Return the ids of those that were waiting."""
         return self._update_letters(ids, "waiting", state="discarded", discarded_at=self._clock.wall())
 
-    def amend(self, letter: Letter, expected_edit: float | None) -> bool:
+    def store_edited_message(self, letter: Letter, expected_edit: float | None) -> bool:
         """Store an edited message. Return False if the dead letter is not waiting or was edited concurrently.
 
         `expected_edit` is the value that `edited_at` had when the edit began.
@@ -268,6 +268,17 @@ class DeadLetterStore(Database):
         change = update(letters).where(letters.c.id.in_(ids), letters.c.state == was, *conditions)
         with self._transaction() as connection:
             return set(connection.execute(change.values(**values).returning(letters.c.id)).scalars())
+
+    # The names of earlier releases.
+    span = failure_time_range
+    settle = mark_replayed
+    settle_all = mark_all_replayed
+    take_over = take_over_replay
+    amend = store_edited_message
+    tasks = task_names
+    faults = failure_groups
+    with_prefix = ids_with_prefix
+    release = release_claim
 
 
 def filter_condition(wanted: LetterFilter, dialect: str) -> ColumnElement[bool]:

@@ -4,7 +4,7 @@ A project is rendered from a name and a few options (`TemplateOptions`). Each te
 and the names of shared parts begin with an underscore. All files are rendered before any is written, and the
 target directory must be empty.
 
-The options and each file's digest are saved in `.copier-answers.yml`, which copier can also read. `update` uses
+The options and each file's digest are saved in `.copier-answers.yml`, which copier can also read. `update_project` uses
 the digests to detect files that the user has changed.
 """
 
@@ -19,7 +19,7 @@ from celeriac.scaffold.answers import (
     default_requirement,
     read_answers,
 )
-from celeriac.scaffold.files import FileChange, generate, update
+from celeriac.scaffold.files import FileChange, generate_project, update_project
 
 __all__ = [
     "ANSWERS_FILE",
@@ -29,7 +29,7 @@ __all__ = [
     "TemplateOptions",
     "check_answers",
     "default_requirement",
-    "generate",
+    "generate_project",
     "read_answers",
-    "update",
+    "update_project",
 ]

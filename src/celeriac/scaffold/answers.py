@@ -66,7 +66,7 @@ def git_blob_id(content: bytes) -> str:
     return hashlib.sha1(b"blob %d\0" % len(content) + content, usedforsecurity=False).hexdigest()
 
 
-def write_answers(answers: TemplateOptions, version: str, digests: Mapping[str, str]) -> str:
+def format_answers_file(answers: TemplateOptions, version: str, digests: Mapping[str, str]) -> str:
     """Return the answers file as YAML with JSON-quoted strings. `digests` has each generated file's digest."""
     document = {"_commit": f"v{version}", "_src_path": "celeriac", **msgspec.structs.asdict(answers)}
     lines = [f"{key}: {json.dumps(value)}\n" for key, value in document.items()]
@@ -96,14 +96,14 @@ def read_answers(folder: Path) -> tuple[TemplateOptions, dict[str, str]]:
     except (OSError, YAMLError, KeyError, AttributeError, TypeError) as error:
         raise ScaffoldError(
             "NEW-010",
-            f"this is not a project that `celeriac new` has made: {_reason(error)}",
+            f"this is not a project that `celeriac new` has made: {_describe_read_error(error)}",
             at=str(path),
             fix="pass a project directory that contains .copier-answers.yml",
         ) from error
     return answers, digests
 
 
-def _reason(error: Exception) -> str:
+def _describe_read_error(error: Exception) -> str:
     if isinstance(error, KeyError):
         return f"{error.args[0]} is not said"
     if isinstance(error, OSError):

@@ -18,9 +18,9 @@ from celeriac.scaffold.answers import (
     ANSWERS_FILE,
     TemplateOptions,
     check_answers,
+    format_answers_file,
     git_blob_id,
     read_answers,
-    write_answers,
 )
 
 TEMPLATES_FOLDER = Path(__file__).with_name("templates")
@@ -44,7 +44,7 @@ def render_project_files(answers: TemplateOptions) -> dict[str, str]:
         text = environment.get_template(f"{answers.template}/{inside}").render(context)
         files[inside.removesuffix(_SUFFIX)] = text
     digests = {path: git_blob_id(text.encode()) for path, text in files.items()}
-    return {**files, ANSWERS_FILE: write_answers(answers, __version__, digests)}
+    return {**files, ANSWERS_FILE: format_answers_file(answers, __version__, digests)}
 
 
 @lru_cache(maxsize=1)
@@ -58,7 +58,7 @@ def _jinja_environment() -> Environment:
     )
 
 
-def generate(folder: Path, answers: TemplateOptions) -> list[str]:
+def generate_project(folder: Path, answers: TemplateOptions) -> list[str]:
     """Create a project and return the sorted paths of its files.
 
     Raises:
@@ -94,7 +94,7 @@ class FileChange(NamedTuple):
     outcome: Outcome
 
 
-def update(folder: Path, celeriac: str | None = None) -> list[FileChange]:
+def update_project(folder: Path, celeriac: str | None = None) -> list[FileChange]:
     """Update the project in `folder`, and return the files that were changed or that need attention.
 
     `celeriac` replaces the project's Celeriac requirement (see `TemplateOptions`). By default, it stays the same.

@@ -85,7 +85,7 @@ class ScheduleLedger:
 
     def read_many(self, names: Sequence[str]) -> dict[str, LedgerEntry | ScheduleError]:
         """Return the entries of up to 1,000 schedules. An entry that cannot be decoded is returned as an error."""
-        found = self._store.load_many([self._store_key(name) for name in names])
+        found = self._store.load_documents([self._store_key(name) for name in names])
         return {
             name: self._decode_entry(name, stored)
             for name, stored in zip(names, found, strict=True)
@@ -99,7 +99,7 @@ class ScheduleLedger:
             return ScheduleError(
                 "SCHED-003",
                 f'the ledger of schedule "{name}" cannot be read: {error}.',
-                at=self._store.at,
+                at=self._store.redacted_url,
                 fix="upgrade Celeriac here, or delete the document to restart the schedule from now",
             )
 
@@ -113,7 +113,7 @@ class ScheduleLedger:
         self, changes: Sequence[tuple[LedgerEntry, ScheduleState]], under: LeaseTerm | None = None
     ) -> list[LedgerEntry | None]:
         """Replace up to 1,000 entries in one request, with the same conditions as `write`."""
-        written = self._store.swap_many(
+        written = self._store.compare_and_swap_many(
             [
                 ConditionalWrite(self._store_key(page.name), page.version, msgspec.json.encode(entry))
                 for page, entry in changes

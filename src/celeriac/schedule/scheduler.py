@@ -199,11 +199,11 @@ class Scheduler(ScheduleEntryLoader):
         """Send the due tasks if this process is the leader. Return how many seconds to sleep."""
         self._in_tick = True
         try:
-            return min(self._tick(), _LONGEST_SLEEP_S)
+            return min(self._send_due_tasks_if_leader(), _LONGEST_SLEEP_S)
         finally:
             self._in_tick = False
 
-    def _tick(self) -> float:
+    def _send_due_tasks_if_leader(self) -> float:
         term = self._leadership.acquire_or_renew_lease()
         if term is None:
             self._agenda = None

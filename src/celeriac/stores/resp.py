@@ -7,7 +7,7 @@ from collections.abc import Sequence
 Argument = bytes | str | int
 
 
-def pack_arguments(arguments: Sequence[Argument]) -> bytes:
+def encode_arguments_as_bytes(arguments: Sequence[Argument]) -> bytes:
     """Encode arguments without the array header."""
     return b"".join(encode_arguments(arguments))
 
@@ -29,4 +29,4 @@ def encode_arguments(arguments: Sequence[Argument]) -> list[bytes]:
 
 def encode_command(command: Sequence[Argument]) -> bytes:
     """Encode a complete command."""
-    return b"*%d\r\n%b" % (len(command), pack_arguments(command))
+    return b"*%d\r\n%b" % (len(command), encode_arguments_as_bytes(command))

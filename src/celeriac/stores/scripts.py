@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Sequence
 from pathlib import Path
 
-from celeriac.stores.resp import Argument, encode_arguments, pack_arguments
+from celeriac.stores.resp import Argument, encode_arguments, encode_arguments_as_bytes
 
 #: When Redis is out of memory it checks only a script's first write, and rejects it if it could allocate memory. This
 #: prefix is a write that changes nothing, on a key that the script declares. Leases and limits are small, and workers
@@ -33,7 +33,7 @@ class PackedKeys:
     def __init__(self, keys: Sequence[str]) -> None:
         self.first = keys[0]
         self.count = len(keys)
-        self.wire = pack_arguments((len(keys), *keys))
+        self.wire = encode_arguments_as_bytes((len(keys), *keys))
 
 
 def encode_script_call(
@@ -42,7 +42,7 @@ def encode_script_call(
     """Encode an EVALSHA command, or with `is_new` an EVAL command for a server that has not cached the script."""
     packed = keys if isinstance(keys, PackedKeys) else PackedKeys(keys)
     count = b"*%d\r\n" % (3 + packed.count + len(arguments))
-    command = pack_arguments((b"EVAL", script.text)) if is_new else _EVALSHA % script.sha
+    command = encode_arguments_as_bytes((b"EVAL", script.text)) if is_new else _EVALSHA % script.sha
     return b"".join((count, command, packed.wire, *encode_arguments(arguments)))
 
 

@@ -428,7 +428,7 @@ class Supervisor:
         """Add a worker to the pool of `old`. It gets the lowest free number, because node names must be unique."""
         assert self._worker is not None
         assert old.process.pool is not None
-        taken = {other.process.name for other in self._supervised} | self._heartbeats().keys()
+        taken = {other.process.name for other in self._supervised} | self._read_worker_heartbeats().keys()
         candidates = (self._worker(old.process.pool, replica) for replica in count(1))
         new = self._create_supervised_process(
             next(process for process in candidates if process.name not in taken)
@@ -443,7 +443,7 @@ class Supervisor:
         ready_since: float | None = None
         while not worker.exits:
             now = time.monotonic()
-            beat = self._heartbeats().get(worker.process.name)
+            beat = self._read_worker_heartbeats().get(worker.process.name)
             problem = heartbeats.readiness_problem(beat) if beat else ""
             if worker.ready.is_set() and not problem:
                 ready_since = now if ready_since is None else ready_since
@@ -456,7 +456,7 @@ class Supervisor:
             await asyncio.sleep(POLL_S)
         return "exited"
 
-    def _heartbeats(self) -> dict[str, heartbeats.Heartbeat]:
+    def _read_worker_heartbeats(self) -> dict[str, heartbeats.Heartbeat]:
         """Return the heartbeats of the project's running workers, by process name."""
         beats = heartbeats.read_all(str(self._instance.folder / "workers"))
         return {beat.name.partition("@")[0]: beat for beat in beats if beat.alive}

@@ -234,16 +234,16 @@ def _defer_running_task(task: Any, refusal: NotNow, args: Any, kwargs: Any) -> N
     headers[wire.ONCE] = _deferral_dedup_key(request, headers)
     wait_s = refusal.wait.total_seconds()
 
-    def requeue(countdown: float) -> None:
+    def republish_task(countdown: float) -> None:
         task.signature_from_request(
             request, countdown=countdown, retries=request.retries, headers=headers
         ).apply_async()
 
     try:
         try:
-            requeue(wait_s)
+            republish_task(wait_s)
         except CoordinationError:
-            requeue(wait_s := OUTAGE_WAIT.total_seconds())
+            republish_task(wait_s := OUTAGE_WAIT.total_seconds())
     except Exception as error:
         raise Reject(f"it cannot run yet, and deferring it failed: {error!r}", requeue=True) from error
     fields = {"task": task.name, "task_id": request.id, "why": refusal.message, "times": times}

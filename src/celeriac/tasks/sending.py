@@ -119,7 +119,7 @@ def wrap_apply_async(task_class: Any) -> bool:
         if can_skip_send_policy(getattr(self, "policy", None), options):
             return apply_async(self, args, kwargs, *positional, **options)
 
-        def send(args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
+        def send_with_original(args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
             return apply_async(self, args, kwargs, *positional, **options)
 
         named = {
@@ -127,7 +127,9 @@ def wrap_apply_async(task_class: Any) -> bool:
             **options,
         }
         has_links = bool(named.get("link") or named.get("link_error"))
-        return send_call(self, send, args, kwargs, options, named.get("task_id"), has_links=has_links)
+        return send_call(
+            self, send_with_original, args, kwargs, options, named.get("task_id"), has_links=has_links
+        )
 
     wrapper.has_send_path = True  # type: ignore[attr-defined]
     if task_class.__module__ != "celery.app.task":

@@ -65,10 +65,12 @@ class Task(celery.Task):
         if can_skip_send_policy(self.policy, options):
             return self._send(args, kwargs, task_id, producer, link, link_error, shadow, options)
 
-        def send(args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
+        def send_prepared_call(args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
             return self._send(args, kwargs, task_id, producer, link, link_error, shadow, options)
 
-        return send_call(self, send, args, kwargs, options, task_id, has_links=bool(link or link_error))
+        return send_call(
+            self, send_prepared_call, args, kwargs, options, task_id, has_links=bool(link or link_error)
+        )
 
     def _send(
         self,

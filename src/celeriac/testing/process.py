@@ -124,7 +124,7 @@ def _worker_environ(plan: Plan, pool: str | None) -> dict[str, str]:
     return celery_environ(plan, pool) if pool in plan.pools else {}
 
 
-def _main(options: WorkerOptions) -> None:
+def _run_test_worker(options: WorkerOptions) -> None:
     parent_link.watch_supervisor()
     folder = Path(options.folder)
     sys.path[:] = [options.project, *(path for path in options.path if path not in sys.path), *sys.path]
@@ -145,4 +145,4 @@ def _main(options: WorkerOptions) -> None:
 
 
 if __name__ == "__main__":
-    _main(msgspec.json.decode(os.environ[_VARIABLE], type=WorkerOptions))
+    _run_test_worker(msgspec.json.decode(os.environ[_VARIABLE], type=WorkerOptions))

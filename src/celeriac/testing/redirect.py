@@ -1,4 +1,4 @@
-"""Taking a Celery app to a broker, a result backend and records of a test's own, and back again."""
+"""Temporary redirection of a Celery app to the broker, result backend and records of one test."""
 
 from __future__ import annotations
 
@@ -18,23 +18,20 @@ from celeriac.flow import FlowControl
 from celeriac.plan import Plan
 from celeriac.runtime import attach_runtime, runtime_of
 
-#: Celery reads these before any configuration, so that no setting of the team's reaches a real broker
+#: These variables override the app's settings, so a test can never reach the project's real broker.
 BROKER_VARIABLES = ("CELERY_BROKER_URL", "CELERY_BROKER_READ_URL", "CELERY_BROKER_WRITE_URL")
 RESULTS_VARIABLE = "CELERY_RESULT_BACKEND"
-#: the embedded broker of a test need not survive the loss of power
+#: A test's broker does not have to survive a power failure.
 _BROKER, _RESULTS, _RECORDS = "broker.db?durability=relaxed", "results.db", "records.db"
 
 
 def embedded_broker_url(folder: Path) -> str:
-    """Return the name of the embedded broker of a test."""
+    """Return the URL of a test's SQLite broker."""
     return f"sqlite:///{folder / _BROKER}"
 
 
 def relocate_plan(plan: Plan, folder: Path, broker: str | None = None) -> Plan:
-    """Return the plan with everything it keeps in `folder`, its letters and heartbeats included.
-
-    broker: None: the embedded one of that folder.
-    """
+    """Return a copy of the plan that stores all of its data in `folder`. `broker` defaults to an SQLite file there."""
     return replace(
         plan,
         broker=broker or embedded_broker_url(folder),
@@ -49,7 +46,7 @@ def relocate_plan(plan: Plan, folder: Path, broker: str | None = None) -> Plan:
 
 @contextmanager
 def redirect_app(app: Celery, folder: Path, broker: str | None = None) -> Iterator[Plan]:
-    """Have the app, everything it sends and all processes started meanwhile work in `folder`; give its plan there."""
+    """Make the app, and any process started during the block, store its data in `folder`. Yield the relocated plan."""
     before = runtime_of(app)
     plan = relocate_plan(before.plan, folder, broker)
     environ = {
@@ -62,9 +59,9 @@ def redirect_app(app: Celery, folder: Path, broker: str | None = None) -> Iterat
         "broker_use_ssl": False,
         "task_always_eager": False,
     }
-    kept_settings = {name: app.conf[name] for name in settings}
-    kept_environ = {name: os.environ.get(name) for name in environ}
-    kept_apps = current_apps()
+    saved_settings = {name: app.conf[name] for name in settings}
+    saved_environ = {name: os.environ.get(name) for name in environ}
+    saved_apps = current_apps()
     sink = LetterPublisher(app, plan.letters.queue)
     os.environ.update(environ)
     app.conf.update(settings)
@@ -76,12 +73,12 @@ def redirect_app(app: Celery, folder: Path, broker: str | None = None) -> Iterat
         yield plan
     finally:
         sink.close()
-        for name, value in kept_environ.items():
+        for name, value in saved_environ.items():
             if value is None:
                 del os.environ[name]
             else:
                 os.environ[name] = value
-        app.conf.update(kept_settings)
+        app.conf.update(saved_settings)
         attach_runtime(app, before)
-        restore_apps(*kept_apps)
+        restore_apps(*saved_apps)
         disconnect(app)

@@ -98,7 +98,7 @@ class Screen:
         """Print a line in red."""
         self._print_indented(Text(sanitize(text), style="bold red"))
 
-    def end(self, text: str) -> None:
+    def print_closing_message(self, text: str) -> None:
         """Print the closing message."""
         self._console.print()
         self._console.print(Text.assemble(("All checks passed.", "bold green"), f" {text}"))

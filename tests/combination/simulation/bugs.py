@@ -50,7 +50,7 @@ def _allow_one_more(limits_of: Any, *args: Any) -> Any:
 
 BUGS = {
     "delete-before-copy": Bug(
-        "celeriac.flow.dispatcher:Dispatcher._publish_handoff_batch",
+        "celeriac.flow.dispatcher:PermitDispatcher._publish_handoff_batch",
         _confirm_before_publishing,
         "unfinished",
         tuple(f"concurrency+limit/crash after/{hand_off}" for hand_off in range(18, 45)),

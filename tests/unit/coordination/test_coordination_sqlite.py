@@ -99,9 +99,9 @@ def test_pruning_deletes_expired_rows_but_keeps_term_numbers(
 ) -> None:
     store.acquire("l", "a", MINUTE)
     store.claim("k", "a", MINUTE)
-    store.swap("d", ABSENT, b"x", MINUTE)
-    store.swap("kept", ABSENT, b"x")
-    store.add("c", MINUTE)
+    store.compare_and_swap("d", ABSENT, b"x", MINUTE)
+    store.compare_and_swap("kept", ABSENT, b"x")
+    store.add_to_counter("c", MINUTE)
     machine.wait(120)
     store.claim("other", "a", MINUTE)
     with sqlite3.connect(file) as database:
@@ -148,7 +148,7 @@ def test_unreachable_server_is_unavailable_and_its_password_is_hidden() -> None:
         with pytest.raises(CoordinationUnavailable) as raised:
             store.current("l")
         assert "geheim" not in str(raised.value)
-        assert "geheim" not in store.at
+        assert "geheim" not in store.redacted_url
         store.close()
 
 
@@ -201,5 +201,5 @@ def test_write_succeeds_although_pruning_fails(store: SqlCoordination, machine: 
             "CREATE TRIGGER kept BEFORE DELETE ON celeriac_claims BEGIN SELECT RAISE(ABORT, 'not this one'); END"
         )
     machine.wait(120)
-    version = store.swap("d", ABSENT, b"new")
-    assert store.load("d") == (b"new", version)
+    version = store.compare_and_swap("d", ABSENT, b"new")
+    assert store.load_document("d") == (b"new", version)

@@ -28,7 +28,7 @@ replayer = DeadLetterReplayer(Celery("bench", broker=url), records)
 if moment == "before the publish":
     replayer._publish_message_batch = lambda *_: os._exit(9)
 else:
-    records.settle_all = lambda *_: os._exit(9)
+    records.mark_all_replayed = lambda *_: os._exit(9)
 replayer.replay(letter)
 """
 
@@ -128,7 +128,7 @@ def test_letter_edited_between_read_and_claim_is_sent_with_the_edit(bench, monke
     claim = bench.records.claim_all
 
     def edited_first(*args):
-        bench.records.amend(edit_letter_call(letter, CallEdit(args=[42]), bench.app), None)
+        bench.records.store_edited_message(edit_letter_call(letter, CallEdit(args=[42]), bench.app), None)
         return claim(*args)
 
     monkeypatch.setattr(bench.records, "claim_all", edited_first)
@@ -145,7 +145,9 @@ def test_unreadable_dead_letter_cannot_be_replayed_until_it_is_edited(bench):
         bench.replayer.replay(letter_id)
     assert "dead edit" in refused.value.fix
     letter = bench.records.get(letter_id)
-    bench.records.amend(edit_letter_call(letter, CallEdit(task="shop.add", args=[1]), bench.app), None)
+    bench.records.store_edited_message(
+        edit_letter_call(letter, CallEdit(task="shop.add", args=[1]), bench.app), None
+    )
     bench.replayer.replay(letter_id)
     assert bench.take().payload[0] == [1]
 
@@ -238,7 +240,7 @@ def test_unsendable_message_does_not_block_its_batch(bench, monkeypatch):
 def test_interrupted_batch_is_completed_without_duplicates(bench, monkeypatch):
     letters = [bench.letter(number).id for number in range(5)]
     with monkeypatch.context() as dying:
-        dying.setattr(bench.records, "settle_all", lambda *_: (_ for _ in ()).throw(KeyboardInterrupt))
+        dying.setattr(bench.records, "mark_all_replayed", lambda *_: (_ for _ in ()).throw(KeyboardInterrupt))
         with pytest.raises(KeyboardInterrupt):
             list(bench.replayer.replay_all(letters))
     later = Clock(wall=lambda: bench.records.get(letters[0]).claimed_at + 31)

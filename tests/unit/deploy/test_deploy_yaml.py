@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from ruamel.yaml import YAML
 
-from celeriac.deploy.yaml import Anchored, Commented, dump, dump_all, strip_comments_and_anchors
+from celeriac.deploy.yaml import AnchoredMapping, Commented, dump, dump_all, strip_comments_and_anchors
 
 #: any text, and more often what YAML has a use for
 TEXTS = st.text(st.characters(exclude_categories=("Cs",)), max_size=30) | st.text(
@@ -102,12 +102,12 @@ def test_a_note_of_foreign_text_stays_a_comment():
 
 
 def test_a_shared_table_is_written_once_and_named_again():
-    table = Anchored("env", {"K": "v"})
+    table = AnchoredMapping("env", {"K": "v"})
     assert dump({"x": table, "w": {"z": table}}) == "x: &env\n  K: v\nw:\n  z: *env\n"
 
 
 def test_comment_of_an_anchored_mapping_precedes_it():
-    assert dump({"x": Commented(Anchored("env", {"K": "v"}), "why")}) == "# why\nx: &env\n  K: v\n"
+    assert dump({"x": Commented(AnchoredMapping("env", {"K": "v"}), "why")}) == "# why\nx: &env\n  K: v\n"
 
 
 def test_several_documents_are_parted():
@@ -115,5 +115,5 @@ def test_several_documents_are_parted():
 
 
 def test_stripped_value_equals_the_parsed_yaml():
-    tree = {"a": Commented([Commented(1, "x")], "y"), "b": Anchored("s", {"c": Commented("d", "z")})}
+    tree = {"a": Commented([Commented(1, "x")], "y"), "b": AnchoredMapping("s", {"c": Commented("d", "z")})}
     assert strip_comments_and_anchors(tree) == {"a": [1], "b": {"c": "d"}} == read(dump(tree), "1.2")

@@ -24,7 +24,7 @@ def test_examples_carry_rendered_files():
 @pytest.mark.parametrize("folder", RENDERED, ids=lambda folder: str(folder.relative_to(EXAMPLES)))
 def test_rendered_files_of_an_example_are_current(folder: Path):
     plan = read_plan_as_written(folder.parents[1] / "celeriac.toml", "production")
-    differences = list(RenderedFolder(folder, folder.name).differences(render(plan, folder.name)))
+    differences = list(RenderedFolder(folder, folder.name).diff_lines(render(plan, folder.name)))
     assert differences == []
 
 

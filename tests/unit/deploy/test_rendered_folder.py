@@ -77,12 +77,12 @@ def test_targets_share_a_folder(rendered):
 
 def test_differences_are_shown_as_a_diff(rendered):
     (rendered / "a.yaml").write_text("a: mine\n")
-    lines = list(folder(rendered).differences({"a.yaml": "a: 1\n", "c.yaml": "c: 1\n"}))
+    lines = list(folder(rendered).diff_lines({"a.yaml": "a: 1\n", "c.yaml": "c: 1\n"}))
     assert "-a: mine" in lines
     assert "+a: 1" in lines
     assert "--- /dev/null" in lines
     assert "+++ /dev/null" in lines
-    assert list(folder(rendered).differences({**FILES, "a.yaml": "a: mine\n"})) == []
+    assert list(folder(rendered).diff_lines({**FILES, "a.yaml": "a: mine\n"})) == []
 
 
 def test_unreadable_ledger_is_reported(rendered):

@@ -47,20 +47,20 @@ def test_counts_of_several_processes_are_summed(tmp_path: Path) -> None:
 
     for _ in range(3):
         in_child(count)
-    sums = CountsFolder(tmp_path).read()
+    sums = CountsFolder(tmp_path).read_totals()
     assert sums[DONE] == (30.0,)
     assert sums[TOOK] == (0.0, 30.0, 0.0, 15.0)
 
 
 def test_counts_of_a_killed_process_are_kept(tmp_path: Path) -> None:
     in_child(lambda: CountsFile(tmp_path).increment(DONE, 7.0), then_kill=True)
-    assert CountsFolder(tmp_path).read()[DONE] == (7.0,)
+    assert CountsFolder(tmp_path).read_totals()[DONE] == (7.0,)
 
 
 def test_file_of_a_dead_process_is_merged_once_and_deleted(tmp_path: Path) -> None:
     in_child(lambda: CountsFile(tmp_path).increment(DONE))
     shelf = CountsFolder(tmp_path)
-    assert [shelf.read()[DONE] for _ in range(3)] == [(1.0,)] * 3
+    assert [shelf.read_totals()[DONE] for _ in range(3)] == [(1.0,)] * 3
     assert shelf.count_files() == 0
 
 
@@ -68,11 +68,11 @@ def test_file_of_a_live_process_is_kept(tmp_path: Path) -> None:
     book = CountsFile(tmp_path)
     book.increment(DONE)
     shelf = CountsFolder(tmp_path)
-    assert shelf.read()[DONE] == (1.0,)
+    assert shelf.read_totals()[DONE] == (1.0,)
     book.increment(DONE)
-    assert shelf.read()[DONE] == (2.0,)
+    assert shelf.read_totals()[DONE] == (2.0,)
     # Another process sees by the lock that it lives.
-    in_child(lambda: (tmp_path / "seen").write_text(str(CountsFolder(tmp_path).read()[DONE][0])))
+    in_child(lambda: (tmp_path / "seen").write_text(str(CountsFolder(tmp_path).read_totals()[DONE][0])))
     assert (tmp_path / "seen").read_text() == "2.0"
     assert shelf.count_files() == 1
 
@@ -82,17 +82,17 @@ def test_merge_interrupted_before_the_delete_is_not_counted_twice(tmp_path: Path
     (left,) = tmp_path.glob(f"*{SUFFIX}")
     content = left.read_bytes()
     shelf = CountsFolder(tmp_path)
-    shelf.read()
+    shelf.read_totals()
     left.write_bytes(content)  # as if the deletion had not happened
-    assert shelf.read()[DONE] == (5.0,)
+    assert shelf.read_totals()[DONE] == (5.0,)
     assert not left.exists()
-    assert shelf.read()[DONE] == (5.0,)
+    assert shelf.read_totals()[DONE] == (5.0,)
 
 
 def test_merge_interrupted_before_the_rename_is_repeated(tmp_path: Path) -> None:
     in_child(lambda: CountsFile(tmp_path).increment(DONE, 5.0))
     (tmp_path / f"{TOTAL}.draft").write_bytes(b"half a tot")
-    assert CountsFolder(tmp_path).read()[DONE] == (5.0,)
+    assert CountsFolder(tmp_path).read_totals()[DONE] == (5.0,)
     assert not (tmp_path / f"{TOTAL}.draft").exists()
 
 
@@ -100,7 +100,7 @@ def test_counter_file_grows_with_its_keys(tmp_path: Path) -> None:
     book = CountsFile(tmp_path)
     for number in range(400):
         book.add_to_histogram(("took", f"shop.task_{number}"), 0.05, BOUNDS)
-    sums = CountsFolder(tmp_path).read()
+    sums = CountsFolder(tmp_path).read_totals()
     assert len(sums) == 400
     assert sums["took", "shop.task_399"] == (1.0, 0.0, 0.0, 0.05)
 
@@ -109,7 +109,7 @@ def test_names_beyond_the_bound_are_counted_as_other(tmp_path: Path) -> None:
     book = CountsFile(tmp_path)
     for number in range(NAMES_MAX + 20):
         book.increment(("sent", f"name-{number}", "default"))
-    sums = CountsFolder(tmp_path).read()
+    sums = CountsFolder(tmp_path).read_totals()
     assert len(sums) == NAMES_MAX + 1
     assert sums["sent", OTHER, "default"] == (20.0,)
 
@@ -128,4 +128,4 @@ def test_entry_round_trips() -> None:
 
 
 def test_empty_folder_has_no_counts(tmp_path: Path) -> None:
-    assert CountsFolder(tmp_path / "not there").read() == {}
+    assert CountsFolder(tmp_path / "not there").read_totals() == {}

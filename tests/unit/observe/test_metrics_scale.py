@@ -12,7 +12,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from celeriac.observe.metrics.exposition import ScrapeSources
-from celeriac.observe.metrics.scaling import ScaleCalculator, WorkloadReading
+from celeriac.observe.metrics.scaling import PoolSizeCalculator, WorkloadReading
 from celeriac.observe.metrics.server import Endpoints
 from celeriac.plan import Plan, Pool, Queue, Resources
 
@@ -40,7 +40,7 @@ def ask(tmp_path: Path) -> Callable[..., tuple[HTTPStatus, str]]:
     def asked(
         path: str, *, source=work, auth: str = "", given: str = "", plan: Plan = PLAN
     ) -> tuple[HTTPStatus, str]:
-        pages = Endpoints(CollectorRegistry(), ScrapeSources(plan), auth, ScaleCalculator(plan, source))
+        pages = Endpoints(CollectorRegistry(), ScrapeSources(plan), auth, PoolSizeCalculator(plan, source))
         _, status, body = pages.respond(path, authorization=given)
         return status, body.decode()
 

@@ -19,7 +19,7 @@ def read(folder: Path, **schedules: ScheduleReading) -> dict[str, dict[str, floa
         letters=dict,
         schedules=lambda: schedules,
     )
-    found = sources.read()
+    found = sources.read_all_sources()
     return {
         family.name: {labels[0]: values[0] for labels, values in found[family].items()}
         for family in (names.SCHEDULE_LAG, names.SCHEDULE_SENT, names.SCHEDULE_OVERDUE)

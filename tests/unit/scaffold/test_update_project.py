@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from celeriac.errors import ScaffoldError
-from celeriac.scaffold import ANSWERS_FILE, TemplateOptions, generate, update
+from celeriac.scaffold import ANSWERS_FILE, TemplateOptions, generate_project, update_project
 from celeriac.scaffold import files as rendering
 
 ANSWERS = TemplateOptions(name="worker-celery-etl", template="etl")
@@ -27,7 +27,7 @@ def templates(tmp_path, monkeypatch) -> Path:
 
 @pytest.fixture
 def project(templates, tmp_path) -> Path:
-    generate(tmp_path / "worker-celery-etl", ANSWERS)
+    generate_project(tmp_path / "worker-celery-etl", ANSWERS)
     return tmp_path / "worker-celery-etl"
 
 
@@ -48,7 +48,7 @@ def edit(path: Path, before: str, after: str) -> None:
 
 
 def outcomes(folder: Path) -> dict[str, str]:
-    return {change.path: change.outcome for change in update(folder)}
+    return {change.path: change.outcome for change in update_project(folder)}
 
 
 def test_without_a_new_version_nothing_changes(project):
@@ -100,7 +100,7 @@ def test_a_folder_that_was_not_generated_is_not_updated(tmp_path, content):
     if content is not None:
         (tmp_path / ANSWERS_FILE).write_text(content)
     with pytest.raises(ScaffoldError) as refused:
-        update(tmp_path)
+        update_project(tmp_path)
     assert refused.value.code == "NEW-010"
 
 

@@ -97,8 +97,8 @@ def test_schedules_that_are_due_together_are_sent_together(beat: Callable[..., A
     scheduler, time = beat(beat_schedule=declared)
     work_off(scheduler)
     steps = []
-    write = scheduler._store.swap_many
-    scheduler._store.swap_many = lambda changes, **others: (
+    write = scheduler._store.compare_and_swap_many
+    scheduler._store.compare_and_swap_many = lambda changes, **others: (
         steps.append(len(changes)) or write(changes, **others)
     )
     time.now += 60

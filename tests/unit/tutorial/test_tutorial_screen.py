@@ -30,7 +30,7 @@ def drawn(width: int, **options: object) -> str:
     screen.print_queues(FIGURES)
     screen.print_passed("a claim with figures, long enough to be folded: 48 tasks ended well")
     screen.print_failed("a claim that does not hold")
-    screen.end("Go on.")
+    screen.print_closing_message("Go on.")
     return paper.getvalue()
 
 

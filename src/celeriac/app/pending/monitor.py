@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from celery import Celery
 
 
-class PendingMonitor:
+class PendingTaskCounter:
     """Counts all stores concurrently, so that a store that hangs cannot hide the others. Thread-safe."""
 
     def __init__(self, plan: Plan, load: Callable[[], Celery], timeout_s: float = 3.0) -> None:

@@ -101,7 +101,7 @@ class PendingTasks:
         gaps: dict[str, UnavailableStore] = {}
         for store in self._stores_with_states(states):
             if with_broker or store is not self.broker:
-                with _record_if_unavailable(store, gaps):
+                with _catch_store_outage(store, gaps):
                     counts[store.name] = store.count()
         # An unavailable broker is reported by its own states, and does not hide the other blocked tasks.
         relevant = (gap for gap in gaps.values() if states is None or set(states) & set(gap.states))
@@ -114,7 +114,7 @@ class PendingTasks:
         # A worker can hand a task back from the broker to a store that has already been searched.
         for store in (*self.stores, *(item for item in self.stores if "blocked" in item.states)):
             if store.name not in gaps:
-                with _record_if_unavailable(store, gaps):
+                with _catch_store_outage(store, gaps):
                     task = store.find(task_id)
                     searched[store.name] = None
                     if task is not None:
@@ -140,7 +140,7 @@ class PendingTasks:
         tasks: dict[str, PendingTask] = {}
         gaps: dict[str, UnavailableStore] = {}
         for store in self._stores_with_states(states):
-            with _record_if_unavailable(store, gaps):
+            with _catch_store_outage(store, gaps):
                 # The broker can hold very many ready tasks, so let it skip the states that are not wanted.
                 found = (
                     self.broker.scan(selection, queue, states)
@@ -176,7 +176,7 @@ class PendingTasks:
             for store in self.stores:
                 if store.name in gaps and not gaps[store.name].is_unsupported:
                     continue
-                with _record_if_unavailable(store, gaps):
+                with _catch_store_outage(store, gaps):
                     for ids in store.remove(selection, queue, revoke):
                         new_ids = dict.fromkeys(task_id for task_id in ids if task_id not in removed)
                         removed |= new_ids
@@ -195,7 +195,7 @@ class PendingTasks:
         queues: Counter[str] = Counter()
         gaps: dict[str, UnavailableStore] = {}
         for store in self.stores:
-            with _record_if_unavailable(store, gaps):
+            with _catch_store_outage(store, gaps):
                 for batch in store.export(target):
                     queues.update(batch)
                     on_progress(sum(batch.values()))
@@ -213,7 +213,7 @@ class PendingTasks:
 
 
 @contextmanager
-def _record_if_unavailable(store: PendingStore, gaps: dict[str, UnavailableStore]) -> Iterator[None]:
+def _catch_store_outage(store: PendingStore, gaps: dict[str, UnavailableStore]) -> Iterator[None]:
     try:
         yield
     except CeleriacError as error:

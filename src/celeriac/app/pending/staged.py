@@ -77,32 +77,34 @@ def _message_summaries(record: SpoolRecord) -> list[_MessageSummary]:
         return [_MessageSummary(_Headers(), "", UNKNOWN_QUEUE, [])] * record.tasks
 
 
-class _LockedPage(NamedTuple):
+class _LockedRecordPage(NamedTuple):
     """Records that no other process can publish, and the function that deletes tasks from one of them."""
 
     records: Sequence[SpoolRecord]
     delete: Callable[[SpoolRecord, Collection[str]], None]
 
 
-class _StagedStore(ABC):
+class _UnpublishedTaskStore(ABC):
     """A store of numbered records, each of which contains the messages of one send."""
 
     name: str
     states: tuple[PendingState, ...] = ("staged",)
 
     @abstractmethod
-    def _read_page(self, after: int, task_id: str | None) -> list[tuple[SpoolRecord, str | None]]:
+    def _read_record_page(self, after: int, task_id: str | None) -> list[tuple[SpoolRecord, str | None]]:
         """Return the records that follow the number `after`, each with its error if it is quarantined."""
 
     @abstractmethod
-    def _lock_page(self, after: int) -> AbstractContextManager[_LockedPage]:
-        """Return a context manager that provides the `_LockedPage` that follows the number `after`."""
+    def _lock_record_page(self, after: int) -> AbstractContextManager[_LockedRecordPage]:
+        """Return a context manager that provides the `_LockedRecordPage` that follows the number `after`."""
 
     @abstractmethod
     def _is_used_by_plan(self, plan: Plan) -> bool: ...
 
     @abstractmethod
-    def _publish(self, records: Sequence[SpoolRecord], send: SendFunction, full_queues: set[str]) -> None:
+    def _publish_locked_records(
+        self, records: Sequence[SpoolRecord], send: SendFunction, full_queues: set[str]
+    ) -> None:
         """Publish and delete records of the page that is currently locked."""
 
     def count(self) -> Sequence[PendingCount]:
@@ -133,7 +135,7 @@ class _StagedStore(ABC):
     def scan(self, selection: TaskFilter, queue: str | None = None) -> Iterator[PendingTask]:
         only_id = next(iter(selection.ids)) if selection.ids and len(selection.ids) == 1 else None
         for record, error in self._iter_records(only_id):
-            for entry in _select_tasks(record, selection, queue):
+            for entry in _select_tasks_from_record(record, selection, queue):
                 yield PendingTask(
                     id=entry.headers.id,
                     task=entry.headers.task,
@@ -153,7 +155,7 @@ class _StagedStore(ABC):
             return
         after = 0
         while True:
-            with self._lock_page(after) as page:
+            with self._lock_record_page(after) as page:
                 if not page.records:
                     return
                 after = page.records[-1].number
@@ -163,30 +165,32 @@ class _StagedStore(ABC):
 
     def export(self, target: Celery) -> Iterator[Mapping[str, int]]:
         plan = runtime_of(target).plan
-        if self._is_used_by_plan(plan) or not self._read_page(0, None):
+        if self._is_used_by_plan(plan) or not self._read_record_page(0, None):
             return
         send, full_queues, after = make_send_function(target), set[str](), 0
         while True:
-            with self._lock_page(after) as page:
+            with self._lock_record_page(after) as page:
                 if not page.records:
                     return
                 try:
-                    self._publish(page.records, send, full_queues)
+                    self._publish_locked_records(page.records, send, full_queues)
                 except Away as error:
                     raise unreachable_error(plan.broker, str(error)) from error
-            remaining = {record.number for record, _ in self._read_page(after, None)}
+            remaining = {record.number for record, _ in self._read_record_page(after, None)}
             published = [record for record in page.records if record.number not in remaining]
             after = page.records[-1].number
             yield Counter(entry.queue for record in published for entry in _message_summaries(record))
 
     def _iter_records(self, task_id: str | None = None) -> Iterator[tuple[SpoolRecord, str | None]]:
         after = 0
-        while page := self._read_page(after, task_id):
+        while page := self._read_record_page(after, task_id):
             yield from page
             after = page[-1][0].number
 
 
-def _select_tasks(record: SpoolRecord, selection: TaskFilter, queue: str | None) -> list[_MessageSummary]:
+def _select_tasks_from_record(
+    record: SpoolRecord, selection: TaskFilter, queue: str | None
+) -> list[_MessageSummary]:
     return [
         entry
         for entry in _message_summaries(record)
@@ -195,11 +199,11 @@ def _select_tasks(record: SpoolRecord, selection: TaskFilter, queue: str | None)
 
 
 def _remove_tasks_from_page(
-    page: _LockedPage, selection: TaskFilter, queue: str | None, revoke: Revoke
+    page: _LockedRecordPage, selection: TaskFilter, queue: str | None, revoke: Revoke
 ) -> list[str]:
     removed: list[str] = []
     for record in page.records:
-        ids = {entry.headers.id for entry in _select_tasks(record, selection, queue)}
+        ids = {entry.headers.id for entry in _select_tasks_from_record(record, selection, queue)}
         try:
             messages = (
                 [message for message in decode_record(record.payload) if message.task_id in ids]
@@ -214,7 +218,7 @@ def _remove_tasks_from_page(
     return removed
 
 
-class SpoolStore(_StagedStore):
+class SpoolStore(_UnpublishedTaskStore):
     """The spool of this host. The spools of other hosts cannot be reached."""
 
     name = "spool"
@@ -227,17 +231,17 @@ class SpoolStore(_StagedStore):
     def close(self) -> None:
         """Do nothing, because the file is opened for each operation."""
 
-    def _read_page(self, after: int, task_id: str | None) -> list[tuple[SpoolRecord, str | None]]:
+    def _read_record_page(self, after: int, task_id: str | None) -> list[tuple[SpoolRecord, str | None]]:
         return self._spool.records(after, _PAGE_SIZE, task_id)
 
     @contextmanager
-    def _lock_page(self, after: int) -> Iterator[_LockedPage]:
+    def _lock_record_page(self, after: int) -> Iterator[_LockedRecordPage]:
         deadline = time.monotonic() + _LOCK_TIMEOUT_S
         while time.monotonic() < deadline:
             with self._spool.try_drain_lock() as is_locked:
                 if is_locked:
-                    records = [record for record, _ in self._read_page(after, None)]
-                    yield _LockedPage(records, self._spool.remove_tasks)
+                    records = [record for record, _ in self._read_record_page(after, None)]
+                    yield _LockedRecordPage(records, self._spool.remove_tasks)
                     return
             time.sleep(_LOCK_POLL_S)
         raise SendingError(
@@ -251,11 +255,13 @@ class SpoolStore(_StagedStore):
         spool = open_spool(plan)
         return spool is not None and spool.path == self._spool.path
 
-    def _publish(self, records: Sequence[SpoolRecord], send: SendFunction, full_queues: set[str]) -> None:
+    def _publish_locked_records(
+        self, records: Sequence[SpoolRecord], send: SendFunction, full_queues: set[str]
+    ) -> None:
         send_records(self._spool, send, records, full_queues)
 
 
-class OutboxStore(_StagedStore):
+class OutboxStore(_UnpublishedTaskStore):
     """The outbox table. Only committed rows are visible."""
 
     name = "outbox"
@@ -276,19 +282,21 @@ class OutboxStore(_StagedStore):
             self._opened = open_outbox(self._plan, self._load)
         return self._opened
 
-    def _read_page(self, after: int, task_id: str | None) -> list[tuple[SpoolRecord, str | None]]:
+    def _read_record_page(self, after: int, task_id: str | None) -> list[tuple[SpoolRecord, str | None]]:
         return self._outbox.records(after, _PAGE_SIZE, task_id)
 
     @contextmanager
-    def _lock_page(self, after: int) -> Iterator[_LockedPage]:
+    def _lock_record_page(self, after: int) -> Iterator[_LockedRecordPage]:
         with self._outbox.lock_task_rows(after, _PAGE_SIZE) as records:
             # A row contains a single task.
-            yield _LockedPage(records, lambda record, _: self._outbox.remove([record.number]))
+            yield _LockedRecordPage(records, lambda record, _: self._outbox.remove([record.number]))
 
     def _is_used_by_plan(self, plan: Plan) -> bool:
         return plan.sending.outbox == self._plan.sending.outbox and plan.folder == self._plan.folder
 
-    def _publish(self, records: Sequence[SpoolRecord], send: SendFunction, full_queues: set[str]) -> None:
+    def _publish_locked_records(
+        self, records: Sequence[SpoolRecord], send: SendFunction, full_queues: set[str]
+    ) -> None:
         send_records(self._outbox, send, records, full_queues)
 
 

@@ -24,7 +24,7 @@ from celeriac.backends.waiting import predecessor_ids
 from celeriac.compat import redis_results
 from celeriac.errors import redacted
 from celeriac.events import emit
-from celeriac.plan.brokers import prefix_of_cluster, split_failover_urls
+from celeriac.plan.brokers import cluster_key_prefix, split_failover_urls
 from celeriac.stores.forks import protect_inherited_from_gc, reset_after_fork, reset_if_forked
 from celeriac.stores.redis import (
     DISCOVERY_OPTIONS,
@@ -79,7 +79,7 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
                 self.connparams[parameter] = _TIMEOUT_S
         if self._cluster:
             for name in ("task_keyprefix", "group_keyprefix", "chord_keyprefix"):
-                before = f"{prefix_of_cluster(self._cluster)}{{{_TAG}}}:"
+                before = f"{cluster_key_prefix(self._cluster)}{{{_TAG}}}:"
                 setattr(self, name, str_to_bytes(before) + getattr(self, name))
         prefix = bytes_to_str(self.task_keyprefix).removesuffix("celery-task-meta-")
         self._prefix = prefix

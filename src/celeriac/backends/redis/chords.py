@@ -1,8 +1,8 @@
-"""Chords in stock Celery's own keys, so that its workers and senders and ours share them.
+"""Chord state in stock Celery's own keys, so that stock and Celeriac processes can work on the same chord.
 
-Of a chord whose group is G, `celery-taskset-meta-G.j` holds the parts that are in, `.s` how many it was sent with,
-`.t` how many were added; since Celery 5.7 `.d` names the parts, and `.c` says who publishes the body, or that
-somebody has. We write all five, and note in `.c` when a chord has failed.
+For the group G, `celery-taskset-meta-G.j` holds the finished parts, `.s` the original size and `.t` the number of
+added parts. Since Celery 5.7, `.d` holds the names of the parts, and `.c` the claim of the process that publishes
+the body, or a marker that it was published. Celeriac writes all five, and also records a chord's failure in `.c`.
 """
 
 from __future__ import annotations
@@ -20,33 +20,30 @@ from celeriac.backends.chords import ChordAction, ChordPart, ChordProgress, Fini
 from celeriac.backends.redis.store import ScriptStore, translating_errors
 
 _LAST = 2**31
-#: how long keys are kept that perhaps nobody deletes: stock Celery's workers leave some behind, and a group that
-#: ends a chain inside a chord's header is given a size of its own, though its tasks are parts of the chord
-_LEFT_MS = 90 * 86_400_000
-#: how long who publishes a body keeps others from it; Celery has 6 s unless its settings say otherwise
+#: The expiry of keys that may never be deleted. Stock workers leave some behind, and so does a group at the end of a
+#: chain inside a header, which gets its own size although its tasks are parts of the chord.
+_ORPHAN_TTL_MS = 90 * 86_400_000
+#: How long the claim to publish a body excludes other processes. Celery's default is 6 s.
 _CLAIM_MS = 10_000
-#: how long it is remembered that a task was added to a chord
-_NOTED_MS = 3_600_000
-_IDS_A_READ = 500
-_STEPS = {b"wait": ChordAction.WAIT, b"fire": ChordAction.FIRE, b"mend": ChordAction.MEND}
+#: How long the addition of a task to a chord is remembered.
+_ADDED_PART_TTL_MS = 3_600_000
+_IDS_PER_READ = 500
+_ACTIONS = {b"wait": ChordAction.WAIT, b"fire": ChordAction.FIRE, b"mend": ChordAction.MEND}
 
 
 class RedisChords:
-    """The chords of one server, as `celeriac.backends.chords.ChordStore` has them.
-
-    backend: the `RedisBackend`, which knows keys, how long chords are kept, and encodes.
-    """
+    """The `celeriac.backends.chords.ChordStore` of a `RedisBackend`, which provides the keys, expiry and encoding."""
 
     def __init__(self, backend: Any, prefix: str) -> None:
         self._backend, self._prefix = backend, prefix
-        #: the ids of unfinished chords that senders have left notes of, by when they were sent
-        self._notes = f"{prefix}celeriac:chords"
+        #: The ids of the unfinished chords that have a manifest, sorted by send time.
+        self._open_chords_key = f"{prefix}celeriac:chords"
         self._store: ScriptStore = backend.store
         self._keep_ms = round((backend.keep_chords_s or 0) * 1000)
         self._keep_fired_ms = round((backend.keep_fired_s or 0) * 1000)
         #: The chord that was completed last, which is known not to have the legacy format.
         self._finishing: str | None = None
-        self._former = LegacyChords(
+        self._legacy = LegacyChords(
             self._store, prefix, keep_ms=self._keep_ms, keep_fired_ms=self._keep_fired_ms
         )
 
@@ -55,10 +52,10 @@ class RedisChords:
             self._group_key(group_id, ".s"),
             self._group_key(group_id, ".c"),
             self._manifest_key(group_id),
-            self._notes,
+            self._open_chords_key,
         ]
         now_ms = round(time.time() * 1000)
-        self._store.run("expect", keys, [size, self._keep_ms or _LEFT_MS, group_id, note, now_ms])
+        self._store.run("expect", keys, [size, self._keep_ms or _ORPHAN_TTL_MS, group_id, note, now_ms])
 
     def add_expected_part(self, group_id: str, task_id: str) -> None:
         keys = [
@@ -66,13 +63,13 @@ class RedisChords:
             f"{self._prefix}celeriac:added:{task_id}",
             self._group_key(group_id, ".c"),
         ]
-        arguments = [self._keep_ms or _LEFT_MS, _NOTED_MS]
-        if self._store.run("add", [*keys, self._former.key(group_id)], arguments) == b"former":
-            self._former.add_expected_part(group_id)
+        arguments = [self._keep_ms or _ORPHAN_TTL_MS, _ADDED_PART_TTL_MS]
+        if self._store.run("add", [*keys, self._legacy.key(group_id)], arguments) == b"former":
+            self._legacy.add_expected_part(group_id)
 
     def store_header(self, group_id: str, payload: Payload) -> None:
         with translating_errors():
-            self._store.client.set(self._group_key(group_id), payload, px=self._keep_ms or _LEFT_MS)
+            self._store.client.set(self._group_key(group_id), payload, px=self._keep_ms or _ORPHAN_TTL_MS)
 
     def record_part(self, part: ChordPart) -> ChordAction:
         reply = self._record_part(part)
@@ -82,16 +79,16 @@ class RedisChords:
         if reply == b"former":
             _, _, state, value = self._backend.decode(part.payload)
             outcome = self._backend.encode({"status": state, "result": value})
-            return self._former.record_part(
+            return self._legacy.record_part(
                 replace(part, payload=outcome), self._backend.keys_of_task(part.task_id)
             )
-        step = _STEPS[reply]
+        step = _ACTIONS[reply]
         if step is not ChordAction.WAIT:
             self._finishing = part.group_id
         return ChordAction.WAIT if step is ChordAction.MEND and not self._try_claim_recovery(part) else step
 
     def _try_claim_recovery(self, part: ChordPart) -> bool:
-        """Return whether all parts of a failed chord are successes now, and this one is to publish the body."""
+        """Claim the right to publish the body of a failed chord, if all of its parts have now succeeded."""
         if any(finished.failed for finished in self.finished_parts(part.group_id)):
             return False
         claim = self._group_key(part.group_id, ".c")
@@ -99,22 +96,22 @@ class RedisChords:
 
     def _record_part(self, part: ChordPart, *, is_recorded: bool = False) -> bytes:
         payload, task_id = str_to_bytes(part.payload), part.task_id.encode()
-        # With its neighbours, so that the id of one task is not found in another's.
+        # Include the surrounding bytes, so that one task id cannot match inside another.
         start = payload.find(task_id)
-        spelled = payload[start - 1 : start + len(task_id) + 1] if start > 0 else b""
+        delimited_id = payload[start - 1 : start + len(task_id) + 1] if start > 0 else b""
         keys = [self._group_key(part.group_id, end) for end in (".j", ".t", ".s", ".d", ".c", "")]
         reply: bytes = self._store.run(
             "arrive",
-            [*keys, *self._backend.keys_of_task(part.task_id), self._former.key(part.group_id)],
+            [*keys, *self._backend.keys_of_task(part.task_id), self._legacy.key(part.group_id)],
             [
                 *(
                     _part_name(part),
                     _part_position(part),
                     payload,
-                    spelled,
+                    delimited_id,
                     int(self._backend.keeps_chord_order),
                 ),
-                *(self._keep_ms, _LEFT_MS, _CLAIM_MS, int(is_recorded), part.run.line or ""),
+                *(self._keep_ms, _ORPHAN_TTL_MS, _CLAIM_MS, int(is_recorded), part.run.line or ""),
                 *(part.run.generation or 0, part.run.retries or 0, part.run.deliveries or 0, max(start, 1)),
             ],
         )
@@ -123,7 +120,7 @@ class RedisChords:
     def _with_stored_success(self, part: ChordPart) -> ChordPart:
         meta = self._backend.get_task_meta(part.task_id, cache=False)
         if meta["status"] != states.SUCCESS:
-            return part  # it has expired this moment
+            return part  # The result has just expired.
         payload = self._backend.part_payload(part.task_id, states.SUCCESS, meta["result"])
         return replace(part, failed=False, payload=payload)
 
@@ -131,7 +128,7 @@ class RedisChords:
         if self._is_legacy_chord(group_id):
             return [
                 FinishedPart(task_id, failed, self._backend.decode_result(payload)["result"])
-                for task_id, failed, payload in self._former.parts(group_id)
+                for task_id, failed, payload in self._legacy.parts(group_id)
             ]
         key, client = self._group_key(group_id, ".j"), self._store.client
         with translating_errors():
@@ -150,7 +147,7 @@ class RedisChords:
 
     def read_header_shape(self, group_id: str) -> Payload | None:
         if self._is_legacy_chord(group_id):
-            return self._former.read_header_shape(group_id)
+            return self._legacy.read_header_shape(group_id)
         with translating_errors():
             found: bytes | None = self._store.client.get(self._group_key(group_id))
         return found
@@ -158,25 +155,25 @@ class RedisChords:
     def list_open_chords(self) -> dict[str, ChordProgress]:
         found: dict[str, ChordProgress] = {}
         with translating_errors():
-            ids = [member.decode() for member in self._store.client.zrange(self._notes, 0, -1)]
-            for start in range(0, len(ids), _IDS_A_READ):
-                some = ids[start : start + _IDS_A_READ]
+            ids = [member.decode() for member in self._store.client.zrange(self._open_chords_key, 0, -1)]
+            for start in range(0, len(ids), _IDS_PER_READ):
+                some = ids[start : start + _IDS_PER_READ]
                 for group_id, count in zip(some, self._read_chord_progress(some), strict=True):
                     if count is not None:
                         found[group_id] = count
-                    else:  # ended by a worker of stock Celery, or expired
-                        self._store.client.zrem(self._notes, group_id)
+                    else:  # A stock worker has ended the chord, or it has expired.
+                        self._store.client.zrem(self._open_chords_key, group_id)
                         self._store.client.delete(self._manifest_key(group_id))
         return found
 
     def _read_chord_progress(self, group_ids: Sequence[str]) -> list[ChordProgress | None]:
-        """Return how far chords are, each None if it is over."""
-        steps = self._store.client.pipeline(transaction=False)
+        """Return the progress of each chord, or None for one that has ended."""
+        pipeline = self._store.client.pipeline(transaction=False)
         for group_id in group_ids:
-            steps.mget([self._group_key(group_id, end) for end in (".s", ".t", ".c")])
+            pipeline.mget([self._group_key(group_id, end) for end in (".s", ".t", ".c")])
             parts = self._group_key(group_id, ".j")
-            steps.zcard(parts) if self._backend.keeps_chord_order else steps.llen(parts)
-        replies = steps.execute()
+            pipeline.zcard(parts) if self._backend.keeps_chord_order else pipeline.llen(parts)
+        replies = pipeline.execute()
         return [
             ChordProgress(int(size) + int(added or 0), arrived)
             if size and claim not in (b"done", b"failed")
@@ -191,28 +188,28 @@ class RedisChords:
 
     def mark_fired(self, group_id: str) -> None:
         if self._is_legacy_chord(group_id):
-            self._former.mark_fired(group_id)
+            self._legacy.mark_fired(group_id)
             return
         keys = [self._group_key(group_id, end) for end in (".c", "", ".j", ".t", ".s", ".d")]
         self._finish_chord(group_id, keys, "done", self._keep_fired_ms)
 
     def mark_failed(self, group_id: str) -> None:
         if self._is_legacy_chord(group_id):
-            self._former.mark_failed(group_id)
+            self._legacy.mark_failed(group_id)
             return
         self._finish_chord(
             group_id, [self._group_key(group_id, ".c"), self._group_key(group_id)], "failed", self._keep_ms
         )
 
     def _finish_chord(self, group_id: str, keys: list[str], state: str, keep_ms: int) -> None:
-        own = [*keys[:2], self._notes, self._manifest_key(group_id), *keys[2:]]
+        own = [*keys[:2], self._open_chords_key, self._manifest_key(group_id), *keys[2:]]
         self._store.run("conclude", own, [state, keep_ms, group_id])
 
     def _is_legacy_chord(self, group_id: str) -> bool:
         if group_id == self._finishing:
             return False
         with translating_errors():
-            return bool(self._store.client.exists(self._former.key(group_id)))
+            return bool(self._store.client.exists(self._legacy.key(group_id)))
 
     def _manifest_key(self, group_id: str) -> str:
         return f"{self._prefix}celeriac:chord-note:{group_id}"
@@ -230,9 +227,10 @@ def _part_name(part: ChordPart) -> str:
 
 
 class LegacyChords:
-    """Chords in two hashes each, which workers of that time count in too. Payloads hold {"status": …, "result": …}.
+    """Chords in the format of an earlier release, whose workers may still be adding parts to them.
 
-    keep_ms, keep_fired_ms: as `RedisChords` has them, in milliseconds; 0: until it has fired, and for good.
+    Each chord is stored in two hashes, and each payload is {"status": …, "result": …}. A `keep_ms` of 0 keeps a
+    chord until it fires, and a `keep_fired_ms` of 0 remembers it forever.
     """
 
     def __init__(self, store: ScriptStore, prefix: str, *, keep_ms: int, keep_fired_ms: int) -> None:
@@ -242,15 +240,15 @@ class LegacyChords:
         self._keep_fired_ms = keep_fired_ms
 
     def key(self, group_id: str) -> str:
-        """Return the key that is there if the chord is one of these."""
+        """Return the key that exists if a chord has this format."""
         return f"{self._prefix}celeriac:chord:{{{group_id}}}"
 
     def add_expected_part(self, group_id: str) -> None:
-        """Note that one of the parts has added another."""
+        """Count a task that was added to the chord."""
         self._store.run("former_note", self._hash_keys(group_id), ["add", "added", 1, self._keep_ms])
 
     def record_part(self, part: ChordPart, keys_of_task: tuple[str, str]) -> ChordAction:
-        """Put a part's outcome on record and return what is to be done now."""
+        """Store a part's outcome and return the action to take."""
         size, added, arrived, failed, state = self._store.run(
             "former_arrive",
             [*self._hash_keys(part.group_id), *keys_of_task],
@@ -266,23 +264,23 @@ class LegacyChords:
         return next_chord_action(int(size) + added if size else None, arrived, failed, state.decode())
 
     def parts(self, group_id: str) -> list[tuple[str, bool, Payload]]:
-        """Return task id, whether it failed, and payload of every part that is in, in the header's order."""
+        """Return the task id, failure flag and payload of each finished part, in header order."""
         found: dict[bytes, bytes] = self._store.client.hgetall(self._hash_keys(group_id)[1])
         named = [(name.decode().partition(":"), stored) for name, stored in found.items()]
         named.sort(key=lambda item: int(item[0][0]))
         return [(task_id, stored[:1] == b"1", stored[1:]) for (_, _, task_id), stored in named]
 
     def read_header_shape(self, group_id: str) -> Payload | None:
-        """Return the header's shape, if it was kept."""
+        """Return the header's structure, if it was stored."""
         found: bytes | None = self._store.client.hget(self.key(group_id), "header")
         return found
 
     def mark_fired(self, group_id: str) -> None:
-        """Note that the body is published; the parts are not needed any more."""
+        """Record that the body was published, and delete the parts."""
         self._store.run("former_fired", self._hash_keys(group_id), [self._keep_fired_ms])
 
     def mark_failed(self, group_id: str) -> None:
-        """Note that the errbacks are called; the parts stay, for a replay may mend the chord."""
+        """Record that the errbacks were called. The parts are kept, because a replay can recover the chord."""
         self._store.run("former_note", self._hash_keys(group_id), ["set", "state", "failed", self._keep_ms])
 
     def _hash_keys(self, group_id: str) -> tuple[str, str]:

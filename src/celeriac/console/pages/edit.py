@@ -33,7 +33,7 @@ def show_edit_form(context: ConsoleContext, request: PageRequest) -> PageContent
     """Show the edit form. Only users with the "reveal" permission see hidden values, and that is audited."""
     letter = _find_unresolved_letter(context, request.path["task"])
     privacy = context.privacy_rules_for(request.actor)
-    call = context.letters.editable(letter.id)
+    call = context.letters.editable_call(letter.id)
     args, kwargs = (
         mask_arguments(call.args, privacy.argument_visibility(letter)),
         mask_arguments(call.kwargs, privacy.argument_visibility(letter)),
@@ -104,7 +104,7 @@ def _requested_edit(context: ConsoleContext, request: PageRequest, letter: Lette
     level: Arguments = (
         privacy.argument_visibility(letter) if privacy.forbids_revealing_arguments(letter) else "full"
     )
-    call = context.letters.editable(letter.id)
+    call = context.letters.editable_call(letter.id)
     edited_args, edited_kwargs = request.json_parameter("args", list), request.json_parameter("kwargs", dict)
     args = (
         call.args

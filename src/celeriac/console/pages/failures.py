@@ -121,7 +121,7 @@ def show_failure_group(context: ConsoleContext, request: PageRequest) -> PageCon
     newest = examples[0]
     after = context.letters.find(request.query["after"]) if request.query.get("after") else None
     page = context.letters.page(wanted, _PAGE_SIZE + 1, after)
-    first, last = context.letters.span(wanted)
+    first, last = context.letters.failure_time_range(wanted)
     traceback = privacy.redact_traceback(newest, newest.traceback)
     return PageContent(
         FaultView(
@@ -176,7 +176,7 @@ def _failure_group_view(privacy: PrivacyRules, group: FailureGroup) -> FaultView
 
 
 def _failed_task_row(context: ConsoleContext, privacy: PrivacyRules, letter: Letter) -> FailedTask:
-    call = context.letters.call(letter)
+    call = context.letters.decoded_call(letter)
     return FailedTask(
         letter=letter.id,
         task_id=letter.task_id,

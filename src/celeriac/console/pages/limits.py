@@ -13,7 +13,7 @@ from celeriac.control import limits, pausing
 from celeriac.control.breakers import BreakerReport, reset_breaker
 from celeriac.control.limits import LimitReport
 from celeriac.control.privacy import HIDDEN
-from celeriac.plan import matching_tasks_key
+from celeriac.plan import matching_task_pattern
 
 _MAX_LIMITS = 100
 
@@ -56,7 +56,7 @@ def show_limits(context: ConsoleContext, request: PageRequest) -> PageContent:
     entries = {
         report.name: report.name
         if report.name in {*plan.limits, *plan.tasks}
-        else matching_tasks_key(plan, report.name)
+        else matching_task_pattern(plan, report.name)
         for report in reports
     }
     return PageContent(

@@ -10,7 +10,7 @@ from celeriac.console.page import UNTIL, Action, ActionResult, ConsoleSection, P
 from celeriac.control import cancelling, pausing
 from celeriac.control.acting import format_count
 from celeriac.control.broker import QueueReport
-from celeriac.control.operations import Progress
+from celeriac.control.operations import OperationProgress
 
 
 class Queues(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,7 +53,7 @@ def purge_queue(context: ConsoleContext, request: PageRequest) -> ActionResult:
     queue = request.path["queue"]
     waiting = cancelling.count_purgeable(context.plan, context.app(), queue)
 
-    def run_purge(progress: Progress) -> None:
+    def run_purge(progress: OperationProgress) -> None:
         def report_progress(count: int) -> None:
             progress.advance(count)
             progress.raise_if_stop_requested()

@@ -117,7 +117,7 @@ class _TaskData:
         self.pending: PendingTask | None = pending if pending is not None and pending.id == task_id else None
         letter = self.letter = next(iter(self.letters), None)
         self.call: DecodedCall | None = letter and self._read_or_record_error(
-            "arguments", letter.id, lambda: context.letters.call(letter)
+            "arguments", letter.id, lambda: context.letters.decoded_call(letter)
         )
         self.described = self.letter or (self.run.run.description if self.run else None)
         named = self.described or self.pending

@@ -270,7 +270,7 @@ def _task_row(context: ConsoleContext, privacy: PrivacyRules, match: TaskMatch) 
     outcome = run.outcome if run else None
     arguments, error = "", None
     if letter is not None:
-        call = context.letters.call(letter)
+        call = context.letters.decoded_call(letter)
         arguments = format_call(privacy.format_arguments(letter, call)) if call else ""
         error = (
             f"{letter.exception.removeprefix('builtins.')}: {letter.message}" if letter.exception else None

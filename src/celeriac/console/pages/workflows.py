@@ -53,7 +53,7 @@ def list_workflows(context: ConsoleContext, _: PageRequest) -> PageContent:
 
     def read_recent_workflows() -> tuple[WorkflowLine, ...]:
         latest: dict[str, RunRecord] = {}
-        for run in context.history.parts_of_workflows(_MAX_WORKFLOWS * 4):
+        for run in context.history.recent_workflow_runs(_MAX_WORKFLOWS * 4):
             description = run.run.description
             is_root = description.root_id in (None, run.run.task_id)
             latest.setdefault(

@@ -119,7 +119,7 @@ class TaskFilter(_LetterFilter):
 
     def lookups(self, request: Any, model_admin: Any) -> list[tuple[str, str]]:
         return _to_filter_choices(
-            dict.fromkeys([*get_dead_letter_service().tasks(), *filter(None, [self.value()])])
+            dict.fromkeys([*get_dead_letter_service().task_names(), *filter(None, [self.value()])])
         )
 
 

@@ -165,7 +165,7 @@ class RunList(RecordsList):
         named = get_run_history().get(text)
         if named is not None:
             return RunsById([named])
-        if len(text) >= _PREFIX_CHARS_MIN and (begun := get_run_history().with_prefix(text)):
+        if len(text) >= _PREFIX_CHARS_MIN and (begun := get_run_history().runs_with_id_prefix(text)):
             return RunsById(begun)
         return rows.with_filter_fields(text=text, searches_errors=not self.privacy.hides_errors())
 

@@ -142,10 +142,10 @@ class TaskMetrics:
                 self._counts.increment(FAILURES, OTHER)
 
     def _queue_label(self, routing_key: Any) -> str:
-        return self._queues.get(str(routing_key), OTHER)
+        return self._queue_names_by_routing_key.get(str(routing_key), OTHER)
 
     @cached_property
-    def _queues(self) -> dict[str, str]:
+    def _queue_names_by_routing_key(self) -> dict[str, str]:
         """The name of each of the app's queues, by routing key."""
         declared = self._app.amqp.queues
         return {str(queue.routing_key or name): name for name, queue in declared.items()}
@@ -196,10 +196,10 @@ class ProcessCounts:
         if self._file is None and not self._is_broken:
             with self._lock:
                 if self._file is None and not self._is_broken:
-                    self._open()
+                    self._create_counts_file()
         return self._file
 
-    def _open(self) -> None:
+    def _create_counts_file(self) -> None:
         try:
             self._file = CountsFile(self.folder)
         except OSError as error:

@@ -212,7 +212,7 @@ class CountsFolder:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
 
-    def read(self) -> dict[Key, Values]:
+    def read_totals(self) -> dict[Key, Values]:
         """Return the sum of all counters, after merging the files of dead processes into the total.
 
         Raises:

@@ -172,7 +172,7 @@ class ScrapeSources:
         """Read the broker. Return None if it does not respond, or if no broker source is configured."""
         return self._broker() if self._broker is not None else None
 
-    def read(self) -> Readings:
+    def read_all_sources(self) -> Readings:
         """Read every source once."""
         # Start all reads first, so that their deadlines overlap.
         for source in (self._broker, self._letters, self._schedules, self._spool, self._outbox, self._paused):

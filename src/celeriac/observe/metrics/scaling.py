@@ -54,7 +54,7 @@ class DesiredPoolSize(msgspec.Struct, frozen=True, kw_only=True):
     queues: dict[str, int]
 
 
-class ScaleCalculator:
+class PoolSizeCalculator:
     """Computes the `DesiredPoolSize` of each pool of a plan."""
 
     def __init__(self, plan: Plan, work: WorkloadSource) -> None:

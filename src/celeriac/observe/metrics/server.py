@@ -21,7 +21,7 @@ from prometheus_client.exposition import choose_encoder
 from celeriac.errors import MetricsError
 from celeriac.observe.heartbeat import summarize_health
 from celeriac.observe.metrics.exposition import ScrapeSources
-from celeriac.observe.metrics.scaling import ScaleCalculator
+from celeriac.observe.metrics.scaling import PoolSizeCalculator
 
 #: The content type, status and body of a response.
 Answer = tuple[str, HTTPStatus, bytes]
@@ -57,7 +57,7 @@ class Endpoints:
         registry: CollectorRegistry,
         sources: ScrapeSources,
         auth: str = "",
-        scaling: ScaleCalculator | None = None,
+        scaling: PoolSizeCalculator | None = None,
     ) -> None:
         self._registry = registry
         self._sources = sources
@@ -106,7 +106,7 @@ class Endpoints:
         encode, content_type = choose_encoder(accept)
         return content_type, HTTPStatus.OK, encode(self._registry)
 
-    def serve_desired_pool_size(self, scaling: ScaleCalculator, pool: str, is_known: bool) -> Answer:
+    def serve_desired_pool_size(self, scaling: PoolSizeCalculator, pool: str, is_known: bool) -> Answer:
         """Return the number of workers that a pool could use now.
 
         The status is 503 while the broker is unavailable, so that an autoscaler does not act on missing data.

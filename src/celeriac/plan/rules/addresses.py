@@ -1,4 +1,4 @@
-"""Addresses: the URLs of the broker, the results and the records, and what each kind can keep."""
+"""Validation of the URLs of the broker, the result backend and the databases."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from celeriac.plan.brokers import (
 from celeriac.plan.model import Plan, queue_type, queues_with_priorities
 from celeriac.plan.needs import PORTS, parse_hosts_and_ports
 from celeriac.plan.postgres import parse_url
-from celeriac.plan.report import ProblemReport, suggest_spelling_or, truncate_text
+from celeriac.plan.report import ProblemReport, spelling_suggestion_or_fix, truncate_text
 
-#: those of Celery 5.7, and ours
+#: The result backend schemes of Celery 5.7 and Celeriac.
 RESULTS = (
     "sqlite", "redis", "rediss", "sentinel", "postgresql", "postgres", "rpc", "db", "cache", "memcache", "memcached",
     "django-db", "django-cache", "mongodb", "mongodb+srv", "cassandra", "elasticsearch", "couchbase", "couchdb",
@@ -31,7 +31,7 @@ RESULTS = (
 _CLASS_PATH = re.compile(r"(?:[A-Za-z_]\w*[.:])+_?[A-Z]\w*(?:\+|://|$)")
 STATES = ("sqlite", "postgresql", "postgres", "django")
 COORDINATION = ("redis", "rediss", "unix", "redis+cluster", "rediss+cluster", "sentinel", *STATES)
-#: the first SQLite that has RETURNING, the newest of what we use of it
+#: The first SQLite version with RETURNING, the newest feature that Celeriac uses.
 _SQLITE_MIN = (3, 35)
 #: The query parameters that kombu accepts in a broker URL, in addition to those that start with "ssl_".
 _BROKER_PARAMETERS = frozenset(
@@ -65,21 +65,21 @@ _SSL_MODES = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full
 _HOST_AND_PORT = re.compile(r"(?:[\w.%-]+|\[[\w:.%]+\])(?::\d+)?")
 
 
-def coordinates_on_one_host(plan: Plan) -> bool:
-    """Return whether processes on several hosts could share the broker, but not what they agree by."""
+def has_shared_broker_but_local_coordination(plan: Plan) -> bool:
+    """Return whether the broker can be shared between hosts, but the coordination store is local to one host."""
     return is_host_local_store(plan.coordination) and not all(map(is_host_local_store, plan.candidates))
 
 
 def validate(plan: Plan, report: ProblemReport) -> None:
-    """Report addresses of an unknown kind, and bounds the broker could not keep."""
-    _check_passwords(plan, report)
+    """Report URLs that are malformed or unsupported, and limits that the broker cannot enforce."""
+    _check_url_passwords_escaped(plan, report)
     _check_redis_urls(plan, report)
     _check_postgres_urls(plan, report)
-    _check_broker(plan, report)
-    _check_transport(plan, report)
-    _check_results(plan, report)
-    _check_certificates(plan, report)
-    _check_sqlite(plan, report)
+    _check_broker_url(plan, report)
+    _check_broker_transport_setting(plan, report)
+    _check_result_backend_url(plan, report)
+    _check_tls_certificate_verification(plan, report)
+    _check_sqlite_version(plan, report)
     state = scheme_of(plan.state)
     if state.partition("+")[0] not in STATES:
         report.add(
@@ -87,7 +87,7 @@ def validate(plan: Plan, report: ProblemReport) -> None:
             "PLAN-042",
             f"the records cannot be kept at {_format_scheme(state)}.",
             known=STATES,
-            fix=suggest_spelling_or(state, STATES, "write sqlite:///.celeriac/records.db"),
+            fix=spelling_suggestion_or_fix(state, STATES, "write sqlite:///.celeriac/records.db"),
             needs=[("broker",)],
         )
     meeting = scheme_of(plan.coordination)
@@ -97,7 +97,7 @@ def validate(plan: Plan, report: ProblemReport) -> None:
             "PLAN-047",
             f"coordination does not support the URL scheme {_format_scheme(meeting)}.",
             known=COORDINATION,
-            fix=suggest_spelling_or(
+            fix=spelling_suggestion_or_fix(
                 meeting, COORDINATION, "remove it, so that coordination uses the `state` database"
             ),
         )
@@ -138,7 +138,7 @@ def validate(plan: Plan, report: ProblemReport) -> None:
             )
 
 
-def _check_passwords(plan: Plan, report: ProblemReport) -> None:
+def _check_url_passwords_escaped(plan: Plan, report: ProblemReport) -> None:
     """Reject unescaped passwords before a client library mistakes a piece of one for a host and prints it."""
     settings = {
         "broker": ";".join(plan.candidates),
@@ -221,7 +221,7 @@ def _find_postgres_problem(url: str, *, is_broker: bool) -> tuple[str, str] | No
         return str(error), f"write {address}, optionally followed by ?schema=name"
     unknown = next((name for name in options if name not in _LIBPQ_PARAMETERS), None)
     if is_broker and unknown is not None:
-        return f'the unknown parameter "{truncate_text(unknown)}"', suggest_spelling_or(
+        return f'the unknown parameter "{truncate_text(unknown)}"', spelling_suggestion_or_fix(
             unknown,
             ("schema", *_LIBPQ_PARAMETERS),
             "remove it; only schema and libpq's parameters are accepted",
@@ -254,7 +254,7 @@ def _has_unescaped_password(url: str, *, is_list: bool) -> bool:
     )
 
 
-def _check_broker(plan: Plan, report: ProblemReport) -> None:
+def _check_broker_url(plan: Plan, report: ProblemReport) -> None:
     for url, count in Counter(plan.candidates).items():
         if count > 1:
             report.add(
@@ -271,11 +271,11 @@ def _check_broker(plan: Plan, report: ProblemReport) -> None:
                 "PLAN-040",
                 f"the broker URL scheme {_format_scheme(scheme)} is not supported.",
                 known=BROKERS,
-                fix=suggest_spelling_or(scheme, BROKERS, "use a URL with one of the known schemes"),
+                fix=spelling_suggestion_or_fix(scheme, BROKERS, "use a URL with one of the known schemes"),
             )
 
 
-def _check_transport(plan: Plan, report: ProblemReport) -> None:
+def _check_broker_transport_setting(plan: Plan, report: ProblemReport) -> None:
     transport = plan.celery.get("broker_transport")
     others = [scheme_of(url) for url in plan.candidates if not capabilities_of(url).is_redis]
     if transport in STOCK_REDIS_TRANSPORTS and others:
@@ -289,7 +289,7 @@ def _check_transport(plan: Plan, report: ProblemReport) -> None:
         )
 
 
-def _check_results(plan: Plan, report: ProblemReport) -> None:
+def _check_result_backend_url(plan: Plan, report: ProblemReport) -> None:
     scheme = scheme_of(plan.results) or plan.results.partition(":")[0]
     if _CLASS_PATH.match(plan.results):
         return
@@ -299,7 +299,7 @@ def _check_results(plan: Plan, report: ProblemReport) -> None:
             "PLAN-041",
             f"the result backend scheme {_format_scheme(scheme)} is not a built-in one.",
             known=RESULTS,
-            fix=suggest_spelling_or(
+            fix=spelling_suggestion_or_fix(
                 scheme, RESULTS, "check that an installed package provides this result backend"
             ),
             severity="warning",
@@ -321,7 +321,7 @@ def _check_required_services(plan: Plan, report: ProblemReport) -> None:
             )
 
 
-def _check_certificates(plan: Plan, report: ProblemReport) -> None:
+def _check_tls_certificate_verification(plan: Plan, report: ProblemReport) -> None:
     """Report TLS URLs that do not verify the server's certificate, which kombu skips by default."""
     named = [(("broker",), url) for url in dict.fromkeys(plan.candidates)]
     if plan.results not in plan.candidates:
@@ -347,7 +347,7 @@ def _check_certificates(plan: Plan, report: ProblemReport) -> None:
             )
 
 
-def _check_sqlite(plan: Plan, report: ProblemReport) -> None:
+def _check_sqlite_version(plan: Plan, report: ProblemReport) -> None:
     """Report files that this Python's SQLite is too old for."""
     if sqlite3.sqlite_version_info >= _SQLITE_MIN:
         return
@@ -363,7 +363,7 @@ def _check_sqlite(plan: Plan, report: ProblemReport) -> None:
                 "PLAN-195",
                 f"this Python has SQLite {sqlite3.sqlite_version}, and Celeriac needs 3.35 or newer.",
                 fix="use a Python with a newer SQLite (from uv, conda or a python image), or use a server",
-                # Without them tasks run all the same: only their records are not kept.
+                # Tasks still run without the records, but they are not recorded.
                 severity="warning" if key == "state" else "error",
             )
             return

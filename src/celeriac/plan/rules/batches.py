@@ -5,7 +5,7 @@ from __future__ import annotations
 from celeriac.plan.brokers import scheme_of
 from celeriac.plan.model import Plan
 from celeriac.plan.report import PlanPath, ProblemReport, truncate_text
-from celeriac.plan.rules.addresses import coordinates_on_one_host
+from celeriac.plan.rules.addresses import has_shared_broker_but_local_coordination
 from celeriac.plan.tables.tasks import Batch, Policy
 from celeriac.units import format_duration
 
@@ -20,7 +20,7 @@ def validate(plan: Plan, report: ProblemReport) -> None:
         _check_batch(report, glob, policy, batch)
     if not batched:
         return
-    if coordinates_on_one_host(plan):
+    if has_shared_broker_but_local_coordination(plan):
         report.add(
             ("coordination",),
             "PLAN-242",

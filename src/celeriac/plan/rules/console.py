@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from celeriac.plan.model import Plan
-from celeriac.plan.report import ProblemReport, suggest_spelling_or, truncate_text
+from celeriac.plan.report import ProblemReport, spelling_suggestion_or_fix, truncate_text
 from celeriac.plan.rules.observing import is_exposed_without_auth, validate_auth
 from celeriac.plan.tables.observing import Oidc
 from celeriac.plan.topology import host_and_port
@@ -69,7 +69,7 @@ def validate(plan: Plan, report: ProblemReport) -> None:
                     "PLAN-202",
                     f'"{truncate_text(word)}" is not a console role or action.',
                     known=[*ROLES, *VERBS],
-                    fix=suggest_spelling_or(
+                    fix=spelling_suggestion_or_fix(
                         word, [*ROLES, *VERBS], "list roles or actions, separated by commas"
                     ),
                 )

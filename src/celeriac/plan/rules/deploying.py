@@ -9,7 +9,7 @@ from collections import Counter
 from celeriac.plan.brokers import is_host_local_store
 from celeriac.plan.model import Plan
 from celeriac.plan.needs import is_on_this_machine
-from celeriac.plan.report import PlanPath, ProblemReport, suggest_spelling_or, truncate_text
+from celeriac.plan.report import PlanPath, ProblemReport, spelling_suggestion_or_fix, truncate_text
 from celeriac.plan.tables.deploying import Deploy
 from celeriac.plan.tables.queues import Pool, Replicas, Resources
 from celeriac.plan.topology import duplicate_names, flower_instances, kubernetes_name, topology
@@ -236,7 +236,7 @@ def _check_service_names(report: ProblemReport, plan: Plan) -> None:
                 "PLAN-114",
                 f'"{truncate_text(name)}" is not a process of the plan.',
                 known=known,
-                fix=suggest_spelling_or(name, known, "name a pool or a service of the plan"),
+                fix=spelling_suggestion_or_fix(name, known, "name a pool or a service of the plan"),
             )
         elif not _LABEL.match(title):
             report.add(

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from celeriac.plan.model import Plan
 from celeriac.plan.report import PlanPath, ProblemReport, truncate_text
-from celeriac.plan.rules.addresses import coordinates_on_one_host
+from celeriac.plan.rules.addresses import has_shared_broker_but_local_coordination
 from celeriac.plan.rules.names import NAME
 from celeriac.plan.tables.tasks import Breaker, Policy, SharedLimit, Unique
 from celeriac.units import format_duration, parse_duration, parse_rate
@@ -43,7 +43,7 @@ def _check_breakers(plan: Plan, report: ProblemReport) -> None:
                 fix="use the same settings in both policies, or give the breakers different names",
                 needs=[("tasks", known[0], "breaker")],
             )
-    if first and coordinates_on_one_host(plan):
+    if first and has_shared_broker_but_local_coordination(plan):
         report.add(
             ("coordination",),
             "PLAN-073",
@@ -114,7 +114,7 @@ def _check_rates(plan: Plan, report: ProblemReport) -> None:
                 known=["10/s", "100/m", "1000/h"],
                 fix='use a whole number from 1 to 1000000, a slash, and s, m or h, as in "100/m"',
             )
-    if limited and coordinates_on_one_host(plan):
+    if limited and has_shared_broker_but_local_coordination(plan):
         report.add(
             ("coordination",),
             "PLAN-161",
@@ -158,9 +158,9 @@ def _check_concurrency_and_shared_limits(plan: Plan, report: ProblemReport) -> N
                 severity="warning",
             )
     counted = any(policy.concurrency is not None for policy in plan.tasks.values())
-    if (counted or any(limit.concurrency for limit in plan.limits.values())) and coordinates_on_one_host(
-        plan
-    ):
+    if (
+        counted or any(limit.concurrency for limit in plan.limits.values())
+    ) and has_shared_broker_but_local_coordination(plan):
         report.add(
             ("coordination",),
             "PLAN-210",
@@ -203,7 +203,7 @@ def _check_deduplication(plan: Plan, report: ProblemReport) -> None:
                 fix="increase at_most, or decrease quiet",
             )
     is_used = any(policy.unique or policy.debounce for policy in plan.tasks.values())
-    if is_used and coordinates_on_one_host(plan):
+    if is_used and has_shared_broker_but_local_coordination(plan):
         report.add(
             ("coordination",),
             "PLAN-235",

@@ -8,7 +8,7 @@ from collections.abc import Collection
 from fnmatch import fnmatchcase
 
 from celeriac.plan.model import Plan, is_glob
-from celeriac.plan.report import PlanPath, ProblemReport, suggest_spelling_or, truncate_text
+from celeriac.plan.report import PlanPath, ProblemReport, spelling_suggestion_or_fix, truncate_text
 from celeriac.plan.tables.tasks import Policy
 
 #: Database URLs that the outbox supports.
@@ -17,13 +17,13 @@ _OUTBOX = re.compile(r"(postgres(ql)?(\+psycopg)?://[^/]*/.|sqlite:///[^?:]|djan
 
 def validate(plan: Plan, report: ProblemReport, task_names: Collection[str] | None) -> None:
     """Report queues that are undeclared, have no consumer or are listed twice."""
-    _check_pools(plan, report)
-    _check_consumers(plan, report)
+    _check_pool_queues(plan, report)
+    _check_queues_have_consumers(plan, report)
     _check_dead_letter_queue(plan, report)
     for glob, policy in plan.tasks.items():
-        _check_policy(plan, report, glob, policy)
+        _check_task_policy_queue(plan, report, glob, policy)
         if task_names is not None:
-            _check_glob(report, glob, task_names)
+            _check_glob_matches_a_task(report, glob, task_names)
     _check_dead_letter_handler(plan, report, task_names)
     _check_spool(plan, report)
     _check_outbox(plan, report)
@@ -51,7 +51,7 @@ def _section_is_unreadable(plan: Plan, report: ProblemReport, section: str) -> b
     )
 
 
-def _check_pools(plan: Plan, report: ProblemReport) -> None:
+def _check_pool_queues(plan: Plan, report: ProblemReport) -> None:
     for name, pool in plan.pools.items():
         path: PlanPath = ("pools", name, "queues")
         if not pool.queues:
@@ -69,7 +69,9 @@ def _check_pools(plan: Plan, report: ProblemReport) -> None:
                     "PLAN-012",
                     f'pool "{truncate_text(name)}" reads queue "{truncate_text(queue)}", which is not declared.',
                     known=plan.queues,
-                    fix=suggest_spelling_or(queue, plan.queues, f"add [queues.{truncate_text(queue)}]"),
+                    fix=spelling_suggestion_or_fix(
+                        queue, plan.queues, f"add [queues.{truncate_text(queue)}]"
+                    ),
                 )
             elif counts[queue] > 1:
                 counts[queue] = 0
@@ -81,7 +83,7 @@ def _check_pools(plan: Plan, report: ProblemReport) -> None:
                 )
 
 
-def _check_consumers(plan: Plan, report: ProblemReport) -> None:
+def _check_queues_have_consumers(plan: Plan, report: ProblemReport) -> None:
     invalid_pools = report.entry_names_with_errors("pools")
     if any(
         name not in plan.pools or report.has_error_at(("pools", name, "queues")) for name in invalid_pools
@@ -114,7 +116,7 @@ def _check_dead_letter_queue(plan: Plan, report: ProblemReport) -> None:
         )
 
 
-def _check_policy(plan: Plan, report: ProblemReport, glob: str, policy: Policy) -> None:
+def _check_task_policy_queue(plan: Plan, report: ProblemReport, glob: str, policy: Policy) -> None:
     if policy.queue is not None and not is_declared(plan, report, policy.queue):
         report.add(
             ("tasks", glob, "queue"),
@@ -122,11 +124,13 @@ def _check_policy(plan: Plan, report: ProblemReport, glob: str, policy: Policy) 
             f'tasks matching "{truncate_text(glob)}" are routed to queue "{truncate_text(policy.queue)}", '
             "which is not declared.",
             known=plan.queues,
-            fix=suggest_spelling_or(policy.queue, plan.queues, f"add [queues.{truncate_text(policy.queue)}]"),
+            fix=spelling_suggestion_or_fix(
+                policy.queue, plan.queues, f"add [queues.{truncate_text(policy.queue)}]"
+            ),
         )
 
 
-def _check_glob(report: ProblemReport, glob: str, task_names: Collection[str]) -> None:
+def _check_glob_matches_a_task(report: ProblemReport, glob: str, task_names: Collection[str]) -> None:
     if glob in task_names or any(fnmatchcase(name, glob) for name in task_names):
         return
     what = "matches no task" if is_glob(glob) else "is not a registered task"
@@ -135,7 +139,9 @@ def _check_glob(report: ProblemReport, glob: str, task_names: Collection[str]) -
         "PLAN-024",
         f'"{truncate_text(glob)}" {what}.',
         known=application_task_names(task_names),
-        fix=suggest_spelling_or(glob, task_names, "import the module that defines it, or remove this policy"),
+        fix=spelling_suggestion_or_fix(
+            glob, task_names, "import the module that defines it, or remove this policy"
+        ),
     )
 
 
@@ -149,7 +155,7 @@ def _check_dead_letter_handler(plan: Plan, report: ProblemReport, task_names: Co
             "PLAN-084",
             f'there is no task "{truncate_text(handler)}" to handle dead letters.',
             known=names,
-            fix=suggest_spelling_or(handler, names, "import the module that defines the task"),
+            fix=spelling_suggestion_or_fix(handler, names, "import the module that defines the task"),
         )
 
 

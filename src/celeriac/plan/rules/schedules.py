@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from celeriac.plan.model import Plan
-from celeriac.plan.report import PlanPath, ProblemReport, suggest_spelling_or, truncate_text
-from celeriac.plan.rules.addresses import coordinates_on_one_host
+from celeriac.plan.report import PlanPath, ProblemReport, spelling_suggestion_or_fix, truncate_text
+from celeriac.plan.rules.addresses import has_shared_broker_but_local_coordination
 from celeriac.plan.rules.queues import application_task_names, is_declared
 from celeriac.plan.tables.schedules import Schedule
 from celeriac.plan.times import cron_validation_error, is_known_time_zone, parse_coordinates, parse_local_time
@@ -28,13 +28,13 @@ def validate(plan: Plan, report: ProblemReport, task_names: Collection[str] | No
                 f'schedule "{truncate_text(name)}" sends to queue "{truncate_text(schedule.queue)}", '
                 "which is not declared.",
                 known=plan.queues,
-                fix=suggest_spelling_or(
+                fix=spelling_suggestion_or_fix(
                     schedule.queue, plan.queues, f"add [queues.{truncate_text(schedule.queue)}]"
                 ),
             )
 
     beats = plan.beat.replicas if plan.beat.replicas is not None else len(plan.schedules)
-    if beats and coordinates_on_one_host(plan):
+    if beats and has_shared_broker_but_local_coordination(plan):
         report.add(
             ("coordination",),
             "PLAN-096",
@@ -140,5 +140,5 @@ def _check_scheduled_task(
             "PLAN-052",
             f'there is no task "{truncate_text(schedule.task)}" to send.',
             known=names,
-            fix=suggest_spelling_or(schedule.task, names, "import the module that defines the task"),
+            fix=spelling_suggestion_or_fix(schedule.task, names, "import the module that defines the task"),
         )

@@ -25,14 +25,14 @@ PER_TASK_BACKENDS = (
 def validate(plan: Plan, report: ProblemReport) -> None:
     """Report retry and result settings that conflict or are unsupported."""
     _check_retries(plan, report)
-    _check_results(plan, report)
+    _check_task_result_settings(plan, report)
 
 
 def _check_retries(plan: Plan, report: ProblemReport) -> None:
     for glob, policy in plan.tasks.items():
         if policy.retry is not None:
             _check_retry(report, glob, policy.retry)
-            _check_retry_expiry(report, glob, policy, policy.retry)
+            _check_retries_fit_within_expiry(report, glob, policy, policy.retry)
 
 
 def max_total_retry_delay(retry: Retry) -> timedelta | None:
@@ -84,7 +84,7 @@ def _is_builtin_exception(name: str) -> bool:
     return isinstance(found, type) and issubclass(found, BaseException)
 
 
-def _check_retry_expiry(report: ProblemReport, glob: str, policy: Policy, retry: Retry) -> None:
+def _check_retries_fit_within_expiry(report: ProblemReport, glob: str, policy: Policy, retry: Retry) -> None:
     longest = max_total_retry_delay(retry)
     if policy.expires is None or (longest is not None and longest <= policy.expires):
         return
@@ -108,7 +108,7 @@ def _approximate_duration(span: timedelta) -> str:
     return format_duration(span)
 
 
-def _check_results(plan: Plan, report: ProblemReport) -> None:
+def _check_task_result_settings(plan: Plan, report: ProblemReport) -> None:
     """Report per-task result settings that would have no effect."""
     # The default backend depends on the broker, so check it for every candidate.
     follows = "results" in plan.beside_broker

@@ -28,12 +28,12 @@ class NoneKeyword(NamedTuple):
 
 # Marks without fields must not be tuples, which are all equal. Early Python 3.11 caches `Annotated` by equality.
 @dataclass(frozen=True)
-class Bytes:
+class ByteSizeMarker:
     """Marks an integer as a byte count, written as a size such as "512MiB"."""
 
 
 @dataclass(frozen=True)
-class Secret:
+class SecretMarker:
     """Marks a string that a plan file must take from an environment variable."""
 
 
@@ -51,4 +51,4 @@ class OneOrMore:
 
 #: A positive duration. Fields that accept zero declare their own range.
 Duration = Annotated[timedelta, Range(0.001)]
-Size = Annotated[int, Range(1024), Bytes()]
+Size = Annotated[int, Range(1024), ByteSizeMarker()]

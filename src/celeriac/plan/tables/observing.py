@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from celeriac.plan.tables import Duration, Range, Secret, Size
+from celeriac.plan.tables import Duration, Range, SecretMarker, Size
 
 LogFormat = Literal["human", "json"]
 LogLevel = Literal["DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL"]
@@ -54,7 +54,7 @@ class Oidc(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
     issuer: str = ""
     client_id: str = ""
-    client_secret: Annotated[str, Secret()] = ""
+    client_secret: Annotated[str, SecretMarker()] = ""
     url: str = ""
     user: str = "email"
     allow: tuple[str, ...] = ()
@@ -74,7 +74,7 @@ class Console(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """
 
     address: str = "127.0.0.1:5580"
-    auth: Annotated[str, Secret()] = ""
+    auth: Annotated[str, SecretMarker()] = ""
     roles: dict[str, str] = {}
     hosts: tuple[str, ...] = ()
     oidc: Oidc | None = None
@@ -93,10 +93,10 @@ class Flower(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """
 
     address: str = "127.0.0.1:5555"
-    auth: Annotated[str, Secret()] = ""
+    auth: Annotated[str, SecretMarker()] = ""
     url_prefix: str = ""
     pools: tuple[str, ...] = ()
-    broker_api: Annotated[str, Secret()] = ""
+    broker_api: Annotated[str, SecretMarker()] = ""
     keep_history: bool = False
 
 
@@ -108,7 +108,7 @@ class Metrics(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """
 
     address: str = "127.0.0.1:9540"
-    auth: Annotated[str, Secret()] = ""
+    auth: Annotated[str, SecretMarker()] = ""
 
 
 class Alerts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

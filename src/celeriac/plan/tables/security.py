@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from celeriac.plan.tables import Secret
+from celeriac.plan.tables import SecretMarker
 
 
 class Sender(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -34,11 +34,11 @@ class Security(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         "accept" runs it, which is useful while you roll out security.
     """
 
-    keys: Annotated[str, Secret()] = ""
+    keys: Annotated[str, SecretMarker()] = ""
     encrypt: bool = False
     senders: dict[str, Sender] = {}
     sender: str = ""
-    signing_key: Annotated[str, Secret()] = ""
+    signing_key: Annotated[str, SecretMarker()] = ""
     unprotected: Literal["refuse", "accept"] = "refuse"
 
     def __repr__(self) -> str:

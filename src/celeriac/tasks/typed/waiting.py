@@ -47,11 +47,11 @@ async def wait_until_ready(result: Any, is_ready: Callable[[], Awaitable[bool]] 
         return
     loop, changed = asyncio.get_running_loop(), asyncio.Event()
 
-    def wake() -> None:
+    def wake_waiter() -> None:
         with suppress(RuntimeError):  # The loop has been closed.
             loop.call_soon_threadsafe(changed.set)
 
-    with _subscribe(result, wake) as is_notified:
+    with _subscribe_to_result_changes(result, wake_waiter) as is_notified:
         interval_s = NOTIFIED_INTERVAL_S if is_notified else _FIRST_INTERVAL_S
         while not await (is_ready() if is_ready else run_in_thread(result.ready)):
             with suppress(TimeoutError):
@@ -63,7 +63,7 @@ async def wait_until_ready(result: Any, is_ready: Callable[[], Awaitable[bool]] 
 
 
 @contextmanager
-def _subscribe(result: Any, wake: Callable[[], None]) -> Iterator[bool]:
+def _subscribe_to_result_changes(result: Any, wake: Callable[[], None]) -> Iterator[bool]:
     """Call `wake` from another thread when the result may have changed. Yield whether the backend supports that."""
     backend = result.backend
     if not isinstance(result, AsyncResult):

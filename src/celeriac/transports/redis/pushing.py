@@ -13,7 +13,7 @@ from typing import Any
 from redis import exceptions
 
 from celeriac.compat.redis_connection import socket_of
-from celeriac.stores.resp import encode_arguments, pack_arguments
+from celeriac.stores.resp import encode_arguments, encode_arguments_as_bytes
 from celeriac.transports.redis.client import Client, PushTemplate
 from celeriac.transports.redis.errors import to_broker_error
 
@@ -29,9 +29,12 @@ def build_push_template(sender: str, into: str, kept_s: int) -> PushTemplate:
     """Pre-encode a push to the list `into`. The sender's key expires after `kept_s`."""
     return PushTemplate(
         sender,
-        pack_arguments(("LPUSH", into)),
-        b"*5\r\n" + pack_arguments(("SET", sender)),
-        pack_arguments(("EX", kept_s)) + _EXEC + b"*2\r\n" + pack_arguments(("WATCH", sender)),
+        encode_arguments_as_bytes(("LPUSH", into)),
+        b"*5\r\n" + encode_arguments_as_bytes(("SET", sender)),
+        encode_arguments_as_bytes(("EX", kept_s))
+        + _EXEC
+        + b"*2\r\n"
+        + encode_arguments_as_bytes(("WATCH", sender)),
     )
 
 
@@ -93,7 +96,9 @@ class PushingClient(Client):
         is_first, self._last = self._last != sender, sender
         if (is_first and not at_once) or not self._may_watch:
             return False
-        connection.send_packed_command([b"*1\r\n$7\r\nUNWATCH\r\n*2\r\n" + pack_arguments(("WATCH", sender))])
+        connection.send_packed_command(
+            [b"*1\r\n$7\r\nUNWATCH\r\n*2\r\n" + encode_arguments_as_bytes(("WATCH", sender))]
+        )
         for _ in range(2):
             try:
                 connection.read_response()

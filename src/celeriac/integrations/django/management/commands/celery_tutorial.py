@@ -104,7 +104,9 @@ class Command(BaseCommand):
                 with a check mark were verified in the broker or the task history."""
             )
             run_steps(session, steps)
-        screen.end("The tutorial's processes have stopped. Any data that its tasks created remains.")
+        screen.print_closing_message(
+            "The tutorial's processes have stopped. Any data that its tasks created remains."
+        )
 
 
 @contextmanager
