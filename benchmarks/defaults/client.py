@@ -1,6 +1,7 @@
-"""The sending process. It runs workloads against workers that are already starting, and prints JSON.
+"""The sending process: `python -m benchmarks.defaults.client APP WORKER_PID SERVER_PID`.
 
-Usage: python -m benchmarks.defaults.client APP SCALE WORKER_PID SERVER_PID WORKLOAD...
+For each input line of the form `WORKLOAD SCALE`, it runs that workload and prints a line of JSON with the figures, or
+`null` if the app does not support the workload.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ WARM_UP_UNITS = 10
 # Some systems poll for results, so the sequential workload is limited by time as well as by count.
 SEQUENTIAL_LIMIT_S = 2.0
 # Workers count as idle when they use less than this share of a core for one interval.
-IDLE_SHARE, IDLE_INTERVAL_S, IDLE_TIMEOUT_S = 0.2, 0.15, 10.0
+IDLE_SHARE, IDLE_INTERVAL_S, IDLE_TIMEOUT_S = 0.2, 0.1, 10.0
 
 
 class Client:
@@ -133,16 +134,18 @@ def _run_workload(module: str, name: str, scale: float, worker_pid: int, server_
     raise RuntimeError(f"{module} awaited something although its read_result is synchronous")
 
 
-def main(module: str, scale: str, worker_pid: str, server_pid: str, *names: str) -> None:
-    """Run each workload that the app supports, and print the figures."""
-    app, figures = importlib.import_module(module), {}
-    for name in names:
+def main(module: str, worker_pid: str, server_pid: str) -> None:
+    """Run the workloads that standard input requests."""
+    app = importlib.import_module(module)
+    for line in sys.stdin:
+        name, scale = line.split()
+        figures = None
         if hasattr(app, WORKLOADS[name].sender):
             # Use a new process, because the subscriptions that one workload leaves behind slow Celery's next `get()`.
             with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
                 job = pool.submit(_run_workload, module, name, float(scale), int(worker_pid), int(server_pid))
-                figures[name] = job.result()
-    print(json.dumps(figures))
+                figures = job.result()
+        print(json.dumps(figures), flush=True)
 
 
 if __name__ == "__main__":

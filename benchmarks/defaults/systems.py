@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,7 +17,6 @@ from benchmarks.defaults.workloads import WORKLOADS
 from benchmarks.processes import child_environ, log_tail, running_processes, scratch_directory
 
 _APPS = "benchmarks.defaults.apps"
-_CLIENT_TIMEOUT_S = 600
 # The README's quick-start plan, without its [records] table.
 PLAN = f"""\
 [celeriac]
@@ -31,8 +31,8 @@ queues = ["default"]
 _REDIS_PLAN = PLAN.format(broker='broker = "${BENCH_REDIS_URL}"')
 _HISTORY = '\n[records]\n\n[metrics]\naddress = "127.0.0.1:${BENCH_METRICS_PORT}"\n'
 
-#: Maps a workload's name to its figures, which `Client.measure` describes.
-Measurement = dict[str, dict[str, float]]
+#: One workload's figures, which `Client.measure` describes.
+Figures = dict[str, float]
 
 
 @dataclass(frozen=True)
@@ -85,11 +85,21 @@ SYSTEMS = (
 )
 
 
-def measure(system: System, workloads: Sequence[str] = tuple(WORKLOADS), scale: float = 1.0) -> Measurement:
-    """Run the workloads that a system supports, with a new Redis server and directory.
+def measure(
+    system: System, workloads: Sequence[str] = tuple(WORKLOADS), scale: float = 1.0
+) -> dict[str, Figures]:
+    """Run the workloads that a system supports, and return the figures of each."""
+    with running_system(system) as run_workload:
+        return {name: figures for name in workloads if (figures := run_workload(name, scale)) is not None}
 
-    Raises:
-        RuntimeError: If a task is lost or a result is wrong, or if Celeriac runs a task twice.
+
+@contextmanager
+def running_system(system: System, **variables: str) -> Iterator[Callable[[str, float], Figures | None]]:
+    """Start a system with a new Redis server and directory, and with additional environment variables.
+
+    Yields:
+        A function that takes a workload's name and scale. It returns None if the system lacks the workload, and raises
+        `RuntimeError` if a task is lost, a result is wrong, or Celeriac runs a task twice.
     """
     with scratch_directory() as directory, running_redis(directory) as redis:
         (directory / "ticks").mkdir()
@@ -102,27 +112,36 @@ def measure(system: System, workloads: Sequence[str] = tuple(WORKLOADS), scale: 
                 "BENCH_METRICS_PORT": str(free_port()),
                 "BENCH_TICKS": str(directory / "ticks"),
                 "BENCH_ATTEMPTS": str(directory / "attempts"),
+                **variables,
             }
         )
         program, *arguments = system.command
         command = [str(Path(sys.executable).with_name(program)), *arguments]
-        with running_processes([command], directory, environ) as (worker_pid,):
-            client = [sys.executable, "-m", "benchmarks.defaults.client", f"{_APPS}.{system.app}"]
-            client += [str(scale), str(worker_pid), str(redis.pid), *workloads]
-            completed = subprocess.run(
-                client,
+        client_command = [sys.executable, "-m", "benchmarks.defaults.client", f"{_APPS}.{system.app}"]
+        with (
+            running_processes([command], directory, environ) as (worker_pid,),
+            subprocess.Popen(
+                [*client_command, str(worker_pid), str(redis.pid)],
                 cwd=directory,
                 env=environ,
-                capture_output=True,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
                 text=True,
-                check=False,
-                timeout=_CLIENT_TIMEOUT_S,
-            )
-            if completed.returncode:
-                raise RuntimeError(
-                    f"{system.name}: {completed.stderr[-4000:]}\nWorker log:\n{log_tail(directory)}"
-                )
-    measurement: Measurement = json.loads(completed.stdout.splitlines()[-1])
-    if system.plan and any(figures["duplicates"] for figures in measurement.values()):
-        raise RuntimeError(f"{system.name} ran a task twice although no process crashed: {measurement}")
-    return measurement
+            ) as client,
+        ):
+
+            def run_workload(name: str, scale: float) -> Figures | None:
+                assert client.stdin is not None
+                assert client.stdout is not None
+                print(name, scale, file=client.stdin, flush=True)
+                reply = client.stdout.readline()
+                if not reply:
+                    raise RuntimeError(f"{system.name} failed on {name}. Worker log:\n{log_tail(directory)}")
+                figures: Figures | None = json.loads(reply)
+                if system.plan and figures and figures["duplicates"]:
+                    raise RuntimeError(
+                        f"{system.name} ran a task of {name} twice although no process crashed"
+                    )
+                return figures
+
+            yield run_workload
