@@ -59,6 +59,10 @@ class ResultBackend(Backend):
         """Return whether a write by this attempt would be accepted."""
         raise NotImplementedError
 
+    def sync_before_outcome(self, sync: Callable[[], None]) -> None:
+        """Call `sync` before the running task's outcome is stored and its message is acknowledged."""
+        BUFFER.sync_before_flush(sync)
+
     def be_patient(self) -> None:
         """Apply Celeriac's retry and expiry defaults. Subclasses call this from their constructor."""
         conf = self.app.conf

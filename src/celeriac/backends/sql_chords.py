@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager
 from typing import Any
 
 from celeriac.backends.base import Payload
@@ -80,7 +81,7 @@ class SqlChords:
 
     def record_part(self, part: ChordPart) -> ChordAction:
         chord: dict[str, Any] = {"id": storable_id(part.group_id), "keep_s": self._keep_s}
-        with self._database.transaction() as execute:
+        with self._part_transaction(part) as execute:
             execute(
                 f"INSERT INTO {self._chords} (group_id, expires_at) VALUES (:id, {self._later}) ON CONFLICT DO NOTHING",
                 chord,
@@ -101,6 +102,9 @@ class SqlChords:
                 {**chord, "arrived": arrived, "failed": failed},
             )
         return next_chord_action(None if size is None else size + added, arrived, failed, state)
+
+    def _part_transaction(self, part: ChordPart) -> AbstractContextManager[Execute]:
+        return self._database.transaction()
 
     def _store_part(self, execute: Execute, part: ChordPart) -> tuple[int, int]:
         """Store one part, and return the changes to the numbers of arrived and failed parts."""

@@ -8,11 +8,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from celeriac.backends.chords import ChordPart
 from celeriac.backends.sql import SqlBackend
+from celeriac.backends.sql_chords import SqlChords
+from celeriac.backends.sql_tables import Execute
 from celeriac.backends.sqlite_file import ResultsFile
 from celeriac.backends.waiting import Subscription
 from celeriac.errors import ResultsError
@@ -20,9 +24,19 @@ from celeriac.errors import ResultsError
 __all__ = ["SQLiteBackend"]
 
 _SCHEME = "sqlite:///"
-SHORTEST_S = 0.001
+SHORTEST_S = 0.0001
 LONGEST_S = 0.05
 _READ_ANYWAY_S = 1.0
+
+
+class SQLiteChords(SqlChords):
+    """Chord state in which the successful parts of a batch of tasks share one disk sync."""
+
+    _database: ResultsFile
+
+    def _part_transaction(self, part: ChordPart) -> AbstractContextManager[Execute]:
+        # Until its task is acknowledged, a part that a power failure undoes is counted again after the redelivery.
+        return self._database.transaction(syncs_before_ack=not part.failed)
 
 
 class SQLiteBackend(SqlBackend):
@@ -35,6 +49,13 @@ class SQLiteBackend(SqlBackend):
             path = path.with_name(f"{path.stem}-results{path.suffix}")
         self.file = ResultsFile(path)
         super().__init__(app, url, self.file, str(path), **kwargs)
+
+    @cached_property
+    def chords(self) -> SqlChords:
+        """The chord store."""
+        return SQLiteChords(
+            self.file, self.decode_result, keep_s=self.keep_chords_s, keep_fired_s=self.keep_fired_s
+        )
 
     @contextmanager
     def watching(self, task_ids: Iterable[str]) -> Iterator[Subscription]:
@@ -83,7 +104,7 @@ class PollingSubscription:
 
 
 def poll_interval_s(waited_s: float, read_s: float) -> float:
-    """Return the polling interval: a twentieth of the time waited so far, between 1 and 50 ms.
+    """Return the polling interval: a twentieth of the time waited so far, between 0.1 and 50 ms.
 
     It is at least twice the duration of the last read, so that waiting for a large group leaves CPU time for the
     workers.

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from celeriac.backends.buffer import Outcome
+from celeriac.backends.buffer import BUFFER, Outcome
 from celeriac.backends.sql_tables import (
     VERSION,
     Dialect,
@@ -27,6 +27,7 @@ from celeriac.backends.sql_tables import (
 from celeriac.errors import ResultsCorrupt, ResultsError, ResultsUnavailable
 from celeriac.stores import sqlite
 from celeriac.stores.forks import ProcessLocal, no_fork
+from celeriac.stores.wal import WriteAheadLog
 
 #: Identifies a results file ("CelR" in ASCII).
 APPLICATION_ID = 0x43656C52
@@ -74,7 +75,8 @@ class ResultsFile:
         thread = self._threads.get()
         connection: sqlite.Connection | None = getattr(thread, "connection", None)
         if connection is None:
-            connection = thread.connection = self._open()
+            connection = self._open()
+            thread.log, thread.connection = WriteAheadLog(connection), connection
         return connection
 
     @contextmanager
@@ -83,24 +85,39 @@ class ResultsFile:
             yield self.connection().execute
 
     @contextmanager
-    def transaction(self) -> Iterator[Execute]:
+    def transaction(self, *, syncs_before_ack: bool = False) -> Iterator[Execute]:
+        """Run the block as one transaction. With `syncs_before_ack`, a worker syncs it with its next flush."""
         with no_fork, _coded_errors(self.path):
             connection = self.connection()
-            connection.execute("PRAGMA synchronous = FULL")
-            try:
-                with sqlite.write_transaction(connection):
-                    yield connection.execute
-            finally:
-                connection.execute("PRAGMA synchronous = NORMAL")
+            with sqlite.write_transaction(connection):
+                yield connection.execute
+            self._log().restart_if_long(connection)
+        if syncs_before_ack:
+            BUFFER.sync_before_flush(self.sync)
+        else:
+            self.sync()
+
+    def sync(self) -> None:
+        """Wait until the committed transactions are on disk."""
+        with no_fork, _coded_errors(self.path):
+            self._log().sync()
+
+    def _log(self) -> WriteAheadLog:
+        self.connection()
+        log: WriteAheadLog = self._threads.get().log
+        return log
 
     def write(self, outcomes: Sequence[Outcome]) -> list[Outcome]:
         with no_fork, _coded_errors(self.path):
             connection = self.connection()
             if len(outcomes) == 1:
                 # A single statement is atomic, and cheaper than an explicit transaction.
-                return [] if write_if_accepted(connection, outcomes[0]) else list(outcomes)
-            with sqlite.write_transaction(connection):
-                return [outcome for outcome in outcomes if not write_if_accepted(connection, outcome)]
+                rejected = [] if write_if_accepted(connection, outcomes[0]) else list(outcomes)
+            else:
+                with sqlite.write_transaction(connection):
+                    rejected = [outcome for outcome in outcomes if not write_if_accepted(connection, outcome)]
+            self._log().restart_if_long(connection)
+            return rejected
 
     def to_ids_parameter(self, task_ids: Sequence[str]) -> str:
         return json.dumps(task_ids)
@@ -119,11 +136,12 @@ class ResultsFile:
         with no_fork:
             connection = vars(self._threads.get()).pop("connection", None)
             if connection is not None:
+                self._threads.get().log.close()
                 connection.close()
 
     def _open(self) -> sqlite.Connection:
         try:
-            connection = sqlite.open_sqlite(self.path, _KIND)
+            return sqlite.open_sqlite(self.path, _KIND, sqlite_waits_s=0)
         except OSError as error:
             raise _UNUSABLE.to_error(error.strerror or str(error), self.path) from error
         except sqlite.NewerFileError as newer:
@@ -141,8 +159,6 @@ class ResultsFile:
                 at=str(self.path),
                 fix="use a separate file for results; it cannot share a file with the broker or the records",
             ) from foreign
-        connection.execute("PRAGMA synchronous = NORMAL")
-        return connection
 
 
 def write_if_accepted(connection: sqlite.Connection, outcome: Outcome) -> bool:

@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 #: The free space that a file keeps for reuse, and the size limit of its write-ahead log.
-_SPARE_BYTES = 4 << 20
+SPARE_BYTES = 4 << 20
 #: A file with at most this many used pages can be vacuumed completely within milliseconds.
 _FEW_PAGES = 512
 #: How long one step may hold the write lock.
@@ -25,7 +25,7 @@ def enable_incremental_vacuum(connection: sqlite3.Connection) -> None:
 
 def limit_wal_size(connection: sqlite3.Connection) -> None:
     """Make the write-ahead log shrink again after a large transaction."""
-    connection.execute(f"PRAGMA journal_size_limit = {_SPARE_BYTES}")
+    connection.execute(f"PRAGMA journal_size_limit = {SPARE_BYTES}")
 
 
 def reclaim_space(connection: sqlite3.Connection, for_s: float) -> bool:
@@ -74,7 +74,7 @@ def _vacuum_incrementally(connection: sqlite3.Connection, deadline: float) -> No
 
 
 def _free_pages(connection: sqlite3.Connection) -> int:
-    return _read_pragma(connection, "freelist_count") - _SPARE_BYTES // _read_pragma(connection, "page_size")
+    return _read_pragma(connection, "freelist_count") - SPARE_BYTES // _read_pragma(connection, "page_size")
 
 
 def _read_pragma(connection: sqlite3.Connection, pragma: str) -> int:

@@ -25,7 +25,7 @@ MAX_LOCK_WAIT_S: ContextVar[float] = ContextVar("celeriac-max-lock-wait", defaul
 #: SQLite's own busy timeout. It is short because SQLite sleeps up to 100 ms between attempts, and `retry_while_locked`
 #: only 5 ms.
 SQLITE_WAITS_S = 0.005
-_LONGEST_SLEEP_S = 0.005
+_SHORTEST_SLEEP_S, _LONGEST_SLEEP_S = 0.00005, 0.005
 #: How long space reclamation waits for another process's lock.
 _RECLAIM_LOCK_WAIT_S = 0.02
 #: The number of rows in the first batch of a large deletion.
@@ -94,7 +94,7 @@ def is_busy(error: sqlite3.Error) -> bool:
 def retry_while_locked(call: Callable[P, T], wait_s: float, /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a function, retrying for up to `wait_s` while the database is locked."""
     started_at = time.monotonic()
-    sleep_s = 0.0002
+    sleep_s = _SHORTEST_SLEEP_S
     while True:
         try:
             return call(*args, **kwargs)

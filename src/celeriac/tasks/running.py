@@ -108,6 +108,9 @@ def wrap_task_run(task: Any) -> None:
                 RUNNING_UNIQUE.reset(token)
         if flow is not None and flow.steering.outcomes_are_tracked:
             _record_success_for_dependents(task, flow)
+        if request.chain:
+            # Celery removes the step from the request before it sends it. The SQLite broker syncs it later.
+            request.celeriac_next_step = request.chain[-1]
         return returned
 
     setattr(run_with_policy, _GUARDED, True)

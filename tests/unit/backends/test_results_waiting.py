@@ -14,7 +14,7 @@ def test_pauses_grow_with_the_wait_between_their_bounds() -> None:
 
 def test_the_caller_may_ask_for_shorter_pauses_but_not_for_a_busy_loop() -> None:
     assert max_poll_pause_s(10.0, 0.01) == 0.01
-    assert max_poll_pause_s(10.0, 0.0) == SHORTEST_S
+    assert max_poll_pause_s(10.0, 0.0) == 0.001
     assert max_poll_pause_s(0.5, None) == 0.5
 
 

@@ -149,15 +149,8 @@ def connect(location: BrokerUrl, *, read_only: bool = False, lock_wait_s: float 
         try:
             if not read_only:
                 make_private_folder(location.folder)
-            # SQLite's busy handler polls less often than `retry_while_locked`, which gives many writers more
-            # throughput.
-            return open_sqlite(
-                path,
-                _BROKER,
-                lock_wait_s=lock_wait_s,
-                sqlite_waits_s=lock_wait_s / 4,
-                read_only=read_only,
-            )
+            # SQLite's busy handler sleeps for at least 1 ms, which is ten times as long as a send holds the lock.
+            return open_sqlite(path, _BROKER, lock_wait_s=lock_wait_s, sqlite_waits_s=0, read_only=read_only)
         except OSError as error:
             raise BrokerUnavailable(
                 "BROKER-004",

@@ -1,7 +1,7 @@
-"""Group commit: concurrent sends from several threads share one transaction and one disk sync.
+"""Group commit: concurrent sends from several threads share one transaction.
 
-While one thread waits for the disk, the others queue their messages, and the next writer commits them all. A thread
-that sends alone commits immediately.
+While one thread writes, the others queue their messages, and the next writer commits them all. A thread
+that sends alone commits immediately. Each sender then syncs the log, and concurrent syncs share a disk flush.
 """
 
 from __future__ import annotations
@@ -78,8 +78,7 @@ class GroupCommit:
 
 def _write_all(store: Store, sends: Sequence[_PendingSend]) -> None:
     """Write sends in one transaction. If there are several, an error in one is stored on it and spares the others."""
-    is_lasting = any(message.is_persistent for send in sends for message in send.outgoing)
-    with store.writing(synced=is_lasting) as db:
+    with store.writing() as db:
         for send in sends:
             if len(sends) == 1:
                 send.touched = send.write(db, send.outgoing)

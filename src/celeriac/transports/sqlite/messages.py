@@ -22,16 +22,18 @@ class DeadLetterRule(NamedTuple):
     broker: str
 
 
-def send(db: sqlite3.Connection, row: Row, *, is_new_work: bool = True) -> bool:
+def send(
+    db: sqlite3.Connection, row: Row, *, is_new_work: bool = True, bounds: queues.QueueLimits | None = None
+) -> bool:
     """Store a message, or return False if its deduplication key is already known.
 
     Retries, dead letters and replays are not new work, and are accepted by a full queue. Otherwise the worker would
-    have to lose them or wait for itself.
+    have to lose them or wait for itself. `bounds` are the queue's limits, if the caller has already read them.
 
     Raises:
         QueueFull: If the message is new work and the queue is full.
     """
-    bounds = queues.queue_limits(db, row.queue)
+    bounds = bounds or queues.queue_limits(db, row.queue)
     if bounds is None:
         queues.declare(db, row.queue, now=row.sent)
     elif is_new_work and bounds.max_length is not None and bounds.length >= bounds.max_length:

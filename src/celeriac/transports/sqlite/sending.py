@@ -20,6 +20,7 @@ from celeriac.transports.sending import (
 )
 from celeriac.transports.sqlite import messages, notifier, queues
 from celeriac.transports.sqlite.envelope import to_row
+from celeriac.transports.sqlite.follow_ups import sync_now_or_with_outcome
 from celeriac.transports.sqlite.group_commit import group_commit_for
 from celeriac.transports.sqlite.store import Store
 
@@ -185,7 +186,10 @@ class MessageWriter:
             BrokerError: If the file is unavailable or corrupt.
         """
         touched = retry_while_full(lambda: self._store_all(outgoing), self._timeout_s)
+        # Notify first, so that a worker starts while this process waits for the disk.
         notifier.notify(self._store.location.folder, touched)
+        if touched and any(message.is_persistent for message in outgoing):
+            sync_now_or_with_outcome(outgoing, self._store.sync)
 
     def _store_all(self, outgoing: Sequence[OutgoingMessage]) -> set[str]:
         if not any(message.exchange == "" for message in outgoing) and not self._has_bindings(outgoing):
@@ -211,7 +215,7 @@ def _store_one(db: sqlite3.Connection, message: OutgoingMessage, queue: str, now
     bounds = queues.queue_limits(db, queue)
     row = to_row(message.message, queue, now, bounds.message_ttl_s if bounds else None)
     try:
-        messages.send(db, row, is_new_work=message.is_new_work)
+        messages.send(db, row, is_new_work=message.is_new_work, bounds=bounds)
     except QueueFull as full:
         if bounds is not None and bounds.when_full == "block":
             raise NoRoomYet(full) from full

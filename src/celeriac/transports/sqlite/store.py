@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 from celeriac.stores import sqlite
 from celeriac.stores.forks import no_fork, protect_inherited_from_gc, reset_after_fork
+from celeriac.stores.wal import WriteAheadLog
 from celeriac.transports.sqlite import file
 from celeriac.transports.sqlite.file import translating_errors
 from celeriac.transports.sqlite.location import BrokerUrl
@@ -24,7 +25,7 @@ class Store:
         self._timeout_s = timeout_s
         self._lock = threading.RLock()
         self._connection: sqlite.Connection | None = None
-        self._synced: bool | None = None
+        self._log: WriteAheadLog | None = None
         reset_after_fork(self, Store._forget_connection)
 
     @contextmanager
@@ -37,24 +38,29 @@ class Store:
     def writing(self, *, synced: bool = False) -> Iterator[sqlite.Connection]:
         """Run the block as one transaction.
 
-        With `synced`, the commit waits for the disk unless durability is relaxed. Sends need that, whereas fetches and
-        acknowledgements that a power failure undoes only cause a redelivery.
+        With `synced`, the block ends by calling `sync`. Fetches and acknowledgements do not need that, because a power
+        failure that undoes them only causes a redelivery.
         """
         with no_fork, self._lock, translating_errors(self.location.path):
             connection = self._connected()
-            self._set_synchronous(connection, synced and self.location.durability == "full")
+            log = self._log = self._log or WriteAheadLog(connection)
             with sqlite.write_transaction(connection):
                 yield connection
+            log.restart_if_long(connection)
+            if synced:
+                self.sync()
+
+    def sync(self) -> None:
+        """Wait until the committed transactions are on disk, unless durability is relaxed."""
+        if self.location.durability == "full":
+            with no_fork, self._lock, translating_errors(self.location.path):
+                self._log = self._log or WriteAheadLog(self._connected())
+                self._log.sync()
 
     def _connected(self) -> sqlite.Connection:
         if self._connection is None:
             self._connection = file.connect(self.location, lock_wait_s=self._timeout_s)
         return self._connection
-
-    def _set_synchronous(self, connection: sqlite.Connection, synced: bool) -> None:
-        if synced != self._synced:
-            connection.execute(f"PRAGMA synchronous = {'FULL' if synced else 'NORMAL'}")
-            self._synced = synced
 
     def broker_file_id(self) -> str:
         """Return the unique id of the broker's file."""
@@ -68,12 +74,14 @@ class Store:
 
     def close(self) -> None:
         with no_fork, self._lock:
-            connection, self._connection, self._synced = self._connection, None, None
+            connection, log, self._connection, self._log = self._connection, self._log, None, None
+            if log is not None:
+                log.close()
             if connection is not None:
                 connection.close()
 
     def _forget_connection(self) -> None:
         # Closing the parent's connection could delete the write-ahead log that the parent is using.
-        protect_inherited_from_gc(self._connection)
-        self._connection, self._synced = None, None
+        protect_inherited_from_gc(self._connection, self._log)
+        self._connection, self._log = None, None
         self._lock = threading.RLock()

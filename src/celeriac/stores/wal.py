@@ -1,0 +1,87 @@
+"""Durable SQLite commits that do not hold the write lock while they wait for the disk.
+
+With synchronous=FULL, SQLite syncs the write-ahead log inside the commit, so every other writer waits for the disk
+too. Here a transaction commits with synchronous=NORMAL, and the caller then syncs the log itself. That is equally
+durable: the log is recovered in order, and SQLite syncs the database before it reuses the log. Several processes can
+share one disk flush, and one sync covers all earlier commits.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import sqlite3
+import sys
+import weakref
+
+from celeriac.stores.space import SPARE_BYTES
+
+
+class WriteAheadLog:
+    """The log of one connection. Close it together with the connection.
+
+    If the file is not in write-ahead mode, SQLite syncs every commit itself, and the methods do nothing.
+    """
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self._descriptor: int | None = None
+        # Reading the schema makes SQLite create the log, which then exists until the last connection closes.
+        connection.execute("SELECT count(*) FROM sqlite_master").fetchall()
+        is_wal = connection.execute("PRAGMA journal_mode").fetchone()[0] == "wal"
+        connection.execute(f"PRAGMA synchronous = {'NORMAL' if is_wal else 'FULL'}")
+        if is_wal:
+            path = connection.execute("SELECT CAST(file AS blob) FROM pragma_database_list").fetchone()[0]
+            try:
+                # SQLite has no locks on this file, so closing a second descriptor releases none.
+                self._descriptor = os.open(path + b"-wal", os.O_RDWR | os.O_CLOEXEC)
+            except OSError as error:
+                raise _to_sqlite_error(error, sqlite3.SQLITE_CANTOPEN) from error
+            self._close = weakref.finalize(self, os.close, self._descriptor)
+            self._close.atexit = False
+
+    def sync(self) -> None:
+        """Wait until all transactions that any process has committed so far are on disk.
+
+        Raises:
+            sqlite3.OperationalError: If the disk fails. The transactions are then committed but may not be durable.
+        """
+        if self._descriptor is not None:
+            try:
+                _sync_file(self._descriptor)
+            except OSError as error:
+                raise _to_sqlite_error(error, sqlite3.SQLITE_IOERR_FSYNC) from error
+
+    def restart_if_long(self, connection: sqlite3.Connection) -> None:
+        """Let the log start again from its beginning if it has outgrown its limit. Call this after a commit.
+
+        SQLite's automatic checkpoint cannot finish while other processes keep writing. The log would then grow, and
+        every commit would run another checkpoint. This one briefly blocks writers, and gives up if the file is busy.
+        """
+        if self._descriptor is not None and os.fstat(self._descriptor).st_size > SPARE_BYTES:
+            try:
+                connection.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
+            except sqlite3.OperationalError:
+                # The commit has succeeded, and SQLite ignores the failure of its own checkpoints too.
+                return
+
+    def close(self) -> None:
+        if self._descriptor is not None:
+            self._descriptor = None
+            self._close()
+
+
+def _sync_file(descriptor: int) -> None:
+    if sys.platform == "darwin":
+        try:
+            # On macOS, fsync() does not flush the drive's cache.
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+        except (OSError, AttributeError):
+            os.fsync(descriptor)
+    else:
+        getattr(os, "fdatasync", os.fsync)(descriptor)
+
+
+def _to_sqlite_error(error: OSError, code: int) -> sqlite3.OperationalError:
+    converted = sqlite3.OperationalError(f"write-ahead log: {error.strerror}")
+    converted.sqlite_errorcode = code
+    return converted

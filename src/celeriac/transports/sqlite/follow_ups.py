@@ -1,0 +1,52 @@
+"""Shared disk syncs for the messages with which a worker continues a task: its retry, or its chain's next step.
+
+Such a message is committed before the task's acknowledgement, in the same log. A power failure that undoes the message
+therefore undoes the acknowledgement too, and the redelivered task sends the message again. The message only has to
+reach the disk before the task's result, which is in another file, so one sync per batch of results is enough.
+
+Every other message, including one that a task's own code sends, is synced before the send returns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from celeriac import wire
+from celeriac.compat.celery import current_task
+from celeriac.transports.sending import OutgoingMessage
+
+#: The coordination store records the sends of messages with these headers, and is synced independently.
+_FLOW_CONTROL_HEADERS = frozenset({wire.KEY, wire.PLACE, wire.CLAIM, wire.TICKET, wire.AFTER, wire.HELD})
+
+
+def sync_now_or_with_outcome(outgoing: Sequence[OutgoingMessage], sync: Callable[[], None]) -> None:
+    """Call `sync`, or leave that to the running task's result backend if the messages only continue that task."""
+    task = current_task()
+    if (
+        task is not None
+        and task.acks_late
+        and len(outgoing) == 1
+        and _is_follow_up(outgoing[0], task.request)
+    ):
+        # Other result backends write immediately.
+        sync_before_outcome = getattr(task.backend, "sync_before_outcome", None)
+        if sync_before_outcome is not None:
+            sync_before_outcome(sync)
+            return
+    sync()
+
+
+def _is_follow_up(message: OutgoingMessage, request: Any) -> bool:
+    headers = message.message["headers"] or {}
+    task_id = headers.get("id")
+    if request.called_directly or request.is_eager or not task_id:
+        return False
+    if not (
+        _FLOW_CONTROL_HEADERS.isdisjoint(headers) and _FLOW_CONTROL_HEADERS.isdisjoint(request.headers or ())
+    ):
+        return False
+    if task_id == request.id:
+        return bool(headers.get("retries") == request.retries + 1)
+    next_step = getattr(request, "celeriac_next_step", None)
+    return isinstance(next_step, dict) and (next_step.get("options") or {}).get("task_id") == task_id
