@@ -34,7 +34,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help demo up test test-all test-integration test-full examples oldest-celery versions timing check newest bench soak docs
+.PHONY: help demo up test test-all test-integration test-full examples oldest-celery slow-paths versions timing check newest bench soak docs
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{printf "%-24s %s\n", $$1, $$2}'
@@ -52,7 +52,7 @@ test: ## run the unit and contract tests
 	$(PYTEST) -o "testpaths=tests/unit tests/contract" $(ARGS)
 
 test-all: test-integration ## run all other tests, as CI does
-	$(if $(ARGS),,$(MAKE) oldest-celery examples)
+	$(if $(ARGS),,$(MAKE) oldest-celery slow-paths examples)
 
 test-integration: $(DEV) ## run the tests that use real workers, and the combination test
 	scripts/install-servers
@@ -60,6 +60,7 @@ test-integration: $(DEV) ## run the tests that use real workers, and the combina
 
 test-full: export CELERIAC_TEST_FULL := 1
 test-full: export VERSIONS_TESTS := tests/unit tests/contract
+test-full: export SLOW_PATHS_TESTS :=
 test-full: test test-all versions ## run every variant of every test, on every supported version
 
 # Each example starts a whole system, so run one per core. pip skips compiling, because few of the modules are imported.
@@ -73,6 +74,12 @@ examples: $(DEV) ## run the example projects and the project templates on real s
 oldest-celery: $(LOWEST)/.installed ## run the compatibility tests with the oldest supported Celery, kombu, redis-py and SQLAlchemy
 	scripts/install-servers quick
 	$(LOWEST)/bin/python -m pytest -n $(JOBS) --dist worksteal -p no:cacheprovider $(LOWEST_TESTS) $(ARGS)
+
+# CI checks the default executor on Redis. `make test-full` checks every executor and transport.
+SLOW_PATHS_TESTS ?= -k processes-redis
+slow-paths: $(DEV) ## run the executor contract with all fast paths disabled
+	scripts/install-servers quick
+	CELERIAC_SLOW_PATHS=all $(BIN)/python -m pytest tests/contract/executors $(SLOW_PATHS_TESTS) $(ARGS)
 
 versions: $(DEV) ## run the storage tests with the oldest and newest Python, Redis, Valkey and SQLite
 	scripts/install-servers quick
