@@ -177,19 +177,25 @@ class LeasingChannel(ChannelFeatures, Channel):
         count: int = self._delivery.undelivered_count
         return count
 
+    @property
+    def is_batch_stalled(self) -> bool:
+        """Whether the prefetched messages have waited too long."""
+        is_stalled: bool = self._delivery.is_batch_stalled
+        return is_stalled
+
     def report_batches(self, callback: Callable[[Sequence[tuple[str, str]]], None]) -> None:
-        """Pass the queues and delivery tags of every batch of more than one message to `callback`."""
+        """Pass the queues and delivery tags of every batch of more than one message to `callback`.
+
+        The caller becomes responsible for requeuing the messages that are prefetched behind a slow task.
+        """
         self._delivery.on_batch = callback
 
     def release_prefetched(self) -> None:
-        """Requeue the prefetched messages without counting a delivery, and write the acknowledgements."""
+        """Requeue the prefetched messages without counting a delivery, and fetch single messages again."""
         try:
             self._delivery.requeue_and_reset_batch()
         except BrokerUnavailable as error:
-            # The lease thread tries again.
             emit("broker", "broker.trouble", error=error.message)
-        else:
-            self.qos.write_acks()
 
     def stop_delivering(self) -> None:
         """Deliver no more messages, because the process is about to exit. Any thread may call this."""

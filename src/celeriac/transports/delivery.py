@@ -56,10 +56,12 @@ class MessageDeliverer(ABC, Generic[Item]):
         self._is_failing = False
         self._has_left_acks = False
         self._thread: int | None = None
+        self._requeue_lock = threading.RLock()
         self.next_due_time: float | None = None
         #: Set by a consumer that is about to exit, so that its prefetched messages stay undelivered.
         self.is_stopped = False
-        #: Called with the queue and the delivery tag of each message, for every batch of more than one.
+        #: Called with the queue and the delivery tag of each message, for every batch of more than one. The
+        #: caller that sets it takes over `requeue_stalled` for as long as messages are being delivered.
         self.on_batch: Callable[[Sequence[tuple[str, str]]], None] | None = None
 
     # Implemented by drivers.
@@ -229,9 +231,14 @@ class MessageDeliverer(ABC, Generic[Item]):
         elif lasted_s > _SLOW_S:
             self._batch = max(self._batch // 2, 1)
 
+    @property
+    def is_batch_stalled(self) -> bool:
+        """Whether the undelivered messages have waited too long."""
+        return bool(self._waiting) and time.monotonic() - self._fetched_at > _LATE_S
+
     def requeue_stalled(self) -> None:
         """Requeue messages that have waited too long behind a slow task. The lease thread calls this."""
-        if self._waiting and time.monotonic() - self._fetched_at > _LATE_S:
+        if self.is_batch_stalled and (self.on_batch is None or self._thread is None):
             self.requeue_and_reset_batch()
 
     def requeue_and_reset_batch(self) -> None:
@@ -249,12 +256,14 @@ class MessageDeliverer(ABC, Generic[Item]):
     def requeue_all(self) -> None:
         """Requeue all messages that have been fetched but not delivered."""
         waiting = []
-        while self._waiting:
-            try:
-                waiting.append(self._waiting.popleft())
-            except IndexError:
-                break
-        self._requeue_undelivered_items(waiting)
+        # A caller that finds the buffer empty must still wait until another thread has requeued its messages.
+        with self._requeue_lock:
+            while self._waiting:
+                try:
+                    waiting.append(self._waiting.popleft())
+                except IndexError:
+                    break
+            self._requeue_undelivered_items(waiting)
 
     def _requeue_undelivered_items(self, waiting: list[Item]) -> None:
         held = [item for item in waiting if self._is_leased(item)]

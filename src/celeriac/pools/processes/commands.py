@@ -137,8 +137,8 @@ class CommandServer:
                     self._line.send((number, self._describe_tasks()))
                 elif command == "stop":
                     self._slot.stop()
-                elif command == "release":
-                    self._slot.slow_tasks.release_during_task()
+                elif command == "flush":
+                    self._slot.slow_tasks.flush_during_task()
                 elif command == "revoke":
                     state.revoked.update(arguments["task_ids"])
                 elif command == "stamps":

@@ -10,11 +10,9 @@ from typing import Any
 from celeriac.events import emit
 from celeriac.pools.processes.slot import Slot
 from celeriac.pools.processes.slot_memory import SlotRun
+from celeriac.pools.processes.slow_tasks import SLOW_S
 from celeriac.stores.loops import BackgroundLoop
 from celeriac.transports.lease import TICK_S
-
-#: How long a task may run before the parent requeues the messages behind it. It must exceed `SLOW_S`.
-_REQUEUE_AFTER_S = 0.5
 
 
 class LeaseKeeper:
@@ -36,6 +34,10 @@ class LeaseKeeper:
 
     def start(self) -> None:
         self._loop.start()
+
+    def wake(self) -> None:
+        """Look at the slots now, because a task has become slow."""
+        self._loop.wake()
 
     def stop(self) -> None:
         self._loop.stop()
@@ -59,7 +61,7 @@ class LeaseKeeper:
             self._renewals[slot.number] = consumer, now + min(lease_s / 5, 1.0)
 
     def _requeue_if_stalled(self, slot: Slot, run: SlotRun) -> None:
-        is_stalled = run.prefetched and time.monotonic() - run.since > _REQUEUE_AFTER_S
+        is_stalled = run.prefetched and time.monotonic() - run.since > SLOW_S
         if is_stalled and self._requeued.get(slot.number) != (slot.pid, run.number):
             with slot.lock_prefetched(run) as messages:
                 if messages:

@@ -314,7 +314,8 @@ class TaskPool(BasePool):
         now = time.monotonic()
         for slot in list(self.slots):
             slot.enforce_time_limits(now)
-            slot.report_slow_task(now)
+            if slot.report_slow_task(now):
+                self._lease_keeper.wake()
         if not self.is_stopping and _shutdown_handlers() != self._handlers:
             # Celery is waiting in a signal handler and will then cancel the running tasks, so start no new ones.
             self._dropping_since = now

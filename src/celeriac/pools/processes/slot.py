@@ -129,17 +129,19 @@ class Slot:
             elif run.soft_s and spent_s >= run.soft_s and self._soft_limited_run != run.number:
                 self.raise_soft_limit(run.number)
 
-    def report_slow_task(self, now: float) -> None:
-        """Tell the process, once per run, to release the work that is waiting behind a slow task."""
+    def report_slow_task(self, now: float) -> bool:
+        """Tell the process to write its buffers if its task has just become slow, and return whether it has."""
         run = self.run()
-        if run is not None and run.number != self._slow_run and now - run.since > SLOW_S:
+        if run is None or run.number == self._slow_run or now - run.since <= SLOW_S:
+            return False
+        # The main thread may be blocked on a full pipe, which must not delay the time limits.
+        if self._send_lock.acquire(blocking=False):
             self._slow_run = run.number
-            # The main thread may be blocked on a full pipe, which must not delay the time limits.
-            if self._send_lock.acquire(blocking=False):
-                try:
-                    self.send_command("release")
-                finally:
-                    self._send_lock.release()
+            try:
+                self.send_command("flush")
+            finally:
+                self._send_lock.release()
+        return True
 
     def running_consumer(self) -> tuple[str, SlotRun] | None:
         """Return the consumer id and the running task, or None if the slot is idle or holds no lease."""

@@ -2,12 +2,11 @@
 
 A slot runs tasks in its event loop, and batches its fetches, results, acknowledgements and events. A slow task would
 hold all of these back. The slot therefore *releases* them: it requeues its prefetched messages without counting a
-delivery, and writes everything that is buffered. This happens at the first of three opportunities:
+delivery, and writes everything that is buffered.
 
-1. Before the task starts, if its name is new to the slot or was slow recently.
-2. In the slot's command thread, when the parent sees that the task has run for `SLOW_S`.
-3. In the parent, if the task holds the GIL and so blocks that thread. The parent can requeue the messages and renew the
-   lease (see `keeper`), but buffered results wait for the task.
+If a task's name is new to the slot or was slow recently, that happens before the task starts. Otherwise, the parent
+notices when the task has run for `SLOW_S`. It requeues the messages itself (see `keeper`), because the task may hold
+the GIL, and tells the slot's command thread to write the buffers.
 """
 
 from __future__ import annotations
@@ -15,6 +14,7 @@ from __future__ import annotations
 import fcntl
 import os
 import pickle
+import sys
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -23,12 +23,15 @@ from typing import Any
 from celery.utils.log import get_logger
 
 from celeriac.pools.processes.messages import open_anonymous_file
+from celeriac.stores.forks import delay_forks
 from celeriac.transports.channel import LeasingChannel
 
 #: A task that runs for longer than this is slow.
 SLOW_S = 0.05
 #: How many quick runs in a row it takes for a slow task to count as quick again.
 _QUICK_RUNS = 4
+#: The interpreter's switch interval while the command thread competes with a task for the GIL.
+_SWITCH_INTERVAL_S = 0.0002
 
 logger = get_logger(__name__)
 
@@ -75,7 +78,8 @@ class SlowTaskGuard:
         self._channel: LeasingChannel | None = None
         #: For each task name, how many more quick runs it needs to count as quick.
         self._quick_runs_needed: dict[str, int] = {}
-        self._is_released = False
+        self._is_flushed = False
+        self._prefetched_count = 0
         # The main thread holds this except during a task, which is the only time that it does not use the consumer.
         self._consumer_lock = threading.Lock()
         self._consumer_lock.acquire()
@@ -89,8 +93,11 @@ class SlowTaskGuard:
     def prepare(self, name: str) -> int:
         """Release the batched work if a task may be slow, and return the number of messages that stay prefetched."""
         if self._quick_runs_needed.get(name, 1):
-            self._release()
-        return self._channel.undelivered_count if self._channel is not None else 0
+            if self._channel is not None:
+                self._channel.release_prefetched()
+            self._flush()
+        self._prefetched_count = self._channel.undelivered_count if self._channel is not None else 0
+        return self._prefetched_count
 
     def enter_task(self) -> None:
         """Let the command thread use the consumer, because the task is starting."""
@@ -100,36 +107,42 @@ class SlowTaskGuard:
         """Wait until the command thread is no longer using the consumer."""
         self._consumer_lock.acquire()
 
-    def release_during_task(self) -> None:
-        """Release the batched work from the command thread, if a task is running."""
-        if self._consumer_lock.acquire(blocking=False):
-            try:
-                if not self._is_released:
-                    self._release()
-            finally:
-                self._consumer_lock.release()
+    def flush_during_task(self) -> None:
+        """Write the buffers from the command thread, if a task is running."""
+        if self._is_flushed or not self._consumer_lock.acquire(blocking=False):
+            return
+        # SQLite gives up the GIL for every row. Waiting 5 ms each time would keep the file locked for seconds.
+        interval_s = sys.getswitchinterval()
+        sys.setswitchinterval(_SWITCH_INTERVAL_S)
+        try:
+            with delay_forks():
+                self._flush()
+        finally:
+            sys.setswitchinterval(interval_s)
+            self._consumer_lock.release()
 
     def finish(self, name: str, duration_s: float) -> None:
         """Record a task's run time. Call this after the run has been removed from shared memory."""
-        if duration_s > SLOW_S:
+        channel, is_slow = self._channel, duration_s > SLOW_S
+        if is_slow:
             self._quick_runs_needed[name] = _QUICK_RUNS
-            if self._channel is not None and not self._is_released:
-                # The parent may have requeued the batch, in which case it must not run here.
-                with self._prefetched.locked():
-                    self._channel.release_prefetched()
         elif needed := self._quick_runs_needed.get(name, 1):
             self._quick_runs_needed[name] = needed - 1
-        if self._is_released:
-            self._is_released = False
-            if self._channel is not None:
-                self._channel.lease.resume_renewals()
+        if channel is not None and (channel.is_batch_stalled or (is_slow and self._prefetched_count)):
+            # The parent may have requeued the batch already, in which case it must not run here.
+            with self._prefetched.locked():
+                channel.release_prefetched()
+        if self._is_flushed:
+            self._is_flushed = False
+            if channel is not None:
+                channel.lease.resume_renewals()
 
-    def _release(self) -> None:
-        self._is_released = True
+    def _flush(self) -> None:
+        self._is_flushed = True
         try:
             if self._channel is not None:
                 self._channel.lease.suspend_renewals()
-                self._channel.release_prefetched()
+                self._channel.qos.write_acks()
             if self.consumer.event_dispatcher:
                 self.consumer.event_dispatcher.flush()
         except (
