@@ -36,7 +36,9 @@ def main() -> int:
     answers = ask()
     for question, text in answers:
         print(f"  {question}\n    {text}")
-    print(f"\nAll of that came while {sum(not each.ready() for each in background)} others waited.")
+    print(
+        f"\nAll of these answers arrived while {sum(not each.ready() for each in background)} others waited."
+    )
     ResultSet(background).join(timeout=DONE_WITHIN_S)
     show_waits(began, len(background) + len(answers))
     look_around()
@@ -45,7 +47,7 @@ def main() -> int:
 
 def flood() -> list[Any]:
     """Send the background tasks: emails at low priority and documents at medium priority."""
-    print(f"\n{EMAILS} emails and {len(library().passages)} documents are sent; then somebody asks:\n")
+    print(f"\n{EMAILS} emails and {len(library().passages)} documents are queued, and then a user asks:\n")
     sent = [
         email.send.delay(f"reader{n}@example.org", "This week in the kitchen", f"Letter {n}.")
         for n in range(EMAILS)
@@ -90,7 +92,7 @@ def look_around() -> None:
     data = settings().data
     letters = len(list((data / "mail" / "new").iterdir()))
     print(
-        f"\n{letters} emails lie in {data}/mail, the card in {data}/images, the rows in {data}/assistant.db."
+        f"\n{letters} emails are in {data}/mail, the card in {data}/images and the rows in {data}/assistant.db."
     )
     print(
         f"The broker is {celery_app.conf.broker_url.partition('://')[0]}. Next: make services, make up, make flower.\n"

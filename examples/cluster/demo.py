@@ -36,7 +36,7 @@ def main() -> int:
     trend = Trend("gear-20", (780, 790, 805, 815))
     print(f"Next week {trend.part} will cost {forecast.delay(trend).get(timeout=WITHIN_S) / 100:.2f}.")
     confirm.delay("lost", "no-such-part", 1)
-    print("An order for a part that nobody has is a dead letter now: celeriac dead list\n")
+    print("An order for an unknown part is now a dead letter: celeriac dead list\n")
     return 0
 
 

@@ -20,8 +20,8 @@ _digests:
   "celeriac.toml": 5dc14483764f843092c3c39635caf11d107a3f54
   "demo/__init__.py": 0763266599257e49e631aeced675a26c7ee8bc0e
   "demo/__main__.py": 82bd01cd7144488be1c172cb0f6b1701690c0ad4
-  "demo/screen.py": e58ece785e417ba9f38491d437b9409678953f35
-  "demo/tour.py": 5c21f2a91711d1ea8b8c2998b7a881a2e0dedb4e
+  "demo/screen.py": 1a68acd2e16551b24eb36fc27d976e7d27b40437
+  "demo/tour.py": 912b8bb05fa0a76fff9ed93ef204497ce5a4e2e5
   "demo/users_api.py": e3634d5d1df6e909e531bea9ad5e8230668ede21
   "pyproject.toml": be3e3af6ef57d51bce7e373f3aef8774b5b6de7c
   "requirements-dev.txt": 76bc6260db0407960868fd0d5a9d9f023109b75c
@@ -34,7 +34,7 @@ _digests:
   "src/files.py": 901a20bcb04abc973d4782c897dc4cba01e42e4b
   "src/progress.py": 5585c799bafb0e31af02dee7be9f45a60dff3a60
   "src/references.py": b1fc24d4a43d34643c30ab41c459cc91ac7922d3
-  "src/tables.py": a5f47af128f583bdc30d79555daaaa0573bd51b6
+  "src/tables.py": 94b7b1aa16ab2da2900efb456654abb7b0d20a88
   "src/tasks/__init__.py": 11cdd2fcdf13e22c9be8b7533af90eb8b4c2bdc9
   "src/tasks/cleanup_tasks.py": 56f3d3cc9e34885626dbb1a8f5d807bc1a84247d
   "src/tasks/etl_tasks.py": db52446e0533377c66b373ba8c5d3c00af7b3e05
@@ -43,12 +43,12 @@ _digests:
   "src/tasks/sync_tasks.py": 7b6bde16c2070c8e031cb7044baef8a20b630c92
   "src/utils/__init__.py": e4dab78de4f605076a4a5ef12af93a42b8d80281
   "src/utils/logger.py": a529fdf94b94f3115d1cba611192f6c6aee1a851
-  "src/utils/metrics.py": 52a162faeb7c8f072040bc9db0d0f55703bd9d69
-  "src/warehouse.py": 868be344e599f4f5e30e6efd337c2a87bc82ede5
+  "src/utils/metrics.py": 921aa1b2c8cf3f66546907ed4023f156678a6b40
+  "src/warehouse.py": fd0311e6be5670f3c84001ce43660103492fc2ac
   "src/workflows/__init__.py": 979c58fac7f4370aafd77fbb58b9fef456b8ece9
   "src/workflows/data_pipeline.py": 175176f54dce42f9cfe143f86d8c2145ff9c3cb8
   "src/workflows/ml_pipeline.py": c7e18e81907a8ae74e4622098f775b95f120927a
   "tests/conftest.py": 9c6accd7972c8268f6fcb245fd597b460aa26dcd
-  "tests/test_tables.py": a33ab34a7effeb6a78d941fafa81cf93cb89a556
-  "tests/test_tasks.py": c3f0497e51fcc76282da70ab9948bad011ed0156
-  "tests/test_workflows.py": e6048806cc5557760c286e5cbcdde4233fe86083
+  "tests/test_tables.py": 7019f260bd99677eb847c00c0c180b95140cc954
+  "tests/test_tasks.py": 05dbd581cd21f4229975d5af4c166170ecd33d1e
+  "tests/test_workflows.py": 60b7d0ad6046212fbfbb08f6aea008fcbf0cd6a4

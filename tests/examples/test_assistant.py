@@ -109,7 +109,7 @@ def test_demo_finishes_and_shows_the_wait_time_of_each_priority(laptop):
     assert [(name, int(count) > 0) for name, count in rows] == [(name, True) for name in PRIORITIES]
     waits = [float(wait) for wait in re.findall(r"_priority +\d+ +([\d.]+) s", demo.stdout)]
     assert waits[0] == min(waits)
-    assert "300 emails lie in" in demo.stdout
+    assert "300 emails are in" in demo.stdout
 
 
 def test_example_test_suite_passes(laptop):

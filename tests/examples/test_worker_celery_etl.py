@@ -98,7 +98,7 @@ def stop(etl: Etl, up: Running) -> None:
 def assert_demo_shows_everything(said: str) -> None:
     for words in (
         "5 categories are in the warehouse",
-        "one after the other gives the same",
+        "the sequential run gives the same",
         "30 users, 144 orders, 9029.99 spent",
         "a map and chunks give the same users",
         "1797 digits classified",

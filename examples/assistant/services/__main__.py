@@ -47,4 +47,4 @@ def accompany(command: list[str]) -> int:
 try:
     sys.exit(main(sys.argv[1:]))
 except OSError as error:
-    sys.exit(f"services: {error.strerror or error}; do they run already? .env can give them other addresses")
+    sys.exit(f"services: {error.strerror or error}; are they already running? Set other addresses in .env")

@@ -44,7 +44,7 @@ class Langfuse:
 
     def _admit(self, request: Request) -> None:
         if request.headers.get("authorization") != self._credentials:
-            raise Refused(HTTPStatus.UNAUTHORIZED, "these are not the keys of this project")
+            raise Refused(HTTPStatus.UNAUTHORIZED, "invalid keys for this project")
 
     @property
     def routes(self) -> dict[tuple[str, str], Answer]:

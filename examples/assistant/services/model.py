@@ -36,7 +36,7 @@ def complete(request: Request) -> tuple[HTTPStatus, Any]:
         raise Refused(HTTPStatus.NOT_FOUND, f"there is no model {request.body['model']!r}, but {MODEL!r}")
     questions = [each["content"] for each in request.body["messages"] if each["role"] == "user"]
     if not questions:
-        raise Refused(HTTPStatus.BAD_REQUEST, "no message of a user")
+        raise Refused(HTTPStatus.BAD_REQUEST, "the request has no user message")
     text = reply_to(questions[-1])
     prompt, completion = len(questions[-1].split()), len(text.split())
     if pace := float(os.environ.get("MODEL_TOKENS_PER_S") or 0):

@@ -34,7 +34,7 @@ def build_wheel(wheel_directory: str, _: Any = None, __: Any = None) -> str:
     kept = sorted(HERE.glob("celeriac-*.whl"))
     if not kept:
         sys.exit(
-            f"{HERE} holds no wheel of Celeriac, and this project lies in no clone of it.\n"
+            f"{HERE} contains no Celeriac wheel, and this project is not inside a Celeriac checkout.\n"
             f"  fix: pip wheel --no-deps --wheel-dir {HERE} FOLDER_OF_THE_CLONE"
         )
     shutil.copy(kept[-1], wheel_directory)

@@ -33,7 +33,7 @@ def running(folder: Path) -> Iterator[list[int]]:
     """
     if not (shutil.which("redis-server") and shutil.which("redis-cli")):
         sys.exit(
-            "there is no redis-server here\n  fix: install Redis: apt-get install redis, or brew install redis"
+            "redis-server is not installed\n  fix: install Redis: apt-get install redis, or brew install redis"
         )
     ports: list[int] = []
     with ExitStack() as stack:
@@ -64,7 +64,7 @@ def form(ports: list[int]) -> None:
     # Retry, because the servers may not be listening yet.
     while subprocess.run(create, capture_output=True, check=False).returncode:
         if time.monotonic() > until:
-            sys.exit("the Redis Cluster does not come up: see the logs of its servers")
+            sys.exit("the Redis Cluster did not start: see the logs of its servers")
         time.sleep(0.2)
     while any("cluster_state:ok" not in ask(port, "cluster", "info") for port in ports):
         time.sleep(0.1)

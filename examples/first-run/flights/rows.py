@@ -50,14 +50,16 @@ def defects(row: Row, carriers: Sequence[str] | Mapping[str, str]) -> list[str]:
     """Return a row's validation errors, or an empty list if it is valid."""
     if set(row) != set(COLUMNS) or None in row.values():
         return [f"has {len(row)} columns, not {len(COLUMNS)}"]
-    found = [f'{name} "{row[name]}" is no number' for name in _ALWAYS_NUMBERS if not _NUMBER.match(row[name])]
+    found = [
+        f'{name} "{row[name]}" is not a number' for name in _ALWAYS_NUMBERS if not _NUMBER.match(row[name])
+    ]
     found += [
-        f'{name} "{row[name]}" is no number'
+        f'{name} "{row[name]}" is not a number'
         for name in _SOMETIMES_NUMBERS
         if row[name] != UNKNOWN and not _NUMBER.match(row[name])
     ]
     if row["tailnum"] != UNKNOWN and not _TAIL.match(row["tailnum"]):
-        found.append(f'tailnum "{row["tailnum"]}" is no American registration: they begin with N')
+        found.append(f'tailnum "{row["tailnum"]}" is not a US registration, which begins with N')
     if row["carrier"] not in carriers:
         found.append(f'carrier "{row["carrier"]}" is not among the airlines')
     return found or [*_bad_clocks(row), *_bad_delays(row)]
@@ -67,7 +69,9 @@ def _bad_clocks(row: Row) -> list[str]:
     # 2400 is midnight at the end of a day; the data uses it, and so does ISO 8601.
     known = {name: int(row[name]) for name in _CLOCKS if row[name] != UNKNOWN}
     return [
-        f"{name} {at} is no time of day" for name, at in known.items() if not 0 <= at <= 2400 or at % 100 > 59
+        f"{name} {at} is not a time of day"
+        for name, at in known.items()
+        if not 0 <= at <= 2400 or at % 100 > 59
     ]
 
 

@@ -54,5 +54,5 @@ def test_what_is_no_backup_is_said() -> None:
     with pytest.raises(CommandError, match="no backup yet"):
         call_command("restore_backup", no_input=True)
     (settings.BACKUPS_DIR / "portfolio-x.zip").write_text("")
-    with pytest.raises(CommandError, match="is no backup of"):
+    with pytest.raises(CommandError, match=r"is not a .* backup"):
         call_command("restore_backup", "portfolio-x.zip", no_input=True)

@@ -52,7 +52,7 @@ def main() -> int:
             file=sys.stderr,
         )
         return 1
-    print(f"{user} may use the virtual host {vhost}, and look at the management pages")
+    print(f"{user} may use the virtual host {vhost}, and view the management pages")
     return 0
 
 

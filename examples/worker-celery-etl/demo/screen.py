@@ -31,7 +31,7 @@ def until(condition: Callable[[], Value]) -> Value:
     deadline = time.monotonic() + PATIENCE_S
     while not (found := condition()):
         if time.monotonic() > deadline:
-            sys.exit("this did not happen in time: see .celeriac/up.log")
+            sys.exit("timed out: see .celeriac/up.log")
         time.sleep(0.2)
     return found
 
@@ -39,7 +39,7 @@ def until(condition: Callable[[], Value]) -> Value:
 def holds(claim: bool, words: str) -> None:
     """Print `words` if `claim` is true, and otherwise exit with an error."""
     if not claim:
-        sys.exit(f"this does not hold: {words}")
+        sys.exit(f"check failed: {words}")
     say(words)
 
 

@@ -54,7 +54,7 @@ def show_parts() -> None:
     weeks = [rows[start : start + 35] for start in range(0, len(rows), 35)]
     parallel = process_in_parallel(weeks)
     say(f"{len(parallel)} at once: " + ", ".join(f"{part['value']:.2f}" for part in parallel))
-    holds(process_one_by_one(weeks).get(timeout=PATIENCE_S) == parallel, "one after the other gives the same")
+    holds(process_one_by_one(weeks).get(timeout=PATIENCE_S) == parallel, "the sequential run gives the same")
 
 
 def show_users() -> None:
@@ -68,7 +68,7 @@ def show_users() -> None:
 
 
 def show_training() -> None:
-    title("A model is trained, and tuned")
+    title("Train and tune a model")
     X_path, y_path = prepare_features.delay(str(MODELS / "X.csv"), str(MODELS / "y.csv")).get(
         timeout=PATIENCE_S
     )
@@ -90,7 +90,7 @@ def show_training() -> None:
 
 
 def show_letter() -> None:
-    title("A file with a fault: its task becomes a letter, is mended and replayed")
+    title("A malformed file: its task becomes a dead letter, and is fixed and replayed")
     before = total()
     fault = BROKEN.read_text() + f"2026-03-01,seen at {datetime.now(UTC):%H:%M:%S},1.00,1\n"
     put(load_config().data_folder / "incoming" / BROKEN.name, fault.encode())
@@ -105,7 +105,7 @@ def show_letter() -> None:
 
 
 def show_report() -> None:
-    title("The report, and what the metrics say")
+    title("The report and the metrics")
     say(Path(generate_daily_report.delay(str(datetime.now(UTC).date())).get(timeout=PATIENCE_S)).read_text())
     for name, runs in sorted(read_runs(fetch_page()).items()):
         say(f"{name:<46} {sum(runs.ended.values()):>3} runs, {runs.seconds:.2f} s in all")

@@ -82,7 +82,7 @@ def _decoded(content: bytes, encoding: str | None) -> str:
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         raise UnreadableTable(
-            f"line {line} is not {error.encoding}: save the file as UTF-8, or say its encoding, like cp1252"
+            f"line {line} is not {error.encoding}: save the file as UTF-8, or specify its encoding, such as cp1252"
         ) from error
 
 
@@ -146,9 +146,9 @@ def _decimal_of(cells: list[tuple[int, str]], separator: str) -> Decimal:
     for line, cell in cells:
         possible = [sign for sign in possible if _NUMBERS[sign].fullmatch(cell)]
         if not possible:
-            raise UnreadableTable(f'line {line}: "{cell}" is no number, or not written like those above it')
+            raise UnreadableTable(f'line {line}: "{cell}" is not a number in the format of those above it')
         if len(possible) > 1 and unclear is None and _number(cell, ".") != _number(cell, ","):
-            unclear = f'line {line}: "{cell}" may be two numbers: say whether "." or "," is its decimal sign'
+            unclear = f'line {line}: "{cell}" is ambiguous: specify "." or "," as the decimal sign'
     if len(possible) > 1 and unclear and separator != ",":
         raise UnreadableTable(unclear)
     return possible[0]
@@ -160,7 +160,7 @@ def _value(line: int, cell: str, sign: Decimal | None) -> Cell:
     if sign is None:
         return cell
     if not _NUMBERS[sign].fullmatch(cell):
-        raise UnreadableTable(f'line {line}: "{cell}" is no number with "{sign}" as its decimal sign')
+        raise UnreadableTable(f'line {line}: "{cell}" is not a number with "{sign}" as its decimal sign')
     return _number(cell, sign)
 
 

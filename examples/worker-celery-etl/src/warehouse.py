@@ -67,7 +67,7 @@ def totals(destination: str, day: date | None = None) -> list[Row]:
 
 def _table(name: str) -> Table:
     if not _NAME.fullmatch(name):
-        raise ValueError(f"{name!r} is no name for a table")
+        raise ValueError(f"{name!r} is not a valid table name")
     return Table(
         name,
         MetaData(),

@@ -43,14 +43,14 @@ def test_a_table_is_the_same_however_it_was_saved(content: str | bytes) -> None:
 
 
 def test_an_encoding_that_the_file_does_not_tell_is_asked_for() -> None:
-    with pytest.raises(UnreadableTable, match=r"line 2 is not utf-8: .* like cp1252"):
+    with pytest.raises(UnreadableTable, match=r"line 2 is not utf-8: .* such as cp1252"):
         read(CLEAN.encode("cp1252"))
     assert read(CLEAN.encode("cp1252"), encoding="cp1252") == ROWS
 
 
 def test_a_number_that_may_be_two_is_asked_for() -> None:
     table = "category;value;count\ngarden;1.250;7\n"
-    with pytest.raises(UnreadableTable, match=r'line 2: "1\.250" may be two numbers'):
+    with pytest.raises(UnreadableTable, match=r'line 2: "1\.250" is ambiguous'):
         read(table)
     assert read(table, decimal=",")[0]["value"] == 1250
     assert read(table, decimal=".")[0]["value"] == 1.25
@@ -74,13 +74,13 @@ def test_names_that_look_like_nothing_are_names() -> None:
     [
         ("", "the file begins with: nothing"),
         ("category,amount,count\na,1,1\n", "no column value"),
-        ("category,value,count\na,1,1\nb,many,1\n", r'line 3: "many" is no number'),
+        ("category,value,count\na,1,1\nb,many,1\n", r'line 3: "many" is not a number'),
         ('category,value,count\na,1,1\n"b,2,1\nc,3,1\n', "line 3 opens a quote that is not closed"),
         ('category,value,count\n"a,1,1\n"b",2,1\n', "line 2 opens a quote that is not closed"),
         ('category,value,count\na,1,"1', "line 2 opens a quote that is not closed"),
         ("category,value,count\na,,1\nb,,1\n", "column value is empty in every row"),
         ("category,value,count\na,1,000,1\n", "line 2 has 4 cells, the header 3"),
-        ('category,value,count\na,1.5,1\nb,"1.234,5",1\n', "line 3: .* not written like those above it"),
+        ('category,value,count\na,1.5,1\nb,"1.234,5",1\n', "line 3: .* in the format of those above it"),
     ],
 )
 def test_what_cannot_be_read_names_its_line_and_cause(table: str, cause: str) -> None:

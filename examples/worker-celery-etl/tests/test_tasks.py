@@ -89,7 +89,7 @@ def test_rows_that_are_loaded_twice_are_there_once() -> None:
 
 
 def test_a_table_is_no_place_for_sql() -> None:
-    with pytest.raises(ValueError, match="is no name for a table"):
+    with pytest.raises(ValueError, match="is not a valid table name"):
         load_data(ROWS, "sales; drop table sales")
 
 

@@ -93,7 +93,7 @@ def test_a_file_is_taken_in_once_however_often_it_comes(
     celeriac_letters.none()
 
 
-def test_a_faulty_file_is_mended_and_the_rest_of_its_chain_follows(
+def test_fixed_file_is_replayed_and_the_rest_of_its_chain_runs_too(
     tmp_path: Path, broken: Path, celeriac_letters: Any
 ) -> None:
     copy = tmp_path / "copy.csv"

@@ -18,4 +18,4 @@ def check() -> None:
     """Log a warning if the catalogue has not been refreshed for two hours."""
     made = folder(".") / "catalogue.json"
     if not made.exists() or time.time() - made.stat().st_mtime > _OLD_S:
-        logger.warning("the catalogue is old: see whether catalogue.workflow.refresh runs")
+        logger.warning("the catalogue is outdated: check that catalogue.workflow.refresh is running")

@@ -60,7 +60,7 @@ def restore(backup: Path) -> None:
     wanted = _COPY if connection.vendor == "sqlite" else _DUMP
     if backup.suffix != wanted:
         raise BrokenBackup(
-            f"{backup.name} is no backup of {connection.display_name}: that ends with {wanted}"
+            f"{backup.name} is not a {connection.display_name} backup, whose name ends with {wanted}"
         )
     _check(backup)
     if connection.vendor == "sqlite":
@@ -100,9 +100,9 @@ def _check_sqlite(database: sqlite3.Connection) -> None:
 def _check(backup: Path) -> None:
     beside = backup.with_name(f"{backup.name}{_SUM}")
     if not beside.is_file():
-        raise BrokenBackup(f"{beside.name} is missing, by which it can be told that {backup.name} is whole")
+        raise BrokenBackup(f"{beside.name} is missing, so {backup.name} cannot be verified")
     if beside.read_text().split()[:1] != [_checksum(backup)]:
-        raise BrokenBackup(f"{backup.name} is damaged: its checksum is another")
+        raise BrokenBackup(f"{backup.name} is damaged: its checksum does not match")
 
 
 def _checksum(path: Path) -> str:

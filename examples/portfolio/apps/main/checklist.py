@@ -79,7 +79,7 @@ def beat_sends() -> str:
         description="test_celery_setup.py",
     )
     try:
-        _wait(lambda: PeriodicTask.objects.get(name=name).last_run_at, "beat does not send it")
+        _wait(lambda: PeriodicTask.objects.get(name=name).last_run_at, "beat is not sending it")
     finally:
         PeriodicTask.objects.filter(name=name).delete()
     return f"{PeriodicTask.objects.filter(enabled=True).count()} in the admin; one made just now was sent"
@@ -124,7 +124,7 @@ def retries_work() -> str:
         # Restore the action, so that the retry succeeds.
         action.pk = key
         action.save(force_insert=True)
-    return f"{error}: will be tried again, and go well"
+    return f"{error}: will be retried, and then succeed"
 
 
 def routes_hold() -> str:
@@ -146,7 +146,7 @@ def routes_hold() -> str:
 def failures_are_kept() -> str:
     """Error handling and logging operational."""
     result = tasks.generate_reports.delay(["nonsense"])
-    _wait(lambda: result.state == "FAILURE", "a task that must fail did not")
+    _wait(lambda: result.state == "FAILURE", "a task that should have failed did not")
     letters = DeadLetterService(_plan(), lambda: current_app)
     ids: list[str] = []
 
@@ -154,12 +154,12 @@ def failures_are_kept() -> str:
         ids[:] = letters.matching(LetterFilter(task_id=result.id))
         return ids
 
-    _wait(letter, "no letter of it was recorded")
+    _wait(letter, "its dead letter was not recorded")
     letters.discard(ids)
     letters.close()
     log = settings.BASE_DIR / "logs/errors.log"
-    _wait(lambda: log.exists() and result.id in log.read_text(), f"{log} says nothing of it")
-    return f"in {log.relative_to(settings.BASE_DIR)}, and kept as letter {ids[0][:8]}; discarded now"
+    _wait(lambda: log.exists() and result.id in log.read_text(), f"{log} does not mention it")
+    return f"in {log.relative_to(settings.BASE_DIR)}, and stored as dead letter {ids[0][:8]}; discarded now"
 
 
 def commands_work() -> str:
@@ -181,7 +181,7 @@ def commands_work() -> str:
     finally:
         flower.send_signal(signal.SIGTERM)
         flower.wait(WITHIN_S)
-    return "test_celery and start_flower do what they say"
+    return "test_celery and start_flower work"
 
 
 def migrations_applied() -> str:

@@ -22,7 +22,7 @@ def check_health() -> HealthReport:
     parts = {name: _tried(try_it) for name, try_it in PARTS.items()}
     is_healthy = all(found == OK for found in parts.values())
     if not is_healthy:
-        logger.error("the site is in trouble", extra={"parts": parts})
+        logger.error("the site is unhealthy", extra={"parts": parts})
     return HealthReport.objects.create(is_healthy=is_healthy, parts=parts)
 
 
@@ -43,7 +43,7 @@ def _cache() -> None:
     key, value = f"health.{uuid.uuid4()}", uuid.uuid4().hex
     cache.set(key, value, timeout=10)
     if cache.get(key) != value:
-        raise LookupError("the cache has lost what was put into it")
+        raise LookupError("the cache did not return the stored value")
     cache.delete(key)
 
 

@@ -110,4 +110,4 @@ class HealthReport(models.Model):
         ordering = ("-checked_at",)
 
     def __str__(self) -> str:
-        return f"{self.checked_at:%Y-%m-%d %H:%M:%S}: {'healthy' if self.is_healthy else 'in trouble'}"
+        return f"{self.checked_at:%Y-%m-%d %H:%M:%S}: {'healthy' if self.is_healthy else 'unhealthy'}"

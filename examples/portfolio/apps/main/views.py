@@ -45,7 +45,7 @@ def contact(request: HttpRequest) -> HttpResponse:
     if request.method == "POST" and form.is_valid():
         message = form.save()
         send_notification.delay_on_commit(message.pk)
-        messages.success(request, "Your message has arrived; look into your mail.")
+        messages.success(request, "Your message has arrived. Check your email.")
         return redirect("contact")
     return render(request, "main/contact.html", {"form": form})
 

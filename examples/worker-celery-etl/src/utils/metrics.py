@@ -51,7 +51,7 @@ def main() -> int:
     try:
         page = fetch_page()
     except urllib.error.URLError as error:
-        print(f"nobody serves the metrics ({error.reason}): is `make up` running?", file=sys.stderr)
+        print(f"cannot reach the metrics ({error.reason}): is `make up` running?", file=sys.stderr)
         return 1
     for name, runs in sorted(read_runs(page).items()):
         counts = ", ".join(f"{count} {status}" for status, count in sorted(runs.ended.items()))

@@ -24,7 +24,7 @@ def transcribe(path: str) -> str:
     """Return the keys pressed in a 16-bit mono WAV file, in order. A held key counts once."""
     with wave.open(path, "rb") as file:
         if file.getnchannels() != 1 or file.getsampwidth() != 2:
-            raise ValueError(f"{Path(path).name} is not mono with 16 bits")
+            raise ValueError(f"{Path(path).name} is not 16-bit mono audio")
         rate = file.getframerate()
         sound = np.frombuffer(file.readframes(file.getnframes()), dtype="<i2") / 32768
     length = int(rate * _FRAME_S)

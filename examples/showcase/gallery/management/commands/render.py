@@ -17,7 +17,7 @@ from gallery.models import Picture, Scene
 class Command(BaseCommand):
     """Sends the requested number of chains, cycling through the scenes."""
 
-    help = "Render pictures and publish them, and wait until they are."
+    help = "Render and publish pictures, and wait until they are done."
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("--count", type=int, default=6, help="pictures (6)")
@@ -40,8 +40,8 @@ class Command(BaseCommand):
         while (published := wanted.exclude(published_at=None).count()) < count:
             if time.monotonic() - began > within:
                 raise CommandError(
-                    f"{published} of {count} are published after {within:g} s; `make status` says who works, "
-                    "`manage.py celeriac dead list` what has failed"
+                    f"{published} of {count} are published after {within:g} s; `make status` shows the workers, and "
+                    "`manage.py celeriac dead list` shows the failed tasks"
                 )
             line = f"{_drawn()} rendered {wanted.exclude(rendered_at=None).count()} published {published}"
             if line != said:

@@ -13,9 +13,7 @@ _VISITOR = "load_test"
 
 
 class Command(BaseCommand):
-    help = (
-        "Send many tasks to the workers that run, and say how many a second they do. Leaves nothing behind."
-    )
+    help = "Send many tasks to the running workers and print their throughput. The test data is deleted afterwards."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("--count", type=int, default=500)

@@ -11,11 +11,11 @@ from apps.main.backups import BrokenBackup, kept, restore
 
 
 class Command(BaseCommand):
-    help = "Put the database back as it was in a backup. Stop the site and its workers first."
+    help = "Restore the database from a backup. Stop the site and its workers first."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument(
-            "backup", nargs="?", help="a file, or the name of one below BACKUPS_DIR; [the newest]"
+            "backup", nargs="?", help="a file, or the name of a backup in BACKUPS_DIR (default: the newest)"
         )
         parser.add_argument("--no-input", action="store_true", help="do not ask")
 
@@ -29,7 +29,7 @@ class Command(BaseCommand):
             restore(chosen)
         except BrokenBackup as error:
             raise CommandError(str(error)) from error
-        self.stdout.write(f"The database is as it was in {chosen.name}.")
+        self.stdout.write(f"The database was restored from {chosen.name}.")
 
 
 def _newest() -> Path:

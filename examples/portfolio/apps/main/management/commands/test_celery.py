@@ -47,15 +47,22 @@ SENDERS: dict[str, Callable[[str], Sent]] = {
 
 
 class Command(BaseCommand):
-    help = "Send the site's tasks to its workers and say what comes back."
+    help = "Send the site's tasks to its workers and print the results."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("--task", choices=[*SENDERS, "all"], default="all")
         parser.add_argument(
-            "--timeout", type=float, default=30.0, metavar="SECONDS", help="to wait for each [30]"
+            "--timeout",
+            type=float,
+            default=30.0,
+            metavar="SECONDS",
+            help="seconds to wait for each task (default: 30)",
         )
         parser.add_argument(
-            "--email", default="", metavar="ADDRESS", help="send the notification there [to nobody]"
+            "--email",
+            default="",
+            metavar="ADDRESS",
+            help="send the notification to this address (default: none)",
         )
 
     def handle(self, *, task: str, timeout: float, email: str, **_: Any) -> None:
@@ -69,7 +76,7 @@ class Command(BaseCommand):
             elif row is not None:
                 row.delete()
         if bad:
-            raise CommandError(f"no good result of: {', '.join(bad)}")
+            raise CommandError(f"these tasks did not succeed: {', '.join(bad)}")
 
     def _say(self, name: str, result: AsyncResult, deadline: float) -> bool:
         try:
