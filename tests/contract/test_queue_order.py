@@ -19,10 +19,12 @@ pytestmark = pytest.mark.usefixtures("keep_fetched_messages")
 QUEUES = [Queue(name, Exchange(name), routing_key=name) for name in ("c", "a", "b")]
 
 
-@pytest.fixture(params=["sqlite", "redis", "cluster"])
+@pytest.fixture(params=["sqlite", "redis", "cluster", "postgres"])
 def location(request, tmp_path) -> tuple[str, str | None]:
     if request.param == "sqlite":
         return f"sqlite:///{tmp_path}/broker.db", None
+    if request.param == "postgres":
+        return resolve_url(request.getfixturevalue("postgres_broker_url"))
     if request.param == "cluster":
         return resolve_url(request.getfixturevalue("redis_cluster").space())
     server = request.getfixturevalue("redis_server")

@@ -31,11 +31,13 @@ accept_content = ["json", "pickle", "yaml"]
 """
 
 
-@pytest.fixture(scope="module", params=["sqlite", "redis", "sqs", "rabbitmq"])
+@pytest.fixture(scope="module", params=["sqlite", "redis", "postgres", "sqs", "rabbitmq"])
 def app(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Celery]:
     folder, options = tmp_path_factory.mktemp("shop"), ""
     if request.param == "sqlite":
         broker = "sqlite:///broker.db"
+    elif request.param == "postgres":
+        broker = request.getfixturevalue("postgres_server").new_database()
     elif request.param == "rabbitmq":
         broker = request.getfixturevalue("rabbitmq_server").new_vhost()
     else:

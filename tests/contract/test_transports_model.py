@@ -1,4 +1,4 @@
-"""Both transports against one model in memory: any order of sends, fetches, crashes, settlements, replays and hours.
+"""The leasing transports against a model: any order of sends, fetches, crashes, settlements, replays and hours.
 
 A reader that crashes is one whose process is stopped for good: its keeper goes silent, and another takes over what it
 held. It may still wake up and ack, which must change nothing.
@@ -14,8 +14,10 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import hypothesis.strategies as st
+import psycopg
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_state_machine_as_test
@@ -24,6 +26,7 @@ from kombu import Connection, Queue
 import celeriac  # noqa: F401 - registers the transports' names
 from celeriac import wire
 from celeriac.clock import Clock
+from celeriac.transports.location import resolve_url
 from celeriac.transports.redis.scripts import REAP
 from celeriac.transports.sqlite import consumers
 from servers.redis_server import RedisServer
@@ -44,7 +47,7 @@ class World:
         self._open: list[Connection] = []
 
     def _connect(self, url: str, transport: str | None) -> Connection:
-        options = {"letters_queue": LETTERS, "letters_after": AFTER, "clock": self._clock, "lease": 600}
+        options = {"letters_queue": LETTERS, "letters_after": AFTER, "clock": self._clock, "lease": 86_400}
         connection = Connection(url, transport=transport, transport_options=options)
         for queue in QUEUES:
             Queue(queue, routing_key=queue)(connection.default_channel).declare()
@@ -126,6 +129,44 @@ class RedisWorld(World):
     def close(self) -> None:
         super().close()
         self._client.close()
+
+
+class PostgresWorld(World):
+    counts_the_unstarted_once = True
+
+    def __init__(self, database: str) -> None:
+        super().__init__()
+        self._schema = f"model_{uuid4().hex}"
+        # The broker's sessions find this schema's clock before the server's.
+        self._url = f"{database}?schema={self._schema}&options=-csearch_path%3D{self._schema},pg_catalog"
+        self._session = psycopg.connect(database, autocommit=True)
+        self._session.execute(
+            f"CREATE SCHEMA {self._schema}; SET search_path = {self._schema};"
+            f" CREATE TABLE clock AS SELECT {self.now}::float8 AS now;"
+            " CREATE FUNCTION clock_timestamp() RETURNS timestamptz LANGUAGE sql"
+            f" AS 'SELECT to_timestamp(now) FROM {self._schema}.clock'"
+        )
+
+    @property
+    def now(self) -> float:
+        return self._now
+
+    @now.setter
+    def now(self, moment: float) -> None:
+        self._now = moment
+        if hasattr(self, "_session"):
+            self._session.execute("UPDATE clock SET now = %s", (moment,))
+
+    def connect(self) -> Connection:
+        return self._connect(*resolve_url(self._url))
+
+    def crash(self, connection: Connection, survivor: Connection) -> None:
+        self.silence(connection)
+        self._session.execute("SELECT celeriac_release(%s, true)", (self.lease_of(connection).consumer,))
+
+    def close(self) -> None:
+        super().close()
+        self._session.close()
 
 
 @dataclass
@@ -371,14 +412,21 @@ def test_redis_transport_matches_the_model(redis_server: RedisServer) -> None:
     run(lambda: RedisWorld(redis_server), 15)
 
 
+def test_the_postgres_transport_does_what_the_model_does(postgres_broker_database: str) -> None:
+    run(lambda: PostgresWorld(postgres_broker_database), 15)
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(7200)
-@pytest.mark.parametrize("transport", ["sqlite", "redis"])
+@pytest.mark.parametrize("transport", ["sqlite", "redis", "postgres"])
 def test_transports_match_the_model_in_ten_thousand_examples(
     transport: str, request: pytest.FixtureRequest
 ) -> None:
     if transport == "redis":
         server = request.getfixturevalue("redis_server")
         run(lambda: RedisWorld(server), 5_000)
+    elif transport == "postgres":
+        database = request.getfixturevalue("postgres_broker_database")
+        run(lambda: PostgresWorld(database), 1_000)
     else:
         run(SQLiteWorld, 5_000)

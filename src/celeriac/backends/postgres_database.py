@@ -5,8 +5,7 @@ from __future__ import annotations
 import hashlib
 import importlib.util
 import threading
-import time
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import lru_cache
 from typing import Any
@@ -40,6 +39,8 @@ if importlib.util.find_spec("psycopg") is None:
     )
 
 import psycopg
+
+from celeriac.stores.postgres_connection import TimeoutConnection
 
 CONNECT_TIMEOUT_S = 5
 ANSWER_TIMEOUT_S = 10.0
@@ -114,37 +115,6 @@ def schema_sql(url: PostgresUrl) -> str:
 def notification_key(task_id: str) -> str:
     """Return a 16-character hash that identifies a task in notifications."""
     return hashlib.blake2s(storable_id(task_id).encode(), digest_size=8).hexdigest()
-
-
-class TimeoutConnection(psycopg.Connection[Any]):
-    """A psycopg connection that closes and raises `OperationalError` if the server does not respond in time."""
-
-    def wait(self, gen: Any, *args: Any, **kwargs: Any) -> Any:
-        if kwargs.get("timeout") is not None:
-            # The caller is waiting for notifications and has its own timeout.
-            return super().wait(gen, *args, **kwargs)
-        try:
-            return super().wait(_with_deadline(gen, time.monotonic() + ANSWER_TIMEOUT_S), *args, **kwargs)
-        except _NoAnswerError:
-            self.pgconn.finish()
-            raise psycopg.OperationalError(f"no answer within {ANSWER_TIMEOUT_S:.0f} s") from None
-
-
-class _NoAnswerError(Exception):
-    pass
-
-
-def _with_deadline(steps: Generator[Any, Any, Any], deadline: float) -> Generator[Any, Any, Any]:
-    """Wrap psycopg's wait generator with a deadline. psycopg resumes it with 0 several times a second while idle."""
-    try:
-        wanted = next(steps)
-        while True:
-            ready = yield wanted
-            if not ready and time.monotonic() > deadline:
-                raise _NoAnswerError
-            wanted = steps.send(ready)
-    except StopIteration as done:
-        return done.value
 
 
 class PostgresDatabase:
@@ -238,6 +208,7 @@ class PostgresDatabase:
     def _connect(self) -> Any:
         defaults = {"connect_timeout": CONNECT_TIMEOUT_S, "application_name": "celeriac results"}
         connection = TimeoutConnection.connect(**defaults | self._url.parameters())
+        connection.timeout_s = ANSWER_TIMEOUT_S
         adapt_to_pooler(connection)
         return connection
 

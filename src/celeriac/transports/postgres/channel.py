@@ -65,6 +65,12 @@ class Channel(LeasingChannel, EditingChannel):
         super().basic_consume(queue, no_ack, callback, consumer_tag, **kwargs)
         self._delivery.stop_pausing()
 
+    @property
+    def next_due_time(self) -> float | None:
+        """When the next fetch is due, or None while the channel cannot fetch."""
+        can_fetch = self.consumed_queue_names and (self.qos.can_consume() or self.is_unacked_only())
+        return self._delivery.next_due_time if can_fetch else None
+
     def on_notification(self, queue: str | None) -> None:
         """Note that a queue may have new messages, or that any may have if `queue` is None."""
         if queue is None or queue in self.consumed_queue_names:
@@ -169,11 +175,14 @@ class Channel(LeasingChannel, EditingChannel):
 
     def renew_consumer(self, consumer: str) -> float:
         """Extend another consumer's lease if it still exists, and return the length of a lease in seconds."""
-        return renew_lease(self.connection, int(consumer))["lease_s"] or self.database.options.lease
+        return (
+            renew_lease(self.connection, self.database, int(consumer))["lease_s"]
+            or self.database.options.lease
+        )
 
-    def requeue_undelivered(self, messages: Sequence[tuple[str, str]]) -> None:
+    def requeue_undelivered(self, undelivered: Sequence[tuple[str, str]]) -> None:
         """Requeue another consumer's prefetched messages, given by queue and delivery tag."""
-        self.requeue([HeldMessage.from_tag(tag) for _, tag in messages], was_delivered=False)
+        self.requeue([HeldMessage.from_tag(tag) for _, tag in undelivered], was_delivered=False)
 
     def _dead_consumer_messages(self, consumer: str) -> Iterable[tuple[str, FetchedMessage]]:
         claim = new_token()

@@ -7,7 +7,8 @@ import threading
 import time
 from collections import deque
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from queue import Empty, Queue
 from typing import Any, NamedTuple
 from weakref import WeakSet, WeakValueDictionary
 
@@ -40,6 +41,8 @@ _SCHEMA_LOCK = 0x43656C42
 _MISSING = ("42P01", "42883", "3F000")
 #: libpq parameters that the URL can override. Keepalives reveal a dead listening connection.
 _DEFAULTS = {"application_name": "celeriac broker", "keepalives_idle": 30, "keepalives_interval": 5}
+#: The server commits a fetch only after it has sent the batch. It must not wait long for a client that has vanished.
+_SESSION_SETTINGS = "SET default_transaction_isolation = 'read committed'; SET tcp_user_timeout = '30s'"
 
 
 class Options(NamedTuple):
@@ -70,11 +73,10 @@ class Session(TimeoutConnection):
 
     Attributes:
         is_pooled: Whether a pooler is in between, so that LISTEN and prepared statements may not work.
-        needs_begin: Whether the default isolation level is not READ COMMITTED, on which the functions rely.
+        needs_begin: Whether each statement must ask for READ COMMITTED, on which the functions rely.
     """
 
     is_pooled = needs_begin = False
-    returned_at = 0.0
 
 
 def connect(url: PostgresUrl, options: Options) -> Session:
@@ -96,84 +98,136 @@ def connect(url: PostgresUrl, options: Options) -> Session:
         ((pid, isolation),) = session.execute(probe, prepare=False).fetchall()
         # A pooler reports its own id in the protocol's cancellation key.
         session.is_pooled = pid != session.info.backend_pid
-        session.needs_begin = isolation != "read committed"
+        session.needs_begin = session.is_pooled and isolation != "read committed"
         session.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
         if session.is_pooled:
             session.prepare_threshold = None
+        else:
+            session.execute(_SESSION_SETTINGS, prepare=False)
     except BaseException:
         session.close()
         raise
     return session
 
 
+class _Slot:
+    """The right to hold one connection."""
+
+    session: Session | None = None
+    returned_at = 0.0
+
+    def close(self) -> None:
+        if self.session is not None:
+            self.session.close()
+
+
 class ConnectionPool:
-    """A thread-safe and fork-safe pool, which opens a further connection only while threads are waiting."""
+    """A thread-safe and fork-safe pool, which opens a further connection only while threads are waiting.
+
+    Threads are served in order, so that busy senders cannot starve the renewal of a lease.
+    """
 
     def __init__(self, url: PostgresUrl) -> None:
         self.url = url
         self.has_tables = False
-        self._idle: deque[Session] = deque()
+        self._idle: deque[_Slot] = deque()
         self._users: WeakSet[object] = WeakSet()
         self._reset()
         reset_after_fork(self, ConnectionPool._reset)
 
     def _reset(self) -> None:
         protect_inherited_from_gc(*self._idle)
-        self._idle, self._size = deque(), 0
-        self._changed = threading.Condition()
+        self._lock = threading.RLock()
+        self._idle = deque()
+        # A weak set, so that a slot that an exception from a signal handler kept from being released is not lost.
+        self._slots: WeakSet[_Slot] = WeakSet()
+        self._waiters: deque[Queue[_Slot]] = deque()
 
     def __del__(self) -> None:
         reset_if_forked()
-        for session in self._idle:
-            session.close()
+        for slot in self._idle:
+            slot.close()
 
-    def acquire(self, user: object, options: Options) -> Session:
-        """Take a connection, which the caller must `release`."""
+    @contextmanager
+    def lend(self, user: object, options: Options) -> Iterator[Session]:
+        """Lend a connection for the block. Raise psycopg's exceptions."""
         reset_if_forked()
-        started_at = time.monotonic()
-        with self._changed:
-            self._users.add(user)
-            while not self._idle:
-                waited_s = time.monotonic() - started_at
-                may_grow = self._size < options.max_connections
-                if may_grow and (not self._size or waited_s >= _GROW_AFTER_S):
-                    self._size += 1
-                    break
-                if not may_grow and waited_s >= options.socket_timeout:
-                    raise errors.unavailable_error("all connections of this process are busy", self.url)
-                self._changed.wait((_GROW_AFTER_S if may_grow else options.socket_timeout) - waited_s)
-            session = self._idle.pop() if self._idle else None
+        slot = self._acquire(user, options)
         try:
+            session = slot.session
             # An idle connection is readable only if the server has closed it.
-            if session is not None and wait_until_readable([session.fileno()], 0):
-                session.close()
-            return connect(self.url, options) if session is None or session.closed else session
+            if session is None or session.closed or wait_until_readable([session.fileno()], 0):
+                slot.close()
+                session = slot.session = connect(self.url, options)
+            session.timeout_s = options.socket_timeout
+            yield session
         except BaseException:
-            self.release(None)
+            # A signal may have interrupted a statement, or the server may be a demoted primary.
+            slot.close()
             raise
+        finally:
+            self._release(slot)
 
-    def release(self, session: Session | None) -> None:
-        with self._changed:
-            if session is None or session.closed:
-                self._size -= 1
+    def _acquire(self, user: object, options: Options) -> _Slot:
+        with self._lock:
+            self._users.add(user)
+            if self._idle:
+                return self._idle.pop()
+            if not self._slots:
+                return self._new_slot()
+            inbox: Queue[_Slot] = Queue()
+            self._waiters.append(inbox)
+        deadline = time.monotonic() + options.socket_timeout
+        wait_s = _GROW_AFTER_S
+        try:
+            while True:
+                with suppress(Empty):
+                    return inbox.get(timeout=wait_s)
+                wait_s = min(wait_s * 2, 1.0)
+                with self._lock:
+                    if inbox.empty() and len(self._slots) < options.max_connections:
+                        self._waiters.remove(inbox)
+                        return self._new_slot()
+                    if inbox.empty() and time.monotonic() > deadline:
+                        self._waiters.remove(inbox)
+                        break
+        except BaseException:
+            with self._lock, suppress(ValueError):
+                self._waiters.remove(inbox)
+            if not inbox.empty():
+                self._release(inbox.get())
+            raise
+        raise errors.unavailable_error("all connections of this process are busy", self.url)
+
+    def _new_slot(self) -> _Slot:
+        slot = _Slot()
+        self._slots.add(slot)
+        return slot
+
+    def _release(self, slot: _Slot) -> None:
+        with self._lock:
+            if self._waiters:
+                self._waiters.popleft().put(slot)
+            elif slot.session is None or slot.session.closed:
+                self._slots.discard(slot)
             else:
-                session.returned_at = time.monotonic()
-                self._idle.append(session)
-                if session.returned_at - self._idle[0].returned_at > _SPARE_KEPT_S:
+                slot.returned_at = time.monotonic()
+                self._idle.append(slot)
+                if slot.returned_at - self._idle[0].returned_at > _SPARE_KEPT_S:
                     self._close_oldest()
-            self._changed.notify()
 
     def leave(self, user: object) -> None:
         """Close the connections if `user` was the last one."""
         reset_if_forked()
-        with self._changed:
+        with self._lock:
             self._users.discard(user)
             while self._idle and not self._users:
                 self._close_oldest()
 
     def _close_oldest(self) -> None:
-        self._size -= 1
-        self._idle.popleft().close()
+        slot = self._idle.popleft()
+        self._slots.discard(slot)
+        slot.close()
 
 
 _pools: WeakValueDictionary[str, ConnectionPool] = WeakValueDictionary()
@@ -224,16 +278,8 @@ class Database:
     def session(self) -> Iterator[Session]:
         """Lend a connection, and translate psycopg's exceptions."""
         try:
-            session = self.pool.acquire(self, self.options)
-            try:
-                session.timeout_s = self.options.socket_timeout
+            with self.pool.lend(self, self.options) as session:
                 yield session
-            except BaseException:
-                # A signal may have interrupted a statement, or the server may be a demoted primary.
-                session.close()
-                raise
-            finally:
-                self.pool.release(session)
         except psycopg.Error as error:
             if error.sqlstate in _MISSING:
                 self.pool.has_tables = False

@@ -124,7 +124,8 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         if (now := time.monotonic()) >= self._next_query_at():
             self._queried_at, self._due_at = now, math.inf
             self._misses += 1
-            if fetched := self.fetch(*self._channel.consumed_queues(), self._fetch_capacity(), BATCH_MAX):
+            acking, no_ack = self._channel.consumed_queues()
+            if fetched := self.fetch(acking, no_ack, self._fetch_capacity(), BATCH_MAX):
                 self._misses = 0
                 return fetched
         self.next_due_time = self._clock.wall() + max(self._next_query_at() - time.monotonic(), 0.0)

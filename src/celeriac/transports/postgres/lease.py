@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from celeriac.errors import BrokerError
 from celeriac.events import emit
 from celeriac.transports import lease
+from celeriac.transports.postgres.database import Database
 from celeriac.transports.postgres.rows import array_literal
 from celeriac.transports.postgres.schema import NOW
 from celeriac.transports.waker import Waker
@@ -19,7 +20,9 @@ from celeriac.transports.waker import Waker
 if TYPE_CHECKING:
     from celeriac.transports.postgres.transport import Transport
 
-_SWEEP_EVERY_S = 5.0
+_MIN_TIMEOUT_S = 3.0
+#: Sweeps become slower while an old snapshot prevents vacuum. They then take at most this share of the time.
+_SWEEP_EVERY_S, _SWEEP_SHARE = 5.0, 0.01
 #: The number of renewals that look for the messages of a failed fetch. The server may commit it long after the failure.
 _LOST_CLAIM_CHECKS = 600
 
@@ -30,10 +33,14 @@ def new_token() -> int:
 
 
 def renew_lease(
-    transport: Transport, consumer: int, running: str | None = None, lost_claims: str | None = None
+    transport: Transport,
+    database: Database,
+    consumer: int,
+    running: str | None = None,
+    lost_claims: str | None = None,
 ) -> dict[str, Any]:
     """Renew any consumer's lease, reap the expired ones, and return the reply of `celeriac_renew`."""
-    reply: dict[str, Any] = transport.database.write(
+    reply: dict[str, Any] = database.write(
         "SELECT * FROM {schema}.celeriac_renew(%s, %s, %s)", (consumer, running, lost_claims)
     )[0][0]
     for name, returned in reply["reaped"]:
@@ -54,7 +61,11 @@ class Lease(lease.Lease):
     def __init__(self, transport: Transport, *, name: str | None, on_tick: Callable[[], None]) -> None:
         super().__init__(name=name, lease_s=transport.database.options.lease, on_tick=on_tick)
         self._transport = transport
+        options = transport.database.options
+        # A connection that has stopped responding must be replaced before the lease expires.
+        timeout_s = min(options.socket_timeout, max(options.lease / 3, _MIN_TIMEOUT_S))
         self._database = transport.database
+        self._renewing = Database(self._database.pool, options._replace(socket_timeout=timeout_s))
         self._queues: dict[str, None] = {}
         self._stored_queues: list[str] = []
         #: The number of each failed fetch's last check, and its claim.
@@ -62,9 +73,11 @@ class Lease(lease.Lease):
         self._renewals = 0
         self._renewed_at = self._sweep_at = 0.0
         self._sweeps = self.is_failing = False
+        with self._database.session() as session:
+            self.renews_in_transactions = session.needs_begin
         self._register()
         # Reap now, because a short-lived process would exit before its first renewal.
-        self._sweeps = renew_lease(transport, self.consumer)["sweeps"]
+        self._sweeps = renew_lease(transport, self._database, self.consumer)["sweeps"]
         self._renewed_at = time.monotonic()
         self.waker = Waker()
         self._loop.start()
@@ -124,7 +137,11 @@ class Lease(lease.Lease):
             lost = array_literal(claim for _, claim in tuple(self._lost_claims))
             try:
                 reply = renew_lease(
-                    self._transport, self.consumer, array_literal(sorted(running)[:1000]), lost
+                    self._transport,
+                    self._renewing,
+                    self.consumer,
+                    array_literal(sorted(running)[:1000]),
+                    lost,
                 )
                 if reply["lease_s"] is None:
                     # Reaping deleted this consumer's temporary queues, such as its mailbox.
@@ -146,11 +163,13 @@ class Lease(lease.Lease):
     def _renew_if_due(self) -> None:
         if time.monotonic() - self._renewed_at >= min(1.0, self._lease_s / 5):
             self.renew()
-        now = time.monotonic()
-        if self._sweeps and now >= self._sweep_at:
-            self._sweep_at = now + _SWEEP_EVERY_S
-            if self._database.write("SELECT * FROM {schema}.celeriac_sweep()")[0][0]:
-                self._sweep_at = now
+        started_at, has_more = time.monotonic(), False
+        if self._sweeps and started_at >= self._sweep_at:
+            try:
+                ((has_more,),) = self._renewing.write("SELECT * FROM {schema}.celeriac_sweep()")
+            finally:
+                pause_s = max(_SWEEP_EVERY_S, (time.monotonic() - started_at) / _SWEEP_SHARE)
+                self._sweep_at = started_at if has_more else started_at + pause_s
 
     def _release(self) -> None:
         self._transport.notifier.unsubscribe(self._on_notification)
@@ -160,4 +179,5 @@ class Lease(lease.Lease):
         self._transport.notify(queue for (queue,) in requeued)
 
     def _disconnect(self) -> None:
+        self._renewing.close()
         self.waker.close()

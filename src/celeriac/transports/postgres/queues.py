@@ -9,6 +9,7 @@ from uuid import uuid4
 
 from kombu.exceptions import ChannelError
 from kombu.transport import virtual
+from kombu.transport.base import to_rabbitmq_queue_arguments
 
 from celeriac.transports.postgres.database import SLOW_TIMEOUT_S, Database
 from celeriac.transports.postgres.schema import NOW
@@ -87,6 +88,10 @@ class SendingChannel(virtual.Channel):
                 {"name": exchange},
             )
         self.state.exchanges.pop(exchange, None)
+
+    def prepare_queue_arguments(self, arguments: Mapping[str, Any], **options: Any) -> Any:
+        """Add a `Queue`'s `expires`, `message_ttl` and `max_length` to the arguments of its declaration."""
+        return to_rabbitmq_queue_arguments(arguments, **options)
 
     def queue_declare(self, queue: str | None = None, passive: bool = False, **kwargs: Any) -> Any:
         name = queue or f"amq.gen-{uuid4()}"

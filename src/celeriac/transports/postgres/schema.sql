@@ -84,12 +84,18 @@ DECLARE
 BEGIN
     RETURN (
         WITH horizon AS MATERIALIZED (
-            SELECT coalesce(least(min(running::text::bigint), pg_snapshot_xmax(before)::text::bigint), 0) AS txid
+            SELECT coalesce(least(
+                min(running::text::bigint), pg_snapshot_xmax(before)::text::bigint, (previous->>'own')::bigint
+            ), 0) AS txid
             FROM pg_snapshot_xip(before) AS running WHERE pg_visible_in_snapshot(running, pg_current_snapshot())
         )
-        SELECT jsonb_build_object('snapshot', pg_current_snapshot()::text, 'heads', coalesce(
-            jsonb_object_agg(l.lane || ' ' || q.name, jsonb_build_array(head.txid, head.id)), jsonb_build_object()
-        ))
+        SELECT jsonb_build_object(
+            -- A snapshot does not list its own transaction as running.
+            'snapshot', pg_current_snapshot()::text, 'own', pg_current_xact_id_if_assigned()::text,
+            'heads', coalesce(
+                jsonb_object_agg(l.lane || ' ' || q.name, jsonb_build_array(head.txid, head.id)), jsonb_build_object()
+            )
+        )
         FROM horizon, unnest(queues) AS q (name), generate_series(0, 19) AS l (lane),
         LATERAL (SELECT previous->'heads'->(l.lane || ' ' || q.name) AS head OFFSET 0) AS old,
         LATERAL (
@@ -362,6 +368,8 @@ RETURNS jsonb {function} AS $$
 DECLARE
     moment float8 := date_part('epoch', clock_timestamp());
     last_renewal float8;
+    first_expiry float8;
+    shortest_lease_s float8;
     lowest_id bigint;
     own_lease_s float8;
     dead record;
@@ -369,23 +377,29 @@ DECLARE
     requeued text[];
     reaped jsonb := jsonb_build_array();
 BEGIN
-    SELECT max(renewed), min(id) INTO last_renewal, lowest_id FROM {schema}.celeriac_consumers;
+    SELECT max(renewed), min(expires), min(lease_s), min(id)
+    INTO last_renewal, first_expiry, shortest_lease_s, lowest_id FROM {schema}.celeriac_consumers;
     UPDATE {schema}.celeriac_consumers
     SET renewed = moment, expires = moment + lease_s, running = coalesce(now_running, running)
     WHERE id = consumer RETURNING lease_s INTO own_lease_s;
     -- No consumer can renew during an outage. A period without renewals therefore uses up at most a third of each
     -- lease: live consumers have time to reconnect, and the leases of dead ones still expire.
-    UPDATE {schema}.celeriac_consumers
-    SET expires = least(expires + moment - last_renewal - lease_s / 3, moment + lease_s), renewed = moment
-    WHERE id = ANY(ARRAY(
-        SELECT id FROM {schema}.celeriac_consumers WHERE renewed <= last_renewal AND moment - last_renewal > lease_s / 3
-        FOR NO KEY UPDATE SKIP LOCKED
-    ));
+    IF moment - last_renewal > shortest_lease_s / 3 THEN
+        UPDATE {schema}.celeriac_consumers
+        SET expires = least(expires + moment - last_renewal - lease_s / 3, moment + lease_s), renewed = moment
+        WHERE id = ANY(ARRAY(
+            SELECT id FROM {schema}.celeriac_consumers
+            WHERE renewed <= last_renewal AND moment - last_renewal > lease_s / 3 FOR NO KEY UPDATE SKIP LOCKED
+        ));
+    END IF;
     WITH lost AS (
         UPDATE {schema}.celeriac_messages SET owner = NULL, claim = NULL, txid = DEFAULT, lane = lane | 1
         WHERE owner = consumer AND claim = ANY(lost_claims) RETURNING queue
     ) SELECT ARRAY(SELECT queue FROM lost) INTO requeued;
-    FOR dead IN SELECT id, name FROM {schema}.celeriac_consumers WHERE expires < moment FOR UPDATE SKIP LOCKED LOOP
+    FOR dead IN
+        SELECT id, name FROM {schema}.celeriac_consumers WHERE first_expiry < moment AND expires < moment
+        FOR UPDATE SKIP LOCKED
+    LOOP
         names := ARRAY(SELECT {schema}.celeriac_release(dead.id, true));
         reaped := reaped || jsonb_build_array(jsonb_build_array(dead.name, cardinality(names)));
         requeued := requeued || names;

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from celeriac.transports.postgres.rows import ATTEMPT, encode_message, receipt_key, to_json
+from celeriac.transports.postgres.rows import ATTEMPT, MessageColumns, encode_message, receipt_key, to_json
 from celeriac.transports.sending import (
     NoRoomYet,
     OutgoingMessage,
@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 _UNCOUNTED_SHARE, _UNCOUNTED_S = 0.01, 1.0
 #: How long a count's position is used to start the next count.
 _POSITION_KEPT_S = 60.0
+
+#: The queues of a message, each with its TTL. A reply must expire even if its queue is deleted during the send.
+Route = dict[str, float | None]
 
 
 class _Count(NamedTuple):
@@ -61,36 +64,41 @@ class MessageWriter:
             retry_while_full(lambda: self._store(outgoing, routes), self._transport.room_patience_s)
             self._transport.notify(queues)
 
-    def _route(self, outgoing: Sequence[OutgoingMessage]) -> list[list[str]]:
+    def _route(self, outgoing: Sequence[OutgoingMessage]) -> list[Route]:
         bindings = {
             exchange: self._transport.database.read(
-                "SELECT b.routing_key, b.queue, e.type FROM (SELECT %s::text AS name) AS wanted"
+                "SELECT b.routing_key, b.queue, e.type, q.message_ttl_s FROM (SELECT %s::text AS name) AS wanted"
                 " LEFT JOIN {schema}.celeriac_exchanges AS e ON e.name = wanted.name"
-                " LEFT JOIN {schema}.celeriac_bindings AS b ON b.exchange = wanted.name",
+                " LEFT JOIN {schema}.celeriac_bindings AS b ON b.exchange = wanted.name"
+                " LEFT JOIN {schema}.celeriac_queues AS q ON q.name = b.queue",
                 (exchange,),
             )
             for exchange in {message.exchange for message in outgoing if message.exchange}
         }
-        routes = []
+        routes: list[Route] = []
         for message in outgoing:
             if not message.exchange:
-                routes.append([message.routing_key])
+                routes.append({message.routing_key: None})
                 continue
             rows = bindings[message.exchange]
             kind = message.type or (rows[0][2] if rows else None) or "direct"
-            routes.append(match_bindings(message, kind, [row[:2] for row in rows if row[1] is not None]))
+            queues = match_bindings(message, kind, [row[:2] for row in rows if row[1] is not None])
+            routes.append({queue: next(row[3] for row in rows if row[1] == queue) for queue in queues})
         return routes
 
-    def _store(self, outgoing: Sequence[OutgoingMessage], routes: Sequence[Sequence[str]]) -> None:
+    def _store(self, outgoing: Sequence[OutgoingMessage], routes: Sequence[Route]) -> None:
         earlier = _unconfirmed_attempt(outgoing)
         attempt = earlier or (os.urandom(16).hex(), 1, len(outgoing))
         receipt = receipt_key(f"send {attempt[0]} {attempt[1]}")
         now, bounds = self._transport.clock.wall(), self._transport.queue_bounds
-        messages, content = [], []
+        messages: list[MessageColumns] = []
+        content: list[bytes] = []
         adds: Counter[str] = Counter()
         for message, route in zip(outgoing, routes, strict=True):
             for copy, queue in enumerate(route):
                 columns, envelope, body = encode_message(message.message, queue, now, copy)
+                if columns.ttl_s is None:
+                    columns.ttl_s = route[queue]
                 messages.append(columns)
                 content += (envelope, body or b"")
                 if queue in bounds and bounds[queue].get("max_length") and message.is_new_work:
