@@ -175,6 +175,14 @@ def test_unreachable_broker_is_reported_once(project, tmp_path: Path, is_frozen:
     assert {"queue-unread", "tasks-held", "redis-evicts"} <= {it["rule"] for it in told["unjudged"]}
 
 
+def test_active_fast_paths_are_listed(project) -> None:
+    shop = project(plan=plan_text(), tasks=TASKS, environ={"CELERIAC_SLOW_PATHS": "tracer"})
+    active = asked(shop)["fast_paths"]
+    assert "send" in active
+    assert "tracer" not in active
+    assert f"active fast paths: {', '.join(active)}\n" in shop.celeriac("doctor").stdout
+
+
 def test_queue_without_a_worker_is_reported_until_one_starts(project) -> None:
     shop = project(plan=plan_text(), tasks=TASKS)
     shop.celeriac("send", "shop.add", "1", "2", "--queue", "low")

@@ -8,21 +8,16 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from datetime import UTC, datetime
-from functools import cached_property, partial
+from functools import partial
 from typing import Any
 
 from celery import states
-from celery.app.task import Context
 from celery.backends import base as stock
 from celery.exceptions import BackendGetMetaError, BackendStoreError
 from celery.utils.time import get_exponential_backoff_interval
 from kombu import compression
 
 from celeriac.compat import json
-from celeriac.compat.sources import may_be_fast
-
-COPIED = {"celery.backends.base:Backend._get_result_meta": ("b3c23555f12a", "11f97bbe5a52")}
 
 #: The prefix of a compressed result. It is followed by the compression format and a NUL byte.
 _COMPRESSED = b"\0celery-compressed\0"
@@ -135,46 +130,13 @@ class Backend(_Backend):
 
     def written(self, task_id: str, result: Any, state: str, traceback: str | None, request: Any) -> Any:
         """Serialize a task's result record with the app's serializer, without compressing it."""
-        is_json = self.serializer == json.NAME
-        if is_json and state == states.SUCCESS and self._can_use_fast_path and type(request) is Context:
-            value, named = json.encode_json(result), json.encode_json(task_id)
-            if value and named and not (request.children or request.group or request.parent_id):
-                # Fast path that produces the same output as the code below.
-                return (
-                    f'{{"status": "SUCCESS", "result": {value}, "traceback": null, "children": [], '
-                    f'"date_done": "{datetime.now(UTC).isoformat()}", "task_id": {named}}}'
-                )
         meta = {**self.meta_of(result, state, traceback, request), "task_id": task_id}
-        written = json.encode_json(meta) if is_json else None
+        written = json.encode_json(meta) if self.serializer == json.NAME else None
         return self._encode(meta)[2] if written is None else written
 
     def meta_of(self, result: Any, state: str, traceback: str | None, request: Any) -> dict[str, Any]:
-        """Return the same result record as Celery, using a fast path unless extended results are enabled.
-
-        Celery looks up its settings and the app's clock for every result, which takes 93 µs instead of 35.
-        """
-        if not self._can_use_fast_path or not isinstance(request, Context):
-            meta: dict[str, Any] = self._get_result_meta(
-                result=result, state=state, traceback=traceback, request=request
-            )
-            return meta
-        is_ready = state in self.READY_STATES
-        meta = {
-            "status": state,
-            "result": result,
-            "traceback": traceback,
-            "children": self.current_task_children(request),
-            "date_done": datetime.now(UTC).isoformat() if is_ready else None,
-        }
-        if request.group:
-            meta["group_id"] = request.group
-        if request.parent_id:
-            meta["parent_id"] = request.parent_id
+        """Return Celery's record of a task's state."""
+        meta: dict[str, Any] = self._get_result_meta(
+            result=result, state=state, traceback=traceback, request=request
+        )
         return meta
-
-    @cached_property
-    def _can_use_fast_path(self) -> bool:
-        """Whether the fast path applies: no extended results, a UTC clock and a known Celery source."""
-        conf = self.app.conf
-        is_plain = str(self.app.timezone) == "UTC" and not conf.find_value_for_key("extended", "result")
-        return is_plain and may_be_fast("meta", COPIED)

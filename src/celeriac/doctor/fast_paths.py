@@ -9,11 +9,8 @@ from celeriac.compat.sources import VARIABLE, changed_functions, may_be_fast
 #: The module that lists the upstream functions of each fast path in `COPIED`.
 MODULES = {
     "amqp": "celeriac.compat.amqp_messages",
-    "canvas": "celeriac.compat.canvas",
-    "meta": "celeriac.compat.backends",
     "redis-results": "celeriac.compat.redis_results",
     "reprs": "celeriac.compat.reprs",
-    "results": "celeriac.compat.results",
     "retry": "celeriac.compat.retries",
     "send": "celeriac.compat.sending",
     "strategy": "celeriac.compat.strategy",

@@ -18,7 +18,6 @@ from kombu.entity import Exchange, Queue
 from celeriac import wire
 from celeriac.backends.successors import add_successors_header
 from celeriac.compat import sending as compat
-from celeriac.compat.results import ResultClassSelector
 from celeriac.compat.sending import FastSender, Router, follows_from_a_task
 from celeriac.plan import Plan
 from celeriac.plan.brokers import connection_capabilities
@@ -130,11 +129,6 @@ class AMQP(compat.AMQP):
     def fast_sender(self) -> FastSender:
         """The fast path for simple calls of this app's tasks."""
         return FastSender(self.app)
-
-    @cached_property
-    def results(self) -> ResultClassSelector:
-        """The class of this app's results."""
-        return ResultClassSelector(self.app)
 
     @cached_property
     def create_task_message(self) -> Callable[..., Any]:

@@ -6,15 +6,10 @@ from typing import Any, ClassVar
 
 import celery
 
-from celeriac.compat.canvas import make_signature
 from celeriac.plan import Policy
 from celeriac.tasks.policy import REQUEST, STRATEGY, apply_policy, effective_policy
 from celeriac.tasks.running import wrap_task_run
 from celeriac.tasks.sending import can_skip_send_policy, send_call
-
-#: Celery's original methods. If a monitoring tool has patched them, the patched ones are called instead of the fast
-#: paths.
-_SIGNATURE, _RESULT = celery.Task.signature, celery.Task.AsyncResult
 
 
 class Task(celery.Task):
@@ -89,21 +84,3 @@ class Task(celery.Task):
                 self, args, kwargs, task_id, producer, (link, link_error), shadow, options
             )
         return super().apply_async(args, kwargs, task_id, producer, link, link_error, shadow, **options)
-
-    def signature(self, args: Any = None, *starargs: Any, **starkwargs: Any) -> Any:
-        """Return a signature of the task. It behaves like Celery's, but is faster to send in a group."""
-        if celery.Task.signature is not _SIGNATURE:
-            return super().signature(args, *starargs, **starkwargs)
-        starkwargs.setdefault("app", self.app)
-        return make_signature(self, args, *starargs, **starkwargs)
-
-    subtask = signature
-
-    def AsyncResult(self, task_id: str, **kwargs: Any) -> Any:  # noqa: N802 - Celery's name
-        """Return the result for a task id. It behaves like Celery's, but uses less memory."""
-        app: Any = self.app
-        results = getattr(app.amqp, "results", None)
-        if results is None or celery.Task.AsyncResult is not _RESULT:
-            return super().AsyncResult(task_id, **kwargs)
-        result_class = results()
-        return result_class(task_id, backend=self.backend, task_name=self.name, **kwargs)

@@ -13,11 +13,8 @@ from celeriac.compat.sources import changed_functions, may_be_fast, source_diges
 
 COPIES = (
     "amqp_messages",
-    "backends",
-    "canvas",
     "redis_results",
     "reprs",
-    "results",
     "retries",
     "sending",
     "strategy",

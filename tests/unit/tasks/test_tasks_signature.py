@@ -1,24 +1,17 @@
-"""Celeriac's signatures behave like Celery's in every kind of canvas."""
+"""Every kind of canvas sends the same messages as it does with stock Celery."""
 
 from __future__ import annotations
 
-import copy
-import json
-import pickle
 from datetime import UTC, datetime
 from typing import Any
 from unittest import mock
 
-import celery
 import pytest
-from celery import Celery, canvas, chain, chord, group, signals
+from celery import Celery, chain, chord, group, signals
 from celery.canvas import StampingVisitor
-from hypothesis import given, settings
-from hypothesis import strategies as st
 from kombu.utils.json import dumps
 
 from celeriac import Plan, create_app
-from celeriac.compat.canvas import Signature
 
 NOW = datetime(2026, 11, 21, 12, 0, tzinfo=UTC)
 
@@ -40,126 +33,6 @@ def _app(kind: str) -> Celery:
 APPS: list[Celery] = []
 APPS += [_app("ours")]
 APPS += [_app("stock")]
-
-ids = st.uuids().map(str)
-plain = st.none() | st.booleans() | st.integers(-9, 9) | st.text(max_size=8)
-arguments = st.lists(plain | st.lists(plain, max_size=2), max_size=3)
-words = st.dictionaries(st.sampled_from(["x", "y", "z"]), plain, max_size=2)
-options = st.fixed_dictionaries(
-    {},
-    optional={
-        "task_id": ids,
-        "queue": st.sampled_from(["default", "other"]),
-        "priority": st.integers(0, 9),
-        "countdown": st.integers(1, 9),
-        "expires": st.integers(1, 1000),
-        "group_id": ids,
-        "root_id": ids,
-        "parent_id": ids,
-        "reply_to": st.just("somebody"),
-        "chord": st.none(),
-        "shadow": st.none() | st.text(max_size=3),
-        "headers": st.dictionaries(st.text(max_size=3), plain, max_size=2),
-        "serializer": st.sampled_from(["json", "pickle"]),
-        "stamped_headers": st.just(["stamp"]),
-        "stamp": st.sampled_from(["a", "b"]),
-    },
-)
-
-
-def _of(app: Celery, args: Any, kwargs: Any, said: Any, immutable: bool) -> Any:
-    return app.tasks["signed.add"].signature(
-        tuple(args), dict(kwargs), options=dict(said), immutable=immutable
-    )
-
-
-def _both(*how: Any) -> tuple[Any, Any]:
-    ours, stock = (_of(app, *how) for app in APPS)
-    assert type(ours) is Signature
-    assert type(stock) is canvas.Signature
-    return ours, stock
-
-
-def _seen(signature: Any) -> Any:
-    return list(signature.items()), repr(signature), json.dumps(signature), pickle.dumps(signature)
-
-
-@given(arguments, words, options, st.booleans(), arguments, words, options)
-@settings(max_examples=80, deadline=None)
-def test_signature_is_cloned_as_in_celery(
-    args: Any, kwargs: Any, said: Any, immutable: bool, more: Any, named: Any, other: Any
-) -> None:
-    ours, stock = _both(args, kwargs, said, immutable)
-    assert _seen(ours) == _seen(stock)
-    assert _seen(ours.clone()) == _seen(stock.clone())
-    assert _seen(ours.clone(more, named, **other)) == _seen(stock.clone(more, named, **other))
-    assert _seen(ours.replace(more)) == _seen(stock.replace(more))
-    cloned = ours.clone()
-    assert cloned.type is ours.type
-    cloned.kwargs["new"] = 1
-    cloned.options.setdefault("headers", {})["new"] = 1
-    assert _seen(ours) == _seen(stock)
-    assert copy.deepcopy(ours) == copy.deepcopy(stock)
-    assert dumps(pickle.loads(pickle.dumps(ours))) == dumps(stock)
-
-
-@given(
-    arguments,
-    options,
-    st.fixed_dictionaries(
-        {"_id": st.none() | ids},
-        optional={
-            "group_id": st.none() | ids,
-            "root_id": st.none() | ids,
-            "parent_id": ids,
-            "group_index": st.none() | st.integers(0, 3),
-            "chord": st.just({"task": "body"}),
-        },
-    ),
-)
-@settings(max_examples=80, deadline=None)
-def test_signature_is_frozen_as_in_celery(args: Any, said: Any, how: Any) -> None:
-    ours, stock = _both(args, {}, said, False)
-    with (
-        mock.patch("celeriac.compat.canvas.uuid", lambda: "new"),
-        mock.patch("celery.canvas.uuid", lambda: "new"),
-    ):
-        results = [each.freeze(**how) for each in (ours, stock)]
-    assert results[0].id == results[1].id == ours.id
-    for each in (ours, stock):
-        if "reply_to" not in said:
-            assert each.options["reply_to"] == each.app.thread_oid
-            each.options["reply_to"] = "somebody"
-    assert _seen(ours) == _seen(stock)
-
-
-@given(arguments, words, options, st.booleans(), arguments, words, options)
-@settings(max_examples=100, deadline=None)
-def test_signature_is_sent_with_the_same_options_as_in_celery(
-    args: Any, kwargs: Any, said: Any, immutable: bool, more: Any, named: Any, other: Any
-) -> None:
-    sent: list[Any] = []
-    for app, each in zip(APPS, _both(args, kwargs, said, immutable), strict=True):
-        with mock.patch.object(
-            type(app.tasks["signed.add"]),
-            "apply_async",
-            lambda _, *args, **kwargs: sent.append((args, kwargs)),
-        ):
-            each.apply_async(**other)
-            each.apply_async(more, named, **other)
-    assert sent[:2] == sent[2:]
-    assert [list(options) for _, options in sent[:2]] == [list(options) for _, options in sent[2:]]
-
-
-def test_signature_of_a_registered_type_is_cloned_by_that_type() -> None:
-    class Own(canvas.Signature):
-        @classmethod
-        def from_dict(cls, d: Any, app: Any = None) -> Any:
-            return cls(d, app=app)
-
-    with mock.patch.dict(canvas.Signature.TYPES, own=Own):
-        made = APPS[0].tasks["signed.add"].signature((1,), subtask_type="own")
-        assert type(made.clone()) is Own
 
 
 class Stamps(StampingVisitor):
@@ -229,7 +102,6 @@ def _sent(app: Celery, made: Any, hear: bool) -> Any:
     with (
         mock.patch("kombu.transport.virtual.base.Channel.basic_publish", take),
         mock.patch("celery.canvas.uuid", lambda: f"made-{next(numbers)}"),
-        mock.patch("celeriac.compat.canvas.uuid", lambda: f"made-{next(numbers)}"),
         mock.patch.object(app, "now", lambda: NOW),
     ):
         for signal in (signals.before_task_publish, signals.after_task_publish) if hear else ():
@@ -244,24 +116,3 @@ def _sent(app: Celery, made: Any, hear: bool) -> Any:
     # A batch is told of after it was sent, task by task in the same order.
     heard.sort(key=lambda each: not each[0])
     return messages, heard, result.as_tuple()
-
-
-def test_patched_celery_functions_are_called() -> None:
-    add = APPS[0].tasks["signed.add"]
-    for name in ("clone", "freeze", "apply_async"):
-        with mock.patch.object(canvas.Signature, name, autospec=True) as watched:
-            getattr(add.s(1), name)()
-        assert watched.call_count == 1
-    method = celery.Task.signature
-    with mock.patch.object(celery.Task, "signature", autospec=True, side_effect=method) as watched:
-        assert type(add.s(1)) is canvas.Signature
-    assert watched.call_count == 1
-    assert type(add.s(1)) is Signature
-
-
-def test_every_constructor_returns_the_fast_signature() -> None:
-    add = APPS[0].tasks["signed.add"]
-    for made in (add.s(1), add.si(1), add.signature((1,)), add.subtask((1,)), add.s(1).clone()):
-        assert type(made) is Signature
-    assert type(APPS[0].signature("signed.add", (1,))) is canvas.Signature
-    assert add.si(1).immutable
