@@ -4,7 +4,8 @@ The batch size adapts, so that a process holds only a moment's work. It doubles 
 and halves if it took more than 50 ms. Messages that wait over 100 ms behind a slow task are requeued.
 
 Short tasks that arrive one at a time would each cost a fetch, a result write and a wake-up. A process that runs tasks
-itself therefore lingers until 4 ms after its last fetch, for as long as that yields larger batches.
+itself therefore lingers until 4 ms after its last fetch, for as long as that yields larger batches. All processes
+on a host try lingering at the same moments, because one that does not linger takes every message.
 """
 
 from __future__ import annotations
@@ -31,8 +32,10 @@ _QUICK_S, _SLOW_S, _LATE_S = 0.025, 0.050, 0.100
 _TURN_S = 0.020
 #: How long after a fetch the next one is delayed while lingering.
 _LINGER_S = 0.004
-#: How many fetches linger after that has paid off, and how often it is tried otherwise.
-_LINGERING_FETCHES, _TRIES_EVERY = 8, 64
+#: How many fetches linger after that has paid off.
+_LINGERING_FETCHES = 8
+#: Otherwise, lingering is tried during the first part of each period of the monotonic clock.
+_TRIAL_PERIOD_S, _TRIAL_S = 0.2, 0.010
 #: The polling interval in the absence of notifications.
 LOOK_EVERY_S = 1.0
 
@@ -50,8 +53,8 @@ class MessageDeliverer(ABC, Generic[Item]):
         self._fetched_at = 0.0
         self._is_measured = True
         self._looked_at = 0.0
-        #: The number of fetches that will still linger, and the number since lingering was last tried.
-        self._lingers_left = self._fetches_since_linger = 0
+        #: The number of fetches that will still linger.
+        self._lingers_left = 0
         self._should_look = True
         self._is_failing = False
         self._has_left_acks = False
@@ -213,10 +216,7 @@ class MessageDeliverer(ABC, Generic[Item]):
         """Return whether to linger: the last fetch was very recent, and all of its tasks have finished."""
         if now - self._fetched_at >= _LINGER_S or self._channel.qos.holds_any:
             return False
-        if self._lingers_left:
-            return True
-        self._fetches_since_linger = (self._fetches_since_linger + 1) % _TRIES_EVERY
-        return not self._fetches_since_linger
+        return self._lingers_left > 0 or now % _TRIAL_PERIOD_S < _TRIAL_S
 
     def _fetch_capacity(self) -> int:
         """Return the number of messages to fetch, which is 0 if the prefetch limit is reached."""
