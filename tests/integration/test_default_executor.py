@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import signal
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -35,6 +36,7 @@ concurrency = 2
 mingle = false
 [celery]
 worker_send_task_events = true
+worker_pool_restarts = true
 broker_transport_options = {{ lease = {lease_s} }}
 """
 
@@ -52,7 +54,8 @@ def note(name, text):
 @shared_task(name="shop.work", bind=True)
 def work(self, key, block=None):
     info = self.request.delivery_info
-    note(f"{key}.runs", f"{self.request.id} {info['deliveries']} {bool(info['redelivered'])} {time.monotonic()}")
+    run = (self.request.id, info["deliveries"], bool(info["redelivered"]), time.monotonic(), os.getpid())
+    note(f"{key}.runs", " ".join(map(str, run)))
     if block == "gil":
         # PyDLL keeps the GIL during the call, and `open` blocks until the test opens the pipe's other end.
         os.close(ctypes.PyDLL(None).open(f"{key}.pipe".encode(), os.O_RDONLY))
@@ -113,13 +116,15 @@ class Shop:
             os.close(pipe)
 
 
-@pytest.fixture(scope="module", params=["sqlite", "redis"])
+@pytest.fixture(scope="module", params=["sqlite", "redis", pytest.param("postgres", marks=pytest.mark.full)])
 def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     broker = "sqlite:///.celeriac/broker.db"
     if request.param == "redis":
         server = request.getfixturevalue("redis_server")
         server.flush()
         broker = server.database(9)
+    elif request.param == "postgres":
+        broker = request.getfixturevalue("postgres_server").new_database()
     plan = PLAN.format(broker=broker, lease_s=LEASE_S)
     project = Project(tmp_path_factory.mktemp("shop"), plan=plan, tasks=TASKS, environ={})
     with stopping_endless_loops(frozenset({"lease"})):
@@ -220,6 +225,41 @@ def test_slots_share_one_rate_limit(shop):
         result.get(timeout=WITHIN_S)
     shop.control("rate_limit", "shop.work", 0)
     assert float(shop.runs(key)[-1][3]) - began >= 1
+
+
+@pytest.mark.full(except_for=["sqlite"])
+def test_sigterm_to_one_slot_ends_it_and_counts_as_a_crash(shop):
+    key = shop.blocker()
+    result = shop.send(key, "sleep")
+    shop.wait_for_runs(key, 1)
+    os.kill(int(shop.runs(key)[0][4]), signal.SIGTERM)
+    shop.wait_for_runs(key, 2)
+    shop.unblock(key)
+    result.get(timeout=WITHIN_S)
+    assert [run[1] for run in shop.runs(key)] == ["0", "1"]
+
+
+@pytest.mark.full(except_for=["sqlite"])
+def test_restarted_slots_keep_their_indexes(shop):
+    indexes = shop.folder / "indexes"
+    indexes.write_text("")
+    shop.control("pool_restart")
+    eventually(lambda: len(indexes.read_text().split()) >= 2, within=WITHIN_S)
+    assert set(indexes.read_text().split()) <= {"0", "1"}
+
+
+@pytest.mark.full
+def test_slot_that_hangs_at_startup_is_replaced(project):
+    tasks = TASKS + (
+        "@signals.worker_process_init.connect\n"
+        "def hang(**_):\n"
+        "    if len(Path('forks').read_text().split()) <= 2:\n"
+        "        time.sleep(600)\n"
+    )
+    plan = PLAN.format(broker="sqlite:///broker.db", lease_s=10) + "worker_proc_alive_timeout = 4\n"
+    made = project(plan=plan, tasks=tasks)
+    made.start_celeriac("worker", "web").wait_for_log("did not start within worker_proc_alive_timeout")
+    assert made.celeriac("send", "shop.work", "key", "--wait").returncode == 0
 
 
 def test_application_code_makes_the_plan_and_the_worker_fall_back_to_prefork(project):

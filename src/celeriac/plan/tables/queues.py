@@ -81,10 +81,12 @@ class Pool(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     queues: The queues to consume, in order of preference. Each must be declared under `[queues]`.
     app: The import path of a separate Celery app for this pool, such as "proj.heavy:app". Defaults to the plan's app.
     profile: A preset that provides defaults for the settings below.
-    executor: How a worker runs tasks. This corresponds to Celery's `--pool` option.
+    executor: How a worker runs tasks. This corresponds to Celery's `--pool` option. Defaults to processes, or to
+        prefork if the application requires it. `celeriac plan` shows the choice.
     concurrency: The number of tasks that each worker runs at a time (its slots).
     autoscale: A range to use instead of a fixed `concurrency`. Requires prefork or processes.
-    prefetch: The number of messages that a worker reserves per slot, including the running one.
+    prefetch: The number of messages that a worker reserves per slot, including the running one. Except on
+        RabbitMQ and SQS, workers fetch more than this while tasks are short.
     time_limit: The run time after which a task is killed. Requires prefork, processes, asyncio or gevent.
     soft_time_limit: The run time after which SoftTimeLimitExceeded is raised in a task. Requires prefork, processes
         or asyncio.

@@ -9,6 +9,7 @@ from contextlib import suppress
 from multiprocessing.connection import wait
 from typing import Any
 
+from billiard.common import REMAP_SIGTERM
 from celery import signals
 from celery.concurrency.base import BasePool
 from celery.utils.log import get_logger
@@ -115,7 +116,7 @@ class TaskPool(BasePool):
     def restart(self) -> None:
         """Replace each slot after its current task."""
         for slot in self.slots:
-            slot.stop()
+            slot.restart()
 
     def grow(self, n: int = 1) -> None:
         """Add slots."""
@@ -214,6 +215,9 @@ class TaskPool(BasePool):
                 self._on_slot_exit(slot)
             else:
                 self._kill_if_stuck_at_startup(slot)
+                # This thread has already handled the worker's own copy of a signal that went to its process group.
+                if state.should_stop is None and state.should_terminate is None and not REMAP_SIGTERM:
+                    slot.apply_foreign_sigterm()
         self._recover_dead_slots()
         if not self.is_stopping:
             self._start_missing_slots()

@@ -49,7 +49,7 @@ class Slot:
 
     Attributes:
         order: The latest termination request. It may refer to a run that has already ended.
-        is_retiring: Whether the process has been told to stop.
+        is_retiring: Whether the slot is removed when its process exits.
         is_unsettled: Whether the previous process's tasks must be recovered before a new process starts.
     """
 
@@ -58,7 +58,7 @@ class Slot:
         self.memory, self.copy = SlotMemory(names), CurrentMessageFile()
         self.prefetched = PrefetchFile()
         self.order: Termination | None = None
-        self.is_retiring = False
+        self.is_retiring = self._is_told_to_stop = False
         self.is_unsettled = False
         self._guard: int | None = None
         self.wire: InheritedConnection | None = None
@@ -98,6 +98,7 @@ class Slot:
         child_socket.close()
         self.pid, self.started_at = self.process.pid, time.monotonic()
         self.order, self.is_retiring, self._kill_at, self._soft_limited_run = None, False, 0.0, 0
+        self._is_told_to_stop = False
 
     def exit_code(self) -> int | None:
         """Return the exit code, or None while the process is running. A negative code is a signal number."""
@@ -175,10 +176,23 @@ class Slot:
         self._kill_at = time.monotonic() + timeout_s
         self.signal(number)
 
+    def apply_foreign_sigterm(self) -> None:
+        """End a process that someone else has sent SIGTERM. As with prefork, its task counts as having crashed."""
+        if self.memory.has_foreign_sigterm and self.order is None and not self._is_told_to_stop:
+            if (run := self.run()) is not None:
+                self.memory.request_termination(run.number, softly=False)
+                self.signal(signal.SIGTERM)
+            self.restart()
+
     def stop(self) -> None:
         """Tell the process to finish its task, requeue prefetched tasks and exit."""
-        if not self.is_retiring:
-            self.is_retiring = True
+        self.is_retiring = True
+        self.restart()
+
+    def restart(self) -> None:
+        """Stop the process like `stop`, but let the pool start another one in this slot, with the same number."""
+        if not self._is_told_to_stop:
+            self._is_told_to_stop = True
             self.send_command("stop")
 
     def send_command(self, command: str, **arguments: Any) -> None:

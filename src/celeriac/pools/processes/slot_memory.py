@@ -21,7 +21,9 @@ _HEALTH = struct.Struct("<Q200s200s")
 _HEALTH_AT = _CONSUMER_AT + _CONSUMER.size
 #: Whether the process has finished its `worker_process_init` handlers.
 _INITIALIZED_AT = _HEALTH_AT + _HEALTH.size
-_COUNTS_AT = _INITIALIZED_AT + _NUMBER.size
+#: Whether the process has received a SIGTERM that the parent did not request.
+_SIGNALLED_AT = _INITIALIZED_AT + _NUMBER.size
+_COUNTS_AT = _SIGNALLED_AT + _NUMBER.size
 
 
 class SlotHealth(NamedTuple):
@@ -106,6 +108,10 @@ class SlotMemory:
         """Record that the process has finished its `worker_process_init` handlers."""
         _NUMBER.pack_into(self._map, _INITIALIZED_AT, 1)
 
+    def report_foreign_sigterm(self) -> None:
+        """Record a SIGTERM that does not terminate the current run on the parent's request."""
+        _NUMBER.pack_into(self._map, _SIGNALLED_AT, 1)
+
     def set_consumer_id(self, consumer: str) -> None:
         """Record the id of the slot's broker consumer."""
         number = _CONSUMER.unpack_from(self._map, _CONSUMER_AT)[0]
@@ -125,6 +131,7 @@ class SlotMemory:
         self._number = (_NUMBER.unpack_from(self._map, 0)[0] // 2 + 1) * 2
         _CONSUMER.pack_into(self._map, _CONSUMER_AT, 0, b"")
         _NUMBER.pack_into(self._map, _INITIALIZED_AT, 0)
+        _NUMBER.pack_into(self._map, _SIGNALLED_AT, 0)
         self._counts = self.task_start_counts()
         self.end()
 
@@ -160,6 +167,11 @@ class SlotMemory:
     def is_initialized(self) -> bool:
         """Whether the process has finished its `worker_process_init` handlers."""
         return bool(_NUMBER.unpack_from(self._map, _INITIALIZED_AT)[0])
+
+    @property
+    def has_foreign_sigterm(self) -> bool:
+        """Whether the process has received a SIGTERM that the parent did not request."""
+        return bool(_NUMBER.unpack_from(self._map, _SIGNALLED_AT)[0])
 
     def read_health(self) -> SlotHealth:
         """Return the slot's latest health report."""

@@ -138,3 +138,5 @@ class SlotPool(BasePool):
     def _on_terminate_signal(self, signum: int, frame: FrameType | None) -> None:
         if self._number and self._memory.is_termination_requested(self._number, softly=False):
             exit_by_signal(signum, frame)
+        # Only the parent knows whether the signal went to the whole worker, in which case the task may finish.
+        self._memory.report_foreign_sigterm()
