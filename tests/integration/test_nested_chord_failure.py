@@ -56,7 +56,7 @@ parts = {
     "chain ending in a group": flaky.si() | group(one.si(), one.si()),
 }
 results = {
-    name: chord([one.si(), part], total.s().on_error(errback.si(name)))() for name, part in parts.items()
+    name: chord([one.si(), part], total.s()).on_error(errback.si(name))() for name, part in parts.items()
 }
 
 def wait_until(condition):
@@ -73,6 +73,7 @@ def states():
 wait_until(lambda: set(errbacks()) == set(parts) and set(states().values()) == {"FAILURE"})
 assert set(states().values()) == {"FAILURE"}, states()
 assert set(errbacks()) == set(parts), errbacks()
+assert errbacks().count("chord") == 1, errbacks()
 
 Path("fixed").write_text("10")
 

@@ -10,7 +10,7 @@ the redelivered part publishes the body again.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from enum import Enum
 from typing import Any, NamedTuple, Protocol
 
@@ -125,6 +125,19 @@ def next_chord_action(size: int | None, arrived: int, failed: int, state: str) -
     if state == "open":
         return ChordAction.FIRE
     return ChordAction.WAIT if failed else ChordAction.MEND
+
+
+class _ReplayableGroupResult(GroupResult):
+    def revoke(self, *_: Any, **__: Any) -> None:
+        """Do nothing, because the tasks have not been sent."""
+
+
+class _ReplayableGroup(group):
+    """The body of a failed chord. Celery would revoke its members, after which mending could not run them."""
+
+    def freeze(self, *args: Any, **kwargs: Any) -> Any:
+        result: Any = super().freeze(*args, **kwargs)
+        return _ReplayableGroupResult(result.id, result.results, app=result.app)
 
 
 class ChordBackend(ResultBackend):
@@ -245,18 +258,16 @@ class ChordBackend(ResultBackend):
     def fail_chord(self, group_id: str, body: Signature, failure: ChordError) -> None:
         """Fail the body and call its errbacks. The chord can still be mended."""
         emit("backends", "chord.failed", group_id=group_id, error=failure)
-        # Celery fails a group by revoking its members, after which no replay could run them.
-        error = (failure.__cause__ or failure) if isinstance(body, group) else failure
-        for member in _without_groups(body):
-            try:
-                # Celery reads the traceback of the exception that is being handled.
-                raise failure
-            except ChordError:
-                self.chord_error_from_stack(member, error)
-            for task in final_tasks(member):
-                task_id = task["options"].get("task_id")
-                if task_id not in (None, member.id):
-                    self.mark_as_failure(task_id, error)
+        if not self.app.conf.task_allow_error_cb_on_chord_header:
+            _remove_errbacks_of_enclosing_chord(body)
+        callback: Any = body
+        if isinstance(body, group):
+            callback = _ReplayableGroup(list(body.tasks), app=self.app, **body.options)
+        try:
+            # Celery reads the traceback of the exception that is being handled.
+            raise failure
+        except ChordError:
+            self.chord_error_from_stack(callback, failure)
         # Celery does not tell an enclosing chord that this body, which is among its parts, will not run.
         self._fail_final_parts(body, states.FAILURE, failure)
         self.attempt(self.chords.mark_failed, group_id)
@@ -338,15 +349,20 @@ def _first_tasks(signature: Any) -> list[Any]:
     return [signature]
 
 
-def _without_groups(signature: Signature) -> Iterator[Signature]:
-    """Yield the signature, or if it is a group, its members with the group's errbacks."""
-    if not isinstance(signature, group):
-        yield signature
+def _remove_errbacks_of_enclosing_chord(body: Signature) -> None:
+    """Keep errbacks from running twice. Celery copies a chord's errbacks to the chords in its header."""
+    tasks = list(final_tasks(body))
+    enclosing = tasks[0]["options"].get("chord") if tasks else None
+    if not enclosing:
         return
-    for member in _as_signatures(signature.tasks):
-        for errback in maybe_list(signature.options.get("link_error")) or ():
-            member.append_to_list_option("link_error", errback)
-        yield from _without_groups(member)
+    inherited = [errback for task in (enclosing, *final_tasks(enclosing)) for errback in _errbacks(task)]
+    for task in (body, *tasks):
+        if errbacks := _errbacks(task):
+            task["options"]["link_error"] = [errback for errback in errbacks if errback not in inherited]
+
+
+def _errbacks(signature: Mapping[str, Any]) -> list[Any]:
+    return list(maybe_list(signature["options"].get("link_error")) or ())
 
 
 def _as_signatures(tasks: Iterable[Any]) -> list[Any]:
