@@ -34,6 +34,7 @@ nav:
       - docs/how-to/web-frameworks.md
   - Run:
       - docs/how-to/brokers.md
+      - docs/how-to/postgresql.md
       - docs/how-to/rabbitmq.md
       - docs/how-to/workers.md
       - docs/how-to/deploy.md

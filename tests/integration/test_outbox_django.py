@@ -56,22 +56,30 @@ while time.monotonic() < deadline:
 """
 
 
+def _postgres_settings(server: Any) -> str:
+    database = {
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": server.new_database().rpartition("/")[2],
+        "HOST": "127.0.0.1",
+        "PORT": server.port,
+        "USER": "postgres",
+    }
+    return f'DATABASES["default"] = {database!r}\n'
+
+
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("kind", ["postgresql", "sqlite"])
-@pytest.mark.full(except_for=["postgresql"])
+@pytest.mark.parametrize("kind", ["broker", "postgresql", "sqlite"])
+@pytest.mark.full(except_for=["broker", "postgresql"])
 def test_tasks_are_sent_with_a_transaction_of_django(project: Any, request: Any, kind: str) -> None:
-    settings = ""
-    if kind == "postgresql":
-        server = request.getfixturevalue("postgres_server")
-        database = {
-            "ENGINE": "django.db.backends.postgresql",
-            "NAME": server.new_database().rpartition("/")[2],
-            "HOST": "127.0.0.1",
-            "PORT": server.port,
-            "USER": "postgres",
-        }
-        settings = f'DATABASES["default"] = {database!r}\n'
-    site = DjangoSite(project(plan=f'{PLAN}\n[sending.outbox]\ndatabase = "django://default"\n'), settings)
+    settings = "" if kind == "sqlite" else _postgres_settings(request.getfixturevalue("postgres_server"))
+    if kind == "broker":
+        plan, outbox = (
+            PLAN.replace("[celeriac]", '[celeriac]\nbroker = "django://default"'),
+            "default?schema=celeriac",
+        )
+    else:
+        plan, outbox = f'{PLAN}\n[sending.outbox]\ndatabase = "django://default"\n', "default"
+    site = DjangoSite(project(plan=plan), settings)
     # The worker polls for the outbox table until the migration has created it.
     site.project.start(sys.executable, "manage.py", "celeriac", "worker", "web")
     assert site.ask(ASK, within=250) == {
@@ -81,4 +89,18 @@ def test_tasks_are_sent_with_a_transaction_of_django(project: Any, request: Any,
         "orders": [["ann", True], ["bob", True]],
         "rows": 0,
     }
-    assert "outbox: empty (django://default)" in site.project.celeriac("status").stdout
+    assert f"outbox: empty (django://{outbox})" in site.project.celeriac("status").stdout
+
+
+@pytest.mark.full(except_for=["default"])
+@pytest.mark.parametrize(
+    ("alias", "problem"),
+    [("default", "is SQLite, not PostgreSQL"), ("jobs", 'no database "jobs"')],
+    ids=["default", "jobs"],
+)
+def test_unusable_django_database_is_refused_as_the_broker(project: Any, alias: str, problem: str) -> None:
+    site = DjangoSite(project(plan=PLAN.replace("[celeriac]", f'[celeriac]\nbroker = "django://{alias}"')))
+    done = site.manage("celeriac", "queues")
+    assert done.returncode != 0
+    assert problem in done.stderr
+    assert "Traceback" not in done.stderr

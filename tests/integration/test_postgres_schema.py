@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing
 from datetime import timedelta
 
@@ -12,6 +13,7 @@ from celeriac.backends.postgres_database import PostgresDatabase
 from celeriac.coordination import open_coordination
 from celeriac.plan import Plan
 from celeriac.records.database import has_current_schema, upgrade
+from celeriac.stores import sql
 from celeriac.stores.sql import open_engine
 from servers.pgbouncer_server import running_pgbouncer
 
@@ -43,3 +45,26 @@ def test_stores_leave_the_tables_of_the_application_alone(postgres_server, tmp_p
         tables = application.execute(_TABLES).fetchall()
         assert [table for table in tables if table[0] != "jobs"] == [("public", "alembic_version")]
         assert application.execute("SELECT version_num FROM alembic_version").fetchall() == [("theirs",)]
+
+
+def test_further_connections_are_opened_on_demand_and_closed_later(postgres_url, tmp_path, monkeypatch):
+    engine = open_engine(postgres_url, tmp_path)
+    monkeypatch.setattr(sql, "_SURPLUS_KEPT_S", 3600)
+    monkeypatch.setattr(sql, "_GROW_AFTER_S", 3600)
+    with ThreadPoolExecutor() as threads:
+        with sql.connected(engine):
+            waiter = threads.submit(lambda: engine.connect().close())
+            assert not wait([waiter], timeout=0.1).done
+        waiter.result(60)
+    assert engine.pool.checkedin() == 1
+
+    monkeypatch.setattr(sql, "_GROW_AFTER_S", 0)
+    with sql.connected(engine), sql.connected(engine):
+        pass
+    assert engine.pool.checkedin() == 2
+
+    monkeypatch.setattr(sql, "_SURPLUS_KEPT_S", 0)
+    with sql.connected(engine):
+        pass
+    assert engine.pool.checkedin() == 1
+    engine.dispose()

@@ -125,6 +125,20 @@ def test_waiter_is_notified_without_polling(app: Celery, place: str, time_budget
     time_budget(waited[0] - stored_after[0], 0.5)  # The polling interval.
 
 
+def test_results_are_announced_after_their_commit_and_only_to_listeners(app: Celery, place: str) -> None:
+    with psycopg.connect(place, autocommit=True) as connection:
+        connection.execute(f"LISTEN {postgres_database.CHANNEL}")
+        app.backend.store_result("unheard", 1, "SUCCESS")
+        connection.execute(f"SELECT pg_advisory_lock_shared({postgres_database.LISTENER_LOCK})")
+        app.backend.store_result("heard", 1, "SUCCESS")
+        (notification,) = connection.notifies(timeout=60, stop_after=1)
+        assert notification.payload == postgres_database.notification_key("heard")
+        (statement,) = connection.execute(
+            "SELECT query FROM pg_stat_activity WHERE pid = %s", [notification.pid]
+        ).fetchone()
+    assert statement.startswith("SELECT pg_notify")
+
+
 def test_waiter_gets_its_result_after_all_connections_are_terminated(
     app: Celery, place: str, postgres_server: PostgresServer
 ) -> None:

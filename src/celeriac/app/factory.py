@@ -220,7 +220,7 @@ def _install_runtime(app: Celery, plan: Plan) -> Celery:
         app.control_cls = _CONTROL
     if plan.sending.spool is not None:
         drain_spool_in_workers(app)
-    if plan.sending.outbox is not None:
+    if plan.outbox_url is not None:
         _enable_transactional_sending(app)
     if len(plan.brokers) > 1:
         app.steps["worker"].add(symbol_by_name("celeriac.app.pending.forwarding:ForwardingStep"))

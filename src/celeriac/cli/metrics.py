@@ -92,7 +92,7 @@ def make_spool_reader(plan: Plan) -> SpoolSource | None:
 
 def make_outbox_reader(project: Project, plan: Plan) -> OutboxSource | None:
     """Return the reader for the outbox, or None if the plan has no outbox."""
-    if plan.sending.outbox is None:
+    if plan.outbox_url is None:
         return None
     from celeriac.control.outbox import outbox_report
 

@@ -40,7 +40,7 @@ class OutboxReport(msgspec.Struct, frozen=True, kw_only=True):
 
 def outbox_report(plan: Plan, load: Callable[[], Celery]) -> OutboxReport | None:
     """Return the state of the outbox, or None if the plan has none. Raise `SendingError` if it is unreadable."""
-    if plan.sending.outbox is None:
+    if plan.outbox_url is None:
         return None
     with closing(open_outbox(plan, load)) as outbox:
         stats = outbox.stats()

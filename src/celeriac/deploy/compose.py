@@ -29,6 +29,8 @@ from celeriac.deploy.units import (
 )
 from celeriac.deploy.yaml import AnchoredMapping, Commented, dump
 from celeriac.plan import Plan
+from celeriac.plan.brokers import capabilities_of
+from celeriac.plan.connections import estimate_connections
 
 FILE = "compose.yaml"
 
@@ -43,6 +45,10 @@ If this file is in another directory, use `docker compose --project-directory . 
 #: The logging options of every service.
 LOGGING = AnchoredMapping("logging", {"driver": "json-file", "options": {"max-size": "20m", "max-file": "5"}})
 _HEALTHCHECK_TIMING = {"interval": "5s", "timeout": "5s", "retries": 12}
+
+_POSTGRES_DEFAULT_CONNECTIONS = 100
+#: The size of a pool that depends on the host. Rendered files must be the same on every machine.
+_ASSUMED_CPUS = 8
 
 
 def render(plan: Plan) -> dict[str, str]:
@@ -275,8 +281,15 @@ def _rabbitmq_service(plan: Plan, address: LocalServer) -> dict[str, Any]:
 
 def _postgres_service(plan: Plan, address: LocalServer) -> dict[str, Any]:
     database = escape_for_compose(unquote(address.path.removeprefix("/"))) or compose_service_user_name(plan)
+    service: dict[str, Any] = {"image": "postgres:17-alpine"}
+    if capabilities_of(plan.broker).is_postgres:
+        # Old and new workers overlap during an update.
+        connections = _POSTGRES_DEFAULT_CONNECTIONS + 2 * estimate_connections(plan, cpus=_ASSUMED_CPUS)
+        service["command"] = Commented(
+            ["postgres", "-c", f"max_connections={connections}"], "enough for every pool at its maximum size"
+        )
     return {
-        "image": "postgres:17-alpine",
+        **service,
         "environment": {
             "POSTGRES_USER": compose_service_user_name(plan),
             "POSTGRES_PASSWORD": _password_reference("postgres"),

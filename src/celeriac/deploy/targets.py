@@ -26,6 +26,7 @@ TARGETS: dict[str, str] = {
     "keda": "autoscaling for pools whose replicas are a range",
     "kubernetes": "manifests with Kustomize: a base, and an overlay per environment",
     "prometheus": "a scrape configuration, rules, alert tests and Prometheus operator objects",
+    "sql": "the statements that create the PostgreSQL tables, for teams that run their own migrations",
     "systemd": "unit files with hardening, a template per pool",
     "supervisor": "a configuration of supervisord",
 }
@@ -116,7 +117,7 @@ def require_network_stores(plan: Plan, target: str) -> None:
             wanted = (
                 "postgresql://…"
                 if key == "state"
-                else "redis://… or amqp://…"
+                else "redis://… or amqp://… or postgresql://…"
                 if key == "broker"
                 else "redis://…"
             )

@@ -55,7 +55,7 @@ def _measure_clock_skew(url: str, plan: Plan) -> Iterator[ClockSkew]:
             asked_at = time.time()
             seconds, microseconds = client.time()
         server_s = seconds + microseconds / 1e6
-    elif scheme in ("postgresql", "postgres"):
+    elif scheme in ("postgresql", "postgres", "django"):
         engine = open_engine(url, plan.folder)
         try:
             with connected(engine) as connection:

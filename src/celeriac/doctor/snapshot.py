@@ -12,7 +12,7 @@ from celeriac.app.pending import PendingTasks
 from celeriac.control import breakers, broker, chords, outbox, processes, spool
 from celeriac.control.schedules import ScheduleReport, open_schedules
 from celeriac.coordination import LeaseTerm, tables_exist
-from celeriac.doctor import host, servers, stalls
+from celeriac.doctor import host, postgres, servers, stalls
 from celeriac.errors import CeleriacError
 from celeriac.observe.heartbeat import heartbeats_folder
 from celeriac.pending import PendingCounts, PendingState, TaskFilter
@@ -138,6 +138,9 @@ class SystemSnapshot:
         self.server: LazyReading[ServerState | None] = self._read(
             "server", self._if_broker_reachable(self._read_redis_server)
         )
+        self.postgres: LazyReading[postgres.PostgresState | None] = self._read(
+            "postgres", self._read_postgres
+        )
         self.alarms: LazyReading[list[servers.Alarm]] = self._read(
             "alarms", lambda: servers.read_rabbitmq_alarms(plan)
         )
@@ -251,6 +254,15 @@ class SystemSnapshot:
             redis: Any = view
             state: ServerState = redis.read_server_state()
             return state
+
+    def _read_postgres(self) -> postgres.PostgresState | None:
+        # This can explain why the broker is unusable, so it is attempted even then.
+        try:
+            return postgres.read_postgres_state(self.plan)
+        except Exception as error:  # psycopg is optional, so its exception classes cannot be imported here.
+            if self.broker.result() is not None:
+                raise Unseen("broker", "the broker cannot be reached") from error
+            raise
 
     def _read_cluster_nodes(self) -> list[ClusterNode]:
         if not cluster_node_urls(self.plan.broker):

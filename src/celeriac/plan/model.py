@@ -13,7 +13,13 @@ from typing import Annotated, Any
 import msgspec
 
 from celeriac import redaction
-from celeriac.plan.brokers import default_coordination_url, default_database_url, default_results_url
+from celeriac.plan.brokers import (
+    capabilities_of,
+    default_coordination_url,
+    default_database_url,
+    default_results_url,
+)
+from celeriac.plan.postgres import store_url_beside
 from celeriac.plan.tables import OneOrMore, Range, SecretMarker
 from celeriac.plan.tables.deploying import Deploy
 from celeriac.plan.tables.observing import Alerts, Console, Flower, Logs, Metrics, Sentry, Tracing
@@ -190,6 +196,13 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     def default_queue(self) -> str:
         """The queue of a task that no policy routes: "default" if declared, else the first one, else "celery"."""
         return "default" if "default" in self.queues else next(iter(self.queues), "celery")
+
+    @property
+    def outbox_url(self) -> str | None:
+        """The outbox's database: the one in `[sending.outbox]`, else that of a PostgreSQL broker, else None."""
+        if self.sending.outbox is not None:
+            return self.sending.outbox.database
+        return store_url_beside(self.broker) if capabilities_of(self.broker).is_postgres else None
 
     @property
     def state_folder(self) -> Path:

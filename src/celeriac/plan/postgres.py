@@ -50,9 +50,12 @@ class PostgresUrl:
         Raises:
             PlanError: If the Django database is not configured or is not PostgreSQL (PLAN-253).
         """
-        if self.django_alias is None:
-            return dict(self.options)
-        return {**_django_parameters(self.django_alias, self.at), **self.options}
+        parameters = {} if self.django_alias is None else _django_parameters(self.django_alias, self.at)
+        parameters |= self.options
+        if "," in str(parameters.get("host")):
+            # libpq would otherwise accept a standby.
+            parameters.setdefault("target_session_attrs", "read-write")
+        return parameters
 
 
 def parse_url(url: str) -> PostgresUrl:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import importlib.util
 import logging
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
@@ -24,6 +25,9 @@ from celeriac.stores.forks import no_fork, protect_inherited_from_gc, reset_afte
 from celeriac.stores.postgres import create_schema
 
 CONNECT_TIMEOUT_S = 10
+#: How long a thread waits for a busy connection, or for the first one to open, before it opens another.
+_GROW_AFTER_S, _FIRST_CONNECTION_S, _BUSY_POLL_S = 0.03, 0.5, 0.001
+_SURPLUS_KEPT_S = 30.0
 #: The execution option in which a PostgreSQL engine keeps its `PostgresUrl`.
 _URL_OPTION = "celeriac_url"
 #: The SQLSTATE of a write on a standby, including a demoted primary.
@@ -81,8 +85,43 @@ class ForkSafePool(QueuePool):
         return super().connect() if self.replacement is None else self.replacement.connect()
 
 
-# SQLAlchemy names a pool's logger after its class, so this one does not inherit the level of "sqlalchemy".
-logging.getLogger(f"{__name__}.{ForkSafePool.__name__}").setLevel(logging.WARNING)
+class ElasticPool(ForkSafePool):
+    """A pool that opens a further connection only after waiting briefly for a busy one.
+
+    A process has several background threads, and would otherwise keep a connection for each. `connected` closes the
+    further connections when they are no longer needed.
+    """
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._has_connected = False
+        self._needed_at = time.monotonic()
+
+    def connect(self) -> PoolProxiedConnection:
+        reset_if_forked()
+        if self.replacement is None and self._is_busy():
+            deadline = time.monotonic() + (_GROW_AFTER_S if self._has_connected else _FIRST_CONNECTION_S)
+            while self._is_busy():
+                if time.monotonic() >= deadline:
+                    self._needed_at = time.monotonic()
+                    break
+                time.sleep(_BUSY_POLL_S)
+        connection = super().connect()
+        self._has_connected = True
+        return connection
+
+    def has_surplus(self) -> bool:
+        """Return whether several connections are open, all idle, and no caller has recently needed another."""
+        is_recent = time.monotonic() - self._needed_at < _SURPLUS_KEPT_S
+        return not is_recent and self.checkedin() > 1 and not self.checkedout()
+
+    def _is_busy(self) -> bool:
+        return not self.checkedin() and self.checkedout() > 0
+
+
+# SQLAlchemy names a pool's logger after its class, so these do not inherit the level of "sqlalchemy".
+for _pool in (ForkSafePool, ElasticPool):
+    logging.getLogger(f"{__name__}.{_pool.__name__}").setLevel(logging.WARNING)
 
 
 def reset_pool_after_fork(engine: Engine) -> None:
@@ -97,6 +136,10 @@ def reset_pool_after_fork(engine: Engine) -> None:
 @contextmanager
 def connected(engine: Engine) -> Iterator[Connection]:
     """Yield a connection. On SQLite, forks by other threads wait until the block ends."""
+    if isinstance(engine.pool, ElasticPool):
+        reset_if_forked()
+        if engine.pool.has_surplus():
+            engine.dispose()
     with no_fork if engine.dialect.name == "sqlite" else nullcontext(), engine.connect() as connection:
         yield connection
 
@@ -185,7 +228,7 @@ def open_postgres_engine(url: PostgresUrl) -> Engine:
     engine = create_engine(
         "postgresql+psycopg://",
         pool_pre_ping=True,
-        poolclass=ForkSafePool,
+        poolclass=ElasticPool,
         execution_options={_URL_OPTION: url},
     )
     defaults = {"connect_timeout": CONNECT_TIMEOUT_S, "fallback_application_name": "celeriac"}

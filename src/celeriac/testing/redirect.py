@@ -15,7 +15,7 @@ from celeriac.app.settings import transport_options
 from celeriac.compat.celery import current_apps, disconnect, restore_apps
 from celeriac.deadletters import LetterPublisher
 from celeriac.flow import FlowControl
-from celeriac.plan import Plan
+from celeriac.plan import Outbox, Plan
 from celeriac.runtime import attach_runtime, runtime_of
 
 #: These variables override the app's settings, so a test can never reach the project's real broker.
@@ -32,6 +32,8 @@ def embedded_broker_url(folder: Path) -> str:
 
 def relocate_plan(plan: Plan, folder: Path, broker: str | None = None) -> Plan:
     """Return a copy of the plan that stores all of its data in `folder`. `broker` defaults to an SQLite file there."""
+    # The outbox belongs to the application's transactions, so it stays in a PostgreSQL broker's database.
+    outbox = None if plan.outbox_url is None else Outbox(database=plan.outbox_url)
     return replace(
         plan,
         broker=broker or embedded_broker_url(folder),
@@ -39,6 +41,7 @@ def relocate_plan(plan: Plan, folder: Path, broker: str | None = None) -> Plan:
         results=f"sqlite:///{folder / _RESULTS}",
         state=f"sqlite:///{folder / _RECORDS}",
         coordination=f"sqlite:///{folder / _RECORDS}",
+        sending=replace(plan.sending, outbox=outbox),
         metrics=None,
         folder=folder,
     )

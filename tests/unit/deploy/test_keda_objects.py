@@ -218,3 +218,14 @@ def test_pool_that_scales_to_zero_also_asks_for_work_outside_the_broker(scaled):
     spec = scaled(broker="amqp://rabbit.example/shop", deploy='scaler = "rabbitmq"')["ScaledObject"]["spec"]
     assert [trigger["type"] for trigger in spec["triggers"]] == ["rabbitmq", "rabbitmq", "metrics-api"]
     assert spec["advanced"]["scalingModifiers"]["formula"] == "n0 + n1 + (runnable > 0 ? 1 : 0)"
+
+
+def test_postgres_is_queried_once_for_all_queues_of_a_pool(scaled):
+    objects = scaled(
+        least="1", broker="postgresql://db.example/shop?schema=jobs", deploy='scaler = "postgresql"'
+    )
+    [trigger] = objects["ScaledObject"]["spec"]["triggers"]
+    assert (trigger["type"], trigger["metadata"]["targetQueryValue"]) == ("postgresql", "4")
+    assert all(part in trigger["metadata"]["query"] for part in ('"jobs".', "'mail.out'", "'chat'"))
+    [connection] = objects["TriggerAuthentication"]["spec"]["secretTargetRef"]
+    assert (connection["parameter"], connection["key"]) == ("connection", "KEDA_POSTGRES_URL")

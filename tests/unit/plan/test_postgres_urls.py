@@ -8,6 +8,8 @@ from celeriac.plan import Plan, check
 from celeriac.plan.extras import MODULES
 from celeriac.plan.postgres import parse_broker_url, parse_url
 
+PRIMARY = {"target_session_attrs": "read-write"}
+
 
 @pytest.mark.parametrize(
     ("broker", "stores"),
@@ -38,8 +40,8 @@ def test_coordination_stays_on_the_broker_if_the_records_are_in_a_file():
             "postgresql://ann:p%40ss@db:6432/my%20shop?schema=jobs",
             {"user": "ann", "password": "p@ss", "dbname": "my shop", "host": "db", "port": "6432"},
         ),
-        ("postgresql://a,[::1]:5433/shop", {"dbname": "shop", "host": "a,::1", "port": ",5433"}),
-        ("postgresql:///shop?host=a:1&host=b:2", {"dbname": "shop", "host": "a,b", "port": "1,2"}),
+        ("postgresql://a,[::1]:5433/shop", {"dbname": "shop", "host": "a,::1", "port": ",5433", **PRIMARY}),
+        ("postgresql:///shop?host=a:1&host=b:2", {"dbname": "shop", "host": "a,b", "port": "1,2", **PRIMARY}),
         ("postgresql:///shop?host=/run/postgresql", {"dbname": "shop", "host": "/run/postgresql"}),
         ("postgresql://", {}),
     ],
@@ -59,7 +61,7 @@ def test_url_becomes_connection_parameters(url, parameters):
         ("postgresql://h/shop?shema=jobs", 'write "schema"'),
         ("postgresql://h/shop?sslmode=yes", "verify-full"),
         ("postgresql://h/shop?sslmode", "without a value"),
-        ("postgresql://a/shop;postgresql://b/shop", "target_session_attrs"),
+        ("postgresql://a/shop;postgresql://b/shop", "host1,host2"),
         ("django://u:hunter2secret@h/shop", "django://ALIAS"),
     ],
 )

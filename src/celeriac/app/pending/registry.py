@@ -61,7 +61,7 @@ class PendingTasks:
         self._load = cache(load)
         self.broker = BrokerStore(plan, self._load)
         stores: list[PendingStore] = []
-        if plan.sending.outbox is not None:
+        if plan.outbox_url is not None:
             stores.append(OutboxStore(plan, self._load))
         if plan.sending.spool is not None:
             stores.append(SpoolStore(plan))

@@ -292,7 +292,7 @@ class OutboxStore(_UnpublishedTaskStore):
             yield _LockedRecordPage(records, lambda record, _: self._outbox.remove([record.number]))
 
     def _is_used_by_plan(self, plan: Plan) -> bool:
-        return plan.sending.outbox == self._plan.sending.outbox and plan.folder == self._plan.folder
+        return plan.outbox_url == self._plan.outbox_url and plan.folder == self._plan.folder
 
     def _publish_locked_records(
         self, records: Sequence[SpoolRecord], send: SendFunction, full_queues: set[str]
@@ -306,7 +306,7 @@ def open_outbox(plan: Plan, load: Callable[[], Celery]) -> Outbox:
     from celeriac.publish.outbox.databases import DJANGO  # noqa: PLC0415
     from celeriac.publish.outbox.store import Outbox  # noqa: PLC0415
 
-    if plan.sending.outbox is not None and plan.sending.outbox.database.startswith(DJANGO):
+    if (plan.outbox_url or "").startswith(DJANGO):
         load()
         from django.core.exceptions import ImproperlyConfigured  # noqa: PLC0415
         from django.utils.connection import ConnectionDoesNotExist  # noqa: PLC0415

@@ -5,6 +5,7 @@ The scalers are:
 - "prometheus" calculates the same number from scraped metrics.
 - "rabbitmq" reads the ready messages of each queue. It does not count running tasks.
 - "redis" reads the length of each priority list. It does not count running tasks or due delayed tasks.
+- "postgresql" counts the ready, due and reserved messages with one query.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ from celeriac.deploy.yaml import Commented
 from celeriac.errors import DeployError
 from celeriac.plan import Plan, Scaler
 from celeriac.plan.brokers import BROKERS, capabilities_of, scheme_of
+from celeriac.plan.postgres import DEFAULT_SCHEMA, parse_broker_url
 from celeriac.plan.workers import max_concurrency
+from celeriac.transports.postgres.schema import backlog_query
 from celeriac.transports.redis.keys import Keys
 
 _LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
@@ -32,6 +35,8 @@ _LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 REDIS_ADDRESS = "REDIS_ADDRESS"
 #: The secret's key for the Redis ACL user. It is only read if the plan's broker URL has a user name.
 REDIS_USERNAME = "REDIS_USERNAME"
+#: The secret's key for KEDA's own database URL. The broker's URL may name a schema or a Django alias.
+POSTGRES_URL = "KEDA_POSTGRES_URL"
 
 
 class Triggers(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,9 +65,11 @@ def build_pool_triggers(plan: Plan, unit: DeploymentUnit) -> Triggers:
         "prometheus": _prometheus_triggers,
         "rabbitmq": _rabbitmq_triggers,
         "redis": _redis_triggers,
+        "postgresql": _postgres_triggers,
     }
     found = makers[plan.deploy.scaler](plan, unit)
-    if plan.deploy.scaler in ("rabbitmq", "redis") and unit.replicas.min == 0 and plan.metrics is not None:
+    queries_broker = plan.deploy.scaler == capabilities_of(plan.broker).scaler
+    if queries_broker and unit.replicas.min == 0 and plan.metrics is not None:
         return _add_scale_from_zero_trigger(found, _metrics_api_triggers(plan, unit))
     return found
 
@@ -192,6 +199,16 @@ def _redis_triggers(plan: Plan, unit: DeploymentUnit) -> Triggers:
     lists = [name for queue in unit.pool.queues for name in keys.priority_list_keys(queue)]
     metadata = [{**server, "listName": name, "activationListLength": "0"} for name in lists]
     return _build_summed_triggers(plan, unit, "redis", "listLength", metadata, secrets)
+
+
+def _postgres_triggers(plan: Plan, unit: DeploymentUnit) -> Triggers:
+    _require_matching_scaler(plan, "postgresql")
+    assert unit.pool is not None
+    query = backlog_query(parse_broker_url(plan.broker).schema or DEFAULT_SCHEMA, unit.pool.queues)
+    metadata = [{"query": query, "activationTargetQueryValue": "0"}]
+    return _build_summed_triggers(
+        plan, unit, "postgresql", "targetQueryValue", metadata, {"connection": POSTGRES_URL}
+    )
 
 
 def _build_summed_triggers(

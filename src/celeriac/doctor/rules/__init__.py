@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from celeriac.doctor.finding import Rule
-from celeriac.doctor.rules import broker, plan, schedules, stores, waiting, workers
+from celeriac.doctor.rules import broker, plan, postgres, schedules, stores, waiting, workers
 
 #: All rules, sorted by code.
 RULES: tuple[Rule, ...] = tuple(
     sorted(
         (
             found
-            for module in (plan, broker, workers, schedules, stores, waiting)
+            for module in (plan, broker, postgres, workers, schedules, stores, waiting)
             for found in vars(module).values()
             if isinstance(found, Rule)
         ),

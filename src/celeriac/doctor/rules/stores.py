@@ -6,9 +6,16 @@ from collections.abc import Iterator
 
 from celeriac.doctor.finding import Finding, format_address, round_to_ms, rule
 from celeriac.doctor.snapshot import SystemSnapshot, Unseen
+from celeriac.plan.postgres import store_url_beside
 from celeriac.units import format_age
 
 _MAX_SKEW_S = 1.0
+
+
+def _is_in_unreachable_broker(snapshot: SystemSnapshot, url: str) -> bool:
+    """Return whether DOC-101 already reports the failure of a store."""
+    broker = snapshot.plan.broker
+    return url in (broker, store_url_beside(broker)) and snapshot.broker.result() is not None
 
 
 @rule(code="DOC-401", name="results-away", level="trouble", reads=("results", "broker"), needs_plan=False)
@@ -17,7 +24,7 @@ def results_away(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
     Results cannot be stored or read. The backend is not checked if the app cannot be imported.
     """
-    if snapshot.plan.results == snapshot.plan.broker and snapshot.broker.result() is not None:
+    if _is_in_unreachable_broker(snapshot, snapshot.plan.results):
         return
     snapshot.app.result()
     try:
@@ -36,7 +43,7 @@ def coordination_away(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
     No beat can lead, blocked tasks cannot be released, and limits and circuit breakers cannot be shared.
     """
-    if snapshot.plan.coordination == snapshot.plan.broker and snapshot.broker.result() is not None:
+    if _is_in_unreachable_broker(snapshot, snapshot.plan.coordination):
         return
     try:
         snapshot.coordination.result()
@@ -48,12 +55,14 @@ def coordination_away(snapshot: SystemSnapshot) -> Iterator[Finding]:
         )
 
 
-@rule(code="DOC-403", name="records-away", level="trouble", reads=("letters",))
+@rule(code="DOC-403", name="records-away", level="trouble", reads=("letters", "broker"))
 def records_away(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The database for dead letters and history is unavailable.
 
     New dead letters wait in their queue in the meantime, and none is lost.
     """
+    if _is_in_unreachable_broker(snapshot, snapshot.plan.state):
+        return
     try:
         snapshot.letters.result()
     except Unseen as unseen:

@@ -156,6 +156,8 @@ def check_outbox_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     try:
         outbox = snapshot.outbox.result()
     except Unseen as unseen:
+        if snapshot.plan.sending.outbox is None and snapshot.broker.result() is not None:
+            return  # The outbox is in the broker's database, which DOC-101 reports.
         yield Finding(
             at="[sending.outbox]",
             message=f"no task can be sent from the outbox: {unseen.why}",

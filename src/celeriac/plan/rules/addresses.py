@@ -208,7 +208,7 @@ def _find_postgres_problem(url: str, *, is_broker: bool) -> tuple[str, str] | No
     if len(split_failover_urls(url)) > 1:
         return (
             "several URLs",
-            "write postgresql://user:password@host1,host2/database?target_session_attrs=read-write",
+            "write postgresql://user:password@host1,host2/database",
         )
     try:
         options = parse_url(url).options

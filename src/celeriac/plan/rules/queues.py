@@ -12,7 +12,9 @@ from celeriac.plan.report import PlanPath, ProblemReport, spelling_suggestion_or
 from celeriac.plan.tables.tasks import Policy
 
 #: Database URLs that the outbox supports.
-_OUTBOX = re.compile(r"(postgres(ql)?(\+psycopg)?://[^/]*/.|sqlite:///[^?:]|django://[\w-]+\Z)")
+_OUTBOX = re.compile(
+    r"(postgres(ql)?(\+psycopg)?://[^/]*/.|sqlite:///[^?:]|django://[\w-]+(\?schema=\w+)?\Z)"
+)
 
 
 def validate(plan: Plan, report: ProblemReport, task_names: Collection[str] | None) -> None:

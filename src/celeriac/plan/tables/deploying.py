@@ -8,7 +8,7 @@ import msgspec
 
 from celeriac.plan.tables import Size
 
-Scaler = Literal["metrics-api", "prometheus", "rabbitmq", "redis"]
+Scaler = Literal["metrics-api", "prometheus", "rabbitmq", "redis", "postgresql"]
 
 
 class Deploy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

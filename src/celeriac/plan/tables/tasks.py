@@ -182,7 +182,8 @@ class Spool(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 class Outbox(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The transactional outbox, a table in your database where `celeriac.outbox()` stores tasks to send after commit.
 
-    database: A PostgreSQL or SQLite URL, or a Django database alias such as "django://default".
+    database: A PostgreSQL or SQLite URL, or a Django database alias such as "django://default". If it ends in
+        `?schema=NAME`, Celeriac creates its own table in that schema instead of using `celeriac_outbox`.
     """
 
     database: str
@@ -192,10 +193,10 @@ class Sending(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """Timeouts, size limits and fallbacks for publishing tasks.
 
     deadline: The timeout for `delay()`, including retries.
-    max_size: The maximum message size after compression. Defaults to 64MiB on SQLite, 16MiB on Redis and RabbitMQ,
-        and 512KiB on SQS.
+    max_size: The maximum message size after compression. Defaults to 64MiB on SQLite, 512KiB on SQS, and
+        16MiB on the other brokers.
     spool: Local storage for tasks during a broker outage. Without it, sending raises an error during an outage.
-    outbox: The transactional outbox, which is disabled by default.
+    outbox: The transactional outbox. By default, a PostgreSQL broker has one in its database, and others have none.
     ignore_headers: Names or globs of message headers that do not prevent calls from being merged or batched, in
         addition to common tracing and request-id headers.
     """

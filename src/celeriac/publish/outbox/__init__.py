@@ -3,7 +3,9 @@
 Tasks sent inside `outbox()` become rows of the table `celeriac_outbox`, written in the caller's transaction. A relay
 thread in the committing process publishes them straight after the commit, and workers publish any that it leaves. A row
 is deleted once the broker has confirmed its message. After a crash between those steps the message is published again
-with the same deduplication key, which SQLite and Redis store only once.
+with the same deduplication key, which SQLite, PostgreSQL and Redis store only once.
+
+If the broker is in the caller's PostgreSQL database, most tasks skip the table: see `direct`.
 
 Alternatives that were rejected:
 

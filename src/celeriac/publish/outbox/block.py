@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -10,8 +9,7 @@ from typing import Any
 from celeriac.publish.batching import EncodedMessage
 from celeriac.publish.outage import KEEPER, is_new_task
 from celeriac.publish.outbox.relay import get_relay
-from celeriac.publish.outbox.transactions import Row, Transaction, transaction_of
-from celeriac.publish.spool import encode_record
+from celeriac.publish.outbox.transactions import Transaction, transaction_of
 
 #: The broker of inline tests. Their tasks run immediately, so they cannot wait for a commit.
 _INLINE_BROKER = "celeriac-inline:"
@@ -24,11 +22,11 @@ def outbox(database: Any = "default") -> Iterator[None]:
     `delay()` returns a result as usual. Do not wait for it before the commit.
 
     Args:
-        database: A SQLAlchemy `Session`, `scoped_session` or `Connection`, the async variant of one of these, or
-            the alias of a Django database.
+        database: A SQLAlchemy `Session`, `scoped_session` or `Connection`, the async variant of one of these, a
+            psycopg `Connection`, or the alias of a Django database.
 
     Raises:
-        SendingError: If there is no transaction, the table or `[sending.outbox]` is missing, or the plan specifies
+        SendingError: If there is no transaction, the plan has no outbox, its table is missing, or it is in
             another database. Most of these are raised by the call that sends a task. With an async driver they are
             raised by the next statement or the commit.
     """
@@ -53,7 +51,7 @@ class _OutboxBlock:
             return False
         if str(app.conf.broker_url).startswith(_INLINE_BROKER):
             return False
-        self._transaction.write([_to_row(message) for message in messages], get_relay(app))
+        self._transaction.write(messages, get_relay(app))
         return True
 
 
@@ -63,12 +61,3 @@ def _waits_for_commit(app: Any, message: EncodedMessage) -> bool:
     if message.is_task:
         return is_new_task(message) and not message.headers.get("replaced_task_nesting")
     return bool(message.exchange == app.conf.event_exchange)
-
-
-def _to_row(message: EncodedMessage) -> Row:
-    return {
-        "written_at": time.time(),
-        "task": str(message.headers["task"]) if message.is_task else None,
-        "task_id": message.task_id if message.is_task else None,
-        "payload": encode_record([message]),
-    }

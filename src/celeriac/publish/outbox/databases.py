@@ -11,6 +11,8 @@ from sqlalchemy import Engine, NullPool, create_engine
 
 from celeriac.errors import SendingError
 from celeriac.plan import Plan
+from celeriac.plan.brokers import capabilities_of
+from celeriac.plan.postgres import parse_url
 from celeriac.stores.forks import reset_after_fork
 from celeriac.stores.sql import ForkSafePool, open_engine, reset_pool_after_fork
 
@@ -33,15 +35,20 @@ def open_database(plan: Plan) -> OutboxDatabase:
     Raises:
         SendingError: If the plan has no outbox (SEND-010), or the database is not supported (SEND-014).
     """
-    settings = plan.sending.outbox
-    if settings is None:
+    url = plan.outbox_url
+    if url is None:
         raise no_outbox_error(plan)
-    if settings.database.startswith(DJANGO):
-        return _open_django(settings.database.removeprefix(DJANGO))
-    if settings.database.startswith("sqlite"):
-        path = (plan.folder / settings.database.partition("://")[2].removeprefix("/")).absolute()
+    if url.startswith(DJANGO) and managed_schema(url) is None:
+        return _open_django(url.removeprefix(DJANGO))
+    if url.startswith("sqlite"):
+        path = (plan.folder / url.partition("://")[2].removeprefix("/")).absolute()
         return _open_file(path, lambda: _connect(path))
-    return OutboxDatabase(open_engine(settings.database, plan.folder), None)
+    return OutboxDatabase(open_engine(url, plan.folder), None)
+
+
+def managed_schema(url: str) -> str | None:
+    """Return the schema in which Celeriac creates the outbox table, or None if the application's migration does."""
+    return parse_url(url).schema if capabilities_of(url).is_postgres and "schema=" in url else None
 
 
 def no_outbox_error(plan: Plan) -> SendingError:

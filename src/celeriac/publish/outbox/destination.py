@@ -4,26 +4,71 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, MutableMapping
-from typing import Any
+from collections.abc import Callable, MutableMapping, Sequence
+from contextlib import closing
+from typing import Any, Generic, NamedTuple, TypeVar
 
-from sqlalchemy import URL, make_url
-from sqlalchemy.exc import ArgumentError
+from sqlalchemy import URL
 
-from celeriac.errors import SendingError
+from celeriac.errors import BrokerError, SendingError
 from celeriac.events import emit
 from celeriac.plan import Plan
-from celeriac.publish.outbox.databases import DJANGO
+from celeriac.plan.brokers import capabilities_of
+from celeriac.plan.postgres import parse_url
+from celeriac.publish.outbox.databases import managed_schema
 from celeriac.publish.outbox.store import Outbox, no_table_error
-from celeriac.publish.outbox.table import DatabaseInfo
+from celeriac.publish.outbox.table import (
+    MANAGED_NAME,
+    NAME,
+    DatabaseInfo,
+    SchemaAccess,
+    describe_database,
+    describe_schema,
+)
 from celeriac.stores.forks import delay_forks, reset_after_fork, reset_if_forked
 
 #: The longest that a caller waits for a lookup. Behind a pooler, callers may be holding every available connection.
 LOOKUP_WAIT_S = 5.0
 
+Answer = TypeVar("Answer")
+
+
+class Caller(NamedTuple):
+    """The connection that runs the caller's transaction.
+
+    Attributes:
+        kind: "postgresql" or "sqlite".
+        source: The URL of its engine, or the alias of its Django database.
+        at: Its database, for error messages.
+        fetch_row: Runs a query and returns the first row.
+        cache: Stores results for as long as the connection reaches the same database.
+    """
+
+    kind: str
+    source: URL | str
+    at: str
+    fetch_row: Callable[[str], Sequence[Any]]
+    cache: MutableMapping[Any, Any]
+
+    def uses_url(self, url: str, database_name: str) -> bool:
+        """Return whether a URL of the plan names the connection's PostgreSQL database in the same way."""
+        if not capabilities_of(url).is_postgres:
+            return False
+        try:
+            plans = parse_url(url)
+            if isinstance(self.source, str):
+                return plans.django_alias == self.source
+            own = parse_url(self.source.render_as_string(hide_password=False))
+        except ValueError:
+            return False
+        # An engine can change its database in code, so its URL alone is not proof.
+        ignored = {"password": ""}
+        is_same = {"port": "5432"} | own.options | ignored == {"port": "5432"} | plans.options | ignored
+        return is_same and self.kind == "postgresql" and database_name == plans.options.get("dbname")
+
 
 class OutboxDestination:
-    """Verifies that a caller's connection reaches the plan's outbox, and finds the outbox's schema.
+    """Verifies that a caller's connection reaches the plan's outbox, and finds the outbox's table.
 
     This needs only the caller's connection if the caller and the plan name the database in the same way. Otherwise a
     thread looks up the plan's database once, and the caller continues without the answer if it takes too long.
@@ -31,45 +76,48 @@ class OutboxDestination:
 
     def __init__(self, plan: Plan, url: str) -> None:
         self._plan, self._url = plan, url
-        self._reset()
-        reset_after_fork(self, OutboxDestination._reset)
+        self._managed_schema = managed_schema(url)
+        self._database = Lookup(lambda: self._query(Outbox.describe))
+        self._created = Lookup(lambda: self._query(Outbox.create_managed_table))
 
-    def _reset(self) -> None:
-        self._lock = threading.Lock()
-        self._lookup: _DatabaseLookup | None = None
-
-    def outbox_schema_for(
-        self,
-        source: URL | str,
-        at: str,
-        describe: Callable[[], DatabaseInfo],
-        cache: MutableMapping[Any, Any],
-    ) -> str:
-        """Return the schema of the outbox table that the relays read.
-
-        Args:
-            source: The URL of the caller's engine, or the alias of its Django database.
-            at: The caller's database, for error messages.
-            describe: Queries the caller's connection.
-            cache: Stores the result for as long as the caller's connection reaches the same database.
+    def table_for(self, caller: Caller) -> tuple[str, str]:
+        """Return the schema and the name of the outbox table that the relays read.
 
         Raises:
-            SendingError: If the table is missing (SEND-011), or the plan specifies another database (SEND-013).
+            SendingError: If the table is missing (SEND-011) or forbidden (SEND-023), or the plan specifies another
+                database (SEND-013).
         """
         key = ("celeriac-outbox", self._url)
-        if key in cache:
-            return str(cache[key])
-        callers = describe()
+        found: tuple[str, str] | None = caller.cache.get(key)
+        if found is None:
+            if self._managed_schema is None:
+                found, is_verified = self._find_migrated_table(caller)
+            else:
+                found = (self._managed_schema, MANAGED_NAME)
+                is_verified = self._verify_managed_table(caller, self._managed_schema)
+            if is_verified:
+                caller.cache[key] = found
+        return found
+
+    def _find_migrated_table(self, caller: Caller) -> tuple[tuple[str, str], bool]:
+        callers = describe_database(caller.kind, caller.fetch_row)
         if not callers.has_outbox:
-            raise no_table_error(at)
-        relays = callers if self._is_outbox_database(source, callers) else self._look_up_database(callers)
-        if relays is not None and relays.identity != callers.identity:
-            raise SendingError(
-                "SEND-013",
-                f"the plan's outbox is in another database, {self._url}. Nothing was sent.",
-                at=at,
-                fix="set [sending.outbox].database to the database of this transaction",
+            raise no_table_error(caller.at)
+        relays: DatabaseInfo | None = callers
+        if isinstance(caller.source, str):
+            is_same = self._url in (
+                f"django://{caller.source}",
+                "django://" if caller.source == "default" else None,
             )
+        else:
+            # An engine can change its search path in code.
+            is_same = callers.schema == "public" and caller.uses_url(self._url, callers.name)
+        if not is_same:
+            relays = self._database.result(
+                lambda old: old.identity == callers.identity and old.schema is not None
+            )
+        if relays is not None and relays.identity != callers.identity:
+            raise self._other_database_error(caller)
         schema = (relays or callers).schema
         if schema is None:
             raise SendingError(
@@ -78,66 +126,115 @@ class OutboxDestination:
                 at=self._url,
                 fix="create it in the default schema (usually public), where it serves all tenants",
             )
-        if relays is not None:
-            cache[key] = schema
-        return schema
+        return (schema, NAME), relays is not None
 
-    def _is_outbox_database(self, source: URL | str, callers: DatabaseInfo) -> bool:
-        if isinstance(source, str):
-            return self._url.startswith(DJANGO) and (self._url.removeprefix(DJANGO) or "default") == source
-        try:
-            plans = make_url(self._url)
-        except (ArgumentError, ValueError):
-            return False
-        # An engine can change its database or search path in code, so its URL alone is not proof.
-        is_default = (callers.name, callers.schema) == (plans.database, "public")
-        return is_default and _database_address(source) == _database_address(plans)
+    def _verify_managed_table(self, caller: Caller, schema: str) -> bool:
+        """Have the table created if necessary. Return False if the plan's database did not answer in time."""
+        if caller.kind != "postgresql":
+            raise self._other_database_error(caller)
+        callers = describe_schema(schema, caller.fetch_row)
+        has_table = MANAGED_NAME in callers.tables
+        relays: SchemaAccess | None = callers
+        if not (has_table and caller.uses_url(self._url, callers.name)):
+            # The caller's transaction must not create the table, because its locks would block other senders.
+            relays = self._created.result(lambda old: has_table and old.identity == callers.identity)
+        if relays is None and not has_table:
+            raise SendingError(
+                "SEND-024",
+                f"the table {schema}.{MANAGED_NAME} is missing and could not be created: "
+                f"{self._created.failure}. Nothing was sent.",
+                at=self._url,
+                fix="send again when the plan's database is available, or create the tables with `celeriac render sql`",
+            )
+        if relays is not None and relays.identity != callers.identity:
+            raise self._other_database_error(caller)
+        if not has_table:
+            callers = describe_schema(schema, caller.fetch_row)
+        if MANAGED_NAME in callers.forbidden:
+            raise SendingError(
+                "SEND-023",
+                f"the transaction's user may not insert into {schema}.{MANAGED_NAME}. Nothing was sent.",
+                at=caller.at,
+                fix=f'grant that user USAGE on the schema "{schema}" and SELECT and INSERT on its tables',
+            )
+        return relays is not None
 
-    def _look_up_database(self, callers: DatabaseInfo) -> DatabaseInfo | None:
+    def _query(self, method: Callable[[Outbox], Answer]) -> Answer:
+        with closing(Outbox(self._plan)) as outbox:
+            return method(outbox)
+
+    def _other_database_error(self, caller: Caller) -> SendingError:
+        return SendingError(
+            "SEND-013",
+            f"the plan's outbox is in another database, {self._url}. Nothing was sent.",
+            at=caller.at,
+            fix="set [sending.outbox].database to the database of this transaction",
+        )
+
+
+class Lookup(Generic[Answer]):
+    """A query of the plan's database, which runs in a thread on a connection of its own.
+
+    Args:
+        query: Raises SEND-015 or a `BrokerError` if the database is unavailable. Other exceptions reach the caller
+            of `result`.
+    """
+
+    def __init__(self, query: Callable[[], Answer]) -> None:
+        self._query = query
+        self._reset()
+        reset_after_fork(self, Lookup._reset)
+
+    def _reset(self) -> None:
+        self._lock = threading.Lock()
+        self._attempt: _Attempt[Answer] | None = None
+        self.failure = f"no answer within {LOOKUP_WAIT_S:g}s"
+
+    def result(self, is_current: Callable[[Answer], bool]) -> Answer | None:
+        """Return the answer, or None if it is not available in time. Nobody waits for a retry after an outage.
+
+        Args:
+            is_current: Whether an earlier answer can be reused. A mismatch can be stale, because the server may have
+                restarted or a migration may have run.
+        """
         reset_if_forked()
         with self._lock:
-            lookup = self._lookup
-            # A mismatch can be stale: the server may have restarted, or a migration may have run.
-            if lookup is None or (lookup.finished.is_set() and not lookup.is_same_database(callers)):
-                has_failed = lookup is not None and lookup.database is None and lookup.error is None
-                lookup = self._lookup = _DatabaseLookup(self._plan, is_retry=has_failed)
-        lookup.finished.wait(max(lookup.deadline - time.monotonic(), 0.0))
-        if lookup.error is not None:
-            raise lookup.error
-        return lookup.database
+            attempt = self._attempt
+            if attempt is None or (
+                attempt.finished.is_set() and (attempt.answer is None or not is_current(attempt.answer))
+            ):
+                is_retry = attempt is not None and attempt.answer is None and attempt.error is None
+                attempt = self._attempt = _Attempt(0.0 if is_retry else LOOKUP_WAIT_S)
+                threading.Thread(
+                    target=self._run, args=(attempt, is_retry), name="celeriac-outbox-lookup", daemon=True
+                ).start()
+        attempt.finished.wait(max(attempt.deadline - time.monotonic(), 0.0))
+        if attempt.error is not None:
+            raise attempt.error
+        return attempt.answer
 
-
-class _DatabaseLookup:
-    """One attempt to describe the plan's database in a thread. Nobody waits for a retry after an outage."""
-
-    def __init__(self, plan: Plan, *, is_retry: bool) -> None:
-        self.deadline = time.monotonic() + (0.0 if is_retry else LOOKUP_WAIT_S)
-        self.finished = threading.Event()
-        self.database: DatabaseInfo | None = None
-        self.error: Exception | None = None
-        self._is_retry = is_retry
-        threading.Thread(target=self._run, args=(plan,), name="celeriac-outbox-lookup", daemon=True).start()
-
-    def is_same_database(self, callers: DatabaseInfo) -> bool:
-        found = self.database
-        return found is not None and found.identity == callers.identity and found.schema is not None
-
-    def _run(self, plan: Plan) -> None:
+    def _run(self, attempt: _Attempt[Answer], is_retry: bool) -> None:
         try:
             with delay_forks():
-                outbox = Outbox(plan)
-                try:
-                    self.database = outbox.describe()
-                finally:
-                    outbox.close()
+                attempt.answer = self._query()
         except Exception as error:
-            if not (isinstance(error, SendingError) and error.code == "SEND-015"):
-                self.error = error
-            elif not self._is_retry:
-                emit("tasks", "outbox.trouble", error=str(error))
+            if isinstance(error, BrokerError) or (
+                isinstance(error, SendingError) and error.code == "SEND-015"
+            ):
+                self.failure = (
+                    error.message.splitlines()[0].removesuffix(" Its tasks are not lost.").rstrip(".")
+                )
+                if not is_retry:
+                    emit("tasks", "outbox.trouble", error=str(error))
+            else:
+                attempt.error = error
         finally:
-            self.finished.set()
+            attempt.finished.set()
 
 
-def _database_address(url: URL) -> tuple[object, ...]:
-    return url.get_backend_name(), url.username, url.host, url.port or 5432, url.database, url.query
+class _Attempt(Generic[Answer]):
+    def __init__(self, wait_s: float) -> None:
+        self.deadline = time.monotonic() + wait_s
+        self.finished = threading.Event()
+        self.answer: Answer | None = None
+        self.error: Exception | None = None

@@ -7,6 +7,8 @@ import random
 import threading
 import time
 import weakref
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from typing import Any
 
 from celery import signals
@@ -15,6 +17,7 @@ from celeriac.events import emit
 from celeriac.publish.draining import Away, SendFunction, make_send_function, send_records
 from celeriac.publish.outbox.databases import no_outbox_error
 from celeriac.publish.outbox.destination import OutboxDestination
+from celeriac.publish.outbox.direct import DirectInserts
 from celeriac.publish.outbox.store import Busy, Outbox
 from celeriac.runtime import runtime_of
 from celeriac.stores.forks import ProcessLocal, protect_inherited_from_gc, reset_after_fork, reset_if_forked
@@ -23,8 +26,10 @@ from celeriac.stores.loops import BackgroundLoop
 #: The longest interval at which workers look for rows that a killed process has left.
 _SWEEP_INTERVAL_S = 5.0
 _RETRY_INTERVAL_S = 1.0
-#: How long the relay polls for an announced commit, or for another process to release an SQLite file.
+#: How long the relay polls for another process to release an SQLite file.
 _POLL_WINDOW_S = 1.0
+#: How long the relay watches a transaction that has no commit hook. After that, workers find its tasks by polling.
+_WATCH_S = 60.0
 _MIN_POLL_S, _MAX_POLL_S = 0.002, 0.1
 #: A process that only sends closes its database connection after this long without a commit.
 _IDLE_S = 60.0
@@ -58,6 +63,24 @@ def drain_outbox(outbox: Outbox, send: SendFunction) -> tuple[int, bool]:
             return published, True
 
 
+class Wakeup:
+    """The work that one transaction leaves for a relay.
+
+    Attributes:
+        queues: The queues into which it has inserted tasks directly.
+        has_rows: Whether it has written to the outbox table.
+    """
+
+    def __init__(self, relay: OutboxRelay) -> None:
+        self.relay = relay
+        self.queues: set[str] = set()
+        self.has_rows = False
+
+    def send(self) -> None:
+        """Wake the relay, because the transaction has committed."""
+        self.relay.wake(self.queues.copy(), has_rows=self.has_rows)
+
+
 class OutboxRelay:
     """Publishes an app's outbox from a thread that starts on first use.
 
@@ -68,9 +91,10 @@ class OutboxRelay:
 
     def __init__(self, app: Any) -> None:
         self._plan = runtime_of(app).plan
-        if self._plan.sending.outbox is None:
+        if self._plan.outbox_url is None:
             raise no_outbox_error(self._plan)
-        self.destination = OutboxDestination(self._plan, self._plan.sending.outbox.database)
+        self.destination = OutboxDestination(self._plan, self._plan.outbox_url)
+        self.direct = DirectInserts.for_app(app, self._plan)
         self._app = weakref.ref(app)
         self._outbox: Outbox | None = None
         self._send: SendFunction | None = None
@@ -87,15 +111,26 @@ class OutboxRelay:
         self._idle = threading.Event()
         self._idle.set()
         self._is_woken = self._sweeps = self._has_backlog = self._has_failed = False
-        self._committing_since = self._busy_since = float("-inf")
+        self._busy_since = self._used_at = float("-inf")
+        self._lock = threading.Lock()
+        self._queues_to_announce: set[str] = set()
+        self._watched: dict[Wakeup, tuple[Callable[[], bool], float]] = {}
 
-    def wake(self, *, is_committing: bool = False) -> None:
-        """Publish committed rows now. With `is_committing`, also poll for those of a commit in progress."""
+    def wake(self, queues: Collection[str] = (), *, has_rows: bool = True) -> None:
+        """Wake the workers of `queues`, and with `has_rows` publish the committed rows."""
         reset_if_forked()
-        if is_committing:
-            self._committing_since = time.monotonic()
-        self._is_woken = True
-        self._idle.clear()
+        with self._lock:
+            self._queues_to_announce.update(queues)
+            self._is_woken = self._is_woken or has_rows
+            self._idle.clear()
+        self._start()
+
+    def watch(self, wakeup: Wakeup, has_ended: Callable[[], bool]) -> None:
+        """Send a wakeup once `has_ended` returns True, for a transaction without a hook that follows its commit."""
+        reset_if_forked()
+        with self._lock:
+            self._watched[wakeup] = (has_ended, time.monotonic())
+            self._idle.clear()
         self._start()
 
     def sweep_periodically(self) -> None:
@@ -111,22 +146,58 @@ class OutboxRelay:
     def _relay_once(self) -> float:
         if self._app() is None:
             self._loop.stop()
-        elif self._is_woken or self._sweeps or self._has_backlog:
-            self._is_woken, self._has_backlog = False, True
-            delay_s = None
-            try:
-                delay_s = self._publish()
-            finally:
-                if not self._is_woken and (delay_s is None or delay_s > _MAX_POLL_S):
+            return _IDLE_S
+        delay_s = _IDLE_S
+        try:
+            watch_delay_s = self._check_watched_transactions()
+            self._announce_queues()
+            delay_s = min(self._relay_rows(), watch_delay_s)
+        finally:
+            with self._lock:
+                if (
+                    not (self._is_woken or self._queues_to_announce or self._watched)
+                    and delay_s > _MAX_POLL_S
+                ):
                     self._idle.set()
-            if delay_s is not None:
-                return delay_s
-            self._has_backlog = False
-            return _SWEEP_INTERVAL_S * random.uniform(0.5, 1) if self._sweeps else _IDLE_S  # noqa: S311
-        if self._outbox is not None:
-            self._outbox.close()
-        self._idle.set()
-        return _IDLE_S
+        return delay_s
+
+    def _check_watched_transactions(self) -> float:
+        """Send the wakeups of the transactions that have ended, and return the delay before the next check."""
+        delay_s, ended = _IDLE_S, []
+        with self._lock:
+            for wakeup, (has_ended, since) in list(self._watched.items()):
+                elapsed_s = time.monotonic() - since
+                if has_ended() or elapsed_s > _WATCH_S:
+                    del self._watched[wakeup]
+                    ended.append(wakeup)
+                else:
+                    delay_s = min(delay_s, max(elapsed_s, _MIN_POLL_S), _MAX_POLL_S)
+        for wakeup in ended:
+            wakeup.send()
+        return delay_s
+
+    def _announce_queues(self) -> None:
+        with self._lock:
+            queues, self._queues_to_announce = self._queues_to_announce, set()
+        if queues and self.direct is not None:
+            # The tasks are stored, and workers also poll.
+            with suppress(Exception):
+                self.direct.announce(queues)
+
+    def _relay_rows(self) -> float:
+        """Publish rows if there may be any, and return the delay before the next attempt."""
+        if not (self._is_woken or self._sweeps or self._has_backlog):
+            if self._outbox is not None and time.monotonic() - self._used_at >= _IDLE_S:
+                self._outbox.close()
+            return _IDLE_S
+        with self._lock:
+            self._is_woken, self._has_backlog = False, True
+        self._used_at = time.monotonic()
+        delay_s = self._publish()
+        if delay_s is not None:
+            return delay_s
+        self._has_backlog = False
+        return _SWEEP_INTERVAL_S * random.uniform(0.5, 1) if self._sweeps else _IDLE_S  # noqa: S311
 
     def _publish(self) -> float | None:
         """Publish the pending rows. Return the delay before the next attempt, or None if none is needed."""
@@ -146,7 +217,7 @@ class OutboxRelay:
             emit("tasks", "outbox.drained", count=published)
         if has_backlog:
             return _MIN_POLL_S if published else _RETRY_INTERVAL_S
-        return _poll_delay_s(self._committing_since)
+        return None
 
     def _report_error(self, error: Exception) -> None:
         self._has_failed = True

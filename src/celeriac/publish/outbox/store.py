@@ -9,18 +9,21 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from sqlalchemy import Connection, Select, delete, func, select, update
+from sqlalchemy import Connection, Select, Table, delete, func, inspect, select, update
 from sqlalchemy.exc import DBAPIError
 
 from celeriac.errors import SendingError
 from celeriac.events import emit
 from celeriac.plan import Plan
 from celeriac.publish.outbox import table
-from celeriac.publish.outbox.databases import open_database
-from celeriac.publish.outbox.table import TABLE, DatabaseInfo
+from celeriac.publish.outbox.databases import managed_schema, open_database
+from celeriac.publish.outbox.table import TABLE, DatabaseInfo, SchemaAccess
 from celeriac.publish.spool import SpoolRecord
 from celeriac.stores.locks import locked
-from celeriac.stores.sql import connected
+from celeriac.stores.sql import connected, create_missing_schema
+
+#: The advisory lock that is held while the managed table is created ("CelO" in ASCII).
+_CREATION_LOCK = 0x43656C4F
 
 
 class Busy(Exception):
@@ -39,12 +42,15 @@ class Outbox:
     """A plan's outbox table. It connects on first use, and only one thread may use it at a time.
 
     Every method raises `SendingError` if the table is missing (SEND-011) or the database is unavailable (SEND-015).
+    A table that Celeriac manages counts as empty until the first sender creates it.
     """
 
     def __init__(self, plan: Plan) -> None:
         self._engine, self._file = open_database(plan)
-        settings = plan.sending.outbox
-        self.at = settings.database if settings is not None else ""
+        self.at = plan.outbox_url or ""
+        schema = managed_schema(self.at)
+        self._table = TABLE if schema is None else table.managed_table(schema)
+        self._is_table_expected = schema is None
         self._taking: Connection | None = None
 
     def close(self) -> None:
@@ -62,10 +68,13 @@ class Outbox:
         Raises:
             Busy: If another process is publishing from the same SQLite file.
         """
+        if not self._has_table():
+            yield []
+            return
         query = (
-            select(TABLE.c.id, TABLE.c.written_at, TABLE.c.task, TABLE.c.payload)
-            .where(TABLE.c.id > after, TABLE.c.trouble.is_(None))
-            .order_by(TABLE.c.id)
+            select(self._table.c.id, self._table.c.written_at, self._table.c.task, self._table.c.payload)
+            .where(self._table.c.id > after, self._table.c.trouble.is_(None))
+            .order_by(self._table.c.id)
             .limit(limit)
         )
         with self._lock_sqlite_file(), self._connected() as connection:
@@ -88,9 +97,11 @@ class Outbox:
         self, after: int, limit: int, task_id: str | None = None
     ) -> list[tuple[SpoolRecord, str | None]]:
         """Return the task rows that follow the number `after`, each with its error if it is quarantined."""
-        query = _task_rows(after, limit)
+        if not self._has_table():
+            return []
+        query = _task_rows(self._table, after, limit)
         if task_id is not None:
-            query = query.where(TABLE.c.task_id == task_id)
+            query = query.where(self._table.c.task_id == task_id)
         with self._connected() as connection:
             rows = connection.execute(query).all()
         return [(SpoolRecord(row.id, row.written_at, 1, row.payload), row.trouble) for row in rows]
@@ -98,8 +109,11 @@ class Outbox:
     @contextmanager
     def lock_task_rows(self, after: int, limit: int) -> Iterator[list[SpoolRecord]]:
         """Lock task rows, including quarantined ones, so that no process publishes them during the block."""
+        if not self._has_table():
+            yield []
+            return
         with self._lock_sqlite_file(waits=True), self._connected() as connection:
-            rows = connection.execute(_task_rows(after, limit).with_for_update()).all()
+            rows = connection.execute(_task_rows(self._table, after, limit).with_for_update()).all()
             self._taking = connection
             try:
                 yield [SpoolRecord(row.id, row.written_at, 1, row.payload) for row in rows]
@@ -109,42 +123,58 @@ class Outbox:
 
     def remove(self, numbers: Sequence[int]) -> None:
         """Delete locked rows that the broker has confirmed."""
-        self._execute_on_locked_rows(delete(TABLE).where(TABLE.c.id.in_(numbers)))
+        self._execute_on_locked_rows(delete(self._table).where(self._table.c.id.in_(numbers)))
 
     def quarantine(self, number: int, trouble: str) -> None:
         """Quarantine a locked row that cannot be published."""
-        self._execute_on_locked_rows(update(TABLE).where(TABLE.c.id == number).values(trouble=trouble))
+        self._execute_on_locked_rows(
+            update(self._table).where(self._table.c.id == number).values(trouble=trouble)
+        )
         emit("tasks", "outbox.set_aside", row=number, error=trouble)
 
     def retry_quarantined(self) -> int:
         """Make quarantined rows pending again, and return their number."""
+        if not self._has_table():
+            return 0
         with self._connected() as connection:
-            again = update(TABLE).where(TABLE.c.trouble.is_not(None)).values(trouble=None)
+            again = update(self._table).where(self._table.c.trouble.is_not(None)).values(trouble=None)
             tried = connection.execute(again).rowcount
             connection.commit()
             return tried
 
     def aside(self, limit: int) -> list[tuple[int, str]]:
         """Return the ids and errors of the oldest quarantined rows."""
-        query = select(TABLE.c.id, TABLE.c.trouble).where(TABLE.c.trouble.is_not(None)).order_by(TABLE.c.id)
+        if not self._has_table():
+            return []
+        query = (
+            select(self._table.c.id, self._table.c.trouble)
+            .where(self._table.c.trouble.is_not(None))
+            .order_by(self._table.c.id)
+        )
         with self._connected() as connection:
             return [(row.id, row.trouble) for row in connection.execute(query.limit(limit))]
 
     def find(self, task_id: str) -> tuple[float, str | None] | None:
         """Return a task's write time and quarantine error, or None if it is not in the outbox."""
-        query = select(TABLE.c.written_at, TABLE.c.trouble).where(TABLE.c.task_id == task_id)
+        if not self._has_table():
+            return None
+        query = select(self._table.c.written_at, self._table.c.trouble).where(
+            self._table.c.task_id == task_id
+        )
         with self._connected() as connection:
             row = connection.execute(query.limit(1)).first()
             return None if row is None else (row.written_at, row.trouble)
 
     def stats(self) -> OutboxStats:
         """Count the pending and quarantined tasks."""
-        waits = TABLE.c.trouble.is_(None)
+        if not self._has_table():
+            return OutboxStats(0, None, 0)
+        waits = self._table.c.trouble.is_(None)
         counted = select(
             func.count().filter(waits),
-            func.min(TABLE.c.written_at).filter(waits),
+            func.min(self._table.c.written_at).filter(waits),
             func.count().filter(~waits),
-        ).where(TABLE.c.task.is_not(None))
+        ).where(self._table.c.task.is_not(None))
         with self._connected() as connection:
             tasks, oldest, aside = connection.execute(counted).one()
         return OutboxStats(tasks, None if oldest is None else max(time.time() - oldest, 0.0), aside)
@@ -156,6 +186,26 @@ class Outbox:
             return DatabaseInfo(table.file_identity(self._file), str(self._file), True, "main")
         with self._connected() as connection:
             return describe_connection(connection)
+
+    def create_managed_table(self) -> SchemaAccess:
+        """Create the table that Celeriac manages unless it exists, and describe its schema."""
+        assert self._table.schema is not None
+        is_missing = not self._has_table()
+        with self._connected() as connection:
+            if is_missing:
+                create_missing_schema(connection)
+                connection.execute(select(func.pg_advisory_xact_lock(_CREATION_LOCK)))
+                self._table.create(connection, checkfirst=True)
+                connection.commit()
+            return table.describe_schema(
+                self._table.schema, lambda query: connection.exec_driver_sql(query).one()
+            )
+
+    def _has_table(self) -> bool:
+        if not self._is_table_expected:
+            with self._connected() as connection:
+                self._is_table_expected = inspect(connection).has_table(self._table.name, self._table.schema)
+        return self._is_table_expected
 
     def _execute_on_locked_rows(self, change: Any) -> None:
         connection = self._taking
@@ -184,6 +234,14 @@ class Outbox:
             with connected(self._engine) as connection:
                 yield connection
         except DBAPIError as error:
+            if self._table is not TABLE:
+                self._is_table_expected = False
+                raise SendingError(
+                    "SEND-015",
+                    f"the outbox database is unavailable: {str(error.orig).strip()}. Its tasks are not lost.",
+                    at=self.at,
+                    fix="start the database; if a privilege is missing, have its owner run `celeriac render sql`",
+                ) from error
             with suppress(DBAPIError), connected(self._engine) as connection:
                 if describe_connection(connection).schema is None:
                     raise no_table_error(self.at) from error
@@ -195,10 +253,8 @@ class Outbox:
             ) from error
 
 
-def _task_rows(after: int, limit: int) -> Select[Any]:
-    return (
-        select(TABLE).where(TABLE.c.id > after, TABLE.c.task.is_not(None)).order_by(TABLE.c.id).limit(limit)
-    )
+def _task_rows(rows: Table, after: int, limit: int) -> Select[Any]:
+    return select(rows).where(rows.c.id > after, rows.c.task.is_not(None)).order_by(rows.c.id).limit(limit)
 
 
 def describe_connection(connection: Connection) -> DatabaseInfo:

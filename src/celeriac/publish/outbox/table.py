@@ -7,10 +7,12 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from sqlalchemy import BigInteger, Column, Float, Integer, LargeBinary, MetaData, Table, Text
+from sqlalchemy import BigInteger, Column, Float, Identity, Integer, LargeBinary, MetaData, Table, Text
 from sqlalchemy.schema import BLANK_SCHEMA
 
 NAME = "celeriac_outbox"
+#: The outbox table that Celeriac creates itself. Its name differs, so that it never collides with a migration.
+MANAGED_NAME = "celeriac_staged"
 #: The supported databases. SQLAlchemy and Django use the same names.
 KINDS = ("postgresql", "sqlite")
 
@@ -33,6 +35,21 @@ def outbox_table(metadata: MetaData) -> Table:
         NAME,
         metadata,
         Column("id", BigInteger().with_variant(Integer(), "sqlite"), primary_key=True),
+        *_content_columns(),
+        schema=BLANK_SCHEMA,
+        # Never reuse an id, like the table that Django creates.
+        sqlite_autoincrement=True,
+    )
+
+
+def managed_table(schema: str) -> Table:
+    """Return the outbox table that Celeriac creates in a PostgreSQL schema."""
+    id_column = Column("id", BigInteger, Identity(), primary_key=True)
+    return Table(MANAGED_NAME, MetaData(), id_column, *_content_columns(), schema=schema)
+
+
+def _content_columns() -> list[Column[Any]]:
+    return [
         # Seconds since the epoch.
         Column("written_at", Float, nullable=False),
         # Both are null for a task-sent event.
@@ -41,10 +58,7 @@ def outbox_table(metadata: MetaData) -> Table:
         # The error, if the row is quarantined.
         Column("trouble", Text),
         Column("payload", LargeBinary, nullable=False),
-        schema=BLANK_SCHEMA,
-        # Never reuse an id, like the table that Django creates.
-        sqlite_autoincrement=True,
-    )
+    ]
 
 
 TABLE = outbox_table(MetaData())
@@ -97,6 +111,38 @@ def describe_database(kind: str, fetch_row: Callable[[str], Sequence[Any]]) -> D
     resolved = (user if schema == "$user" else schema for schema in path)
     default = next((schema for schema in resolved if schema in schemas), None)
     return DatabaseInfo((name, started_at), name, bool(schemas), default)
+
+
+class SchemaAccess(NamedTuple):
+    """A connection's view of one PostgreSQL schema.
+
+    Attributes:
+        identity, name: As in `DatabaseInfo`.
+        tables: The tables in the schema.
+        forbidden: Those on which the connection lacks one of the requested privileges.
+    """
+
+    identity: tuple[object, ...]
+    name: str
+    tables: frozenset[str]
+    forbidden: frozenset[str]
+
+
+def describe_schema(
+    schema: str, fetch_row: Callable[[str], Sequence[Any]], privileges: Sequence[str] = ("INSERT",)
+) -> SchemaAccess:
+    """Query a PostgreSQL connection for its access to a schema, which need not exist."""
+    tables = (
+        "SELECT relname::text FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace "  # noqa: S608
+        f"WHERE nspname = '{schema}' AND relkind IN ('r', 'p')"
+    )
+    checks = [f"has_table_privilege(c.oid, '{privilege}')" for privilege in privileges]
+    is_allowed = " AND ".join(["has_schema_privilege(n.oid, 'USAGE')", *checks])
+    name, started_at, found, forbidden = fetch_row(
+        "SELECT current_database()::text, extract(epoch FROM pg_postmaster_start_time())::text, "  # noqa: S608
+        f"ARRAY({tables}), ARRAY({tables} AND NOT ({is_allowed}))"
+    )
+    return SchemaAccess((name, started_at), name, frozenset(found), frozenset(forbidden))
 
 
 def file_identity(path: Path | str) -> tuple[object, ...]:

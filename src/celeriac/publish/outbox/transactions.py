@@ -1,39 +1,44 @@
-"""Writing outbox rows in the caller's SQLAlchemy or Django transaction."""
+"""Writing tasks in the caller's SQLAlchemy, Django or psycopg transaction."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+import sys
+import time
+from collections.abc import Callable, Sequence
 from functools import cache
 from importlib.util import find_spec
 from typing import Any, Protocol
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
-from sqlalchemy import Connection, Insert, column, event, insert, table
+from sqlalchemy import URL, Connection, event, insert, text
 from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from celeriac.compat.sqlalchemy import is_autocommit, transaction_connection
 from celeriac.errors import SendingError
+from celeriac.publish.batching import EncodedMessage
 from celeriac.publish.outbox.databases import unsupported_database_error
-from celeriac.publish.outbox.relay import OutboxRelay
-from celeriac.publish.outbox.store import describe_connection
-from celeriac.publish.outbox.table import KINDS, NAME, TABLE, describe_database
+from celeriac.publish.outbox.destination import Caller
+from celeriac.publish.outbox.direct import Insert
+from celeriac.publish.outbox.relay import OutboxRelay, Wakeup
+from celeriac.publish.outbox.table import KINDS, NAME, TABLE
+from celeriac.publish.spool import encode_record
 
-#: Values by column name.
-Row = dict[str, Any]
-_COLUMNS = ("written_at", "task", "task_id", "payload")
+#: Executes a statement with `:name` parameters once for each mapping of values.
+ExecuteMany = Callable[[str, Sequence[dict[str, Any]]], object]
 #: Lets a session with several databases select the outbox's database.
 _BIND_ARGUMENTS: dict[str, Any] = {"clause": insert(TABLE)}
-#: The key in `Session.info` of the relays to wake after the commit.
+#: The key in `Session.info` of the wakeups to send after the commit.
 _RELAYS = f"{NAME}.relays"
 
 
 class Transaction(Protocol):
     """The caller's database transaction."""
 
-    def write(self, rows: Sequence[Row], relay: OutboxRelay) -> None:
-        """Insert rows, and wake the relay when the transaction commits.
+    def write(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
+        """Insert messages, and wake the relay when the transaction commits.
 
         Raises:
             SendingError: If there is no transaction or no table, or if no relay reads this database.
@@ -63,32 +68,88 @@ def transaction_of(database: Any) -> Transaction:
         return _SessionTransaction(database)
     if isinstance(database, Connection):
         return _ConnectionTransaction(database)
+    if "psycopg" in sys.modules and isinstance(database, sys.modules["psycopg"].Connection):
+        return _PsycopgTransaction(database)
     raise SendingError(
         "SEND-016",
         f"outbox() needs a session or a connection, but was given a {type(database).__name__}.",
         at="celeriac.outbox()",
-        known=["Session", "AsyncSession", "Connection", "AsyncConnection", "the alias of a Django database"],
+        known=[
+            "Session",
+            "AsyncSession",
+            "Connection",
+            "AsyncConnection (all from SQLAlchemy)",
+            "psycopg.Connection",
+            "the alias of a Django database",
+        ],
         fix="pass the object that runs your transaction",
     )
+
+
+class _Batch:
+    """Messages that have yet to be inserted, and the wakeup that records where they went."""
+
+    def __init__(self, messages: Sequence[EncodedMessage], wakeup: Wakeup) -> None:
+        self._wakeup = wakeup
+        direct = wakeup.relay.direct
+        # Encode now, so that an invalid message fails its own call even if the insert is deferred.
+        self._entries = [
+            (message, (direct and direct.build_insert(message)) or _to_outbox_row(message))
+            for message in messages
+        ]
+
+    def insert(self, caller: Caller, execute_many: ExecuteMany) -> None:
+        """Insert each message into its queue if that keeps every guarantee, and otherwise into the outbox table."""
+        relay = self._wakeup.relay
+        schema, name = relay.destination.table_for(caller)
+        inserts = [entry for _, entry in self._entries if isinstance(entry, Insert)]
+        if inserts and relay.direct is not None and relay.direct.is_open_to(caller):
+            execute_many(inserts[0].statement, [entry.values for entry in inserts])
+            self._wakeup.queues |= {
+                message.queue for message, entry in self._entries if isinstance(entry, Insert)
+            }
+            staged = [entry for _, entry in self._entries if not isinstance(entry, Insert)]
+        else:
+            staged = [
+                _to_outbox_row(message) if isinstance(entry, Insert) else entry
+                for message, entry in self._entries
+            ]
+        if staged:
+            quoted_schema = schema.replace('"', '""').replace(":", "\\:")
+            execute_many(
+                f'INSERT INTO "{quoted_schema}".{name} (written_at, task, task_id, payload) '  # noqa: S608
+                "VALUES (:written_at, :task, :task_id, :payload)",
+                staged,
+            )
+            self._wakeup.has_rows = True
+
+
+def _to_outbox_row(message: EncodedMessage) -> dict[str, Any]:
+    return {
+        "written_at": time.time(),
+        "task": str(message.headers["task"]) if message.is_task else None,
+        "task_id": message.task_id if message.is_task else None,
+        "payload": encode_record([message]),
+    }
 
 
 class _ConnectionTransaction:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
-    def write(self, rows: Sequence[Row], relay: OutboxRelay) -> None:
+    def write(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
         connection = self._connection
-        _insert_now_or_defer(connection, rows, relay)
-        if not event.contains(connection, "commit", _wake_before_commit):
-            event.listen(connection, "commit", _wake_before_commit)
-        _relays_to_wake.setdefault(connection, set()).add(relay)
+        wakeup = _wakeups.setdefault(connection, {}).setdefault(relay, Wakeup(relay))
+        _insert_now_or_defer(connection, _Batch(messages, wakeup))
+        if not event.contains(connection, "commit", _watch_commit):
+            event.listen(connection, "commit", _watch_commit)
 
 
 class _SessionTransaction:
     def __init__(self, session: Session) -> None:
         self._session = session
 
-    def write(self, rows: Sequence[Row], relay: OutboxRelay) -> None:
+    def write(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
         session = self._session
         try:
             bind = session.get_bind(**_BIND_ARGUMENTS)
@@ -100,7 +161,7 @@ class _SessionTransaction:
                 fix="pass the connection of one of its models: "
                 'celeriac.outbox(session.connection(bind_arguments={"mapper": Order}))',
             ) from error
-        session.info.setdefault(_RELAYS, set()).add(relay)
+        wakeup = session.info.setdefault(_RELAYS, {}).setdefault(relay, Wakeup(relay))
         if bind.dialect.is_async:
             transaction = session.get_nested_transaction() or session.get_transaction() or session.begin()
             connection = transaction_connection(transaction, bind)
@@ -109,15 +170,15 @@ class _SessionTransaction:
                 joins_by_savepoint = transaction.nested or session.join_transaction_mode == "create_savepoint"
                 connection = None if joins_by_savepoint else bind
             if connection is None:
-                _awaiting_connection.setdefault(transaction, []).append((rows, relay))
+                _awaiting_connection.setdefault(transaction, []).append(_Batch(messages, wakeup))
                 return
         else:
             connection = session.connection(bind_arguments=dict(_BIND_ARGUMENTS))
         if isinstance(bind, Connection):
             # The connection's owner may commit instead of the session.
-            _ConnectionTransaction(connection).write(rows, relay)
+            _ConnectionTransaction(connection).write(messages, relay)
         else:
-            _insert_now_or_defer(connection, rows, relay)
+            _insert_now_or_defer(connection, _Batch(messages, wakeup))
 
 
 class _DjangoTransaction:
@@ -130,28 +191,16 @@ class _DjangoTransaction:
         self._on_commit = transaction.on_commit
         self._require_transaction()
 
-    def write(self, rows: Sequence[Row], relay: OutboxRelay) -> None:
+    def write(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
         self._require_transaction()
-        connection = self._connection
+        connection, wakeup = self._connection, Wakeup(relay)
         address = tuple(str(connection.settings_dict.get(key)) for key in ("HOST", "PORT", "NAME"))
+        known = _django_caches.setdefault((self._alias, *address), {})
         with connection.cursor() as cursor:
-
-            def fetch_row(query: str) -> Any:
-                cursor.execute(query)
-                return cursor.fetchone()
-
-            schema = relay.destination.outbox_schema_for(
-                self._alias,
-                self._at,
-                lambda: describe_database(connection.vendor, fetch_row),
-                _django_schemas.setdefault((self._alias, *address), {}),
+            _insert_with_cursor(
+                _Batch(messages, wakeup), cursor, connection.vendor, self._alias, self._at, known
             )
-            target = f"{connection.ops.quote_name(schema)}.{NAME}"
-            cursor.executemany(
-                f"INSERT INTO {target} ({', '.join(_COLUMNS)}) VALUES (%s, %s, %s, %s)",  # noqa: S608
-                [[row[name] for name in _COLUMNS] for row in rows],
-            )
-        self._on_commit(relay.wake, using=self._alias)
+        self._on_commit(wakeup.send, using=self._alias)
 
     def _require_transaction(self) -> None:
         if self._connection.vendor not in KINDS:
@@ -160,40 +209,94 @@ class _DjangoTransaction:
             raise _no_transaction_error(self._at, "put celeriac.outbox() inside `with transaction.atomic():`")
 
 
-_Batch = tuple[Sequence[Row], OutboxRelay]
-_django_schemas: dict[tuple[str, ...], dict[Any, Any]] = {}
-_relays_to_wake: WeakKeyDictionary[Connection, set[OutboxRelay]] = WeakKeyDictionary()
+class _PsycopgTransaction:
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
+        self._require_transaction()
+
+    def write(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
+        from psycopg import Cursor  # noqa: PLC0415 - psycopg is optional
+        from psycopg.rows import tuple_row  # noqa: PLC0415
+
+        self._require_transaction()
+        connection, info = self._connection, self._connection.info
+        url = URL.create("postgresql", info.user, None, info.host, info.port, info.dbname)
+        known = _psycopg_caches.setdefault(connection, {})
+        wakeup = known.setdefault(relay, Wakeup(relay))
+        # The connection's own cursors may use other placeholders or row types.
+        with Cursor(connection, row_factory=tuple_row) as cursor:
+            _insert_with_cursor(
+                _Batch(messages, wakeup), cursor, "postgresql", url, url.render_as_string(), known
+            )
+        # An abandoned connection must still be collected, which rolls its transaction back.
+        reference = ref(connection)
+        relay.watch(wakeup, lambda: _is_idle(reference()))
+
+    def _require_transaction(self) -> None:
+        if self._connection.autocommit and _is_idle(self._connection):
+            raise _no_transaction_error("celeriac.outbox()", "put it inside `with connection.transaction():`")
+
+
+_django_caches: dict[tuple[str, ...], dict[Any, Any]] = {}
+_psycopg_caches: WeakKeyDictionary[Any, dict[Any, Any]] = WeakKeyDictionary()
+_wakeups: WeakKeyDictionary[Connection, dict[OutboxRelay, Wakeup]] = WeakKeyDictionary()
 _deferred: WeakKeyDictionary[Connection, list[_Batch]] = WeakKeyDictionary()
 _awaiting_connection: WeakKeyDictionary[SessionTransaction, list[_Batch]] = WeakKeyDictionary()
 
 
-def _insert_now_or_defer(connection: Connection, rows: Sequence[Row], relay: OutboxRelay) -> None:
+def _is_idle(connection: Any) -> bool:
+    return connection is None or connection.closed or connection.info.transaction_status.name == "IDLE"
+
+
+def _insert_with_cursor(
+    batch: _Batch, cursor: Any, kind: str, source: URL | str, at: str, known: dict[Any, Any]
+) -> None:
+    def fetch_row(query: str) -> Any:
+        cursor.execute(query)
+        return cursor.fetchone()
+
+    def execute_many(statement: str, rows: Sequence[dict[str, Any]]) -> None:
+        positional, names = _to_positional(statement)
+        cursor.executemany(positional, [[row[name] for name in names] for row in rows])
+
+    batch.insert(Caller(kind, source, at, fetch_row, known), execute_many)
+
+
+@cache
+def _to_positional(statement: str) -> tuple[str, list[str]]:
+    """Replace `:name` parameters with `%s`, and return their names in order."""
+    parameter = re.compile(r"(?<![:\w\\]):(\w+)")
+    positional = parameter.sub("%s", statement.replace("%", "%%")).replace("\\:", ":")
+    return positional, parameter.findall(statement)
+
+
+def _insert_now_or_defer(connection: Connection, batch: _Batch) -> None:
     at = connection.engine.url.render_as_string()
     if connection.dialect.name not in KINDS:
         raise unsupported_database_error(connection.dialect.name, at)
     if is_autocommit(connection):
         raise _no_transaction_error(at, "use a connection whose isolation_level is not AUTOCOMMIT")
     if connection.dialect.is_async:
-        _defer_insert(connection, rows, relay)
+        _defer_insert(connection, batch)
     else:
-        _insert_rows(connection, rows, relay)
+        _insert_batch(connection, batch)
 
 
-def _insert_rows(connection: Connection, rows: Sequence[Row], relay: OutboxRelay) -> None:
+def _insert_batch(connection: Connection, batch: _Batch) -> None:
     url = connection.engine.url
-    schema = relay.destination.outbox_schema_for(
-        url, url.render_as_string(), lambda: describe_connection(connection), connection.info
-    )
-    connection.execute(_insert_statement(schema), rows)
+
+    def fetch_row(query: str) -> Any:
+        return connection.exec_driver_sql(query).one()
+
+    caller = Caller(connection.dialect.name, url, url.render_as_string(), fetch_row, connection.info)
+    # Unlike a Table, a textual statement is not affected by `schema_translate_map`.
+    batch.insert(caller, lambda statement, rows: connection.execute(_to_text(statement), rows))
 
 
-@cache
-def _insert_statement(schema: str) -> Insert:
-    # Unlike a Table, a lightweight table is not affected by `schema_translate_map`.
-    return insert(table(NAME, *(column(name, TABLE.c[name].type) for name in _COLUMNS), schema=schema))
+_to_text = cache(text)
 
 
-def _defer_insert(connection: Connection, rows: Sequence[Row], relay: OutboxRelay) -> None:
+def _defer_insert(connection: Connection, batch: _Batch) -> None:
     """Insert rows before the connection's next statement or commit, because `delay()` cannot await.
 
     Nothing can happen in the transaction in between, so the effect is that of inserting them now.
@@ -206,7 +309,7 @@ def _defer_insert(connection: Connection, rows: Sequence[Row], relay: OutboxRela
         event.listen(connection, "commit", _insert_deferred_or_roll_back)
         for name in ("rollback", "rollback_savepoint", "rollback_twophase"):
             event.listen(connection, name, _discard_deferred)
-    _deferred[connection].append((rows, relay))
+    _deferred[connection].append(batch)
 
 
 def _insert_deferred(connection: Connection, *_: object) -> None:
@@ -214,7 +317,7 @@ def _insert_deferred(connection: Connection, *_: object) -> None:
     batches, _deferred[connection] = _deferred[connection], []
     try:
         while batches:
-            _insert_rows(connection, *batches[0])
+            _insert_batch(connection, batches[0])
             del batches[0]
     finally:
         # If the caller suppresses the error, the commit must fail as well.
@@ -236,10 +339,11 @@ def _discard_deferred(connection: Connection, *_: object) -> None:
     _deferred[connection].clear()
 
 
-def _wake_before_commit(connection: Connection) -> None:
+def _watch_commit(connection: Connection) -> None:
     # A connection has no event that follows the commit.
-    for relay in _relays_to_wake.pop(connection, ()):
-        relay.wake(is_committing=True)
+    transaction = connection.get_transaction()
+    for relay, wakeup in _wakeups.pop(connection, {}).items():
+        relay.watch(wakeup, lambda: transaction is None or not transaction.is_active)
 
 
 @event.listens_for(Session, "after_begin")
@@ -250,7 +354,7 @@ def _assign_connection(session: Session, transaction: SessionTransaction, connec
     ):
         batches = _awaiting_connection[transaction]
         while batches:
-            _insert_now_or_defer(connection, *batches[0])
+            _insert_now_or_defer(connection, batches[0])
             del batches[0]
 
 
@@ -266,8 +370,8 @@ def _connect_before_commit(session: Session) -> None:
 @event.listens_for(Session, "after_commit")
 def _wake_after_commit(session: Session) -> None:
     if not session.in_nested_transaction():
-        for relay in session.info.pop(_RELAYS, ()):
-            relay.wake()
+        for wakeup in session.info.pop(_RELAYS, {}).values():
+            wakeup.send()
 
 
 def _no_transaction_error(at: str, fix: str) -> SendingError:

@@ -1,0 +1,136 @@
+"""Readings from the server of a PostgreSQL broker. They need no special privilege and create nothing."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from celeriac.plan import Plan
+from celeriac.plan.brokers import capabilities_of
+from celeriac.plan.postgres import parse_broker_url
+from celeriac.stores.sql import adapt_to_pooler
+
+_CONNECT_TIMEOUT_S = 5
+
+
+class VacuumBlocker(msgspec.Struct, frozen=True, kw_only=True):
+    """A transaction or a replica for which the server must keep deleted rows.
+
+    Attributes:
+        kind: "backend", "replica", "slot" or "prepared".
+        name: The application of a backend or a replica, the name of a slot, or the id of a prepared transaction.
+        age_s: The age of the transaction, or None if this user may not see it.
+        transactions: How many transactions have written since.
+    """
+
+    kind: str
+    pid: int | None
+    name: str
+    user: str | None
+    state: str | None
+    age_s: float | None
+    transactions: int
+
+
+class PostgresState(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of the broker's server, as the broker's user sees it.
+
+    Attributes:
+        max_connections: The connections that users other than superusers can open.
+        own_limit: The connection limit of the user or the database, whichever is lower, or None.
+        connections: The client connections that are open.
+        own_connections: Those that Celeriac has opened to this database.
+        forbidden_tables: The tables of the schema on which the user lacks a privilege.
+        blockers: What holds back vacuum, oldest first.
+    """
+
+    user: str
+    database: str
+    schema: str
+    is_pooled: bool
+    is_standby: bool
+    is_read_only: bool
+    synchronous_commit: str
+    has_autovacuum: bool
+    max_connections: int
+    own_limit: int | None
+    connections: int
+    own_connections: int
+    has_schema: bool
+    has_tables: bool
+    may_create: bool
+    may_use_schema: bool
+    forbidden_tables: list[str]
+    blockers: list[VacuumBlocker]
+
+
+_STATE = """
+WITH own AS (SELECT oid FROM pg_namespace WHERE nspname = %(schema)s),
+tables AS (SELECT oid, relname FROM pg_class WHERE relnamespace = (SELECT oid FROM own) AND relkind IN ('r', 'p')),
+clients AS (SELECT * FROM pg_stat_activity WHERE datname IS NOT NULL AND usesysid IS NOT NULL)
+SELECT current_user::text AS "user", current_database()::text AS database, pg_is_in_recovery() AS is_standby,
+    current_setting('transaction_read_only')::boolean AS is_read_only,
+    current_setting('synchronous_commit') AS synchronous_commit,
+    current_setting('autovacuum')::boolean AS has_autovacuum,
+    current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
+        - coalesce(current_setting('reserved_connections', true)::int, 0) AS max_connections,
+    least(
+        (SELECT nullif(rolconnlimit, -1) FROM pg_roles WHERE rolname = session_user),
+        (SELECT nullif(datconnlimit, -1) FROM pg_database WHERE datname = current_database())
+    ) AS own_limit,
+    (SELECT count(*) FROM clients) AS connections,
+    (SELECT count(*) FROM clients WHERE datname = current_database() AND starts_with(application_name, 'celeriac'))
+        AS own_connections,
+    EXISTS (SELECT FROM own) AS has_schema,
+    EXISTS (SELECT FROM tables WHERE starts_with(relname, 'celeriac_')) AS has_tables,
+    coalesce(
+        (SELECT has_schema_privilege(oid, 'CREATE') FROM own), has_database_privilege(current_database(), 'CREATE')
+    ) AS may_create,
+    coalesce((SELECT has_schema_privilege(oid, 'USAGE') FROM own), true) AS may_use_schema,
+    ARRAY(
+        SELECT relname::text FROM tables
+        WHERE (starts_with(relname, 'celeriac_') OR %(schema)s <> 'public') AND NOT (
+            has_table_privilege(oid, 'SELECT') AND has_table_privilege(oid, 'INSERT')
+            AND has_table_privilege(oid, 'UPDATE') AND has_table_privilege(oid, 'DELETE')
+        ) ORDER BY 1
+    ) AS forbidden_tables
+"""
+# A snapshot holds back its own database. A transaction that has written holds back every database.
+_BLOCKERS = """
+SELECT * FROM (
+    SELECT CASE WHEN datname IS NULL THEN 'replica' ELSE 'backend' END AS kind, pid, application_name AS name,
+        usename::text AS "user", state, extract(epoch FROM clock_timestamp() - xact_start)::float8 AS age_s,
+        greatest(
+            age(backend_xid), CASE WHEN datname IS NULL OR datname = current_database() THEN age(backend_xmin) END
+        ) AS transactions, backend_xid IS NOT NULL AS has_written
+    FROM pg_stat_activity
+    WHERE pid <> pg_backend_pid() AND usesysid IS NOT NULL AND coalesce(query, '') !~* '^\\s*vacuum'
+    UNION ALL
+    SELECT 'slot', active_pid, slot_name::text, NULL, NULL, NULL, age(xmin), false FROM pg_replication_slots
+    UNION ALL
+    SELECT 'prepared', NULL, gid, owner::text, NULL, extract(epoch FROM clock_timestamp() - prepared)::float8,
+        age(transaction), true
+    FROM pg_prepared_xacts
+) AS blockers
+WHERE transactions IS NOT NULL ORDER BY transactions DESC, age_s DESC NULLS FIRST, has_written DESC LIMIT 20
+"""
+
+
+def read_postgres_state(plan: Plan) -> PostgresState | None:
+    """Return the state of the broker's server, or None for other brokers. Errors from psycopg propagate."""
+    if not capabilities_of(plan.broker).is_postgres:
+        return None
+    import psycopg  # noqa: PLC0415 - optional dependency
+    from psycopg.rows import dict_row  # noqa: PLC0415
+
+    url = parse_broker_url(plan.broker)
+    defaults: dict[str, Any] = {"connect_timeout": _CONNECT_TIMEOUT_S, "application_name": "celeriac doctor"}
+    with psycopg.connect(**defaults | url.parameters(), autocommit=True) as connection:
+        is_pooled = adapt_to_pooler(connection)
+        cursor = connection.cursor(row_factory=dict_row)
+        (state,) = cursor.execute(_STATE, {"schema": url.schema}).fetchall()
+        blockers = cursor.execute(_BLOCKERS).fetchall()
+    return msgspec.convert(
+        state | {"schema": url.schema, "is_pooled": is_pooled, "blockers": blockers}, PostgresState
+    )

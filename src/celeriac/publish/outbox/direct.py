@@ -1,0 +1,125 @@
+"""Inserting tasks straight into the queues of a PostgreSQL broker, in the caller's transaction.
+
+Such a task needs no relay, so it is visible from the commit on, exactly once. The transaction only inserts rows: a lock
+or a NOTIFY would make other transactions wait for it. Whatever needs a lock or a current view of shared data, such as a
+limit or a queue's length, goes through the outbox table instead.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+import weakref
+from collections.abc import Collection
+from functools import cache
+from typing import Any, NamedTuple
+
+from celeriac import wire
+from celeriac.plan import Plan
+from celeriac.plan.brokers import capabilities_of
+from celeriac.plan.postgres import DEFAULT_SCHEMA, parse_broker_url, store_url_beside
+from celeriac.publish.batching import EncodedMessage
+from celeriac.publish.outbox.destination import Caller, Lookup
+from celeriac.publish.outbox.table import SchemaAccess, describe_schema
+from celeriac.publish.shared import connect
+from celeriac.transports.postgres.schema import insert_statement
+
+_TABLES = frozenset({"celeriac_messages", "celeriac_payloads"})
+#: The statement reads the id that it has inserted.
+_PRIVILEGES = ("INSERT", "SELECT")
+#: Flow control decides on messages with these headers, or the broker deduplicates them.
+_STAGING_HEADERS = frozenset({wire.KEY, wire.AFTER, wire.ONCE})
+#: How long a connection that cannot insert directly is not examined again.
+_RECHECK_S = 10.0
+_CREATION_TIMEOUT_S = 30.0
+
+
+class Insert(NamedTuple):
+    """A statement with `:name` parameters, and their values."""
+
+    statement: str
+    values: dict[str, Any]
+
+
+class DirectInserts:
+    """Decides which tasks and connections can bypass the outbox table, and builds their statements."""
+
+    def __init__(self, app: Any, plan: Plan) -> None:
+        self._app = weakref.ref(app)
+        self._url = plan.broker
+        self._schema = parse_broker_url(plan.broker).schema or DEFAULT_SCHEMA
+        self._holds_outbox = plan.outbox_url == store_url_beside(plan.broker)
+        declared = app.conf.broker_transport_options.get("queues") or {}
+        self._bounded_queues = {*declared, *(name for name, queue in plan.queues.items() if queue.max_length)}
+        self._broker = Lookup(self._create_tables)
+
+    @classmethod
+    def for_app(cls, app: Any, plan: Plan) -> DirectInserts | None:
+        """Return an instance if the app sends to the plan's broker and that is PostgreSQL, and otherwise None."""
+        is_used = capabilities_of(plan.broker).is_postgres and app.conf.broker_write_url == plan.broker
+        return cls(app, plan) if is_used else None
+
+    def build_insert(self, message: EncodedMessage) -> Insert | None:
+        """Return the statement that enqueues a message, or None if it must go through the outbox table."""
+        if not message.is_task or message.exchange or not _STAGING_HEADERS.isdisjoint(message.headers):
+            return None
+        if message.queue in self._bounded_queues or any(map(_has_queue_arguments, message.declare)):
+            return None
+        payload = {
+            "body": message.body,
+            "content-type": message.content_type,
+            "content-encoding": message.content_encoding,
+            "headers": message.headers,
+            "properties": {**message.properties, "priority": message.priority or 0},
+        }
+        statement, values = insert_statement(self._schema, message.queue, payload)
+        return Insert(_with_named_parameters(statement), values)
+
+    def is_open_to(self, caller: Caller) -> bool:
+        """Return whether the caller's connection is known to reach the broker's tables, and may insert into them."""
+        key = ("celeriac-direct", self._url)
+        is_open, checked_at = caller.cache.get(key, (False, float("-inf")))
+        if not is_open and time.monotonic() - checked_at >= _RECHECK_S:
+            is_open = caller.kind == "postgresql" and self._examine(caller)
+            caller.cache[key] = (is_open, time.monotonic())
+        return bool(is_open)
+
+    def announce(self, queues: Collection[str]) -> None:
+        """Wake the workers of some queues, on Celeriac's own connection. Call this after the commit."""
+        app: Any = self._app()
+        with app.producer_or_acquire() as producer:
+            producer.channel.wake_consumers(queues)
+
+    def _examine(self, caller: Caller) -> bool:
+        callers = describe_schema(self._schema, caller.fetch_row, _PRIVILEGES)
+        # The caller's connection has already been verified against the outbox's database.
+        is_same_database = self._holds_outbox or caller.uses_url(self._url, callers.name)
+        if not callers.tables >= _TABLES:
+            if not is_same_database or self._broker.result(lambda _: False) is None:
+                return False
+            callers = describe_schema(self._schema, caller.fetch_row, _PRIVILEGES)
+        elif not is_same_database:
+            brokers = self._broker.result(lambda old: old.identity == callers.identity)
+            if brokers is None or brokers.identity != callers.identity:
+                return False
+        return callers.tables >= _TABLES and callers.forbidden.isdisjoint(_TABLES)
+
+    def _create_tables(self) -> SchemaAccess:
+        # Unlike `default_channel`, `channel()` does not wrap the driver's errors in kombu's.
+        with connect(self._app(), _CREATION_TIMEOUT_S) as connection, connection.channel() as channel:
+            channel.ensure_tables()
+            return describe_schema(self._schema, lambda query: channel.database.read(query)[0], _PRIVILEGES)
+
+
+def _has_queue_arguments(entity: Any) -> bool:
+    """Return whether a queue's declaration affects its messages."""
+    arguments = getattr(entity, "queue_arguments", None) or {}
+    return any(
+        getattr(entity, name, None) is not None or f"x-{name.replace('_', '-')}" in arguments
+        for name in ("max_length", "message_ttl")
+    )
+
+
+@cache
+def _with_named_parameters(statement: str) -> str:
+    return re.sub(r"%\((\w+)\)s", r":\1", statement)

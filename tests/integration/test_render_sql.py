@@ -1,0 +1,86 @@
+"""The output of `celeriac render sql` creates everything that a user without the CREATE privilege needs."""
+
+from __future__ import annotations
+
+import re
+from contextlib import closing
+from datetime import timedelta
+from uuid import uuid4
+
+import psycopg
+import pytest
+
+from celeriac import Plan, Pool, Queue, create_app
+from celeriac.backends.postgres_database import PostgresDatabase
+from celeriac.coordination import open_coordination
+from celeriac.deploy.targets import render
+from celeriac.errors import DeployError
+from celeriac.publish.outbox.store import Outbox
+from celeriac.records import stats
+from celeriac.records.database import upgrade
+from celeriac.stores.sql import open_engine
+
+_LAYOUT = """
+SELECT table_name, column_name, data_type, character_maximum_length, is_nullable, column_default
+FROM information_schema.columns WHERE table_schema = 'jobs'
+UNION ALL SELECT tablename, indexname, indexdef, NULL, NULL, NULL FROM pg_indexes WHERE schemaname = 'jobs'
+ORDER BY 1, 2
+"""
+
+
+def use_every_store(plan: Plan) -> None:
+    with closing(create_app(plan)) as app:
+        app.send_task("shop.add")
+    with closing(PostgresDatabase(plan.results)) as results, results.statement() as execute:
+        execute("DELETE FROM jobs.celeriac_results", {})
+    with closing(open_coordination(plan.coordination)) as coordination:
+        assert coordination.acquire("beat", "me", timedelta(minutes=5))
+        assert coordination.permits
+    with closing(Outbox(plan)) as outbox:
+        assert outbox.create_managed_table().forbidden == frozenset()
+    engine = open_engine(plan.state, plan.folder)
+    upgrade(engine)
+    with engine.begin() as connection:
+        stats.create_tables(connection)
+    engine.dispose()
+
+
+def test_rendered_tables_equal_those_of_first_use(postgres_server, tmp_path):
+    automatic, migrated = postgres_server.new_database(), postgres_server.new_database()
+    use_every_store(Plan(broker=f"{automatic}?schema=jobs", folder=tmp_path))
+
+    role = f"worker_{uuid4().hex}"
+    plan = Plan(broker=f"{migrated}?schema=jobs".replace("://postgres@", f"://{role}@"), folder=tmp_path)
+    (script,) = render(plan, "sql").values()
+    with psycopg.connect(migrated) as owner:
+        owner.execute(f"CREATE ROLE {role} LOGIN")
+        owner.execute(script)
+        for grant in re.findall(r"^--\s+(GRANT .*) TO the_user;", script, re.MULTILINE):
+            owner.execute(f"{grant} TO {role}")
+    use_every_store(plan)
+
+    with psycopg.connect(automatic) as first, psycopg.connect(migrated) as second:
+        assert second.execute(_LAYOUT).fetchall() == first.execute(_LAYOUT).fetchall()
+
+
+def test_each_database_has_its_own_file():
+    files = render(Plan(broker="postgresql://u:hunter2secret@h/shop", state="postgresql://h/history"), "sql")
+    assert list(files) == ["celeriac.sql", "celeriac-state.sql"]
+    assert "CREATE TABLE letters" in files["celeriac-state.sql"]
+    assert "letters (" not in files["celeriac.sql"]
+    assert "hunter2secret" not in files["celeriac.sql"]
+
+
+def test_plan_without_postgres_is_refused():
+    with pytest.raises(DeployError, match="DEPLOY-032"):
+        render(Plan(), "sql")
+
+
+def test_compose_keeps_the_schema_and_allows_enough_connections():
+    pools = {"a": Pool(queues=("a",), executor="processes", concurrency=50)}
+    plan = Plan(
+        broker="postgresql://localhost/shop?sslmode=require&schema=jobs", queues={"a": Queue()}, pools=pools
+    )
+    (text,) = render(plan, "compose").values()
+    assert '@postgres:5432/shop?schema=jobs"' in text
+    assert int(re.search(r"max_connections=(\d+)", text)[1]) > 4 * 50
