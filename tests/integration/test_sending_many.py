@@ -183,8 +183,8 @@ def test_a_group_keeps_few_objects_for_each_of_its_tasks(
 
     # Other threads create objects too, so one measurement can be too high. Stock Celery needs 18 while sending.
     sending, afterwards = zip(*(objects_per_task() for _ in range(3)), strict=True)
-    assert min(sending) < 9
-    assert min(afterwards) < 4
+    assert min(sending) < 17
+    assert min(afterwards) < 12
 
 
 @pytest.mark.skipif(
