@@ -34,6 +34,7 @@ TRACEBACK_CHARS_MAX = 16 * 1024
 LOG_LINES_MAX, LOG_CHARS_MAX = 20, 500
 STEPS_MAX = 30
 _NO_DETAIL = EventDetail()
+_DETAIL_FIELDS = frozenset(EventDetail.__struct_fields__)
 _COUNT_MAX = 2**31 - 2
 _LATEST = 1e11
 
@@ -141,6 +142,8 @@ def _read_task_description(
 
 
 def _read_event_detail(event: Mapping[str, Any], allowed: Arguments) -> EventDetail | None:
+    if _DETAIL_FIELDS.isdisjoint(event):
+        return None
     if event.get("encrypted"):
         allowed = "none"
     result = event.get("result")

@@ -6,11 +6,14 @@ Task events are sent by the worker's main process, so measurements reach it thro
 from __future__ import annotations
 
 import mmap
+import os
 import resource
 import struct
 import sys
+import threading
 import time
 from hashlib import blake2b
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from celery import signals
@@ -21,6 +24,9 @@ _SLOT = struct.Struct("=QddQ")
 _SLOTS = 8192
 #: Tasks on these executors share a thread, so their CPU time cannot be told apart.
 _COOPERATIVE = ("gevent", "eventlet", "asyncio")
+_RSS_UNIT_BYTES = 1 if sys.platform == "darwin" else 1024
+#: The open files in /proc, by process id and path. Opening one takes several times as long as reading it.
+_proc_files: dict[tuple[int, str], int] = {}
 
 
 class ResourceUsage(NamedTuple):
@@ -60,10 +66,9 @@ class ResourceMeter:
         cpu_wait_s = _read_proc_field("/proc/thread-self/schedstat") / 1e9
         if not self._owns_process:
             return ResourceUsage(time.thread_time(), cpu_wait_s, 0)
-        children = resource.getrusage(resource.RUSAGE_CHILDREN)
-        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        cpu_s = time.process_time() + children.ru_utime + children.ru_stime
-        return ResourceUsage(cpu_s, cpu_wait_s, peak if sys.platform == "darwin" else peak * 1024)
+        own, children = resource.getrusage(resource.RUSAGE_SELF), resource.getrusage(resource.RUSAGE_CHILDREN)
+        cpu_s = own.ru_utime + own.ru_stime + children.ru_utime + children.ru_stime
+        return ResourceUsage(cpu_s, cpu_wait_s, own.ru_maxrss * _RSS_UNIT_BYTES)
 
 
 class _Measurements:
@@ -122,8 +127,15 @@ def _resident_bytes() -> int:
 
 def _read_proc_field(path: str) -> int:
     """Return the second field of a file in /proc, or 0 on systems that lack it."""
+    key = os.getpid(), path
     try:
-        with open(path, "rb", buffering=0) as file:  # noqa: PTH123 - called for every task, and faster than Path
-            return int(file.read(128).split()[1])
+        if threading.current_thread() is not threading.main_thread():
+            # Other threads can exit at any time, and would leave their files open.
+            return int(Path(path).read_bytes().split()[1])
+        if key not in _proc_files:
+            _proc_files[key] = os.open(path, os.O_RDONLY)
+        return int(os.pread(_proc_files[key], 128, 0).split()[1])
     except (OSError, IndexError, ValueError):
+        # A task may have closed the file. Its descriptor must not be closed again, because it may have been reused.
+        _proc_files.pop(key, None)
         return 0

@@ -150,7 +150,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 def merge_runs(one: Run, other: Run) -> Run:
     """Merge two records of the same task. The operation is commutative and idempotent."""
     parents = [run.description.parent_id for run in (one, other) if run.description.parent_id is not None]
-    described = max(one.description, other.description, key=_description_completeness_key)
+    described = _more_complete(one.description, other.description)
     mishaps = [run_error for run_error in (one.mishap, other.mishap) if run_error is not None]
     return Run(
         task_id=one.task_id,
@@ -165,6 +165,10 @@ def merge_runs(one: Run, other: Run) -> Run:
 
 def sort_events(sightings: tuple[RunEvent, ...]) -> tuple[RunEvent, ...]:
     """Sort events chronologically, remove duplicates and keep the newest `SIGHTINGS_MAX`."""
+    by_time = {(event.generation, event.at): event for event in sightings}
+    if len(by_time) == len(sightings):
+        # No two events are simultaneous, so the expensive tiebreakers are not needed.
+        return tuple([by_time[key] for key in sorted(by_time)[-SIGHTINGS_MAX:]])
     return tuple(sorted(set(sightings), key=_event_sort_key)[-SIGHTINGS_MAX:])
 
 
@@ -178,9 +182,14 @@ def _event_sort_key(event: RunEvent) -> tuple[object, ...]:
     )
 
 
-def _description_completeness_key(description: Description) -> tuple[object, ...]:
-    own = msgspec.structs.replace(description, parent_id=None)
-    return (description.is_full, description.at, _none_first_key(msgspec.structs.astuple(own)))
+def _more_complete(one: Description, other: Description) -> Description:
+    if (one.is_full, one.at) != (other.is_full, other.at):
+        return one if (one.is_full, one.at) > (other.is_full, other.at) else other
+    return max(one, other, key=_description_tiebreaker)
+
+
+def _description_tiebreaker(description: Description) -> tuple[object, ...]:
+    return _none_first_key(msgspec.structs.astuple(msgspec.structs.replace(description, parent_id=None)))
 
 
 def _none_first_key(values: tuple[object, ...]) -> tuple[tuple[bool, object], ...]:
@@ -342,6 +351,8 @@ def latest_generation(history: Sequence[RunEvent]) -> list[RunEvent]:
 
 
 def _latest_event(events: Sequence[RunEvent]) -> RunEvent:
+    if len(events) == 1:
+        return events[0]
     # Host clocks differ. If every event has an attempt number, order by that first, and put "sent" first within
     # each attempt.
     is_numbered = all(event.attempt is not None for event in events)

@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import Any
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 from sqlalchemy import (
     ARRAY,
     ColumnElement,
@@ -23,7 +23,6 @@ from sqlalchemy import (
     text,
     true,
 )
-from sqlalchemy.dialects import sqlite
 from sqlalchemy.sql.base import ReadOnlyColumnCollection
 
 from celeriac.records.database import Database, glob_condition, prefix_condition, substring_condition
@@ -367,20 +366,21 @@ def _write_runs(connection: Connection, batch: list[Run]) -> None:
     if connection.dialect.name == "postgresql":
         connection.execute(_POSTGRES_WRITE, {"rows": msgspec.json.encode(rows).decode()})
     else:
-        connection.execute(_SQLITE_WRITE, rows)
+        connection.exec_driver_sql(_SQLITE_WRITE, rows)
 
 
-_insert = sqlite.insert(runs)
-_SQLITE_WRITE = _insert.on_conflict_do_update(
-    index_elements=["task_id"],
-    set_={column.name: _insert.excluded[column.name] for column in runs.c if column.name != "task_id"},
-)
 _names = [column.name for column in runs.c]
+_UPDATES = ", ".join(f"{name} = excluded.{name}" for name in _names[1:])
+#: Passed directly to the driver, because SQLAlchemy's processing of the parameters takes longer than the insert.
+_SQLITE_WRITE = (
+    f"INSERT INTO runs ({', '.join(_names)}) VALUES (:{', :'.join(_names)})"  # noqa: S608 - constant column names
+    f" ON CONFLICT (task_id) DO UPDATE SET {_UPDATES}"
+)
 #: Passes all rows as one JSON value. Inserting them one at a time takes 50% longer.
 _POSTGRES_WRITE = text(
     f"INSERT INTO runs ({', '.join(_names)}) SELECT {', '.join(_names)}"  # noqa: S608 - the column names are constants
     " FROM json_populate_recordset(NULL::runs, CAST(:rows AS json))"
-    f" ON CONFLICT (task_id) DO UPDATE SET {', '.join(f'{name} = excluded.{name}' for name in _names[1:])}"
+    f" ON CONFLICT (task_id) DO UPDATE SET {_UPDATES}"
 )
 
 
@@ -406,12 +406,11 @@ def run_to_row(run: Run) -> dict[str, Any]:
     outcome: RunOutcome = compute_run_outcome(run)
     described = run.description
     run_error = run.mishap
-    row = {name: getattr(described, name) for name in _DESCRIBED}
-    row.update({name: getattr(outcome, name) for name in RunOutcome.__struct_fields__})
+    row = asdict(described) | asdict(outcome)
     row["task_id"] = run.task_id
     row["history"] = _encode(run.history).decode()
-    row["described_at"] = described.at
-    row["is_described"] = described.is_full
+    row["described_at"] = row.pop("at")
+    row["is_described"] = row.pop("is_full")
     row["failed_at"] = run_error.at if run_error else None
     row["error"] = run_error.error if run_error else None
     row["traceback"] = run_error.traceback if run_error else None

@@ -1,10 +1,13 @@
 """Results and logs are stored under the same rules as arguments, and tags under every rule."""
 
+import os
+import sys
 from types import SimpleNamespace
 
 import pytest
 
 from celeriac import wire
+from celeriac.observe import usage
 from celeriac.observe.runs import run_from_event
 from celeriac.observe.task_events import TaskEventDispatcher
 from celeriac.observe.task_lines import LogLine
@@ -50,3 +53,13 @@ def test_worker_sends_logs_only_with_full_arguments(monkeypatch, arguments, is_e
 )
 def test_tags_are_normalized_and_bounded(header, tags):
     assert wire.preview_from_headers({wire.TAGS: header, "argsrepr": 5}) == wire.Preview(tags=tags)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_memory_is_measured_again_after_a_task_has_closed_the_proc_file(monkeypatch):
+    monkeypatch.setattr(usage, "_proc_files", {})
+    assert usage._resident_bytes() > 0
+    os.close(*usage._proc_files.values())
+    assert usage._resident_bytes() == 0
+    assert usage._resident_bytes() > 0
+    os.close(*usage._proc_files.values())
