@@ -299,7 +299,8 @@ class FewWaiters:
 
     def remove_pending_result(self, result: Any) -> Any:
         """Stop tracking a result. Every result calls this when it is collected, and most were never tracked."""
-        if any(result.id in waited_for for waited_for in self._pending_results):
+        strongly, weakly = self._pending_results
+        if result.id in strongly or result.id in weakly:
             base: Any = super()
             base.remove_pending_result(result)
         return result

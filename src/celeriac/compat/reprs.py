@@ -62,7 +62,7 @@ def _describe(value: Any, room: int, levels: int, parents: tuple[int, ...]) -> s
     parts = []
     for item in value:
         if kind is not dict:
-            part = _describe(item, room, levels - 1, parents)
+            part = str(item) if type(item) in _SCALARS else _describe(item, room, levels - 1, parents)
         elif type(item) is str:
             part = f"{_describe(item, room, 0, ())}: {_describe(value[item], room, levels - 1, parents)}"
         else:
@@ -89,7 +89,7 @@ def with_fast_reprs(create: Callable[..., Any], levels: Callable[[], int | None]
         if options.get("argsrepr") is None:
             options["argsrepr"] = describe_value(args or (), amqp.argsrepr_maxsize, shown)
         if options.get("kwargsrepr") is None:
-            options["kwargsrepr"] = describe_value(kwargs or {}, amqp.kwargsrepr_maxsize, shown)
+            options["kwargsrepr"] = describe_value(kwargs, amqp.kwargsrepr_maxsize, shown) if kwargs else "{}"
         if options.get("origin") is None:
             pid = os.getpid()
             if pid not in origins:

@@ -272,6 +272,14 @@ class Router(stock.Router):
         # As in Celery, a non-empty route without a queue leaves the choice of queue to the sender.
         queue = route.get("queue") if route else self._default_queue()
         if queue:
-            route["queue"] = queue if isinstance(queue, Queue) else self.expand_destination(queue)["queue"]
-        route.update([value for value in options.items() if value[1] is not None])
+            route["queue"] = self._find_queue(queue)
+        for option, value in options.items():
+            if value is not None:
+                route[option] = value
         return route
+
+    def _find_queue(self, queue: str | Queue) -> Queue:
+        # Celery's lookup raises and catches an exception for every name that is not an alias.
+        if type(queue) is str and queue in self.queues and not self.queues.aliases:
+            return self.queues.get(queue)
+        return queue if isinstance(queue, Queue) else self.expand_destination(queue)["queue"]

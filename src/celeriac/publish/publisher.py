@@ -207,10 +207,10 @@ class Publisher(ValidatingProducer):
         declare = [] if declare is None else declare
         exchange = exchange or self.exchange
         if isinstance(exchange, Exchange):
-            name, mode = exchange.name, maybe_delivery_mode(delivery_mode or exchange.delivery_mode)
+            name, mode = exchange.name, delivery_mode or exchange.delivery_mode
         else:
-            name, mode = exchange, maybe_delivery_mode(delivery_mode or self._default_mode)
-        properties["delivery_mode"] = mode
+            name, mode = exchange, delivery_mode or self._default_mode
+        properties["delivery_mode"] = mode if type(mode) is int and mode else maybe_delivery_mode(mode)
         if expiration is not None:
             properties["expiration"] = str(int(expiration * 1000))
         compression = self.compression if compression is None else compression
@@ -273,7 +273,8 @@ class Publisher(ValidatingProducer):
             if admission is not None:
                 self._collected_ids.add(headers["id"])
         else:
-            self._send([[prepared]], retry, retry_policy or {})
+            is_admitted = admission is not None or (self.admission and self.admission.bounded_queues)
+            (self._send if is_admitted else self.deliver_batches)([[prepared]], retry, retry_policy or {})
             if done is not None:
                 done()
         if merged is not None:

@@ -67,7 +67,7 @@ def priority_of(message: Mapping[str, Any]) -> int:
     """Return a message's priority, clamped to the range 0 to 9. An invalid one counts as 0."""
     value = message["properties"].get("priority")
     try:
-        return min(max(int(value), 0), 9) if value is not None else 0
+        return min(max(int(value), 0), 9) if value else 0
     except (TypeError, ValueError):
         return 0
 

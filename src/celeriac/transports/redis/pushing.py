@@ -71,7 +71,9 @@ class PushingClient(Client):
                     if not self._watch_sender_key(connection, by.sender, at_once=is_long):
                         return False
                 begins = b"%b*%d\r\n%b" % (_MULTI, 2 + len(raws), by.before)
-                parts = (begins, *encode_arguments(raws), by.between, *encode_arguments((number,)), by.after)
+                digits = b"%d" % number
+                ends = b"%b$%d\r\n%b\r\n%b" % (by.between, len(digits), digits, by.after)
+                parts = (begins, *encode_arguments(raws), ends)
                 reply = _execute_raw_transaction(socket_of(connection), b"".join(parts))
             except (exceptions.RedisError, OSError) as error:
                 self._drop_connection()

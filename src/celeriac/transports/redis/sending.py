@@ -8,6 +8,8 @@ from functools import partial
 from typing import Any, NamedTuple, cast
 from uuid import uuid4
 
+import msgspec
+
 from celeriac import wire
 from celeriac.clock import Clock
 from celeriac.stores.forks import reset_after_fork, reset_if_forked
@@ -33,7 +35,7 @@ _LISTS_KEPT = 1000
 _PUSHED_MAX = 4000
 
 
-class QueuedMessage(NamedTuple):
+class QueuedMessage(msgspec.Struct, frozen=True, gc=False):
     """A message for one queue.
 
     Attributes:
@@ -77,11 +79,9 @@ class MessageStore:
         if self._keys.are_spread and any(message.queue != messages[0].queue for message in messages):
             return self._store_per_queue(sender, number, messages)
         queue, priority = messages[0].queue, messages[0].priority
-        if len(messages) <= _PUSHED_MAX and all(
-            message.is_unconditional_push_to(queue, priority) for message in messages
-        ):
+        raws = [message.raw for message in messages if message.is_unconditional_push_to(queue, priority)]
+        if len(raws) == len(messages) <= _PUSHED_MAX:
             keys, by = self._push_keys_and_template(sender, queue, priority)
-            raws = [message.raw for message in messages]
             if is_new and self._may_push and self._server.push(by, number, raws):
                 return (b"sent",)
             return cast("Sequence[Any]", self._run(PUSH, keys, [number, SENDER_KEPT_S, *raws]))
@@ -234,23 +234,25 @@ class MessageWriter:
         self, outgoing: Sequence[OutgoingMessage], routed: Sequence[tuple[OutgoingMessage, str]]
     ) -> None:
         with self._lock:
-            attempt = _unconfirmed_attempt(outgoing) or self._next_attempt(len(outgoing))
+            unconfirmed = _unconfirmed_attempt(outgoing)
+            if unconfirmed is None:
+                self._number += 1
+            sender, number = (self._id, self._number) if unconfirmed is None else unconfirmed[:2]
             now = self._clock.wall()
-            begins = f"{round(now * 1000):x}.{attempt.sender}.{attempt.number:x}"
+            begins = f"{round(now * 1000):x}.{sender}.{number:x}"
             messages = [
                 self._to_queued_message(message, queue, f"{begins}.{index:x}", now)
                 for index, (message, queue) in enumerate(routed)
             ]
             try:
-                is_new = attempt.sender == self._id
-                reply = self._storing.store(attempt.sender, attempt.number, messages, is_new=is_new)
+                reply = self._storing.store(sender, number, messages, is_new=sender == self._id)
             except BaseException:
                 for message in outgoing:
-                    _message_properties(message)[ATTEMPT] = attempt
+                    _message_properties(message)[ATTEMPT] = SendAttempt(sender, number, len(outgoing))
                 self._id, self._number = _new_sender_id(), 0
                 raise
         for message in outgoing:
-            _message_properties(message).pop(ATTEMPT, None)
+            message.message["properties"].pop(ATTEMPT, None)
         if reply[0] == b"full":
             message, queue = routed[reply[1]]
             bound = self._bound_of(queue)
@@ -258,10 +260,6 @@ class MessageWriter:
             if bound is not None and bound.when_full == "block":
                 raise NoRoomYet(full)
             raise full
-
-    def _next_attempt(self, messages: int) -> SendAttempt:
-        self._number += 1
-        return SendAttempt(self._id, self._number, messages)
 
     def _to_queued_message(
         self, outgoing: OutgoingMessage, queue: str, tag: str, now: float
@@ -277,7 +275,7 @@ class MessageWriter:
             queue,
             self._list_of(priority_of(message)),
             encode(message, headers, queue, tag, outgoing),
-            future_eta(headers, now),
+            future_eta(headers, now) if headers.get("eta") else None,
             None if once is None else str(once),
             None if bound is None else bound.max_length,
             is_new,
