@@ -1,7 +1,7 @@
 """A faster copy of Celery's task tracer, without the features that most tasks do not use.
 
-Tasks with callbacks, remaining chain steps or methods such as `before_start` use Celery's tracer. That takes 44 µs
-per task, whereas this one takes 9 µs including the task's policy.
+Tasks with methods such as `before_start` use Celery's tracer. That takes 44 µs per task, whereas this one takes 9 µs
+including the task's policy.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from celery.backends.base import Backend
 from celery.exceptions import Ignore, Reject, Retry
 from celery.loaders.base import BaseLoader
 from celery.utils.threads import _LocalStack
-from kombu.exceptions import EncodeError
+from kombu.exceptions import EncodeError, OperationalError
 from kombu.utils.encoding import safe_repr
 
 from celeriac.compat.reprs import describe_value
@@ -74,12 +74,8 @@ def build_fast_tracer(task: Any, app: Any, tells: Callable[[], bool]) -> Trace:
     def traced(
         name: str, task_id: str, request: dict[str, Any], body: Any, kind: Any, encoding: Any
     ) -> tuple[int, Any, float | None]:
-        canvas = body[2]
-        if (
-            (canvas and (canvas.get("callbacks") or canvas.get("chain")))
-            or getattr(task.__trace__, "__code__", None) is not _TRACER  # patched by a monitoring agent
-            or thread() in tasks
-        ):
+        # A monitoring agent may have patched the tracer.
+        if getattr(task.__trace__, "__code__", None) is not _TRACER or thread() in tasks:
             return celerys(name, task_id, request, body, kind, encoding)
         return trace_task(name, task_id, request, *body)
 
@@ -112,13 +108,16 @@ def _build_tracer(task: Any, tells: Callable[[], bool]) -> Callable[..., tuple[i
                 tasks[here], requests[here] = {"stack": [task]}, {"stack": [context]}
                 if before.receivers:
                     before.send(**called)
+                failures: Any = Exception  # the errors that count as a failure of the task itself
                 try:
                     returned = run(*args, **kwargs)
                     state = states.SUCCESS
+                    if context.callbacks or context.chain:
+                        failures = (EncodeError, OperationalError)
+                        _send_successors(task, context, returned)
+                    failures = EncodeError
                     task.backend.mark_as_done(uuid, returned, context, _should_store_result(task, request))
-                except Exception as error:
-                    if state and not isinstance(error, EncodeError):
-                        raise
+                except failures as error:
                     ended, exc_info = _handle_exception(task, context, error)
                     state, returned = ended.state, ended.retval
                     return 1, exc_info, None
@@ -146,6 +145,20 @@ def _build_tracer(task: Any, tells: Callable[[], bool]) -> Callable[..., tuple[i
             return 1, exc_info, None
 
     return trace_task
+
+
+def _send_successors(task: Any, context: Any, returned: Any) -> None:
+    """Send a task's callbacks and the next step of its chain, using the nested function of Celery's tracer."""
+    cells = dict(zip(task.__trace__.__code__.co_freevars, task.__trace__.__closure__, strict=True))
+    inherits = cells["inherit_parent_priority"].cell_contents
+    cells["_dispatch_callbacks_and_chain"].cell_contents(
+        returned,
+        context.callbacks,
+        context.chain,
+        parent_id=context.id,
+        root_id=context.root_id or context.id,
+        priority=context.delivery_info.get("priority") if inherits else None,
+    )
 
 
 def _should_store_result(task: Any, request: dict[str, Any]) -> bool:

@@ -273,8 +273,7 @@ class Publisher(ValidatingProducer):
             if admission is not None:
                 self._collected_ids.add(headers["id"])
         else:
-            is_admitted = admission is not None or (self.admission and self.admission.bounded_queues)
-            (self._send if is_admitted else self.deliver_batches)([[prepared]], retry, retry_policy or {})
+            self._send([[prepared]], retry, retry_policy or {})
             if done is not None:
                 done()
         if merged is not None:

@@ -9,6 +9,7 @@ import pytest
 from celery import Task, signals
 from celery.app import trace
 from celery.exceptions import Ignore, Reject
+from kombu.exceptions import OperationalError
 
 import celeriac
 from celeriac.compat.tracer import build_fast_tracer
@@ -82,10 +83,15 @@ def app(tmp_path):
 
     @task(name="unwritable")
     def unwritable(self):
-        return object()
+        return range(3)
 
     @task(name="taking", base=Taking)
     def taking(self):
+        return 1
+
+    @task(name="redirects")
+    def redirects(self):
+        self.request.chain = None
         return 1
 
     @task(name="exits")
@@ -183,6 +189,33 @@ def run(app, how, name, args, kwargs=None, canvas=None, **headers):
 )
 def test_a_task_is_run_as_by_celery(app, name, args, more):
     assert run(app, "short", name, args, **more) == run(app, "celerys", name, args, **more)
+
+
+def _take_sent_messages(app):
+    with app.connection_for_write() as connection:
+        queue = connection.SimpleQueue("default", no_ack=True)
+        return [queue.get(timeout=60) for _ in range(queue.qsize())]
+
+
+@pytest.mark.parametrize("name", ["add", "unwritable", "redirects"])
+@pytest.mark.parametrize("error", [None, OperationalError, KeyError])
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
+def test_successors_are_sent_as_by_celery(app, monkeypatch, name, error):
+    def refuse(*_, **__):
+        raise error("refused")
+
+    if error is not None:
+        monkeypatch.setattr(type(app.amqp), "_retry_publish", refuse)
+    outcomes = []
+    for how in ("short", "celerys"):
+        _take_sent_messages(app)
+        first, second, link = (dict(app.tasks["add"].s(5).set(task_id=task_id)) for task_id in "123")
+        canvas = {"callbacks": [link], "errbacks": None, "chain": [second, first], "chord": None}
+        outcome = run(app, how, name, (1,) if name == "add" else (), canvas=canvas, root_id="root")
+        sent = [(message.headers["root_id"], message.payload) for message in _take_sent_messages(app)]
+        outcomes.append((outcome, sent))
+    assert outcomes[0] == outcomes[1]
+    assert len(sent) == (0 if error else {"add": 2, "unwritable": 0, "redirects": 1}[name])
 
 
 @pytest.mark.parametrize("is_prepared", [True, False])
