@@ -278,8 +278,9 @@ class Router(stock.Router):
                 route[option] = value
         return route
 
-    def _find_queue(self, queue: str | Queue) -> Queue:
+    def _find_queue(self, queue: str | Queue) -> Any:
+        queues: Any = self.queues
         # Celery's lookup raises and catches an exception for every name that is not an alias.
-        if type(queue) is str and queue in self.queues and not self.queues.aliases:
-            return self.queues.get(queue)
+        if type(queue) is str and queue in queues and not queues.aliases:
+            return queues.get(queue)
         return queue if isinstance(queue, Queue) else self.expand_destination(queue)["queue"]
