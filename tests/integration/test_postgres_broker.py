@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import os
+import random
 import threading
 import time
 from collections.abc import Iterator
@@ -181,7 +183,7 @@ def test_inspecting_creates_nothing(broker: Broker) -> None:
     connection = broker.connect()
     with broker.admin() as admin:
         assert (admin.queues(), admin.consumers(), admin.search_messages("x")) == ([], [], [])
-        assert (admin.find("id"), admin.has_tables(), admin.dead_rows()) == (None, False, 0)
+        assert admin.find("id") is None
     registry.check_writable(connection)
     with pytest.raises(ChannelError, match="NOT_FOUND"):
         connection.default_channel.queue_declare("jobs", passive=True)
@@ -279,6 +281,46 @@ def test_message_that_commits_out_of_order_is_found_by_the_next_fetch(broker: Br
     assert drain(connection) == ["slow", "c"]
 
 
+def test_positions_miss_nothing_among_concurrent_transactions(broker: Broker, monkeypatch: Any) -> None:
+    # Without the periodic search from the start, a missed message would stay in the queue.
+    monkeypatch.setattr(
+        "celeriac.transports.postgres.delivery._Rescan.record",
+        lambda self, _: setattr(self, "next_at", math.inf),
+    )
+    readers = [broker.connect(f"{broker.url}{number}") for number in range(2)]
+    assert [get(reader) for reader in readers] == [None, None]
+    is_sent = threading.Event()
+
+    def insert(name: str) -> list[str]:
+        bodies = [f"{name}{number}" for number in range(60)]
+        with broker.open_session() as application:
+            for number, body in enumerate(bodies):
+                message = payload(readers[0], body, priority=number % 2)
+                application.execute(*insert_statement(broker.schema, "jobs", message))
+                if random.random() < 0.3:
+                    application.commit()
+        return bodies
+
+    def read(reader: Connection) -> list[str]:
+        bodies = []
+        while not is_sent.is_set():
+            if (message := get(reader)) is not None and random.random() < 0.2:
+                message.requeue()
+            elif message is not None:
+                bodies.append(message.payload)
+                message.ack()
+        return bodies
+
+    with ThreadPoolExecutor(6) as threads:
+        reading = threads.map(read, readers)
+        try:
+            sent = [body for bodies in threads.map(insert, "abcd") for body in bodies]
+        finally:
+            is_sent.set()
+        received = [body for bodies in reading for body in bodies]
+    assert sorted(received + drain(readers[0])) == sorted(sent)
+
+
 def test_delayed_message_that_commits_after_its_time_is_delivered(broker: Broker) -> None:
     connection = broker.connect()
     messages = consume(connection, Queue("jobs"))
@@ -308,17 +350,12 @@ def test_fetch_beside_an_old_snapshot_does_not_read_the_finished_messages(broker
         assert plan["Actual Rows"] == 2
         return plan["Shared Hit Blocks"] + plan["Shared Read Blocks"]
 
-    with broker.open_session() as report, broker.admin() as admin:
+    with broker.open_session() as report:
         # Automatic ANALYZE would add the catalog pages of a new plan.
         report.execute("LOCK celeriac_messages, celeriac_payloads IN SHARE UPDATE EXCLUSIVE MODE")
         report.execute("SELECT pg_current_xact_id()")
         position = fetch(1, fetch(19_000, None))
         assert pages_read(position) * 3 < pages_read(None)
-        eventually(lambda: admin.oldest_snapshot().pid == report.info.backend_pid)
-        assert (admin.oldest_snapshot().kind, admin.oldest_snapshot().state) == (
-            "session",
-            "idle in transaction",
-        )
 
 
 def test_serializable_default_does_not_apply(broker: Broker) -> None:
@@ -426,6 +463,16 @@ def test_only_started_redeliveries_become_poison(broker: Broker) -> None:
     assert (letter.payload, letter.headers[wire.DEATH]["reason"]) == ("killer", "poison")
 
 
+def test_requeued_messages_return_to_their_original_order(broker: Broker) -> None:
+    connection = broker.connect()
+    send(connection, *"abcde")
+    a, b, c, d = (get(connection) for _ in range(4))
+    for message in (c, a, d, b):
+        message.requeue()
+    get(connection).requeue()
+    assert drain(connection) == list("abcde")
+
+
 def test_malformed_message_becomes_a_dead_letter(broker: Broker) -> None:
     connection = broker.connect()
     send(connection, "damaged", "without payload", "whole")
@@ -451,6 +498,40 @@ def test_threads_and_kombu_connections_share_few_sessions(broker: Broker) -> Non
     for connection in (*readers, *senders):
         connection.release()
     eventually(lambda: broker.sessions() == 0)
+
+
+def test_consumer_works_with_a_single_connection(broker: Broker) -> None:
+    sender = broker.connect()
+    sender.default_channel.ensure_tables()
+    user, url = broker.new_user("IN ROLE pg_read_all_data, pg_write_all_data")
+    reader = broker.connect(url)
+    messages = consume(reader, Queue("jobs"))
+    eventually(lambda: reader.transport.notifier.is_listening)
+    # Leave the only permitted connection to the listener.
+    broker.session.execute(f"ALTER ROLE {user} CONNECTION LIMIT 1")
+    broker.session.execute(
+        "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE usename = %s AND query !~ '^LISTEN'",
+        (user,),
+    )
+    send(sender, "polled")
+    assert receive(reader, messages, 1) == ["polled"]
+
+
+@pytest.mark.full
+def test_locked_table_does_not_collect_waiting_sessions(broker: Broker) -> None:
+    broker.connect().default_channel.ensure_tables()
+    impatient = broker.connect(f"{broker.url}-impatient", socket_timeout=0.2)
+    waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted AND relation = 'celeriac_messages'::regclass"
+    with broker.open_session() as maintenance:
+        maintenance.execute("LOCK celeriac_messages")
+
+        def leaves_a_waiting_session() -> bool:
+            with pytest.raises(BrokerUnavailable, match="BROKER-651"):
+                send(impatient, "refused")
+            return broker.value(waiting) > 0
+
+        eventually(leaves_a_waiting_session)
+        eventually(lambda: broker.value(waiting) == 0)
 
 
 def test_forked_child_uses_its_own_session(broker: Broker) -> None:

@@ -206,7 +206,10 @@ class PostgresDatabase:
         self._engine.dispose()
 
     def _connect(self) -> Any:
-        defaults = {"connect_timeout": CONNECT_TIMEOUT_S, "application_name": "celeriac results"}
+        defaults: dict[str, Any] = {
+            "connect_timeout": CONNECT_TIMEOUT_S,
+            "application_name": "celeriac results",
+        }
         connection = TimeoutConnection.connect(**defaults | self._url.parameters())
         connection.timeout_s = ANSWER_TIMEOUT_S
         adapt_to_pooler(connection)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from contextlib import suppress
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 from celeriac import wire
 from celeriac.transports.admin import (
@@ -50,7 +50,7 @@ SELECT m.queue, m.task, m.owner, m.due, m.sent, m.deliveries,
     (SELECT m.id = ANY(running) FROM {schema}.celeriac_consumers WHERE id = m.owner),
     CASE WHEN m.owner IS NULL AND m.due IS NULL THEN (
         SELECT count(*) FROM {schema}.celeriac_messages WHERE queue = m.queue AND owner IS NULL AND due IS NULL
-            AND (-lane, txid, id) < (-m.lane, m.txid, m.id)
+            AND (-lane, CASE WHEN mod(lane, 3) = 2 THEN m.txid ELSE txid END, id) < (-m.lane, m.txid, m.id)
     ) END
 FROM (
     SELECT * FROM {schema}.celeriac_messages WHERE task_id = %(task_id)s
@@ -62,40 +62,6 @@ SELECT p.envelope, p.body FROM {schema}.celeriac_payloads AS p JOIN {schema}.cel
 WHERE m.task_id IS NOT NULL AND (position(%(text)b IN p.body) > 0 OR position(%(text)b IN p.envelope) > 0)
 ORDER BY id LIMIT %(limit)s
 """
-#: A standby's feedback (a session without a database) and a slot hold back vacuum in every database.
-_OLDEST_SNAPSHOT = """
-SELECT * FROM (
-    SELECT 'session' AS kind, pid::text, pid, usename::text, application_name, state,
-        date_part('epoch', clock_timestamp() - xact_start) AS age_s,
-        greatest(age(backend_xmin), age(backend_xid)) AS transactions
-    FROM pg_stat_activity WHERE pid <> pg_backend_pid() AND (datname = current_database() OR datname IS NULL)
-        AND pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum) AND backend_type IS DISTINCT FROM 'autovacuum worker'
-    UNION ALL SELECT 'prepared transaction', gid, NULL, owner::text, NULL, NULL,
-        date_part('epoch', clock_timestamp() - prepared), age(transaction)
-    FROM pg_prepared_xacts WHERE database = current_database()
-    UNION ALL SELECT 'replication slot', slot_name::text, active_pid, NULL, NULL, NULL, NULL, age(xmin)
-    FROM pg_replication_slots
-) AS holders WHERE transactions IS NOT NULL ORDER BY transactions DESC, age_s DESC NULLS FIRST LIMIT 1
-"""
-
-
-class SnapshotHolder(NamedTuple):
-    """What keeps vacuum from removing the rows of finished tasks.
-
-    Attributes:
-        name: The session's process id, the prepared transaction's id or the slot's name.
-        age_s: The age of its transaction. It is None for another user's session without `pg_read_all_stats`.
-        transactions: The number of transactions that have started since its snapshot.
-    """
-
-    kind: Literal["session", "prepared transaction", "replication slot"]
-    name: str
-    pid: int | None
-    user: str | None
-    application: str | None
-    state: str | None
-    age_s: float | None
-    transactions: int
 
 
 class PostgresAdmin:
@@ -179,24 +145,6 @@ class PostgresAdmin:
             with suppress(MalformedEnvelope):
                 matches.append(to_message_match(decode_envelope(envelope)["headers"], body))
         return [match for match in matches if match is not None]
-
-    def has_tables(self) -> bool:
-        """Return whether the broker's tables exist."""
-        return self._database.has_tables()
-
-    def oldest_snapshot(self) -> SnapshotHolder | None:
-        """Return the holder of the oldest snapshot, however young, or None if there is none."""
-        with self._database.session() as session:
-            row = session.execute(_OLDEST_SNAPSHOT).fetchone()
-        return None if row is None else SnapshotHolder(*row)
-
-    def dead_rows(self) -> int:
-        """Return the server's estimate of the message rows that vacuum has not removed yet."""
-        rows = self._database.read(
-            "SELECT n_dead_tup FROM pg_stat_user_tables WHERE schemaname = %s AND relname = 'celeriac_messages'",
-            (self._database.url.schema,),
-        )
-        return rows[0][0] if rows else 0
 
     def close(self) -> None:
         self._database.close()

@@ -42,7 +42,10 @@ _MISSING = ("42P01", "42883", "3F000")
 #: libpq parameters that the URL can override. Keepalives reveal a dead listening connection.
 _DEFAULTS = {"application_name": "celeriac broker", "keepalives_idle": 30, "keepalives_interval": 5}
 #: The server commits a fetch only after it has sent the batch. It must not wait long for a client that has vanished.
-_SESSION_SETTINGS = "SET default_transaction_isolation = 'read committed'; SET tcp_user_timeout = '30s'"
+_SESSION_SETTINGS = (
+    "SET tcp_user_timeout = '30s'; SET lock_timeout = '5s';"
+    " SET default_transaction_isolation = 'read committed'"
+)
 
 
 class Options(NamedTuple):
@@ -87,8 +90,6 @@ def connect(url: PostgresUrl, options: Options) -> Session:
         **url.parameters(),
         "client_encoding": "utf8",
     }
-    if "," in str(parameters.get("host")):
-        parameters.setdefault("target_session_attrs", "read-write")
     # Name resolution and TLS setup take process-wide locks, which a fork must not inherit.
     with delay_forks():
         session = Session.connect(**parameters, autocommit=True)
@@ -304,6 +305,7 @@ class Database:
         if create and not exists:
             session.timeout_s = max(session.timeout_s, Options().socket_timeout)
             with session.transaction():
+                session.execute("SET LOCAL lock_timeout = '60s'")
                 create_schema(session.execute, self.url.schema)
                 session.execute(f"SELECT pg_advisory_xact_lock({_SCHEMA_LOCK})")
                 # Another process may have created them while this one waited for the lock.

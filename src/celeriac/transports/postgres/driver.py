@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from celeriac.plan.brokers import split_failover_urls
 from celeriac.transports.driver import Driver
 from celeriac.transports.postgres import errors
 from celeriac.transports.postgres.admin import PostgresAdmin
@@ -31,7 +30,7 @@ class PostgresDriver(Driver):
 
     def open_admin(self, settings: BrokerSettings) -> PostgresAdmin:
         # Its own connection keeps slow searches from delaying the renewal of a lease in the same process.
-        pool = ConnectionPool(errors.parse_url(split_failover_urls(settings.url)[0]))
+        pool = ConnectionPool(errors.parse_url(settings.url))
         return PostgresAdmin(Database(pool, _ADMIN_OPTIONS))
 
     def check_writable(self, channel: Any) -> None:

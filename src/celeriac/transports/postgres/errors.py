@@ -77,7 +77,7 @@ def privilege_error(reason: str, url: PostgresUrl) -> BrokerUnavailable:
         f"the broker's PostgreSQL user lacks a privilege: {reason}.",
         at=url.at,
         fix=f'grant USAGE on schema "{url.schema}" and SELECT, INSERT, UPDATE and DELETE on all its tables; if they '
-        "do not exist yet, grant CREATE, or have the owner run the output of `celeriac sql`",
+        "do not exist yet, grant CREATE, or have the owner run the output of `celeriac render sql`",
     )
 
 

@@ -151,12 +151,16 @@ class Lease(lease.Lease):
                 self._store_queues()
             except BrokerError:
                 self.is_failing = True
+                # If the server is short of connections, listening must not take the last one.
+                self._transport.notifier.unsubscribe(self._on_notification)
                 raise
             self._renewals += 1
             while self._lost_claims and self._lost_claims[0][0] < self._renewals:
                 self._lost_claims.popleft()
             self._renewed_at, self._sweeps = requested_at, reply["sweeps"]
             was_failing, self.is_failing = self.is_failing, False
+            if was_failing and self._queues:
+                self._transport.notifier.subscribe(self._on_notification, self._database.options)
             if was_failing or reply["lease_s"] is None:
                 self._on_notification(None)
 

@@ -110,11 +110,12 @@ class Notifier:
                             self._dispatch(notification.payload)
                             if not self._subscribers:
                                 break
-                    self.is_listening = False
             except (psycopg.Error, PlanError, OSError):
                 self.is_listening = False
                 self._dispatch(None)
                 time.sleep(_RECONNECT_S)
+            finally:
+                self.is_listening = False
 
 
 _notifiers: WeakKeyDictionary[ConnectionPool, Notifier] = WeakKeyDictionary()

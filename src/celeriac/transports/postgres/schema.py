@@ -25,10 +25,11 @@ _VACUUM = (
     "autovacuum_vacuum_cost_limit = 2000, vacuum_index_cleanup = on"
 )
 #: A queue can grow from nothing to millions of rows between two runs of ANALYZE, so plans must not follow statistics.
+#: Without the lock timeout, a locked table would collect a waiting session for every call that a client gave up on.
 _FUNCTION = (
     "LANGUAGE plpgsql\n"
     "SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off\n"
-    "SET plan_cache_mode = force_generic_plan"
+    "SET plan_cache_mode = force_generic_plan SET lock_timeout = '5s'"
 )
 
 
@@ -66,7 +67,7 @@ def insert_statement(schema: str, queue: str, message: Mapping[str, Any]) -> tup
     names = ("queue", "priority", "due", "ttl_s", "task_id", "task", "is_text")
     return statement, {
         **{name: getattr(columns, name) for name in names},
-        "lane": columns.priority * 2,
+        "lane": columns.priority * 3,
         "size": len(envelope) + len(body or b""),
         "envelope": envelope,
         "body": body,

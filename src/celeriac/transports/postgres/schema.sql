@@ -17,7 +17,7 @@ CREATE TABLE {schema}.celeriac_messages (
     size        integer NOT NULL,
     deliveries  integer NOT NULL DEFAULT 0,  -- the number of worker crashes
     priority    integer NOT NULL,
-    lane        integer NOT NULL,  -- twice the priority, plus 1 if it was requeued or delayed
+    lane        integer NOT NULL,  -- 3 * priority, plus 1 if it was delayed or 2 if it was requeued
     redelivered boolean NOT NULL DEFAULT false,
     started     boolean NOT NULL DEFAULT false,  -- whether a crash of its owner counts against it
     queue       text NOT NULL,
@@ -96,7 +96,7 @@ BEGIN
                 jsonb_object_agg(l.lane || ' ' || q.name, jsonb_build_array(head.txid, head.id)), jsonb_build_object()
             )
         )
-        FROM horizon, unnest(queues) AS q (name), generate_series(0, 19) AS l (lane),
+        FROM horizon, unnest(queues) AS q (name), generate_series(0, 29) AS l (lane),
         LATERAL (SELECT previous->'heads'->(l.lane || ' ' || q.name) AS head OFFSET 0) AS old,
         LATERAL (
             SELECT m.txid, m.id FROM {schema}.celeriac_messages AS m
@@ -181,7 +181,7 @@ BEGIN
         INSERT INTO {schema}.celeriac_messages
             (sent, queue, priority, lane, size, due, expires, task_id, task, deferred_by, first_sent)
         VALUES (
-            moment, item->>'queue', (item->>'priority')::integer, (item->>'priority')::integer * 2, total_size,
+            moment, item->>'queue', (item->>'priority')::integer, (item->>'priority')::integer * 3, total_size,
             CASE WHEN (item->>'due')::float8 > moment THEN (item->>'due')::float8 END,
             moment + least(
                 (item->>'ttl_s')::float8,
@@ -221,7 +221,8 @@ DECLARE
     ids bigint[];
 BEGIN
     FOR token, ids IN SELECT key::bigint, value::bigint[] FROM jsonb_each_text(held) LOOP
-        RETURN QUERY UPDATE {schema}.celeriac_messages SET owner = NULL, claim = NULL, txid = DEFAULT, lane = lane | 1,
+        RETURN QUERY UPDATE {schema}.celeriac_messages
+        SET owner = NULL, claim = NULL, txid = DEFAULT, lane = priority * 3 + 2,
             redelivered = redelivered OR was_delivered, deliveries = deliveries + crashes
         WHERE id = ANY(ids) AND claim = token RETURNING queue;
     END LOOP;
@@ -244,6 +245,7 @@ DECLARE
     removed integer := 0;
     is_leased boolean;
     is_acked boolean;
+    is_requeued boolean;
     next_due float8;
     queue_due float8;
     place jsonb;
@@ -251,7 +253,7 @@ DECLARE
     name text;
     wanted integer;
     ids bigint[];
-    bytes bigint;
+    sizes integer[];
 BEGIN
     IF request ? 'acks' THEN
         removed := {schema}.celeriac_ack(request->'acks');
@@ -261,7 +263,7 @@ BEGIN
             SELECT m.due INTO queue_due FROM {schema}.celeriac_messages AS m
                 WHERE m.queue = name AND m.due >= due_from ORDER BY m.due LIMIT 1;
             EXIT WHEN attempt = 2 OR queue_due IS NULL OR queue_due > moment;
-            UPDATE {schema}.celeriac_messages AS m SET due = NULL, txid = DEFAULT, lane = m.lane | 1
+            UPDATE {schema}.celeriac_messages AS m SET due = NULL, txid = DEFAULT, lane = m.priority * 3 + 1
             WHERE m.id = ANY(ARRAY(
                 SELECT d.id FROM {schema}.celeriac_messages AS d
                 WHERE d.queue = name AND d.due BETWEEN queue_due AND moment
@@ -275,7 +277,7 @@ BEGIN
         is_acked := NOT request->'no_ack' ? name;
         wanted := CASE WHEN is_acked THEN least(capacity, (request->>'per_queue')::integer)
             ELSE (request->>'no_ack_capacity')::integer END;
-        FOR current_lane IN REVERSE 19 .. 0 LOOP
+        FOR current_lane IN REVERSE 29 .. 0 LOOP
             head := place->'heads'->(current_lane || ' ' || name);
             CONTINUE WHEN head IS NULL OR wanted <= 0 OR bytes_left <= 0;
             IF is_acked AND is_leased IS NULL THEN
@@ -284,16 +286,35 @@ BEGIN
                 is_leased := FOUND;
             END IF;
             EXIT WHEN is_acked AND NOT is_leased;
-            SELECT array_agg(batch.id), sum(batch.size) INTO ids, bytes FROM (
-                SELECT locked.id, locked.size, sum(locked.size) OVER (ROWS UNBOUNDED PRECEDING) AS total FROM (
+            is_requeued := current_lane % 3 = 2;
+            IF is_requeued THEN
+                -- Requeued messages are few, so they can be sorted back into the order in which they were sent.
+                SELECT array_agg(locked.id), array_agg(locked.size) INTO ids, sizes FROM (
+                    SELECT m.id, m.size FROM {schema}.celeriac_messages AS m WHERE m.id = ANY(ARRAY(
+                        SELECT r.id FROM {schema}.celeriac_messages AS r
+                        WHERE r.queue = name AND r.lane = current_lane AND r.owner IS NULL AND r.due IS NULL
+                            AND (r.txid, r.id) >= ((head->>0)::bigint, (head->>1)::bigint)
+                            AND (r.expires IS NULL OR r.expires > moment)
+                        ORDER BY r.txid, r.id LIMIT 2000
+                    )) AND m.claim IS NULL AND m.due IS NULL ORDER BY m.id LIMIT wanted FOR UPDATE SKIP LOCKED
+                ) AS locked;
+            ELSE
+                SELECT array_agg(locked.id), array_agg(locked.size) INTO ids, sizes FROM (
                     SELECT m.id, m.size FROM {schema}.celeriac_messages AS m
                     WHERE m.queue = name AND m.lane = current_lane AND m.owner IS NULL AND m.due IS NULL
                         AND (m.txid, m.id) >= ((head->>0)::bigint, (head->>1)::bigint)
                         AND (m.expires IS NULL OR m.expires > moment)
                     ORDER BY m.txid, m.id LIMIT wanted FOR UPDATE SKIP LOCKED
-                ) AS locked
-            ) AS batch WHERE batch.total - batch.size < bytes_left;
+                ) AS locked;
+            END IF;
             CONTINUE WHEN ids IS NULL;
+            FOR number IN 1 .. cardinality(ids) LOOP
+                bytes_left := bytes_left - sizes[number];
+                IF bytes_left <= 0 THEN
+                    ids := ids[1:number];
+                    EXIT;
+                END IF;
+            END LOOP;
             RETURN QUERY WITH claimed AS (
                 UPDATE {schema}.celeriac_messages AS m SET owner = consumer, claim = (request->>'claim')::bigint,
                     started = (request->>'presume_started')::boolean AND NOT m.redelivered
@@ -303,9 +324,8 @@ BEGIN
                 p.envelope, p.body, p.is_text, NULL::jsonb
             FROM claimed AS m
             LEFT JOIN LATERAL (SELECT * FROM {schema}.celeriac_payloads AS p WHERE p.id = m.id LIMIT 1) AS p ON true
-            ORDER BY m.txid, m.id;
+            ORDER BY CASE WHEN is_requeued THEN 0 ELSE m.txid END, m.id;
             wanted := wanted - cardinality(ids);
-            bytes_left := bytes_left - bytes;
             IF is_acked THEN
                 capacity := capacity - cardinality(ids);
             ELSE
@@ -354,7 +374,8 @@ DECLARE
     names text[];
 BEGIN
     DELETE FROM {schema}.celeriac_consumers WHERE id = consumer RETURNING queues INTO names;
-    RETURN QUERY UPDATE {schema}.celeriac_messages SET owner = NULL, claim = NULL, txid = DEFAULT, lane = lane | 1,
+    RETURN QUERY UPDATE {schema}.celeriac_messages
+    SET owner = NULL, claim = NULL, txid = DEFAULT, lane = priority * 3 + 2,
         redelivered = true, deliveries = deliveries + (has_crashed AND started)::integer
     WHERE owner = consumer RETURNING queue;
     PERFORM {schema}.celeriac_leave_queues(names);
@@ -393,7 +414,7 @@ BEGIN
         ));
     END IF;
     WITH lost AS (
-        UPDATE {schema}.celeriac_messages SET owner = NULL, claim = NULL, txid = DEFAULT, lane = lane | 1
+        UPDATE {schema}.celeriac_messages SET owner = NULL, claim = NULL, txid = DEFAULT, lane = priority * 3 + 2
         WHERE owner = consumer AND claim = ANY(lost_claims) RETURNING queue
     ) SELECT ARRAY(SELECT queue FROM lost) INTO requeued;
     FOR dead IN

@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from kombu.transport import virtual
-from kombu.transport.virtual.exchange import TopicExchange
 
 from celeriac.clock import Clock
 from celeriac.errors import QueueFull
@@ -15,8 +14,8 @@ from celeriac.transports.sending import (
     NoRoomYet,
     OutgoingMessage,
     PublishBatch,
+    match_bindings,
     retry_while_full,
-    unroutable_error,
 )
 from celeriac.transports.sqlite import messages, notifier, queues
 from celeriac.transports.sqlite.envelope import to_row
@@ -165,9 +164,6 @@ def _ms_to_seconds(milliseconds: object) -> float | None:
     return milliseconds / 1000 if isinstance(milliseconds, int | float) else None
 
 
-_TOPICS = TopicExchange(None)
-
-
 class MessageWriter:
     """Stores messages and notifies their consumers."""
 
@@ -232,13 +228,4 @@ def route(db: sqlite3.Connection, message: OutgoingMessage) -> list[str]:
     if not exchange:
         return [routing_key]
     kind = message.type or queues.exchange_type(db, exchange) or "direct"
-    bound = queues.bindings(db, exchange)
-    if kind == "fanout":
-        return sorted({queue for _, queue in bound})
-    if kind == "topic":
-        table = [(key, _TOPICS.key_to_pattern(key), queue) for key, queue in bound]
-        return sorted(_TOPICS.lookup(table, exchange, routing_key, None))
-    names = sorted({queue for key, queue in bound if key == routing_key})
-    if not names:
-        raise unroutable_error(exchange, routing_key, bound)
-    return names
+    return match_bindings(message, kind, queues.bindings(db, exchange))
