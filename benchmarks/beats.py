@@ -21,11 +21,11 @@ from tests.servers.redis_server import RedisServer, running_redis
 from benchmarks import report
 from benchmarks.systems import PROGRAMS
 
-MANY, MOST = 10_000, 100_000
-FEW, DUE = 501, 500
+LARGE_COUNT, LARGEST_COUNT = 10_000, 100_000
+BASELINE_COUNT, DUE_COUNT = 501, 500
 _ROOT = Path(__file__).resolve().parents[1]
 # The duration of the idle measurement, and the timeout for each step.
-_IDLE_S, _WITHIN_S = 3.0, 120.0
+_IDLE_S, _STEP_TIMEOUT_S = 3.0, 120.0
 
 PLAN = """\
 [celeriac]
@@ -53,7 +53,7 @@ class Beat(NamedTuple):
 
     name: str
     kind: str
-    counts: tuple[int, ...] = (MANY,)
+    counts: tuple[int, ...] = (LARGE_COUNT,)
     scheduler: str = ""
     each_ms: float = 0.2
 
@@ -71,23 +71,23 @@ class Beat(NamedTuple):
     def command(self) -> list[str]:
         if not self.scheduler:
             return [str(PROGRAMS / "celeriac"), "-A", "benchmarks.apps.beats:app", "beat"]
-        told = f"-A benchmarks.apps.beats beat -S {self.scheduler} -l WARNING -s schedule"
-        return [str(PROGRAMS / "celery"), *told.split()]
+        arguments = f"-A benchmarks.apps.beats beat -S {self.scheduler} -l WARNING -s schedule"
+        return [str(PROGRAMS / "celery"), *arguments.split()]
 
 
 BEATS = (
     Beat(
         "Celery's beat, schedules in code", "stock", scheduler="celery.beat:PersistentScheduler", each_ms=1.0
     ),
-    Beat("RedBeat", "redbeat", (MANY, MOST), "redbeat.RedBeatScheduler"),
+    Beat("RedBeat", "redbeat", (LARGE_COUNT, LARGEST_COUNT), "redbeat.RedBeatScheduler"),
     Beat(
         "django-celery-beat's DatabaseScheduler",
         "stock-django",
         scheduler="django_celery_beat.schedulers:DatabaseScheduler",
         each_ms=1.0,
     ),
-    Beat("Celeriac, schedules in code", "ours", (MANY, MOST)),
-    Beat("Celeriac, django-celery-beat's tables", "ours-django", (MANY, MOST)),
+    Beat("Celeriac, schedules in code", "ours", (LARGE_COUNT, LARGEST_COUNT)),
+    Beat("Celeriac, django-celery-beat's tables", "ours-django", (LARGE_COUNT, LARGEST_COUNT)),
 )
 
 
@@ -99,12 +99,12 @@ class Row(NamedTuple):
     figures: dict[str, float]
 
 
-def measure_beat(beat: Beat, schedules: int, folder: Path) -> dict[str, float]:
+def measure_beat(beat: Beat, schedules: int, directory: Path) -> dict[str, float]:
     """Run one scheduler and measure it.
 
     Returns:
         `start_s` and `start_cpu_s`: the elapsed and CPU time until the last schedule's task is sent.
-        `mb`: the memory at that time. With FEW schedules, this is the only measurement.
+        `mb`: the memory at that time. With `BASELINE_COUNT` schedules, this is the only measurement.
         `idle`: the fraction of a core used while one schedule is due every second.
         `due_s`: the delay of the last of 500 schedules that are due together.
         `stop_s`: the shutdown time.
@@ -112,62 +112,66 @@ def measure_beat(beat: Beat, schedules: int, folder: Path) -> dict[str, float]:
     Raises:
         TimeoutError: If a step times out. The message includes the end of the scheduler's log.
     """
-    (folder / "redis").mkdir()
-    with running_redis(folder / "redis") as redis, Redis.from_url(redis.url) as client:
-        environ = _environ(beat, schedules, folder, redis)
+    (directory / "redis").mkdir()
+    with running_redis(directory / "redis") as redis, Redis.from_url(redis.url) as client:
+        environ = _environ(beat, schedules, directory, redis)
         if beat.is_stored:
-            _store("rest", folder, environ | _due(0))
-        due = _due(beat.starts_within_s(schedules))
+            _store_schedules("rest", directory, environ | _due_time_environ(0))
+        due = _due_time_environ(beat.starts_within_s(schedules))
         if beat.is_stored:
-            _store("due", folder, environ | due)
-        with (folder / "beat.log").open("ab") as log:
-            began = time.monotonic()
-            process = psutil.Popen(beat.command, cwd=folder, env=environ | due, stdout=log, stderr=log)
+            _store_schedules("due", directory, environ | due)
+        with (directory / "beat.log").open("ab") as log:
+            started = time.monotonic()
+            process = psutil.Popen(beat.command, cwd=directory, env=environ | due, stdout=log, stderr=log)
             try:
-                return _watch(process, client, began, int(due["BENCH_DUE_AT"]), schedules == FEW)
+                return _measure_process(
+                    process, client, started, int(due["BENCH_DUE_AT"]), schedules == BASELINE_COUNT
+                )
             except TimeoutError as error:
-                words = (folder / "beat.log").read_text(errors="replace")[-2000:]
-                raise TimeoutError(f"{beat.name}, {schedules} schedules: {error}\n{words}") from None
+                log_tail = (directory / "beat.log").read_text(errors="replace")[-2000:]
+                raise TimeoutError(f"{beat.name}, {schedules} schedules: {error}\n{log_tail}") from None
             finally:
                 with suppress(psutil.NoSuchProcess):
                     process.kill()
                 process.wait()
 
 
-def _watch(process: psutil.Popen, client: Redis, began: float, due_at: int, is_few: bool) -> dict[str, float]:
-    _wait(lambda: client.llen("probe"), "it has sent nothing")
-    start_s = time.monotonic() - began
-    if is_few:
+def _measure_process(
+    process: psutil.Popen, client: Redis, started: float, due_at: int, is_baseline: bool
+) -> dict[str, float]:
+    _wait(lambda: client.llen("probe"), "the scheduler sent no task")
+    start_s = time.monotonic() - started
+    if is_baseline:
         return {"mb": process.memory_info().rss / 1e6}
     if time.time() > due_at - _IDLE_S - 1:
-        raise TimeoutError(f"it took {start_s:.0f} s to start, longer than it was given")
+        raise TimeoutError(f"startup took {start_s:.0f} s, which is too close to the due time")
     mb = process.memory_info().rss / 1e6
     start_cpu_s = sum(process.cpu_times()[:2])
     time.sleep(_IDLE_S)
     idle = (sum(process.cpu_times()[:2]) - start_cpu_s) / _IDLE_S
     time.sleep(max(0.0, due_at - 0.1 - time.time()))
     client.delete("due")
-    _wait(lambda: client.llen("due") >= DUE, f"not all of {DUE} were sent")
+    _wait(lambda: client.llen("due") >= DUE_COUNT, f"fewer than {DUE_COUNT} due tasks were sent")
     due_s = time.time() - due_at
     stopped = time.monotonic()
     process.send_signal(signal.SIGTERM)
-    process.wait(_WITHIN_S)
+    process.wait(_STEP_TIMEOUT_S)
     stop_s = time.monotonic() - stopped
     return {
         "start_s": start_s, "start_cpu_s": start_cpu_s, "mb": mb, "idle": idle, "due_s": due_s, "stop_s": stop_s
     }  # fmt: skip
 
 
-def _wait(done: Callable[[], object], otherwise: str) -> None:
-    give_up_at = time.monotonic() + _WITHIN_S
+def _wait(done: Callable[[], object], timeout_message: str) -> None:
+    deadline = time.monotonic() + _STEP_TIMEOUT_S
     while not done():
-        if time.monotonic() > give_up_at:
-            raise TimeoutError(otherwise)
+        if time.monotonic() > deadline:
+            raise TimeoutError(timeout_message)
         time.sleep(0.01)
 
 
-def _environ(beat: Beat, schedules: int, folder: Path, redis: RedisServer) -> dict[str, str]:
-    plan = folder / "celeriac.toml"
+def _environ(beat: Beat, schedules: int, directory: Path, redis: RedisServer) -> dict[str, str]:
+    plan = directory / "celeriac.toml"
     plan.write_text(PLAN.format(broker=redis.url))
     return {
         **os.environ,
@@ -181,18 +185,18 @@ def _environ(beat: Beat, schedules: int, folder: Path, redis: RedisServer) -> di
     }
 
 
-def _due(ahead_s: float) -> dict[str, str]:
+def _due_time_environ(ahead_s: float) -> dict[str, str]:
     """Choose the 500 schedules' due time and an interval that divides it."""
     for due_at in count(int(time.time() + ahead_s) + 1):
         for every in range(90, 600):
             if due_at % every == 0:
                 return {"BENCH_DUE_AT": str(due_at), "BENCH_EVERY": str(every)}
-    raise AssertionError("some number has a divisor")
+    raise AssertionError("unreachable")
 
 
-def _store(what: str, folder: Path, environ: dict[str, str]) -> None:
-    command = [str(PROGRAMS / "python"), "-m", "benchmarks.apps.beats", what]
-    subprocess.run(command, env=environ, cwd=folder, check=True)
+def _store_schedules(part: str, directory: Path, environ: dict[str, str]) -> None:
+    command = [str(PROGRAMS / "python"), "-m", "benchmarks.apps.beats", part]
+    subprocess.run(command, env=environ, cwd=directory, check=True)
 
 
 def measure_beats(only: str = "") -> list[Row]:
@@ -204,17 +208,17 @@ def measure_beats(only: str = "") -> list[Row]:
     for beat in BEATS:
         if only.lower() not in beat.name.lower():
             continue
-        least = _measured(beat, FEW)
+        baseline = _measure_in_scratch_directory(beat, BASELINE_COUNT)
         for schedules in beat.counts:
             try:
-                figures = _measured(beat, schedules)
-            except TimeoutError as trouble:
+                figures = _measure_in_scratch_directory(beat, schedules)
+            except TimeoutError as error:
                 if beat.kind.startswith("ours"):
                     raise
-                click.echo(f"void: {trouble}")
+                click.echo(f"failed: {error}")
                 continue
-            each = (figures["mb"] - least["mb"]) * 1e6 / (schedules - FEW)
-            rows.append(Row(beat.name, schedules, figures | {"bytes_each": each}))
+            bytes_per_schedule = (figures["mb"] - baseline["mb"]) * 1e6 / (schedules - BASELINE_COUNT)
+            rows.append(Row(beat.name, schedules, figures | {"bytes_each": bytes_per_schedule}))
             click.echo(
                 f"{beat.name}, {schedules:,}: "
                 + ", ".join(f"{k} {v:.2f}" for k, v in rows[-1].figures.items())
@@ -222,9 +226,9 @@ def measure_beats(only: str = "") -> list[Row]:
     return rows
 
 
-def _measured(beat: Beat, schedules: int) -> dict[str, float]:
-    with tempfile.TemporaryDirectory(prefix="bench-", dir=_ROOT / "build") as folder:
-        return measure_beat(beat, schedules, Path(folder))
+def _measure_in_scratch_directory(beat: Beat, schedules: int) -> dict[str, float]:
+    with tempfile.TemporaryDirectory(prefix="bench-", dir=_ROOT / "build") as directory:
+        return measure_beat(beat, schedules, Path(directory))
 
 
 def write_beats(rows: list[tuple[str, int, dict[str, float]]]) -> Path:
@@ -244,7 +248,7 @@ def main(only: str) -> None:
     """Measure beats with many schedules."""
     rows = measure_beats(only)
     if not only:
-        click.echo(f"raw figures: {write_beats(rows)}")
+        click.echo(f"Wrote {write_beats(rows)}")
 
 
 if __name__ == "__main__":

@@ -45,26 +45,26 @@ class Servers(NamedTuple):
 
 
 @contextmanager
-def _one_server(folder: Path) -> Iterator[Servers]:
-    with running_redis(folder) as redis:
+def _one_server(directory: Path) -> Iterator[Servers]:
+    with running_redis(directory) as redis:
         yield Servers(redis.url, [redis.pid])
 
 
 @contextmanager
-def _masters(folder: Path, masters: int) -> Iterator[Servers]:
-    with running_cluster(folder, masters, options=("--appendonly", "no")) as cluster:
+def _masters(directory: Path, masters: int) -> Iterator[Servers]:
+    with running_cluster(directory, masters, options=("--appendonly", "no")) as cluster:
         yield Servers(cluster.url, [node.pid for node in cluster.nodes])
 
 
 # Maps each layout's name to a function that runs it in a directory.
 LAYOUTS = {
     "one server": _one_server,
-    "a cluster of one master": lambda folder: _masters(folder, 1),
-    "a cluster of three": lambda folder: _masters(folder, 3),
+    "a cluster of one master": lambda directory: _masters(directory, 1),
+    "a cluster of three": lambda directory: _masters(directory, 3),
 }
 
 
-def measure(layout: str, folder: Path, tasks: int, *, stored: bool) -> dict[str, float]:
+def measure(layout: str, directory: Path, tasks: int, *, stored: bool) -> dict[str, float]:
     """Fill six queues and drain them with two workers.
 
     Returns:
@@ -75,63 +75,63 @@ def measure(layout: str, folder: Path, tasks: int, *, stored: bool) -> dict[str,
     Raises:
         TimeoutError, RuntimeError: If a task does not run exactly once.
     """
-    (folder / "servers").mkdir(parents=True)
-    with LAYOUTS[layout](folder / "servers") as servers:
-        system, plan = measured(), folder / "celeriac.toml"
+    (directory / "servers").mkdir(parents=True)
+    with LAYOUTS[layout](directory / "servers") as servers:
+        system, plan = measured(), directory / "celeriac.toml"
         queues = "".join(f"[queues.{name}]\n" for name in QUEUES)
         plan.write_text(PLAN.format(broker=servers.url, queues=queues, names=list(QUEUES)))
         environ = {
             "BENCH_PLAN": str(plan),
             "CELERIAC_PLAN": str(plan),
             "BENCH_STORED": "1" if stored else "0",
-            "BENCH_TICKS": str(folder / "ticks"),
+            "BENCH_TICKS": str(directory / "ticks"),
             "CELERY_LOGLEVEL": "WARNING",
         }
-        runner = Runner(system, folder, environ)
-        before = _each(servers)
+        runner = Runner(system, directory, environ)
+        before = _cpu_s_by_master(servers)
         sent = runner.send("over_queues", tasks)
-        filled = _each(servers)
+        filled = _cpu_s_by_master(servers)
         with runner.workers(system.workers) as process_ids:
             # Exclude worker startup.
-            begun, began = runner.wait(tasks // 10), _each(servers)
-            worked = cpu_time_s(process_ids)
-            tally = runner.wait()
-            worked, ended = cpu_time_s(process_ids) - worked, _each(servers)
+            start_progress, cpu_at_start = runner.wait(tasks // 10), _cpu_s_by_master(servers)
+            worker_cpu_s = cpu_time_s(process_ids)
+            progress = runner.wait()
+            worker_cpu_s, ended = cpu_time_s(process_ids) - worker_cpu_s, _cpu_s_by_master(servers)
         runner.check()
-    drained = tally.finished - begun.finished
+    drained = progress.finished - start_progress.finished
     # Each master's CPU time per task covers the enqueue, the delivery and the acknowledgement.
-    each = [
-        (it[1] - it[0]) / tasks + (it[3] - it[2]) / drained
-        for it in zip(before, filled, began, ended, strict=True)
+    per_master_s = [
+        (cpu_s[1] - cpu_s[0]) / tasks + (cpu_s[3] - cpu_s[2]) / drained
+        for cpu_s in zip(before, filled, cpu_at_start, ended, strict=True)
     ]
     return {
-        "drain": drained / (tally.last - begun.last),
+        "drain": drained / (progress.last - start_progress.last),
         "sender": sent["processor_s"] / tasks * 1e6,
-        "worker": worked / drained * 1e6,
-        "masters": sum(each) * 1e6,
-        "busiest": max(each) * 1e6,
-        "allows": 1 / max(each),
+        "worker": worker_cpu_s / drained * 1e6,
+        "masters": sum(per_master_s) * 1e6,
+        "busiest": max(per_master_s) * 1e6,
+        "allows": 1 / max(per_master_s),
     }
 
 
-def _each(servers: Servers) -> list[float]:
+def _cpu_s_by_master(servers: Servers) -> list[float]:
     return [cpu_time_s([each]) for each in servers.process_ids]
 
 
 def main(rounds: int, tasks: int) -> None:
     """Measure the layouts in turn, with results ignored and stored, and print the medians."""
-    ways = [(layout, stored) for stored in (False, True) for layout in LAYOUTS]
-    taken: dict[tuple[str, bool], list[dict[str, float]]] = {way: [] for way in ways}
+    variants = [(layout, stored) for stored in (False, True) for layout in LAYOUTS]
+    measurements: dict[tuple[str, bool], list[dict[str, float]]] = {variant: [] for variant in variants}
     with scratch_directory() as scratch:
         for number in range(rounds):
-            for place, (layout, stored) in enumerate(ways):
-                folder = scratch / f"{number}-{place}"
-                taken[layout, stored].append(measure(layout, folder, tasks, stored=stored))
-    print("µs of processor time a task; tasks a second")
-    for (layout, stored), some in taken.items():
-        medians = {figure: statistics.median(each[figure] for each in some) for figure in some[0]}
-        told = ", ".join(f"{name} {figure:,.0f}" for name, figure in medians.items())
-        print(f"{layout}, results {'stored' if stored else 'ignored'}: {told}")
+            for index, (layout, stored) in enumerate(variants):
+                directory = scratch / f"{number}-{index}"
+                measurements[layout, stored].append(measure(layout, directory, tasks, stored=stored))
+    print("CPU time is in µs per task, and rates are in tasks per second.")
+    for (layout, stored), samples in measurements.items():
+        medians = {figure: statistics.median(sample[figure] for sample in samples) for figure in samples[0]}
+        summary = ", ".join(f"{name} {figure:,.0f}" for name, figure in medians.items())
+        print(f"{layout}, results {'stored' if stored else 'ignored'}: {summary}")
 
 
 if __name__ == "__main__":

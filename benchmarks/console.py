@@ -36,13 +36,13 @@ from celeriac.records.tally import Attempt, AttemptTotals
 from celeriac.stores.sql import open_engine
 
 RUNS, LETTERS, PENDING = 1_000_000, 100_000, 100_000
-#: made one by one; the rest are copies of them, each some seconds older
-_MADE = 1000
+#: The number of rows that are created normally. The rest are slightly older copies of them.
+_ORIGINALS = 1000
 _TASKS = 40
-_LOOKS = 3
+_REQUESTS_PER_PAGE = 3
 #: pages share what they read for a second
 _PAUSE_S = 1.1
-_WITHIN_S = 60.0
+_TIMEOUT_S = 60.0
 PAGES = (
     "/",
     "/failures",
@@ -88,11 +88,11 @@ def fill(state: str) -> None:
         records.insert_letters(
             [
                 letter(number, message=f"'{chr(97 + number % 26)}{chr(97 + number // 26 % 4)}'")
-                for number in range(_MADE)
+                for number in range(_ORIGINALS)
             ]
         )
     with closing(RunStore(state)) as runs:
-        runs.keep(_run(number, now) for number in range(_MADE))
+        runs.keep(_run(number, now) for number in range(_ORIGINALS))
     engine = open_engine(state, Path())
     with engine.begin() as connection:
         _copy(connection, runs_table, RUNS, ("task_id",), ("began_at", "seen_at"))
@@ -141,9 +141,9 @@ def fill_statistics(state: str) -> None:
 def _copy(
     connection: Connection, table: Table, count: int, keys: Sequence[str], moments: Sequence[str]
 ) -> None:
-    """Copy the rows of a table until there are `count`, each copy with keys of its own and some seconds older."""
+    """Copy the rows of a table until there are `count`, giving each copy new keys and an earlier time."""
     number = select(literal(1).label("n")).cte("numbers", recursive=True)
-    numbers = number.union_all(select(number.c.n + 1).where(number.c.n < count // _MADE - 1))
+    numbers = number.union_all(select(number.c.n + 1).where(number.c.n < count // _ORIGINALS - 1))
     copied = [
         column + "-" + cast(numbers.c.n, String)
         if column.name in keys
@@ -156,17 +156,17 @@ def _copy(
 
 
 def _run(number: int, now: float) -> Run:
-    began, state = now - 5 * number / _MADE, "failed" if number % 50 == 0 else "succeeded"
+    started, state = now - 5 * number / _ORIGINALS, "failed" if number % 50 == 0 else "succeeded"
     return Run(
         task_id=f"run-{number:04}",
         history=(
-            RunEvent(began, "sent", None, 1, 0, began),
-            RunEvent(began + 0.1, "running", f"web-{number % 4}@host", 1, 0, began),
-            RunEvent(began + 0.4, state, f"web-{number % 4}@host", 1, 0, began, 0.3),
+            RunEvent(started, "sent", None, 1, 0, started),
+            RunEvent(started + 0.1, "running", f"web-{number % 4}@host", 1, 0, started),
+            RunEvent(started + 0.4, state, f"web-{number % 4}@host", 1, 0, started, 0.3),
         ),
         description=Description(
             is_full=True,
-            at=began,
+            at=started,
             task=f"shop.task_{number % 40}" if number % 3 else "shop.import_row",
             queue="low" if number % 2 else "default",
             root_id=f"run-{number:04}",
@@ -177,35 +177,35 @@ def _run(number: int, now: float) -> Run:
 
 def get(address: str) -> bytes:
     """Return what is served at an address."""
-    with urllib.request.urlopen(address, timeout=_WITHIN_S) as answer:
+    with urllib.request.urlopen(address, timeout=_TIMEOUT_S) as answer:
         body: bytes = answer.read()
         return body
 
 
 def look(address: str) -> tuple[float, float]:
     """Return how long a page took, the median of three looks in ms, and its size in KB."""
-    took = []
-    for _ in range(_LOOKS):
+    elapsed = []
+    for _ in range(_REQUESTS_PER_PAGE):
         time.sleep(_PAUSE_S)
-        began = time.perf_counter()
+        started = time.perf_counter()
         body = get(address)
-        took.append(time.perf_counter() - began)
-    return statistics.median(took) * 1000, len(body) / 1000
+        elapsed.append(time.perf_counter() - started)
+    return statistics.median(elapsed) * 1000, len(body) / 1000
 
 
 def first_view(root: str, address: str, console: psutil.Process) -> tuple[float, float]:
     """Return the median wall time and the mean CPU time of a page, in ms, when the console has nothing cached."""
-    took, cpu_before = [], _settled_cpu_s(console)
-    for _ in range(_LOOKS):
+    elapsed, cpu_before = [], _settled_cpu_s(console)
+    for _ in range(_REQUESTS_PER_PAGE):
         # Every action clears the cache, even one that is rejected because it selects no tasks.
         action = urllib.request.Request(f"{root}/tasks/cancel", b"{}", {"Content-Type": "application/json"})
         with suppress(urllib.error.HTTPError):
-            urllib.request.urlopen(action, timeout=_WITHIN_S)
-        began = time.perf_counter()
+            urllib.request.urlopen(action, timeout=_TIMEOUT_S)
+        started = time.perf_counter()
         get(address)
-        took.append(time.perf_counter() - began)
+        elapsed.append(time.perf_counter() - started)
         cpu_after = _settled_cpu_s(console)
-    return statistics.median(took) * 1000, (cpu_after - cpu_before) / _LOOKS * 1000
+    return statistics.median(elapsed) * 1000, (cpu_after - cpu_before) / _REQUESTS_PER_PAGE * 1000
 
 
 def _settled_cpu_s(process: psutil.Process) -> float:
@@ -219,12 +219,12 @@ def _settled_cpu_s(process: psutil.Process) -> float:
 
 def memory_mb(processes: Sequence[psutil.Process]) -> float:
     """Return what these processes take, shared pages shared out."""
-    return sum(each.memory_full_info().pss for each in processes) / 1e6
+    return sum(process.memory_full_info().pss for process in processes) / 1e6
 
 
 @contextmanager
 def serving(commands: Sequence[Sequence[str]], log: Path) -> Iterator[tuple[str, list[psutil.Process]]]:
-    """Run commands whose {port} is that of a site; give its address once it answers, and the processes."""
+    """Run commands with {port} set to a free port. Once the site responds, yield its address and the processes."""
     port = free_port()
     root = f"http://127.0.0.1:{port}"
     with ExitStack() as stack:
@@ -235,11 +235,11 @@ def serving(commands: Sequence[Sequence[str]], log: Path) -> Iterator[tuple[str,
             processes.append(psutil.Popen(words, stdout=out, stderr=subprocess.STDOUT))
             stack.callback(processes[-1].wait, 30)
             stack.callback(processes[-1].terminate)
-        wait_until(lambda: _answers(root), log)
+        wait_until(lambda: _is_responding(root), log)
         yield root, processes
 
 
-def _answers(root: str) -> bool:
+def _is_responding(root: str) -> bool:
     try:
         return bool(get(f"{root}/tasks"))
     except OSError:
@@ -248,9 +248,9 @@ def _answers(root: str) -> bool:
 
 def wait_until(done: Callable[[], bool], log: Path) -> None:
     """Wait for a minute. Raises: TimeoutError with the end of the log."""
-    give_up_at = time.monotonic() + _WITHIN_S
+    deadline = time.monotonic() + _TIMEOUT_S
     while not done():
-        if time.monotonic() > give_up_at:
+        if time.monotonic() > deadline:
             raise TimeoutError(log.read_text(errors="replace")[-2000:])
         time.sleep(0.2)
 

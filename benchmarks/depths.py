@@ -22,7 +22,7 @@ from benchmarks.systems import SYSTEMS, System, environ_of
 
 DEEP, SHALLOW, SHALLOW_TIMES = 1_000_000, 10_000, 5
 # The most messages that workers will consume from the deep queue, and how many of them are timed.
-_AHEAD, _MEASURED = 60_000, 40_000
+_CONSUMED, _MEASURED = 60_000, 40_000
 _CHUNK = 2_000
 
 
@@ -31,7 +31,7 @@ def measured() -> System:
     return next(system for system in SYSTEMS if system.name == "Celeriac, solo × 2")
 
 
-def measure_depths(folder: Path) -> dict[str, float]:
+def measure_depths(directory: Path) -> dict[str, float]:
     """Drain a SHALLOW queue several times, then the start of a DEEP queue, with results ignored.
 
     Returns:
@@ -41,56 +41,56 @@ def measure_depths(folder: Path) -> dict[str, float]:
         TimeoutError, RuntimeError: If a task does not run exactly once.
     """
     system = measured()
-    (folder / "redis").mkdir()
-    with running_redis(folder / "redis") as redis, Redis.from_url(redis.url) as client:
-        runner = Runner(system, folder, environ_of(system, folder, redis, stored=False))
+    (directory / "redis").mkdir()
+    with running_redis(directory / "redis") as redis, Redis.from_url(redis.url) as client:
+        runner = Runner(system, directory, environ_of(system, directory, redis, stored=False))
         runner.send("one_by_one", 1)
-        like = client.lindex("default", 0)
+        template = client.lindex("default", 0)
         rates = []
         with runner.workers(system.workers):
             runner.wait()
             for _ in range(SHALLOW_TIMES):
                 first = runner.expect(SHALLOW)
-                client.lpush("default", *_copies(like, first, SHALLOW))
-                begun = runner.wait(first + SHALLOW // 10)
-                rates.append(_rate(begun, runner.wait()))
+                client.lpush("default", *_copy_message(template, first, SHALLOW))
+                start_progress = runner.wait(first + SHALLOW // 10)
+                rates.append(_rate(start_progress, runner.wait()))
         runner.check()
         before = client.info("memory")["used_memory"]
-        for start in range(0, _AHEAD, _CHUNK):
-            client.lpush("default", *_copies(like, runner.sent + start, _CHUNK))
+        for start in range(0, _CONSUMED, _CHUNK):
+            client.lpush("default", *_copy_message(template, runner.sent + start, _CHUNK))
         # Workers never reach the rest of the queue, so fill it with copies of one message.
-        for _ in range(_AHEAD, DEEP, _CHUNK):
-            client.lpush("default", *[like] * _CHUNK)
+        for _ in range(_CONSUMED, DEEP, _CHUNK):
+            client.lpush("default", *[template] * _CHUNK)
         message_bytes = (client.info("memory")["used_memory"] - before) / DEEP
         with runner.workers(system.workers):
-            begun = runner.wait(runner.sent + SHALLOW)
-            ended = runner.wait(begun.finished + _MEASURED)
+            start_progress = runner.wait(runner.sent + SHALLOW)
+            end_progress = runner.wait(start_progress.finished + _MEASURED)
         if ticks.count_distinct(runner.ticks) != ticks.read(runner.ticks).finished:
             raise RuntimeError("a task of the deep queue ran twice")
     return {
         "shallow": statistics.median(rates),
-        "deep": _rate(begun, ended),
+        "deep": _rate(start_progress, end_progress),
         "deep_messages": DEEP,
         "deep_message_bytes": message_bytes,
     }
 
 
-def _rate(begun: ticks.Progress, ended: ticks.Progress) -> float:
-    return (ended.finished - begun.finished) / (ended.last - begun.last)
+def _rate(start_progress: ticks.Progress, end_progress: ticks.Progress) -> float:
+    return (end_progress.finished - start_progress.finished) / (end_progress.last - start_progress.last)
 
 
-def _copies(like: bytes, first: int, count: int) -> Iterator[bytes]:
+def _copy_message(template: bytes, first: int, count: int) -> Iterator[bytes]:
     """Yield `count` copies of a message, each with its own task ID and number."""
-    envelope = json.loads(like)
+    envelope = json.loads(template)
     old_id, old_body = envelope["headers"]["id"].encode(), envelope["body"].encode()
     body = b64decode(old_body)
-    head, _, tail = like.partition(old_body)
+    head, _, tail = template.partition(old_body)
     args, _, rest = body.partition(b"]")
     opening = args[: args.rindex(b"[") + 1]
     for number in range(first, first + count):
-        own = b64encode(b"%b%d]%b" % (opening, number, rest))
+        new_body = b64encode(b"%b%d]%b" % (opening, number, rest))
         task_id = str(uuid4()).encode()
-        yield head.replace(old_id, task_id) + own + tail.replace(old_id, task_id)
+        yield head.replace(old_id, task_id) + new_body + tail.replace(old_id, task_id)
 
 
 def main() -> None:

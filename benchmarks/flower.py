@@ -79,7 +79,7 @@ def _task_id(number: int) -> str:
     return f"{number:08x}-0000-4000-8000-000000000000"
 
 
-def tell(redis: RedisServer) -> None:
+def publish_events(redis: RedisServer) -> None:
     """Send events for all tasks, batched as a worker would, at about 3,000 tasks per second at most."""
     app = Celery(broker=redis.url)
     bundles = {"buffer_group": {"task"}, "buffer_limit": 24}
@@ -115,7 +115,7 @@ def main() -> None:
         with ExitStack() as stack:
             at = {name: stack.enter_context(serving(site.commands, log)) for name, site in both.items()}
             rows["MB, no task yet"] = [memory_mb(processes) for _, processes in at.values()]
-            tell(redis)
+            publish_events(redis)
             for name, site in both.items():
                 wait_until(lambda site=site, name=name: site.count(at[name][0]) >= TASKS, log)  # type: ignore[misc]
             rows["MB"] = [memory_mb(processes) for _, processes in at.values()]
@@ -127,7 +127,7 @@ def main() -> None:
                 rows["tasks known after a restart"].append(site.count(root))
         click.echo(f"| {TASKS:,} tasks | {' | '.join(both)} |\n|---|{'---:|' * len(both)}")
         for name, figures in rows.items():
-            click.echo(f"| {name} | {' | '.join(f'{each:,.0f}' for each in figures)} |")
+            click.echo(f"| {name} | {' | '.join(f'{figure:,.0f}' for figure in figures)} |")
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ from benchmarks.systems import STOCK, System, environ_of
 TASKS, ROUNDS = 10_000, 3
 
 
-def measure_groups(folder: Path, rounds: int = ROUNDS) -> dict[str, float]:
+def measure_groups(directory: Path, rounds: int = ROUNDS) -> dict[str, float]:
     """Send a group with each system in turn, using a new process and Redis server, with results stored.
 
     No worker runs the tasks, because only the caller's wait is measured.
@@ -23,20 +23,23 @@ def measure_groups(folder: Path, rounds: int = ROUNDS) -> dict[str, float]:
     Returns:
         `tasks`, the group's size, and the median durations `stock_s` and `ours_s`.
     """
-    taken: dict[str, list[float]] = {"stock": [], "ours": []}
+    durations: dict[str, list[float]] = {"stock": [], "ours": []}
     for number in range(rounds):
-        for who, system in (("stock", STOCK), ("ours", measured())):
-            own = folder / f"{who}-{number}"
-            own.mkdir()
-            taken[who].append(_sent_in(system, own))
-    return {"tasks": TASKS, **{f"{who}_s": statistics.median(spans) for who, spans in taken.items()}}
+        for label, system in (("stock", STOCK), ("ours", measured())):
+            run_directory = directory / f"{label}-{number}"
+            run_directory.mkdir()
+            durations[label].append(_time_group_send(system, run_directory))
+    return {
+        "tasks": TASKS,
+        **{f"{label}_s": statistics.median(samples) for label, samples in durations.items()},
+    }
 
 
-def _sent_in(system: System, folder: Path) -> float:
+def _time_group_send(system: System, directory: Path) -> float:
     """Return the duration of the call in seconds."""
-    (folder / "redis").mkdir()
-    with running_redis(folder / "redis") as redis:
-        runner = Runner(system, folder, environ_of(system, folder, redis, stored=True))
+    (directory / "redis").mkdir()
+    with running_redis(directory / "redis") as redis:
+        runner = Runner(system, directory, environ_of(system, directory, redis, stored=True))
         sent = runner.send("as_group", TASKS)
     return float(sent["ended"] - sent["started"])
 

@@ -94,11 +94,16 @@ def copy_entries(flow: FlowControl, keys: Sequence[str]) -> None:
             for key in keys
         ]
         if capacity:
-            firsts = [it._replace(ticket=it.ticket.replace("second", "first")) for it in applicants]
+            firsts = [
+                applicant._replace(ticket=applicant.ticket.replace("second", "first"))
+                for applicant in applicants
+            ]
             permits.reserve_permits(firsts, soon)
         messages = (stored.message.replace(_KEY.encode(), key.encode()) for key in keys)
         sweep_after = timedelta(days=30) if kind == "until" else soon
-        permits.park_tasks([ParkRequest(it, group, next(messages), sweep_after) for it in applicants])
+        permits.park_tasks(
+            [ParkRequest(applicant, group, next(messages), sweep_after) for applicant in applicants]
+        )
 
 
 def copy_rows(path: Path, keys: Sequence[str]) -> None:
@@ -135,9 +140,9 @@ def time_queues(directory: Path) -> Timing:
     """Run `celeriac queues` several times."""
     command, wall_s, cpu_s = [sys.executable, "-m", "celeriac", "queues", "--json"], [], []
     for _ in range(ROUNDS):
-        began, used_s = time.perf_counter(), sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+        started, used_s = time.perf_counter(), sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
         output = subprocess.run(command, cwd=directory, capture_output=True, check=True).stdout
-        wall_s.append(time.perf_counter() - began)
+        wall_s.append(time.perf_counter() - started)
         cpu_s.append(sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - used_s)
     return Timing(statistics.median(wall_s), statistics.median(cpu_s), json.loads(output)["queues"][1])
 

@@ -63,13 +63,13 @@ def write_many(accounts):
 """
 
 
-def rate(task: Any) -> float:
+def measure_rate(task: Any) -> float:
     """Return the end-to-end throughput in tasks per second, from `delay()` to the result."""
-    began = time.perf_counter()
+    started = time.perf_counter()
     results = [task.delay(number % KEYS) for number in range(TASKS)]
     for each in results:
         each.get(timeout=300)
-    return TASKS / (time.perf_counter() - began)
+    return TASKS / (time.perf_counter() - started)
 
 
 def cost_ms(task: Any) -> float:
@@ -80,28 +80,28 @@ def cost_ms(task: Any) -> float:
         return sum(sum(each.cpu_times()[:2]) for each in [own, *own.children(recursive=True)])
 
     before = used_s()
-    rate(task)
+    measure_rate(task)
     return 1000 * (used_s() - before) / TASKS
 
 
 @contextmanager
-def running(folder: Path) -> Iterator[Any]:
+def running(directory: Path) -> Iterator[Any]:
     """Start Redis and a two-process worker, and yield an app that can send the tasks in `_CODE`."""
-    (folder / "celeriac.toml").write_text(_PLAN)
-    (folder / "bench_tasks.py").write_text(_CODE)
-    (folder / "redis").mkdir()
-    with running_redis(folder / "redis") as redis:
+    (directory / "celeriac.toml").write_text(_PLAN)
+    (directory / "bench_tasks.py").write_text(_CODE)
+    (directory / "redis").mkdir()
+    with running_redis(directory / "redis") as redis:
         os.environ["BENCH_REDIS"] = redis.url
-        app: Any = celeriac.adopt(celery.Celery("bench", set_as_current=False), folder / "celeriac.toml")
+        app: Any = celeriac.adopt(celery.Celery("bench", set_as_current=False), directory / "celeriac.toml")
 
         def stub(account: int) -> None:
             """Placeholder for the task in the sending process."""
 
         for name in ("free", "limited", "write", "write_many"):
             app.task(name=f"bench.{name}")(stub)
-        environ = {**os.environ, "PYTHONPATH": os.pathsep.join([str(folder), *sys.path])}
+        environ = {**os.environ, "PYTHONPATH": os.pathsep.join([str(directory), *sys.path])}
         command = [sys.executable, "-m", "celeriac", "worker", "web"]
-        worker = subprocess.Popen(command, cwd=folder, env=environ, stderr=subprocess.DEVNULL)
+        worker = subprocess.Popen(command, cwd=directory, env=environ, stderr=subprocess.DEVNULL)
         try:
             yield app
         finally:
@@ -113,12 +113,12 @@ def running(folder: Path) -> Iterator[Any]:
 def measure_limits(app: Any, rounds: int = ROUNDS) -> dict[str, float]:
     """Return the rates without (`free`) and with (`limited`) a per-key limit, and their ratio (`share`)."""
     free, limited = app.tasks["bench.free"], app.tasks["bench.limited"]
-    rate(free), rate(limited)
-    found = [(rate(free), rate(limited)) for _ in range(rounds)]
+    measure_rate(free), measure_rate(limited)
+    rates_by_round = [(measure_rate(free), measure_rate(limited)) for _ in range(rounds)]
     return {
-        "free": statistics.median(one for one, _ in found),
-        "limited": statistics.median(other for _, other in found),
-        "share": statistics.median(other / one for one, other in found),
+        "free": statistics.median(free_rate for free_rate, _ in rates_by_round),
+        "limited": statistics.median(limited_rate for _, limited_rate in rates_by_round),
+        "share": statistics.median(limited_rate / free_rate for free_rate, limited_rate in rates_by_round),
     }
 
 
@@ -137,20 +137,20 @@ def main(rounds: int) -> None:
             app.tasks[f"bench.{each}"] for each in ("free", "limited", "write", "write_many")
         )
         costs = [statistics.median(cost_ms(each) for _ in range(rounds)) for each in (free, write_many)]
-        print(f"processor time: {costs[0]:.2f} ms a task, {costs[1]:.2f} ms a call in batches of 100")
-        rates = [statistics.median(rate(each) for _ in range(rounds)) for each in (write, write_many)]
-        print(f"5 ms of work, for each: {rates[0]:,.0f} tasks a second")
-        print(f"5 ms of work, for a batch of 100: {rates[1]:,.0f} calls a second")
+        print(f"CPU time: {costs[0]:.2f} ms per task, {costs[1]:.2f} ms per call in batches of 100")
+        rates = [statistics.median(measure_rate(each) for _ in range(rounds)) for each in (write, write_many)]
+        print(f"5 ms of work per task: {rates[0]:,.0f} tasks per second")
+        print(f"5 ms of work per batch of 100: {rates[1]:,.0f} calls per second")
         for _ in range(BACKLOG):
             limited.delay("big")
         waits = []
         for number in range(20):
-            began = time.perf_counter()
+            started = time.perf_counter()
             limited.delay(f"small {number}").get(timeout=300)
-            waits.append(time.perf_counter() - began)
-        left = app.celeriac.gate.store.permits.read_limit_usage(["bench/task/bench.limited=big"])[0].parked
+            waits.append(time.perf_counter() - started)
+        backlog = app.celeriac.gate.store.permits.read_limit_usage(["bench/task/bench.limited=big"])[0].parked
         print(
-            f"a task behind {left:,} of another key: {1000 * statistics.median(waits):.0f} ms, "
+            f"a task behind {backlog:,} of another key: {1000 * statistics.median(waits):.0f} ms, "
             f"at most {1000 * max(waits):.0f} ms"
         )
 

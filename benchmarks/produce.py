@@ -15,7 +15,7 @@ from benchmarks.ticks import read
 
 # The pause lets the worker become idle. It is randomized to avoid synchronizing with the worker's polling.
 PAUSE_S = (0.02, 0.10)
-GIVES_UP_AFTER_S = 10.0
+TASK_TIMEOUT_S = 10.0
 
 
 def send(app: Any, how: str, kind: str, arguments: list[tuple[Any, ...]]) -> dict[str, float]:
@@ -26,9 +26,9 @@ def send(app: Any, how: str, kind: str, arguments: list[tuple[Any, ...]]) -> dic
     app.connect()
     time.sleep(max(0.0, float(os.environ.get("BENCH_START", "0")) - time.monotonic()))
     sender = getattr(app, how)
-    started, used = time.monotonic(), time.process_time()
+    started, cpu_before_s = time.monotonic(), time.process_time()
     sender(kind, arguments)
-    return {"started": started, "ended": time.monotonic(), "processor_s": time.process_time() - used}
+    return {"started": started, "ended": time.monotonic(), "processor_s": time.process_time() - cpu_before_s}
 
 
 def idle(app: Any, kind: str, arguments: list[tuple[Any, ...]]) -> dict[str, list[float]]:
@@ -39,19 +39,19 @@ def idle(app: Any, kind: str, arguments: list[tuple[Any, ...]]) -> dict[str, lis
     """
     app.connect()
     ticks = Path(os.environ["BENCH_TICKS"])
-    draw = random.Random(1)
+    generator = random.Random(1)
     latencies, calls = [], []
-    for each in arguments:
-        time.sleep(draw.uniform(*PAUSE_S))
+    for task_args in arguments:
+        time.sleep(generator.uniform(*PAUSE_S))
         before = read(ticks).finished
         sent = time.monotonic()
-        app.one_by_one(kind, [each])
+        app.one_by_one(kind, [task_args])
         calls.append(time.monotonic() - sent)
-        while (tally := read(ticks)).finished == before:
-            if time.monotonic() - sent > GIVES_UP_AFTER_S:
-                raise TimeoutError(f"task {each[0]} did not run within {GIVES_UP_AFTER_S:g}s")
+        while (progress := read(ticks)).finished == before:
+            if time.monotonic() - sent > TASK_TIMEOUT_S:
+                raise TimeoutError(f"task {task_args[0]} did not run within {TASK_TIMEOUT_S:g}s")
             time.sleep(0.0005)
-        latencies.append(tally.last - sent)
+        latencies.append(progress.last - sent)
     # Discard the first sample, which includes connection setup.
     return {"latencies": latencies[1:], "calls": calls[1:]}
 
@@ -60,8 +60,8 @@ def main(module: str, what: str, kind: str, count: str, payload_bytes: str, firs
     """Send the requested tasks and print their timings as JSON."""
     app = importlib.import_module(module)
     numbers = range(int(first), int(first) + int(count))
-    more = ("x" * int(payload_bytes),) if int(payload_bytes) else ()
-    arguments = [(number, *more) for number in numbers]
+    payload = ("x" * int(payload_bytes),) if int(payload_bytes) else ()
+    arguments = [(number, *payload) for number in numbers]
     print(json.dumps(idle(app, kind, arguments) if what == "idle" else send(app, what, kind, arguments)))
 
 

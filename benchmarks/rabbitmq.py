@@ -23,10 +23,10 @@ ROUNDS = 3
 _NAMES = ("Celery, prefork 2", "Celery, solo × 2", "Celeriac, solo × 2", "Celeriac, processes 2")
 _RATES = ("bulk_enqueue", "drain", "end_to_end")
 # The components whose CPU time per task is reported, in µs.
-_SHARES = ("sender", "workers", "rabbitmq", "redis")
+_COMPONENTS = ("sender", "workers", "rabbitmq", "redis")
 
 
-class Arm(NamedTuple):
+class Configuration(NamedTuple):
     """A combination of a system and a queue type."""
 
     system: System
@@ -37,43 +37,53 @@ class Arm(NamedTuple):
         return f"{self.system.name}, {self.queue} queue"
 
 
-def arms() -> list[Arm]:
+def configurations() -> list[Configuration]:
     """Return the combinations to compare, starting with stock Celery's prefork."""
     systems = [system for system in SYSTEMS if system.name in _NAMES]
     return [
-        Arm(system, queue)
+        Configuration(system, queue)
         for system in systems
         for queue in (("quorum", "classic") if system.is_ours else ("classic",))
     ]
 
 
-def measure(arm: Arm, folder: Path, node: Node, scale: float = 1.0) -> dict[str, float]:
+def measure(
+    configuration: Configuration, directory: Path, node: Node, scale: float = 1.0
+) -> dict[str, float]:
     """Return rates in tasks per second and CPU times in µs per task, with results stored.
 
     Raises:
         TimeoutError, RuntimeError: If a task does not run exactly once.
     """
-    system, count = arm.system, int(arm.system.tasks * scale)
+    system, count = configuration.system, int(configuration.system.tasks * scale)
     for each in ("redis", "bench"):
-        (folder / each).mkdir(parents=True)
-    with running_redis(folder / "redis") as redis:
+        (directory / each).mkdir(parents=True)
+    with running_redis(directory / "redis") as redis:
         broker = node.server.new_vhost()
         environ = environ_of(
-            system, folder / "bench", redis, stored=True, broker=broker, queue=f'type = "{arm.queue}"'
+            system,
+            directory / "bench",
+            redis,
+            stored=True,
+            broker=broker,
+            queue=f'type = "{configuration.queue}"',
         )
-        runner = Runner(system, folder / "bench", environ)
+        runner = Runner(system, directory / "bench", environ)
         sent = runner.send("in_bulk", count)
         figures = {"bulk_enqueue": count / (sent["ended"] - sent["started"])}
         with runner.workers(system.workers) as workers:
-            tally = runner.wait()
-            figures["drain"] = (runner.sent - 1) / (tally.last - tally.first)
+            progress = runner.wait()
+            figures["drain"] = (runner.sent - 1) / (progress.last - progress.first)
             watched = workers, [node.process.pid], [redis.pid]
             before = [cpu_time_s(each) for each in watched]
             sent = runner.send("in_bulk", count)
             figures["end_to_end"] = count / (runner.wait().last - sent["started"])
-            used = [cpu_time_s(each) - was for each, was in zip(watched, before, strict=True)]
+            used = [
+                cpu_time_s(each) - cpu_before_s for each, cpu_before_s in zip(watched, before, strict=True)
+            ]
             figures |= {
-                name: it / count * 1e6 for name, it in zip(_SHARES, [sent["processor_s"], *used], strict=True)
+                name: value / count * 1e6
+                for name, value in zip(_COMPONENTS, [sent["processor_s"], *used], strict=True)
             }
         runner.check()
     return figures
@@ -81,26 +91,35 @@ def measure(arm: Arm, folder: Path, node: Node, scale: float = 1.0) -> dict[str,
 
 def main(rounds: int, scale: float) -> None:
     """Print a table of medians, with each rate's ratio to stock Celery's prefork."""
-    taken: dict[str, list[dict[str, float]]] = {arm.name: [] for arm in arms()}
-    with scratch_directory() as scratch:
-        folder = scratch
-        (folder / "rabbitmq").mkdir()
-        with running_node(folder / "rabbitmq", management=True) as node:
-            for number in range(rounds):
-                for place, arm in enumerate(arms()):
-                    figures = measure(arm, folder / f"{number}-{place}", node, scale)
-                    taken[arm.name].append(figures)
-                    print(number + 1, arm.name, {name: round(it) for name, it in figures.items()}, flush=True)
-    medians = {
-        name: {figure: statistics.median(each[figure] for each in some) for figure in some[0]}
-        for name, some in taken.items()
+    measurements: dict[str, list[dict[str, float]]] = {
+        configuration.name: [] for configuration in configurations()
     }
-    stock = next(it for name, it in medians.items() if name.startswith(STOCK.name))
-    print(f"| | {' | '.join(name.replace('_', ' ') for name in (*_RATES, *_SHARES))} |")
-    print(f"|---|{'---:|' * len((*_RATES, *_SHARES))}")
-    for name, it in medians.items():
-        rates = [f"{it[rate]:,.0f} ({it[rate] / stock[rate]:.1f}×)" for rate in _RATES]
-        print(f"| {name} | {' | '.join([*rates, *(f'{it[share]:,.0f}' for share in _SHARES)])} |")
+    with scratch_directory() as scratch:
+        directory = scratch
+        (directory / "rabbitmq").mkdir()
+        with running_node(directory / "rabbitmq", management=True) as node:
+            for number in range(rounds):
+                for index, configuration in enumerate(configurations()):
+                    figures = measure(configuration, directory / f"{number}-{index}", node, scale)
+                    measurements[configuration.name].append(figures)
+                    print(
+                        number + 1,
+                        configuration.name,
+                        {name: round(value) for name, value in figures.items()},
+                        flush=True,
+                    )
+    medians = {
+        name: {figure: statistics.median(each[figure] for each in samples) for figure in samples[0]}
+        for name, samples in measurements.items()
+    }
+    stock = next(value for name, value in medians.items() if name.startswith(STOCK.name))
+    print(f"| | {' | '.join(name.replace('_', ' ') for name in (*_RATES, *_COMPONENTS))} |")
+    print(f"|---|{'---:|' * len((*_RATES, *_COMPONENTS))}")
+    for name, value in medians.items():
+        rates = [f"{value[rate]:,.0f} ({value[rate] / stock[rate]:.1f}×)" for rate in _RATES]
+        print(
+            f"| {name} | {' | '.join([*rates, *(f'{value[component]:,.0f}' for component in _COMPONENTS)])} |"
+        )
 
 
 if __name__ == "__main__":

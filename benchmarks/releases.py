@@ -109,11 +109,11 @@ class Release:
                 psutil.Process(pid) for pid in (self._server_pid, self._sender.pid, self._worker.pid)
             ]
             processes += processes[-1].children(recursive=True)
-            cpu_before_s, began = _cpu_s(processes), time.perf_counter()
+            cpu_before_s, started = _cpu_s(processes), time.perf_counter()
             self._send("add", self._count)
             self._send("gate", port)
         with self._gate.accept()[0]:
-            cpu_s, wall_s = _cpu_s(processes) - cpu_before_s, time.perf_counter() - began
+            cpu_s, wall_s = _cpu_s(processes) - cpu_before_s, time.perf_counter() - started
         return Cost(cpu_s / self._count * 1e6, wall_s / self._count * 1e6)
 
     def _send(self, name: str, number: int) -> None:

@@ -28,7 +28,7 @@ def machine(load_before: float) -> dict[str, Any]:
     return {
         "machine": {
             "cores": len(os.sched_getaffinity(0)),
-            "cpu": _cpu(),
+            "cpu": _cpu_model(),
             "system": f"{platform.system()} {platform.release()}",
             "load_before": round(load_before, 2),
         },
@@ -51,7 +51,7 @@ def write_run(kind: str, content: dict[str, Any]) -> Path:
     return path
 
 
-def _cpu() -> str:
+def _cpu_model() -> str:
     for line in Path("/proc/cpuinfo").read_text().splitlines():
         if line.startswith("model name"):
             return line.partition(":")[2].strip()
@@ -63,5 +63,5 @@ def rounded(value: Any) -> Any:
     if isinstance(value, float):
         return round(value, 3)
     if isinstance(value, dict):
-        return {key: rounded(each) for key, each in value.items()}
-    return [rounded(each) for each in value] if isinstance(value, list) else value
+        return {key: rounded(item) for key, item in value.items()}
+    return [rounded(item) for item in value] if isinstance(value, list) else value

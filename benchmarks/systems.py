@@ -58,17 +58,17 @@ def _stock(*arguments: str) -> tuple[str, ...]:
 
 
 def _celeriac(pool: str, replica: int = 1) -> tuple[str, ...]:
-    told = ("-A", "benchmarks.apps.ours:app", "worker", pool, "--replica", str(replica))
-    return (_program("celeriac"), *told)
+    arguments = ("-A", "benchmarks.apps.ours:app", "worker", pool, "--replica", str(replica))
+    return (_program("celeriac"), *arguments)
 
 
 _PER_PROCESS = str(NAPS_AT_ONCE // 2)
-_POPS = "a message popped by BRPOP is in the worker's memory only"
+_LOSES_FETCHED_MESSAGE = "a newly fetched message may be lost"
 
 
-def _taskiq(*more: str) -> tuple[str, ...]:
-    told = ("worker", "benchmarks.apps.with_taskiq:broker", "--workers", "2", "--log-level", "WARNING")
-    return (_program("taskiq"), *told, *more)
+def _taskiq(*options: str) -> tuple[str, ...]:
+    arguments = ("worker", "benchmarks.apps.with_taskiq:broker", "--workers", "2", "--log-level", "WARNING")
+    return (_program("taskiq"), *arguments, *options)
 
 
 def _saq() -> tuple[str, ...]:
@@ -79,8 +79,8 @@ def _dramatiq(threads: str) -> tuple[str, ...]:
     return (_program("dramatiq"), "benchmarks.apps.with_dramatiq", "-p", "2", "-t", threads)
 
 
-def _huey(*more: str) -> tuple[str, ...]:
-    return (_program("huey_consumer"), "benchmarks.apps.with_huey.huey", "-l", "/dev/null", *more)
+def _huey(*options: str) -> tuple[str, ...]:
+    return (_program("huey_consumer"), "benchmarks.apps.with_huey.huey", "-l", "/dev/null", *options)
 
 
 STOCK = System(
@@ -90,7 +90,7 @@ STOCK = System(
     4_000,
     nappers=tuple(_stock("-P", "gevent", "-c", _PER_PROCESS, "-n", f"{name}@%h") for name in "ab"),
     sends_in_bulk=True,
-    loses=_POPS,
+    loses=_LOSES_FETCHED_MESSAGE,
 )
 SYSTEMS = (
     STOCK,
@@ -100,7 +100,7 @@ SYSTEMS = (
         (_stock("-P", "solo", "-n", "a@%h"), _stock("-P", "solo", "-n", "b@%h")),
         4_000,
         sends_in_bulk=True,
-        loses=_POPS,
+        loses=_LOSES_FETCHED_MESSAGE,
     ),
     System(
         "taskiq, streams, 2 processes",
@@ -131,7 +131,7 @@ SYSTEMS = (
         "with_huey",
         (_huey("-k", "process", "-w", "2"),),
         10_000,
-        loses="a task popped by BRPOP is gone when its consumer dies",
+        loses="running tasks are lost",
     ),
     System(
         "Celeriac, solo × 2",
@@ -150,7 +150,7 @@ SYSTEMS = (
     ),
     System("Celeriac, prefork 2", "ours", (_celeriac("prefork"),), 6_000, sends_in_bulk=True),
     System(
-        "Celeriac without a server, solo × 2",
+        "Celeriac on SQLite, solo × 2",
         "ours",
         (_celeriac("solo"), _celeriac("solo", 2)),
         10_000,
@@ -159,7 +159,7 @@ SYSTEMS = (
     ),
 )
 # The published table omits these to keep the run short. `--only` selects them.
-_OPTIONAL = ("Celery, solo × 2", "Celeriac, prefork 2", "Celeriac without a server, solo × 2")
+_OPTIONAL = ("Celery, solo × 2", "Celeriac, prefork 2", "Celeriac on SQLite, solo × 2")
 PUBLISHED = tuple(system for system in SYSTEMS if system.name not in _OPTIONAL)
 
 PLAN = """\
@@ -203,7 +203,7 @@ def environ_of(
     `broker` replaces Redis as the broker for Celery and Celeriac. `queue` is extra TOML for the plan's
     queue.
     """
-    told = {
+    environ = {
         "BENCH_REDIS": redis.url.removesuffix("/0"),
         "BENCH_BROKER": broker,
         "BENCH_STORED": "1" if stored else "0",
@@ -214,10 +214,12 @@ def environ_of(
     }
     if system.is_ours:
         plan = folder / "celeriac.toml"
-        places = ("sqlite:///broker.db", "sqlite:///results.db")
-        first, results = places if system.is_embedded else (redis.database(0), redis.database(1))
-        plan.write_text(
-            PLAN.format(broker=broker or first, results=results, naps=NAPS_AT_ONCE // 2, queue=queue)
+        sqlite_urls = ("sqlite:///broker.db", "sqlite:///results.db")
+        default_broker, results = (
+            sqlite_urls if system.is_embedded else (redis.database(0), redis.database(1))
         )
-        told |= {"BENCH_PLAN": str(plan), "CELERIAC_PLAN": str(plan)}
-    return told
+        plan.write_text(
+            PLAN.format(broker=broker or default_broker, results=results, naps=NAPS_AT_ONCE // 2, queue=queue)
+        )
+        environ |= {"BENCH_PLAN": str(plan), "CELERIAC_PLAN": str(plan)}
+    return environ

@@ -34,6 +34,6 @@ def stores() -> bool:
     return os.environ["BENCH_STORED"] == "1"
 
 
-def slots(usual: int) -> int:
+def slots(default: int) -> int:
     """Return a worker process's concurrency: BENCH_NAPPERS if it is set, and otherwise `usual`."""
-    return int(os.environ["BENCH_NAPPERS"] or usual)
+    return int(os.environ["BENCH_NAPPERS"] or default)

@@ -52,7 +52,7 @@ else:
 app.conf.task_ignore_result = True
 
 
-class Declared(NamedTuple):
+class ScheduleSpec(NamedTuple):
     """A schedule, independent of where it is stored."""
 
     name: str
@@ -60,39 +60,39 @@ class Declared(NamedTuple):
     queue: str
 
 
-def rest() -> Iterator[Declared]:
+def rest() -> Iterator[ScheduleSpec]:
     """Yield the schedules that are not due during the benchmark."""
     daily = [
-        crontab(minute=str(each % 60), hour=str(each // 60), month_of_year=str(MONTH), app=app)
-        for each in range(_DAY)
+        crontab(minute=str(value % 60), hour=str(value // 60), month_of_year=str(MONTH), app=app)
+        for value in range(_DAY)
     ]
     for number in range(COUNT - DUE - 1):
-        yield Declared(f"daily-{number}", daily[number % _DAY], "default")
+        yield ScheduleSpec(f"daily-{number}", daily[number % _DAY], "default")
 
 
-def due() -> Iterator[Declared]:
+def due() -> Iterator[ScheduleSpec]:
     """Yield the schedules that are due together, then the one that is due every second."""
     every = schedule(timedelta(seconds=EVERY_S), app=app)
     for number in range(DUE):
-        yield Declared(f"due-{number}", every, "due")
-    yield Declared("probe", schedule(timedelta(seconds=1), app=app), "probe")
+        yield ScheduleSpec(f"due-{number}", every, "due")
+    yield ScheduleSpec("probe", schedule(timedelta(seconds=1), app=app), "probe")
 
 
 def entries() -> dict[str, dict[str, Any]]:
     """Return the schedules as a `beat_schedule` setting."""
     return {
-        it.name: {
+        spec.name: {
             "task": "bench.noop",
-            "schedule": it.clock,
-            "args": (it.name,),
-            "options": {"queue": it.queue},
+            "schedule": spec.clock,
+            "args": (spec.name,),
+            "options": {"queue": spec.queue},
             "last_run_at": LAST_RUN_AT,
         }
-        for it in (*rest(), *due())
+        for spec in (*rest(), *due())
     }
 
 
-def store_in_tables(some: Iterable[Declared]) -> None:
+def store_in_tables(specs: Iterable[ScheduleSpec]) -> None:
     """Store schedules in django-celery-beat's tables."""
     from django.core.management import call_command
     from django_celery_beat.models import CrontabSchedule, IntervalSchedule, PeriodicTask, PeriodicTasks
@@ -100,46 +100,50 @@ def store_in_tables(some: Iterable[Declared]) -> None:
     call_command("migrate", verbosity=0)
     stored: dict[int, Any] = {}
     rows = []
-    for it in some:
+    for spec in specs:
         kind, column = (
-            (CrontabSchedule, "crontab") if isinstance(it.clock, crontab) else (IntervalSchedule, "interval")
+            (CrontabSchedule, "crontab")
+            if isinstance(spec.clock, crontab)
+            else (IntervalSchedule, "interval")
         )
-        if id(it.clock) not in stored:
-            stored[id(it.clock)] = kind.from_schedule(it.clock)
-            stored[id(it.clock)].save()
-        row = PeriodicTask(name=it.name, task="bench.noop", args=json.dumps([it.name]), queue=it.queue)
+        if id(spec.clock) not in stored:
+            stored[id(spec.clock)] = kind.from_schedule(spec.clock)
+            stored[id(spec.clock)].save()
+        row = PeriodicTask(name=spec.name, task="bench.noop", args=json.dumps([spec.name]), queue=spec.queue)
         row.last_run_at = row.date_changed = LAST_RUN_AT
-        setattr(row, column, stored[id(it.clock)])
+        setattr(row, column, stored[id(spec.clock)])
         rows.append(row)
     PeriodicTask.objects.bulk_create(rows, batch_size=500)
     PeriodicTasks.update_changed()
 
 
-def store_in_redis(some: Iterable[Declared]) -> None:
+def store_in_redis(specs: Iterable[ScheduleSpec]) -> None:
     """Store schedules in RedBeat's format, using one pipeline."""
     from redbeat import RedBeatSchedulerEntry
     from redbeat.decoder import RedBeatJSONEncoder
     from redis import Redis
 
     with Redis.from_url(redis_url(2)) as client, client.pipeline(transaction=False) as pipe:
-        for it in some:
+        for spec in specs:
             entry = RedBeatSchedulerEntry(
-                it.name,
+                spec.name,
                 "bench.noop",
-                it.clock,
-                [it.name],
-                options={"queue": it.queue},
+                spec.clock,
+                [spec.name],
+                options={"queue": spec.queue},
                 last_run_at=LAST_RUN_AT,
                 app=app,
             )
             fields = ("name", "task", "args", "kwargs", "options", "schedule", "enabled")
-            said = {
+            fields_by_name = {
                 "definition": {field: getattr(entry, field) for field in fields},
                 "meta": {"last_run_at": LAST_RUN_AT},
             }
             pipe.hset(
                 entry.key,
-                mapping={key: json.dumps(each, cls=RedBeatJSONEncoder) for key, each in said.items()},
+                mapping={
+                    key: json.dumps(value, cls=RedBeatJSONEncoder) for key, value in fields_by_name.items()
+                },
             )
             pipe.zadd(app.redbeat_conf.schedule_key, {entry.key: entry.score})
         pipe.execute()

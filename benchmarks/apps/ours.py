@@ -45,26 +45,26 @@ def connect() -> None:
 
 def one_by_one(kind: str, arguments: Iterable[tuple[Any, ...]]) -> None:
     task = app.tasks[f"bench.{kind}"]
-    for each in arguments:
-        task.delay(*each)
+    for task_args in arguments:
+        task.delay(*task_args)
 
 
 def in_bulk(kind: str, arguments: Iterable[tuple[Any, ...]]) -> None:
     """Send with `send_many` in batches, as when streaming from a source."""
     task, source = app.tasks[f"bench.{kind}"], iter(arguments)
-    while some := [(task, each) for each in islice(source, BULK)]:
-        celeriac.send_many(some)
+    while batch := [(task, task_args) for task_args in islice(source, BULK)]:
+        celeriac.send_many(batch)
 
 
 def over_queues(kind: str, arguments: Iterable[tuple[Any, ...]]) -> None:
     """Send in batches, rotating through the plan's queues."""
     task, source = app.tasks[f"bench.{kind}"], iter(arguments)
     queues = cycle(celeriac.read_plan(os.environ["BENCH_PLAN"]).queues)
-    while some := [task.s(*each).set(queue=next(queues)) for each in islice(source, BULK)]:
-        celeriac.send_many(some)
+    while batch := [task.s(*task_args).set(queue=next(queues)) for task_args in islice(source, BULK)]:
+        celeriac.send_many(batch)
 
 
 def as_group(kind: str, arguments: Iterable[tuple[Any, ...]]) -> None:
     """Send all tasks as a single group."""
     task = app.tasks[f"bench.{kind}"]
-    group(task.s(*each) for each in arguments).apply_async()
+    group(task.s(*task_args) for task_args in arguments).apply_async()

@@ -52,19 +52,19 @@ def connect() -> None:
 
 def one_by_one(kind: str, arguments: Iterable[tuple[Any, ...]]) -> None:
     task = app.tasks[f"bench.{kind}"]
-    for each in arguments:
-        task.delay(*each)
+    for task_args in arguments:
+        task.delay(*task_args)
 
 
 def in_bulk(kind: str, arguments: Iterable[tuple[Any, ...]]) -> None:
     """Send in kombu's batches."""
     task = app.tasks[f"bench.{kind}"]
     with app.producer_or_acquire() as producer, producer.batch(max_size=BULK):
-        for each in arguments:
-            task.apply_async(each, producer=producer)
+        for task_args in arguments:
+            task.apply_async(task_args, producer=producer)
 
 
 def as_group(kind: str, arguments: Iterable[tuple[Any, ...]]) -> None:
     """Send all tasks as a single group."""
     task = app.tasks[f"bench.{kind}"]
-    group(task.s(*each) for each in arguments).apply_async()
+    group(task.s(*task_args) for task_args in arguments).apply_async()

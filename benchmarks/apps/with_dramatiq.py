@@ -22,7 +22,7 @@ if stores():
 dramatiq.set_broker(broker)
 
 
-def _said(number: int) -> int | None:
+def _result_if_stored(number: int) -> int | None:
     # dramatiq logs a warning for each returned value that is not stored.
     return number if stores() else None
 
@@ -30,20 +30,20 @@ def _said(number: int) -> int | None:
 @dramatiq.actor
 def noop(number: int) -> int | None:
     tick(number)
-    return _said(number)
+    return _result_if_stored(number)
 
 
 @dramatiq.actor
 def load(number: int, text: str) -> int | None:
     tick(number)
-    return _said(number)
+    return _result_if_stored(number)
 
 
 @dramatiq.actor
 def nap(number: int) -> int | None:
     time.sleep(NAP_S)
     tick(number)
-    return _said(number)
+    return _result_if_stored(number)
 
 
 def connect() -> None:
@@ -52,5 +52,5 @@ def connect() -> None:
 
 def one_by_one(kind: str, arguments: Iterable[tuple[Any, ...]]) -> None:
     actor = {"noop": noop, "load": load, "nap": nap}[kind]
-    for each in arguments:
-        actor.send(*each)
+    for task_args in arguments:
+        actor.send(*task_args)

@@ -1,4 +1,4 @@
-"""huey on Redis; a task that its consumer has popped is lost when the consumer dies."""
+"""huey on Redis. It has no acknowledgements, so killing a consumer loses its running tasks."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from benchmarks.ticks import tick
 huey = RedisHuey("bench", url=redis_url(0), results=stores())
 
 
-def _said(number: int) -> int | None:
+def _result_if_stored(number: int) -> int | None:
     return number if stores() else None
 
 
 @huey.task()
 def noop(number: int) -> int | None:
     tick(number)
-    return _said(number)
+    return _result_if_stored(number)
 
 
 @huey.task()
 def load(number: int, text: str) -> int | None:
     tick(number)
-    return _said(number)
+    return _result_if_stored(number)
 
 
 def connect() -> None:
@@ -35,5 +35,5 @@ def connect() -> None:
 
 def one_by_one(kind: str, arguments: Iterable[tuple[Any, ...]]) -> None:
     task = {"noop": noop, "load": load}[kind]
-    for each in arguments:
-        task(*each)
+    for task_args in arguments:
+        task(*task_args)

@@ -15,7 +15,7 @@ queue = Queue.from_url(redis_url(0), name="bench")
 # A ttl of -1 discards the job's information when it finishes.
 _OPTIONS: dict[str, Any] = {"retries": 3, "ttl": 86400 if stores() else -1, "timeout": 60}
 # The number of concurrent sends.
-TOGETHER = 100
+CONCURRENT_SENDS = 100
 _loop = asyncio.new_event_loop()
 
 
@@ -42,23 +42,25 @@ def connect() -> None:
     _loop.run_until_complete(queue.connect())
 
 
-def _named(each: tuple[Any, ...]) -> dict[str, Any]:
-    return dict(zip(("number", "text"), each, strict=False))
+def _to_kwargs(task_args: tuple[Any, ...]) -> dict[str, Any]:
+    return dict(zip(("number", "text"), task_args, strict=False))
 
 
 def one_by_one(kind: str, arguments: Iterable[tuple[Any, ...]]) -> None:
     async def send() -> None:
-        for each in arguments:
-            await queue.enqueue(kind, **_named(each), **_OPTIONS)
+        for task_args in arguments:
+            await queue.enqueue(kind, **_to_kwargs(task_args), **_OPTIONS)
 
     _loop.run_until_complete(send())
 
 
 def in_bulk(kind: str, arguments: Iterable[tuple[Any, ...]]) -> None:
     async def send() -> None:
-        waiting = list(arguments)
-        for start in range(0, len(waiting), TOGETHER):
-            some = waiting[start : start + TOGETHER]
-            await asyncio.gather(*(queue.enqueue(kind, **_named(each), **_OPTIONS) for each in some))
+        pending = list(arguments)
+        for start in range(0, len(pending), CONCURRENT_SENDS):
+            batch = pending[start : start + CONCURRENT_SENDS]
+            await asyncio.gather(
+                *(queue.enqueue(kind, **_to_kwargs(task_args), **_OPTIONS) for task_args in batch)
+            )
 
     _loop.run_until_complete(send())

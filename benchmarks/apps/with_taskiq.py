@@ -16,7 +16,7 @@ if stores():
     broker = broker.with_result_backend(RedisAsyncResultBackend(redis_url(1), result_ex_time=86400))
 
 # The number of concurrent sends.
-TOGETHER = 100
+CONCURRENT_SENDS = 100
 _loop = asyncio.new_event_loop()
 
 
@@ -47,8 +47,8 @@ def one_by_one(kind: str, arguments: Iterable[tuple[Any, ...]]) -> None:
     task = {"noop": noop, "load": load, "nap": nap}[kind]
 
     async def send() -> None:
-        for each in arguments:
-            await task.kiq(*each)
+        for task_args in arguments:
+            await task.kiq(*task_args)
 
     _loop.run_until_complete(send())
 
@@ -57,8 +57,10 @@ def in_bulk(kind: str, arguments: Iterable[tuple[Any, ...]]) -> None:
     task = {"noop": noop, "load": load, "nap": nap}[kind]
 
     async def send() -> None:
-        waiting = list(arguments)
-        for start in range(0, len(waiting), TOGETHER):
-            await asyncio.gather(*(task.kiq(*each) for each in waiting[start : start + TOGETHER]))
+        pending = list(arguments)
+        for start in range(0, len(pending), CONCURRENT_SENDS):
+            await asyncio.gather(
+                *(task.kiq(*task_args) for task_args in pending[start : start + CONCURRENT_SENDS])
+            )
 
     _loop.run_until_complete(send())

@@ -54,10 +54,10 @@ def bursty(
     per_s: float, size: int, within_s: float, every_s: float
 ) -> Callable[[Random, float], Iterator[float]]:
     def times(random: Random, end: float) -> Iterator[float]:
-        found = list(steady(per_s)(random, end))
-        for began in steady(1 / every_s)(random, end):
-            found += [began + random.random() * within_s for _ in range(size)]
-        yield from sorted(it for it in found if it < end)
+        arrivals = list(steady(per_s)(random, end))
+        for started in steady(1 / every_s)(random, end):
+            arrivals += [started + random.random() * within_s for _ in range(size)]
+        yield from sorted(arrival for arrival in arrivals if arrival < end)
 
     return times
 

@@ -82,7 +82,7 @@ class Celery:
             return reserved
         wanted = max(reserved, self._day.least)
         if wanted < sight.units:
-            active = max(it for it in (self._grown_at, self._received_at, -1.0) if it is not None)
+            active = max(entry for entry in (self._grown_at, self._received_at, -1.0) if entry is not None)
             if active >= 0 and sight.now - active > self._keepalive_s:
                 return wanted
         return sight.units
@@ -108,10 +108,10 @@ class Keda:
         ratio = messages / (self.slots_each * max(sight.units, 1))
         advice = sight.units if abs(ratio - 1) <= 0.1 else math.ceil(messages / self.slots_each)
         advice = min(max(advice, self._least), self._most)
-        self._advice = [it for it in self._advice if it[0] > sight.now - 300] + [(sight.now, advice)]
+        self._advice = [entry for entry in self._advice if entry[0] > sight.now - 300] + [(sight.now, advice)]
         if advice > sight.units:
             return min(advice, max(sight.units + 4, sight.units * 2))
-        return min(sight.units, max(it for _, it in self._advice))
+        return min(sight.units, max(entry for _, entry in self._advice))
 
 
 class Celeriac:

@@ -1,4 +1,4 @@
-"""A TCP proxy that adds 0.5 ms each way. `python -m benchmarks.line PORT` prints the proxy's port."""
+"""A TCP proxy that adds 0.5 ms each way. `python -m benchmarks.latency_proxy PORT` prints the proxy's port."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ DELAY_S = 0.0005
 
 
 @contextmanager
-def slow_line(port: int) -> Iterator[int]:
+def running_proxy(port: int) -> Iterator[int]:
     """Run the proxy in a subprocess and yield its port."""
-    command = [sys.executable, "-m", "benchmarks.line", str(port)]
+    command = [sys.executable, "-m", "benchmarks.latency_proxy", str(port)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:
@@ -25,10 +25,10 @@ def slow_line(port: int) -> Iterator[int]:
             process.kill()
 
 
-class _End(asyncio.Protocol):
+class _ProxyConnection(asyncio.Protocol):
     """One side of a proxied connection. It forwards received data to the other side."""
 
-    def __init__(self, other: _End | None = None) -> None:
+    def __init__(self, other: _ProxyConnection | None = None) -> None:
         self.other = other
         self.transport: asyncio.Transport | None = None
         self._early: list[bytes] = []
@@ -54,17 +54,19 @@ class _End(asyncio.Protocol):
             self.other.transport.close()
 
 
-async def _carry(port: int) -> None:
+async def _serve(port: int) -> None:
     loop = asyncio.get_running_loop()
     tasks = set()
 
-    def accept() -> _End:
-        near = _End()
-        near.other = _End(near)
-        task = loop.create_task(loop.create_connection(lambda: near.other or near, "127.0.0.1", port))
+    def accept() -> _ProxyConnection:
+        client_side = _ProxyConnection()
+        client_side.other = _ProxyConnection(client_side)
+        task = loop.create_task(
+            loop.create_connection(lambda: client_side.other or client_side, "127.0.0.1", port)
+        )
         tasks.add(task)
         task.add_done_callback(tasks.discard)
-        return near
+        return client_side
 
     server = await loop.create_server(accept, "127.0.0.1", 0)
     print(server.sockets[0].getsockname()[1], flush=True)
@@ -74,4 +76,4 @@ async def _carry(port: int) -> None:
 if __name__ == "__main__":
     # Other selectors round timeouts to whole milliseconds.
     loop = asyncio.SelectorEventLoop(selectors.SelectSelector())
-    loop.run_until_complete(_carry(int(sys.argv[1])))
+    loop.run_until_complete(_serve(int(sys.argv[1])))
