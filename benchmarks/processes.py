@@ -14,7 +14,8 @@ import psutil
 
 ROOT = Path(__file__).resolve().parents[1]
 LOG_NAME = "workers.log"
-STOP_TIMEOUT_S = 15.0
+# Some workers, such as saq's, do not exit on SIGTERM to their parent process.
+STOP_TIMEOUT_S = 3.0
 
 
 @contextmanager
