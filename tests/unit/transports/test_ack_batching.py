@@ -133,6 +133,9 @@ class OneSlot(MessageDeliverer[str]):
 
     _fetch_batch = deliverable_payload = _is_leased = _requeue_items = None
 
+    def _tag_of_item(self, item: str) -> str:
+        return str(item)
+
     def _queue_of_item(self, item: str) -> str:
         return "default"
 

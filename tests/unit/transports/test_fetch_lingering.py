@@ -59,6 +59,9 @@ class Arrivals(delivery.MessageDeliverer[int]):
         self.request_fetch()
 
     def deliverable_payload(self, item: int) -> dict[str, Any] | None: ...
+    def _tag_of_item(self, item: int) -> str:
+        return str(item)
+
     def _queue_of_item(self, item: int) -> str:
         return "default"
 
