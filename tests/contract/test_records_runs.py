@@ -189,8 +189,8 @@ def test_search_returns_the_total_on_every_page(runs):
 
 def test_id_prefix_search_treats_no_character_as_a_wildcard(runs):
     runs.keep([run(name) for name in ("ab1", "ab2", "b")])
-    assert runs.with_prefix("ab") == ["ab1", "ab2"]
-    assert runs.with_prefix("_") == []
+    assert runs.ids_with_prefix("ab") == ["ab1", "ab2"]
+    assert runs.ids_with_prefix("_") == []
 
 
 def test_pruning_shrinks_the_sqlite_file(tmp_path):

@@ -397,7 +397,7 @@ def test_task_compression_overrides_the_app_setting(app: Celery, backend: Any) -
     for name, compression in (("add", "gzip"), ("total", "none"), ("errback", None)):
         if compression:
             app.tasks[name].result_compression = compression
-        kept = backend.kept(name, value, "SUCCESS", None, a_run(name, task=name))
+        kept = backend.encode_outcome(name, value, "SUCCESS", None, a_run(name, task=name))
         sizes[name] = len(kept.payload)
         backend.store_result(name, value, "SUCCESS", request=a_run(name, task=name))
         assert backend.get_result(name) == value

@@ -56,7 +56,7 @@ def test_four_processes_that_start_at_once_make_one_file_and_lose_nothing(tmp_pa
         assert writer.returncode == 0
     backend = _backend(path)
     ids = [f"w{number}-{index}" for number in range(4) for index in range(200)]
-    assert len(list(backend.read_ready(ids))) == 800
+    assert len(list(backend.read_finished_results(ids))) == 800
 
 
 def test_stored_results_survive_sigkill_at_any_point(tmp_path: Path) -> None:
@@ -70,7 +70,7 @@ def test_stored_results_survive_sigkill_at_any_point(tmp_path: Path) -> None:
         writer.wait()
         backend = _backend(path)
         ids = [f"w{number}-{index}" for index in said]
-        assert len(list(backend.read_ready(ids))) == len(ids)
+        assert len(list(backend.read_finished_results(ids))) == len(ids)
     with sqlite3.connect(path) as connection:
         assert connection.execute("PRAGMA integrity_check").fetchone() == ("ok",)
 

@@ -85,7 +85,7 @@ class SQLiteWorld(World):
     def crash(self, connection: Connection, survivor: Connection) -> None:
         self.silence(connection)
         channel, number = survivor.default_channel, self.lease_of(connection).number
-        with channel.store.writing() as db:
+        with channel.store.write_transaction() as db:
             folder = Path(channel.store.location.folder)
             consumers.reap_consumer(db, folder, number, channel.connection.letter_rule, self.now)
 

@@ -29,7 +29,7 @@ from celeriac.control.why import explain
 from celeriac.errors import SendingError
 from celeriac.integrations.asgi import Sender
 from celeriac.plan import Outbox, Policy, Sending
-from celeriac.publish.draining import make_send_function
+from celeriac.publish.draining import make_stored_message_sender
 from celeriac.publish.outbox.relay import OutboxRelay, drain_outbox, get_relay
 from celeriac.publish.outbox.store import Busy
 from celeriac.publish.outbox.store import Outbox as Store
@@ -342,7 +342,7 @@ def test_concurrent_relays_send_each_task_once(
     sent: list[int] = []
 
     def send() -> None:
-        store, by = Store(app.celeriac.plan), make_send_function(app)
+        store, by = Store(app.celeriac.plan), make_stored_message_sender(app)
         while _rows(engine):
             try:
                 sent.append(drain_outbox(store, by)[0])

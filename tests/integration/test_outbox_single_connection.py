@@ -5,7 +5,7 @@ from sqlalchemy import MetaData, create_engine
 
 import celeriac
 from celeriac.plan import Outbox, Sending
-from celeriac.publish.draining import make_send_function
+from celeriac.publish.draining import make_stored_message_sender
 from celeriac.publish.outbox import destination
 from celeriac.publish.outbox.relay import OutboxRelay, drain_outbox
 from celeriac.publish.outbox.store import Outbox as OutboxStore
@@ -28,6 +28,6 @@ def test_task_is_written_and_published_with_a_pool_of_one(postgres_server, tmp_p
                 app.send_task("shop.ship")
 
         store = OutboxStore(plan)
-        assert drain_outbox(store, make_send_function(app)) == (1, False)
+        assert drain_outbox(store, make_stored_message_sender(app)) == (1, False)
         store.close()
         engine.dispose()

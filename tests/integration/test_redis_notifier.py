@@ -40,7 +40,7 @@ def test_a_consumer_is_notified_of_its_queue_and_not_of_the_leases_of_others(con
     ):
         _drained(connection)
         notifier = connection.default_channel.connection.lease.server.notifier
-        notifier.clear()
+        notifier.discard_notifications()
         lease = other.default_channel.connection.lease
         renewed = lease._renewed_at
         deadline = time.monotonic() + 60

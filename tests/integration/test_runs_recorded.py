@@ -165,8 +165,8 @@ def test_recorder_survives_malformed_events(shop, runs, eventually):
             )
 
     assert eventually(lambda: [run["task_id"] for run in runs()] == [good["uuid"]], within=60.0)
-    assert "it is no JSON" in recorder.log
-    assert "dropped 2 task events: it is no event" in recorder.log
+    assert "it is not JSON" in recorder.log
+    assert "dropped 2 task events: it is not an event" in recorder.log
     assert "its task id is too long" in recorder.log
     assert recorder.stop() == 0
 

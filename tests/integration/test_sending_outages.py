@@ -23,7 +23,7 @@ from celeriac import NotSent, PartlySent, Plan, Queue, create_app, send_many
 from celeriac.errors import QueueFull
 from celeriac.plan import Sending, Spool
 from celeriac.publish.amqp import open_spool
-from celeriac.publish.draining import drain_spool, make_send_function
+from celeriac.publish.draining import drain_spool, make_stored_message_sender
 from servers.project import PLAN
 from servers.redis_faults import FaultyRedis
 from servers.refusing import AWAY
@@ -239,10 +239,10 @@ def test_unreadable_record_is_quarantined_and_blocks_nothing(
     assert spool is not None
     with sqlite3.connect(spool.path) as db:
         db.execute("UPDATE records SET payload = x'00ff' WHERE id = 2")
-    drain_spool(spool, make_send_function(app))
+    drain_spool(spool, make_stored_message_sender(app))
     assert len(_waiting(server)) == 2
     assert spool.stats().aside == 1
-    assert "cannot be read" in spool.aside()[0][1]
+    assert "cannot be read" in spool.quarantined_errors()[0][1]
 
 
 def test_one_process_drains_at_a_time(by_hand: None, server: FaultyRedis, tmp_path: Path) -> None:
@@ -252,8 +252,8 @@ def test_one_process_drains_at_a_time(by_hand: None, server: FaultyRedis, tmp_pa
     assert spool is not None
     with spool.try_drain_lock() as is_mine:
         assert is_mine
-        assert drain_spool(spool, make_send_function(app)) == 0
-    assert drain_spool(spool, make_send_function(app)) == 3
+        assert drain_spool(spool, make_stored_message_sender(app)) == 0
+    assert drain_spool(spool, make_stored_message_sender(app)) == 3
 
 
 DRAIN_AND_DIE = """
@@ -261,14 +261,14 @@ import os, signal, sys
 from celeriac import create_app, Plan
 from celeriac.plan import Sending, Spool
 from celeriac.publish.amqp import open_spool
-from celeriac.publish.draining import drain_spool, make_send_function
+from celeriac.publish.draining import drain_spool, make_stored_message_sender
 from contextlib import closing
 from pathlib import Path
 
 plan = Plan(name="away", broker=sys.argv[1], folder=Path(sys.argv[2]), sending=Sending(spool=Spool()))
 app, spool = create_app(plan), open_spool(plan)
 spool.remove = lambda numbers: os.kill(os.getpid(), signal.SIGKILL)
-drain_spool(spool, make_send_function(app))
+drain_spool(spool, make_stored_message_sender(app))
 """
 
 
@@ -285,7 +285,7 @@ def test_drainer_killed_after_sending_duplicates_nothing(
     assert killed.returncode == -signal.SIGKILL
     spool = open_spool(app.celeriac.plan)  # type: ignore[attr-defined]
     assert spool is not None
-    assert drain_spool(spool, make_send_function(app)) == 4
+    assert drain_spool(spool, make_stored_message_sender(app)) == 4
     with app.connection_for_read() as connection:
         assert connection.default_channel.queue_declare("celery", passive=True).message_count == 4
 
@@ -303,7 +303,7 @@ def test_a_full_queue_that_spools_takes_its_tasks_when_there_is_room(
     send_many([add.s(5), add.s(6).set(queue="other")])
     spool = open_spool(app.celeriac.plan)  # type: ignore[attr-defined]
     assert spool is not None
-    send = make_send_function(app)
+    send = make_stored_message_sender(app)
 
     def waits(queue: str) -> int:
         with app.connection_for_read() as connection:

@@ -17,7 +17,7 @@ from celeriac import NotSent, PartlySent, Plan, Queue, create_app, send_many
 from celeriac.errors import QueueFull
 from celeriac.plan import Sending, Spool
 from celeriac.publish.amqp import open_spool
-from celeriac.publish.draining import drain_spool, make_send_function
+from celeriac.publish.draining import drain_spool, make_stored_message_sender
 from celeriac.publish.shared import RawMessage, SharedPublisher
 from servers.refusing import AWAY
 
@@ -130,7 +130,7 @@ def test_a_full_queue_that_spools_is_drained_later(by_hand: None, make: Any, nam
     assert spool.stats().tasks == 4
     with app.connection_for_write() as connection:
         connection.default_channel.queue_purge(name)
-    assert drain_spool(spool, make_send_function(app)) == 2
+    assert drain_spool(spool, make_stored_message_sender(app)) == 2
     assert (_waits(app, name), spool.stats().tasks) == (2, 2)
 
 
@@ -180,7 +180,7 @@ def test_spooled_tasks_reach_rabbitmq_without_deduplication_headers(
     kept = [add.delay(i).id for i in range(3)]
     spool = open_spool(app.celeriac.plan)
     assert spool is not None
-    assert drain_spool(spool, make_send_function(app)) == 3
+    assert drain_spool(spool, make_stored_message_sender(app)) == 3
     with app.connection_for_read() as connection:
         queue = connection.SimpleQueue(app.amqp.queues[name])
         messages = [queue.get(timeout=60) for _ in kept]

@@ -288,7 +288,7 @@ def test_passive_declare_does_not_create_the_queue(broker: Broker) -> None:
     channel = broker.connect().default_channel
     with pytest.raises(ChannelError):
         channel.queue_declare("nobody", passive=True)
-    assert channel.counts("nobody") == (0, 0, 0)
+    assert channel.message_counts("nobody") == (0, 0, 0)
     assert broker.names() == []
 
 

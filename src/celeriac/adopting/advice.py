@@ -48,9 +48,9 @@ def collect_advice(
     return [
         *_advice_on_launcher_programs(snapshot, lines),
         *_advice_on_import_problems(snapshot),
-        *_broken_setting_advice(snapshot),
+        *_advice_on_ineffective_settings(snapshot),
         *_advice_on_unsafe_settings(snapshot),
-        *_time_limit_advice(snapshot, pools),
+        *_advice_on_time_limits(snapshot, pools),
         *_advice_on_redis_broker(snapshot, pins),
         *_advice_on_worker_options(lines, pools),
         *_advice_on_pinned_settings(
@@ -90,7 +90,7 @@ def _advice_on_import_problems(snapshot: AppSnapshot) -> Iterator[Advice]:
         )
 
 
-def _broken_setting_advice(snapshot: AppSnapshot) -> Iterator[Advice]:
+def _advice_on_ineffective_settings(snapshot: AppSnapshot) -> Iterator[Advice]:
     for name in snapshot.unknown:
         yield make_advice(
             "ADOPT-101",
@@ -165,7 +165,7 @@ def _advice_on_unsafe_settings(snapshot: AppSnapshot) -> Iterator[Advice]:
         )
 
 
-def _time_limit_advice(snapshot: AppSnapshot, pools: Sequence[PoolDraft]) -> Iterator[Advice]:
+def _advice_on_time_limits(snapshot: AppSnapshot, pools: Sequence[PoolDraft]) -> Iterator[Advice]:
     if snapshot.settings["task_time_limit"] or all("time_limit" in pool.values for pool in pools):
         return
     unlimited = [name for name, task in snapshot.tasks.items() if not task.get("time_limit")]

@@ -152,8 +152,8 @@ def render_plan_toml(
         "name": to_valid_plan_name(snapshot.name),
         "app": app_path,
         "imports": list(imports),
-        "broker": url_for_plan(snapshot.broker, environ, "CELERY_BROKER_URL"),
-        "results": url_for_plan(snapshot.results or NO_RESULTS, environ, "CELERY_RESULT_BACKEND"),
+        "broker": url_as_written_in_plan(snapshot.broker, environ, "CELERY_BROKER_URL"),
+        "results": url_as_written_in_plan(snapshot.results or NO_RESULTS, environ, "CELERY_RESULT_BACKEND"),
     }
     parts = ["# Written by `celeriac adopt`, to preserve the app's current behaviour.", ""]
     parts += ["[celeriac]", *(f"{key} = {_toml_value(value)}" for key, value in head.items() if value), ""]
@@ -182,7 +182,7 @@ def render_plan_toml(
     return "\n".join([*parts, ""])
 
 
-def url_for_plan(url: str, environ: Mapping[str, str], variable: str) -> str:
+def url_as_written_in_plan(url: str, environ: Mapping[str, str], variable: str) -> str:
     """Return the form of a URL for the plan: a variable reference if one holds it or if it has a password."""
     # Try `variable` first, because the broker's and the result backend's variables may hold the same URL.
     for name in (variable, *environ):

@@ -73,17 +73,17 @@ class ConnectionSettings:
         self.plan = select_broker_or_first(self._declared, app.conf)
         attach_runtime(app, replace(runtime_of(app), plan=self.plan, gate=FlowControl(self.plan, app=app)))
 
-    def _read_watched(self) -> list[Any]:
+    def _read_watched_settings(self) -> list[Any]:
         values = (self._app.conf.get(name) for name in _WATCHED)
         return [copy(value) if isinstance(value, dict) else value for value in values]
 
     def _on_assignment(self) -> None:
-        if self._applied is None or self._applied == self._read_watched():
+        if self._applied is None or self._applied == self._read_watched_settings():
             return
         self._applied = None  # Ignore this method's own assignments.
         try:
             self._remove_derived_settings()
-            self._reconsider_fallback()
+            self._reselect_broker_after_fallback()
         finally:
             self._apply_transport()
 
@@ -98,7 +98,7 @@ class ConnectionSettings:
             if (name, value) not in self._derived_options.items()
         }
 
-    def _reconsider_fallback(self) -> None:
+    def _reselect_broker_after_fallback(self) -> None:
         """Select the broker again, because the new settings may be what a preferred one was lacking."""
         app, before = self._app, broker_dependent_settings(self.plan)
         if not self._selects_broker or app.conf.broker_url != before["broker_url"] or has_used_broker(app):
@@ -133,4 +133,4 @@ class ConnectionSettings:
         self._options.clear()
         self._options.update(defaults | own)
         conf.broker_transport_options = self._options
-        self._applied = self._read_watched()
+        self._applied = self._read_watched_settings()

@@ -40,7 +40,7 @@ class StoredResult(NamedTuple):
 
 
 class ResultBackend(Backend):
-    """Stores outcomes in an order that survives worker crashes. Subclasses implement `write` and `standing`.
+    """Stores outcomes in an order that survives worker crashes. Subclasses implement `write` and `check_write_allowed`.
 
     A task's `result_expires` (0 for no expiry) and `result_compression` attributes override the app's settings.
 
@@ -55,7 +55,7 @@ class ResultBackend(Backend):
         """Store outcomes atomically and in order, skipping those that the rules in `order` reject."""
         raise NotImplementedError
 
-    def standing(self, task_id: str, run: Attempt) -> WriteDecision:
+    def check_write_allowed(self, task_id: str, run: Attempt) -> WriteDecision:
         """Return whether a write by this attempt would be accepted."""
         raise NotImplementedError
 
@@ -63,7 +63,7 @@ class ResultBackend(Backend):
         """Call `sync` before the running task's outcome is stored and its message is acknowledged."""
         BUFFER.sync_before_flush(sync)
 
-    def be_patient(self) -> None:
+    def apply_retry_defaults(self) -> None:
         """Apply Celeriac's retry and expiry defaults. Subclasses call this from their constructor."""
         conf = self.app.conf
         if not conf.value_set_for("result_backend_always_retry"):
@@ -79,15 +79,15 @@ class ResultBackend(Backend):
         """Return whether an error is transient."""
         return isinstance(exc, ResultsUnavailable)
 
-    def attempt(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def call_with_retries(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Call a function that uses the store, and retry transient errors.
 
         A pool process retries writing an outcome until the worker shuts down, because a task that has run must not be
         reported as failed only because its result could not be stored.
         """
         is_bounded = kwargs.get("max_retries") is not None
-        if not SLOT.is_ours or is_bounded or not self._retries_forever(call):
-            return super().attempt(call, *args, **kwargs)
+        if not SLOT.is_ours or is_bounded or not self._should_retry_forever(call):
+            return super().call_with_retries(call, *args, **kwargs)
         for policy in ("fallback_exc", "fallback_msg", "max_retries"):
             kwargs.pop(policy, None)
         ends_at = math.inf
@@ -123,9 +123,9 @@ class ResultBackend(Backend):
         value = self.encode_result(result, state)
         return self._store_result(task_id, value, state, traceback, request)
 
-    def _retries_forever(self, func: Callable[..., Any]) -> bool:
+    def _should_retry_forever(self, func: Callable[..., Any]) -> bool:
         """Return whether `func` writes an outcome and the app does not limit retries."""
-        is_outcome = func in (self._store_result, self._write_batch, self.standing)
+        is_outcome = func in (self._store_result, self._write_batch, self.check_write_allowed)
         is_of_chord = getattr(func, "__self__", self) is getattr(self, "chords", None)
         return (is_outcome or is_of_chord) and not self._has_retry_limit
 
@@ -177,7 +177,9 @@ class ResultBackend(Backend):
         succeeded and its chain has continued.
         """
         with SLOT:
-            decision = self.attempt(self.standing, task_id, attempt_of_request(task_id, request))
+            decision = self.call_with_retries(
+                self.check_write_allowed, task_id, attempt_of_request(task_id, request)
+            )
             if decision is WriteDecision.OPEN:
                 if store_result:
                     self._store_outcome_for_batch_calls(task_id, exc, state, traceback, request)
@@ -229,9 +231,9 @@ class ResultBackend(Backend):
         run = attempt_of_request(task_id, request)._replace(line=f"batch {task_id}")
         outcomes = []
         for call_id in calls:
-            payload, keep_s = self.kept(call_id, value, state, traceback, request)
+            payload, keep_s = self.encode_outcome(call_id, value, state, traceback, request)
             outcomes.append(Outcome(call_id, state, payload, run, keep_s))
-        self.attempt(self._write_batch, outcomes)
+        self.call_with_retries(self._write_batch, outcomes)
 
     def _write_batch(self, outcomes: list[Outcome]) -> None:
         write_batch(self, outcomes)
@@ -253,13 +255,13 @@ class ResultBackend(Backend):
             )
         if type(task_id) is not str:
             task_id = str(bytes_to_str(task_id))
-        payload, keep_s = self.kept(task_id, result, state, traceback, request)
+        payload, keep_s = self.encode_outcome(task_id, result, state, traceback, request)
         # `update_state` accepts any object as a state. The payload keeps the original value.
         state_name = state if isinstance(state, str) else repr(state)
         BUFFER.put(self, Outcome(task_id, state_name, payload, attempt_of_request(task_id, request), keep_s))
         return result
 
-    def kept(
+    def encode_outcome(
         self, task_id: str, result: Any, state: str, traceback: str | None, request: Any
     ) -> StoredResult:
         """Encode a task's state and value, and determine their lifetime."""
@@ -272,23 +274,33 @@ class ResultBackend(Backend):
         else:
             keep_s = _to_seconds(expires)
         compression = getattr(task, "result_compression", None) or self.compression
-        payload = self.written(task_id, result, state, traceback, request)
+        payload = self.serialize_result_record(task_id, result, state, traceback, request)
         if compression and compression != UNPACKED:
             payload = compress_result(payload, compression)
         return StoredResult(str_to_bytes(payload), keep_s or None)
 
-    def instead_of(self, outcome: Outcome, refusal: Exception) -> Outcome:
+    def substitute_for_unstorable(self, outcome: Outcome, refusal: Exception) -> Outcome:
         """Return a substitute for an outcome that can never be stored, so that waiting callers get an error."""
         state, value = outcome.state, None
         if state in states.READY_STATES:
             reason = f"it ended with {state}, and its result cannot be stored: {refusal}"
             state, value = states.FAILURE, self.prepare_exception(BackendStoreError(reason))
-        meta = self.meta_of(value, state, None, None)
-        return outcome._replace(state=state, payload=self.octets({**meta, "task_id": outcome.task_id}))
+        meta = self.build_result_record(value, state, None, None)
+        return outcome._replace(
+            state=state, payload=self.serialize_result({**meta, "task_id": outcome.task_id})
+        )
 
-    def octets(self, data: Any) -> bytes:
+    def serialize_result(self, data: Any) -> bytes:
         """Serialize data with the app's result serializer."""
         return str_to_bytes(self.encode(data))
+
+    # The names of earlier releases.
+    standing = check_write_allowed
+    be_patient = apply_retry_defaults
+    kept = encode_outcome
+    octets = serialize_result
+    instead_of = substitute_for_unstorable
+    attempt = call_with_retries
 
 
 def _to_seconds(span: timedelta | float | None) -> float | None:

@@ -57,7 +57,7 @@ class ResultStore(Protocol):
     def write(self, outcomes: list[Outcome]) -> None:
         """Store outcomes in order. Repeating a write changes nothing."""
 
-    def instead_of(self, outcome: Outcome, refusal: Exception) -> Outcome:
+    def substitute_for_unstorable(self, outcome: Outcome, refusal: Exception) -> Outcome:
         """Return a substitute for an outcome that the store rejects permanently."""
 
 
@@ -206,7 +206,7 @@ class ResultBuffer:
                     continue
                 self._not_empty.set()
             # Wait longer than `put` does, so that the two rarely compete.
-            while self._waiting and (left_s := self._flush_due_at() - self._clock()) > 0:
+            while self._waiting and (left_s := self._next_flush_time() - self._clock()) > 0:
                 time.sleep(left_s)
             try:
                 with delay_forks():
@@ -216,7 +216,7 @@ class ResultBuffer:
                 self._report_write_error(error)
                 time.sleep(_PAUSE_S)
 
-    def _flush_due_at(self) -> float:
+    def _next_flush_time(self) -> float:
         return min(self._latest + _LINGER_S, self._since + 2 * _MAX_AGE_S)
 
     def reset(self) -> None:
@@ -262,7 +262,7 @@ def _write_individually(store: ResultStore, outcomes: list[Outcome]) -> None:
         except _TRANSIENT_ERRORS:
             raise
         except Exception as refusal:
-            store.write([store.instead_of(outcome, refusal)])
+            store.write([store.substitute_for_unstorable(outcome, refusal)])
             emit(
                 "backends",
                 "results.refused",

@@ -48,7 +48,7 @@ class ChordPart(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         position: The task's index in the header.
-        payload: The outcome, encoded by the backend's `part_payload`.
+        payload: The outcome, encoded by the backend's `encode_part_outcome`.
         run: The attempt that produced it.
     """
 
@@ -163,7 +163,7 @@ class ChordBackend(ResultBackend):
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Store the chord's size. Celery calls this before it sends the last part."""
-        self.attempt(
+        self.call_with_retries(
             self.chords.set_expected_size,
             group_id,
             chord_size,
@@ -172,7 +172,7 @@ class ChordBackend(ResultBackend):
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         """Count the task that `Task.add_to_chord` has added."""
-        self.attempt(self.chords.add_expected_part, chord_id, result.id)
+        self.call_with_retries(self.chords.add_expected_part, chord_id, result.id)
 
     def apply_chord(self, header_result_args: tuple[Any, ...], body: Any, **_: Any) -> None:
         """Remember the chord for its manifest, and store the header's structure if it is nested."""
@@ -183,7 +183,7 @@ class ChordBackend(ResultBackend):
         header = self.app.GroupResult(*header_result_args)
         if any(isinstance(member, GroupResult) for member in header.results):
             payload = self.encode({"result": header.as_tuple()})
-            self.attempt(self.chords.store_header, header.id, payload)
+            self.call_with_retries(self.chords.store_header, header.id, payload)
 
     def on_chord_part_return(
         self, request: Any, state: str, result: Any, propagate: Any = None, **_: Any
@@ -207,14 +207,14 @@ class ChordBackend(ResultBackend):
             task_id=request.id,
             position=_LAST_POSITION if request.group_index is None else request.group_index,
             failed=state in states.PROPAGATE_STATES,
-            payload=self.part_payload(request.id, state, self.encode_result(result, state)),
+            payload=self.encode_part_outcome(request.id, state, self.encode_result(result, state)),
             run=attempt_of_request(request.id, request),
         )
-        self.take_in(part, request.chord)
+        self.record_part_and_finish_chord(part, request.chord)
 
-    def take_in(self, part: ChordPart, body: Any) -> None:
+    def record_part_and_finish_chord(self, part: ChordPart, body: Any) -> None:
         """Count a part, and finish the chord if it was the last one. Raises the errors of `on_chord_part_return`."""
-        step: ChordAction = self.attempt(self.chords.record_part, part)
+        step: ChordAction = self.call_with_retries(self.chords.record_part, part)
         if step is not ChordAction.WAIT:
             self.end_chord(part.group_id, body, is_mended=step is ChordAction.MEND)
 
@@ -223,7 +223,7 @@ class ChordBackend(ResultBackend):
         # The body and the errbacks may read the results of the parts.
         BUFFER.flush()
         body = maybe_signature(body, app=self.app)
-        parts: list[FinishedPart] = self.attempt(self.chords.finished_parts, group_id)
+        parts: list[FinishedPart] = self.call_with_retries(self.chords.finished_parts, group_id)
         if not parts:
             # A duplicate of this part has already fired the chord.
             return
@@ -237,14 +237,14 @@ class ChordBackend(ResultBackend):
         if is_mended:
             emit("backends", "chord.mended", group_id=group_id)
 
-    def part_payload(self, task_id: str, state: str, value: Any) -> Payload:
+    def encode_part_outcome(self, task_id: str, state: str, value: Any) -> Payload:
         """Encode a part's outcome. `value` has been through `encode_result`."""
         payload: Payload = self.encode({"status": state, "result": value})
         return payload
 
     def _fire_chord(self, group_id: str, body: Signature, parts: list[FinishedPart]) -> None:
         try:
-            with_dedup_keys(body, group_id).delay(self.joined(group_id, parts))
+            with_dedup_keys(body, group_id).delay(self.join_part_values(group_id, parts))
         except OperationalError:
             raise
         except Exception as error:
@@ -253,7 +253,7 @@ class ChordBackend(ResultBackend):
             failure.__cause__ = error
             self.fail_chord(group_id, body, failure)
             return
-        self.attempt(self.chords.mark_fired, group_id)
+        self.call_with_retries(self.chords.mark_fired, group_id)
 
     def fail_chord(self, group_id: str, body: Signature, failure: ChordError) -> None:
         """Fail the body and call its errbacks. The chord can still be mended."""
@@ -270,7 +270,7 @@ class ChordBackend(ResultBackend):
             self.chord_error_from_stack(callback, failure)
         # Celery does not tell an enclosing chord that this body, which is among its parts, will not run.
         self._fail_final_parts(body, states.FAILURE, failure)
-        self.attempt(self.chords.mark_failed, group_id)
+        self.call_with_retries(self.chords.mark_failed, group_id)
 
     def _fail_final_parts(self, signature: Mapping[str, Any], state: str, error: BaseException) -> None:
         """Count the last tasks of a canvas that will not run as failed parts of their chord, if they have one."""
@@ -286,7 +286,7 @@ class ChordBackend(ResultBackend):
         for task in successors:
             self.mark_as_failure(task.task_id, error)
         for task in (Successor(headers["id"], headers.get("group"), headers.get("group_index")), *successors):
-            manifest = task.group_id and self.attempt(self.chords.read_manifest, task.group_id)
+            manifest = task.group_id and self.call_with_retries(self.chords.read_manifest, task.group_id)
             if task.group_id and manifest:
                 body = decode_manifest(self.app, task.group_id, manifest).body
                 request = Context(
@@ -294,9 +294,9 @@ class ChordBackend(ResultBackend):
                 )
                 self.on_chord_part_return(request, states.FAILURE, error)
 
-    def joined(self, group_id: str, parts: list[FinishedPart]) -> list[Any]:
+    def join_part_values(self, group_id: str, parts: list[FinishedPart]) -> list[Any]:
         """Return the parts' values, nested like the header."""
-        header = self.attempt(self.chords.read_header_shape, group_id)
+        header = self.call_with_retries(self.chords.read_header_shape, group_id)
         if header is None:
             return [part.value for part in parts]
         by_id = {part.task_id: part.value for part in parts}
@@ -315,6 +315,11 @@ class ChordBackend(ResultBackend):
     def _decode_group_result(self, payload: Payload) -> GroupResult:
         return result_from_tuple(self.decode(payload)["result"], self.app)
 
+    # The names of earlier releases.
+    take_in = record_part_and_finish_chord
+    joined = join_part_values
+    part_payload = encode_part_outcome
+
 
 def with_dedup_keys(body: Signature, group_id: str) -> Signature:
     """Return a copy of the body whose first tasks have deduplication keys, so that the broker stores each once."""
@@ -330,22 +335,22 @@ def assign_dedup_keys(body: Signature, group_id: str) -> tuple[Signature, list[t
     The key is `chord:<group id>` if the body starts with one task, and otherwise `chord:<group id>:<index>`.
     """
     copy = body.clone()
-    first = _first_tasks(copy)
+    first = _first_tasks_of_signature(copy)
     if len(first) == 1:
         return copy, [(f"chord:{group_id}", first[0])]
     # Use the index, because the tasks of an unfrozen body get new ids each time it is sent.
     return copy, [(f"chord:{group_id}:{index}", task) for index, task in enumerate(first)]
 
 
-def _first_tasks(signature: Any) -> list[Any]:
+def _first_tasks_of_signature(signature: Any) -> list[Any]:
     if isinstance(signature, CHAIN):
         signature.tasks = _as_signatures(signature.tasks)
-        return _first_tasks(signature.tasks[0])
+        return _first_tasks_of_signature(signature.tasks[0])
     if isinstance(signature, CHORD) and not isinstance(signature.tasks, list | tuple):
-        return _first_tasks(signature.tasks)
+        return _first_tasks_of_signature(signature.tasks)
     if isinstance(signature, CHORD | group):
         signature.tasks = _as_signatures(signature.tasks)
-        return [first for task in signature.tasks for first in _first_tasks(task)]
+        return [first for task in signature.tasks for first in _first_tasks_of_signature(task)]
     return [signature]
 
 

@@ -23,7 +23,7 @@ class PostgresBackend(SqlBackend):
         database = self._notifier.database
         super().__init__(app, url, database, database.at, **kwargs)
 
-    def watching(self, task_ids: Iterable[str]) -> AbstractContextManager[Subscription]:
+    def subscribe_to_results(self, task_ids: Iterable[str]) -> AbstractContextManager[Subscription]:
         """Subscribe to notifications for these tasks."""
         return self._notifier.subscribe_to_tasks(task_ids)
 

@@ -151,17 +151,17 @@ class PostgresDatabase:
 
     @contextmanager
     def statement(self) -> Iterator[Execute]:
-        with self._coded_errors():
+        with self._translate_errors():
             self._ensure_tables()
             with self._engine.connect() as connection:
-                yield _make_executor(connection)
+                yield _make_statement_executor(connection)
 
     @contextmanager
     def transaction(self) -> Iterator[Execute]:
-        with self._coded_errors():
+        with self._translate_errors():
             self._ensure_tables()
             with self._begin_transaction() as connection:
-                yield _make_executor(connection)
+                yield _make_statement_executor(connection)
 
     def write(self, outcomes: Sequence[Outcome]) -> list[Outcome]:
         refused: list[Outcome] = []
@@ -177,12 +177,14 @@ class PostgresDatabase:
                 "deliveries": [outcome.run.deliveries for outcome in batch],
                 "keeps": [outcome.keep_s for outcome in batch],
             }
-            with self._coded_errors():
+            with self._translate_errors():
                 self._ensure_tables()
                 with self._engine.connect() as connection:
                     stored = {row[0]: row[1] for row in connection.execute(self._write_statement, values)}
                     if any(stored.values()):
-                        _notify(connection, [outcome.task_id for outcome in batch if outcome.is_ready])
+                        _notify_finished_tasks(
+                            connection, [outcome.task_id for outcome in batch if outcome.is_ready]
+                        )
             refused += [outcome for outcome in batch if storable_id(outcome.task_id) not in stored]
         return refused
 
@@ -196,7 +198,7 @@ class PostgresDatabase:
     @contextmanager
     def listen_connection(self) -> Iterator[Any]:
         """Yield a dedicated autocommit connection for LISTEN, or None behind a pooler, where LISTEN does not work."""
-        with self._coded_errors(), self._connect() as connection:
+        with self._translate_errors(), self._connect() as connection:
             connection.autocommit = True
             yield None if connection.prepare_threshold is None else connection
 
@@ -238,7 +240,7 @@ class PostgresDatabase:
         reset_pool_after_fork(self._engine)
 
     @contextmanager
-    def _coded_errors(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             yield
         except DBAPIError as error:
@@ -262,7 +264,7 @@ class PostgresDatabase:
         )
 
 
-def _notify(connection: Connection, task_ids: Sequence[str]) -> None:
+def _notify_finished_tasks(connection: Connection, task_ids: Sequence[str]) -> None:
     """Announce finished tasks in a transaction of their own.
 
     NOTIFY holds a server-wide lock until its commit ends. A transaction that writes no rows commits without waiting
@@ -281,7 +283,7 @@ def _cached_text_clause(statement: str) -> TextClause:
     return text(statement)
 
 
-def _make_executor(connection: Connection) -> Execute:
+def _make_statement_executor(connection: Connection) -> Execute:
     def execute(statement: str, values: Mapping[str, Any]) -> Any:
         return connection.execute(_cached_text_clause(statement), values)
 

@@ -46,7 +46,7 @@ class Subscriber:
         self._next_read_at = now + _FALLBACK_READ_S
         return True
 
-    def pause(self, waited_s: float, read_s: float, at_most_s: float) -> None:
+    def wait_for_change(self, waited_s: float, read_s: float, at_most_s: float) -> None:
         self._notified.wait(min(at_most_s, _PAUSE_S))
 
 

@@ -17,10 +17,10 @@ from celeriac.backends.order import Attempt, WriteDecision
 from celeriac.backends.sql_chords import SqlChords
 from celeriac.backends.sql_tables import (
     Database,
-    attempt_parameters,
     delete_batch,
     storable_id,
     unexpired_condition,
+    write_decision_parameters,
     write_decision_query,
 )
 from celeriac.backends.waiting import WaitingBackend
@@ -47,7 +47,7 @@ class SqlBackend(WaitingBackend, ChordBackend):
 
     def __init__(self, app: Any, url: str | None, database: Database, place: str, **kwargs: Any) -> None:
         super().__init__(app, url=url, **kwargs)
-        self.be_patient()
+        self.apply_retry_defaults()
         self.database, self.place = database, place
         sql = database.dialect
         results = f"FROM {sql.prefix}results AS r WHERE"
@@ -77,14 +77,14 @@ class SqlBackend(WaitingBackend, ChordBackend):
             if self._read_write_decision(outcome.task_id, outcome.run) is WriteDecision.OVERTAKEN:
                 emit("backends", "results.late_write_refused", task_id=outcome.task_id, state=outcome.state)
 
-    def standing(self, task_id: str, run: Attempt) -> WriteDecision:
+    def check_write_allowed(self, task_id: str, run: Attempt) -> WriteDecision:
         """Return whether a write by this attempt would be accepted."""
         BUFFER.flush()
         return self._read_write_decision(task_id, run)
 
     def _read_write_decision(self, task_id: str, run: Attempt) -> WriteDecision:
         with self.database.statement() as execute:
-            row = execute(self._standing, attempt_parameters(task_id, run)).fetchone()
+            row = execute(self._standing, write_decision_parameters(task_id, run)).fetchone()
         if row is None:
             return WriteDecision.OPEN
         if row[0] == states.SUCCESS:
@@ -108,9 +108,9 @@ class SqlBackend(WaitingBackend, ChordBackend):
 
     def task_result_exists(self, task_id: str) -> bool:
         """Return whether any state is stored for the task."""
-        return self.attempt(self._read_result_payload, str(task_id)) is not None
+        return self.call_with_retries(self._read_result_payload, str(task_id)) is not None
 
-    def read_ready(self, task_ids: Sequence[str]) -> Iterator[tuple[str, Payload]]:
+    def read_finished_results(self, task_ids: Sequence[str]) -> Iterator[tuple[str, Payload]]:
         """Yield the id and payload of each of these tasks that has finished."""
         BUFFER.flush()
         for start in range(0, len(task_ids), _IDS_PER_READ):
@@ -139,7 +139,7 @@ class SqlBackend(WaitingBackend, ChordBackend):
         sql = self.database.dialect
         values = {
             "id": storable_id(group_id),
-            "payload": self.octets({"result": result.as_tuple()}),
+            "payload": self.serialize_result({"result": result.as_tuple()}),
             "keep_s": self.expires or None,
         }
         with self.database.statement() as execute:
@@ -163,7 +163,7 @@ class SqlBackend(WaitingBackend, ChordBackend):
 
     def cleanup(self) -> None:
         """Delete all expired rows."""
-        while self.attempt(self.prune, _PRUNE_EVERY_S):
+        while self.call_with_retries(self.prune, _PRUNE_EVERY_S):
             pass
 
     def prune(self, for_s: float) -> bool:
@@ -195,3 +195,7 @@ class SqlBackend(WaitingBackend, ChordBackend):
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "expires": self.expires, "url": self.url})
+
+    # The names of earlier releases.
+    standing = check_write_allowed
+    read_ready = read_finished_results

@@ -10,9 +10,9 @@ from celeriac.backends.chords import ChordAction, ChordPart, ChordProgress, Fini
 from celeriac.backends.sql_tables import (
     Database,
     Execute,
-    attempt_parameters,
     delete_batch,
     storable_id,
+    write_decision_parameters,
     write_decision_query,
 )
 
@@ -109,7 +109,7 @@ class SqlChords:
     def _store_part(self, execute: Execute, part: ChordPart) -> tuple[int, int]:
         """Store one part, and return the changes to the numbers of arrived and failed parts."""
         failed, payload = part.failed, _to_bytes(part.payload)
-        current = execute(self._standing, attempt_parameters(part.task_id, part.run)).fetchone()
+        current = execute(self._standing, write_decision_parameters(part.task_id, part.run)).fetchone()
         if current is not None:
             if current[0] == "SUCCESS":
                 failed, payload = False, current[1]

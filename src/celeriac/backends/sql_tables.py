@@ -173,7 +173,7 @@ def storable_id(text: str) -> str:
     return text if is_text else f"celeriac-hex:{raw.hex()}"
 
 
-def attempt_parameters(task_id: str, run: Attempt) -> dict[str, Any]:
+def write_decision_parameters(task_id: str, run: Attempt) -> dict[str, Any]:
     """Return the parameters of `write_decision_query`."""
     return {"task_id": storable_id(task_id), **run._asdict(), "line": run.line and storable_id(run.line)}
 

@@ -58,9 +58,12 @@ class SQLiteBackend(SqlBackend):
         )
 
     @contextmanager
-    def watching(self, task_ids: Iterable[str]) -> Iterator[Subscription]:
+    def subscribe_to_results(self, task_ids: Iterable[str]) -> Iterator[Subscription]:
         """Poll the file for changes."""
-        yield PollingSubscription(lambda: self.attempt(self.file.change_count))
+        yield PollingSubscription(lambda: self.call_with_retries(self.file.data_version))
+
+    # The name of earlier releases.
+    watching = subscribe_to_results
 
 
 def path_from_url(url: str) -> Path:
@@ -99,7 +102,7 @@ class PollingSubscription:
         self._seen, self._read_by = changes, now + _READ_ANYWAY_S
         return True
 
-    def pause(self, waited_s: float, read_s: float, at_most_s: float) -> None:
+    def wait_for_change(self, waited_s: float, read_s: float, at_most_s: float) -> None:
         time.sleep(min(poll_interval_s(waited_s, read_s), at_most_s))
 
 

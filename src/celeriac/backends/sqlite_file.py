@@ -81,17 +81,17 @@ class ResultsFile:
 
     @contextmanager
     def statement(self) -> Iterator[Execute]:
-        with no_fork, _coded_errors(self.path):
+        with no_fork, _translate_errors(self.path):
             yield self.connection().execute
 
     @contextmanager
     def transaction(self, *, syncs_before_ack: bool = False) -> Iterator[Execute]:
         """Run the block as one transaction. With `syncs_before_ack`, a worker syncs it with its next flush."""
-        with no_fork, _coded_errors(self.path):
+        with no_fork, _translate_errors(self.path):
             connection = self.connection()
             with sqlite.write_transaction(connection):
                 yield connection.execute
-            self._log().restart_if_long(connection)
+            self._write_ahead_log().restart_if_long(connection)
         if syncs_before_ack:
             BUFFER.sync_before_flush(self.sync)
         else:
@@ -99,16 +99,16 @@ class ResultsFile:
 
     def sync(self) -> None:
         """Wait until the committed transactions are on disk."""
-        with no_fork, _coded_errors(self.path):
-            self._log().sync()
+        with no_fork, _translate_errors(self.path):
+            self._write_ahead_log().sync()
 
-    def _log(self) -> WriteAheadLog:
+    def _write_ahead_log(self) -> WriteAheadLog:
         self.connection()
         log: WriteAheadLog = self._threads.get().log
         return log
 
     def write(self, outcomes: Sequence[Outcome]) -> list[Outcome]:
-        with no_fork, _coded_errors(self.path):
+        with no_fork, _translate_errors(self.path):
             connection = self.connection()
             if len(outcomes) == 1:
                 # A single statement is atomic, and cheaper than an explicit transaction.
@@ -116,19 +116,19 @@ class ResultsFile:
             else:
                 with sqlite.write_transaction(connection):
                     rejected = [outcome for outcome in outcomes if not write_if_accepted(connection, outcome)]
-            self._log().restart_if_long(connection)
+            self._write_ahead_log().restart_if_long(connection)
             return rejected
 
     def to_ids_parameter(self, task_ids: Sequence[str]) -> str:
         return json.dumps(task_ids)
 
-    def change_count(self) -> int:
+    def data_version(self) -> int:
         """Return a number that changes whenever another connection writes to the file."""
         with self.statement() as execute:
             return int(execute("PRAGMA data_version", {}).fetchone()[0])
 
     def reclaim_space(self, for_s: float) -> bool:
-        with no_fork, _coded_errors(self.path):
+        with no_fork, _translate_errors(self.path):
             return sqlite.reclaim_space(self.connection(), for_s)
 
     def close(self) -> None:
@@ -242,7 +242,7 @@ _ERRORS_BY_CODE = {
 
 
 @contextmanager
-def _coded_errors(path: Path) -> Iterator[None]:
+def _translate_errors(path: Path) -> Iterator[None]:
     """Convert sqlite3's exceptions into coded errors about the file at `path`."""
     try:
         yield

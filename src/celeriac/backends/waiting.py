@@ -27,7 +27,7 @@ class Subscription(Protocol):
     def has_changes(self) -> bool:
         """Return whether the store should be read now. The first call returns True."""
 
-    def pause(self, waited_s: float, read_s: float, at_most_s: float) -> None:
+    def wait_for_change(self, waited_s: float, read_s: float, at_most_s: float) -> None:
         """Sleep until a change is signalled, or for an interval that suits the store.
 
         Args:
@@ -38,13 +38,15 @@ class Subscription(Protocol):
 
 
 class WaitingBackend(Backend, SyncBackendMixin):
-    """A backend mixin that implements Celery's waiting methods with `watching` and `read_ready`."""
+    """A backend mixin that implements Celery's waiting methods with `subscribe_to_results` and
+    `read_finished_results`.
+    """
 
-    def watching(self, task_ids: Iterable[str]) -> AbstractContextManager[Subscription]:
+    def subscribe_to_results(self, task_ids: Iterable[str]) -> AbstractContextManager[Subscription]:
         """Subscribe to changes of these tasks."""
         raise NotImplementedError
 
-    def read_ready(self, task_ids: Sequence[str]) -> Iterable[tuple[str, Payload]]:
+    def read_finished_results(self, task_ids: Sequence[str]) -> Iterable[tuple[str, Payload]]:
         """Return the id and payload of each of these tasks that has finished."""
         raise NotImplementedError
 
@@ -121,11 +123,13 @@ class WaitingBackend(Backend, SyncBackendMixin):
         missing = set(before)
         started_at = time.monotonic()
         pauses = 0
-        with self.watching(missing.union(*before.values())) as subscription:
+        with self.subscribe_to_results(missing.union(*before.values())) as subscription:
             while missing:
                 read_at = time.monotonic()
                 found = (
-                    self.attempt(self._read_finished, missing, before) if subscription.has_changes() else ()
+                    self.call_with_retries(self._read_finished, missing, before)
+                    if subscription.has_changes()
+                    else ()
                 )
                 if on_interval:
                     # Celery's callback raises a parent's error, which must take precedence over the failures that it
@@ -142,7 +146,9 @@ class WaitingBackend(Backend, SyncBackendMixin):
                 left = float("inf") if timeout is None else started_at + timeout - now
                 if left <= 0:
                     raise TimeoutError("The operation timed out.")
-                subscription.pause(now - started_at, now - read_at, max_poll_pause_s(left, interval))
+                subscription.wait_for_change(
+                    now - started_at, now - read_at, max_poll_pause_s(left, interval)
+                )
                 pauses += 1
                 if max_pauses and pauses >= max_pauses:
                     return
@@ -166,12 +172,16 @@ class WaitingBackend(Backend, SyncBackendMixin):
         return found
 
     def _find_finished_tasks(self, task_ids: list[str]) -> Iterator[tuple[str, dict[str, Any]]]:
-        for task_id, payload in self.read_ready(task_ids):
+        for task_id, payload in self.read_finished_results(task_ids):
             meta = self.decode_result(payload)
             # Failures are not cached, because a replay can turn them into successes.
             if meta["status"] == states.SUCCESS:
                 self.successes[task_id] = meta
             yield task_id, meta
+
+    # The names of earlier releases.
+    watching = subscribe_to_results
+    read_ready = read_finished_results
 
 
 def max_poll_pause_s(left_s: float, interval_s: float | None) -> float:

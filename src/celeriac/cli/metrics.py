@@ -107,5 +107,5 @@ def read_schedules(project: Project) -> dict[str, ScheduleReading]:
     with open_schedules(project.app(with_tasks=True)) as schedules:
         return {
             report.name: ScheduleReading(report.last_slot, report.sent_at, report.due_slot)
-            for report in schedules.reports()
+            for report in schedules.schedule_reports()
         }

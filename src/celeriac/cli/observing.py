@@ -39,7 +39,7 @@ def build_observe_only_plan(broker: str, transport_options: Mapping[str, Any], *
     folder = _state_folder(broker, transport_options)
     transport_options = {**_detect_transport_options(broker, transport_options), **transport_options}
     # With `result_expires`, Celery would add a cleanup schedule that is not the application's.
-    settings: dict[str, Any] = {"result_expires": 0, **_serializer_settings()}
+    settings: dict[str, Any] = {"result_expires": 0, **_settings_for_custom_json_content_type()}
     if transport_options:
         settings["broker_transport_options"] = dict(transport_options)
     return Plan(
@@ -69,7 +69,7 @@ def _detect_transport_options(broker: str, given: Mapping[str, Any]) -> dict[str
     return {"sep": separator} if separator else {}
 
 
-def _serializer_settings() -> dict[str, Any]:
+def _settings_for_custom_json_content_type() -> dict[str, Any]:
     """Return the settings for workers that accept JSON only under a content type of their own."""
     content_type = os.environ.get(CONTENT_TYPE_VARIABLE)
     if not content_type:

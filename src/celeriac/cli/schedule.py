@@ -56,7 +56,7 @@ def schedule_command() -> None:
 def list_schedules(project: Project, names: Sequence[str], as_json: bool) -> None:
     """List schedules with their next run time and their counts of sent, missed and skipped runs."""
     with _open_schedules(project) as schedules:
-        reports, leader = schedules.reports(names), schedules.leader_lease()
+        reports, leader = schedules.schedule_reports(names), schedules.leader_lease()
     if as_json:
         print_json({"leader": leader._asdict() if leader else None, "schedules": reports})
         return
@@ -162,7 +162,7 @@ def skip_next_run(project: Project, name: str, as_json: bool) -> None:
     """Skip the next run of the schedule NAME. Repeat the command to skip more runs."""
     with _open_schedules(project) as schedules:
         slot = schedules.skip_next_run(name)
-        (following,) = schedules.reports([name])
+        (following,) = schedules.schedule_reports([name])
     if as_json:
         print_json({"schedule": name, "skipped": slot, "next_slot": following.next_slot})
     else:

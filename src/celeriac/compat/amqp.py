@@ -50,7 +50,7 @@ class BufferedSocket(TCPTransport):
             socket.timeout: If no data is available.
             OSError: If the connection is lost.
         """
-        self._restore_buffer()
+        self._take_back_partial_frame()
         found = decode_delivery(self._ahead, self._at)
         if found is None and self._can_peek():
             if self._receive_nonblocking():
@@ -85,13 +85,13 @@ class BufferedSocket(TCPTransport):
         self._ahead, self._at = self._ahead[self._at :] + received, 0
         return True
 
-    def _restore_buffer(self) -> None:
+    def _take_back_partial_frame(self) -> None:
         if self._read_buffer:  # py-amqp stores a partial frame here after a timeout.
             self._ahead, self._at = self._read_buffer + self._ahead[self._at :], 0
             self._read_buffer = b""
 
     def _read(self, n: int, initial: bool = False, *_: Any, **__: Any) -> bytes:
-        self._restore_buffer()
+        self._take_back_partial_frame()
         end = self._at + n
         while len(self._ahead) < end:
             try:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from amqp.basic_message import Message  # type: ignore[import-untyped]
 
-from celeriac.compat.amqp_tables import Unusual, encode_short_string, encode_table, read_table
+from celeriac.compat.amqp_tables import UnsupportedTableValue, encode_short_string, encode_table, read_table
 
 #: py-amqp 5.3 and 5.4 differ in field types that this module leaves to py-amqp.
 COPIED = {
@@ -111,7 +111,7 @@ def _read_properties(data: bytes, at: int, flags: int) -> dict[str, Any]:
     if flags & _ENCODING:
         properties["content_encoding"], at = _read_short_string(data, at)
         if properties["content_encoding"] not in _AS_IT_IS:
-            raise Unusual
+            raise UnsupportedTableValue
     if flags & _HEADERS:
         end = at + 4 + int.from_bytes(data[at : at + 4])
         properties["application_headers"] = read_table(data, at + 4, end)
@@ -176,7 +176,7 @@ def _publish_method_frame(number: int, exchange: str, routing_key: str, bits: in
 def _encode_properties(properties: Mapping[str, Any]) -> bytes:
     flags, parts = 0, [b""]
     if not _RARE.isdisjoint(properties):
-        raise Unusual
+        raise UnsupportedTableValue
     for name, flag in _FLAGS.items():
         value = properties.get(name)
         if value is None:

@@ -26,7 +26,7 @@ _LAYOUT_BYTES = 1500
 _LEARNS_EVERY = 61
 
 
-class Unusual(ValueError):
+class UnsupportedTableValue(ValueError):
     """The value is not supported here, so py-amqp must encode or decode it."""
 
 
@@ -86,12 +86,14 @@ def _make_unpacker(fields: Iterable[tuple[int, str]]) -> Callable[..., tuple[Any
 
 
 def _copy_flat_container(value: list[Any] | dict[str, Any]) -> list[Any] | dict[str, Any]:
-    """Return an independent copy of a list or dict. Raise `Unusual` if it contains another list or dict."""
+    """Return an independent copy of a list or dict. Raise `UnsupportedTableValue` if it contains another list
+    or dict.
+    """
     if any(
         isinstance(field_value, list | dict)
         for field_value in (value.values() if isinstance(value, dict) else value)
     ):
-        raise Unusual
+        raise UnsupportedTableValue
     return value.copy()
 
 
@@ -112,7 +114,7 @@ def read_table(data: bytes, at: int, end: int) -> dict[str, Any]:
     if table is None:
         table = _decode_table(data, at, end)
         if end - at <= _LAYOUT_BYTES and next(_misses) % _LEARNS_EVERY == 0:
-            with suppress(Unusual):
+            with suppress(UnsupportedTableValue):
                 layout = TableLayout(table)
                 _layouts[layout.size] = layout
     return table
@@ -156,7 +158,7 @@ def _decode_value(data: bytes, at: int) -> tuple[Any, int]:  # noqa: PLR0911 - o
     if kind == 70:  # F
         return _decode_table(data, start + 4, end), end
     if kind != 65:  # A
-        raise Unusual
+        raise UnsupportedTableValue
     values, at = [], start + 4
     while at < end:
         value, at = _decode_value(data, at)
@@ -177,7 +179,7 @@ _name = lru_cache(maxsize=1000)(encode_short_string)
 
 
 def encode_table(table: Mapping[str, Any]) -> bytes:
-    """Encode a table's fields without the length prefix. Raise `Unusual` for an unsupported value."""
+    """Encode a table's fields without the length prefix. Raise `UnsupportedTableValue` for an unsupported value."""
     parts: list[bytes] = []
     add = parts.append
     for name, value in table.items():
@@ -214,4 +216,4 @@ def _encode_value(value: Any) -> bytes:  # noqa: PLR0911 - one for each type
     if kind is list or kind is tuple:
         values = b"".join(map(_encode_value, value))
         return b"A" + len(values).to_bytes(4) + values
-    raise Unusual
+    raise UnsupportedTableValue

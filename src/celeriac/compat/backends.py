@@ -110,14 +110,14 @@ _Backend: Any = stock.Backend if hasattr(stock.Backend, "_ensure_retryable") els
 
 
 class Backend(_Backend):
-    """Celery's result backend, with all retryable operations routed through the overridable `attempt`."""
+    """Celery's result backend, with all retryable operations routed through the overridable `call_with_retries`."""
 
-    def attempt(self, call: Callable[..., Any], *args: Any, **policy: Any) -> Any:
+    def call_with_retries(self, call: Callable[..., Any], *args: Any, **policy: Any) -> Any:
         """Call a store operation, retrying it after recoverable errors."""
         return super()._ensure_retryable(call, *args, **policy)
 
     def _ensure_retryable(self, func: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        return self.attempt(func, *args, **kwargs)
+        return self.call_with_retries(func, *args, **kwargs)
 
     def require_results(self) -> None:
         """Warn if results are requested while tasks run eagerly and their results are not stored."""
@@ -128,15 +128,24 @@ class Backend(_Backend):
         """Celery's cache of the successful results that this process has read, by task ID."""
         return self._cache
 
-    def written(self, task_id: str, result: Any, state: str, traceback: str | None, request: Any) -> Any:
+    def serialize_result_record(
+        self, task_id: str, result: Any, state: str, traceback: str | None, request: Any
+    ) -> Any:
         """Serialize a task's result record with the app's serializer, without compressing it."""
-        meta = {**self.meta_of(result, state, traceback, request), "task_id": task_id}
+        meta = {**self.build_result_record(result, state, traceback, request), "task_id": task_id}
         written = json.encode_json(meta) if self.serializer == json.NAME else None
         return self._encode(meta)[2] if written is None else written
 
-    def meta_of(self, result: Any, state: str, traceback: str | None, request: Any) -> dict[str, Any]:
+    def build_result_record(
+        self, result: Any, state: str, traceback: str | None, request: Any
+    ) -> dict[str, Any]:
         """Return Celery's record of a task's state."""
         meta: dict[str, Any] = self._get_result_meta(
             result=result, state=state, traceback=traceback, request=request
         )
         return meta
+
+    # The names of earlier releases.
+    attempt = call_with_retries
+    written = serialize_result_record
+    meta_of = build_result_record

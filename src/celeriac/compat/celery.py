@@ -105,7 +105,7 @@ def copy_customizations(old: Any, new: Any) -> None:
         new.queues.select(list(old.queues._consume_from))
 
 
-def disconnect(app: Any) -> None:
+def disconnect_app(app: Any) -> None:
     """Close the app's connections and drop its backends. Also drop the tracers, which refer to the old backend."""
     for pool in (app.amqp._producer_pool, app._pool):
         if pool is not None:

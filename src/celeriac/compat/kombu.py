@@ -64,7 +64,7 @@ class FixedPool(ProducerPool):
         # Skip `ProducerPool.release`, which would detach the producer's channel.
         Resource.release(self, resource)
 
-    def abandon(self) -> tuple[list[Any], list[Any]]:
+    def detach_producers(self) -> tuple[list[Any], list[Any]]:
         """Close the pool, and return its idle producers and those in use without closing them."""
         self._closed = True
         return list(self._resource.queue), list(self._dirty)

@@ -35,7 +35,7 @@ def describe_value(value: Any, max_chars: int | None, levels: int | None = DEFAU
     """Return the same text as `saferepr(value, max_chars, levels)`."""
     if max_chars and levels and may_be_fast("reprs", COPIED):
         try:
-            text = _describe(value, max_chars, levels, ())
+            text = _describe_within_limit(value, max_chars, levels, ())
             if len(text) < max_chars:
                 return text
         except _NeedsCelery:
@@ -44,7 +44,7 @@ def describe_value(value: Any, max_chars: int | None, levels: int | None = DEFAU
     return described
 
 
-def _describe(value: Any, room: int, levels: int, parents: tuple[int, ...]) -> str:
+def _describe_within_limit(value: Any, room: int, levels: int, parents: tuple[int, ...]) -> str:
     """Describe a value, giving up as soon as it clearly needs more than `room` characters."""
     kind = type(value)
     if kind in _SCALARS:
@@ -62,9 +62,16 @@ def _describe(value: Any, room: int, levels: int, parents: tuple[int, ...]) -> s
     parts = []
     for item in value:
         if kind is not dict:
-            part = str(item) if type(item) in _SCALARS else _describe(item, room, levels - 1, parents)
+            part = (
+                str(item)
+                if type(item) in _SCALARS
+                else _describe_within_limit(item, room, levels - 1, parents)
+            )
         elif type(item) is str:
-            part = f"{_describe(item, room, 0, ())}: {_describe(value[item], room, levels - 1, parents)}"
+            part = (
+                f"{_describe_within_limit(item, room, 0, ())}: "
+                f"{_describe_within_limit(value[item], room, levels - 1, parents)}"
+            )
         else:
             raise _NeedsCelery
         room -= len(part)

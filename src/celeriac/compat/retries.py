@@ -60,7 +60,7 @@ class _TraceInfo(trace.TraceInfo):
 def _exception_info(error: BaseException, frames: Any) -> Any:
     info: Any = stock_einfo.ExceptionInfo.__new__(stock_einfo.ExceptionInfo)
     info.type, info.internal = type(error), False
-    info.tb = _derive_once(stock_einfo.Traceback, frames)
+    info.tb = _cached_by_code_locations(stock_einfo.Traceback, frames)
     info.traceback = format_exception(error)
     info.exception = stock_einfo.ExceptionWithTraceback(error, info.traceback)
     return info
@@ -73,11 +73,11 @@ def format_exception(error: BaseException) -> str:
     is_group = any(isinstance(link, BaseExceptionGroup) for link in chain)
     if is_group or sum(message in _SEPARATORS for message in messages) != len(chain) - 1:
         return "".join(traceback.format_exception(error))
-    parts = [_derive_once(_format_frames, chain.pop().__traceback__)]
+    parts = [_cached_by_code_locations(_format_frames, chain.pop().__traceback__)]
     for message in messages:
         parts.append(message)
         if message in _SEPARATORS:
-            parts.append(_derive_once(_format_frames, chain.pop().__traceback__))
+            parts.append(_cached_by_code_locations(_format_frames, chain.pop().__traceback__))
     return "".join(parts)
 
 
@@ -97,7 +97,7 @@ def _format_frames(frames: TracebackType | None) -> str:
     return _HEADER + "".join(lines) if lines else ""
 
 
-def _derive_once(derive: Callable[[Any], Derived], frames: TracebackType | None) -> Derived:
+def _cached_by_code_locations(derive: Callable[[Any], Derived], frames: TracebackType | None) -> Derived:
     """Return `derive(frames)`, or its earlier result for a traceback with the same code locations."""
     locations: list[Any] = [derive]
     codes = []

@@ -76,7 +76,7 @@ def build_fast_message_handler(
         consumer.pool,
         hostname,
         eventer,
-        task_ready=state.task_ready if app.conf.worker_deduplicate_successful_tasks else _on_ready,
+        task_ready=state.task_ready if app.conf.worker_deduplicate_successful_tasks else _on_request_finished,
         trace=traced,
         app=app,
     )
@@ -154,6 +154,6 @@ def _inline_request_class(request_class: Any, traced: Any) -> Any:
     return Request
 
 
-def _on_ready(request: Any, successful: bool = False) -> None:
+def _on_request_finished(request: Any, successful: bool = False) -> None:
     """Remove a finished request from the worker's state, without recording successes for deduplication."""
     state.task_ready(request)

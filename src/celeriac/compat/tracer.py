@@ -71,7 +71,7 @@ def build_fast_tracer(task: Any, app: Any, tells: Callable[[], bool]) -> Trace:
         _task_stack._local.__storage__,
     )
 
-    def traced(
+    def trace_fast_or_stock(
         name: str, task_id: str, request: dict[str, Any], body: Any, kind: Any, encoding: Any
     ) -> tuple[int, Any, float | None]:
         # A monitoring agent may have patched the tracer.
@@ -79,7 +79,7 @@ def build_fast_tracer(task: Any, app: Any, tells: Callable[[], bool]) -> Trace:
             return celerys(name, task_id, request, body, kind, encoding)
         return trace_task(name, task_id, request, *body)
 
-    return traced
+    return trace_fast_or_stock
 
 
 def _build_tracer(task: Any, tells: Callable[[], bool]) -> Callable[..., tuple[int, Any, float | None]]:

@@ -39,7 +39,7 @@ from celeriac.console.page import Action, ActionResult, Page, PageRequest
 from celeriac.console.pages import SECTIONS
 from celeriac.console.rendering import STATIC, jinja_environment
 from celeriac.console.users import SESSION_USER, Authenticator
-from celeriac.control.acting import acting_as, audited
+from celeriac.control.acting import acting_as, audited_action
 from celeriac.errors import CeleriacError, ConsoleError, NotAllowed
 from celeriac.origin import install_command
 from celeriac.plan import Console, Plan
@@ -178,7 +178,7 @@ class RequestHandlers:
     def _authorize(self, request: PageRequest, permission: str | None, path: str) -> None:
         """Reject and audit a request that lacks the route's permission, before its handler reads anything."""
         if permission is not None and not request.actor.allows(permission):
-            with audited(self.context.plan, permission, path.format_map(request.path)):
+            with audited_action(self.context.plan, permission, path.format_map(request.path)):
                 pass  # Entering the block raises NotAllowed and records the attempt.
 
     def _render_page(self, http: Request, page: Page) -> Response:

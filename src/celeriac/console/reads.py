@@ -72,7 +72,7 @@ def letters_by_error(context: ConsoleContext) -> ReadResult[Faults]:
     return context.cached_read("faults", read_failure_groups, ttl_s=3.0)
 
 
-def recorded_failures(context: ConsoleContext) -> ReadResult[list[FailureGroup]]:
+def failures_without_dead_letter(context: ConsoleContext) -> ReadResult[list[FailureGroup]]:
     """Return the recent failures that have no dead letter, grouped by error."""
     return context.cached_read("failures", lambda: group_failures(context.history), ttl_s=2.0, stale_s=10.0)
 
@@ -122,7 +122,7 @@ def read_schedule_reports(context: ConsoleContext) -> ReadResult[list[ScheduleRe
 
     def read_schedules() -> list[ScheduleReport]:
         with open_schedules(context.app()) as service:
-            return service.reports()
+            return service.schedule_reports()
 
     return context.cached_read("schedules", read_schedules)
 

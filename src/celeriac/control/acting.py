@@ -1,7 +1,7 @@
 """Permissions and the audit log.
 
 Each interface (command line, console, Django admin) sets the current user with `acting_as`. Each operation in `control`
-runs inside `audited`. Nested operations share the outer audit entry.
+runs inside `audited_action`. Nested operations share the outer audit entry.
 """
 
 from __future__ import annotations
@@ -123,7 +123,7 @@ def require_permission(verb: str) -> Actor:
 
 
 @contextmanager
-def audited(plan: Plan, verb: str, about: str) -> Iterator[AuditedAction]:
+def audited_action(plan: Plan, verb: str, about: str) -> Iterator[AuditedAction]:
     """Check the permission for an action, and record the action in the audit log when the block ends.
 
     If the audit log is unavailable, the action still runs and the entry is logged instead.

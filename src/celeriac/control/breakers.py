@@ -7,7 +7,7 @@ from contextlib import closing, contextmanager
 
 import msgspec
 
-from celeriac.control.acting import audited
+from celeriac.control.acting import audited_action
 from celeriac.coordination import Coordination, open_coordination
 from celeriac.errors import FlowError
 from celeriac.flow import SharedBreaker
@@ -52,7 +52,7 @@ def reset_breaker(plan: Plan, name: str) -> None:
         FlowError: If the plan has no such breaker and no breaker of that name has ever opened.
         CoordinationError: If the coordination store is unavailable.
     """
-    with audited(plan, "reset", f"breaker {name}"), _open_coordination_store(plan) as store:
+    with audited_action(plan, "reset", f"breaker {name}"), _open_coordination_store(plan) as store:
         breaker, named = SharedBreaker(Breaker(name=name), store), _declared_breakers(plan)
         if name not in named and not breaker.read_state().since:
             raise FlowError(

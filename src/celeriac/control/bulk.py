@@ -7,7 +7,7 @@ from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Literal
 
 from celeriac.control import cancelling
-from celeriac.control.acting import audited, format_count
+from celeriac.control.acting import audited_action, format_count
 from celeriac.control.letters import DeadLetterService, Outcome
 from celeriac.control.operations import OperationProgress, OperationStopped
 from celeriac.plan import Plan
@@ -96,7 +96,7 @@ def cancel_tasks(plan: Plan, load: Callable[[], Celery], select: Selection) -> W
 def _audit_operation(plan: Plan, progress: OperationProgress) -> Iterator[None]:
     """Write one audit entry for an operation, with its target and how far it got."""
     is_stopped = False
-    with audited(plan, progress.operation.verb, progress.operation.about) as entry:
+    with audited_action(plan, progress.operation.verb, progress.operation.about) as entry:
         try:
             yield
         except OperationStopped:

@@ -12,7 +12,7 @@ from celery.states import READY_STATES, REVOKED
 
 from celeriac.app.brokers import supports_remote_control
 from celeriac.app.pending import PendingTasks
-from celeriac.control.acting import audited, describe_items, format_count
+from celeriac.control.acting import audited_action, describe_items, format_count
 from celeriac.control.broker import QueueReport, is_internal, queues_without_letters
 from celeriac.control.results import read_backend_result
 from celeriac.control.worker_queries import query_running_and_reserved_tasks, remote_control
@@ -110,7 +110,7 @@ def cancel(plan: Plan, app: Celery, ids: Sequence[str]) -> CancelResult:
         BrokerError: If a task may be at the broker, and the broker is unreachable or cannot cancel tasks.
     """
     with (
-        audited(plan, "cancel", describe_items(tuple(ids), "task")) as entry,
+        audited_action(plan, "cancel", describe_items(tuple(ids), "task")) as entry,
         PendingTasks(plan, lambda: app) as pending,
     ):
         cancelled = _cancel_ids(plan, app, pending, ids)
@@ -131,7 +131,7 @@ def _cancel_ids(plan: Plan, app: Celery, pending: PendingTasks, ids: Sequence[st
     ended = [task_id for task_id in remaining if _read_result_state(app, task_id) in READY_STATES]
     remaining = [task_id for task_id in remaining if task_id not in ended]
     # Workers store REVOKED for any id that they are sent, so leave out the ids that are known not to exist.
-    held = [task_id for task_id in remaining if _may_be_pending(pending.find(task_id), pending)]
+    held = [task_id for task_id in remaining if _task_may_be_pending(pending.find(task_id), pending)]
     if held and not supports_remote_control(app):
         if not withdrawn:
             raise unsupported_operation_error(
@@ -207,7 +207,7 @@ def cancel_matching(
     """
     _require_queue(plan, app, queue)
     target = f"tasks {choice.task or '*'} of {f'queue {queue}' if queue else 'any queue'}"
-    with audited(plan, "cancel", target) as entry, PendingTasks(plan, lambda: app) as pending:
+    with audited_action(plan, "cancel", target) as entry, PendingTasks(plan, lambda: app) as pending:
         # With an empty filter, RabbitMQ would drain tasks that `find_cancellable_task_ids` cannot list for the
         # confirmation.
         removal = pending.remove(choice._replace(task=choice.task or "*"), queue, on_progress)
@@ -253,7 +253,7 @@ def purge(
         BrokerError: If the queue does not exist or holds dead letters, or if the broker is unreachable.
     """
     before = require_purgeable(plan, app, queue)
-    with audited(plan, "purge", f"queue {queue}") as entry, PendingTasks(plan, lambda: app) as pending:
+    with audited_action(plan, "purge", f"queue {queue}") as entry, PendingTasks(plan, lambda: app) as pending:
         removal = pending.remove(TaskFilter(), queue, on_progress)
         gaps, broker_gap = list(removal.gaps), _find_unsearched_store(pending.broker.name, removal.gaps)
         deleted = pending.broker.discard(queue) if broker_gap is None or broker_gap.is_unsupported else 0
@@ -326,7 +326,7 @@ def _find_unsearched_store(store: str, gaps: Iterable[UnavailableStore]) -> Unav
     return next((gap for gap in gaps if gap.store == store), None)
 
 
-def _may_be_pending(lookup: LookupResult, pending: PendingTasks) -> bool:
+def _task_may_be_pending(lookup: LookupResult, pending: PendingTasks) -> bool:
     return lookup.task is not None or pending.broker.name not in lookup.searched
 
 
@@ -346,7 +346,7 @@ def _wait_until_tasks_end(
             task_id
             for task_id in remaining
             if _read_result_state(app, task_id) not in READY_STATES
-            and _may_be_pending(pending.find(task_id), pending)
+            and _task_may_be_pending(pending.find(task_id), pending)
         ]
         if not remaining or time.monotonic() > deadline:
             return [task_id for task_id in ids if task_id not in remaining], remaining

@@ -12,7 +12,7 @@ import msgspec
 from kombu.exceptions import OperationalError
 
 from celeriac.clock import SYSTEM, Clock
-from celeriac.control.acting import audited, describe_items, format_count
+from celeriac.control.acting import audited_action, describe_items, format_count
 from celeriac.deadletters import (
     CallEdit,
     DeadLetterRecorder,
@@ -212,7 +212,7 @@ class DeadLetterService:
         Raises:
             LetterError: If the letter is not waiting, was edited concurrently, or lacks a path that is being set.
         """
-        with audited(self._plan, "edit", f"letter {letter_id}"):
+        with audited_action(self._plan, "edit", f"letter {letter_id}"):
             letter = self._require_unresolved_letter(letter_id)
             if not self._records.store_edited_message(
                 edit_letter_call(letter, change, self._app), letter.edited_at
@@ -252,7 +252,7 @@ class DeadLetterService:
                 return _apply_to_each_letter(
                     ids, lambda letter_id: replayer.get_replayable_letter(letter_id, force=force), on_progress
                 )
-            with audited(self._plan, "replay", describe_items(tuple(ids), "letter")) as entry:
+            with audited_action(self._plan, "replay", describe_items(tuple(ids), "letter")) as entry:
                 outcomes = zip(ids, replayer.replay_all(ids, queue=queue, force=force), strict=True)
                 outcome = _collect_outcome(
                     (
@@ -272,7 +272,7 @@ class DeadLetterService:
         """Discard letters permanently. They remain visible until their retention period ends."""
         if dry_run:
             return _apply_to_each_letter(ids, self._require_unresolved_letter, on_progress)
-        with audited(self._plan, "discard", describe_items(tuple(ids), "letter")) as entry:
+        with audited_action(self._plan, "discard", describe_items(tuple(ids), "letter")) as entry:
             outcome = _collect_outcome(self._discard(ids), on_progress)
             entry.outcome = _describe_outcome("discarded", outcome)
             return outcome

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from celeriac.control.acting import audited
+from celeriac.control.acting import audited_action
 from celeriac.coordination import Coordination, open_coordination
 from celeriac.coordination.permits import LimitUsage
 from celeriac.errors import FlowError
@@ -123,7 +123,7 @@ def override_limit(
         )
     )
     with (
-        audited(plan, "limit", name) as entry,
+        audited_action(plan, "limit", name) as entry,
         closing(open_coordination(plan.coordination, plan.folder)) as store,
     ):
         if rate is not None:

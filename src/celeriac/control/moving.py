@@ -15,7 +15,7 @@ import msgspec
 
 from celeriac.app.pending import PendingTasks
 from celeriac.app.pending.siblings import app_for_plan_broker, count_unfinished_chords, plan_for_broker
-from celeriac.control.acting import audited, format_count
+from celeriac.control.acting import audited_action, format_count
 from celeriac.control.broker import LoadApp, queues_without_letters
 from celeriac.control.worker_queries import require_reachable_broker
 from celeriac.coordination import ABSENT, open_coordination
@@ -84,7 +84,7 @@ def move_between_brokers(
         if not BrokerSettings(side.broker).capabilities.is_file:
             require_reachable_broker(side)
     with (
-        audited(plan, "move", f"{redacted(source)} to {redacted(target)}") as entry,
+        audited_action(plan, "move", f"{redacted(source)} to {redacted(target)}") as entry,
         PendingTasks(old, lambda: old_app) as pending,
         closing(FlowContext(old, app=app)) as old_flow,
         suspend_limited_tasks(

@@ -17,7 +17,7 @@ from uuid import uuid4
 import msgspec
 from msgspec.structs import replace
 
-from celeriac.control.acting import audited, current_actor, require_permission
+from celeriac.control.acting import audited_action, current_actor, require_permission
 from celeriac.coordination import ABSENT, Coordination, open_coordination
 from celeriac.errors import CeleriacError, ConsoleError
 from celeriac.plan import Plan
@@ -177,7 +177,7 @@ class BulkOperationService:
         """
         operation = self.get(operation_id)
         if operation.who != current_actor().name:
-            with audited(self._plan, "stop", f"bulk action {operation_id} of {operation.who}"):
+            with audited_action(self._plan, "stop", f"bulk action {operation_id} of {operation.who}"):
                 self._request_stop(operation_id)
         else:
             self._request_stop(operation_id)

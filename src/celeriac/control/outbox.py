@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from celeriac.app.pending.staged import open_outbox
-from celeriac.control.acting import audited, format_count
+from celeriac.control.acting import audited_action, format_count
 from celeriac.errors import CommandError
 from celeriac.plan import Plan
-from celeriac.publish.draining import Away, make_send_function
+from celeriac.publish.draining import BrokerOutage, make_stored_message_sender
 from celeriac.redaction import redacted
 
 if TYPE_CHECKING:
@@ -63,11 +63,11 @@ def flush_outbox(plan: Plan, app: Celery, *, aside: bool = False) -> int:
     from celeriac.publish.outbox.relay import drain_outbox  # noqa: PLC0415 - importing SQLAlchemy is slow
     from celeriac.publish.outbox.store import Busy  # noqa: PLC0415
 
-    with closing(open_outbox(plan, lambda: app)) as outbox, audited(plan, "send", "outbox") as entry:
+    with closing(open_outbox(plan, lambda: app)) as outbox, audited_action(plan, "send", "outbox") as entry:
         if aside:
             outbox.retry_quarantined()
         try:
-            sent, _ = drain_outbox(outbox, make_send_function(app))
+            sent, _ = drain_outbox(outbox, make_stored_message_sender(app))
         except Busy as busy:
             raise CommandError(
                 "UP-043",
@@ -75,7 +75,7 @@ def flush_outbox(plan: Plan, app: Celery, *, aside: bool = False) -> int:
                 at=outbox.at,
                 fix="wait for it; `celeriac outbox` shows how much is left",
             ) from busy
-        except Away as away:
+        except BrokerOutage as away:
             raise CommandError(
                 "UP-044",
                 f"the broker is unavailable: {str(away).rstrip('.')}. The tasks stay in the outbox.",

@@ -10,7 +10,7 @@ from contextlib import closing, contextmanager
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from celeriac.control.acting import audited
+from celeriac.control.acting import audited_action
 from celeriac.control.broker import (
     is_internal,
     paused_queues,
@@ -67,7 +67,7 @@ def pause(
     for target in targets:
         require_celeriac_workers(plan, load, "pause", next(iter(_queue_names_in_targets([target])), None))
     with (
-        audited(plan, "pause", ", ".join(map(_describe_target, targets))) as entry,
+        audited_action(plan, "pause", ", ".join(map(_describe_target, targets))) as entry,
         _open_override_store(plan) as steered,
     ):
         changed = [target for target in targets if steered.pause(target, until)]
@@ -82,7 +82,7 @@ def resume(plan: Plan, load: Callable[[], Celery], targets: Sequence[str]) -> li
     known = paused_queues(plan) or {}
     _require_pausable(plan, load, [queue for queue in _queue_names_in_targets(targets) if queue not in known])
     with (
-        audited(plan, "resume", ", ".join(map(_describe_target, targets))) as entry,
+        audited_action(plan, "resume", ", ".join(map(_describe_target, targets))) as entry,
         _open_override_store(plan) as steered,
     ):
         changed = [target for target in targets if steered.resume(target)]

@@ -15,7 +15,7 @@ from typing import Any
 from amqp.exceptions import NotFound, PreconditionFailed  # type: ignore[import-untyped]
 from celery import Celery
 
-from celeriac.control.acting import audited, format_count
+from celeriac.control.acting import audited_action, format_count
 from celeriac.control.broker import paused_queues
 from celeriac.control.pausing import pause, resume
 from celeriac.errors import BrokerError
@@ -71,7 +71,7 @@ def rebuild_queue(
         is_resuming = _queue_exists(connection, _TEMPORARY_PREFIX + queue)
         if not (_arguments_differ(connection, entity) or is_resuming):
             return None
-        with audited(plan, "rebuild", f"queue {queue}") as entry:
+        with audited_action(plan, "rebuild", f"queue {queue}") as entry:
             was_paused = not is_resuming and queue in (paused_queues(plan) or {})
             pause(plan, lambda: app, [f"queue:{queue}"])
             try:
@@ -82,7 +82,7 @@ def rebuild_queue(
             finally:
                 if not was_paused:
                     resume(plan, lambda: app, [f"queue:{queue}"])
-            moved = _move_messages_back(connection, entity)
+            moved = _move_messages_back_to_queue(connection, entity)
             entry.outcome = f"made anew, with {format_count(moved, 'task')}"
             return moved
 
@@ -149,7 +149,7 @@ def _wait_until_idle(api: str, connection: Any, queue: str, on_wait: Callable[[i
         if not readers and span_s > _STATISTICS_DELAY_S:
             return int(state.message_count)
         if span_s > _PAUSE_TIMEOUT_S:
-            raise _never_empty_error(queue)
+            raise _queue_never_idle_error(queue)
         if held and held != reported:
             on_wait(held)
             reported = held
@@ -180,11 +180,11 @@ def _recreate_queue(connection: Any, entity: Any, queued: int, on_progress: Call
             _restore_bindings(connection, routes, away_from=temporary, to=queue)
             return
     # No worker consumes from the temporary queue.
-    _move_messages_back(connection, entity)
-    raise _never_empty_error(queue)
+    _move_messages_back_to_queue(connection, entity)
+    raise _queue_never_idle_error(queue)
 
 
-def _never_empty_error(queue: str) -> BrokerError:
+def _queue_never_idle_error(queue: str) -> BrokerError:
     return BrokerError(
         "BROKER-024",
         f'"{queue}" does not become idle, because another client keeps consuming from it or publishing to it.',
@@ -192,7 +192,7 @@ def _never_empty_error(queue: str) -> BrokerError:
     )
 
 
-def _move_messages_back(connection: Any, entity: Any) -> int:
+def _move_messages_back_to_queue(connection: Any, entity: Any) -> int:
     queue, temporary = entity.name, _TEMPORARY_PREFIX + entity.name
     _restore_bindings(connection, _read_queue_bindings(connection, entity), away_from=temporary, to=queue)
     time.sleep(_ROUTING_DELAY_S)

@@ -12,7 +12,7 @@ from celery.states import READY_STATES
 
 from celeriac.control.broker import open_searchable_admin
 from celeriac.control.results import read_backend_result
-from celeriac.control.verdict import Verdict, Worded, replay_hint
+from celeriac.control.verdict import Verdict, Worded, dead_letter_replay_hint
 from celeriac.errors import BrokerError
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, Letter, LetterFilter, RunFilter, RunStore
@@ -97,7 +97,7 @@ def describe_group(plan: Plan, app: Celery, members: dict[str, Letter | None]) -
         verdict = "failed"
     next_step = None
     if dead is not None:
-        next_step = replay_hint(dead.id)
+        next_step = dead_letter_replay_hint(dead.id)
     elif verdict == "waiting":
         first = next(task_id for task_id, state in states.items() if state == "unfinished")
         next_step = f"see where one of them is: celeriac why {shell_quote(first)}"

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from celeriac.app.pending import PendingTasks
 from celeriac.compat.sending import argument_mismatch
-from celeriac.control.acting import audited
+from celeriac.control.acting import audited_action
 from celeriac.control.cancelling import unsupported_operation_error
 from celeriac.control.verdict import format_local_time
 from celeriac.deadletters import CallEdit, Unreadable, decode_call, edit_letter_call
@@ -67,7 +67,7 @@ def reschedule(
         for gap in lookup.gaps:
             if gap.store == pending.broker.name:
                 raise gap.error
-    with audited(plan, "reschedule", f"task {task_id}") as entry:
+    with audited_action(plan, "reschedule", f"task {task_id}") as entry:
         written: list[RewrittenMessage] = []
 
         def rewrite_and_remember_message(message: Any) -> RewrittenMessage:

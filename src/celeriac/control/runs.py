@@ -124,11 +124,11 @@ class History:
 
     def recent_workflow_runs(self, limit: int) -> list[RunRecord]:
         """Return the most recently updated runs that were sent by another task or belong to a group."""
-        return self._runs.parts_of_workflows(limit)
+        return self._runs.recent_workflow_runs(limit)
 
     def runs_with_id_prefix(self, prefix: str, limit: int = 50) -> list[RunRecord]:
         """Return the runs whose task id starts with `prefix`, in the order of their ids."""
-        found = (self._runs.get(match) for match in self._runs.with_prefix(prefix, limit))
+        found = (self._runs.get(match) for match in self._runs.ids_with_prefix(prefix, limit))
         return [match for match in found if match is not None]
 
     def get(self, task_id: str) -> RunRecord | None:
@@ -187,7 +187,7 @@ class History:
         return found[::-1]
 
     def _resolve_id_prefix(self, prefix: str) -> str:
-        ids = self._runs.with_prefix(prefix, limit=5)
+        ids = self._runs.ids_with_prefix(prefix, limit=5)
         if prefix in ids or len(ids) == 1:
             return prefix if prefix in ids else ids[0]
         if ids:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from celeriac.clock import SYSTEM, Clock
 from celeriac.compat.sending import argument_mismatch
-from celeriac.control.acting import audited
+from celeriac.control.acting import audited_action
 from celeriac.coordination import ABSENT, LeaseTerm, open_coordination
 from celeriac.errors import CeleriacError, ScheduleError
 from celeriac.redaction import shell_quote
@@ -115,7 +115,7 @@ class ScheduleService:
         """Return the term of the beat process that is the leader, or None if there is no leader."""
         return self._store.current(self._lease)
 
-    def reports(self, names: Iterable[str] = ()) -> list[ScheduleReport]:
+    def schedule_reports(self, names: Iterable[str] = ()) -> list[ScheduleReport]:
         """Return the current state of the named schedules, or of all schedules sorted by name."""
         selected, now = self._resolve_names(names), self._clock.wall()
         reports = []
@@ -149,7 +149,7 @@ class ScheduleService:
             BrokerError: If the task cannot be published.
         """
         declared = self._resolve_names([name])[0]
-        with audited(self._plan, "run", f"schedule {name}") as entry:
+        with audited_action(self._plan, "run", f"schedule {name}") as entry:
             task_id = self._send_manual_run(declared, force=force)
             entry.outcome = f"sent {task_id}"
             return task_id
@@ -212,7 +212,7 @@ class ScheduleService:
             ScheduleError: If the schedule has no next occurrence.
         """
         declared = self._resolve_names([name])[0]
-        with audited(self._plan, "skip", f"schedule {name}") as entry:
+        with audited_action(self._plan, "skip", f"schedule {name}") as entry:
             skipped: list[float] = []
 
             def skip_next_occurrence(entry: ScheduleState) -> ScheduleState:
@@ -244,7 +244,7 @@ class ScheduleService:
     def _change_schedules(self, verb: str, names: Iterable[str], change: _Change) -> list[str]:
         """Apply a change to several schedules under one audit entry, and return the names of those that changed."""
         selected = self._resolve_names(names)
-        with audited(
+        with audited_action(
             self._plan, verb, f"schedule {', '.join(declared.name for declared in selected)}"
         ) as entry:
             changed = [declared.name for declared in selected if self._update_ledger_entry(declared, change)]

@@ -259,7 +259,9 @@ class TaskSearch:
                 run_filter = replace(
                     run_filter, states=tuple(relevant) if run_filter.states is None else narrowed
                 )
-            recorded = {run.run.task_id: _match_from_run(run) for run in self._all_runs(run_filter)}
+            recorded = {
+                run.run.task_id: _match_from_run(run) for run in self._read_all_matching_runs(run_filter)
+            }
             matches, gaps = list((recorded | others.matches).values()), others.gaps
         selected = [
             match.id
@@ -354,7 +356,7 @@ class TaskSearch:
             yield from map(_match_from_letter, page)
             page = self._letters.page(wanted, _BATCH, page[-1])
 
-    def _all_runs(self, run_filter: RunFilter) -> Iterator[RunRecord]:
+    def _read_all_matching_runs(self, run_filter: RunFilter) -> Iterator[RunRecord]:
         page = self._history.search(run_filter, _BATCH).runs
         while page:
             yield from page

@@ -7,11 +7,11 @@ from typing import Any
 
 import msgspec
 
-from celeriac.control.acting import audited, format_count
+from celeriac.control.acting import audited_action, format_count
 from celeriac.errors import CommandError
 from celeriac.plan import Plan
 from celeriac.publish.amqp import open_spool
-from celeriac.publish.draining import Away, drain_spool, make_send_function
+from celeriac.publish.draining import BrokerOutage, drain_spool, make_stored_message_sender
 from celeriac.publish.spool import Spool
 
 
@@ -46,7 +46,9 @@ def spool_report(plan: Plan) -> SpoolReport | None:
         size_bytes=stats.size_bytes,
         max_size_bytes=settings.max_size,
         oldest_age_s=None if stats.oldest is None else max(time.time() - stats.oldest, 0.0),
-        troubles=tuple(f"{number}: {error}" for number, error in spool.aside()[:10]) if stats.aside else (),
+        troubles=tuple(f"{number}: {error}" for number, error in spool.quarantined_errors()[:10])
+        if stats.aside
+        else (),
     )
 
 
@@ -70,11 +72,11 @@ def flush_spool(plan: Plan, app: Any, *, aside: bool = False) -> int:
                 fix="wait for it; `celeriac spool` shows how much is left",
             )
     try:
-        with audited(plan, "send", f"spool {spool.path}") as entry:
-            sent = drain_spool(spool, make_send_function(app))
+        with audited_action(plan, "send", f"spool {spool.path}") as entry:
+            sent = drain_spool(spool, make_stored_message_sender(app))
             entry.outcome = f"sent {format_count(sent, 'task')}"
             return sent
-    except Away as away:
+    except BrokerOutage as away:
         raise CommandError(
             "UP-041",
             f"the broker is unavailable: {str(away).rstrip('.')}. The tasks stay in the spool.",

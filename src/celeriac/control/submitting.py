@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celeriac.compat.sending import argument_mismatch
-from celeriac.control.acting import audited
+from celeriac.control.acting import audited_action
 from celeriac.errors import ConsoleError
 from celeriac.plan import Plan
 from celeriac.records import RunRecord
@@ -40,7 +40,7 @@ def send_new_task(plan: Plan, app: Celery, call: TaskCall, countdown_s: float | 
     Raises:
         ConsoleError: If the task or the queue is unknown, or the task does not accept the arguments.
     """
-    with audited(plan, "enqueue", call.task) as entry:
+    with audited_action(plan, "enqueue", call.task) as entry:
         task_id = _send_task(plan, app, call, countdown_s)
         entry.outcome = f"sent {task_id}"
         return task_id
@@ -48,7 +48,7 @@ def send_new_task(plan: Plan, app: Celery, call: TaskCall, countdown_s: float | 
 
 def rerun(plan: Plan, app: Celery, task_id: str, call: TaskCall) -> str:
     """Send a finished task again under a new id, without its workflow. Return the new id."""
-    with audited(plan, "rerun", f"task {task_id}") as entry:
+    with audited_action(plan, "rerun", f"task {task_id}") as entry:
         new_id = _send_task(plan, app, call, None)
         entry.outcome = f"sent {new_id}"
         return new_id

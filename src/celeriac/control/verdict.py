@@ -196,10 +196,10 @@ def describe_dead_task(letter: Letter) -> Worded:
         )
     if letter.state == "discarded":
         return "discarded", f"{name} is dead because {because}{error}. Its dead letter was discarded.", None
-    return "dead", f"{name} is dead because {because}{error}.", replay_hint(letter.id)
+    return "dead", f"{name} is dead because {because}{error}.", dead_letter_replay_hint(letter.id)
 
 
-def replay_hint(letter_id: str) -> str:
+def dead_letter_replay_hint(letter_id: str) -> str:
     """Return the next step for a dead letter."""
     letter = shell_quote(letter_id)
     return f"see celeriac dead show {letter}, then replay it: celeriac dead replay {letter}"

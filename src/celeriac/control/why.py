@@ -125,7 +125,7 @@ class _TaskExplainer:
         plan, app, name = self._plan, self._app, answer.task_id
         may_be_chord = answer.verdict != "failed" and "result backend" not in answer.facts
         if may_be_chord and (chord := explain_lost_chord(plan, app, name)) is not None:
-            return _replace_verdict_text(answer, chord)
+            return _with_verdict_text(answer, chord)
         if answer.verdict == "lost-sight":
             return answer
         if (letter := find_letter_by_prefix(plan, name)) is not None:
@@ -138,7 +138,7 @@ class _TaskExplainer:
     def _explain_canvas(self, answer: Explanation) -> Explanation | None:
         relatives = find_related_tasks(self._plan, answer.task_id)
         if relatives.members:
-            return _replace_verdict_text(answer, describe_group(self._plan, self._app, relatives.members))
+            return _with_verdict_text(answer, describe_group(self._plan, self._app, relatives.members))
         if relatives.before:
             return _explain_unsent_workflow_step(
                 answer, self._search_workers_for_task(self._explain_task(relatives.before[0])), relatives
@@ -308,7 +308,7 @@ class _TaskExplainer:
         outcome = read_backend_result(self._app, answer.task_id)
         progress = parse_progress(outcome.state, outcome.result) if held.is_running else None
         return replace(
-            _replace_verdict_text(
+            _with_verdict_text(
                 answer, describe_task_on_worker(held.task, held.worker, is_running=held.is_running)
             ),
             facts={**answer.facts, **({"progress": progress.said} if progress else {})},
@@ -345,7 +345,7 @@ class _TaskExplainer:
             closing(RunStore(plan.state, plan.folder)) as runs,
         ):
             candidates |= {letter.task_id or "" for letter in records.find(LetterFilter(mentions=prefix))}
-            candidates |= set(runs.with_prefix(prefix))
+            candidates |= set(runs.ids_with_prefix(prefix))
         matches = sorted(
             task_id for task_id in candidates if task_id.startswith(prefix) and task_id != prefix
         )
@@ -359,7 +359,7 @@ class _TaskExplainer:
         return matches[0] if matches else None
 
 
-def _replace_verdict_text(answer: Explanation, worded: Worded) -> Explanation:
+def _with_verdict_text(answer: Explanation, worded: Worded) -> Explanation:
     verdict, sentence, next_step = worded
     return replace(answer, verdict=verdict, sentence=sentence, next_step=next_step)
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from celeriac.app.brokers import supports_remote_control
-from celeriac.control.acting import audited, format_count
+from celeriac.control.acting import audited_action, format_count
 from celeriac.control.broker import consumers
 from celeriac.errors import ConsoleError
 from celeriac.pending import PendingState, PendingTask
@@ -125,7 +125,7 @@ def resize_worker(plan: Plan, app: Celery, worker: str, change: int) -> None:
     Raises:
         ConsoleError: If the worker does not reply, or cannot be resized in this way.
     """
-    with audited(plan, "scale", f"worker {worker}") as entry:
+    with audited_action(plan, "scale", f"worker {worker}") as entry:
         slots = _require_worker(plan, app, worker).slots
         if abs(change) > _MAX_RESIZE or (slots is not None and slots + change < 1):
             raise ConsoleError(
@@ -151,14 +151,14 @@ def drain_worker(plan: Plan, app: Celery, worker: str) -> None:
     Raises:
         ConsoleError: If the worker does not reply.
     """
-    with audited(plan, "drain", f"worker {worker}"):
+    with audited_action(plan, "drain", f"worker {worker}"):
         _require_worker(plan, app, worker)
         app.control.shutdown(destination=[worker])
 
 
 def enable_events(plan: Plan, app: Celery) -> list[str]:
     """Make all running workers send task events until they restart. Return the workers that confirmed it."""
-    with audited(plan, "events", "all workers") as entry:
+    with audited_action(plan, "events", "all workers") as entry:
         names = (
             sorted({worker.name for worker in live_workers(plan, app)})
             if supports_remote_control(app)

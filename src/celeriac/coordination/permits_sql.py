@@ -359,7 +359,7 @@ class SqlPermits:
                 limit.delete_if_unused()
                 return AcquireResult(None, rival)
             permit = Permit(name, make_alias_ticket(ticket, run) if rival else ticket, run)
-            limit.lease_permit(permit.ticket, run, ttl.total_seconds(), _grace_ms(ttl))
+            limit.lease_permit(permit.ticket, run, ttl.total_seconds(), _permit_grace_period_ms(ttl))
             limit.schedule_sweep_within(ttl)
             return AcquireResult(permit, rival)
 
@@ -370,7 +370,7 @@ class SqlPermits:
                 row = locked[name].running.get(ticket)
                 renewed.append(row is not None and row.run == run)
                 if renewed[-1]:
-                    locked[name].lease_permit(ticket, run, ttl.total_seconds(), _grace_ms(ttl))
+                    locked[name].lease_permit(ticket, run, ttl.total_seconds(), _permit_grace_period_ms(ttl))
             for limit in locked.values():
                 limit.delete_if_unused()
         return renewed
@@ -610,7 +610,7 @@ def _has_prefix(column: ColumnElement[str], prefix: str) -> ColumnElement[bool]:
     return func.substr(column, 1, len(prefix)) == prefix
 
 
-def _grace_ms(ttl: timedelta) -> int:
+def _permit_grace_period_ms(ttl: timedelta) -> int:
     return int(ttl.total_seconds() * 500)
 
 

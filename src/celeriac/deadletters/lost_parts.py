@@ -172,7 +172,7 @@ class LostChordMonitor:
             }
             headers = {**(task.options.get("headers") or {}), wire.CHORD: key, wire.DEATH: death}
             task.set(headers=headers, queue=letters)
-        body.delay(backend.joined(chord.group_id, values))
+        body.delay(backend.join_part_values(chord.group_id, values))
 
 
 def open_broker_admin(plan: Plan) -> BrokerAdmin:
@@ -251,10 +251,10 @@ def _complete_chord_from_stored_results(
             task_id=ids[0],
             position=place,
             failed=state in states.PROPAGATE_STATES,
-            payload=backend.part_payload(ids[0], state, backend.encode_result(value, state)),
+            payload=backend.encode_part_outcome(ids[0], state, backend.encode_result(value, state)),
             run=NO_RUN,
         )
-        backend.take_in(part, chord.body)
+        backend.record_part_and_finish_chord(part, chord.body)
     if not missing and _has_all_results(backend, chord):
         backend.end_chord(chord.group_id, chord.body)
         return True

@@ -27,7 +27,7 @@ from celeriac.deploy.units import (
     volume_names,
     worker_resources,
 )
-from celeriac.deploy.yaml import AnchoredMapping, Commented, dump
+from celeriac.deploy.yaml import AnchoredMapping, CommentedValue, dump
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.plan.connections import estimate_connections
@@ -65,17 +65,17 @@ def render(plan: Plan) -> dict[str, str]:
         [*((kind, kind) for kind in servers), *((unit.name, unit.title) for unit in all_units)],
     )
     for unit in all_units:
-        services[unit.title] = Commented(
+        services[unit.title] = CommentedValue(
             _service_definition(plan, unit, environment, list(servers), folders), _service_comment(unit)
         )
     services.update(servers)
     document = {
         "x-environment": environment,
-        "x-logging": Commented(LOGGING, "By default, Docker never rotates logs."),
+        "x-logging": CommentedValue(LOGGING, "By default, Docker never rotates logs."),
         "services": services,
         "volumes": {
-            "state": Commented({}, "The .celeriac/ directory, shared by all processes."),
-            **{name: Commented({}, f"The {folder}/ directory.") for folder, name in folders.items()},
+            "state": CommentedValue({}, "The .celeriac/ directory, shared by all processes."),
+            **{name: CommentedValue({}, f"The {folder}/ directory.") for folder, name in folders.items()},
             **{f"{kind}-data": {} for kind in servers},
         },
     }
@@ -98,7 +98,7 @@ def _environment_variables(plan: Plan, local: tuple[LocalServer, ...]) -> dict[s
         values["CELERIAC_ENV"] = plan.environment
     for address in local:
         password = f"${{{PASSWORDS[address.kind]}:?set it in .env}}"
-        values[address.variable] = Commented(
+        values[address.variable] = CommentedValue(
             address.url(compose_service_user_name(plan), password, escape_for_compose(address.path)),
             f"[celeriac].{address.key}, using the service defined below",
         )
@@ -111,7 +111,7 @@ def _environment_variables(plan: Plan, local: tuple[LocalServer, ...]) -> dict[s
         else:
             # An empty value selects the plan's default, so the default need not be repeated here.
             reference = f"${{{variable.name}:-}}"
-        values[variable.name] = Commented(reference, ", ".join(variable.at))
+        values[variable.name] = CommentedValue(reference, ", ".join(variable.at))
     return values
 
 
@@ -127,9 +127,9 @@ def _service_definition(
         "build": ".",
         "command": list(container_command(unit)),
         "environment": environment,
-        "init": Commented(True, "reaps orphaned processes"),
+        "init": CommentedValue(True, "reaps orphaned processes"),
         "restart": "unless-stopped",
-        "stop_grace_period": Commented(
+        "stop_grace_period": CommentedValue(
             f"{round_up_to_seconds(unit.stop_after)}s", f"{unit.stop_reason}, plus 5s"
         ),
         "read_only": True,
@@ -144,7 +144,7 @@ def _service_definition(
     if servers:
         service["depends_on"] = {kind: {"condition": "service_healthy"} for kind in servers}
     if unit.port is not None:
-        service["ports"] = Commented(
+        service["ports"] = CommentedValue(
             [f"127.0.0.1:{unit.port}:{unit.port}"], "localhost only; use a reverse proxy for remote access"
         )
     check = _healthcheck(unit)
@@ -177,7 +177,7 @@ def _deploy_section(unit: DeploymentUnit) -> dict[str, Any]:
     replicas: Any = least
     if unit.pool:
         more = f", up to {bounds.max} with an autoscaler" if bounds.max > least else ""
-        replicas = Commented(least, f"[pools.{unit.name}].replicas{more}")
+        replicas = CommentedValue(least, f"[pools.{unit.name}].replicas{more}")
     deploy: dict[str, Any] = {"replicas": replicas}
     resources = _format_resources(unit)
     if resources:
@@ -215,7 +215,7 @@ def backing_service_definitions(plan: Plan, local: tuple[LocalServer, ...]) -> d
     for address in local:
         if address.kind not in services:
             keys = ", ".join(f"[celeriac].{server.key}" for server in local if server.kind == address.kind)
-            services[address.kind] = Commented(
+            services[address.kind] = CommentedValue(
                 {**makers[address.kind](plan, address), **_backing_service_defaults(address.kind)}, keys
             )
     return services
@@ -242,13 +242,13 @@ def _redis_service(_plan: Plan, _address: LocalServer) -> dict[str, Any]:
     )
     return {
         "image": "redis:7-alpine",
-        "command": Commented(
+        "command": CommentedValue(
             ["sh", "-c", start],
             "persists to disk, and rejects writes at the memory limit instead of evicting tasks",
         ),
         "environment": {
             "REDIS_PASSWORD": _password_reference("redis"),
-            "REDIS_MAXMEMORY": Commented(
+            "REDIS_MAXMEMORY": CommentedValue(
                 f"${{REDIS_MAXMEMORY:-{REDIS_MAXMEMORY}}}", "snapshots can need as much memory again"
             ),
         },
@@ -263,14 +263,14 @@ def _redis_service(_plan: Plan, _address: LocalServer) -> dict[str, Any]:
 def _rabbitmq_service(plan: Plan, address: LocalServer) -> dict[str, Any]:
     return {
         "image": "rabbitmq:4-management-alpine",
-        "hostname": Commented("rabbitmq", "RabbitMQ locates its data by host name"),
+        "hostname": CommentedValue("rabbitmq", "RabbitMQ locates its data by host name"),
         "environment": {
             "RABBITMQ_DEFAULT_USER": compose_service_user_name(plan),
             "RABBITMQ_DEFAULT_PASS": _password_reference("rabbitmq"),
             "RABBITMQ_DEFAULT_VHOST": escape_for_compose(unquote(address.path.removeprefix("/"))) or "/",
         },
         "volumes": ["rabbitmq-data:/var/lib/rabbitmq"],
-        "ports": Commented(["127.0.0.1:15672:15672"], "the management UI, on localhost only"),
+        "ports": CommentedValue(["127.0.0.1:15672:15672"], "the management UI, on localhost only"),
         "healthcheck": {
             "test": ["CMD", "rabbitmq-diagnostics", "-q", "check_running"],
             **_HEALTHCHECK_TIMING,
@@ -285,7 +285,7 @@ def _postgres_service(plan: Plan, address: LocalServer) -> dict[str, Any]:
     if capabilities_of(plan.broker).is_postgres:
         # Old and new workers overlap during an update.
         connections = _POSTGRES_DEFAULT_CONNECTIONS + 2 * estimate_connections(plan, cpus=_ASSUMED_CPUS)
-        service["command"] = Commented(
+        service["command"] = CommentedValue(
             ["postgres", "-c", f"max_connections={connections}"], "enough for every pool at its maximum size"
         )
     return {

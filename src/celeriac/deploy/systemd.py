@@ -12,7 +12,7 @@ from celeriac.deploy.units import (
     round_up_to_seconds,
     worker_resources,
 )
-from celeriac.deploy.yaml import Commented
+from celeriac.deploy.yaml import CommentedValue
 from celeriac.errors import CANNOT_START
 from celeriac.plan import Plan
 from celeriac.plan.topology import to_dns_label
@@ -146,9 +146,9 @@ def _service_unit_file(plan: Plan, unit: DeploymentUnit) -> str:
 def _resource_directives(unit: DeploymentUnit) -> str:
     limits, requests = worker_resources(unit).limits, worker_resources(unit).requests
     amounts = {
-        "CPUQuota": limits.cpu and Commented(f"{limits.cpu.value * 100:g}%", limits.cpu.text),
+        "CPUQuota": limits.cpu and CommentedValue(f"{limits.cpu.value * 100:g}%", limits.cpu.text),
         "CPUWeight": requests.cpu
-        and Commented(
+        and CommentedValue(
             _cpu_weight(requests.cpu.value), f"{requests.cpu.text}: its share when CPUs are contended"
         ),
         "MemoryMax": limits.memory,

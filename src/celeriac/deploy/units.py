@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from celeriac.deploy.yaml import Commented
+from celeriac.deploy.yaml import CommentedValue
 from celeriac.errors import DeployError
 from celeriac.plan import Plan, Pool, Process, Replicas, effective, topology
 from celeriac.plan.rules.deploying import is_folder_inside_project
@@ -215,8 +215,8 @@ def _listen_port(plan: Plan, process: Process) -> int | None:
 class ResourceAmounts(msgspec.Struct, frozen=True, kw_only=True):
     """A CPU count and a memory size in bytes, each with a comment about its source. None means not set."""
 
-    cpu: Commented | None = None
-    memory: Commented | None = None
+    cpu: CommentedValue | None = None
+    memory: CommentedValue | None = None
 
     def formatted(
         self, cpu: Callable[[float], str], memory: Callable[[int], str], cpu_key: str = "cpu"
@@ -224,9 +224,9 @@ class ResourceAmounts(msgspec.Struct, frozen=True, kw_only=True):
         """Return the amounts that are set, formatted with the given functions."""
         found: dict[str, Any] = {}
         if self.cpu is not None:
-            found[cpu_key] = Commented(cpu(self.cpu.value), self.cpu.text)
+            found[cpu_key] = CommentedValue(cpu(self.cpu.value), self.cpu.text)
         if self.memory is not None:
-            found["memory"] = Commented(memory(self.memory.value), self.memory.text)
+            found["memory"] = CommentedValue(memory(self.memory.value), self.memory.text)
         return found
 
 
@@ -258,5 +258,5 @@ def worker_resources(unit: DeploymentUnit) -> WorkerResources:
     )
 
 
-def _source_comment_if_set(amount: float | None, where: str) -> Commented | None:
-    return Commented(amount, where) if amount else None
+def _source_comment_if_set(amount: float | None, where: str) -> CommentedValue | None:
+    return CommentedValue(amount, where) if amount else None

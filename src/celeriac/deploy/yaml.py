@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 
-class Commented(msgspec.Struct, frozen=True):
+class CommentedValue(msgspec.Struct, frozen=True):
     """A value with a comment. The comment follows a scalar on the same line, and precedes a block."""
 
     value: Any
@@ -60,8 +60,8 @@ def dump_all(documents: Sequence[dict[str, Any] | list[Any]], head: str = "") ->
 
 
 def strip_comments_and_anchors(value: Any) -> Any:
-    """Return a value with all `Commented` and `AnchoredMapping` wrappers removed."""
-    if isinstance(value, Commented | AnchoredMapping):
+    """Return a value with all `CommentedValue` and `AnchoredMapping` wrappers removed."""
+    if isinstance(value, CommentedValue | AnchoredMapping):
         return strip_comments_and_anchors(value.value)
     if isinstance(value, dict):
         return {key: strip_comments_and_anchors(item) for key, item in value.items()}
@@ -86,11 +86,11 @@ class _Writer:
                 lines += self._entry_lines(f"{_format_inline(key)}:", item, indent)
             return lines
         for item in value:
-            inside = item.value if isinstance(item, Commented) else item
+            inside = item.value if isinstance(item, CommentedValue) else item
             if isinstance(inside, AnchoredMapping) or not _needs_block_style(inside):
                 lines += self._entry_lines("-", item, indent)
                 continue
-            if isinstance(item, Commented):
+            if isinstance(item, CommentedValue):
                 lines.append(_format_comment(item.text, indent))
             first, *others = self._block_lines(inside, indent + 2)
             lines += [f"{first[:indent]}- {first[indent + 2 :]}", *others]
@@ -98,8 +98,8 @@ class _Writer:
 
     def _entry_lines(self, lead: str, value: Any, indent: int) -> list[str]:
         """Return the lines for a value that follows `lead`, which is a key or a list dash."""
-        note = value.text if isinstance(value, Commented) else ""
-        inside = value.value if isinstance(value, Commented) else value
+        note = value.text if isinstance(value, CommentedValue) else ""
+        inside = value.value if isinstance(value, CommentedValue) else value
         blanks = " " * indent
         if isinstance(inside, AnchoredMapping):
             name, inside = inside.name, inside.value

@@ -11,7 +11,7 @@ import msgspec
 
 from celeriac.doctor.finding import Finding, Rule
 from celeriac.doctor.rules import RULES
-from celeriac.doctor.snapshot import WITHIN_S, SystemSnapshot, Unseen, format_error
+from celeriac.doctor.snapshot import WITHIN_S, ReadingUnavailable, SystemSnapshot, format_error
 from celeriac.errors import CeleriacError, CommandError
 from celeriac.plan import Plan
 
@@ -77,7 +77,7 @@ def run_rules(
                 )
                 for finding in rule.judge(snapshot)
             ]
-        except Unseen as unseen:
+        except ReadingUnavailable as unseen:
             unjudged.append(_skipped_rule(rule, unseen.look, unseen.why))
         except Exception as error:  # A broken rule must not hide the findings of the others.
             unjudged.append(

@@ -40,7 +40,7 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         reads: The names of the `SystemSnapshot` readings that it uses.
-        judge: Yields the findings for a `SystemSnapshot`, and raises `Unseen` if a reading is unavailable.
+        judge: Yields the findings for a `SystemSnapshot`, and raises `ReadingUnavailable` if a reading is unavailable.
         about: A one-line summary, followed by details, for the reference page.
         needs_plan: Whether the rule is skipped when a broker is observed without a plan.
     """

@@ -48,7 +48,7 @@ _NO_TASK = "celeriac-doctor"
 _SAMPLE_SIZE = 200
 
 
-class Unseen(Exception):
+class ReadingUnavailable(Exception):
     """The reading named `look` failed for the reason `why`."""
 
     def __init__(self, look: str, why: str) -> None:
@@ -71,7 +71,7 @@ class LazyReading(Generic[Seen]):
         self._done = threading.Event()
         self._deadline: float | None = None
         self._seen: list[Seen] = []
-        self._gap = Unseen(name, "")
+        self._gap = ReadingUnavailable(name, "")
 
     def begin(self) -> None:
         """Start the reading without waiting for it."""
@@ -82,11 +82,11 @@ class LazyReading(Generic[Seen]):
                 threading.Thread(target=self._read, name=f"look {self.name}", daemon=True).start()
 
     def result(self) -> Seen:
-        """Return the reading, or raise `Unseen` if it failed or missed the deadline."""
+        """Return the reading, or raise `ReadingUnavailable` if it failed or missed the deadline."""
         self.begin()
         assert self._deadline is not None
         if not self._done.wait(max(self._deadline - time.monotonic(), 0.0)):
-            raise Unseen(self.name, f"no answer within {self._within_s:g}s")
+            raise ReadingUnavailable(self.name, f"no answer within {self._within_s:g}s")
         if not self._seen:
             raise self._gap
         return self._seen[0]
@@ -94,10 +94,10 @@ class LazyReading(Generic[Seen]):
     def _read(self) -> None:
         try:
             self._seen.append(self._take())
-        except Unseen as unseen:  # A reading that this one depends on has failed.
+        except ReadingUnavailable as unseen:  # A reading that this one depends on has failed.
             self._gap = unseen
         except Exception as error:  # Each client library has its own exception classes.
-            self._gap = Unseen(self.name, redacted(format_error(error)))
+            self._gap = ReadingUnavailable(self.name, redacted(format_error(error)))
         finally:
             self._done.set()
 
@@ -128,77 +128,91 @@ class SystemSnapshot:
         self.load = load
         self.now = time.time()
         self._within_s = within_s
-        self.broker: LazyReading[str | None] = self._read("broker", self._read_broker_error)
-        self.queues: LazyReading[list[broker.QueueReport]] = self._read(
+        self.broker: LazyReading[str | None] = self._make_lazy_reading(
+            "broker", self._broker_unreachable_reason
+        )
+        self.queues: LazyReading[list[broker.QueueReport]] = self._make_lazy_reading(
             "queues", self._if_broker_reachable(lambda: broker.queues(plan, load, letters={}))
         )
-        self.holders: LazyReading[list[Any]] = self._read(
+        self.holders: LazyReading[list[Any]] = self._make_lazy_reading(
             "holders", self._if_broker_reachable(lambda: broker.all_consumers(plan, load))
         )
-        self.server: LazyReading[ServerState | None] = self._read(
+        self.server: LazyReading[ServerState | None] = self._make_lazy_reading(
             "server", self._if_broker_reachable(self._read_redis_server)
         )
-        self.postgres: LazyReading[postgres.PostgresState | None] = self._read(
+        self.postgres: LazyReading[postgres.PostgresState | None] = self._make_lazy_reading(
             "postgres", self._read_postgres
         )
-        self.alarms: LazyReading[list[servers.Alarm]] = self._read(
+        self.alarms: LazyReading[list[servers.Alarm]] = self._make_lazy_reading(
             "alarms", lambda: servers.read_rabbitmq_alarms(plan)
         )
-        self.differing: LazyReading[dict[str, str]] = self._read(
+        self.differing: LazyReading[dict[str, str]] = self._make_lazy_reading(
             "differing", self._if_broker_reachable(lambda: servers.mismatched_queues(plan, load))
         )
-        self.expiries: LazyReading[list[servers.QueueExpiryPolicy]] = self._read(
+        self.expiries: LazyReading[list[servers.QueueExpiryPolicy]] = self._make_lazy_reading(
             "expiries", lambda: servers.read_queue_expiry_policies(plan)
         )
-        self.permissions: LazyReading[list[str]] = self._read(
+        self.permissions: LazyReading[list[str]] = self._make_lazy_reading(
             "permissions", self._if_broker_reachable(lambda: servers.forbidden_delay_queue_names(plan))
         )
-        self.registered: LazyReading[dict[str, set[str]]] = self._read(
+        self.registered: LazyReading[dict[str, set[str]]] = self._make_lazy_reading(
             "registered", lambda: servers.registered_tasks_by_worker(load(), self.workers())
         )
-        self.cluster: LazyReading[list[ClusterNode]] = self._read(
+        self.cluster: LazyReading[list[ClusterNode]] = self._make_lazy_reading(
             "cluster", self._if_broker_reachable(self._read_cluster_nodes)
         )
         self.stalls: LazyReading[list[stalls.StalledQueue]] = LazyReading(
             "stalls", self._find_stalled_queues, 2 * within_s
         )
-        self.blocked: LazyReading[PendingCounts] = self._read("blocked", self._count_blocked_tasks)
-        self.staged: LazyReading[PendingCounts] = self._read(
+        self.blocked: LazyReading[PendingCounts] = self._make_lazy_reading(
+            "blocked", self._count_blocked_tasks
+        )
+        self.staged: LazyReading[PendingCounts] = self._make_lazy_reading(
             "staged", lambda: self._count_pending_tasks("staged")
         )
-        self.unplanned: LazyReading[dict[str, list[str]]] = self._read(
+        self.unplanned: LazyReading[dict[str, list[str]]] = self._make_lazy_reading(
             "unplanned", self._tasks_sent_without_plan
         )
-        self.app: LazyReading[Celery] = self._read("app", load)
-        self.results: LazyReading[None] = self._read("results", self._check_result_backend)
-        self.coordination: LazyReading[LeaseTerm | None] = self._read("coordination", self._read_beat_lease)
-        self.letters: LazyReading[list[LetterCount]] = self._read("letters", self._count_unresolved_letters)
-        self.lost_chords: LazyReading[list[chords.LostChord]] = self._read(
+        self.app: LazyReading[Celery] = self._make_lazy_reading("app", load)
+        self.results: LazyReading[None] = self._make_lazy_reading("results", self._check_result_backend)
+        self.coordination: LazyReading[LeaseTerm | None] = self._make_lazy_reading(
+            "coordination", self._read_beat_lease
+        )
+        self.letters: LazyReading[list[LetterCount]] = self._make_lazy_reading(
+            "letters", self._count_unresolved_letters
+        )
+        self.lost_chords: LazyReading[list[chords.LostChord]] = self._make_lazy_reading(
             "lost_chords", self._if_broker_reachable(self._find_chords_with_lost_tasks)
         )
-        self.declared: LazyReading[list[DeclaredSchedule]] = self._read(
+        self.declared: LazyReading[list[DeclaredSchedule]] = self._make_lazy_reading(
             "declared", lambda: read_enabled_schedules(load())
         )
-        self.schedules: LazyReading[list[ScheduleReport]] = self._read("schedules", self._read_schedules)
-        self.breakers: LazyReading[list[breakers.BreakerReport]] = self._read("breakers", self._read_breakers)
-        self.spool: LazyReading[spool.SpoolReport | None] = self._read("spool", self._read_spool)
-        self.outbox: LazyReading[outbox.OutboxReport | None] = self._read(
+        self.schedules: LazyReading[list[ScheduleReport]] = self._make_lazy_reading(
+            "schedules", self._read_schedules
+        )
+        self.breakers: LazyReading[list[breakers.BreakerReport]] = self._make_lazy_reading(
+            "breakers", self._read_breakers
+        )
+        self.spool: LazyReading[spool.SpoolReport | None] = self._make_lazy_reading("spool", self._read_spool)
+        self.outbox: LazyReading[outbox.OutboxReport | None] = self._make_lazy_reading(
             "outbox", lambda: outbox.outbox_report(plan, load)
         )
-        self.clocks: LazyReading[list[servers.ClockSkew]] = self._read(
+        self.clocks: LazyReading[list[servers.ClockSkew]] = self._make_lazy_reading(
             "clocks", lambda: servers.measure_clock_skews(plan)
         )
-        self.up: LazyReading[processes.SupervisorState | None] = self._read(
+        self.up: LazyReading[processes.SupervisorState | None] = self._make_lazy_reading(
             "up", lambda: processes.read_supervisor_state(plan)
         )
-        self.pulses: LazyReading[list[heartbeats.Heartbeat]] = self._read(
+        self.pulses: LazyReading[list[heartbeats.Heartbeat]] = self._make_lazy_reading(
             "pulses", lambda: heartbeats.read_all(str(heartbeats_folder(plan)))
         )
-        self.disks: LazyReading[list[host.DiskStatus]] = self._read("disks", lambda: host.check_disks(plan))
-        self.beats: LazyReading[list[host.BeatProcess]] = self._read(
+        self.disks: LazyReading[list[host.DiskStatus]] = self._make_lazy_reading(
+            "disks", lambda: host.check_disks(plan)
+        )
+        self.beats: LazyReading[list[host.BeatProcess]] = self._make_lazy_reading(
             "beats", lambda: host.find_beat_processes(plan)
         )
-        self.memory: LazyReading[list[host.WorkerMemory]] = self._read(
+        self.memory: LazyReading[list[host.WorkerMemory]] = self._make_lazy_reading(
             "memory", lambda: host.measure_memory(self.pulses.result())
         )
 
@@ -208,19 +222,19 @@ class SystemSnapshot:
             look: LazyReading[Any] = getattr(self, name)
             look.begin()
 
-    def consumers(self) -> list[Any]:
-        """Return the broker's live consumers, or raise `Unseen`."""
+    def live_consumers(self) -> list[Any]:
+        """Return the broker's live consumers, or raise `ReadingUnavailable`."""
         return [consumer for consumer in self.holders.result() if broker.is_alive(consumer)]
 
     def workers(self) -> list[str]:
-        """Return the names of the broker's live workers, excluding the recorder, or raise `Unseen`."""
-        return sorted({consumer.name for consumer in self.consumers() if "@" in consumer.name})
+        """Return the names of the broker's live workers, excluding the recorder, or raise `ReadingUnavailable`."""
+        return sorted({consumer.name for consumer in self.live_consumers() if "@" in consumer.name})
 
     def is_running(self) -> bool:
-        """Return whether any process of the plan is running, or raise `Unseen`."""
-        return self.up.result() is not None or bool(self.consumers())
+        """Return whether any process of the plan is running, or raise `ReadingUnavailable`."""
+        return self.up.result() is not None or bool(self.live_consumers())
 
-    def _read(self, name: str, take: Callable[[], Seen]) -> LazyReading[Seen]:
+    def _make_lazy_reading(self, name: str, take: Callable[[], Seen]) -> LazyReading[Seen]:
         return LazyReading(name, take, self._within_s)
 
     def _if_broker_reachable(self, take: Callable[[], Seen]) -> Callable[[], Seen]:
@@ -228,12 +242,12 @@ class SystemSnapshot:
 
         def read_if_reachable() -> Seen:
             if self.broker.result() is not None:
-                raise Unseen("broker", "the broker cannot be reached")
+                raise ReadingUnavailable("broker", "the broker cannot be reached")
             return take()
 
         return read_if_reachable
 
-    def _read_broker_error(self) -> str | None:
+    def _broker_unreachable_reason(self) -> str | None:
         """Return the reason why the broker is unreachable, or None if it is reachable."""
         plan = self.plan
         if not capabilities_of(plan.broker).is_file:
@@ -261,7 +275,7 @@ class SystemSnapshot:
             return postgres.read_postgres_state(self.plan)
         except Exception as error:  # psycopg is optional, so its exception classes cannot be imported here.
             if self.broker.result() is not None:
-                raise Unseen("broker", "the broker cannot be reached") from error
+                raise ReadingUnavailable("broker", "the broker cannot be reached") from error
             raise
 
     def _read_cluster_nodes(self) -> list[ClusterNode]:
@@ -275,14 +289,16 @@ class SystemSnapshot:
     def _find_stalled_queues(self) -> list[stalls.StalledQueue]:
         plan, load = self.plan, self.load
 
-        def sample(queues: list[broker.QueueReport], consumers: list[Any]) -> stalls.QueueSample:
+        def build_queue_sample(queues: list[broker.QueueReport], consumers: list[Any]) -> stalls.QueueSample:
             return stalls.QueueSample(
                 [queue for queue in queues if queue.name != plan.letters.queue], consumers
             )
 
         return stalls.find_stalls(
-            sample(self.queues.result(), self.consumers()),
-            lambda: sample(broker.queues_without_letters(plan, load), broker.consumers(plan, load)),
+            build_queue_sample(self.queues.result(), self.live_consumers()),
+            lambda: build_queue_sample(
+                broker.queues_without_letters(plan, load), broker.consumers(plan, load)
+            ),
         )
 
     def _count_pending_tasks(self, state: PendingState) -> PendingCounts:
@@ -364,7 +380,7 @@ class SystemSnapshot:
         if not tables_exist(self.plan.coordination, self.plan.folder):
             return []
         with open_schedules(self.load()) as schedules:
-            return schedules.reports()
+            return schedules.schedule_reports()
 
     def _read_breakers(self) -> list[breakers.BreakerReport]:
         named = any(policy.breaker for policy in self.plan.tasks.values())

@@ -27,10 +27,10 @@ from celeriac.flow.dispatcher import PermitDispatcher, RoutingDecision
 from celeriac.flow.messages import (
     CALL_HEADERS,
     Headers,
-    default_ticket,
+    default_permit_ticket,
     epoch_seconds,
     has_inherited_headers,
-    reserved_limits,
+    limits_reserved_by_message,
     with_handoff_key,
 )
 from celeriac.flow.names import REASONS
@@ -159,7 +159,7 @@ class FlowAdmission:
         properties.pop("expiration", None)
         if wire.PLACE not in headers:
             headers[wire.PLACE] = self._last_place = max(time.time_ns() // 1000, self._last_place + 1)
-        headers.setdefault(wire.TICKET, default_ticket(headers["id"]))
+        headers.setdefault(wire.TICKET, default_permit_ticket(headers["id"]))
         is_new_call = wire.EQUAL in headers and wire.CLAIM not in headers and wire.EDITION not in headers
         if not is_new_call:
             return headers, None
@@ -193,7 +193,7 @@ class FlowAdmission:
                 if wire.CLAIM in headers and not _is_retry_or_deferral(headers):
                     self._unique.remove_unsent_claim(headers)
             for headers in messages:
-                self._dispatcher.cancel_reservations(headers, reserved_limits(headers))
+                self._dispatcher.cancel_reservations(headers, limits_reserved_by_message(headers))
 
         messages = [headers for headers in messages if wire.CLAIM in headers or wire.RESERVED in headers]
         if messages and self._is_store_visible_to_workers(messages):
@@ -415,7 +415,7 @@ def _apply_duplicate_decision(
         headers["eta"] = datetime.fromtimestamp(not_after, UTC).isoformat()
     if task_id == headers["id"]:
         return headers, None
-    renamed = {**headers, "id": task_id, wire.TICKET: default_ticket(task_id)}
+    renamed = {**headers, "id": task_id, wire.TICKET: default_permit_ticket(task_id)}
     if headers.get("root_id") == headers["id"]:
         renamed["root_id"] = task_id
     properties["correlation_id"] = task_id

@@ -126,7 +126,7 @@ class BatchCollector:
         """Yield each resulting message with the calls that it replaces. An expired call stays by itself."""
         expired = [has_expired(call.headers) for call in calls]
         yield from (
-            ([call], _mark_to_run_alone(call))
+            ([call], _mark_to_run_unbatched(call))
             for call, is_late in zip(calls, expired, strict=True)
             if is_late
         )
@@ -145,7 +145,7 @@ class BatchCollector:
         except Exception as error:
             if len(calls) == 1:
                 emit("flow", "batch.apart", task_id=calls[0].headers["id"], error=str(error))
-                yield calls, _mark_to_run_alone(calls[0])
+                yield calls, _mark_to_run_unbatched(calls[0])
             else:
                 yield from self._merge_unexpired_calls(calls[: len(calls) // 2])
                 yield from self._merge_unexpired_calls(calls[len(calls) // 2 :])
@@ -206,7 +206,7 @@ class BatchCollector:
         return arguments[0]
 
 
-def _mark_to_run_alone(call: EncodedMessage) -> EncodedMessage:
+def _mark_to_run_unbatched(call: EncodedMessage) -> EncodedMessage:
     return call._replace(headers={**call.headers, wire.ALONE: True})
 
 

@@ -68,7 +68,7 @@ class SharedBreaker:
                 if self._store.load_document(self._state_timer_key(state)) is not None:
                     raise self._breaker_open_error(state)
                 probing = state.with_new_state("probing", self._clock.wall())
-                probe = HalfOpenProbeLease(self._store, self._state_timer_key(probing), self._probe_ttl)
+                probe = HalfOpenProbeLease(self._store, self._state_timer_key(probing), self._probe_lease_ttl)
                 version = self._store_state(version, probing)
                 if version:
                     probe.start_renewing()
@@ -124,7 +124,7 @@ class SharedBreaker:
         emit("flow", "breaker.reset", breaker=self.settings.name)
 
     @property
-    def _probe_ttl(self) -> timedelta:
+    def _probe_lease_ttl(self) -> timedelta:
         # A live probe keeps renewing its lease. One that dies is replaced after this time.
         return max(self.settings.cool_down, timedelta(seconds=1))
 

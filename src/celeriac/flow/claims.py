@@ -217,7 +217,7 @@ class UniquenessClaimStore:
                 return claim, NewCallDecision("recover", claim.task_id)
             if is_over or claim.is_exclusive:
                 return fresh, NewCallDecision("send", call.task_id)
-            return _resend_as_new_revision(replace(claim, due=now, has_begun=False))
+            return _republish_call_as_new_revision(replace(claim, due=now, has_begun=False))
 
         while (decision := self._update_claim(name, compute_claim_update)).action == "wait":
             if awaited != decision[1:3]:
@@ -266,7 +266,7 @@ class UniquenessClaimStore:
             if claim is None or claim.task_id != published.task_id or published.edition < claim.edition:
                 return claim, None
             return replace(
-                _claim_with_revision(claim, published.edition),
+                _claim_with_current_revision(claim, published.edition),
                 queue=published.queue,
                 due=published.due,
                 latest_due=max(claim.latest_due, published.due),
@@ -313,19 +313,19 @@ class UniquenessClaimStore:
                 return claim, RunDecision(not is_outdated, claim.to_send if claim else b"")
             if edition is not None and edition < claim.edition:
                 return claim, RunDecision(False, claim.to_send)
-            claim = _claim_with_revision(claim, edition or 0)
+            claim = _claim_with_current_revision(claim, edition or 0)
             if task_id in claim.held and not claim.has_begun:
                 # The newer message goes through the queue, so that its retries and dead letter have its arguments.
                 # Once it is due it accepts no further ones, or a stream of calls would put it off for ever.
                 due = min(claim.newest_at + rule.quiet_s, claim.since + rule.at_most_s)
-                promoted = replace(_promote_held_call(claim, task_id, due), has_begun=now >= due)
+                promoted = replace(_make_stored_duplicate_current(claim, task_id, due), has_begun=now >= due)
                 return promoted, RunDecision(False, promoted.to_send)
             if not starts:
                 return claim, RunDecision(True, is_holder=True)
             if rule.ends_at_start:
                 self._supersede_older_claim_revisions(claim)
                 if claim.next_id in claim.held:
-                    promoted = _promote_held_call(claim, claim.next_id, now)
+                    promoted = _make_stored_duplicate_current(claim, claim.next_id, now)
                     return promoted, RunDecision(True, promoted.to_send, is_holder=True)
                 return None, RunDecision(True, is_holder=True)
             return replace(claim, has_begun=rule.on_conflict == "replace"), RunDecision(True, is_holder=True)
@@ -342,7 +342,7 @@ class UniquenessClaimStore:
             self._supersede_older_claim_revisions(claim)
             held = [held_id for held_id in claim.held if ending != "revoked" or held_id != task_id]
             if held:
-                promoted = _promote_held_call(claim, task_id if task_id in held else held[0], now)
+                promoted = _make_stored_duplicate_current(claim, task_id if task_id in held else held[0], now)
                 return promoted, promoted.to_send
             ends_at = claim.since + rule.lasts_s
             return (replace(claim, ends_at=ends_at) if ending == "succeeded" and ends_at > now else None), b""
@@ -473,7 +473,7 @@ def _resolve_duplicate_call(
         )
     if rule.on_conflict == "replace" and not (claim.has_begun or claim.is_exclusive or claim.ends_at):
         if claim.has_countdown and not rule.quiet_s and max(call.due, now) < claim.due:
-            return _resend_as_new_revision(claim)
+            return _republish_call_as_new_revision(claim)
         edition = claim.next_revision(claim.task_id)
         return claim, NewCallDecision("hold", claim.task_id, edition, claim.since + rule.at_most_s)
     # All calls from now on share the next run.
@@ -481,13 +481,13 @@ def _resolve_duplicate_call(
     return claim, NewCallDecision("hold", claim.next_id, claim.next_revision(claim.next_id))
 
 
-def _resend_as_new_revision(claim: UniquenessClaim) -> tuple[UniquenessClaim, NewCallDecision]:
+def _republish_call_as_new_revision(claim: UniquenessClaim) -> tuple[UniquenessClaim, NewCallDecision]:
     """Have a call published as a new revision of the claim's task."""
     edition = claim.next_revision(claim.task_id)
     return replace(claim, issued=edition), NewCallDecision("send", claim.task_id, edition)
 
 
-def _claim_with_revision(claim: UniquenessClaim, edition: int) -> UniquenessClaim:
+def _claim_with_current_revision(claim: UniquenessClaim, edition: int) -> UniquenessClaim:
     """Return a claim whose task's current message has this revision. An older held message is discarded."""
     held = {
         held_id: call
@@ -497,7 +497,7 @@ def _claim_with_revision(claim: UniquenessClaim, edition: int) -> UniquenessClai
     return replace(claim, edition=edition, is_sent=True, to_send=b"", held=held)
 
 
-def _promote_held_call(claim: UniquenessClaim, task_id: str, due: float) -> UniquenessClaim:
+def _make_stored_duplicate_current(claim: UniquenessClaim, task_id: str, due: float) -> UniquenessClaim:
     """Return the claim after a held message has become the current one."""
     is_same_task = task_id == claim.task_id
     return UniquenessClaim(

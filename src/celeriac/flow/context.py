@@ -99,12 +99,12 @@ class FlowContext:
     def publish(self, messages: Sequence[EncodedMessage]) -> None:
         """Publish accepted tasks without admitting them again. Broker errors propagate, and nothing is spooled."""
         if messages:
-            with self._publisher.publisher() as publisher:
+            with self._publisher.locked_publisher() as publisher:
                 publisher.deliver_batches(split_into_batches(messages), True, {})
 
     def encode_message(self, body: Any, **options: Any) -> EncodedMessage:
         """Encode and protect a message without publishing it. The arguments are those of `Publisher.publish`."""
-        with self._publisher.publisher() as publisher:
+        with self._publisher.locked_publisher() as publisher:
             return publisher.encode_message(body, **options)
 
     def queue_length(self, queue: str, *, as_bounded: bool = False) -> int | None:
@@ -114,7 +114,7 @@ class FlowContext:
             as_bounded: Whether to include reserved messages if the broker counts them against `max_length`.
         """
         try:
-            with self._publisher.publisher() as publisher:
+            with self._publisher.locked_publisher() as publisher:
                 if (
                     as_bounded
                     and (length := channel_features(publisher.channel).length_for_max_length(queue))

@@ -23,7 +23,7 @@ from celeriac.flow.dependencies import TaskDependencyTracker
 from celeriac.flow.dispatcher import PermitDispatcher
 from celeriac.flow.execution import ExecutionGuard
 from celeriac.flow.identity import has_flow_control, is_unique_or_debounced
-from celeriac.flow.messages import Headers, default_ticket, reserved_limits
+from celeriac.flow.messages import Headers, default_permit_ticket, limits_reserved_by_message
 from celeriac.flow.outcomes import OutcomeReporter
 from celeriac.flow.rates import SharedRateLimiter
 from celeriac.flow.rules import LimitRules
@@ -164,7 +164,7 @@ class FlowControl:
         current = self.held_limit_names(
             self.context.policy_for_task(headers["task"]), headers["task"], headers
         )
-        names = dict.fromkeys([*reserved_limits(headers), *current])
+        names = dict.fromkeys([*limits_reserved_by_message(headers), *current])
         self.dispatcher.cancel_reservations(headers, list(names))
         self.unique.release_claim(headers, "revoked" if ending == "revoked" else "failed")
 
@@ -198,7 +198,8 @@ class FlowControl:
     def is_task_blocked(self, task_id: str) -> bool:
         """Return whether a task is blocked in the coordination store."""
         return (
-            self.store_exists() and self.context.permits.find_parked_task(default_ticket(task_id)) is not None
+            self.store_exists()
+            and self.context.permits.find_parked_task(default_permit_ticket(task_id)) is not None
         )
 
 

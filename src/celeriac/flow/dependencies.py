@@ -28,7 +28,7 @@ from celeriac.flow.context import FlowContext
 from celeriac.flow.messages import (
     Headers,
     decode_stored_message,
-    default_ticket,
+    default_permit_ticket,
     encode_stored_message,
     epoch_seconds,
 )
@@ -99,7 +99,7 @@ class TaskDependencyTracker:
             for task_id, found in zip(
                 chunk, self._context.store.load_documents(list(map(awaited_task_key, chunk))), strict=True
             ):
-                state = self._stored_state(task_id)
+                state = self._stored_result_state(task_id)
                 # A known state that is not final means that the task is running again, after a replay.
                 if found is None or state != states.PENDING:
                     value = state.encode() if state in states.READY_STATES else b""
@@ -192,7 +192,7 @@ class TaskDependencyTracker:
 
     def release_timed_out_task(self, timer: EncodedMessage) -> list[ParkedMessage]:
         """Take a task whose timer has fired out of its queue, and return its hand-off."""
-        found = self._context.permits.find_parked_task(default_ticket(timer.headers["id"]))
+        found = self._context.permits.find_parked_task(default_permit_ticket(timer.headers["id"]))
         if found is None or self._names.parse_permit_queue_name(found[0].limit)[0] not in ("after", "event"):
             return []
         return self._remove_from_wait_queue(
@@ -254,7 +254,7 @@ class TaskDependencyTracker:
         state = self._context.result_state(task_id)
         return state if state in states.READY_STATES else None
 
-    def _stored_state(self, task_id: str) -> str:
+    def _stored_result_state(self, task_id: str) -> str:
         try:
             return self._context.result_state(task_id)
         except Exception:  # Each backend has its own errors. The sweeper asks again.

@@ -31,9 +31,9 @@ from celeriac.flow.messages import (
     encode_stored_message,
     has_expired,
     has_future_eta,
+    limits_reserved_by_message,
     permit_ticket,
     queue_position,
-    reserved_limits,
     with_handoff_key,
 )
 from celeriac.flow.names import PERMIT_KINDS, Limit, ParkedGroup
@@ -293,7 +293,7 @@ class PermitDispatcher:
         for message, limit in blocked:
             if limit.kind not in PERMIT_KINDS:
                 handoffs += self._cancel_stored_reservations(
-                    message.headers, reserved_limits(message.headers)
+                    message.headers, limits_reserved_by_message(message.headers)
                 )
         for limit, message in {limit: message for message, limit in blocked}.items():
             if limit.kind == "batch":
@@ -313,4 +313,6 @@ def _permit_request(headers: Headers, limit: Limit) -> PermitRequest:
 
 
 def _record_reservation(message: EncodedMessage, limit: str) -> None:
-    message.headers[wire.RESERVED] = list(dict.fromkeys([*reserved_limits(message.headers), limit]))
+    message.headers[wire.RESERVED] = list(
+        dict.fromkeys([*limits_reserved_by_message(message.headers), limit])
+    )

@@ -18,7 +18,7 @@ from celeriac.flow.dependencies import TaskDependencyTracker, describe_dependenc
 from celeriac.flow.dispatcher import PermitDispatcher, reservation_ttl
 from celeriac.flow.exceptions import OUTAGE_WAIT, MustQueue, Superseded
 from celeriac.flow.leases import PermitLeases
-from celeriac.flow.messages import Headers, permit_ticket, queue_position, reserved_limits
+from celeriac.flow.messages import Headers, limits_reserved_by_message, permit_ticket, queue_position
 from celeriac.flow.names import REASONS, Limit
 from celeriac.flow.rules import LimitRules
 from celeriac.flow.unique import UniqueTasks, duplicate_rule
@@ -84,7 +84,7 @@ class ExecutionGuard:
             Superseded: Before the block, if a newer call replaces this one.
             Unmet: Before the block, if a dependency has failed or an event has timed out.
         """
-        run = _RunAttempt(policy, headers, expires_in, unused=reserved_limits(headers))
+        run = _RunAttempt(policy, headers, expires_in, unused=limits_reserved_by_message(headers))
         is_unique = wire.EQUAL in headers
         refusal: NotNow | None = None
         try:

@@ -27,14 +27,14 @@ CALL_HEADERS = frozenset(
 )
 
 
-def default_ticket(task_id: str) -> str:
+def default_permit_ticket(task_id: str) -> str:
     """Return the ticket of a task that needs no alias."""
     return digest_if_too_long(task_id, 180)
 
 
 def permit_ticket(headers: Headers) -> str:
     """Return the name of a message in permit queues."""
-    own, ticket = default_ticket(headers["id"]), headers.get(wire.TICKET)
+    own, ticket = default_permit_ticket(headers["id"]), headers.get(wire.TICKET)
     return ticket if isinstance(ticket, str) and task_id_of_ticket(ticket) == own else own
 
 
@@ -55,7 +55,7 @@ def queue_position(headers: Headers) -> int:
     return place if isinstance(place, int) and 0 <= place < 2**53 else time.time_ns() // 1000
 
 
-def reserved_limits(headers: Headers) -> list[str]:
+def limits_reserved_by_message(headers: Headers) -> list[str]:
     """Return the limits in which a task may have a reservation."""
     reserved = headers.get(wire.RESERVED)
     return [name for name in reserved if isinstance(name, str)] if isinstance(reserved, list | tuple) else []

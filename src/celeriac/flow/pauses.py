@@ -81,7 +81,7 @@ class PauseStep(bootsteps.StartStopStep):
         self._connected_at: float | None = None
         # Start before the pool forks, so that no slot consumes a paused queue.
         self._watcher.start()
-        for queue in self._queues_to_cancel(consumer):
+        for queue in self._paused_queues_still_consumed(consumer):
             self._cancelled_queues.add(queue)
             consumer.app.amqp.queues.deselect(queue)
             self._log_pause_change(queue)
@@ -107,7 +107,7 @@ class PauseStep(bootsteps.StartStopStep):
     def _apply_pauses(self, consumer: Any) -> None:
         if self._timer is None:
             return
-        newly_paused = self._queues_to_cancel(consumer)
+        newly_paused = self._paused_queues_still_consumed(consumer)
         for queue in newly_paused:
             self._cancelled_queues.add(queue)
             consumer.cancel_task_queue(queue)
@@ -122,7 +122,7 @@ class PauseStep(bootsteps.StartStopStep):
             consumer.add_task_queue(queue)
             emit("flow", "queue.resumed", queue=queue)
 
-    def _queues_to_cancel(self, consumer: Any) -> list[str]:
+    def _paused_queues_still_consumed(self, consumer: Any) -> list[str]:
         """Return the paused queues that this worker is configured to consume."""
         paused = self._paused_queues(consumer)
         return [queue for queue in consumer.app.amqp.queues.consume_from if queue in paused]

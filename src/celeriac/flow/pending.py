@@ -31,7 +31,7 @@ from celeriac.flow.dependencies import parse_dependency, wait_deadline
 from celeriac.flow.dispatcher import BlockedMessage
 from celeriac.flow.export import export_blocked_tasks
 from celeriac.flow.legacy import CLAIMS_MARKED, classify_legacy_message
-from celeriac.flow.messages import decode_stored_message, default_ticket, queue_position
+from celeriac.flow.messages import decode_stored_message, default_permit_ticket, queue_position
 from celeriac.flow.names import PERMIT_KINDS, REASONS, Kind, Limit, ParkedGroup, digest_if_too_long
 from celeriac.flow.unique import claim_name_of_marker, iter_claims, waiting_duplicate_marker
 from celeriac.pending import BlockedReason, PendingCount, PendingState, PendingTask, Revoke, TaskFilter
@@ -227,7 +227,7 @@ class BlockedTasks:
     def _find_with_position(
         self, task_id: str, leaving: Callable[[], list[_BlockedTask]]
     ) -> tuple[_BlockedTask, int] | None:
-        found = self._context.permits.find_parked_task(default_ticket(task_id))
+        found = self._context.permits.find_parked_task(default_permit_ticket(task_id))
         if found is not None and found[0].limit.startswith(self._names.prefix):
             for task in filter(self._is_call_still_in_claim, self._decode_entries([found[0]])):
                 return task, found[1]
@@ -276,7 +276,8 @@ class BlockedTasks:
             waiting_duplicate_marker(self._names, name, task_id, call.message)
             for name, claim in iter_claims(store, self._names)
             for task_id, call in claim.held.items()
-            if task_id != claim.task_id and store.permits.find_parked_task(default_ticket(task_id)) is None
+            if task_id != claim.task_id
+            and store.permits.find_parked_task(default_permit_ticket(task_id)) is None
         ]
         return list(self._decode_entries(markers))
 

@@ -17,7 +17,7 @@ _SLACK, _MOST_SLACK = 10, timedelta(seconds=1)
 _BLIND_WAIT = timedelta(seconds=5)
 
 
-def rate_spec(rate: Rate) -> RateSpec:
+def rate_to_spec(rate: Rate) -> RateSpec:
     """Return the pace at which no window of the rate's unit has more starts than the rate allows.
 
     The slack lets a broker deliver slightly late without a start being wasted. The pace is slower to make up for it.
@@ -34,7 +34,7 @@ class SharedRateLimiter:
         """Raise `ValueError` if `rate_text` is not a rate. The plan's name lets several plans share a store."""
         self._task = task
         self.said = rate_text
-        self._pace = rate_spec(parse_rate(rate_text))
+        self._pace = rate_to_spec(parse_rate(rate_text))
         self._store = store
         self._key = f"rate:{digest_if_too_long(f'{plan}:{task}')}"
 

@@ -33,7 +33,7 @@ from celeriac.flow.exceptions import OUTAGE_WAIT, Superseded
 from celeriac.flow.messages import (
     Headers,
     decode_stored_message,
-    default_ticket,
+    default_permit_ticket,
     encode_stored_message,
     epoch_seconds,
     queue_position,
@@ -89,7 +89,7 @@ def waiting_duplicate_marker(
 ) -> ParkedMessage:
     """Return the entry that lists a held call in the permit queues, where it is counted, found and swept."""
     limit = names.permit_queue_name("held", names.parse_permit_queue_name(claim_name)[1])
-    return ParkedMessage(limit, make_alias_ticket(default_ticket(task_id), "held"), message)
+    return ParkedMessage(limit, make_alias_ticket(default_permit_ticket(task_id), "held"), message)
 
 
 def claim_name_of_marker(names: KeyNames, marker: ParkedMessage) -> str:
@@ -129,13 +129,13 @@ class UniqueTasks:
                 rule,
                 call,
                 has_ended=lambda claim: self._has_claiming_task_ended(name, claim),
-                may_be_lost=lambda claim: self._is_claim_possibly_lost(name, claim),
+                may_be_lost=lambda claim: self._may_claiming_task_be_lost(name, claim),
                 is_own=is_own,
                 timeout_s=timeout_s,
             )
             if decision.action != "recover":
                 return decision
-            self._end_lost_claim(name, rule, decision.task_id)
+            self._end_claim_of_lost_task(name, rule, decision.task_id)
 
     def store_call_in_claim(self, message: EncodedMessage) -> bool:
         """Store a call in its claim. Return False if the claim has ended, and the call must be published instead."""
@@ -263,7 +263,7 @@ class UniqueTasks:
             return None
         return (
             None
-            if self._has_claiming_task_ended(name, claim) or self._is_claim_possibly_lost(name, claim)
+            if self._has_claiming_task_ended(name, claim) or self._may_claiming_task_be_lost(name, claim)
             else claim.task_id
         )
 
@@ -293,8 +293,8 @@ class UniqueTasks:
             self._publish_waiting_duplicate(name, claim.to_send)
         elif claim is None or headers["id"] not in claim.held or claim.task_id == headers["id"]:
             self._context.permits.remove_parked_task(marker.limit, marker.ticket)
-        elif self._has_claiming_task_ended(name, claim) or self._is_claim_possibly_lost(name, claim):
-            self._end_lost_claim(name, self._claim_name_and_rule(headers)[1], claim.task_id)
+        elif self._has_claiming_task_ended(name, claim) or self._may_claiming_task_be_lost(name, claim):
+            self._end_claim_of_lost_task(name, self._claim_name_and_rule(headers)[1], claim.task_id)
 
     def add_missing_duplicate_markers(self) -> None:
         """Add the markers that are missing, because release e689fc88 held the call or its sender died."""
@@ -303,7 +303,7 @@ class UniqueTasks:
                 if task_id != claim.task_id:
                     self.park_duplicate_marker(name, call.message)
 
-    def _end_lost_claim(self, name: str, rule: DuplicateRule, task_id: str) -> None:
+    def _end_claim_of_lost_task(self, name: str, rule: DuplicateRule, task_id: str) -> None:
         ending: Ending = "revoked" if self._is_revoked(task_id) else "failed"
         self._publish_waiting_duplicate(name, self.claims.end_claim(name, rule, task_id, ending))
 
@@ -355,12 +355,12 @@ class UniqueTasks:
     def _is_running(self, name: str) -> bool:
         return self._context.permits.read_limit_usage([name])[0].running > 0
 
-    def _is_claim_possibly_lost(self, name: str, claim: UniquenessClaim) -> bool:
+    def _may_claiming_task_be_lost(self, name: str, claim: UniquenessClaim) -> bool:
         late_s = time.time() - claim.due
         if late_s < _LOST_IF_EMPTY_S or self._is_running(name):
             return False
         if (
-            self._context.permits.find_parked_task(default_ticket(claim.task_id)) is not None
+            self._context.permits.find_parked_task(default_permit_ticket(claim.task_id)) is not None
             and claim.is_sent
         ):
             return False

@@ -37,9 +37,9 @@ def _add_signature_steps(signature: Mapping[str, Any], stage: int, steps: dict[t
                 stage = _add_signature_steps(part, stage, steps)
             return stage
         case "group":
-            return _add_parallel_steps(parts["tasks"], stage, steps)
+            return _add_group_member_steps(parts["tasks"], stage, steps)
         case "chord":
-            stage = _add_parallel_steps(parts["header"], stage, steps)
+            stage = _add_group_member_steps(parts["header"], stage, steps)
             return _add_signature_steps(parts["body"], stage, steps) if parts.get("body") else stage
     name, task_id = str(signature["task"]), (signature.get("options") or {}).get("task_id")
     _, _, first_id, count = steps.get((stage, name), (stage, name, task_id, 0))
@@ -47,6 +47,6 @@ def _add_signature_steps(signature: Mapping[str, Any], stage: int, steps: dict[t
     return stage + 1
 
 
-def _add_parallel_steps(tasks: Any, stage: int, steps: dict[tuple[int, str], Step]) -> int:
+def _add_group_member_steps(tasks: Any, stage: int, steps: dict[tuple[int, str], Step]) -> int:
     members = [tasks] if isinstance(tasks, Mapping) else tasks
     return max((_add_signature_steps(member, stage, steps) for member in members), default=stage)

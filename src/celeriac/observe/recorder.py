@@ -123,7 +123,7 @@ class RunRecorder:
 
     def _on_message(self, message: Any) -> None:
         if message.content_type != "application/json":
-            self._dropped["it is no JSON"] += 1
+            self._dropped["it is not JSON"] += 1
             return
         try:
             for event in unpack_events(message.body):

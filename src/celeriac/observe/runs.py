@@ -1,4 +1,4 @@
-"""Reading a task run from a Celery event, with as much of its arguments as the plan lets be kept."""
+"""Conversion of Celery's task events into run records, with only the arguments that the plan allows to be stored."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ STEPS_MAX = 30
 _NO_DETAIL = EventDetail()
 _DETAIL_FIELDS = frozenset(EventDetail.__struct_fields__)
 _COUNT_MAX = 2**31 - 2
-_LATEST = 1e11
+_TIMESTAMP_MAX = 1e11
 
 _STATES: dict[str, RunState | Callable[[Mapping[str, Any]], RunState]] = {
     "task-sent": "sent",
@@ -49,38 +49,39 @@ _STATES: dict[str, RunState | Callable[[Mapping[str, Any]], RunState]] = {
     "task-revoked": lambda event: "expired" if event.get("expired") is True else "revoked",
     "task-rejected": lambda event: "returned" if event.get("requeue") is True else "rejected",
 }
-_TELL_ALL = frozenset({"task-sent", "task-received"})
+_FULLY_DESCRIBED_EVENTS = frozenset({"task-sent", "task-received"})
 
 
 class UnreadableEvent(ValueError):
-    """An event that no run can be read from; the message is the reason, one of a few."""
+    """An event is malformed. The message is one of a few fixed reasons, so that errors can be counted by reason."""
 
 
 def unpack_events(body: bytes | str) -> Iterator[object]:
-    """Yield the events of a message: one, or those that were sent together.
+    """Yield the events in a message, which holds one event or a batch.
 
-    Raises: Unreadable if it is no JSON.
+    Raises:
+        UnreadableEvent: If the body is not JSON.
     """
-    read: Any
+    decoded: Any
     try:
-        read = msgspec.json.decode(body)
+        decoded = msgspec.json.decode(body)
     except (ValueError, RecursionError):
         try:
-            # Slower, and takes what the other does not: lone surrogates, NaN, bytes that are no UTF-8.
-            read = json.loads(body if isinstance(body, str) else body.decode("utf-8", "replace"))
+            # The standard decoder is slower, but accepts lone surrogates, NaN and invalid UTF-8.
+            decoded = json.loads(body if isinstance(body, str) else body.decode("utf-8", "replace"))
         except (ValueError, RecursionError):
-            raise UnreadableEvent("it is no JSON") from None
-    yield from read if isinstance(read, list) else [read]
+            raise UnreadableEvent("it is not JSON") from None
+    yield from decoded if isinstance(decoded, list) else [decoded]
 
 
 def run_from_event(event: object, allowed: Arguments) -> Run | None:
-    """Return what an event tells of a run, None if it is none of a task.
+    """Convert a task event into a run, omitting invalid optional fields. Return None for any other kind of event.
 
-    What cannot be read is left out, where the rest still tells something.
-    Raises: Unreadable if it does not say of which task, or when.
+    Raises:
+        UnreadableEvent: If the event lacks a type, a task id or a timestamp.
     """
     if not isinstance(event, dict):
-        raise UnreadableEvent("it is no event")
+        raise UnreadableEvent("it is not an event")
     kind = event.get("type")
     if not isinstance(kind, str):
         raise UnreadableEvent("it has no type")
@@ -97,7 +98,7 @@ def run_from_event(event: object, allowed: Arguments) -> Run | None:
         raise UnreadableEvent("it has no time")
     sent_at = _as_timestamp(event.get("sent_at"))
     if kind == "task-sent":
-        # Told after the broker had the message; ours say when it was sent, too.
+        # Celery emits this event after publishing. Celeriac's senders add the actual send time.
         at = sent_at = at if sent_at is None else min(at, sent_at)
     run_event = RunEvent(
         at,
@@ -112,7 +113,7 @@ def run_from_event(event: object, allowed: Arguments) -> Run | None:
     return Run(
         task_id=escape_for_storage(task_id)[:ID_CHARS_MAX],
         history=(run_event,),
-        description=_read_task_description(event, at, allowed, is_full=kind in _TELL_ALL),
+        description=_read_task_description(event, at, allowed, is_full=kind in _FULLY_DESCRIBED_EVENTS),
         mishap=_read_error(event, at),
     )
 
@@ -186,14 +187,14 @@ def _convert_list_or_empty(value: object, row_type: Any, limit: int) -> list[Any
 
 
 def _read_error(event: Mapping[str, Any], at: float) -> RunError | None:
-    # Before they are cut: half a URL no longer tells what of it is the password.
+    # Redact before truncating, because the password in a truncated URL cannot be recognized.
     error, traceback = (
         sanitize(text) if isinstance(text, str) else None
         for text in map(event.get, ("exception", "traceback"))
     )
     error = _as_text(error, ERROR_CHARS_MAX)
     if traceback and len(traceback) > TRACEBACK_CHARS_MAX:
-        # Its end is where it says what was raised.
+        # Keep the end, which names the exception.
         traceback = "…" + traceback[-TRACEBACK_CHARS_MAX:]
     text = _as_text(traceback, TRACEBACK_CHARS_MAX + 1)
     return RunError(at, error, text) if error or text else None
@@ -223,28 +224,28 @@ def _attempt_number(retries: object) -> int | None:
 def _as_timestamp(value: object) -> float | None:
     if isinstance(value, bool) or not isinstance(value, int | float):
         return None
-    return float(value) if 0 < value < _LATEST else None
+    return float(value) if 0 < value < _TIMESTAMP_MAX else None
 
 
 def _as_duration(value: object) -> float | None:
     if isinstance(value, bool) or not isinstance(value, int | float):
         return None
-    return float(value) if 0 <= value < _LATEST and math.isfinite(value) else None
+    return float(value) if 0 <= value < _TIMESTAMP_MAX and math.isfinite(value) else None
 
 
 def _parse_iso_time(value: object) -> float | None:
-    """Read a time of the message, as ISO 8601 writes it."""
+    """Convert an ISO 8601 time to epoch seconds, or return None if it is invalid."""
     if not isinstance(value, str):
         return None
     try:
-        read = datetime.fromisoformat(value)
-        return _as_timestamp((read if read.tzinfo else read.replace(tzinfo=UTC)).timestamp())
+        parsed = datetime.fromisoformat(value)
+        return _as_timestamp((parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)).timestamp())
     except (ValueError, OverflowError, OSError):
         return None
 
 
 CHARS_MAX = 2048
-#: digits a number keeps; longer ones may be of a card, a telephone or an account
+#: Longer numbers are masked, because they may be card, telephone or account numbers.
 _DIGITS_MAX = 9
 _TOKEN = re.compile(
     r"""(?P<text>[bBuU]?(?:'(?:\\.|[^'\\])*(?:'|\Z)|"(?:\\.|[^"\\])*(?:"|\Z)))"""
@@ -263,9 +264,9 @@ _SECRET = re.compile(
 
 
 def arguments_to_store(written: str | None, allowed: Arguments) -> str | None:
-    """Return the arguments as they may be kept; None if they may not be, or are not known.
+    """Return the arguments in the form that the plan allows to be stored, or None if there is nothing to store.
 
-    written: as `repr` writes them, perhaps cut off anywhere.
+    `written` is their `repr`, which may be truncated at any point.
     """
     if written is None or allowed == "none":
         return None
@@ -273,10 +274,10 @@ def arguments_to_store(written: str | None, allowed: Arguments) -> str | None:
 
 
 def redacted_arguments(written: str) -> str:
-    """Return arguments without their texts: numbers, truths, names of keys and the shape stay.
+    """Mask the strings in the `repr` of arguments, keeping numbers, booleans, dict keys and the structure.
 
-    A text becomes its length; what is too long for a number, anything else, and every value whose key speaks of a
-    secret, become a bare "…".
+    A string is replaced by its length. Long numbers, other objects and values whose key suggests a secret are
+    replaced by "…".
     """
     shown: list[str] = []
     depth = 0

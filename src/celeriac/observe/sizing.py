@@ -15,7 +15,7 @@ from celeriac.plan.tables.queues import ProfileName
 from celeriac.records.tally import AttemptTotals, Histogram
 
 if TYPE_CHECKING:
-    from celeriac.records.stats import Period, StatsRow
+    from celeriac.records.stats import StatsPeriod, StatsRow
 
 MIB = 2**20
 #: Above this, memory and not CPU limits how many tasks fit on a host.
@@ -120,7 +120,7 @@ def task_statistics(rows: Iterable[StatsRow]) -> list[TaskStats]:
     return sorted(summaries, key=lambda summary: (-summary.count, summary.task))
 
 
-def pool_advice(plan: Plan, period: Period, queue_rows: Iterable[StatsRow]) -> list[PoolAdvice]:
+def pool_advice(plan: Plan, period: StatsPeriod, queue_rows: Iterable[StatsRow]) -> list[PoolAdvice]:
     """Recommend settings for each pool whose queues had tasks. `queue_rows` comes from `StatsStore.stats_by_queue`."""
     rows, advice = list(queue_rows), []
     for name, pool in plan.pools.items():

@@ -13,7 +13,7 @@ from urllib.parse import unquote
 import msgspec
 from msgspec.structs import replace
 
-from celeriac.plan.postgres import DJANGO_SCHEME, store_url_beside
+from celeriac.plan.postgres import DJANGO_SCHEME, store_url_in_broker_database
 
 
 class Capabilities(msgspec.Struct, frozen=True, kw_only=True):
@@ -346,7 +346,7 @@ def default_results_url(broker: Any) -> str:
 def default_database_url(broker: Any, file_name: str) -> str:
     """Return the URL of a PostgreSQL broker's database and schema, or else that of an SQLite file."""
     if isinstance(broker, str) and capabilities_of(broker).is_postgres:
-        return store_url_beside(broker)
+        return store_url_in_broker_database(broker)
     return default_file_url(broker, file_name)
 
 
@@ -365,7 +365,7 @@ def default_coordination_url(broker: Any, state: Any) -> Any:
     if not isinstance(broker, str) or not isinstance(state, str) or not state.startswith("sqlite:"):
         return state
     if capabilities_of(broker).is_postgres:
-        return store_url_beside(broker)
+        return store_url_in_broker_database(broker)
     found = _REDIS.match(broker)
     if found is not None:
         # The other query parameters apply only to the transport.

@@ -19,7 +19,7 @@ from celeriac.plan.brokers import (
     default_database_url,
     default_results_url,
 )
-from celeriac.plan.postgres import store_url_beside
+from celeriac.plan.postgres import store_url_in_broker_database
 from celeriac.plan.tables import OneOrMore, Range, SecretMarker
 from celeriac.plan.tables.deploying import Deploy
 from celeriac.plan.tables.observing import Alerts, Console, Flower, Logs, Metrics, Sentry, Tracing
@@ -202,7 +202,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         """The outbox's database: the one in `[sending.outbox]`, else that of a PostgreSQL broker, else None."""
         if self.sending.outbox is not None:
             return self.sending.outbox.database
-        return store_url_beside(self.broker) if capabilities_of(self.broker).is_postgres else None
+        return store_url_in_broker_database(self.broker) if capabilities_of(self.broker).is_postgres else None
 
     @property
     def state_folder(self) -> Path:

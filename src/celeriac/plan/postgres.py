@@ -96,7 +96,7 @@ def parse_broker_url(url: str) -> PostgresUrl:
     return parsed if parsed.schema else replace(parsed, schema=DEFAULT_SCHEMA)
 
 
-def store_url_beside(broker: str) -> str:
+def store_url_in_broker_database(broker: str) -> str:
     """Return the URL under which another store shares the database and the schema of a PostgreSQL broker."""
     if re.search(r"[?&]schema=", broker):
         return broker

@@ -89,7 +89,7 @@ def publish_confirmed(channel: Any, messages: Sequence[tuple[Any, Mapping[str, A
     if answers.returned:
         # In RabbitMQ 3.10, a channel that has used a deleted quorum queue cannot publish to its successor.
         answers.close()
-        refused = answers.refused | _indexes_to_resend(messages, answers.returned)
+        refused = answers.refused | _indexes_of_messages_to_resend(messages, answers.returned)
         names = ", ".join(sorted(key for _, key in answers.returned))
         raise Refused(sorted(refused), f"there is no queue {names}", lacks_queue=True)
     # A channel that has failed is not reused, because late confirmations could still arrive on it.
@@ -160,7 +160,7 @@ class ConfirmChannel:
         self.returned.setdefault((exchange, key), set()).add(_body_bytes(message))
 
 
-def _indexes_to_resend(
+def _indexes_of_messages_to_resend(
     messages: Sequence[tuple[Any, Mapping[str, Any]]], returned: Mapping[tuple[str, str], Collection[bytes]]
 ) -> set[int]:
     """Return the indexes of the messages that were lost with a deleted queue.

@@ -26,7 +26,7 @@ _AT_ONCE = 200
 _ROOM_S = 0.2
 
 
-class SendFunction:
+class StoredMessageSender:
     """Publishes stored messages. `takes_once` means that the broker deduplicates them by idempotency key."""
 
     def __init__(self, publisher: Publisher, takes_once: bool) -> None:
@@ -34,14 +34,14 @@ class SendFunction:
         self.takes_once = takes_once
 
     def __call__(self, step: Sequence[EncodedMessage]) -> None:
-        """Publish one batch. Raise `Away`, `QueueFull`, or the error with which the broker rejects it."""
+        """Publish one batch. Raise `BrokerOutage`, `QueueFull`, or the error with which the broker rejects it."""
         if not self.takes_once:
             for message in step:
                 message.headers.pop(wire.ONCE, None)
         self._publisher.deliver(step)
 
 
-class Away(Exception):
+class BrokerOutage(Exception):
     """The broker is unavailable."""
 
 
@@ -57,7 +57,7 @@ class RecordStore(Protocol):
         ...
 
 
-def drain_spool(spool: Spool, send: SendFunction) -> int:
+def drain_spool(spool: Spool, send: StoredMessageSender) -> int:
     """Publish the spooled tasks in order, and return their number. Return 0 if another process is publishing them.
 
     A full queue delays only its own tasks. A record that the broker rejects is quarantined.
@@ -76,7 +76,7 @@ def drain_spool(spool: Spool, send: SendFunction) -> int:
 
 
 def send_records(
-    store: RecordStore, send: SendFunction, records: Sequence[SpoolRecord], full: set[str]
+    store: RecordStore, send: StoredMessageSender, records: Sequence[SpoolRecord], full: set[str]
 ) -> int:
     """Publish records, delete them from their store, and return the number of their tasks.
 
@@ -95,28 +95,32 @@ def send_records(
     together = [(record, step) for record, step in readable if not _may_have_been_published(step)]
     # RabbitMQ can accept part of a batch, and that part would then be sent twice.
     if send.takes_once and len(together) == len(readable) and not full:
-        with suppress(_Mixed):
+        with suppress(_CombinedBatchRejected):
             _send_batch(send, [message for _, step in together for message in step])
             store.remove([record.number for record, _ in together])
             return sum(record.tasks for record, _ in together)
     return sum(_send_single_record(store, send, record, step, full) for record, step in readable)
 
 
-class _Mixed(Exception):
+class _CombinedBatchRejected(Exception):
     """The combined batch was rejected, so each record must be tried separately."""
 
 
-def _send_batch(send: SendFunction, messages: Sequence[EncodedMessage]) -> None:
+def _send_batch(send: StoredMessageSender, messages: Sequence[EncodedMessage]) -> None:
     try:
         send(messages)
-    except Away:
+    except BrokerOutage:
         raise
     except Exception as error:  # Each client library has its own exception classes.
-        raise _Mixed from error
+        raise _CombinedBatchRejected from error
 
 
 def _send_single_record(
-    store: RecordStore, send: SendFunction, record: SpoolRecord, step: list[EncodedMessage], full: set[str]
+    store: RecordStore,
+    send: StoredMessageSender,
+    record: SpoolRecord,
+    step: list[EncodedMessage],
+    full: set[str],
 ) -> int:
     queues = {message.queue for message in step}
     if queues & full:
@@ -126,7 +130,7 @@ def _send_single_record(
     except (QueueFull, Refused):
         full |= queues
         return 0
-    except Away:
+    except BrokerOutage:
         raise
     except Exception as error:  # Each client library has its own exception classes.
         store.quarantine(record.number, repr(error))
@@ -143,19 +147,19 @@ class _StoredMessageFallback(RaisingFallback):
     """The publisher's fallback for messages that are already stored, and stay stored if sending fails."""
 
     def handle_unsent(self, error: Exception, **_: Any) -> NoReturn:
-        raise Away(str(error)) from error
+        raise BrokerOutage(str(error)) from error
 
     def on_queue_full(self, error: Exception, *_: Any, **__: Any) -> NoReturn:
         raise error
 
 
-def make_send_function(app: Any) -> SendFunction:
-    """Return a `SendFunction` for the app, with its own connection."""
+def make_stored_message_sender(app: Any) -> StoredMessageSender:
+    """Return a `StoredMessageSender` for the app, with its own connection."""
     deadline_s = sending_settings(app).deadline.total_seconds()
     publisher = Publisher(connect(app, deadline_s, room_s=_ROOM_S), deadline_s, _StoredMessageFallback())
     flow = runtime_of(app).gate
     publisher.admission = None if flow is None else flow.admission
-    return SendFunction(publisher, connection_capabilities(publisher.connection).stores_once)
+    return StoredMessageSender(publisher, connection_capabilities(publisher.connection).stores_once)
 
 
 class SpoolForwarder:
@@ -165,22 +169,22 @@ class SpoolForwarder:
         self._app = app
         self._spool = spool
         self._on_back = on_back
-        self._send: SendFunction | None = None
+        self._send: StoredMessageSender | None = None
         BackgroundLoop(
             "spool",
-            self._forward,
+            self._forward_spooled_tasks,
             _EVERY_S,
             first_delay_s=_EVERY_S,
             on_error=lambda error: emit("tasks", "spool.trouble", error=str(error)),
         ).start()
 
-    def _forward(self) -> None:
+    def _forward_spooled_tasks(self) -> None:
         if not self._spool.stats().tasks:
             return
         if self._send is None:
-            self._send = make_send_function(self._app)
+            self._send = make_stored_message_sender(self._app)
         # The outage was reported when the first task was spooled.
-        with suppress(Away):
+        with suppress(BrokerOutage):
             if drained := drain_spool(self._spool, self._send):
                 self._on_back()
                 emit("tasks", "spool.drained", count=drained, path=str(self._spool.path))

@@ -87,7 +87,7 @@ class ProducerPool(FixedPool):
 
     def _refill_after_fork(self) -> None:
         """Refill the pool after a fork, because callers such as Celery's remote control keep a reference to it."""
-        idle, in_use = self.abandon()
+        idle, in_use = self.detach_producers()
         protect_inherited_from_gc(idle, in_use)
         for producer in in_use:
             producer.pool = None

@@ -143,15 +143,15 @@ class SharedPublisher:
 
     def publish_all(self, messages: Sequence[RawMessage], declare: Queue | None = None) -> None:
         """Publish messages, batched if the broker supports it. Errors are the same as for `publish`."""
-        with self.publisher() as publisher:
-            prepared = [_encode_raw(publisher, message, declare) for message in messages]
+        with self.locked_publisher() as publisher:
+            prepared = [_encode_raw_message(publisher, message, declare) for message in messages]
             publisher.deliver_batches(split_into_batches(prepared), True, {})
 
     def has_queue(self, queue: str) -> bool:
         """Return whether the broker would store a message for this queue. Raise one of `errors` if it is
         unreachable.
         """
-        with self.publisher() as publisher:
+        with self.locked_publisher() as publisher:
             connection = publisher.connection
             connection.ensure_connection(max_retries=1, interval_start=0, timeout=self._deadline_s)
             if self.capabilities.makes_queues:
@@ -183,7 +183,7 @@ class SharedPublisher:
         )
 
     @contextmanager
-    def publisher(self) -> Iterator[Publisher]:
+    def locked_publisher(self) -> Iterator[Publisher]:
         """Lock and yield the publisher. If the block raises, the next use opens a new connection."""
         held = self._held.setdefault(os.getpid(), _ProcessPublisher())
         with held.lock:
@@ -219,7 +219,7 @@ class SharedPublisher:
         return connect(self._app, self._deadline_s)
 
 
-def _encode_raw(publisher: Publisher, message: RawMessage, declare: Queue | None) -> EncodedMessage:
+def _encode_raw_message(publisher: Publisher, message: RawMessage, declare: Queue | None) -> EncodedMessage:
     headers = dict(message.headers)
     body, content_type, content_encoding = publisher.encode(
         message.body,

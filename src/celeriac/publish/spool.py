@@ -150,7 +150,7 @@ class Spool:
             db.execute("UPDATE records SET trouble = NULL")
         return int(tasks)
 
-    def aside(self) -> list[tuple[int, str]]:
+    def quarantined_errors(self) -> list[tuple[int, str]]:
         """Return the number and the error of each quarantined record."""
         with self._open() as db:
             return db.execute(

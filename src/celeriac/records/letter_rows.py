@@ -105,7 +105,7 @@ def insert_if_new(
     new = _insert_letter_rows(
         connection, [to_row(letter, now) for letter in firsts.values()], has_faults=has_faults
     )
-    held = _stored_failures(connection, list(firsts))
+    held = _read_stored_failure_identities(connection, list(firsts))
     others = [
         to_row(_with_id_for_repeated_failure(letter), now)
         for letter in batch
@@ -123,7 +123,7 @@ def _insert_letter_rows(connection: Connection, rows: list[dict[str, Any]], *, h
     return len(connection.execute(statement, rows).all())
 
 
-def _stored_failures(connection: Connection, ids: list[str]) -> dict[str, _FailureIdentity]:
+def _read_stored_failure_identities(connection: Connection, ids: list[str]) -> dict[str, _FailureIdentity]:
     held: dict[str, _FailureIdentity] = {}
     for start in range(0, len(ids), _CHUNK):
         query = select(letters.c.id, letters.c.digest, letters.c.died_at, settled_at)

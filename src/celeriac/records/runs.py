@@ -113,7 +113,7 @@ class RunStore(Database):
             row = connection.execute(select(*RUN_COLUMNS).where(runs.c.task_id == task_id)).mappings().first()
         return None if row is None else _to_run_record(row)
 
-    def with_prefix(self, prefix: str, limit: int = 10) -> list[str]:
+    def ids_with_prefix(self, prefix: str, limit: int = 10) -> list[str]:
         """Return up to `limit` task ids that start with `prefix`."""
         query = select(runs.c.task_id).where(prefix_condition(runs.c.task_id, prefix, self._dialect))
         with self._reading() as connection:
@@ -171,7 +171,7 @@ class RunStore(Database):
             looked_through=SEARCHED_MAX if there == SEARCHED_MAX else None,
         )
 
-    def parts_of_workflows(self, limit: int) -> list[RunRecord]:
+    def recent_workflow_runs(self, limit: int) -> list[RunRecord]:
         """Return the most recently updated runs that are part of a workflow, out of the newest `SEARCHED_MAX`."""
         window = self._newest_runs_query(RunFilter(), *_PARTS).subquery()
         is_part = or_(
@@ -225,6 +225,10 @@ class RunStore(Database):
         before = self._clock.wall() - keep.total_seconds()
         oldest = select(runs.c.task_id).where(runs.c.seen_at < before).order_by(runs.c.seen_at)
         return self._delete_batch(runs.c.task_id, oldest)
+
+    # The names of earlier releases.
+    with_prefix = ids_with_prefix
+    parts_of_workflows = recent_workflow_runs
 
 
 def _filter_uses_only_indexed_columns(wanted: RunFilter) -> bool:

@@ -34,7 +34,7 @@ from celeriac.records.run import EventDetail, Run, RunEvent, compute_run_outcome
 from celeriac.records.tally import Attempt, AttemptTotals
 
 
-class Period(NamedTuple):
+class StatsPeriod(NamedTuple):
     """A time range that ends now, divided into intervals. Rows are retained for as long as the range."""
 
     interval_s: int
@@ -46,9 +46,9 @@ class Period(NamedTuple):
         return range(last - (self.intervals - 1) * self.interval_s, last + 1, self.interval_s)
 
 
-PERIODS = {"hour": Period(60, 60), "day": Period(900, 96), "week": Period(3600, 168)}
+PERIODS = {"hour": StatsPeriod(60, 60), "day": StatsPeriod(900, 96), "week": StatsPeriod(3600, 168)}
 #: Daily rows are not charted. They make the totals of a week quick to read.
-STORED_PERIODS = (*PERIODS.values(), Period(86400, 8))
+STORED_PERIODS = (*PERIODS.values(), StatsPeriod(86400, 8))
 #: The task name of the rows that total a queue, which keep charts fast however many tasks there are.
 _ALL_TASKS = ""
 _UNKNOWN_TASK = "(unknown)"
@@ -89,7 +89,7 @@ class StatsStore(Database):
     """The statistics in a records database."""
 
     def stats_by_task(
-        self, period: Period, *, task: str | None = None, queue: str | None = None
+        self, period: StatsPeriod, *, task: str | None = None, queue: str | None = None
     ) -> list[StatsRow]:
         """Return the rows of one task, or of all tasks."""
         return self._read_stats_rows(
@@ -97,7 +97,7 @@ class StatsStore(Database):
         )
 
     def totals_by_task(
-        self, period: Period, *, task: str | None = None, queue: str | None = None
+        self, period: StatsPeriod, *, task: str | None = None, queue: str | None = None
     ) -> list[StatsRow]:
         """Return rows that add up to those of `stats_by_task`. There are fewer, because most cover a longer
         interval.
@@ -112,11 +112,11 @@ class StatsStore(Database):
             *self._read_stats_rows(longer, of_tasks & (task_stats.c.at >= first_whole), queue),
         ]
 
-    def stats_by_queue(self, period: Period, *, queue: str | None = None) -> list[StatsRow]:
+    def stats_by_queue(self, period: StatsPeriod, *, queue: str | None = None) -> list[StatsRow]:
         """Return the totals of one queue, or of each queue. Their task name is empty."""
         return self._read_stats_rows(period, task_stats.c.task == _ALL_TASKS, queue)
 
-    def peak_queue_depths(self, period: Period, queues: Sequence[str] | None = None) -> dict[int, int]:
+    def peak_queue_depths(self, period: StatsPeriod, queues: Sequence[str] | None = None) -> dict[int, int]:
         """Return the highest number of ready tasks in each sampled interval, summed over the queues."""
         query = select(queue_depths.c.at, func.sum(queue_depths.c.depth)).where(
             *self._period_conditions(queue_depths, period)
@@ -159,7 +159,7 @@ class StatsStore(Database):
                     )
                     connection.execute(delete(table).where(is_expired))
 
-    def _read_stats_rows(self, period: Period, condition: Any, queue: str | None) -> list[StatsRow]:
+    def _read_stats_rows(self, period: StatsPeriod, condition: Any, queue: str | None) -> list[StatsRow]:
         query = select(*(task_stats.c[name] for name in StatsRow._fields))
         query = query.where(condition, *self._period_conditions(task_stats, period))
         if queue is not None:
@@ -172,7 +172,7 @@ class StatsStore(Database):
                 for at, task, queue, tally in connection.execute(query)
             ]
 
-    def _period_conditions(self, table: Table, period: Period) -> tuple[Any, ...]:
+    def _period_conditions(self, table: Table, period: StatsPeriod) -> tuple[Any, ...]:
         return table.c.interval_s == period.interval_s, table.c.at >= period.interval_start_times(
             self._clock.wall()
         )[0]

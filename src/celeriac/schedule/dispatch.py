@@ -109,7 +109,7 @@ class ScheduleDispatcher:
             if term is None:
                 break
             steps += 1
-            jobs = self._advance_schedules(jobs, term, later)
+            jobs = self._advance_schedules_one_step(jobs, term, later)
         return [*later, *((job.declared, 0.0) for job in jobs)]
 
     def _load_due_schedules(self, schedules: Sequence[DeclaredSchedule], later: Later) -> list[DueSchedule]:
@@ -125,7 +125,7 @@ class ScheduleDispatcher:
                 jobs.append(DueSchedule(declared, page))
         return jobs
 
-    def _advance_schedules(
+    def _advance_schedules_one_step(
         self, jobs: Iterable[DueSchedule], term: LeaseTerm, later: Later
     ) -> list[DueSchedule]:
         """Advance each schedule by one step, and return those that have more steps."""
@@ -168,7 +168,7 @@ class ScheduleDispatcher:
             return now + _RECHECK_S if is_open else _timestamp_or_infinity(slots.next_occurrence_after(now))
         if entry.claimed is not None:
             return self._resume_claimed_occurrence(job, entry.claimed, term, now)
-        if entry.waiting and self._has_last_run_ended(declared, entry, now):
+        if entry.waiting and self._has_previous_run_ended(declared, entry, now):
             return self._entry_with_claimed_occurrence(
                 entry, entry.waiting[0], term, waiting=entry.waiting[1:]
             )
@@ -183,12 +183,12 @@ class ScheduleDispatcher:
             )
             return replace(entry, settled=missed, missed=entry.missed + count)
         if declared.overlap != "allow" and (
-            entry.waiting or not self._has_last_run_ended(declared, entry, now)
+            entry.waiting or not self._has_previous_run_ended(declared, entry, now)
         ):
             return _apply_overlap_policy(declared, entry, slot)
         return self._entry_with_claimed_occurrence(entry, slot, term)
 
-    def _has_last_run_ended(self, declared: DeclaredSchedule, entry: ScheduleState, now: float) -> bool:
+    def _has_previous_run_ended(self, declared: DeclaredSchedule, entry: ScheduleState, now: float) -> bool:
         if declared.overlap == "allow" or entry.running is None or entry.running_since is None:
             return True
         return has_task_ended(self._app, entry.running, entry.running_since, now)
@@ -279,7 +279,7 @@ class ScheduleDispatcher:
         now, settled = self._clock.wall(), []
         self._on_sent([job.declared for job in jobs], now)
         while jobs:
-            changes = [(job.page, self._entry_after_send(job, now)) for job in jobs]
+            changes = [(job.page, self._ledger_entry_after_send(job, now)) for job in jobs]
             refused = []
             for job, page in zip(jobs, self._ledger.write_many(changes), strict=True):
                 if page is None:
@@ -303,7 +303,7 @@ class ScheduleDispatcher:
                 later.append((job.declared, 0.0))
         return settled
 
-    def _entry_after_send(self, job: DueSchedule, now: float) -> ScheduleState:
+    def _ledger_entry_after_send(self, job: DueSchedule, now: float) -> ScheduleState:
         declared, page = job
         slot = page.entry.claimed
         assert slot is not None

@@ -54,7 +54,7 @@ class SchedulePublisher(SharedPublisher):
         Exceptions from the broker or the task's own code propagate. The task may have been sent despite an
         exception.
         """
-        with self.publisher() as publisher:
+        with self.locked_publisher() as publisher:
             self._send(ScheduledTask(declared, task_id, slot, once), publisher)
 
     def send_many(
@@ -74,7 +74,7 @@ class SchedulePublisher(SharedPublisher):
         give_up_at = time.monotonic() + _TIMEOUT_S
         if len(tasks) > 1 and self.capabilities.stores_once:
             try:
-                with self.publisher() as publisher, publisher.collecting():
+                with self.locked_publisher() as publisher, publisher.collecting():
                     for place, task in enumerate(tasks):
                         try:
                             self._send(task, publisher)

@@ -93,7 +93,7 @@ class OneOffTime(TimesComparedByDescription):
         return self._at if after < self._at <= moment else None
 
 
-class BoundedTimes:
+class TimesWithinDateRange:
     """The slots of another schedule between two optional, inclusive bounds."""
 
     __slots__ = ("_not_after", "_not_before", "_slots", "zone")
@@ -109,7 +109,7 @@ class BoundedTimes:
         return self._slots.text
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, BoundedTimes) and self._comparison_key == other._comparison_key
+        return isinstance(other, TimesWithinDateRange) and self._comparison_key == other._comparison_key
 
     def __hash__(self) -> int:
         return hash(self._comparison_key)

@@ -18,7 +18,7 @@ from kombu.utils.json import loads
 from celeriac.errors import CeleriacError
 from celeriac.events import emit
 from celeriac.schedule.planned import times_from_celery
-from celeriac.schedule.slots import BoundedTimes, DeclaredSchedule, OneOffTime, ScheduleTimes
+from celeriac.schedule.slots import DeclaredSchedule, OneOffTime, ScheduleTimes, TimesWithinDateRange
 
 #: How often to poll for changes.
 ASK_EVERY_S = 2.0
@@ -153,7 +153,7 @@ def _parse_periodic_task_row(row: Any, known: _Known) -> DeclaredSchedule:
     if isinstance(slots, Exception):
         raise slots
     if row.start_time is not None or row.expires is not None:
-        slots = BoundedTimes(slots, _to_timestamp(row.start_time), _to_timestamp(row.expires))
+        slots = TimesWithinDateRange(slots, _to_timestamp(row.start_time), _to_timestamp(row.expires))
     options = {name: getattr(row, name) for name in _OPTIONS if getattr(row, name) is not None}
     if row.expires or row.expire_seconds:
         options["expires"] = row.expires or row.expire_seconds

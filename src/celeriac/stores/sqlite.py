@@ -145,7 +145,7 @@ def open_sqlite(
         )
         connection.lock_wait_s = lock_wait_s
         try:
-            if not _has_format(connection, kind, may_be_empty=not read_only):
+            if not _has_expected_file_format(connection, kind, may_be_empty=not read_only):
                 _create_schema(connection, kind)
             if kind.has_log and not read_only:
                 space.limit_wal_size(connection)
@@ -158,7 +158,7 @@ def open_sqlite(
     return retry_while_locked(connect, lock_wait_s or LOCK_WAIT_S)
 
 
-def _has_format(connection: Connection, kind: FileFormat, *, may_be_empty: bool) -> bool:
+def _has_expected_file_format(connection: Connection, kind: FileFormat, *, may_be_empty: bool) -> bool:
     """Return True if the file has the expected format and False if it is empty. Otherwise raise an exception."""
     # Read from one snapshot, because another process may be creating the tables.
     connection.execute("BEGIN")

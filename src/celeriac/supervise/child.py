@@ -32,7 +32,7 @@ MAX_FAILED_STARTS = 2
 NOT_RUN = 127
 
 
-def resolve_command(argv: Sequence[str]) -> list[str]:
+def resolve_celeriac_executable(argv: Sequence[str]) -> list[str]:
     """Resolve "celeriac" to the current interpreter's module, regardless of PATH."""
     return celeriac_command(*argv[1:]) if argv[0] == "celeriac" else list(argv)
 
@@ -77,7 +77,7 @@ class ChildProcess:
         output, child_output = os.pipe()
         try:
             process = await asyncio.create_subprocess_exec(
-                *resolve_command(argv),
+                *resolve_celeriac_executable(argv),
                 **detached_child_options(
                     folder,
                     {**env, VARIABLE: f"{child_end.fileno()}:{grace.total_seconds()}"},
@@ -139,7 +139,7 @@ class ChildProcess:
 
     async def _monitor_until_exit(self, output: int, write: Callable[[str], None]) -> None:
         reading = asyncio.create_task(_forward_output_lines(output, write))
-        waiting = asyncio.create_task(self._read_child_link())
+        waiting = asyncio.create_task(self._listen_for_ready_notification())
         try:
             await self._process.wait()
             self._ended = time.monotonic()
@@ -152,7 +152,7 @@ class ChildProcess:
             self._lifeline.close()
             self.ended.set()
 
-    async def _read_child_link(self) -> None:
+    async def _listen_for_ready_notification(self) -> None:
         loop = asyncio.get_running_loop()
         with contextlib.suppress(OSError):
             while received := await loop.sock_recv(self._lifeline, 64):

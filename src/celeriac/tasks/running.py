@@ -72,7 +72,7 @@ def wrap_task_run(task: Any) -> None:
         policy, request = task.policy or _NO_POLICY, task.request
         runtime: Runtime | None = None if request.called_directly else getattr(task.app, "celeriac", None)
         flow = runtime.gate if runtime is not None else None
-        token = RUNNING_UNIQUE.set(request.id) if policy.unique and _is_in_worker(request) else None
+        token = RUNNING_UNIQUE.set(request.id) if policy.unique and _is_running_in_worker(request) else None
         try:
             if runtime is not None and runtime.hooks:
                 runtime.hooks.admit(run_from_request(task, request))
@@ -95,12 +95,12 @@ def wrap_task_run(task: Any) -> None:
             if isinstance(error, NotNow) and not hasattr(error, _INLINE):
                 _defer_running_task(task, error, args, kwargs)
             retry_by_policy(task, error)
-            if isinstance(error, MemoryError) and _is_in_worker(request):
+            if isinstance(error, MemoryError) and _is_running_in_worker(request):
                 raise Died(repr(error), requeue=True) from error
             raise
         except SystemExit as error:
             # Celery's shutdown exceptions are subclasses, and a pool process that was terminated must exit.
-            if type(error) is SystemExit and _is_in_worker(request) and not terminate_handler_fired():
+            if type(error) is SystemExit and _is_running_in_worker(request) and not terminate_handler_fired():
                 raise Died(repr(error), requeue=True) from error
             raise
         finally:
@@ -219,7 +219,7 @@ def _defer_running_task(task: Any, refusal: NotNow, args: Any, kwargs: Any) -> N
         NotNow: The refusal itself, for a task that was not delivered by a broker.
     """
     request = task.request
-    if not _is_in_worker(request):
+    if not _is_running_in_worker(request):
         if request.is_eager:
             setattr(refusal, _INLINE, True)
         raise refusal
@@ -296,5 +296,5 @@ def _record_superseded_by_newer_call(task: Any, flow: FlowControl | None, newer_
         flow.outcomes.record_outcomes_now([request.id], states.REVOKED)
 
 
-def _is_in_worker(request: Any) -> bool:
+def _is_running_in_worker(request: Any) -> bool:
     return not (request.called_directly or request.is_eager)

@@ -12,7 +12,7 @@ from celery import Celery
 from msgspec.structs import replace
 
 from celeriac.app.settings import transport_options
-from celeriac.compat.celery import current_apps, disconnect, restore_apps
+from celeriac.compat.celery import current_apps, disconnect_app, restore_apps
 from celeriac.deadletters import LetterPublisher
 from celeriac.flow import FlowControl
 from celeriac.plan import Outbox, Plan
@@ -71,7 +71,7 @@ def redirect_app(app: Celery, folder: Path, broker: str | None = None) -> Iterat
     attach_runtime(app, replaced(before, plan=plan, sink=sink, gate=FlowControl(plan, app=app)))
     app.set_current()
     app.set_default()
-    disconnect(app)
+    disconnect_app(app)
     try:
         yield plan
     finally:
@@ -84,4 +84,4 @@ def redirect_app(app: Celery, folder: Path, broker: str | None = None) -> Iterat
         app.conf.update(saved_settings)
         attach_runtime(app, before)
         restore_apps(*saved_apps)
-        disconnect(app)
+        disconnect_app(app)

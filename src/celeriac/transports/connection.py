@@ -38,7 +38,7 @@ class FailoverConnection(OpeningConnection):
         """
         if not self.has_failover:
             return super().open_connection()
-        failed = {url for url in self.alt if self._is_current(url)}
+        failed = {url for url in self.alt if self._is_current_url(url)}
         while True:
             try:
                 return super().open_connection()
@@ -77,7 +77,7 @@ class FailoverConnection(OpeningConnection):
         finally:
             candidate.collect()
 
-    def _is_current(self, url: str) -> bool:
+    def _is_current_url(self, url: str) -> bool:
         parts, default_port = url_to_parts(url), self.transport.default_port
         return (parts.hostname, parts.port or default_port) == (self.hostname, self.port or default_port)
 
@@ -101,7 +101,7 @@ class FailoverConnection(OpeningConnection):
 
     def Pool(self, limit: int | None = None, **kwargs: Any) -> ConnectionPool:  # noqa: N802 - kombu's name
         """Return a pool of connections with the same settings and failover behaviour."""
-        return _Pool(self, limit, **kwargs)
+        return _FailoverConnectionPool(self, limit, **kwargs)
 
 
 class Connection(FailoverConnection):
@@ -133,10 +133,10 @@ class Connection(FailoverConnection):
         return super().ensure(obj, fun, errback, max_retries, *args, **kwargs)
 
 
-class _Pooled(FailoverConnection, PooledConnection):
+class _PooledFailoverConnection(FailoverConnection, PooledConnection):
     """A connection that belongs to a pool."""
 
 
-class _Pool(ConnectionPool):
-    def new(self) -> _Pooled:
-        return _Pooled(self, **connection_parameters(self.connection))
+class _FailoverConnectionPool(ConnectionPool):
+    def new(self) -> _PooledFailoverConnection:
+        return _PooledFailoverConnection(self, **connection_parameters(self.connection))

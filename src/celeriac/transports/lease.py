@@ -48,7 +48,11 @@ class Lease(ABC):
         self._is_suspended = False
         interval_s = min(TICK_S, lease_s / 5)
         self._loop = BackgroundLoop(
-            "lease", self._tick, interval_s, first_delay_s=interval_s, on_error=_report_lease_error
+            "lease",
+            self._run_lease_upkeep,
+            interval_s,
+            first_delay_s=interval_s,
+            on_error=_report_lease_error,
         )
 
     @abstractmethod
@@ -106,7 +110,7 @@ class Lease(ABC):
                 except BrokerError as error:
                     _report_lease_error(error)
 
-    def _tick(self) -> None:
+    def _run_lease_upkeep(self) -> None:
         with self._renewal_lock:
             if not self._is_suspended:
                 self._renew_if_due()

@@ -62,12 +62,12 @@ class QueueOrder:
             return items
         seen: Counter[tuple[int, str]] = Counter()
 
-        def position(item: Item) -> tuple[int, int]:
+        def delivery_position(item: Item) -> tuple[int, int]:
             level = priority_of(item) if self.lowest_first else 0
             seen[level, queue_of(item)] += takes_turns
             return level, seen[level, queue_of(item)]
 
-        return sorted(items, key=position)
+        return sorted(items, key=delivery_position)
 
 
 def is_custom_strategy(strategy: object) -> bool:

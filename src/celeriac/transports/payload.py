@@ -75,7 +75,7 @@ def effective_ttl_s(
     return min(ttls_s) if ttls_s else None
 
 
-def to_letter(
+def to_dead_letter(
     payload: dict[str, Any] | None,
     body: Body,
     *,

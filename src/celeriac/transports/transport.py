@@ -19,7 +19,7 @@ from celeriac.transports.connection import FailoverConnection
 from celeriac.transports.driver import TransportFeatures
 from celeriac.transports.lease import Lease
 from celeriac.transports.sending import ROOM_PATIENCE_S
-from celeriac.transports.unacked import BeforeAcks, load_before_acks_buffer
+from celeriac.transports.unacked import PreAckBuffer, load_before_acks_buffer
 
 #: The longest that the loop sleeps, which limits the effect of a missed notification.
 SLEEP_S = 1.0
@@ -48,7 +48,7 @@ class DeliveringTransport(TransportFeatures, base.Transport):
         """Deliver the available messages and return their number."""
 
     @abstractmethod
-    def _skip_sleep(self) -> None:
+    def _request_immediate_iteration(self) -> None:
         """Make the loop run another iteration without sleeping."""
 
     def _seconds_until_poll(self) -> float:
@@ -87,7 +87,7 @@ class DeliveringTransport(TransportFeatures, base.Transport):
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         self._loop = loop
-        self._watch(loop)
+        self._update_watched_descriptors(loop)
         loop.on_tick.add(self._on_loop_tick)
 
     def unregister_from_event_loop(self, connection: Any, loop: Any) -> None:
@@ -100,7 +100,7 @@ class DeliveringTransport(TransportFeatures, base.Transport):
         self._watched.clear()
         self._loop = None
 
-    def _watch(self, loop: Any) -> None:
+    def _update_watched_descriptors(self, loop: Any) -> None:
         """Update the loop's watched descriptors, which change when connections are replaced."""
         sources = self._watched_descriptors()
         if sources.keys() != self._watched.keys():
@@ -116,11 +116,11 @@ class DeliveringTransport(TransportFeatures, base.Transport):
         delivered = self._deliver_all()
         has_new_alarm = self._set_due_timer()
         if self._loop is not None:
-            self._watch(self._loop)
+            self._update_watched_descriptors(self._loop)
         if delivered or has_new_alarm:
             # The loop has already computed its sleep. It must not sleep, because Celery queues acknowledgements for the
             # next iteration, and only a new iteration sees the timer.
-            self._skip_sleep()
+            self._request_immediate_iteration()
 
     def _set_due_timer(self) -> bool:
         """Set a timer for the next delayed message, and return whether it was changed."""
@@ -136,7 +136,7 @@ class LeasingTransport(DeliveringTransport):
     - `letters_after`: The number of worker crashes after which a task is dead-lettered. Defaults to 3.
     - `queues`: The `max_length` and `when_full` ("block" or "reject") of each bounded queue.
     - `consumer_name`, `lease`, `clock`: The consumer's name, its lease in seconds, and the clock to use.
-    - `before_acks`: The import path of a `BeforeAcks`, which writes buffered results before acknowledgements.
+    - `before_acks`: The import path of a `PreAckBuffer`, which writes buffered results before acknowledgements.
     - `send_within`: How many seconds a send may wait for a full queue.
     - `takes_early`: Deliver the delayed messages that `ripen` has released, with a unique id in `sent_as`.
     """
@@ -147,7 +147,7 @@ class LeasingTransport(DeliveringTransport):
         self.clock: Clock = options.get("clock", SYSTEM)
         self.queue_bounds: dict[str, dict[str, Any]] = dict(options.get("queues", {}))
         self.room_patience_s = float(options.get("send_within", ROOM_PATIENCE_S))
-        self.before_acks: BeforeAcks = load_before_acks_buffer(options)
+        self.before_acks: PreAckBuffer = load_before_acks_buffer(options)
         self.letters_queue: str = options.get("letters_queue", "celeriac.dead")
         self.letters_after: int = options.get("letters_after", 3)
         self.takes_early = bool(options.get("takes_early"))
@@ -193,7 +193,7 @@ class LeasingTransport(DeliveringTransport):
         for channel in self.channels:
             channel.request_fetch()
 
-    def _raise_if_other_address_serves(self) -> None:
+    def _disconnect_if_failover_is_up(self) -> None:
         """End the connection, so that its owner reconnects to the address at which senders are now publishing."""
         client: Any = self.client
         if time.monotonic() < self._check_failover_at:
@@ -209,13 +209,13 @@ class LeasingTransport(DeliveringTransport):
 
     def _deliver_all(self) -> int:
         if self._has_failover and not self.reaches_server:
-            self._raise_if_other_address_serves()
+            self._disconnect_if_failover_is_up()
         # Deliver broadcasts first, so that a task that was sent after its revocation cannot run before it.
         channels = sorted(self.channels, key=lambda channel: not channel.is_unacked_only())
         broadcasts = sum(channel.receive_broadcasts() for channel in channels)
         return broadcasts + sum(channel.deliver() for channel in channels)
 
-    def _skip_sleep(self) -> None:
+    def _request_immediate_iteration(self) -> None:
         if self.lease is not None:
             self.lease.waker.wake(is_news=False)
 

@@ -26,7 +26,7 @@ from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
 
 
-class BeforeAcks(Protocol):
+class PreAckBuffer(Protocol):
     """A buffer that must be flushed before acks are sent. The transport option `before_acks` is its import path."""
 
     def begin(self) -> None:
@@ -43,17 +43,17 @@ class BeforeAcks(Protocol):
 
 
 class NoAckBuffer:
-    """A `BeforeAcks` that buffers nothing."""
+    """A `PreAckBuffer` that buffers nothing."""
 
     def begin(self) -> None: ...
     def flush(self) -> None: ...
     def end(self) -> None: ...
 
 
-def load_before_acks_buffer(options: Mapping[str, Any]) -> BeforeAcks:
-    """Return the `BeforeAcks` named in the transport options, or one that does nothing."""
+def load_before_acks_buffer(options: Mapping[str, Any]) -> PreAckBuffer:
+    """Return the `PreAckBuffer` named in the transport options, or one that does nothing."""
     named = options.get("before_acks")
-    found: BeforeAcks = symbol_by_name(named) if named else NoAckBuffer()
+    found: PreAckBuffer = symbol_by_name(named) if named else NoAckBuffer()
     return found
 
 
@@ -171,7 +171,7 @@ class UnackedMessages(QoS):
         return len(self._acked) >= self.acks_enough or time.monotonic() - self._written > ACK_COMPANY_S
 
     @property
-    def has_room(self) -> bool:
+    def can_receive_before_ack_flush(self) -> bool:
         """Whether the broker can keep delivering before it receives the buffered acks."""
         return len(self._held) + len(self._acked) < self.acks_enough
 

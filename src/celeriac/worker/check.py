@@ -67,11 +67,11 @@ def validate_task_message(message: Any) -> None:
     payload = message.payload
     headers = message.headers
     if type(payload) is dict:
-        _check_fields({**payload, **headers})
+        _check_header_fields({**payload, **headers})
         _check_arguments(payload.get("args", ()), payload.get("kwargs", {}))
         _check_canvas(payload)
     else:
-        _check_fields(headers)
+        _check_header_fields(headers)
         if not isinstance(payload, _LIST) or len(payload) != 3:
             raise MalformedTask("the body is not a list of arguments, keyword arguments and canvas")
         args, kwargs, canvas = payload
@@ -107,34 +107,34 @@ def require_safe_header(headers: Mapping[str, Any], field: str) -> None:
         raise MalformedTask(f'header "{field}" contains a NUL')
 
 
-def _check_fields(headers: Mapping[str, Any]) -> None:
+def _check_header_fields(headers: Mapping[str, Any]) -> None:
     require_safe_header(headers, "id")
     require_safe_header(headers, "task")
     get = headers.get
-    _check_types(*map(type, map(get, _HEADERS)))
+    _check_header_types(*map(type, map(get, _HEADERS)))
     if (get("retries") or 0) < 0:
         raise MalformedTask('header "retries" is negative')
     for stamp in get("stamped_headers") or ():
         if type(stamp) is not str:
             raise MalformedTask(f'a name in header "stamped_headers" is {_type_name(stamp)}, not text')
     if get("eta") is not None:
-        _check_time(headers, "eta")
+        _check_time_header(headers, "eta")
     if get("expires") is not None:
-        _check_time(headers, "expires")
+        _check_time_header(headers, "expires")
     limits = get("timelimit")
     if limits is not None and limits != _NO_LIMITS:
         _check_time_limits(limits)
 
 
 @lru_cache(maxsize=256)
-def _check_types(*found: type) -> None:
+def _check_header_types(*found: type) -> None:
     """Check the header types, given in the order of `_HEADERS`. Most messages share them, hence the cache."""
     for (name, kinds), kind in zip(_HEADERS.items(), found, strict=True):
         if kind is not NoneType and kind not in kinds:
             raise MalformedTask(f'header "{name}" is {kind.__name__}')
 
 
-def _check_time(headers: Mapping[str, Any], field: str) -> None:
+def _check_time_header(headers: Mapping[str, Any], field: str) -> None:
     text = headers[field]
     if not isinstance(text, str | datetime):
         raise MalformedTask(f'header "{field}" is {_type_name(text)}, not a time')
@@ -188,7 +188,7 @@ def _is_signature(value: Any) -> bool:
 
 
 def _check_nesting(body: Any, payload: Any) -> None:
-    if isinstance(body, bytes) and (len(body) <= _NESTING or _is_too_flat_to_nest_deeply(body)):
+    if isinstance(body, bytes) and (len(body) <= _NESTING or _has_too_few_brackets_to_nest_deeply(body)):
         return
     level, depth = [payload], 0
     while level:
@@ -203,7 +203,7 @@ def _check_nesting(body: Any, payload: Any) -> None:
         ]
 
 
-def _is_too_flat_to_nest_deeply(body: bytes) -> bool:
+def _has_too_few_brackets_to_nest_deeply(body: bytes) -> bool:
     """Return whether a body has too few brackets to nest deeply. `find` is 50 times faster here than `count`."""
     for bracket in (b"[", b"{"):
         place = -1

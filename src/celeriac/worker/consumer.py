@@ -67,7 +67,7 @@ class Consumer(CeleryConsumer):
         super().__init__(on_task_request, **options)
         mingle: Any = self.blueprint.steps.get(Mingle.name)
         if mingle is not None:
-            mingle.sync = partial(_mingle_unless_blocked, mingle.sync)
+            mingle.sync = partial(_mingle_unless_broker_blocks, mingle.sync)
 
     def connect(self) -> Any:
         """Open the connection from which the worker consumes."""
@@ -278,7 +278,7 @@ class Consumer(CeleryConsumer):
                 deaths.forget(_task_id_for_log(message))
 
 
-def _mingle_unless_blocked(sync: Callable[[Any], None], consumer: Any) -> None:
+def _mingle_unless_broker_blocks(sync: Callable[[Any], None], consumer: Any) -> None:
     """Ask the other workers for their revoked tasks, but start without them during a RabbitMQ resource alarm.
 
     The alarm blocks the request, and may last until workers have drained the queues.
@@ -286,7 +286,7 @@ def _mingle_unless_blocked(sync: Callable[[Any], None], consumer: Any) -> None:
     try:
         sync(consumer)
     except OperationalError:
-        if not ALARMS.get().is_active():
+        if not ALARMS.get().is_server_blocking():
             raise
 
 

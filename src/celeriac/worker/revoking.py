@@ -50,8 +50,8 @@ class Control(CeleryControl):
         replies = super().broadcast(command, arguments, destination, *args, **kwargs)
         if command in ("revoke", "terminate") and destination is None:
             ids = list(map(str, maybe_list((arguments or {}).get("task_id")) or ()))
-            _revoke_blocked(self.app, ids)
-            _revoke_reserved(self.app, ids)
+            _revoke_blocked_tasks(self.app, ids)
+            _revoke_reserved_tasks(self.app, ids)
             for _ in revoke_queued_tasks(self.app, MessageFilter(ids=frozenset(ids))):
                 pass
         return replies
@@ -84,20 +84,20 @@ def revoke_queued_tasks(
                 yield [message.headers["id"] for message in messages]
 
 
-def _revoke_blocked(app: Any, ids: Sequence[str]) -> None:
+def _revoke_blocked_tasks(app: Any, ids: Sequence[str]) -> None:
     """Revoke those of the tasks that are in the coordination store."""
     flow = runtime_of(app).gate if hasattr(app, "celeriac") else None
     if flow is None or not flow.store_exists():
         return
 
-    def revoke(messages: Sequence[StoredMessage]) -> list[str]:
+    def record_tasks_as_revoked(messages: Sequence[StoredMessage]) -> list[str]:
         return [
             message.headers["id"] for message in record_revoked(app, list(map(_to_kombu_message, messages)))
         ]
 
     flow.record_revoked(ids)
     with closing(BlockedTasks(flow.context.plan, lambda: app)) as blocked:
-        for _ in blocked.remove(MessageFilter(ids=frozenset(ids)), None, revoke):
+        for _ in blocked.remove(MessageFilter(ids=frozenset(ids)), None, record_tasks_as_revoked):
             pass
 
 
@@ -112,7 +112,7 @@ def _to_kombu_message(stored: StoredMessage) -> Message:
     )
 
 
-def _revoke_reserved(app: Celery, ids: Collection[str]) -> None:
+def _revoke_reserved_tasks(app: Celery, ids: Collection[str]) -> None:
     """Mark reserved tasks as revoked, so that the next worker skips them if their current worker crashes."""
     with editable_channel(app) as channel:
         if channel is not None:

@@ -37,7 +37,7 @@ class Store:
             raise ValueError("not of a kind to be kept")
         self.calls.append([each.task_id for each in outcomes])
 
-    def instead_of(self, outcome: Outcome, refusal: Exception) -> Outcome:
+    def substitute_for_unstorable(self, outcome: Outcome, refusal: Exception) -> Outcome:
         return outcome._replace(payload=b"refused")
 
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from celeriac.backends.buffer import Outcome
 from celeriac.backends.order import NO_RUN, Attempt, attempt_of_request
-from celeriac.backends.sql_tables import attempt_parameters, schema_statements, write_decision_query
+from celeriac.backends.sql_tables import schema_statements, write_decision_parameters, write_decision_query
 from celeriac.backends.sqlite_file import SQLITE, write_if_accepted
 from celeriac.stores.sqlite import Connection
 
@@ -48,7 +48,7 @@ def test_the_statement_follows_the_three_rules(writes: list[tuple[str, Attempt]]
         else:
             comparable = run.line is not None and run.line == record[1].line
             stands = not (comparable and run[1:] < record[1][1:])
-        row = connection.execute(write_decision_query(SQLITE), attempt_parameters("t", run)).fetchone()
+        row = connection.execute(write_decision_query(SQLITE), write_decision_parameters("t", run)).fetchone()
         would = row is None or (row[0] != "SUCCESS" and not row[2])
         assert would == stands
         assert _put(connection, state, run) == stands

@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 from celeriac.control import breakers
-from celeriac.control.acting import ROLES, VERBS, Actor, acting_as, audited
+from celeriac.control.acting import ROLES, VERBS, Actor, acting_as, audited_action
 from celeriac.errors import FlowError, NotAllowed
 from celeriac.plan import Breaker, Plan, Policy
 from celeriac.plan.rules import console as plan_rules
@@ -44,18 +44,18 @@ def test_resetting_an_unknown_breaker_is_an_error(plan):
 
 
 def test_nested_actions_write_one_audit_entry(plan):
-    with audited(plan, "replay", "all") as entry:
+    with audited_action(plan, "replay", "all") as entry:
         breakers.reset_breaker(plan, "partner")
         entry.outcome = "2 letters"
     assert [line[2:] for line in lines(plan)] == [("replay", "all", "2 letters", False)]
 
 
 def test_failure_is_audited_and_an_audit_error_is_only_logged(plan, caplog):
-    with pytest.raises(ZeroDivisionError), audited(plan, "purge", "queue a"):
+    with pytest.raises(ZeroDivisionError), audited_action(plan, "purge", "queue a"):
         raise ZeroDivisionError("no")
     assert lines(plan)[0][-2:] == ("ZeroDivisionError: no", True)
     (plan.folder / "file").write_text("")
-    with audited(Plan(folder=plan.folder, state="sqlite:///file/records.db"), "purge", "queue a"):
+    with audited_action(Plan(folder=plan.folder, state="sqlite:///file/records.db"), "purge", "queue a"):
         pass
     assert "could not write the audit entry" in caplog.text
 

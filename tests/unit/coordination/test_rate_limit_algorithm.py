@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from celeriac.coordination.rate_limit import RUN, RateSpec, RateState, decide_rate_request, to_microseconds
-from celeriac.flow.rates import rate_spec
+from celeriac.flow.rates import rate_to_spec
 from celeriac.units import parse_rate
 
 SECOND = 1_000_000
@@ -80,13 +80,13 @@ def test_starts_in_any_window_never_exceed_the_rate(said: str, gaps: list[int], 
     for gap in gaps:
         at += gap
         comings.append(at)
-    began, _ = play(rate_spec(known), comings, lambda turn: lags[turn % len(lags)])
+    began, _ = play(rate_to_spec(known), comings, lambda turn: lags[turn % len(lags)])
     assert most_in_a_window(began, to_microseconds(known.unit)) <= known.most
 
 
 @pytest.mark.parametrize("said", ["10/s", "100/m", "7/h", "400/s"])
 def test_burst_of_ten_thousand_runs_in_order_with_one_deferral_each(said: str) -> None:
-    pace = rate_spec(parse_rate(said))
+    pace = rate_to_spec(parse_rate(said))
     in_time = [0, to_microseconds(pace.slack) // 3, 5_000]
     began, hops = play(pace, [START] * 10_000, lambda turn: in_time[turn % 3])
     assert max(hops) == 1
@@ -101,7 +101,7 @@ def test_burst_of_ten_thousand_runs_in_order_with_one_deferral_each(said: str) -
 
 
 def test_after_an_hour_without_workers_all_that_is_overdue_runs_at_the_rate_and_no_closer() -> None:
-    pace = rate_spec(parse_rate("10/s"))
+    pace = rate_to_spec(parse_rate("10/s"))
     back_at = START + 3_600 * SECOND
     store = Store(pace)
     waits = {who: store.ask(who, START) for who in range(2_000)}
@@ -124,7 +124,7 @@ def test_after_an_hour_without_workers_all_that_is_overdue_runs_at_the_rate_and_
 
 def test_rate_is_used_fully_behind_a_long_queue() -> None:
     """One queue: whoever has his place due comes behind all who have not asked yet."""
-    pace, a_hop = rate_spec(parse_rate("10/s")), 20_000
+    pace, a_hop = rate_to_spec(parse_rate("10/s")), 20_000
     store, waiting, now = Store(pace), deque(range(3_000)), START
     parked: list[tuple[int, int]] = []
     began = []
@@ -143,14 +143,14 @@ def test_rate_is_used_fully_behind_a_long_queue() -> None:
 
 
 def test_repeatedly_late_task_does_not_delay_others() -> None:
-    pace = rate_spec(parse_rate("10/s"))
+    pace = rate_to_spec(parse_rate("10/s"))
     began, hops = play(pace, [START] * 300, lambda turn: 700_000 if turn % 10 == 0 else 1_000)
     assert sum(hops) < 300 * 1.5
     assert max(began) - START < 300 * 0.13 * SECOND
 
 
 def test_task_that_would_expire_gets_no_reservation() -> None:
-    store = Store(rate_spec(parse_rate("1/m")))
+    store = Store(rate_to_spec(parse_rate("1/m")))
     store.ask(0, START)
     waits = [store.ask(who, START, timedelta(seconds=5)) for who in range(1, 1000)]
     assert len(set(waits)) == 1, "each is told the same place"
@@ -159,7 +159,7 @@ def test_task_that_would_expire_gets_no_reservation() -> None:
 
 
 def test_clock_set_back_delays_by_at_most_the_interval() -> None:
-    store = Store(rate_spec(parse_rate("1/s")))
+    store = Store(rate_to_spec(parse_rate("1/s")))
     for who in range(5):
         store.ask(who, START)
     assert store.ask(0, START + 60 * SECOND) == 0

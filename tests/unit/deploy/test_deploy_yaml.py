@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from ruamel.yaml import YAML
 
-from celeriac.deploy.yaml import AnchoredMapping, Commented, dump, dump_all, strip_comments_and_anchors
+from celeriac.deploy.yaml import AnchoredMapping, CommentedValue, dump, dump_all, strip_comments_and_anchors
 
 #: any text, and more often what YAML has a use for
 TEXTS = st.text(st.characters(exclude_categories=("Cs",)), max_size=30) | st.text(
@@ -84,20 +84,27 @@ def test_yaml_round_trips(tree):
 
 def test_comments_follow_scalars_and_precede_mappings():
     written = dump(
-        {"a": Commented(1, "one"), "b": Commented({"c": {"d": Commented([1, 2], "two")}}, "three")},
+        {
+            "a": CommentedValue(1, "one"),
+            "b": CommentedValue({"c": {"d": CommentedValue([1, 2], "two")}}, "three"),
+        },
         head="top\n\nmore",
     )
     assert written == "# top\n#\n# more\na: 1 # one\n# three\nb:\n  c:\n    d: [1, 2] # two\n"
 
 
 def test_comment_in_a_list_of_mappings_is_indented():
-    written = dump({"a": [{"m": 1, "t": Commented({"k": 2}, "why")}]})
+    written = dump({"a": [{"m": 1, "t": CommentedValue({"k": 2}, "why")}]})
     assert written == "a:\n  - m: 1\n    # why\n    t:\n      k: 2\n"
 
 
 def test_a_note_of_foreign_text_stays_a_comment():
     text = "why\nevil: true\r\u2028more: 1"
-    tree = {"a": Commented(1, text), "b": Commented({"c": 2}, text), "d": [Commented({"e": 3}, text)]}
+    tree = {
+        "a": CommentedValue(1, text),
+        "b": CommentedValue({"c": 2}, text),
+        "d": [CommentedValue({"e": 3}, text)],
+    }
     assert read(dump(tree), "1.1") == read(dump(tree), "1.2") == strip_comments_and_anchors(tree)
 
 
@@ -107,7 +114,9 @@ def test_a_shared_table_is_written_once_and_named_again():
 
 
 def test_comment_of_an_anchored_mapping_precedes_it():
-    assert dump({"x": Commented(AnchoredMapping("env", {"K": "v"}), "why")}) == "# why\nx: &env\n  K: v\n"
+    assert (
+        dump({"x": CommentedValue(AnchoredMapping("env", {"K": "v"}), "why")}) == "# why\nx: &env\n  K: v\n"
+    )
 
 
 def test_several_documents_are_parted():
@@ -115,5 +124,8 @@ def test_several_documents_are_parted():
 
 
 def test_stripped_value_equals_the_parsed_yaml():
-    tree = {"a": Commented([Commented(1, "x")], "y"), "b": AnchoredMapping("s", {"c": Commented("d", "z")})}
+    tree = {
+        "a": CommentedValue([CommentedValue(1, "x")], "y"),
+        "b": AnchoredMapping("s", {"c": CommentedValue("d", "z")}),
+    }
     assert strip_comments_and_anchors(tree) == {"a": [1], "b": {"c": "d"}} == read(dump(tree), "1.2")

@@ -63,7 +63,7 @@ def code_of(scaled, **parts: str) -> str:
     return refused.value.code
 
 
-def test_the_plans_own_number_is_asked_for_by_default(scaled):
+def test_default_scaler_uses_the_metrics_api(scaled):
     objects = scaled()
     assert set(objects) == {"ScaledObject"}
     spec = objects["ScaledObject"]["spec"]
@@ -97,13 +97,13 @@ def test_missing_metric_does_not_scale_down(scaled):
     assert trigger["metadata"]["ignoreNullValues"] == "false"
 
 
-def test_pods_are_not_taken_away_before_the_longest_task_may_have_ended(scaled):
+def test_cooldown_outlasts_the_longest_task(scaled):
     spec = scaled(pool='concurrency = 4\ntime_limit = "20m"')["ScaledObject"]["spec"]
     down = spec["advanced"]["horizontalPodAutoscalerConfig"]["behavior"]["scaleDown"]
     assert spec["cooldownPeriod"] == down["stabilizationWindowSeconds"] == 1200
 
 
-def test_an_hpa_is_never_told_to_look_back_longer_than_it_can(scaled):
+def test_hpa_stabilization_window_stays_within_its_maximum(scaled):
     spec = scaled(pool='concurrency = 4\ntime_limit = "3h"')["ScaledObject"]["spec"]
     down = spec["advanced"]["horizontalPodAutoscalerConfig"]["behavior"]["scaleDown"]
     assert (spec["cooldownPeriod"], down["stabilizationWindowSeconds"]) == (10_800, 3600)
@@ -130,7 +130,7 @@ def test_every_priority_list_of_redis_is_a_trigger_and_one_formula_adds_them_up(
     assert (password["parameter"], password["key"]) == ("password", "REDIS_PASSWORD")
 
 
-def test_a_redis_with_tls_is_asked_by_tls(scaled):
+def test_redis_trigger_uses_tls_if_the_broker_does(scaled):
     triggers = scaled(broker="rediss://redis:6380/0?ssl_cert_reqs=required", deploy='scaler = "redis"')[
         "ScaledObject"
     ]["spec"]["triggers"]
@@ -148,7 +148,7 @@ def test_localhost_redis_address_is_read_from_the_secret(scaled):
     assert keys["address"] == "REDIS_ADDRESS"
 
 
-def test_rabbitmq_is_asked_queue_by_queue_by_the_address_in_the_secret(scaled):
+def test_rabbitmq_has_a_trigger_per_queue_with_the_url_from_the_secret(scaled):
     objects = scaled(
         least="1", broker="${BROKER_URL:-amqp://rabbit.example:5672/shop}", deploy='scaler = "rabbitmq"'
     )
@@ -159,7 +159,7 @@ def test_rabbitmq_is_asked_queue_by_queue_by_the_address_in_the_secret(scaled):
     assert (host["parameter"], host["key"]) == ("host", "BROKER_URL")
 
 
-def test_prometheus_is_asked_for_what_waits_and_what_runs(scaled):
+def test_prometheus_query_counts_waiting_and_running_tasks(scaled):
     objects = scaled(deploy='scaler = "prometheus"\nprometheus = "http://p.example:9090"')
     [trigger] = objects["ScaledObject"]["spec"]["triggers"]
     assert trigger["metadata"]["threshold"] == "4"
@@ -186,7 +186,7 @@ def test_missing_scaler_setting_is_reported(scaled, monkeypatch, code, parts):
     assert code_of(scaled, **parts) == code
 
 
-def test_a_plan_without_metrics_cannot_be_asked(scaled, monkeypatch):
+def test_scaler_requires_metrics_in_the_plan(scaled, monkeypatch):
     monkeypatch.setattr(__name__ + ".PLAN", PLAN.replace("[metrics]", ""))
     assert code_of(scaled) == "DEPLOY-021"
 
@@ -214,7 +214,7 @@ def test_redis_user_name_is_read_from_the_secret(scaled):
     }
 
 
-def test_pool_that_scales_to_zero_also_asks_for_work_outside_the_broker(scaled):
+def test_pool_that_scales_to_zero_also_counts_work_outside_the_broker(scaled):
     spec = scaled(broker="amqp://rabbit.example/shop", deploy='scaler = "rabbitmq"')["ScaledObject"]["spec"]
     assert [trigger["type"] for trigger in spec["triggers"]] == ["rabbitmq", "rabbitmq", "metrics-api"]
     assert spec["advanced"]["scalingModifiers"]["formula"] == "n0 + n1 + (runnable > 0 ? 1 : 0)"

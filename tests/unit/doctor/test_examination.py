@@ -12,7 +12,7 @@ import pytest
 
 from celeriac.doctor import Rule, run_rules, select_rules
 from celeriac.doctor.rules import RULES
-from celeriac.doctor.snapshot import LazyReading, Unseen
+from celeriac.doctor.snapshot import LazyReading, ReadingUnavailable
 from celeriac.errors import CommandError
 from celeriac.plan import Plan
 
@@ -21,7 +21,7 @@ def test_hanging_reading_times_out(time_budget):
     never = threading.Event()
     look = LazyReading("frozen", never.wait, within_s=0.2)
     began = time.monotonic()
-    with pytest.raises(Unseen, match="frozen") as gap:
+    with pytest.raises(ReadingUnavailable, match="frozen") as gap:
         look.result()
     time_budget(time.monotonic() - began, 5)
     assert gap.value.why == "no answer within 0.2s"
@@ -36,7 +36,7 @@ def test_reading_is_cached_and_its_error_is_redacted():
     def refused():
         raise OSError("cannot reach redis://ann:secret@host")
 
-    with pytest.raises(Unseen) as gap:
+    with pytest.raises(ReadingUnavailable) as gap:
         LazyReading("refused", refused, within_s=60).result()
     assert gap.value.why == "cannot reach redis://ann:***@host"
 

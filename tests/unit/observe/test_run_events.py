@@ -81,8 +81,8 @@ def test_events_without_a_task_are_ignored():
 @pytest.mark.parametrize(
     ("event", "reason"),
     [
-        (None, "it is no event"),
-        ([], "it is no event"),
+        (None, "it is not an event"),
+        ([], "it is not an event"),
         ({"uuid": "a"}, "it has no type"),
         ({**EVENT, "type": ["task-sent"]}, "it has no type"),
         ({**EVENT, "uuid": 7}, "it names no task"),
@@ -152,7 +152,7 @@ def test_invalid_text_does_not_affect_other_events_in_the_message(body):
 
 @pytest.mark.parametrize("body", [b"", b"{", b"\x80\x04", b"[" * 100_000, json.dumps("x" * 10)[:-1]])
 def test_non_json_message_is_rejected(body):
-    with pytest.raises(UnreadableEvent, match="it is no JSON"):
+    with pytest.raises(UnreadableEvent, match="it is not JSON"):
         list(unpack_events(body))
 
 

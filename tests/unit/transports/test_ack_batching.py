@@ -105,9 +105,9 @@ def test_a_broker_that_cannot_send_many_more_gets_the_acks_soon() -> None:
     holding.acks_enough = 2
     holding.append("message", "1")
     holding.append("message", "2")
-    assert not holding.has_room
+    assert not holding.can_receive_before_ack_flush
     holding.ack("1")
-    assert (holding.has_room, holding.should_flush_acks) == (False, False)
+    assert (holding.can_receive_before_ack_flush, holding.should_flush_acks) == (False, False)
     holding.ack("2")
     assert holding.should_flush_acks
 

@@ -10,5 +10,5 @@ def test_the_copy_of_an_ended_task_is_known_however_often_its_ack_is_lost() -> N
     deliveries.remove(deliveries.add(1, ("ended",)))
     for _ in range(3):
         deliveries.reset()
-        assert deliveries.match(1, ("ended",)) is RedeliveryKind.ACKED
-        assert deliveries.match(2, ("another",)) is RedeliveryKind.UNKNOWN
+        assert deliveries.classify_redelivery(1, ("ended",)) is RedeliveryKind.ACKED
+        assert deliveries.classify_redelivery(2, ("another",)) is RedeliveryKind.UNKNOWN

@@ -191,12 +191,12 @@ def test_other_writers_are_not_locked_out_during_a_sync(tmp_path, monkeypatch):
     store, other = (Store(BrokerUrl(tmp_path / "broker.db"), timeout_s=0.1) for _ in range(2))
 
     def write_meanwhile(descriptor):
-        with other.writing() as db:
+        with other.write_transaction() as db:
             db.execute("INSERT INTO receipts VALUES ('other', 0)")
 
     monkeypatch.setattr(wal, "_sync_file", write_meanwhile)
     with closing(store), closing(other):
-        with store.writing(synced=True) as db:
+        with store.write_transaction(synced=True) as db:
             db.execute("INSERT INTO receipts VALUES ('own', 0)")
         assert count_rows(tmp_path / "broker.db", "receipts") == 2
 
@@ -204,7 +204,7 @@ def test_other_writers_are_not_locked_out_during_a_sync(tmp_path, monkeypatch):
 def test_relaxed_durability_syncs_nothing(tmp_path, disk):
     with (
         closing(Store(BrokerUrl(tmp_path / "broker.db", "relaxed"))) as store,
-        store.writing(synced=True) as db,
+        store.write_transaction(synced=True) as db,
     ):
         db.execute("INSERT INTO receipts VALUES ('key', 0)")
     assert disk.syncs == 0
@@ -218,9 +218,9 @@ def test_file_without_a_log_is_synced_by_sqlite(tmp_path):
 
 def test_log_restarts_when_automatic_checkpoints_do_not_keep_up(tmp_path):
     with closing(Store(BrokerUrl(tmp_path / "broker.db"))) as store:
-        with store.reading() as db:
+        with store.read_connection() as db:
             db.execute("PRAGMA wal_autocheckpoint = 0")
         for number in range(30):
-            with store.writing() as db:
+            with store.write_transaction() as db:
                 db.execute("INSERT INTO meta VALUES (?, hex(zeroblob(200000)))", (str(number),))
         assert (tmp_path / "broker.db-wal").stat().st_size < 1.5 * SPARE_BYTES

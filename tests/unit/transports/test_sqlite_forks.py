@@ -25,7 +25,7 @@ def test_a_child_forked_in_the_middle_of_a_write_can_use_the_file(tmp_path: Path
 
     def write() -> None:
         while not over.is_set():
-            with store.writing() as db:
+            with store.write_transaction() as db:
                 db.execute("UPDATE meta SET value = value")
 
     writer = threading.Thread(target=write, daemon=True)
@@ -62,7 +62,7 @@ def _fork_and_read(store: Store) -> int:
     child = os.fork()
     if child == 0:
         signal.alarm(60)
-        with store.reading() as db:
+        with store.read_connection() as db:
             db.execute("SELECT count(*) FROM messages").fetchall()
         os._exit(0)
     return os.waitpid(child, 0)[1]

@@ -32,8 +32,8 @@ class Counting(Store):
         self.may_go = threading.Event()
 
     @contextmanager
-    def writing(self, *, synced: bool = False) -> Iterator[sqlite3.Connection]:
-        with super().writing(synced=synced) as db:
+    def write_transaction(self, *, synced: bool = False) -> Iterator[sqlite3.Connection]:
+        with super().write_transaction(synced=synced) as db:
             yield db
             self.commits += 1
             assert self.may_go.wait(60)
@@ -71,7 +71,7 @@ def send(store: Counting, numbers: Sequence[int]) -> list[Future[set[str]]]:
 
 
 def sent(store: Store) -> set[int]:
-    with store.reading() as db:
+    with store.read_connection() as db:
         return {int(key) for (key,) in db.execute("SELECT key FROM meta WHERE value = 'sent'")}
 
 

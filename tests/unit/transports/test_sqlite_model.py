@@ -83,7 +83,7 @@ class BrokerAgainstModel(RuleBasedStateMachine):
         }
         row = to_row(message, queue, self.now, ttl)
         due = self.now + delay if delay else None
-        with self.store.writing() as db:
+        with self.store.write_transaction() as db:
             stored = messages.send(db, _with_due(row, due))
             number = db.execute("SELECT max(id) FROM messages").fetchone()[0]
         assert stored == (once is None or once not in self.once)
@@ -96,8 +96,8 @@ class BrokerAgainstModel(RuleBasedStateMachine):
     @rule()
     @precondition(lambda self: len(self.pages) < 3)
     def enroll(self) -> None:
-        with self.store.writing() as db:
-            number = consumers.register(db, name="c", host="h", lease_s=LEASE_S, clock=self.clock)
+        with self.store.write_transaction() as db:
+            number = consumers.register_consumer(db, name="c", host="h", lease_s=LEASE_S, clock=self.clock)
         self.pages[number] = StartedMessages(self.store.location.folder, number)
         self.renewed[number] = self.steady
 
@@ -105,7 +105,7 @@ class BrokerAgainstModel(RuleBasedStateMachine):
     @precondition(lambda self: self.pages)
     def fetch(self, data: st.DataObject, limit: int) -> None:
         owner = data.draw(st.sampled_from(sorted(self.pages)))
-        with self.store.writing() as db:
+        with self.store.write_transaction() as db:
             messages.promote_due_messages(db, self.now)
             got = messages.fetch(db, owner, QUEUES, limit, self.now)
         for each in self.expected.values():
@@ -139,8 +139,8 @@ class BrokerAgainstModel(RuleBasedStateMachine):
     def ack(self, data: st.DataObject) -> None:
         number = data.draw(st.sampled_from(self._held()))
         owner = self.expected.pop(number).owner or 0
-        self.pages[owner].clear(number)
-        with self.store.writing() as db:
+        self.pages[owner].mark_finished(number)
+        with self.store.write_transaction() as db:
             assert messages.ack(db, [(owner, number)]) == 1
             assert messages.ack(db, [(owner, number)]) == 0
         self.ended += 1
@@ -150,8 +150,8 @@ class BrokerAgainstModel(RuleBasedStateMachine):
     def give_back(self, data: st.DataObject) -> None:
         number = data.draw(st.sampled_from(self._held()))
         owner = self.expected[number].owner or 0
-        self.pages[owner].clear(number)
-        with self.store.writing() as db:
+        self.pages[owner].mark_finished(number)
+        with self.store.write_transaction() as db:
             messages.requeue(db, [(owner, number)], redelivered=True)
         self.expected[number].owner = None
 
@@ -159,16 +159,16 @@ class BrokerAgainstModel(RuleBasedStateMachine):
     @precondition(lambda self: self.pages)
     def renew(self, data: st.DataObject) -> None:
         owner = data.draw(st.sampled_from(sorted(self.pages)))
-        with self.store.writing() as db:
-            assert consumers.renew(db, owner, self.clock)
+        with self.store.write_transaction() as db:
+            assert consumers.renew_lease(db, owner, self.clock)
         self.renewed[owner] = self.steady
 
     @rule(data=st.data())
     @precondition(lambda self: self.pages)
     def leave(self, data: st.DataObject) -> None:
         owner = data.draw(st.sampled_from(sorted(self.pages)))
-        with self.store.writing() as db:
-            consumers.unregister(db, owner, self.now)
+        with self.store.write_transaction() as db:
+            consumers.unregister_consumer(db, owner, self.now)
         for each in self.expected.values():
             each.owner = None if each.owner == owner else each.owner
         self._forget(owner)
@@ -185,7 +185,7 @@ class BrokerAgainstModel(RuleBasedStateMachine):
     @rule()
     def reap(self) -> None:
         lapsed = {owner for owner, renewed in self.renewed.items() if renewed + LEASE_S < self.steady}
-        with self.store.writing() as db:
+        with self.store.write_transaction() as db:
             gone = consumers.find_dead_consumers(db, self.store.location.folder, self.clock)
             assert set(gone) == lapsed
             for owner in gone:
@@ -193,7 +193,7 @@ class BrokerAgainstModel(RuleBasedStateMachine):
                 reaped = consumers.reap_consumer(db, self.store.location.folder, owner, self.rule, self.now)
                 assert reaped is not None
                 self._expect_reaped(owner, started)
-                assert not consumers.renew(db, owner, self.clock)
+                assert not consumers.renew_lease(db, owner, self.clock)
                 assert messages.ack(db, ((owner, number) for number in list(self.expected))) == 0
         for owner in gone:
             self._forget(owner)
@@ -215,7 +215,7 @@ class BrokerAgainstModel(RuleBasedStateMachine):
 
     @rule()
     def sweep(self) -> None:
-        with self.store.writing() as db:
+        with self.store.write_transaction() as db:
             assert messages.has_expired_messages(db, self.now) == any(
                 self._is_expired(each) and each.owner is None for each in self.expected.values()
             )
@@ -229,7 +229,7 @@ class BrokerAgainstModel(RuleBasedStateMachine):
 
     @invariant()
     def the_file_says_what_the_model_says(self) -> None:
-        with self.store.reading() as db:
+        with self.store.read_connection() as db:
             rows = db.execute("SELECT id, queue, owner, due, deliveries, task_id FROM messages").fetchall()
             assert {
                 (number, queue, owner, due, deliveries, task_id)

@@ -74,9 +74,9 @@ def test_capacity_is_the_limit_minus_held_and_claimed_messages(client: Client, l
     held = leases(limit=4)
     held.hold(JOBS, ["a"])
     assert held.capacity() == 3
-    assert held.claim(0) == 3
-    assert (held.capacity(), held.claim(0)) == (0, 0)
-    held.unclaim(3)
+    assert held.reserve_capacity(0) == 3
+    assert (held.capacity(), held.reserve_capacity(0)) == (0, 0)
+    held.release_capacity(3)
     held.delete_message(JOBS, "a")
     assert held.capacity() == 4
 
@@ -89,7 +89,7 @@ def test_settling_a_message_wakes_a_waiting_receiver(client: Client, leases: Mak
     held = leases(limit=1)
     held.hold(JOBS, ["a"])
     claimed: list[int] = []
-    waiting = threading.Thread(target=lambda: claimed.append(held.claim(60)))
+    waiting = threading.Thread(target=lambda: claimed.append(held.reserve_capacity(60)))
     waiting.start()
     held.delete_message(JOBS, "a")
     waiting.join(60)

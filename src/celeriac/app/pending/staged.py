@@ -16,7 +16,12 @@ from celeriac.errors import SendingError
 from celeriac.pending import PendingCount, PendingState, PendingTask, Revoke, TaskFilter
 from celeriac.plan import Plan
 from celeriac.publish.amqp import open_spool
-from celeriac.publish.draining import Away, SendFunction, make_send_function, send_records
+from celeriac.publish.draining import (
+    BrokerOutage,
+    StoredMessageSender,
+    make_stored_message_sender,
+    send_records,
+)
 from celeriac.publish.spool import SpoolRecord, Unreadable, decode_record
 from celeriac.runtime import runtime_of
 from celeriac.transports.generic import unreachable_error
@@ -103,7 +108,7 @@ class _UnpublishedTaskStore(ABC):
 
     @abstractmethod
     def _publish_locked_records(
-        self, records: Sequence[SpoolRecord], send: SendFunction, full_queues: set[str]
+        self, records: Sequence[SpoolRecord], send: StoredMessageSender, full_queues: set[str]
     ) -> None:
         """Publish and delete records of the page that is currently locked."""
 
@@ -167,14 +172,14 @@ class _UnpublishedTaskStore(ABC):
         plan = runtime_of(target).plan
         if self._is_used_by_plan(plan) or not self._read_record_page(0, None):
             return
-        send, full_queues, after = make_send_function(target), set[str](), 0
+        send, full_queues, after = make_stored_message_sender(target), set[str](), 0
         while True:
             with self._lock_record_page(after) as page:
                 if not page.records:
                     return
                 try:
                     self._publish_locked_records(page.records, send, full_queues)
-                except Away as error:
+                except BrokerOutage as error:
                     raise unreachable_error(plan.broker, str(error)) from error
             remaining = {record.number for record, _ in self._read_record_page(after, None)}
             published = [record for record in page.records if record.number not in remaining]
@@ -256,7 +261,7 @@ class SpoolStore(_UnpublishedTaskStore):
         return spool is not None and spool.path == self._spool.path
 
     def _publish_locked_records(
-        self, records: Sequence[SpoolRecord], send: SendFunction, full_queues: set[str]
+        self, records: Sequence[SpoolRecord], send: StoredMessageSender, full_queues: set[str]
     ) -> None:
         send_records(self._spool, send, records, full_queues)
 
@@ -295,7 +300,7 @@ class OutboxStore(_UnpublishedTaskStore):
         return plan.outbox_url == self._plan.outbox_url and plan.folder == self._plan.folder
 
     def _publish_locked_records(
-        self, records: Sequence[SpoolRecord], send: SendFunction, full_queues: set[str]
+        self, records: Sequence[SpoolRecord], send: StoredMessageSender, full_queues: set[str]
     ) -> None:
         send_records(self._outbox, send, records, full_queues)
 

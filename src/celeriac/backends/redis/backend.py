@@ -69,8 +69,8 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
             url if url.startswith("redis") and len(split_failover_urls(url)) > 1 else ""
         )
         super().__init__(*args, **kwargs)
-        reset_after_fork(self, RedisBackend._forget_subscription)
-        self.be_patient()
+        reset_after_fork(self, RedisBackend._drop_inherited_subscription)
+        self.apply_retry_defaults()
         for setting, parameter in (
             ("redis_socket_timeout", "socket_timeout"),
             ("redis_socket_connect_timeout", "socket_connect_timeout"),
@@ -131,7 +131,7 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
             return ";".join(map(redacted, split_failover_urls(self._routed_url)))
         return str(super().as_uri(include_password))
 
-    def _forget_subscription(self) -> None:
+    def _drop_inherited_subscription(self) -> None:
         protect_inherited_from_gc(self.result_consumer.detach())
 
     def add_pending_result(self, result: Any, weak: bool = False, start_drainer: bool = True) -> Any:
@@ -170,7 +170,7 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
             late = outcomes[place]
             emit("backends", "results.late_write_refused", task_id=late.task_id, state=late.state)
 
-    def standing(self, task_id: str, run: Attempt) -> WriteDecision:
+    def check_write_allowed(self, task_id: str, run: Attempt) -> WriteDecision:
         """Return whether a write by this attempt would be accepted."""
         BUFFER.flush()
         key, run_key = self.keys_of_task(task_id)
@@ -191,7 +191,7 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
             return super().get(key)
 
     def mget(self, keys: Any) -> Any:
-        return self.attempt(self._mget_once, keys)
+        return self.call_with_retries(self._mget_once, keys)
 
     def _mget_once(self, keys: Any) -> Any:
         BUFFER.flush()
@@ -204,7 +204,7 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
         super().forget(task_id)
         self.delete(self.keys_of_task(task_id)[1])
 
-    def part_payload(self, task_id: str, state: str, value: Any) -> Payload:
+    def encode_part_outcome(self, task_id: str, state: str, value: Any) -> Payload:
         """Encode a chord part in stock Celery's format."""
         payload: Payload = self.encode([1, task_id, state, value])
         return payload

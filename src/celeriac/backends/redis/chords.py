@@ -64,7 +64,7 @@ class RedisChords:
             self._group_key(group_id, ".c"),
         ]
         arguments = [self._keep_ms or _ORPHAN_TTL_MS, _ADDED_PART_TTL_MS]
-        if self._store.run("add", [*keys, self._legacy.key(group_id)], arguments) == b"former":
+        if self._store.run("add", [*keys, self._legacy.chord_key(group_id)], arguments) == b"former":
             self._legacy.add_expected_part(group_id)
 
     def store_header(self, group_id: str, payload: Payload) -> None:
@@ -92,7 +92,7 @@ class RedisChords:
         if any(finished.failed for finished in self.finished_parts(part.group_id)):
             return False
         claim = self._group_key(part.group_id, ".c")
-        return bool(self._store.run("claim", [claim], [_part_name(part), _CLAIM_MS]))
+        return bool(self._store.run("claim", [claim], [_part_dedup_name(part), _CLAIM_MS]))
 
     def _record_part(self, part: ChordPart, *, is_recorded: bool = False) -> bytes:
         payload, task_id = str_to_bytes(part.payload), part.task_id.encode()
@@ -102,10 +102,10 @@ class RedisChords:
         keys = [self._group_key(part.group_id, end) for end in (".j", ".t", ".s", ".d", ".c", "")]
         reply: bytes = self._store.run(
             "arrive",
-            [*keys, *self._backend.keys_of_task(part.task_id), self._legacy.key(part.group_id)],
+            [*keys, *self._backend.keys_of_task(part.task_id), self._legacy.chord_key(part.group_id)],
             [
                 *(
-                    _part_name(part),
+                    _part_dedup_name(part),
                     _part_position(part),
                     payload,
                     delimited_id,
@@ -121,14 +121,14 @@ class RedisChords:
         meta = self._backend.get_task_meta(part.task_id, cache=False)
         if meta["status"] != states.SUCCESS:
             return part  # The result has just expired.
-        payload = self._backend.part_payload(part.task_id, states.SUCCESS, meta["result"])
+        payload = self._backend.encode_part_outcome(part.task_id, states.SUCCESS, meta["result"])
         return replace(part, failed=False, payload=payload)
 
     def finished_parts(self, group_id: str) -> list[FinishedPart]:
         if self._is_legacy_chord(group_id):
             return [
                 FinishedPart(task_id, failed, self._backend.decode_result(payload)["result"])
-                for task_id, failed, payload in self._legacy.parts(group_id)
+                for task_id, failed, payload in self._legacy.finished_parts(group_id)
             ]
         key, client = self._group_key(group_id, ".j"), self._store.client
         with translating_errors():
@@ -209,7 +209,7 @@ class RedisChords:
         if group_id == self._finishing:
             return False
         with translating_errors():
-            return bool(self._store.client.exists(self._legacy.key(group_id)))
+            return bool(self._store.client.exists(self._legacy.chord_key(group_id)))
 
     def _manifest_key(self, group_id: str) -> str:
         return f"{self._prefix}celeriac:chord-note:{group_id}"
@@ -222,7 +222,7 @@ def _part_position(part: ChordPart) -> str:
     return "+inf" if part.position >= _LAST else str(part.position)
 
 
-def _part_name(part: ChordPart) -> str:
+def _part_dedup_name(part: ChordPart) -> str:
     return f"{part.task_id}:{_part_position(part)}"
 
 
@@ -239,7 +239,7 @@ class LegacyChords:
         self._keep_ms = keep_ms
         self._keep_fired_ms = keep_fired_ms
 
-    def key(self, group_id: str) -> str:
+    def chord_key(self, group_id: str) -> str:
         """Return the key that exists if a chord has this format."""
         return f"{self._prefix}celeriac:chord:{{{group_id}}}"
 
@@ -263,7 +263,7 @@ class LegacyChords:
         )
         return next_chord_action(int(size) + added if size else None, arrived, failed, state.decode())
 
-    def parts(self, group_id: str) -> list[tuple[str, bool, Payload]]:
+    def finished_parts(self, group_id: str) -> list[tuple[str, bool, Payload]]:
         """Return the task id, failure flag and payload of each finished part, in header order."""
         found: dict[bytes, bytes] = self._store.client.hgetall(self._hash_keys(group_id)[1])
         named = [(name.decode().partition(":"), stored) for name, stored in found.items()]
@@ -272,7 +272,7 @@ class LegacyChords:
 
     def read_header_shape(self, group_id: str) -> Payload | None:
         """Return the header's structure, if it was stored."""
-        found: bytes | None = self._store.client.hget(self.key(group_id), "header")
+        found: bytes | None = self._store.client.hget(self.chord_key(group_id), "header")
         return found
 
     def mark_fired(self, group_id: str) -> None:
@@ -284,5 +284,5 @@ class LegacyChords:
         self._store.run("former_note", self._hash_keys(group_id), ["set", "state", "failed", self._keep_ms])
 
     def _hash_keys(self, group_id: str) -> tuple[str, str]:
-        key = self.key(group_id)
+        key = self.chord_key(group_id)
         return key, f"{key}:parts"

@@ -10,7 +10,7 @@ import msgspec
 from celeriac.console.context import ConsoleContext
 from celeriac.console.page import Action, ActionResult, ConsoleSection, Page, PageContent, PageRequest
 from celeriac.console.pages.task import authorize_and_audit_reveal, find_task_letters, task_page_path
-from celeriac.control.acting import audited
+from celeriac.control.acting import audited_action
 from celeriac.control.arguments import is_same_json_value, mask_arguments, restore_masked_values
 from celeriac.control.letters import OPEN, Outcome
 from celeriac.deadletters import CallEdit
@@ -129,7 +129,7 @@ def _require_permission(
     context: ConsoleContext, request: PageRequest, permission: str, letter: Letter
 ) -> None:
     if not request.actor.allows(permission):
-        with audited(context.plan, permission, f"letter {letter.id}"):
+        with audited_action(context.plan, permission, f"letter {letter.id}"):
             pass  # Entering the block raises NotAllowed and records the attempt.
 
 

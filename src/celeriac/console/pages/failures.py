@@ -83,8 +83,8 @@ class FaultView(msgspec.Struct, frozen=True, kw_only=True):
 def list_failure_groups(context: ConsoleContext, request: PageRequest) -> PageContent:
     """List the groups."""
     privacy = context.privacy_rules_for(request.actor)
-    context.prefetch_reads(reads.recorded_failures)
-    faults, recorded = reads.letters_by_error(context), reads.recorded_failures(context)
+    context.prefetch_reads(reads.failures_without_dead_letter)
+    faults, recorded = reads.letters_by_error(context), reads.failures_without_dead_letter(context)
     error = faults.error or recorded.error
     return PageContent(
         Failures(
@@ -112,7 +112,7 @@ def show_failure_group(context: ConsoleContext, request: PageRequest) -> PageCon
     wanted = LetterFilter(fault=fault_id, states=OPEN)
     examples = context.letters.page(wanted, 1)
     if not examples:
-        for group in reads.recorded_failures(context).value_or_raise():
+        for group in reads.failures_without_dead_letter(context).value_or_raise():
             if group.summary.id == fault_id:
                 return PageContent(_failure_group_view(privacy, group))
         examples = context.letters.page(LetterFilter(fault=fault_id), 1)
@@ -191,7 +191,9 @@ def _failed_task_row(context: ConsoleContext, privacy: PrivacyRules, letter: Let
 def _start_bulk_action(
     verb: LetterVerb, context: ConsoleContext, request: PageRequest, *, dry_run: bool = False
 ) -> ActionResult:
-    wanted = LetterFilter(fault=request.path["fault"], states=OPEN, died_before=_cutoff_time(request))
+    wanted = LetterFilter(
+        fault=request.path["fault"], states=OPEN, died_before=_bulk_action_cutoff_time(request)
+    )
     newest = next(iter(context.letters.page(wanted, 1)), None)
     if newest is None:
         return ActionResult("This group has no unresolved dead letters.", "/failures")
@@ -214,7 +216,7 @@ def _start_bulk_action(
     )
 
 
-def _cutoff_time(request: PageRequest) -> float | None:
+def _bulk_action_cutoff_time(request: PageRequest) -> float | None:
     as_of = request.past_time_parameter("as_of")
     return None if as_of is None else math.nextafter(as_of, math.inf)
 

@@ -48,7 +48,10 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
     """Show the overview."""
     privacy = context.privacy_rules_for(request.actor)
     context.prefetch_reads(
-        reads.letters_by_error, reads.recorded_failures, reads.read_queue_reports, reads.pending_counts
+        reads.letters_by_error,
+        reads.failures_without_dead_letter,
+        reads.read_queue_reports,
+        reads.pending_counts,
     )
     examination = reads.doctor_findings(context, _DOCTOR_TIMEOUT_S)
     queues, faults, workers = (
@@ -60,7 +63,7 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
     pauses, breakers, recorded = (
         reads.read_active_pauses(context),
         reads.read_breaker_reports(context),
-        reads.recorded_failures(context),
+        reads.failures_without_dead_letter(context),
     )
     readings: dict[str, ReadResult[Any]] = {
         "queues": queues,

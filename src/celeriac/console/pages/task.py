@@ -17,7 +17,7 @@ from celeriac.console.page import Action, ActionResult, ConsoleSection, Page, Pa
 from celeriac.console.rendering import quote_path_segment
 from celeriac.console.timeline import TimelineEvent, build_timeline
 from celeriac.control import cancelling, rescheduling, submitting
-from celeriac.control.acting import audited
+from celeriac.control.acting import audited_action
 from celeriac.control.arguments import format_argument_values
 from celeriac.control.letters import OPEN
 from celeriac.control.privacy import PrivacyRules
@@ -254,7 +254,7 @@ def authorize_and_audit_reveal(context: ConsoleContext, request: PageRequest, ta
     if not request.actor.allows("reveal") or context.is_first_in_period(
         ("reveal", request.actor.name, task_id), _REVEAL_AUDIT_S
     ):
-        with audited(context.plan, "reveal", f"task {task_id}"):
+        with audited_action(context.plan, "reveal", f"task {task_id}"):
             pass
 
 

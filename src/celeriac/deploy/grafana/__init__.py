@@ -13,7 +13,7 @@ from celeriac.deploy.grafana.details import pool_dashboard, queue_dashboard, tas
 from celeriac.deploy.grafana.overview import overview_dashboard
 from celeriac.deploy.prometheus import metrics_settings
 from celeriac.deploy.units import header_comment
-from celeriac.deploy.yaml import Commented, dump
+from celeriac.deploy.yaml import CommentedValue, dump
 from celeriac.plan import Plan
 
 #: The dashboard directory in Grafana's container. Each plan gets a subdirectory.
@@ -47,9 +47,9 @@ def _dashboard_provider(plan: Plan) -> dict[str, Any]:
     provider = {
         "name": plan.name,
         "type": "file",
-        "folder": Commented(plan.name, "[celeriac].name"),
+        "folder": CommentedValue(plan.name, "[celeriac].name"),
         "allowUiUpdates": False,
-        "options": {"path": Commented(f"{_FOLDER}/{plan.name}", "mount the dashboards/ directory here")},
+        "options": {"path": CommentedValue(f"{_FOLDER}/{plan.name}", "mount the dashboards/ directory here")},
     }
     return {"apiVersion": 1, "providers": [provider]}
 
@@ -59,7 +59,7 @@ def _datasource(plan: Plan) -> dict[str, Any]:
         "name": "Prometheus",
         "type": "prometheus",
         "access": "proxy",
-        "url": Commented(plan.deploy.prometheus or "http://localhost:9090", "[deploy].prometheus"),
+        "url": CommentedValue(plan.deploy.prometheus or "http://localhost:9090", "[deploy].prometheus"),
         "isDefault": True,
     }
     return {"apiVersion": 1, "datasources": [source]}

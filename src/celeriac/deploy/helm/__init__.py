@@ -19,7 +19,7 @@ from celeriac.deploy.kubernetes.pods import plan_text_for_config_map
 from celeriac.deploy.kubernetes.workloads import shared_objects
 from celeriac.deploy.targets import read_plan_as_written, require_network_stores, require_unique_names
 from celeriac.deploy.units import container_image, deployment_units, render_command_line
-from celeriac.deploy.yaml import Commented, dump, strip_comments_and_anchors
+from celeriac.deploy.yaml import CommentedValue, dump, strip_comments_and_anchors
 from celeriac.errors import DeployError
 from celeriac.plan import Plan
 
@@ -146,7 +146,7 @@ def _chart_metadata(plan: Plan) -> dict[str, Any]:
         "name": app_name(plan),
         "description": f"The workers and services of {plan.name}, from its plan",
         "type": "application",
-        "version": Commented("1.0.0", "override it with `helm package --version`"),
+        "version": CommentedValue("1.0.0", "override it with `helm package --version`"),
         "appVersion": tag or "latest",
     }
 

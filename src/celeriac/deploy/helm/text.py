@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable
 from typing import Any
 
-from celeriac.deploy.yaml import Commented, dump_all
+from celeriac.deploy.yaml import CommentedValue, dump_all
 
 #: Takes the indentation of a key, and returns the template lines that replace it.
 Block = Callable[[int], str]
@@ -75,9 +75,9 @@ def replace_values(value: Any, replace: Callable[[str, Any], Any]) -> Any:
 
     `replace` returns its argument to leave a value unchanged. The copy then descends into that value.
     """
-    if isinstance(value, Commented):
+    if isinstance(value, CommentedValue):
         inside = replace_values(value.value, replace)
-        return Commented(inside, value.text)
+        return CommentedValue(inside, value.text)
     if isinstance(value, list | tuple):
         return [replace_values(item, replace) for item in value]
     if not isinstance(value, dict):

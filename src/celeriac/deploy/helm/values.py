@@ -10,7 +10,7 @@ from celeriac.deploy.kubernetes.objects import component_label, container_env, o
 from celeriac.deploy.kubernetes.pods import container_resources
 from celeriac.deploy.kubernetes.workloads import unit_manifests
 from celeriac.deploy.units import DeploymentUnit, container_image, deployment_units
-from celeriac.deploy.yaml import Commented, strip_comments_and_anchors
+from celeriac.deploy.yaml import CommentedValue, strip_comments_and_anchors
 from celeriac.plan import Plan, json_schema
 from celeriac.plan.tables.queues import ProfileName
 
@@ -46,10 +46,12 @@ def chart_values(plan: Plan, *, services: tuple[str, ...], bounded: frozenset[st
     """
     all_units = deployment_units(plan)
     return {
-        "image": Commented(container_image(plan), "[deploy].image"),
-        "secret": Commented(secret_name(plan), "the secret with the variables; create it before installing"),
-        "environment": Commented(plan.environment or "", "the value of CELERIAC_ENV"),
-        "variables": Commented(
+        "image": CommentedValue(container_image(plan), "[deploy].image"),
+        "secret": CommentedValue(
+            secret_name(plan), "the secret with the variables; create it before installing"
+        ),
+        "environment": CommentedValue(plan.environment or "", "the value of CELERIAC_ENV"),
+        "variables": CommentedValue(
             _secret_variables(plan),
             "The keys to read from the secret. Pods do not start without the required ones.",
         ),
@@ -59,13 +61,15 @@ def chart_values(plan: Plan, *, services: tuple[str, ...], bounded: frozenset[st
             if unit.pool is not None
         },
         "services": {name: _service_values(name, all_units) for name in services},
-        "keda": Commented(
+        "keda": CommentedValue(
             {"enabled": bool(autoscaled_pools(plan))},
             "KEDA scales pools whose replicas are { min, max }. If you disable it, use another autoscaler.",
         ),
-        "kinds": Commented(
+        "kinds": CommentedValue(
             {
-                kind: Commented({**_empty_pod_scheduling_values(), "resources": {}}, _PROFILE_COMMENTS[kind])
+                kind: CommentedValue(
+                    {**_empty_pod_scheduling_values(), "resources": {}}, _PROFILE_COMMENTS[kind]
+                )
                 for kind in KINDS
             },
             "Node placement and default resources for each pool profile.",
@@ -111,10 +115,10 @@ def _pool_values(plan: Plan, unit: DeploymentUnit, is_bounded: bool) -> dict[str
     return {
         "name": object_name(plan, unit),
         "component": component_label(unit.title),
-        "profile": Commented(
+        "profile": CommentedValue(
             unit.pool.profile, "selects an entry of `kinds`; it does not affect the workers"
         ),
-        "replicas": Commented(count, f"[pools.{unit.name}].replicas"),
+        "replicas": CommentedValue(count, f"[pools.{unit.name}].replicas"),
         "terminationGracePeriodSeconds": grace,
         "resources": container_resources(unit),
     }

@@ -9,7 +9,7 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any
 
-from celeriac.deploy.keda.triggers import build_pool_triggers, keys_of_secret
+from celeriac.deploy.keda.triggers import build_pool_triggers, secret_keys_read_by_keda
 from celeriac.deploy.kubernetes.objects import (
     Object,
     app_name,
@@ -21,7 +21,7 @@ from celeriac.deploy.kubernetes.objects import (
 from celeriac.deploy.kubernetes.workloads import is_autoscaled
 from celeriac.deploy.targets import require_unique_names
 from celeriac.deploy.units import DeploymentUnit, deployment_units, render_command_line, round_up_to_seconds
-from celeriac.deploy.yaml import Commented, dump, dump_all
+from celeriac.deploy.yaml import CommentedValue, dump, dump_all
 from celeriac.errors import DeployError
 from celeriac.plan import Plan
 from celeriac.units import format_duration
@@ -47,10 +47,10 @@ def render(plan: Plan) -> dict[str, str]:
     kustomization = {
         "apiVersion": "kustomize.config.k8s.io/v1beta1",
         "kind": "Kustomization",
-        "namespace": Commented(namespace(plan), "[deploy].namespace"),
+        "namespace": CommentedValue(namespace(plan), "[deploy].namespace"),
         "resources": list(files),
     }
-    keys = keys_of_secret(plan)
+    keys = secret_keys_read_by_keda(plan)
     if keys:
         head += f"\nKEDA reads these keys of the secret {secret_name(plan)}: {', '.join(keys)}."
     return {"kustomization.yaml": dump(kustomization, head), **files}
@@ -100,7 +100,7 @@ def scaled_object(plan: Plan, unit: DeploymentUnit) -> Object:
         }
     }
     if pool_triggers.formula is not None:
-        advanced["scalingModifiers"] = Commented(
+        advanced["scalingModifiers"] = CommentedValue(
             {
                 "formula": pool_triggers.formula,
                 "target": str(pool_triggers.target),
@@ -111,13 +111,13 @@ def scaled_object(plan: Plan, unit: DeploymentUnit) -> Object:
         )
     spec: dict[str, Any] = {
         "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": object_name(plan, unit)},
-        "pollingInterval": Commented(interval_s, interval_reason),
-        "cooldownPeriod": Commented(
+        "pollingInterval": CommentedValue(interval_s, interval_reason),
+        "cooldownPeriod": CommentedValue(
             round_up_to_seconds(cooldown), f"idle time before scaling to zero: {cooldown_reason}"
         ),
-        "minReplicaCount": Commented(unit.replicas.min, f"[pools.{unit.name}].replicas.min"),
-        "maxReplicaCount": Commented(unit.replicas.max, f"[pools.{unit.name}].replicas.max"),
-        "fallback": Commented(
+        "minReplicaCount": CommentedValue(unit.replicas.min, f"[pools.{unit.name}].replicas.min"),
+        "maxReplicaCount": CommentedValue(unit.replicas.max, f"[pools.{unit.name}].replicas.max"),
+        "fallback": CommentedValue(
             {
                 "failureThreshold": 3,
                 "replicas": max(unit.replicas.min, 1),
@@ -192,7 +192,7 @@ def _scaling_behavior(cooldown: timedelta, reason: str) -> dict[str, Any]:
             ],
         },
         "scaleDown": {
-            "stabilizationWindowSeconds": Commented(
+            "stabilizationWindowSeconds": CommentedValue(
                 round_up_to_seconds(cooldown),
                 f"how long demand must be lower before removing a pod: {reason}",
             ),

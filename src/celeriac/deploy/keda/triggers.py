@@ -21,7 +21,7 @@ from celeriac.deploy.env import PASSWORDS, url_variable_name
 from celeriac.deploy.kubernetes.objects import app_name, namespace, object_name
 from celeriac.deploy.kubernetes.workloads import is_autoscaled
 from celeriac.deploy.units import DeploymentUnit, deployment_units
-from celeriac.deploy.yaml import Commented
+from celeriac.deploy.yaml import CommentedValue
 from celeriac.errors import DeployError
 from celeriac.plan import Plan, Scaler
 from celeriac.plan.brokers import BROKERS, capabilities_of, scheme_of
@@ -86,7 +86,7 @@ def _add_scale_from_zero_trigger(broker: Triggers, metrics: Triggers) -> Trigger
     )
 
 
-def keys_of_secret(plan: Plan) -> tuple[str, ...]:
+def secret_keys_read_by_keda(plan: Plan) -> tuple[str, ...]:
     """Return the keys of the plan's secret that KEDA reads."""
     keys: dict[str, None] = {}
     for unit in deployment_units(plan):
@@ -140,9 +140,9 @@ def _prometheus_triggers(plan: Plan, unit: DeploymentUnit) -> Triggers:
         "metadata": {
             "serverAddress": plan.deploy.prometheus,
             "query": prometheus_query(plan, unit),
-            "threshold": Commented(str(_slots_per_worker(plan, unit)), "slots per worker"),
+            "threshold": CommentedValue(str(_slots_per_worker(plan, unit)), "slots per worker"),
             "activationThreshold": "0",
-            "ignoreNullValues": Commented("false", "missing data must not scale the pool down"),
+            "ignoreNullValues": CommentedValue("false", "missing data must not scale the pool down"),
         },
     }
     return Triggers(triggers=[trigger])
@@ -162,7 +162,7 @@ def prometheus_query(plan: Plan, unit: DeploymentUnit) -> str:
 
 
 def _rabbitmq_triggers(plan: Plan, unit: DeploymentUnit) -> Triggers:
-    _require_matching_scaler(plan, "rabbitmq")
+    _require_scaler_supported_by_broker(plan, "rabbitmq")
     assert unit.pool is not None
     metadata = {
         name: {
@@ -173,13 +173,13 @@ def _rabbitmq_triggers(plan: Plan, unit: DeploymentUnit) -> Triggers:
         }
         for name in unit.pool.queues
     }
-    return _build_summed_triggers(
+    return _triggers_with_sum_formula(
         plan, unit, "rabbitmq", "value", list(metadata.values()), {"host": url_variable_name(plan, "broker")}
     )
 
 
 def _redis_triggers(plan: Plan, unit: DeploymentUnit) -> Triggers:
-    _require_matching_scaler(plan, "redis")
+    _require_scaler_supported_by_broker(plan, "redis")
     assert unit.pool is not None
     parts = urlsplit(plan.broker)
     options = plan.celery.get("broker_transport_options")
@@ -198,20 +198,20 @@ def _redis_triggers(plan: Plan, unit: DeploymentUnit) -> Triggers:
         server["enableTLS"] = "true"
     lists = [name for queue in unit.pool.queues for name in keys.priority_list_keys(queue)]
     metadata = [{**server, "listName": name, "activationListLength": "0"} for name in lists]
-    return _build_summed_triggers(plan, unit, "redis", "listLength", metadata, secrets)
+    return _triggers_with_sum_formula(plan, unit, "redis", "listLength", metadata, secrets)
 
 
 def _postgres_triggers(plan: Plan, unit: DeploymentUnit) -> Triggers:
-    _require_matching_scaler(plan, "postgresql")
+    _require_scaler_supported_by_broker(plan, "postgresql")
     assert unit.pool is not None
     query = backlog_query(parse_broker_url(plan.broker).schema or DEFAULT_SCHEMA, unit.pool.queues)
     metadata = [{"query": query, "activationTargetQueryValue": "0"}]
-    return _build_summed_triggers(
+    return _triggers_with_sum_formula(
         plan, unit, "postgresql", "targetQueryValue", metadata, {"connection": POSTGRES_URL}
     )
 
 
-def _build_summed_triggers(
+def _triggers_with_sum_formula(
     plan: Plan,
     unit: DeploymentUnit,
     kind: str,
@@ -235,7 +235,7 @@ def _with_authentication(plan: Plan, trigger: dict[str, Any]) -> dict[str, Any]:
     return {**trigger, "authenticationRef": {"name": app_name(plan)}}
 
 
-def _require_matching_scaler(plan: Plan, scaler: str) -> None:
+def _require_scaler_supported_by_broker(plan: Plan, scaler: str) -> None:
     scheme = scheme_of(plan.broker)
     if capabilities_of(plan.broker).scaler != scaler:
         raise DeployError(

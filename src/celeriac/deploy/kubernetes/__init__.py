@@ -12,7 +12,7 @@ from celeriac.deploy.kubernetes.objects import Object, container_env, namespace,
 from celeriac.deploy.kubernetes.workloads import shared_objects, unit_manifests
 from celeriac.deploy.targets import read_plan_as_written, require_network_stores, require_unique_names
 from celeriac.deploy.units import deployment_units, header_comment
-from celeriac.deploy.yaml import Commented, dump, dump_all, strip_comments_and_anchors
+from celeriac.deploy.yaml import CommentedValue, dump, dump_all, strip_comments_and_anchors
 from celeriac.plan import Plan
 
 
@@ -68,7 +68,7 @@ def _kustomization(plan: Plan, files: list[str]) -> dict[str, Any]:
     return {
         "apiVersion": "kustomize.config.k8s.io/v1beta1",
         "kind": "Kustomization",
-        "namespace": Commented(namespace(plan), "[deploy].namespace"),
+        "namespace": CommentedValue(namespace(plan), "[deploy].namespace"),
         "resources": files,
     }
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from celeriac.deploy.env import env_variables_to_forward, local_servers, url_variable_name
 from celeriac.deploy.units import DeploymentUnit
-from celeriac.deploy.yaml import Commented
+from celeriac.deploy.yaml import CommentedValue
 from celeriac.plan import Plan
 from celeriac.plan.reading import OVERRIDES
 from celeriac.plan.topology import kubernetes_name, to_dns_label
@@ -89,4 +89,4 @@ def container_env(plan: Plan) -> list[Any]:
 
 def _secret_reference(plan: Plan, name: str, usage: str, *, optional: bool) -> dict[str, Any]:
     reference: dict[str, Any] = {"name": secret_name(plan), "key": name, "optional": optional}
-    return {"name": name, "valueFrom": Commented({"secretKeyRef": reference}, usage)}
+    return {"name": name, "valueFrom": CommentedValue({"secretKeyRef": reference}, usage)}

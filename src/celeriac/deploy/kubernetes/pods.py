@@ -21,7 +21,7 @@ from celeriac.deploy.units import (
     volume_names,
     worker_resources,
 )
-from celeriac.deploy.yaml import Commented
+from celeriac.deploy.yaml import CommentedValue
 from celeriac.plan import Plan
 from celeriac.plan.topology import host_and_port
 
@@ -51,12 +51,12 @@ def pod_template(plan: Plan, unit: DeploymentUnit) -> dict[str, Any]:
     annotations = {}
     if text is not None:
         digest = hashlib.sha256(text.encode()).hexdigest()
-        annotations["checksum/plan"] = Commented(digest, "restarts the pods when the plan changes")
+        annotations["checksum/plan"] = CommentedValue(digest, "restarts the pods when the plan changes")
     spec: dict[str, Any] = {
         "serviceAccountName": app_name(plan),
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
-        "terminationGracePeriodSeconds": Commented(
+        "terminationGracePeriodSeconds": CommentedValue(
             round_up_to_seconds(unit.stop_after), f"{unit.stop_reason}, plus 5s"
         ),
         "securityContext": {
@@ -72,7 +72,7 @@ def pod_template(plan: Plan, unit: DeploymentUnit) -> dict[str, Any]:
         ],
     }
     if unit.kind == "worker" and plan.metrics is not None:
-        spec["initContainers"] = Commented(
+        spec["initContainers"] = CommentedValue(
             [_metrics_sidecar(plan)], "This sidecar stops after the worker, so that the last task is counted."
         )
     spec["containers"] = [_container(plan, unit)]
@@ -95,7 +95,7 @@ def _container(plan: Plan, unit: DeploymentUnit) -> dict[str, Any]:
     container.update(_probes(unit))
     if unit.kind == "worker":
         container["lifecycle"] = {
-            "preStop": Commented(
+            "preStop": CommentedValue(
                 {"exec": {"command": ["celeriac", "drain"]}},
                 "Stop fetching tasks, and wait for the running ones to finish.",
             )
@@ -148,7 +148,7 @@ def _probes(unit: DeploymentUnit) -> dict[str, Any]:
 def container_resources(unit: DeploymentUnit) -> dict[str, Any]:
     """Return a container's requests and limits. Services other than workers request their idle usage."""
     if unit.pool is None:
-        return {"requests": Commented({"cpu": "10m", "memory": "96Mi"}, _IDLE_REQUESTS_COMMENT)}
+        return {"requests": CommentedValue({"cpu": "10m", "memory": "96Mi"}, _IDLE_REQUESTS_COMMENT)}
     given = worker_resources(unit)
     parts = {
         "requests": given.requests.formatted(_format_cpus, _format_memory),
@@ -180,7 +180,7 @@ def _volumes(plan: Plan) -> list[dict[str, Any]]:
             )
             continue
         warning = f"{folder}/ is deleted with its pod. To keep its files, add it to [deploy.shared]."
-        found.append({"name": name, "emptyDir": Commented({}, warning)})
+        found.append({"name": name, "emptyDir": CommentedValue({}, warning)})
     if plan_text_for_config_map(plan) is not None:
         found.append({"name": "plan", "configMap": {"name": f"{app_name(plan)}-plan"}})
     return found

@@ -21,7 +21,7 @@ from celeriac.deploy.kubernetes.pods import (
     volume_names_by_folder,
 )
 from celeriac.deploy.units import DeploymentUnit
-from celeriac.deploy.yaml import Commented
+from celeriac.deploy.yaml import CommentedValue
 from celeriac.plan import Plan
 
 
@@ -45,7 +45,7 @@ def _deployment(plan: Plan, unit: DeploymentUnit) -> Object:
     if not is_autoscaled(unit):
         spec["replicas"] = unit.replicas.min
         if unit.pool is not None:
-            spec["replicas"] = Commented(unit.replicas.min, f"[pools.{unit.name}].replicas")
+            spec["replicas"] = CommentedValue(unit.replicas.min, f"[pools.{unit.name}].replicas")
     # Start a new pod before draining an old one. Leases prevent a task from running in both.
     spec.update(
         {
@@ -115,17 +115,19 @@ def volume_claims(plan: Plan) -> list[Object]:
             "metadata": {
                 **object_metadata(plan, volume_claim_name(plan, folders[folder])),
                 "annotations": {
-                    "helm.sh/resource-policy": Commented(
+                    "helm.sh/resource-policy": CommentedValue(
                         "keep", "keeps the files when the Helm release is uninstalled"
                     )
                 },
             },
             "spec": {
-                "accessModes": Commented(
+                "accessModes": CommentedValue(
                     ["ReadWriteMany"], "the storage class must support mounting on several nodes"
                 ),
                 "resources": {
-                    "requests": {"storage": Commented(f"{-(-size // 2**20)}Mi", f"[deploy.shared] {folder}")}
+                    "requests": {
+                        "storage": CommentedValue(f"{-(-size // 2**20)}Mi", f"[deploy.shared] {folder}")
+                    }
                 },
             },
         }
@@ -154,7 +156,9 @@ def network_policy(plan: Plan, listening: list[DeploymentUnit]) -> Object:
     if plan.metrics is not None:
         ports = [{"protocol": "TCP", "port": metrics_port(plan)}]
         ingress.append(
-            Commented({"from": [{"namespaceSelector": {}}], "ports": ports}, "Prometheus, in any namespace")
+            CommentedValue(
+                {"from": [{"namespaceSelector": {}}], "ports": ports}, "Prometheus, in any namespace"
+            )
         )
     pages = [
         {"protocol": "TCP", "port": unit.port} for unit in listening if unit.kind in ("console", "flower")

@@ -18,7 +18,7 @@ from celeriac.deploy.kubernetes.objects import (
 from celeriac.deploy.prometheus import queues, rules, tasks, workers
 from celeriac.deploy.prometheus.rules import RuleGroup
 from celeriac.deploy.units import DeploymentUnit, deployment_units, header_comment
-from celeriac.deploy.yaml import Commented, dump, dump_all
+from celeriac.deploy.yaml import CommentedValue, dump, dump_all
 from celeriac.errors import DeployError
 from celeriac.plan import Metrics, Plan
 from celeriac.plan.topology import host_and_port
@@ -76,16 +76,18 @@ def rule_groups(plan: Plan) -> tuple[RuleGroup, ...]:
 
 def scrape_config(plan: Plan, metrics: Metrics) -> dict[str, Any]:
     """Return the scrape configuration, to be included by `scrape_config_files` or copied into prometheus.yml."""
-    job: dict[str, Any] = {"job_name": Commented(plan.name, "[celeriac].name; the rules select this job")}
+    job: dict[str, Any] = {
+        "job_name": CommentedValue(plan.name, "[celeriac].name; the rules select this job")
+    }
     if requires_password(plan, metrics):
-        job["basic_auth"] = Commented(
+        job["basic_auth"] = CommentedValue(
             {"username": "prometheus", "password_file": f"/etc/prometheus/{plan.name}-password"},
             "Use a user:password pair from [metrics].auth.",
         )
     found = host_and_port(metrics.address)
     host, port = found or ("127.0.0.1", 9540)
     host = "127.0.0.1" if host in _WILDCARD_HOSTS else host
-    job["static_configs"] = Commented(
+    job["static_configs"] = CommentedValue(
         [{"targets": [f"{host}:{port}"]}], "[metrics].address; list every host that runs `celeriac metrics`"
     )
     return {"scrape_configs": [job]}
@@ -148,7 +150,7 @@ def _scrape_endpoint(plan: Plan, metrics: Metrics, port: str) -> dict[str, Any]:
     endpoint: dict[str, Any] = {"port": port, "path": "/metrics"}
     if requires_password(plan, metrics):
         secret = f"{app_name(plan)}-scrape"
-        endpoint["basicAuth"] = Commented(
+        endpoint["basicAuth"] = CommentedValue(
             {
                 "username": {"name": secret, "key": "username"},
                 "password": {"name": secret, "key": "password"},

@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from celeriac.deploy.yaml import Commented
+from celeriac.deploy.yaml import CommentedValue
 from celeriac.observe.metrics.names import Family
 from celeriac.plan import Plan
 from celeriac.units import format_duration
@@ -147,7 +147,7 @@ def _rule_entries(plan: Plan, group: RuleGroup) -> Iterator[dict[str, Any]]:
     for alert in group.alerts:
         yield {
             "alert": alert.full_name,
-            "expr": Commented(f"{alert.expr}\n", alert.source) if alert.source else f"{alert.expr}\n",
+            "expr": CommentedValue(f"{alert.expr}\n", alert.source) if alert.source else f"{alert.expr}\n",
             "for": format_duration(alert.wait),
             # Label values are templates, so escape any braces that come from the plan.
             "labels": {

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from celeriac.doctor.finding import Finding, format_address, round_to_ms, rule
-from celeriac.doctor.snapshot import SystemSnapshot, Unseen
-from celeriac.plan.postgres import store_url_beside
+from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
+from celeriac.plan.postgres import store_url_in_broker_database
 from celeriac.units import format_age
 
 _MAX_SKEW_S = 1.0
@@ -15,11 +15,11 @@ _MAX_SKEW_S = 1.0
 def _is_in_unreachable_broker(snapshot: SystemSnapshot, url: str) -> bool:
     """Return whether DOC-101 already reports the failure of a store."""
     broker = snapshot.plan.broker
-    return url in (broker, store_url_beside(broker)) and snapshot.broker.result() is not None
+    return url in (broker, store_url_in_broker_database(broker)) and snapshot.broker.result() is not None
 
 
 @rule(code="DOC-401", name="results-away", level="trouble", reads=("results", "broker"), needs_plan=False)
-def results_away(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_result_backend_reachable(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The result backend is unavailable.
 
     Results cannot be stored or read. The backend is not checked if the app cannot be imported.
@@ -29,7 +29,7 @@ def results_away(snapshot: SystemSnapshot) -> Iterator[Finding]:
     snapshot.app.result()
     try:
         snapshot.results.result()
-    except Unseen as unseen:
+    except ReadingUnavailable as unseen:
         yield Finding(
             at=format_address(snapshot.plan.results),
             message=f"the result backend is unavailable: {unseen.why}",
@@ -38,7 +38,7 @@ def results_away(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-402", name="coordination-away", level="trouble", reads=("coordination", "broker"))
-def coordination_away(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_coordination_store_reachable(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The coordination store is unavailable.
 
     No beat can lead, blocked tasks cannot be released, and limits and circuit breakers cannot be shared.
@@ -47,7 +47,7 @@ def coordination_away(snapshot: SystemSnapshot) -> Iterator[Finding]:
         return
     try:
         snapshot.coordination.result()
-    except Unseen as unseen:
+    except ReadingUnavailable as unseen:
         yield Finding(
             at=format_address(snapshot.plan.coordination),
             message=f"the coordination store is unavailable: {unseen.why}",
@@ -56,7 +56,7 @@ def coordination_away(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-403", name="records-away", level="trouble", reads=("letters", "broker"))
-def records_away(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_records_database_reachable(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The database for dead letters and history is unavailable.
 
     New dead letters wait in their queue in the meantime, and none is lost.
@@ -65,7 +65,7 @@ def records_away(snapshot: SystemSnapshot) -> Iterator[Finding]:
         return
     try:
         snapshot.letters.result()
-    except Unseen as unseen:
+    except ReadingUnavailable as unseen:
         yield Finding(
             at=format_address(snapshot.plan.state),
             message=f"the records are unavailable: {unseen.why}",
@@ -74,7 +74,7 @@ def records_away(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 @rule(code="DOC-404", name="clock-skew", level="advice", reads=("clocks", "server"), needs_plan=False)
-def clock_skew(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_clock_skew(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A server's clock differs from this host's by more than one second.
 
     Delays, expiry and ages compare the clocks of several machines. Leases do not.

@@ -16,7 +16,7 @@ from celeriac.doctor.finding import (
     round_to_ms,
     rule,
 )
-from celeriac.doctor.snapshot import SystemSnapshot, Unseen
+from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.pending import BlockedReason
 from celeriac.records import LetterCount
 from celeriac.redaction import redacted, shell_quote
@@ -155,7 +155,7 @@ def check_outbox_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """
     try:
         outbox = snapshot.outbox.result()
-    except Unseen as unseen:
+    except ReadingUnavailable as unseen:
         if snapshot.plan.sending.outbox is None and snapshot.broker.result() is not None:
             return  # The outbox is in the broker's database, which DOC-101 reports.
         yield Finding(

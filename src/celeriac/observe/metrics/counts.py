@@ -266,7 +266,7 @@ class CountsFolder:
 
 def _add_entries_to_sums(sums: dict[Key, Values], entries: Iterable[tuple[Key, Values]]) -> None:
     for key, values in entries:
-        bounded_key = _limit_cardinality(key, sums)
+        bounded_key = _cap_label_cardinality(key, sums)
         before = sums.get(bounded_key, ())
         # If another release changed a histogram's buckets, keep only the newer one.
         if len(before) == len(values):
@@ -275,7 +275,7 @@ def _add_entries_to_sums(sums: dict[Key, Values], entries: Iterable[tuple[Key, V
             sums[bounded_key] = values
 
 
-def _limit_cardinality(key: Key, sums: dict[Key, Values]) -> Key:
+def _cap_label_cardinality(key: Key, sums: dict[Key, Values]) -> Key:
     """Return the key, with its first label replaced by "other" if the family has too many label values."""
     if key in sums or len(key) < 2:
         return key

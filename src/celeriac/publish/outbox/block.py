@@ -47,7 +47,7 @@ class _OutboxBlock:
 
     def store_messages(self, app: Any, messages: Sequence[EncodedMessage]) -> bool:
         """Write messages in the transaction, or return False if they must be published immediately."""
-        if not self.is_open or not all(_waits_for_commit(app, message) for message in messages):
+        if not self.is_open or not all(_belongs_in_outbox(app, message) for message in messages):
             return False
         if str(app.conf.broker_url).startswith(_INLINE_BROKER):
             return False
@@ -55,7 +55,7 @@ class _OutboxBlock:
         return True
 
 
-def _waits_for_commit(app: Any, message: EncodedMessage) -> bool:
+def _belongs_in_outbox(app: Any, message: EncodedMessage) -> bool:
     # Retries and replacements end the running task with an exception, which rolls its transaction back.
     # Control commands are excluded because the caller is waiting for their replies.
     if message.is_task:

@@ -39,10 +39,10 @@ def open_database(plan: Plan) -> OutboxDatabase:
     if url is None:
         raise no_outbox_error(plan)
     if url.startswith(DJANGO) and managed_schema(url) is None:
-        return _open_django(url.removeprefix(DJANGO))
+        return _open_django_database(url.removeprefix(DJANGO))
     if url.startswith("sqlite"):
         path = (plan.folder / url.partition("://")[2].removeprefix("/")).absolute()
-        return _open_file(path, lambda: _connect(path))
+        return _open_sqlite_file(path, lambda: _connect(path))
     return OutboxDatabase(open_engine(url, plan.folder), None)
 
 
@@ -80,12 +80,12 @@ def _connect(path: Path) -> sqlite3.Connection:
     )
 
 
-def _open_file(path: Path, connect: Callable[[], Any]) -> OutboxDatabase:
+def _open_sqlite_file(path: Path, connect: Callable[[], Any]) -> OutboxDatabase:
     # Opening the file is cheap, and no pooled connection can be inherited by a fork.
     return OutboxDatabase(create_engine("sqlite+pysqlite://", creator=connect, poolclass=NullPool), path)
 
 
-def _open_django(alias: str) -> OutboxDatabase:
+def _open_django_database(alias: str) -> OutboxDatabase:
     from django.db import connections  # noqa: PLC0415 - Django is optional
 
     # Django's own connection objects are bound to their threads.
@@ -95,7 +95,7 @@ def _open_django(alias: str) -> OutboxDatabase:
         return wrapper.Database.connect(**wrapper.get_connection_params())
 
     if wrapper.vendor == "sqlite":
-        return _open_file(Path(wrapper.settings_dict["NAME"]).absolute(), connect)
+        return _open_sqlite_file(Path(wrapper.settings_dict["NAME"]).absolute(), connect)
     if wrapper.vendor != "postgresql":
         raise unsupported_database_error(wrapper.vendor, f'settings.DATABASES["{alias}"]')
     driver = "psycopg" if wrapper.Database.__name__ == "psycopg" else "psycopg2"

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from celeriac import wire
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
-from celeriac.plan.postgres import DEFAULT_SCHEMA, parse_broker_url, store_url_beside
+from celeriac.plan.postgres import DEFAULT_SCHEMA, parse_broker_url, store_url_in_broker_database
 from celeriac.publish.batching import EncodedMessage
 from celeriac.publish.outbox.destination import Caller, Lookup
 from celeriac.publish.outbox.table import SchemaAccess, describe_schema
@@ -48,7 +48,7 @@ class DirectInserts:
         self._app = weakref.ref(app)
         self._url = plan.broker
         self._schema = parse_broker_url(plan.broker).schema or DEFAULT_SCHEMA
-        self._holds_outbox = plan.outbox_url == store_url_beside(plan.broker)
+        self._holds_outbox = plan.outbox_url == store_url_in_broker_database(plan.broker)
         declared = app.conf.broker_transport_options.get("queues") or {}
         self._bounded_queues = {*declared, *(name for name, queue in plan.queues.items() if queue.max_length)}
         self._broker = Lookup(self._create_tables)

@@ -14,7 +14,12 @@ from typing import Any
 from celery import signals
 
 from celeriac.events import emit
-from celeriac.publish.draining import Away, SendFunction, make_send_function, send_records
+from celeriac.publish.draining import (
+    BrokerOutage,
+    StoredMessageSender,
+    make_stored_message_sender,
+    send_records,
+)
 from celeriac.publish.outbox.databases import no_outbox_error
 from celeriac.publish.outbox.destination import OutboxDestination
 from celeriac.publish.outbox.direct import DirectInserts
@@ -39,7 +44,7 @@ _BATCH_SIZES = {True: 200, False: 20}
 _EXIT_WAIT_S = 1.0
 
 
-def drain_outbox(outbox: Outbox, send: SendFunction) -> tuple[int, bool]:
+def drain_outbox(outbox: Outbox, send: StoredMessageSender) -> tuple[int, bool]:
     """Publish the pending rows in order.
 
     Returns:
@@ -97,7 +102,7 @@ class OutboxRelay:
         self.direct = DirectInserts.for_app(app, self._plan)
         self._app = weakref.ref(app)
         self._outbox: Outbox | None = None
-        self._send: SendFunction | None = None
+        self._send: StoredMessageSender | None = None
         self._loop = BackgroundLoop(
             "outbox", self._relay_once, _RETRY_INTERVAL_S, on_error=self._report_error
         )
@@ -133,7 +138,7 @@ class OutboxRelay:
             self._idle.clear()
         self._start()
 
-    def sweep_periodically(self) -> None:
+    def publish_leftovers_periodically(self) -> None:
         """Publish rows that other processes have left, for the lifetime of this process."""
         reset_if_forked()
         self._sweeps = True
@@ -204,7 +209,7 @@ class OutboxRelay:
         if self._outbox is None:
             self._outbox = Outbox(self._plan)
         if self._send is None:
-            self._send = make_send_function(self._app())
+            self._send = make_stored_message_sender(self._app())
         try:
             published, has_backlog = drain_outbox(self._outbox, self._send)
         except Busy:
@@ -221,7 +226,9 @@ class OutboxRelay:
 
     def _report_error(self, error: Exception) -> None:
         self._has_failed = True
-        emit("tasks", "outbox.away" if isinstance(error, Away) else "outbox.trouble", error=str(error))
+        emit(
+            "tasks", "outbox.away" if isinstance(error, BrokerOutage) else "outbox.trouble", error=str(error)
+        )
 
     def _wait_until_idle(self) -> None:
         reset_if_forked()
@@ -255,6 +262,6 @@ def relay_outbox_in_workers(app: Any) -> None:
     def start_relay(**_: Any) -> None:
         app = app_reference()
         if app is not None:
-            get_relay(app).sweep_periodically()
+            get_relay(app).publish_leftovers_periodically()
 
     signals.worker_ready.connect(start_relay, weak=False)

@@ -347,7 +347,9 @@ def _watch_commit(connection: Connection) -> None:
 
 
 @event.listens_for(Session, "after_begin")
-def _assign_connection(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
+def _insert_rows_awaiting_connection(
+    session: Session, transaction: SessionTransaction, connection: Connection
+) -> None:
     if (
         transaction in _awaiting_connection
         and connection.engine is session.get_bind(**_BIND_ARGUMENTS).engine
@@ -363,12 +365,14 @@ def _connect_before_commit(session: Session) -> None:
     transaction = session.get_nested_transaction() or session.get_transaction()
     while _RELAYS in session.info and transaction is not None:
         if _awaiting_connection.get(transaction):
-            _assign_connection(session, transaction, session.connection(bind_arguments=dict(_BIND_ARGUMENTS)))
+            _insert_rows_awaiting_connection(
+                session, transaction, session.connection(bind_arguments=dict(_BIND_ARGUMENTS))
+            )
         transaction = transaction.parent
 
 
 @event.listens_for(Session, "after_commit")
-def _wake_after_commit(session: Session) -> None:
+def _wake_relay_after_commit(session: Session) -> None:
     if not session.in_nested_transaction():
         for wakeup in session.info.pop(_RELAYS, {}).values():
             wakeup.send()

@@ -31,7 +31,7 @@ class BlockedConnections:
         emit("broker", "rabbitmq.blocked")
         return True
 
-    def is_active(self, address: str | None = None) -> bool:
+    def is_server_blocking(self, address: str | None = None) -> bool:
         """Return whether the server at "host:port", or any server, is still blocking publishers."""
         with self._lock:
             for host, connection in list(self._connections.items()):

@@ -295,7 +295,7 @@ class Channel(ChannelFeatures, RecoverableChannel):
         tag = info["delivery_tag"]
         with self._deliveries_lock:
             if info["redelivered"]:
-                match = self._deliveries.match(tag, identity)
+                match = self._deliveries.classify_redelivery(tag, identity)
                 if match is RedeliveryKind.ACKED:
                     self._send_acks([tag])
                 if match is not RedeliveryKind.UNKNOWN:
@@ -490,7 +490,7 @@ class Channel(ChannelFeatures, RecoverableChannel):
         """Send the buffered acknowledgements if they are due. Return whether any remain."""
         if "qos" not in self.__dict__:
             return False
-        if self.qos.should_flush_acks or not self.qos.has_room:
+        if self.qos.should_flush_acks or not self.qos.can_receive_before_ack_flush:
             self.qos.write_acks()
         return bool(self.qos.has_buffered_acks)
 

@@ -56,7 +56,7 @@ class RabbitMQCrashCounter:
             channel.basic_publish_confirm(marker, routing_key=queue, confirm_timeout=_CONFIRM_TIMEOUT_S)
 
         # During a resource alarm the marker would be blocked, and would delay the task that helps to end the alarm.
-        if not ALARMS.get().is_active():
+        if not ALARMS.get().is_server_blocking():
             self._run_on_channel(publish_marker)
 
     def undo_last(self, task_id: str) -> None:

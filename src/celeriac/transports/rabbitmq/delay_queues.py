@@ -104,12 +104,12 @@ def count_delayed(channel: Any) -> int:
             break
         except NotFound:
             # RabbitMQ logs an error for every missing queue, so first check whether delays were ever used.
-            if name == _LEVELS[0] and not _has_exchanges(channel):
+            if name == _LEVELS[0] and not _has_delay_exchanges(channel):
                 break
     return total
 
 
-def _has_exchanges(channel: Any) -> bool:
+def _has_delay_exchanges(channel: Any) -> bool:
     try:
         channel.exchange_declare(CELERY_DELAYED_DELIVERY_EXCHANGE, "topic", passive=True)
     except (NotFound, AccessRefused):
@@ -146,20 +146,22 @@ class DelayQueues:
 
     def route(self, queue: str, delay_s: int) -> tuple[str, str]:
         """Return the exchange and routing key for the first stage of a delay, after checking that its path exists."""
-        if delay_s > (longest_s := self._longest_stage_s(queue)):
+        if delay_s > (longest_s := self._longest_delay_stage_s(queue)):
             # A power of two passes through only one level.
             delay_s = 1 << longest_s.bit_length() - 1
         levels = [level_name(level) for level in range(delay_s.bit_length()) if delay_s >> level & 1]
         if not self._lock.acquire(timeout=_LOCK_TIMEOUT_S):
             raise TimeoutError("the delay queues do not respond")
         try:
-            if queue not in self._exits or not all(map(self._is_fresh, [*levels, self._exits[queue]])):
-                self._with_channel(lambda channel: self._ensure_delay_queues(channel, levels, [queue]))
+            if queue not in self._exits or not all(
+                map(self._was_recently_used, [*levels, self._exits[queue]])
+            ):
+                self._run_with_reconnect(lambda channel: self._ensure_delay_queues(channel, levels, [queue]))
             return level_name(MAX_LEVEL), calculate_routing_key(delay_s, self._exits[queue])
         finally:
             self._lock.release()
 
-    def _longest_stage_s(self, queue: str) -> int:
+    def _longest_delay_stage_s(self, queue: str) -> int:
         if time.monotonic() >= self._read_policies_at:
             self._read_policies()
         if not self._policies:
@@ -201,7 +203,9 @@ class DelayQueues:
             workers that share this duty.
         """
         with self._lock:
-            has_tasks: bool | None = self._with_channel(lambda channel: self._keep_alive(channel, queues))
+            has_tasks: bool | None = self._run_with_reconnect(
+                lambda channel: self._keep_alive(channel, queues)
+            )
             if not has_tasks:
                 self._disconnect()
                 return None if has_tasks is None else 0
@@ -215,7 +219,7 @@ class DelayQueues:
         return self._workers
 
     def _keep_alive(self, channel: Any, queues: Collection[str]) -> bool | None:
-        if not _has_exchanges(channel):
+        if not _has_delay_exchanges(channel):
             return None
         counts = [_declare_passively(channel, name) for name in _LEVELS]
         highest = next((index for index, reply in enumerate(counts) if reply and reply.message_count), None)
@@ -223,13 +227,13 @@ class DelayQueues:
             # Tasks can still be waiting in an exit queue, which does not report them.
             for name in map(exit_queue_name, queues):
                 with suppress(AccessRefused):
-                    self._mark_used(channel, name)
+                    self._restart_queue_expiry(channel, name)
             return False
         self._ensure_delay_queues(channel, _LEVELS[highest:], {*queues, *self._exits})
         return True
 
     def _ensure_delay_queues(self, channel: Any, levels: Iterable[str], queues: Iterable[str]) -> None:
-        missing = [name for name in levels if not self._mark_used(channel, name)]
+        missing = [name for name in levels if not self._restart_queue_expiry(channel, name)]
         if missing and self._has_declared_levels:
             emit("broker", "rabbitmq.delay_queue_missing", error=", ".join(missing))
         if missing or not self._has_declared_levels:
@@ -240,8 +244,8 @@ class DelayQueues:
         for queue in queues:
             exit_queue = self._exits.get(queue)
             if exit_queue == queue:
-                self._bind_directly(channel, queue)
-            elif exit_queue is None or not self._mark_used(channel, exit_queue):
+                self._bind_without_exit_queue(channel, queue)
+            elif exit_queue is None or not self._restart_queue_expiry(channel, exit_queue):
                 self._declare_exit_queue(channel, queue)
 
     def _declare_exit_queue(self, channel: Any, queue: str) -> None:
@@ -260,23 +264,23 @@ class DelayQueues:
             channel.queue_bind(name, *delayed_route(name))
         except (AccessRefused, PreconditionFailed) as error:
             emit("broker", "rabbitmq.delay_upkeep_failed", error=error)
-            self._bind_directly(channel, queue)
+            self._bind_without_exit_queue(channel, queue)
             return
         self._exits[queue] = name
-        self._mark_used(channel, name)
+        self._restart_queue_expiry(channel, name)
 
-    def _bind_directly(self, channel: Any, queue: str) -> None:
+    def _bind_without_exit_queue(self, channel: Any, queue: str) -> None:
         """Do without an exit queue, for a user whose permissions cover only the levels."""
         channel.queue_bind(queue, *delayed_route(queue))
         self._exits[queue] = queue
         self._used_at[queue] = time.monotonic()
 
-    def _is_fresh(self, name: str) -> bool:
+    def _was_recently_used(self, name: str) -> bool:
         return name in self._used_at and time.monotonic() - self._used_at[name] < _FRESH_S
 
-    def _mark_used(self, channel: Any, name: str) -> bool:
+    def _restart_queue_expiry(self, channel: Any, name: str) -> bool:
         """Restart a queue's expiry timer. Return False if the queue does not exist."""
-        if self._is_fresh(name):
+        if self._was_recently_used(name):
             return True
         try:
             message = channel.basic_get(name)
@@ -289,7 +293,7 @@ class DelayQueues:
         self._used_at[name] = time.monotonic()
         return True
 
-    def _with_channel(self, action: Callable[[Any], Any]) -> Any:
+    def _run_with_reconnect(self, action: Callable[[Any], Any]) -> Any:
         if self._connection is not None:
             connection_errors = self._connection.connection_errors
             try:

@@ -108,7 +108,7 @@ class DeliveryTracker:
             self._recent_acks.append(identity)
         return tag
 
-    def match(self, tag: int, identity: Identity | None) -> RedeliveryKind:
+    def classify_redelivery(self, tag: int, identity: Identity | None) -> RedeliveryKind:
         """Classify a redelivered message. If the original is still held, `tag` becomes its tag."""
         if identity is None:
             return RedeliveryKind.UNKNOWN

@@ -153,7 +153,7 @@ class Topology:
                 with suppress(NotFound):
                     return channel.queue_declare(name, passive=True)
                 del self.differing[name]
-            for arguments in self._queue_argument_candidates(name, options, channel.connection):
+            for arguments in self._acceptable_queue_arguments(name, options, channel.connection):
                 try:
                     return channel.queue_declare(
                         self.queue_name_at_server(name), **options._replace(arguments=arguments)._asdict()
@@ -169,7 +169,7 @@ class Topology:
         emit("broker", "rabbitmq.queue_differs", queue=name, error=refusal.reply_text)
         return reply
 
-    def _queue_argument_candidates(
+    def _acceptable_queue_arguments(
         self, name: str, options: QueueOptions, connection: Any
     ) -> list[dict[str, Any]]:
         """Return the arguments for a new queue, followed by those of an older queue that is equally acceptable."""
@@ -190,7 +190,7 @@ class Topology:
 
     @contextmanager
     def _temporary_channel(self) -> Iterator[Any]:
-        with self._transport.exclusive_reading():
+        with self._transport.block_loop_reads():
             connection = self._require_connection()
             channel = connection.channel()
             try:
@@ -277,7 +277,7 @@ class Topology:
         if options is None or "x-queue-type" in self.differing.get(queue, ""):
             return None
         connection = self._require_connection()
-        arguments = self._queue_argument_candidates(queue, options, connection)[0]
+        arguments = self._acceptable_queue_arguments(queue, options, connection)[0]
         if arguments.get("x-queue-type") != "quorum" or _server_version(connection) >= (_NOTIFIES_SINCE,):
             return None
         with self._temporary_channel() as channel:
@@ -315,7 +315,7 @@ class Topology:
         return True
 
     def _wait_for_probe(self, queue: str) -> bool:
-        with self._transport.exclusive_reading():
+        with self._transport.block_loop_reads():
             while not self._poll_probe(queue):
                 if queue in self._outages:
                     return False

@@ -167,7 +167,7 @@ class Transport(DeliveringTransport, RecoverableTransport):
     def _raise_if_alarm_active(self, client: Any) -> None:
         hostname = "127.0.0.1" if client.hostname in (None, "localhost") else client.hostname
         address = f"{hostname}:{client.port or self.default_connection_params['port']}"
-        if "blocked_timeout" in (client.transport_options or {}) and ALARMS.get().is_active(address):
+        if "blocked_timeout" in (client.transport_options or {}) and ALARMS.get().is_server_blocking(address):
             raise BrokerUnavailable(
                 "BROKER-645",
                 "RabbitMQ is blocking publishers because of a memory or disk alarm.",
@@ -277,7 +277,7 @@ class Transport(DeliveringTransport, RecoverableTransport):
             sources[self.link.sock.fileno()] = _on_readable
         return sources
 
-    def _skip_sleep(self) -> None:
+    def _request_immediate_iteration(self) -> None:
         self.wake()
 
     def wake(self) -> None:
@@ -292,7 +292,7 @@ class Transport(DeliveringTransport, RecoverableTransport):
     def _deliver_all(self) -> int:
         self.reconnects = True
         if not self._read_lock.acquire(blocking=False):
-            return 0  # `exclusive_reading` wakes the loop when it ends.
+            return 0  # `block_loop_reads` wakes the loop when it ends.
         try:
             return self._deliver() if self.is_connected() else 0
         finally:
@@ -356,11 +356,11 @@ class Transport(DeliveringTransport, RecoverableTransport):
         if not self._read_lock.acquire(timeout=_READ_LOCK_TIMEOUT_S):
             return False
         try:
-            return self._reconnector is None or self._switch_to(self._reconnector.connection)
+            return self._reconnector is None or self._switch_to_connection(self._reconnector.connection)
         finally:
             self._read_lock.release()
 
-    def _switch_to(self, connection: Any) -> bool:
+    def _switch_to_connection(self, connection: Any) -> bool:
         if connection is None:
             return False
         self._is_restoring = True
@@ -412,7 +412,7 @@ class Transport(DeliveringTransport, RecoverableTransport):
     # Services for channels.
 
     @contextmanager
-    def exclusive_reading(self) -> Iterator[None]:
+    def block_loop_reads(self) -> Iterator[None]:
         """Keep the event loop from reading while the calling thread waits for replies.
 
         Raises:

@@ -127,7 +127,10 @@ class RedisAdmin:
         for _ in range(_LOOKS_MAX):
             # Count ready and held messages atomically, so that a message that is being fetched is not missed.
             answers = server.call_transactions(
-                (*_state_commands(keys, name, now), *(("HLEN", keys.held(name, reader)) for reader in known))
+                (
+                    *_queue_state_commands(keys, name, now),
+                    *(("HLEN", keys.held_messages_key(name, reader)) for reader in known),
+                )
                 for name, known in zip(names, readers, strict=True)
             )
             held = [[of.pop() for _ in known] for of, known in zip(answers, readers, strict=True)]
@@ -197,7 +200,11 @@ class RedisAdmin:
     def _count_held_messages(self, readers: Sequence[tuple[str, str]]) -> dict[tuple[str, str], int]:
         """Count the held messages for each pair of a queue and a consumer id."""
         server, keys = self._open()
-        counts = server.call_all([("HLEN", keys.held(*reader)) for reader in readers]) if readers else []
+        counts = (
+            server.call_all([("HLEN", keys.held_messages_key(*reader)) for reader in readers])
+            if readers
+            else []
+        )
         return dict(zip(readers, counts, strict=True))
 
     def consumers(self) -> list[ConsumerState]:
@@ -252,7 +259,7 @@ class RedisAdmin:
     def search_messages(self, text: str, at_most: int = 100) -> list[MessageMatch]:
         """Return the tasks whose messages contain `text`. This reads all messages."""
         server, keys = self._open()
-        needles = _search_patterns(text)
+        needles = _encoded_search_patterns(text)
         found: list[MessageMatch] = []
         for queue in self._known_queue_names():
             for raw in self._iter_raw_messages(server, keys, queue):
@@ -273,7 +280,9 @@ class RedisAdmin:
                 start += _PAGE
         yield from (member[1:] for member in server.call("ZRANGE", keys.delayed_set_key(queue), 0, -1))
         for reader in server.call("ZRANGE", keys.leases_key(queue), 0, -1):
-            yield from (parked[1:] for parked in server.call("HVALS", keys.held(queue, reader.decode())))
+            yield from (
+                parked[1:] for parked in server.call("HVALS", keys.held_messages_key(queue, reader.decode()))
+            )
 
     def _find_in_queue(
         self, server: Client, keys: Any, queue: str, task_id: str
@@ -282,7 +291,7 @@ class RedisAdmin:
         ahead = 0
         is_lowest_first = (self._connection.transport_options or {}).get("priority_order") == "lowest_first"
         for priority in PRIORITIES if is_lowest_first else reversed(PRIORITIES):
-            key, start = keys.ready(queue, priority), -1
+            key, start = keys.ready_list_key(queue, priority), -1
             while page := server.call("LRANGE", key, start - _PAGE + 1, start):
                 for raw in reversed(page):
                     if wanted in raw and (
@@ -300,7 +309,9 @@ class RedisAdmin:
                 yield found
         for reader in server.call("ZRANGE", keys.leases_key(queue), 0, -1):
             consumer = reader.decode()
-            for number, parked in _field_value_pairs(server.call("HGETALL", keys.held(queue, consumer))):
+            for number, parked in _field_value_pairs(
+                server.call("HGETALL", keys.held_messages_key(queue, consumer))
+            ):
                 if wanted in parked:
                     # The list of running messages is up to a second old.
                     is_running = (queue, int(number)) in _parse_running_messages(
@@ -442,7 +453,7 @@ def _parse_nodes(reply: bytes) -> list[ClusterNode]:
     return nodes
 
 
-def _state_commands(keys: Keys, queue: str, now: float) -> Sequence[Sequence[Argument]]:
+def _queue_state_commands(keys: Keys, queue: str, now: float) -> Sequence[Sequence[Argument]]:
     lists = keys.priority_list_keys(queue)
     return (
         *(("LLEN", key) for key in lists),
@@ -454,7 +465,7 @@ def _state_commands(keys: Keys, queue: str, now: float) -> Sequence[Sequence[Arg
 
 
 def _parse_queue_state(queue: str, answers: Sequence[Any], unacked: int, now: float) -> QueueState:
-    """Build a queue's state from the replies to `_state_commands`."""
+    """Build a queue's state from the replies to `_queue_state_commands`."""
     sizes, oldest = answers[: len(PRIORITIES)], answers[len(PRIORITIES) : -3]
     delayed, due, readers = answers[-3:]
     sent = [at for raw in oldest if raw and (at := _sent_time(raw)) is not None]
@@ -474,7 +485,7 @@ def _parse_running_messages(reported: bytes | None) -> set[tuple[str, int]]:
     return set(msgspec.json.decode(reported, type=list[tuple[str, int]])) if reported else set()
 
 
-def _search_patterns(text: str) -> list[bytes]:
+def _encoded_search_patterns(text: str) -> list[bytes]:
     """Return the forms of a text in a message: plain, and base64-encoded at each of the three offsets."""
     octets = text.encode()
     # The first and last base64 characters also depend on the neighbouring bytes.

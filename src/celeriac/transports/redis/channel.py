@@ -12,7 +12,7 @@ from celeriac.errors import BrokerError, BrokerUnavailable
 from celeriac.events import emit
 from celeriac.stores.redis import sentinel_options
 from celeriac.transports.channel import LeasingChannel as Leasing
-from celeriac.transports.payload import MalformedEnvelope, to_letter
+from celeriac.transports.payload import MalformedEnvelope, to_dead_letter
 from celeriac.transports.redis.delivery import (
     FetchedMessage,
     HeldMessage,
@@ -165,7 +165,7 @@ class LeasingChannel(Leasing, SendingChannel):
         for (queue, consumer), group in groupby(ordered, key=lambda held: (held.queue, held.consumer)):
             helds = list(group)
             keys = [
-                self.keys.held(queue, consumer),
+                self.keys.held_messages_key(queue, consumer),
                 self.keys.started_messages_key(queue, consumer),
                 self.keys.crash_counts_key(queue),
             ]
@@ -184,7 +184,7 @@ class LeasingChannel(Leasing, SendingChannel):
             raise first_error
         return removed
 
-    def drop(self, held: HeldMessage) -> None:
+    def delete_undelivered(self, held: HeldMessage) -> None:
         """Delete a message without delivering it."""
         if held.number:
             self.remove([held])
@@ -198,7 +198,7 @@ class LeasingChannel(Leasing, SendingChannel):
         self.started.discard(held)
         self._delivery.request_fetch()
 
-    def park(self, held: HeldMessage, due: float) -> None:
+    def move_to_delayed_set(self, held: HeldMessage, due: float) -> None:
         """Move a message that is not due yet to the delayed set."""
         self._move_held_message(held, self.keys.delayed_set_key(held.queue), round(due * 1000), b"")
 
@@ -216,7 +216,7 @@ class LeasingChannel(Leasing, SendingChannel):
         except MalformedEnvelope:
             # Store the raw bytes as the body, so that the dead letter itself is readable.
             payload, body = None, fetched.raw
-        whole, body, letter = to_letter(
+        whole, body, letter = to_dead_letter(
             payload,
             body,
             named_after=message_hash(fetched.raw),
@@ -234,15 +234,15 @@ class LeasingChannel(Leasing, SendingChannel):
             MessageStore(self.lease.server, self.keys).store(
                 tag, 1, [QueuedMessage(letters, 0, raw, is_new=False)]
             )
-            self.drop(held)
+            self.delete_undelivered(held)
         else:
-            self._move_held_message(held, self.keys.ready(letters, 0), "", raw)
+            self._move_held_message(held, self.keys.ready_list_key(letters, 0), "", raw)
         event = {"letter": letter} if reason == "poison" else {"queue": held.queue, "reason": why}
         emit("broker", "broker.poison" if reason == "poison" else "broker.set_aside", **event)
 
     def _move_held_message(self, held: HeldMessage, key: str, score: int | str, become: bytes) -> None:
         keys = [
-            self.keys.held(held.queue, held.consumer),
+            self.keys.held_messages_key(held.queue, held.consumer),
             self.keys.started_messages_key(held.queue, held.consumer),
             self.keys.crash_counts_key(held.queue),
             key,

@@ -116,7 +116,7 @@ class Client:
         packed = [encode_command(command) for command in commands]
         with self._lock:
             try:
-                connection = self._connected()
+                connection = self._ensure_connection()
                 connection.send_packed_command([b"".join(packed)])
                 return [connection.read_response() for _ in packed]
             except (exceptions.RedisError, OSError) as error:
@@ -156,7 +156,7 @@ class Client:
     def _request(self, packed: bytes, ahead: TrackingPrefix | None = None) -> Any:
         with self._lock:
             try:
-                connection = self._connected()
+                connection = self._ensure_connection()
                 if ahead is not None and self.supports_client_tracking:
                     connection.send_packed_command([ahead.wire + packed])
                     self._skip_replies(connection, ahead.count)
@@ -187,7 +187,7 @@ class Client:
             self._drop_connection()
             raise
 
-    def _connected(self) -> Any:
+    def _ensure_connection(self) -> Any:
         if self._connection is None:
             connection = open_connection(self._pool)
             connection.connect()

@@ -58,16 +58,18 @@ class ClusterClient(Client, Generic[One]):
         ahead: TrackingPrefix | None = None,
     ) -> Any:
         first = keys.first if isinstance(keys, PackedKeys) else keys[0]
-        return self._at(first, lambda client: client.run(script, keys, arguments, ahead))
+        return self._call_master(first, lambda client: client.run(script, keys, arguments, ahead))
 
     def run_replicated(
         self, script: Script, keys: Sequence[str] | PackedKeys, arguments: Sequence[Argument], replicas: int
     ) -> Any:
         first = keys.first if isinstance(keys, PackedKeys) else keys[0]
-        return self._at(first, lambda client: client.run_replicated(script, keys, arguments, replicas))
+        return self._call_master(
+            first, lambda client: client.run_replicated(script, keys, arguments, replicas)
+        )
 
     def call(self, *command: Argument) -> Any:
-        return self._at(_first_key_of_command(command), lambda client: client.call(*command))
+        return self._call_master(_first_key_of_command(command), lambda client: client.call(*command))
 
     def call_all(self, commands: Iterable[Command]) -> list[Any]:
         return self._fan_out(
@@ -82,7 +84,7 @@ class ClusterClient(Client, Generic[One]):
         )
 
     def push(self, by: PushTemplate, number: int, raws: Sequence[bytes]) -> bool:
-        return self._at(by.sender, lambda client: client.push(by, number, raws))
+        return self._call_master(by.sender, lambda client: client.push(by, number, raws))
 
     def invalidate_watch(self) -> None:
         for client in self.used_server_clients:
@@ -111,11 +113,14 @@ class ClusterClient(Client, Generic[One]):
                 if not cluster_redirection(error.__cause__):
                     raise
                 # Some keys have moved, so route each request separately.
-                replies = [self._at(key_of(it), lambda client, it=it: ask(client, [it]))[0] for it in batch]  # type: ignore[misc]
+                replies = [
+                    self._call_master(key_of(it), lambda client, it=it: ask(client, [it]))[0]  # type: ignore[misc]
+                    for it in batch
+                ]
             answers.update(zip(indexes, replies, strict=True))
         return [answers[index] for index in range(len(requests))]
 
-    def _at(self, key: str | bytes | None, ask: Callable[[One], Answer]) -> Answer:
+    def _call_master(self, key: str | bytes | None, ask: Callable[[One], Answer]) -> Answer:
         """Call the master of a key, and retry briefly while the key is migrating."""
         give_up_at = time.monotonic() + _MIGRATION_WAIT_S
         while True:

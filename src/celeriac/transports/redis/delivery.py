@@ -92,12 +92,12 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         ttl_s = self._channel.message_ttl_s(held.queue)
         expires = expires_at(payload["headers"], payload["properties"], ttl_s)
         if expires is not None and expires <= wall:
-            self._channel.drop(held)
+            self._channel.delete_undelivered(held)
             return None
         takes_early = self._channel.connection.takes_early
         if held.number and not takes_early and (due := future_eta(payload["headers"], wall)) is not None:
             # A stock producer sent it early. Store it with the delayed messages, so that it does not occupy the worker.
-            self._channel.park(held, due)
+            self._channel.move_to_delayed_set(held, due)
             return None
         if (item.deliveries or 0) >= self._channel.connection.letters_after:
             self._channel.dead_letter(
@@ -133,7 +133,7 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         if self._has_taken:
             # The last fetch changed the lists, and its own notifications would wake the loop needlessly.
             for server in lease.server.used_server_clients:
-                server.notifier.clear()
+                server.notifier.discard_notifications()
         found = self.fetch(acking, unacked_only, self._fetch_capacity(), tracks=True)
         return self._channel.order.sort_into_delivery_order(
             found, self._queue_of_item, attrgetter("priority")
@@ -294,12 +294,14 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
     def _held_message_numbers(self, queue: str, consumer: str) -> list[int]:
         """Return the numbers of a consumer's messages from a queue, oldest first."""
         keys = self._channel.keys
-        return sorted(map(int, self._channel.lease.server.call("HKEYS", keys.held(queue, consumer))))
+        return sorted(
+            map(int, self._channel.lease.server.call("HKEYS", keys.held_messages_key(queue, consumer)))
+        )
 
     def _read_held_message(self, held: HeldMessage) -> FetchedMessage | None:
         """Read a leased message, or return None if it has been acknowledged or requeued."""
         server, keys = self._channel.lease.server, self._channel.keys
-        parked = server.call("HGET", keys.held(held.queue, held.consumer), held.number)
+        parked = server.call("HGET", keys.held_messages_key(held.queue, held.consumer), held.number)
         if parked is None:
             return None
         raw = parked[1:]

@@ -23,13 +23,13 @@ class Keys:
         self.queues = f"{prefix}celeriac:queues"
         self.consumers = f"{prefix}celeriac:consumers"
 
-    def ready(self, queue: str, priority: int) -> str:
+    def ready_list_key(self, queue: str, priority: int) -> str:
         """Return the list of ready messages for a priority. For priority 0 it has the queue's name."""
         return f"{self._prefix}{queue}{self._separator}{priority}" if priority else f"{self._prefix}{queue}"
 
     def priority_list_keys(self, queue: str) -> list[str]:
         """Return a queue's lists for priorities 0 to 9."""
-        return [self.ready(queue, priority) for priority in PRIORITIES]
+        return [self.ready_list_key(queue, priority) for priority in PRIORITIES]
 
     def delayed_set_key(self, queue: str) -> str:
         return self._queue_key(queue, "delayed")
@@ -40,7 +40,7 @@ class Keys:
     def renewals_key(self, queue: str) -> str:
         return self._queue_key(queue, "renewed")
 
-    def held(self, queue: str, consumer: str) -> str:
+    def held_messages_key(self, queue: str, consumer: str) -> str:
         return self._queue_key(queue, f"held:{consumer}")
 
     def started_messages_key(self, queue: str, consumer: str) -> str:
@@ -49,7 +49,7 @@ class Keys:
     def crash_counts_key(self, queue: str) -> str:
         return self._queue_key(queue, "returned")
 
-    def number(self, queue: str) -> str:
+    def message_counter_key(self, queue: str) -> str:
         return self._queue_key(queue, "number")
 
     def script_keys_for_queue(self, queue: str, consumer: str) -> Sequence[str]:
@@ -58,10 +58,10 @@ class Keys:
             *self.priority_list_keys(queue),
             self.delayed_set_key(queue),
             self.leases_key(queue),
-            self.held(queue, consumer),
+            self.held_messages_key(queue, consumer),
             self.started_messages_key(queue, consumer),
             self.crash_counts_key(queue),
-            self.number(queue),
+            self.message_counter_key(queue),
         )
 
     def dedup_key(self, queue: str, key: str) -> str:
@@ -90,8 +90,8 @@ class ClusterKeys(Keys):
         self.queues = f"{prefix}{{celeriac}}:queues"
         self.consumers = f"{prefix}{{celeriac}}:consumers"
 
-    def ready(self, queue: str, priority: int) -> str:
-        return super().ready(f"{{{queue}}}", priority)
+    def ready_list_key(self, queue: str, priority: int) -> str:
+        return super().ready_list_key(f"{{{queue}}}", priority)
 
     def dedup_key(self, queue: str, key: str) -> str:
         return self._queue_key(queue, f"once:{key}")

@@ -69,13 +69,13 @@ class Lease(lease.Lease):
     @property
     def reaches_server(self) -> bool:
         """Whether a renewal has succeeded within the last half of the lease."""
-        return self._is_recent(self._renewed_at)
+        return self._is_recent_enough_for_lease(self._renewed_at)
 
     def is_queue_reachable(self, queue: str) -> bool:
         """Return whether the server of a queue has responded recently."""
-        return self._is_recent(self._renewed.get(queue, 0.0))
+        return self._is_recent_enough_for_lease(self._renewed.get(queue, 0.0))
 
-    def _is_recent(self, moment: float) -> bool:
+    def _is_recent_enough_for_lease(self, moment: float) -> bool:
         return time.monotonic() - moment < max(self._lease_s / 2, 2.0)
 
     def read(self, queue: str) -> None:

@@ -63,7 +63,7 @@ class TrackingNotifier:
         self._detached: list[Any] = []
         self.works = True
 
-    def attach(self, connection: Any) -> None:
+    def enable_tracking(self, connection: Any) -> None:
         """Enable tracking on a new connection.
 
         Raises:
@@ -104,7 +104,7 @@ class TrackingNotifier:
         sock = None if attached is None else socket_of(attached)
         return None if sock is None else int(sock.fileno())
 
-    def clear(self) -> bool:
+    def discard_notifications(self) -> bool:
         """Discard the pending notifications. Return False if the server has closed the connection."""
         attached = self._attached
         sock = None if attached is None else socket_of(attached)
@@ -148,7 +148,7 @@ class WatchingClient(Client):
         return self.notifier.works
 
     def _initialize_connection(self, connection: Any) -> None:
-        self.notifier.attach(connection)
+        self.notifier.enable_tracking(connection)
 
     def close(self) -> None:
         """Close both connections. Only the thread that watches their descriptors may call this."""

@@ -65,7 +65,7 @@ class PushingClient(Client):
         """
         with self._lock:
             try:
-                connection = self._connected()
+                connection = self._ensure_connection()
                 if self._watching != (connection, by.sender):
                     is_long = sum(map(len, raws)) >= _LONG_BYTES
                     if not self._watch_sender_key(connection, by.sender, at_once=is_long):

@@ -149,11 +149,11 @@ class SendingChannel(QueuedMessagesMixin, stock.Channel):
             keys.leases_key(queue),
             keys.renewals_key(queue),
             keys.crash_counts_key(queue),
-            keys.number(queue),
+            keys.message_counter_key(queue),
         ]
         for consumer in readers:
             doomed_keys += [
-                keys.held(queue, consumer.decode()),
+                keys.held_messages_key(queue, consumer.decode()),
                 keys.started_messages_key(queue, consumer.decode()),
             ]
         self._server.call_all((("DEL", *doomed_keys), ("SREM", keys.queues, queue)))
@@ -254,11 +254,11 @@ class ClusterSendingChannel(SendingChannel):
         for name in ("host", "port"):
             options.pop(name)
 
-        def connect(address: Address) -> ConnectionPool:
+        def create_server_pool(address: Address) -> ConnectionPool:
             kind = SSLConnection if is_tls else PlainConnection
             return ConnectionPool(kind, host=address[0], port=address[1], **options)
 
-        found: Cluster = self.connection.cluster_by(connect)
+        found: Cluster = self.connection.cluster_by(create_server_pool)
         return found
 
     def connection_options(self) -> dict[str, Any]:

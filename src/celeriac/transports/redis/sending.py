@@ -125,7 +125,7 @@ class MessageStore:
         if packed is None:
             if len(self._packed) >= _LISTS_KEPT:
                 self._packed.clear()
-            keys = self._keys.sender_key(queue, sender), self._keys.ready(queue, priority)
+            keys = self._keys.sender_key(queue, sender), self._keys.ready_list_key(queue, priority)
             packed = self._packed[which] = PackedKeys(keys), build_push_template(*keys, SENDER_KEPT_S)
         return packed
 
@@ -143,7 +143,7 @@ class _SendScriptCall:
     def add(self, message: QueuedMessage) -> None:
         names, queue, due = self._names, message.queue, message.due
         self.arguments += (
-            self._key_index(names.ready(queue, message.priority)),
+            self._key_index(names.ready_list_key(queue, message.priority)),
             0 if due is None else self._key_index(names.delayed_set_key(queue)),
             0 if due is None else round(due * 1000),
             0 if message.once is None else self._key_index(names.dedup_key(queue, message.once)),

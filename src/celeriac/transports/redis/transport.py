@@ -77,18 +77,18 @@ class Transport(LeasingTransport, stock.Transport):
         for channel in self.channels:
             if (broadcasts := channel.broadcasts.fileno()) is not None:
                 # Every iteration reads the broadcasts.
-                sources[broadcasts] = _wake_only
+                sources[broadcasts] = _noop_wake_callback
         return sources
 
     def _on_tracking_notification(self, server: WatchingClient) -> None:
-        if not server.notifier.clear():
+        if not server.notifier.discard_notifications():
             # The server has closed the connection. The next fetch opens both connections again.
             server.notifier.detach()
             server.disconnect()
         self._request_fetch()
 
 
-def _wake_only() -> None: ...
+def _noop_wake_callback() -> None: ...
 
 
 def _number_of_replicas(value: object) -> int:

@@ -54,7 +54,7 @@ class QueuedMessagesMixin:
         wanted = MessageFilter(ids=frozenset(ids))
         for queue in queues:
             for reader in self._server.call("ZRANGE", self.keys.leases_key(queue), 0, -1):
-                held = self.keys.held(queue, reader.decode())
+                held = self.keys.held_messages_key(queue, reader.decode())
                 flat = self._server.call("HGETALL", held)
                 numbers = dict(zip(flat[1::2], flat[::2], strict=True))
                 for parked, _ in self._select_matching(queue, list(numbers), wanted):

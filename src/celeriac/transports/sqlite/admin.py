@@ -62,7 +62,7 @@ class SQLiteAdmin:
         self._connection: sqlite3.Connection | None = None
 
     @contextmanager
-    def _reading(self) -> Iterator[sqlite3.Connection | None]:
+    def _read_connection(self) -> Iterator[sqlite3.Connection | None]:
         if self._connection is None and self._location.path.exists():
             self._connection = file.connect(self._location, read_only=True)
         with translating_errors(self._location.path):
@@ -70,7 +70,7 @@ class SQLiteAdmin:
 
     def queues(self, only: Collection[str] | None = None) -> list[QueueState]:
         """Return all queues, including Celery's internal ones."""
-        with self._reading() as db:
+        with self._read_connection() as db:
             now = self._clock.wall()
             rows = db.execute(_QUEUES, (now,)).fetchall() if db else []
             deferred = db.execute(_DEFERRED, (now,)).fetchall() if db and only is None else []
@@ -97,7 +97,7 @@ class SQLiteAdmin:
 
     def consumers(self) -> list[ConsumerState]:
         """Return the consumers that hold a lease, including dead ones that have not been cleaned up."""
-        with self._reading() as db:
+        with self._read_connection() as db:
             rows = (
                 db.execute("SELECT id FROM consumers WHERE boot = ? ORDER BY name, id", (boot_id(),))
                 if db
@@ -133,7 +133,7 @@ class SQLiteAdmin:
 
     def find(self, task_id: str, queue: str | None = None) -> MessageLocation | None:
         """Locate a task's newest message."""
-        with self._reading() as db:
+        with self._read_connection() as db:
             # The search below reads every message of the file, whichever queue is wanted.
             if db is None or (queue is not None and not db.execute(_HAS_MESSAGES, (queue,)).fetchone()):
                 return None
@@ -177,7 +177,7 @@ class SQLiteAdmin:
 
     def search_messages(self, text: str, at_most: int = 100) -> list[MessageMatch]:
         """Return the tasks whose messages contain `text`. This reads all messages."""
-        with self._reading() as db:
+        with self._read_connection() as db:
             if db is None:
                 return []
             rows = db.execute(

@@ -48,7 +48,7 @@ class SQLiteDeliverer(delivery.MessageDeliverer[Fetched]):
 
     def _fetch_batch(self, wall: float) -> Sequence[Fetched]:
         acking, unacked_only = self._channel.consumed_queues()
-        with self._channel.store.reading() as db:
+        with self._channel.store.read_connection() as db:
             if not messages.has_ready_messages(db, acking + unacked_only, wall):
                 self.next_due_time = messages.next_due_time(db, acking + unacked_only)
                 return ()
@@ -59,7 +59,7 @@ class SQLiteDeliverer(delivery.MessageDeliverer[Fetched]):
         number, capacity = lease.number, self._fetch_capacity()
         acked = channel.qos.drain_acked()
         try:
-            with channel.store.writing() as db:
+            with channel.store.write_transaction() as db:
                 removed = messages.ack(db, acked)
                 messages.promote_due_messages(db, wall)
                 taken = messages.fetch_and_delete(db, unacked_only, BATCH_MAX, wall) if unacked_only else []
@@ -80,7 +80,7 @@ class SQLiteDeliverer(delivery.MessageDeliverer[Fetched]):
         return [*((0, stored) for stored in taken), *((number, stored) for stored in fetched)]
 
     def _requeue_items(self, items: Sequence[Fetched]) -> None:
-        with self._channel.store.writing() as db:
+        with self._channel.store.write_transaction() as db:
             messages.requeue(db, ((owner, stored.id) for owner, stored in items), redelivered=False)
         notifier.notify(self._channel.store.location.folder, {stored.queue for _, stored in items})
 
@@ -98,7 +98,7 @@ class Channel(LeasingChannel, SendingChannel):
 
     def _fetch_one(self, queue: str, *, no_ack: bool) -> Fetched | None:
         owner, now = 0 if no_ack else self.lease.number, self.connection.clock.wall()
-        with self.store.writing() as db:
+        with self.store.write_transaction() as db:
             messages.promote_due_messages(db, now)
             found = (
                 messages.fetch(db, owner, [queue], 1, now)
@@ -119,22 +119,22 @@ class Channel(LeasingChannel, SendingChannel):
 
     def clear_started_mark(self, held: tuple[int, int]) -> None:
         if self.lease is not None:
-            self.lease.page.clear(held[1])
+            self.lease.page.mark_finished(held[1])
 
     def remove(self, acked: list[tuple[int, int]]) -> int:
         """Delete acknowledged messages, and return how many this consumer still held."""
-        with self.store.writing() as db:
+        with self.store.write_transaction() as db:
             return messages.ack(db, acked)
 
     def return_to_queue(self, held: list[tuple[int, int]]) -> None:
-        with self.store.writing() as db:
+        with self.store.write_transaction() as db:
             messages.requeue(db, held, redelivered=True)
 
     def requeue_rejected(self, held: tuple[int, int]) -> None:
         """Requeue a rejected message. If its task had started, count the delivery, which may dead-letter it."""
         owner, number = held
         rule, lease = self.connection.letter_rule, self.lease
-        with self.store.writing() as db:
+        with self.store.write_transaction() as db:
             queue = messages.queue_of_message(db, number)
             letter = None
             if lease is not None and number in lease.page:
@@ -142,14 +142,14 @@ class Channel(LeasingChannel, SendingChannel):
             else:
                 messages.requeue(db, (held,), redelivered=True)
         if lease is not None:
-            lease.page.clear(number)
+            lease.page.mark_finished(number)
         if letter is not None:
             emit("broker", "broker.poison", letter=letter)
         notifier.notify(self.store.location.folder, {queue or rule.queue, rule.queue})
 
     def dead_letter(self, item: Fetched, why: str) -> None:
         rule, stored = self.connection.letter_rule, item[1]
-        with self.store.writing(synced=True) as db:
+        with self.store.write_transaction(synced=True) as db:
             messages.dead_letter(db, stored, rule, "malformed", why, self.connection.clock.wall())
         emit("broker", "broker.set_aside", queue=stored.queue, reason=why)
         notifier.notify(self.store.location.folder, (rule.queue,))
@@ -166,19 +166,19 @@ class Channel(LeasingChannel, SendingChannel):
         return LivenessLock(self.store.location.folder, self.lease.number) if self.lease is not None else None
 
     def renew_consumer(self, consumer: str) -> float:
-        with self.store.writing() as db:
-            consumers.renew(db, int(consumer), self.connection.clock)
+        with self.store.write_transaction() as db:
+            consumers.renew_lease(db, int(consumer), self.connection.clock)
             row = db.execute("SELECT lease_s FROM consumers WHERE id = ?", (int(consumer),)).fetchone()
         return float(row[0] if row else self.store.location.lease_s)
 
     def requeue_undelivered(self, undelivered: Sequence[tuple[str, str]]) -> None:
-        with self.store.writing() as db:
+        with self.store.write_transaction() as db:
             messages.requeue(db, (self.held_message(tag) for _, tag in undelivered), redelivered=False)
         notifier.notify(self.store.location.folder, {queue for queue, _ in undelivered})
 
     def _dead_consumer_messages(self, consumer: str) -> list[tuple[str, Fetched]]:
         successor = self.lease.number
-        with self.store.writing() as db:
+        with self.store.write_transaction() as db:
             held = consumers.take_over_messages(db, successor, int(consumer), self.connection.clock.wall())
         (self.store.location.folder / f"{consumer}.page").unlink(missing_ok=True)
         return [(f"{consumer}-{stored.id}", (successor, stored)) for stored in held]
@@ -190,19 +190,19 @@ class Channel(LeasingChannel, SendingChannel):
 
     def queue_names(self) -> list[str]:
         """Return the names of all queues."""
-        with self.store.reading() as db:
+        with self.store.read_connection() as db:
             return [name for (name,) in db.execute("SELECT name FROM queues ORDER BY name")]
 
     def length_for_max_length(self, queue: str) -> int:
         """Return the number of a queue's messages, including the reserved ones."""
-        with self.store.reading() as db:
+        with self.store.read_connection() as db:
             found = queue_limits(db, queue)
         return 0 if found is None else found.length
 
     def promote_delayed(self, queue: str, at_most: int) -> int:
         """Make delayed messages ready early, for a connection with `takes_early`. Return their number."""
-        with self.store.writing() as db:
-            return messages.promote_early(db, queue, at_most)
+        with self.store.write_transaction() as db:
+            return messages.promote_delayed_early(db, queue, at_most)
 
     def withdraw(
         self, queues: Sequence[str], choice: MessageFilter, until: float | None
@@ -226,7 +226,7 @@ class Channel(LeasingChannel, SendingChannel):
 
     def revoke_reserved(self, queues: Sequence[str], ids: Collection[str]) -> None:
         """Mark leased tasks as revoked, so that they do not run again if their worker dies."""
-        with self.store.writing(synced=True) as db:
+        with self.store.write_transaction(synced=True) as db:
             rows = db.execute(
                 f"SELECT {messages.STORED} FROM messages WHERE task_id IN ({_sql_placeholders(ids)}) AND "
                 "owner IS NOT NULL"
@@ -244,7 +244,7 @@ class Channel(LeasingChannel, SendingChannel):
     def forget(self, messages: Sequence[Any]) -> None:
         """Delete messages that `withdraw` returned, after writing their buffered results."""
         self.before_acks()
-        with self.store.writing() as db:
+        with self.store.write_transaction() as db:
             # Check for the mark, because a worker may have removed the row and its id may have been reused.
             db.executemany(
                 "DELETE FROM messages WHERE id = ? AND owner IS NULL AND instr(envelope, ?)",
@@ -253,7 +253,7 @@ class Channel(LeasingChannel, SendingChannel):
 
     def find_delayed(self, queues: Sequence[str], task_id: str) -> Any:
         """Return the delayed message of a task, or None if these queues have none."""
-        with self.store.reading() as db:
+        with self.store.read_connection() as db:
             row = db.execute(
                 f"SELECT {messages.STORED} FROM messages WHERE task_id = ? AND due IS NOT NULL AND owner IS NULL"
                 f" AND queue IN ({_sql_placeholders(queues)})",
@@ -271,7 +271,7 @@ class Channel(LeasingChannel, SendingChannel):
         """Replace a message that `find_delayed` returned. Return False if it has changed or is no longer delayed."""
         stored: StoredRow = message.celeriac_stored
         envelope = rewrite_envelope(stored.envelope, new)
-        with self.store.writing(synced=True) as db:
+        with self.store.write_transaction(synced=True) as db:
             done = db.execute(
                 "UPDATE messages SET envelope = ?, body = ?, task = ?, due = ?"
                 " WHERE id = ? AND owner IS NULL AND due IS NOT NULL AND envelope = ? AND body IS ?",
@@ -297,7 +297,7 @@ class Channel(LeasingChannel, SendingChannel):
         glob = (
             "*" if choice.task is None or "[" in choice.task or not choice.task.isprintable() else choice.task
         )
-        with self.store.reading() as db:
+        with self.store.read_connection() as db:
             rows = db.execute(
                 f"SELECT id, task_id, task, sent FROM messages WHERE id > ? AND owner IS NULL AND {condition}"
                 f" AND +queue IN ({_sql_placeholders(queues)}){by_id} AND task GLOB ? ORDER BY id LIMIT ?",
@@ -308,7 +308,9 @@ class Channel(LeasingChannel, SendingChannel):
 
     def _mark_revoked(self, numbers: Sequence[int], until: float | None) -> list[Any]:
         found = []
-        with self.store.reading() if until is None else self.store.writing(synced=True) as db:
+        with (
+            self.store.read_connection() if until is None else self.store.write_transaction(synced=True) as db
+        ):
             rows = db.execute(
                 f"SELECT {messages.STORED} FROM messages WHERE id IN ({_sql_placeholders(numbers)}) AND owner IS NULL",
                 tuple(numbers),

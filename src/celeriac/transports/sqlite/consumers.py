@@ -60,7 +60,7 @@ class StartedMessages:
             slot = self._slots[message] = self._free.pop()
             _SLOT.pack_into(self._map, slot * _SLOT.size, message)
 
-    def clear(self, message: int) -> None:
+    def mark_finished(self, message: int) -> None:
         """Record that a message's task has finished."""
         slot = self._slots.pop(message, None)
         if slot is not None:
@@ -146,7 +146,7 @@ class ReapResult(NamedTuple):
     queues: frozenset[str]
 
 
-def register(db: sqlite3.Connection, *, name: str, host: str, lease_s: float, clock: Clock) -> int:
+def register_consumer(db: sqlite3.Connection, *, name: str, host: str, lease_s: float, clock: Clock) -> int:
     """Create a lease for this process, and return a new consumer number."""
     cursor = db.execute(
         "INSERT INTO consumers (name, host, pid, boot, renewed, lease_s) VALUES (?, ?, ?, ?, ?, ?)",
@@ -155,7 +155,7 @@ def register(db: sqlite3.Connection, *, name: str, host: str, lease_s: float, cl
     return int(cursor.lastrowid or 0)
 
 
-def renew(db: sqlite3.Connection, consumer: int, clock: Clock) -> bool:
+def renew_lease(db: sqlite3.Connection, consumer: int, clock: Clock) -> bool:
     """Extend a lease. Return False if the consumer has been reaped."""
     return (
         db.execute("UPDATE consumers SET renewed = ? WHERE id = ?", (clock.steady(), consumer)).rowcount == 1
@@ -223,7 +223,7 @@ def take_over_messages(db: sqlite3.Connection, successor: int, dead: int, now: f
     return messages.transfer_messages(db, dead, successor)
 
 
-def unregister(db: sqlite3.Connection, consumer: int, now: float) -> set[str]:
+def unregister_consumer(db: sqlite3.Connection, consumer: int, now: float) -> set[str]:
     """End a lease and requeue its messages without counting a delivery. Return their queues."""
     touched = {
         queue for (queue,) in db.execute("SELECT DISTINCT queue FROM messages WHERE owner = ?", (consumer,))

@@ -11,7 +11,7 @@ from kombu.utils.json import dumps
 from celeriac import wire
 from celeriac.compat import json
 from celeriac.transports.payload import Body, MalformedEnvelope, decode_envelope, effective_ttl_s, future_eta
-from celeriac.transports.payload import to_letter as payload_to_letter
+from celeriac.transports.payload import to_dead_letter as payload_to_letter
 
 
 class Row(msgspec.Struct, frozen=True):

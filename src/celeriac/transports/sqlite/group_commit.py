@@ -46,7 +46,7 @@ class GroupCommit:
         mine = _PendingSend(outgoing, write)
         if threading.current_thread() is threading.main_thread():
             # A signal handler can raise here even after the commit, which would leave other threads' sends in doubt.
-            _write_all(store, [mine])
+            _write_sends_in_one_transaction(store, [mine])
             return mine.touched
         self._waiting.append(mine)
         try:
@@ -65,7 +65,7 @@ class GroupCommit:
     def _write_pending_sends(self, store: Store) -> None:
         sends = [self._waiting.popleft() for _ in range(min(len(self._waiting), _MAX_SENDS))]
         try:
-            _write_all(store, sends)
+            _write_sends_in_one_transaction(store, sends)
         except BrokerError as error:
             for send in sends:
                 send.error = send.error or error
@@ -76,9 +76,9 @@ class GroupCommit:
             send.is_over = True
 
 
-def _write_all(store: Store, sends: Sequence[_PendingSend]) -> None:
+def _write_sends_in_one_transaction(store: Store, sends: Sequence[_PendingSend]) -> None:
     """Write sends in one transaction. If there are several, an error in one is stored on it and spares the others."""
-    with store.writing() as db:
+    with store.write_transaction() as db:
         for send in sends:
             if len(sends) == 1:
                 send.touched = send.write(db, send.outgoing)

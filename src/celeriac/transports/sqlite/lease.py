@@ -50,8 +50,8 @@ class Lease(lease.Lease):
         self._loop.start()
 
     def _register(self) -> tuple[int, StartedMessages]:
-        with self._store.writing() as db:
-            number = consumers.register(
+        with self._store.write_transaction() as db:
+            number = consumers.register_consumer(
                 db, name=self._name, host=self._host, lease_s=self._lease_s, clock=self._clock
             )
             for queue in self._queues:
@@ -64,14 +64,14 @@ class Lease(lease.Lease):
         with self._changing:
             self._queues.add(queue)
             self.waker.subscribe(queue)
-            with self._store.writing() as db:
+            with self._store.write_transaction() as db:
                 consumers.register_queue(db, self.number, queue)
 
     def unregister_queue(self, queue: str) -> None:
         with self._changing:
             self._queues.discard(queue)
             self.waker.unsubscribe(queue)
-            with self._store.writing() as db:
+            with self._store.write_transaction() as db:
                 consumers.unregister_queue(db, self.number, queue, self._clock.wall())
 
     def on_expired(self, number: int) -> None:
@@ -84,8 +84,8 @@ class Lease(lease.Lease):
                 self.waker.wake()
 
     def _release(self) -> None:
-        with self._store.writing() as db:
-            touched = consumers.unregister(db, self.number, self._clock.wall())
+        with self._store.write_transaction() as db:
+            touched = consumers.unregister_consumer(db, self.number, self._clock.wall())
         notifier.notify(self._folder, touched)
 
     def _disconnect(self) -> None:
@@ -107,20 +107,20 @@ class Lease(lease.Lease):
             self._swept = now
 
     def _renew(self) -> None:
-        with self._store.writing() as db:
-            alive = consumers.renew(db, self.number, self._clock)
+        with self._store.write_transaction() as db:
+            alive = consumers.renew_lease(db, self.number, self._clock)
         if not alive:
             self.on_expired(self.number)
 
     def _reap_dead_consumers(self) -> None:
         """Requeue the messages of dead and silent consumers."""
-        with self._store.reading() as db:
+        with self._store.read_connection() as db:
             gone = consumers.find_dead_consumers(db, self._folder, self._clock)
         for number in gone:
             if number == self.number:
                 # The next renewal reveals whether another consumer has reaped this one.
                 continue
-            with self._store.writing() as db:
+            with self._store.write_transaction() as db:
                 # Check again under the write lock, because it may have renewed its lease.
                 is_still_gone = number in consumers.find_dead_consumers(db, self._folder, self._clock)
                 done = (
@@ -140,11 +140,11 @@ class Lease(lease.Lease):
     def _delete_expired_or_reclaim_space(self) -> bool:
         """Delete some expired messages and queues, or else reclaim disk space. Return whether more work remains."""
         now = self._clock.wall()
-        with self._store.reading() as db:
+        with self._store.read_connection() as db:
             needed = messages.has_expired_messages(db, now) or queues.has_unused_queues(db, now)
             is_oldest_consumer = consumers.oldest_consumer(db) == self.number
         if needed:
-            with self._store.writing() as db:
+            with self._store.write_transaction() as db:
                 messages.delete_expired_messages(db, now)
                 queues.delete_unused_queues(db, now)
         return needed or (is_oldest_consumer and self._store.reclaim_space(TICK_S / 2))

@@ -35,7 +35,7 @@ def send(
     """
     bounds = bounds or queues.queue_limits(db, row.queue)
     if bounds is None:
-        queues.declare(db, row.queue, now=row.sent)
+        queues.declare_queue(db, row.queue, now=row.sent)
     elif is_new_work and bounds.max_length is not None and bounds.length >= bounds.max_length:
         raise queue_full_error(row.queue, bounds.length, bounds.max_length)
     if row.once is not None and not _is_new_dedup_key(db, row.once, row.sent):
@@ -67,7 +67,7 @@ def promote_due_messages(db: sqlite3.Connection, now: float) -> None:
     db.execute("UPDATE messages SET due = NULL WHERE due <= ?", (now,))
 
 
-def promote_early(db: sqlite3.Connection, queue: str, at_most: int) -> int:
+def promote_delayed_early(db: sqlite3.Connection, queue: str, at_most: int) -> int:
     """Make up to `at_most` of a queue's delayed messages ready early, and return their number."""
     earliest = "SELECT id FROM messages WHERE queue = ? AND due IS NOT NULL ORDER BY due LIMIT ?"
     return db.execute(f"UPDATE messages SET due = NULL WHERE id IN ({earliest})", (queue, at_most)).rowcount
@@ -197,7 +197,7 @@ def dead_letter(
         return None
     envelope, body, letter = to_letter(stored, rule.broker, reason, why, now)
     if queues.queue_limits(db, rule.queue) is None:
-        queues.declare(db, rule.queue, now=now)
+        queues.declare_queue(db, rule.queue, now=now)
     # Insert instead of updating, because a message that was consumed without acknowledgement has no row.
     db.execute("DELETE FROM messages WHERE id = ?", (stored.id,))
     db.execute(

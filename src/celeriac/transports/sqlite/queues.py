@@ -18,7 +18,7 @@ class QueueLimits(NamedTuple):
     length: int
 
 
-def declare(
+def declare_queue(
     db: sqlite3.Connection,
     name: str,
     *,
@@ -128,6 +128,6 @@ def delete_exchange(db: sqlite3.Connection, name: str) -> None:
     db.execute("DELETE FROM exchanges WHERE name = ?", (name,))
 
 
-def bindings(db: sqlite3.Connection, exchange: str) -> list[tuple[str, str]]:
+def list_bindings(db: sqlite3.Connection, exchange: str) -> list[tuple[str, str]]:
     """Return the (routing key, queue) pairs of an exchange."""
     return db.execute("SELECT routing_key, queue FROM bindings WHERE exchange = ?", (exchange,)).fetchall()

@@ -50,12 +50,12 @@ class SendingChannel(virtual.Channel):
         super().exchange_declare(exchange, type, *args, **kwargs)
         name = exchange or f"amq.{type or 'direct'}"
         if self._is_first_declaration("exchange", name, type):
-            with self.store.writing() as db:
+            with self.store.write_transaction() as db:
                 queues.declare_exchange(db, name, type or "direct")
 
     def exchange_delete(self, exchange: str, if_unused: bool = False, nowait: bool = False) -> None:
-        with self.store.writing() as db:
-            if not (if_unused and queues.bindings(db, exchange)):
+        with self.store.write_transaction() as db:
+            if not (if_unused and queues.list_bindings(db, exchange)):
                 queues.delete_exchange(db, exchange)
         self.state.exchanges.pop(exchange, None)
         self._declared.clear()
@@ -71,11 +71,11 @@ class SendingChannel(virtual.Channel):
             "auto_delete": bool(kwargs.get("auto_delete")),
         }
         if self._is_first_declaration("queue", queue, *declared.values()):
-            with self.store.writing() as db:
-                queues.declare(db, queue, now=self.connection.clock.wall(), **declared)
+            with self.store.write_transaction() as db:
+                queues.declare_queue(db, queue, now=self.connection.clock.wall(), **declared)
 
     def _has_queue(self, queue: str, **kwargs: Any) -> bool:
-        with self.store.reading() as db:
+        with self.store.read_connection() as db:
             return queues.queue_limits(db, queue) is not None
 
     def queue_bind(
@@ -88,7 +88,7 @@ class SendingChannel(virtual.Channel):
     ) -> None:
         name = exchange or "amq.direct"
         if self._is_first_declaration("binding", name, routing_key, queue):
-            with self.store.writing() as db:
+            with self.store.write_transaction() as db:
                 queues.bind(db, name, routing_key or "", queue)
 
     def queue_unbind(
@@ -99,14 +99,14 @@ class SendingChannel(virtual.Channel):
         arguments: Any = None,
         **kwargs: Any,
     ) -> None:
-        with self.store.writing() as db:
+        with self.store.write_transaction() as db:
             queues.unbind(db, exchange or "amq.direct", routing_key or "", queue)
         self._declared.clear()
 
     def queue_delete(
         self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any
     ) -> None:
-        with self.store.writing() as db:
+        with self.store.write_transaction() as db:
             if (if_empty and queues.count_waiting(db, queue)) or (
                 if_unused and queues.has_consumers(db, queue)
             ):
@@ -115,12 +115,12 @@ class SendingChannel(virtual.Channel):
         self._declared.clear()
 
     def list_bindings(self) -> list[tuple[str, str, str]]:
-        with self.store.reading() as db:
+        with self.store.read_connection() as db:
             return db.execute("SELECT queue, exchange, routing_key FROM bindings").fetchall()
 
     def get_table(self, exchange: str) -> list[tuple[str, str, str]]:
-        with self.store.reading() as db:
-            return [(key, "", queue) for key, queue in queues.bindings(db, exchange)]
+        with self.store.read_connection() as db:
+            return [(key, "", queue) for key, queue in queues.list_bindings(db, exchange)]
 
     def _is_first_declaration(self, *declared: Any) -> bool:
         """Return True the first time this channel makes a declaration. Sending recreates a deleted queue."""
@@ -130,13 +130,13 @@ class SendingChannel(virtual.Channel):
         return True
 
     def _size(self, queue: str) -> int:
-        with self.store.reading() as db:
+        with self.store.read_connection() as db:
             return queues.count_waiting(db, queue)
 
     def _purge(self, queue: str) -> int:
         purged, last = 0, queues.AT_ONCE
         while last == queues.AT_ONCE:
-            with self.store.writing() as db:
+            with self.store.write_transaction() as db:
                 last = queues.purge(db, queue)
             purged += last
         return purged
@@ -203,7 +203,7 @@ class MessageWriter:
 
     def _has_bindings(self, outgoing: Sequence[OutgoingMessage]) -> bool:
         """Check for bindings before taking the write lock, because most events have no listener."""
-        with self._store.reading() as db:
+        with self._store.read_connection() as db:
             return any(route(db, message) for message in outgoing)
 
 
@@ -228,4 +228,4 @@ def route(db: sqlite3.Connection, message: OutgoingMessage) -> list[str]:
     if not exchange:
         return [routing_key]
     kind = message.type or queues.exchange_type(db, exchange) or "direct"
-    return match_bindings(message, kind, queues.bindings(db, exchange))
+    return match_bindings(message, kind, queues.list_bindings(db, exchange))

@@ -29,20 +29,20 @@ class Store:
         reset_after_fork(self, Store._forget_connection)
 
     @contextmanager
-    def reading(self) -> Iterator[sqlite.Connection]:
+    def read_connection(self) -> Iterator[sqlite.Connection]:
         """Yield the connection for reading. Each statement sees the latest committed state."""
         with no_fork, self._lock, translating_errors(self.location.path):
-            yield self._connected()
+            yield self._ensure_connection()
 
     @contextmanager
-    def writing(self, *, synced: bool = False) -> Iterator[sqlite.Connection]:
+    def write_transaction(self, *, synced: bool = False) -> Iterator[sqlite.Connection]:
         """Run the block as one transaction.
 
         With `synced`, the block ends by calling `sync`. Fetches and acknowledgements do not need that, because a power
         failure that undoes them only causes a redelivery.
         """
         with no_fork, self._lock, translating_errors(self.location.path):
-            connection = self._connected()
+            connection = self._ensure_connection()
             log = self._log = self._log or WriteAheadLog(connection)
             with sqlite.write_transaction(connection):
                 yield connection
@@ -54,22 +54,22 @@ class Store:
         """Wait until the committed transactions are on disk, unless durability is relaxed."""
         if self.location.durability == "full":
             with no_fork, self._lock, translating_errors(self.location.path):
-                self._log = self._log or WriteAheadLog(self._connected())
+                self._log = self._log or WriteAheadLog(self._ensure_connection())
                 self._log.sync()
 
-    def _connected(self) -> sqlite.Connection:
+    def _ensure_connection(self) -> sqlite.Connection:
         if self._connection is None:
             self._connection = file.connect(self.location, lock_wait_s=self._timeout_s)
         return self._connection
 
     def broker_file_id(self) -> str:
         """Return the unique id of the broker's file."""
-        with self.reading() as db:
+        with self.read_connection() as db:
             return str(db.execute("SELECT value FROM meta WHERE key = 'id'").fetchone()[0])
 
     def reclaim_space(self, for_s: float) -> bool:
         """Reclaim disk space for up to `for_s`, and return whether more can be reclaimed."""
-        with self.reading() as db:
+        with self.read_connection() as db:
             return sqlite.reclaim_space(db, for_s)
 
     def close(self) -> None:

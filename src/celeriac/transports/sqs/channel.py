@@ -10,7 +10,7 @@ from typing import Any
 from kombu.transport import virtual
 
 from celeriac.events import emit
-from celeriac.transports.payload import MalformedEnvelope, decode_envelope, to_letter
+from celeriac.transports.payload import MalformedEnvelope, decode_envelope, to_dead_letter
 from celeriac.transports.sqs.leases import LEASE_S, VisibilityLeases
 from celeriac.transports.sqs.queues import QueueChannel, visibility_timeout_for
 from celeriac.transports.sqs.receiving import WAIT_S, Receiver
@@ -167,7 +167,7 @@ class Channel(QueueChannel):
         raw = self.unwrap_body(message["Body"])
         handle = message["ReceiptHandle"]
         try:
-            payload = self._read(raw)
+            payload = self._decode_envelope(raw)
         except MalformedEnvelope as error:
             if is_leased:
                 self._dead_letter(queue, raw, message["MessageId"], str(error))
@@ -186,7 +186,7 @@ class Channel(QueueChannel):
             }
         return payload
 
-    def _read(self, raw: bytes) -> dict[str, Any]:
+    def _decode_envelope(self, raw: bytes) -> dict[str, Any]:
         """Decode an envelope and validate the fields that kombu relies on.
 
         Raises:
@@ -204,7 +204,7 @@ class Channel(QueueChannel):
 
     def _dead_letter(self, queue: str, raw: bytes, message_id: str, why: str) -> None:
         letters = self.transport_options.get("letters_queue", "celeriac.dead")
-        whole, body, _ = to_letter(
+        whole, body, _ = to_dead_letter(
             None,
             raw,
             named_after=message_id,

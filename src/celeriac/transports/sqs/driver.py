@@ -23,6 +23,6 @@ class SqsAdmin(CountingAdmin):
     def read_queues(self, connection: Any, only: Collection[str] | None) -> list[QueueState]:
         states = []
         for name in self.queue_names(only):
-            ready, delayed, unacked = connection.default_channel.counts(name)
+            ready, delayed, unacked = connection.default_channel.message_counts(name)
             states.append(QueueState(name=name, ready=ready, delayed=delayed, unacked=unacked))
         return states

@@ -53,8 +53,8 @@ class VisibilityLeases:
         with self._changed:
             return self._capacity()
 
-    def claim(self, timeout_s: float) -> int:
-        """Wait for capacity and reserve it until the caller calls `unclaim`.
+    def reserve_capacity(self, timeout_s: float) -> int:
+        """Wait for capacity and reserve it until the caller calls `release_capacity`.
 
         Returns:
             The number of messages reserved, or 0 after a timeout.
@@ -65,8 +65,8 @@ class VisibilityLeases:
             self._claimed += claimed
             return claimed
 
-    def unclaim(self, claimed: int) -> None:
-        """Release capacity reserved by `claim`. Call this after passing the received messages to `hold`."""
+    def release_capacity(self, claimed: int) -> None:
+        """Release capacity reserved by `reserve_capacity`. Call this after passing the received messages to `hold`."""
         with self._changed:
             self._claimed -= claimed
             self._changed.notify_all()

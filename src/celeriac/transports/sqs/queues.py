@@ -73,7 +73,9 @@ _BOUNDS = ("connect_timeout", "read_timeout")
 
 
 class QueueChannel(ChannelFeatures, stock.Channel):
-    """An SQS channel that declares queues and publishes. It adds `counts` and `events_queue` to kombu's interface."""
+    """An SQS channel that declares queues and publishes. It adds `message_counts` and `events_queue` to
+    kombu's interface.
+    """
 
     events_queue = EVENTS_QUEUE
 
@@ -126,7 +128,7 @@ class QueueChannel(ChannelFeatures, stock.Channel):
             return False
         return True
 
-    def counts(self, queue: str) -> tuple[int, int, int]:
+    def message_counts(self, queue: str) -> tuple[int, int, int]:
         """Return the approximate numbers of ready, delayed and in-flight messages, or zeros for a missing queue.
 
         Raises:
@@ -144,13 +146,13 @@ class QueueChannel(ChannelFeatures, stock.Channel):
         return ready, delayed, held
 
     def _size(self, queue: str) -> int:
-        return self.counts(queue)[0]
+        return self.message_counts(queue)[0]
 
     def _purge(self, queue: str) -> int:
         # kombu adds up ten readings of the queue's size, and so reports ten times as many messages.
         if not self._has_queue(queue):
             return 0
-        count = sum(self.counts(queue))
+        count = sum(self.message_counts(queue))
         try:
             self.sqs(queue=self.canonical_queue_name(queue)).purge_queue(
                 QueueUrl=self.existing_queue_url(queue)

@@ -88,14 +88,14 @@ class Receiver:
             for message in self._receive(url, BATCH_MAX, self._wait_s):
                 self._take(url, message)
         elif self._is_flowing or not leases.capacity():
-            claimed = leases.claim(_LOOK_S)
+            claimed = leases.reserve_capacity(_LOOK_S)
             try:
                 if claimed and not self._stopping.is_set():
                     messages = self._receive(url, claimed, 0)
                     self._is_flowing = bool(messages)
                     self._hold_or_requeue(leases, url, messages, claimed)
             finally:
-                leases.unclaim(claimed)
+                leases.release_capacity(claimed)
         else:
             messages = self._receive(url, leases.capacity(), self._wait_s)
             self._is_flowing = bool(messages)

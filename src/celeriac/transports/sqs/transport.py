@@ -42,7 +42,7 @@ class Transport(DeliveringTransport, KombuTransport):
     def enqueue_delivery(self, channel: Any, queue: str, payload: dict[str, Any]) -> None:
         """Queue a message for delivery to the consumer. Any thread may call this."""
         self._arrived.append((channel, queue, payload))
-        self._skip_sleep()
+        self._request_immediate_iteration()
 
     def return_to_queue(self, channel: Any) -> None:
         """Requeue the messages that a channel has received but not delivered to its consumer."""
@@ -77,7 +77,7 @@ class Transport(DeliveringTransport, KombuTransport):
                 self._waker = Waker()
             return {self._waker.fileno(): self._waker.clear}
 
-    def _skip_sleep(self) -> None:
+    def _request_immediate_iteration(self) -> None:
         with self._lock:
             if self._waker is not None:
                 self._waker.wake()

@@ -51,7 +51,7 @@ def _watch_scheduled_runs(session: Session, schedules: ScheduleService, name: st
     fired: dict[float, str] = {}
 
     def has_fired_enough_times() -> bool:
-        report = schedules.reports([name])[0]
+        report = schedules.schedule_reports([name])[0]
         if report.last_slot is not None and report.task_id is not None and report.last_slot not in fired:
             fired[report.last_slot] = report.task_id
             screen.print_text(
