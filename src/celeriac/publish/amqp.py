@@ -8,8 +8,9 @@ from collections.abc import Callable
 from contextvars import copy_context
 from functools import cached_property  # kombu's is ten times slower to read, which is done for each task
 from operator import call
-from typing import Any, NamedTuple
+from typing import Any
 
+import msgspec
 from celery import current_task, signals
 from celery.app.amqp import Queues as CeleryQueues
 from kombu.common import Broadcast
@@ -160,7 +161,7 @@ def drain_spool_in_workers(app: Any) -> None:
     signals.worker_ready.connect(begin, weak=False)
 
 
-class Route(NamedTuple):
+class Route(msgspec.Struct, frozen=True):
     """The route of a message. `declare` lists the entities that must exist before it is published."""
 
     exchange: Any

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from kombu.utils.json import dumps
 
 from celeriac.compat import reprs
-from celeriac.compat.json import encode_json
+from celeriac.compat.json import decode_json, encode_json
 from celeriac.compat.reprs import describe_value
 from celeriac.publish.amqp import AMQP
 
@@ -79,3 +79,9 @@ def test_signature_with_its_own_items_is_left_to_kombu():
             return [("task", self["task"])]
 
     assert encode_json([Filtered("add")]) is None
+
+
+@pytest.mark.parametrize("before", [{}, {"a_b": 1}, {"text": "x" * 1000}])
+def test_custom_types_are_decoded_wherever_their_marker_is(before):
+    value = {**before, "price": Decimal("1.5")}
+    assert decode_json(dumps(value).encode()) == value
