@@ -33,7 +33,7 @@ class WriteAheadLog:
             path = connection.execute("SELECT CAST(file AS blob) FROM pragma_database_list").fetchone()[0]
             try:
                 # SQLite has no locks on this file, so closing a second descriptor releases none.
-                self._descriptor = os.open(path + b"-wal", os.O_RDWR | os.O_CLOEXEC)
+                self._descriptor = os.open(path + b"-wal", os.O_RDONLY | os.O_CLOEXEC)
             except OSError as error:
                 raise _to_sqlite_error(error, sqlite3.SQLITE_CANTOPEN) from error
             self._close = weakref.finalize(self, os.close, self._descriptor)
