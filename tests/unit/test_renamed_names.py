@@ -4,8 +4,6 @@ from importlib import import_module
 
 import pytest
 
-from celeriac.records import AuditLog
-
 ALIASES = [
     ("celeriac.control.broker", "holders", "all_consumers"),
     ("celeriac.control.broker", "viewing", "open_searchable_admin"),
@@ -45,5 +43,56 @@ def test_released_name_is_an_alias_of_the_current_name(module_name, released_nam
     assert getattr(module, current_name).__name__ == current_name
 
 
-def test_released_method_is_an_alias_of_the_current_method():
-    assert AuditLog.keep is AuditLog.add_entry
+METHOD_ALIASES = [
+    ("celeriac.backends.base", "ResultBackend", "standing", "check_write_allowed"),
+    ("celeriac.backends.base", "ResultBackend", "be_patient", "apply_retry_defaults"),
+    ("celeriac.backends.base", "ResultBackend", "kept", "encode_outcome"),
+    ("celeriac.backends.base", "ResultBackend", "octets", "serialize_result"),
+    ("celeriac.backends.base", "ResultBackend", "instead_of", "substitute_for_unstorable"),
+    ("celeriac.backends.base", "ResultBackend", "attempt", "call_with_retries"),
+    ("celeriac.backends.chords", "ChordBackend", "take_in", "record_part_and_finish_chord"),
+    ("celeriac.backends.chords", "ChordBackend", "joined", "join_part_values"),
+    ("celeriac.backends.chords", "ChordBackend", "part_payload", "encode_part_outcome"),
+    ("celeriac.backends.postgres", "PostgresBackend", "watching", "subscribe_to_results"),
+    ("celeriac.backends.redis.backend", "RedisBackend", "standing", "check_write_allowed"),
+    ("celeriac.backends.redis.backend", "RedisBackend", "part_payload", "encode_part_outcome"),
+    ("celeriac.backends.sql", "SqlBackend", "standing", "check_write_allowed"),
+    ("celeriac.backends.sql", "SqlBackend", "read_ready", "read_finished_results"),
+    ("celeriac.backends.sqlite", "SQLiteBackend", "watching", "subscribe_to_results"),
+    ("celeriac.backends.waiting", "WaitingBackend", "watching", "subscribe_to_results"),
+    ("celeriac.backends.waiting", "WaitingBackend", "read_ready", "read_finished_results"),
+    ("celeriac.compat.backends", "Backend", "attempt", "call_with_retries"),
+    ("celeriac.compat.backends", "Backend", "written", "serialize_result_record"),
+    ("celeriac.compat.backends", "Backend", "meta_of", "build_result_record"),
+    ("celeriac.control.letters", "DeadLetterService", "span", "failure_time_range"),
+    ("celeriac.control.letters", "DeadLetterService", "editable", "editable_call"),
+    ("celeriac.control.letters", "DeadLetterService", "document", "to_json_document"),
+    ("celeriac.control.letters", "DeadLetterService", "open_of", "waiting_letter_ids_of_tasks"),
+    ("celeriac.control.letters", "DeadLetterService", "call", "decoded_call"),
+    ("celeriac.control.letters", "DeadLetterService", "tasks", "task_names"),
+    ("celeriac.control.letters", "DeadLetterService", "faults", "failure_groups"),
+    ("celeriac.control.runs", "History", "parts_of_workflows", "recent_workflow_runs"),
+    ("celeriac.control.runs", "History", "with_prefix", "runs_with_id_prefix"),
+    ("celeriac.hooks", "HookList", "tell", "call_each"),
+    ("celeriac.records.audit", "AuditLog", "keep", "add_entry"),
+    ("celeriac.records.records", "DeadLetterStore", "span", "failure_time_range"),
+    ("celeriac.records.records", "DeadLetterStore", "settle", "mark_replayed"),
+    ("celeriac.records.records", "DeadLetterStore", "settle_all", "mark_all_replayed"),
+    ("celeriac.records.records", "DeadLetterStore", "take_over", "take_over_replay"),
+    ("celeriac.records.records", "DeadLetterStore", "amend", "store_edited_message"),
+    ("celeriac.records.records", "DeadLetterStore", "tasks", "task_names"),
+    ("celeriac.records.records", "DeadLetterStore", "faults", "failure_groups"),
+    ("celeriac.records.records", "DeadLetterStore", "with_prefix", "ids_with_prefix"),
+    ("celeriac.records.records", "DeadLetterStore", "release", "release_claim"),
+    ("celeriac.records.runs", "RunStore", "with_prefix", "ids_with_prefix"),
+    ("celeriac.records.runs", "RunStore", "parts_of_workflows", "recent_workflow_runs"),
+]
+
+
+@pytest.mark.parametrize(("module_name", "class_name", "released_name", "current_name"), METHOD_ALIASES)
+def test_released_method_is_an_alias_of_the_current_method(
+    module_name, class_name, released_name, current_name
+):
+    owner = getattr(import_module(module_name), class_name)
+
+    assert getattr(owner, released_name) is getattr(owner, current_name)

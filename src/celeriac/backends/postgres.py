@@ -32,3 +32,6 @@ class PostgresBackend(SqlBackend):
     ) -> AbstractContextManager[Subscription]:
         """Call `callback` from the listening thread whenever the task's result may have changed."""
         return self._notifier.subscribe_to_tasks([task_id], callback)
+
+    # The name of earlier releases.
+    watching = subscribe_to_results

@@ -1,7 +1,7 @@
-"""Celery's task events, sent in batches and with what a history needs: queue, attempt, lineage, time of sending.
+"""Celery's task events, sent in batches and extended with the queue, attempt, lineage and send time.
 
-Celery sends them at every turn of the worker's loop. Here those of a quarter of a second go together. They stay
-Celery's events, on Celery's exchange: Flower and `celery events` read them as ever.
+Celery flushes events in every iteration of the worker's loop, whereas this dispatcher collects them for a quarter
+of a second. They keep Celery's format and exchange, so Flower and `celery events` can still read them.
 """
 
 from __future__ import annotations
@@ -24,22 +24,22 @@ from celeriac.observe import task_lines, usage
 from celeriac.observe.canvas import upcoming_canvas_tasks
 from celeriac.security.guard import HIDDEN as _ENCRYPTED_ARGUMENTS
 
-#: how long events wait for others; a task that has begun is told at once if none was told for as long
+#: How long events are buffered. A start or an outcome is sent immediately if nothing was sent for this long.
 GATHER_S = 0.25
 BATCH_MAX = 1000
-#: when events that could not be sent are tried again, seconds
+#: The delay before unsent events are retried.
 AGAIN_S = 1.0
-#: events that wait for a broker that is gone; then the oldest are dropped
+#: The number of events to buffer during a broker outage. Beyond it, the oldest are dropped.
 WAITING_MAX = 20_000
 TRACEBACK_CHARS_MAX = 16 * 1024
-#: tasks in a worker whose names are remembered; of one forgotten, later events say less
+#: The number of received tasks whose details are remembered for their later events.
 KNOWN_MAX = 10_000
 
-_ENDS = frozenset(
+_FINAL_EVENTS = frozenset(
     {"task-succeeded", "task-failed", "task-retried", "task-revoked", "task-rejected", "task-cancelled"}
 )
-#: what may wait: Celery tells of it before a task runs, so it needs no haste
-_EARLY = frozenset({"task-received", "task-revoked"})
+#: Events that precede a run, and therefore never need to be sent immediately.
+_PRE_RUN_EVENTS = frozenset({"task-received", "task-revoked"})
 _LOG_LINES_MAX, _LOG_CHARS_MAX = 20, 500
 _encode = msgspec.json.Encoder().encode
 _EVENTS = "celeriac.observe.task_events:TaskEvents"
@@ -47,7 +47,7 @@ _FLUSH_EVENTS = "celeriac.observe.task_events:FlushEvents"
 
 
 def enable_task_events(app: Celery) -> None:
-    """Have the app's workers send task events in batches, and its senders say when a task was sent."""
+    """Make the app's workers send task events in batches, and its senders add the send time to each task."""
     app.events_cls = _EVENTS if app.events_cls == Celery.events_cls else app.events_cls
     app.steps["consumer"].add(_FLUSH_EVENTS)
     signals.worker_init.connect(usage.start_measuring_task_usage, dispatch_uid=_EVENTS)
@@ -60,24 +60,24 @@ def _add_sent_time(headers: Any = None, **_: Any) -> None:
 
 
 class TaskEvents(CeleryEvents):
-    """Celery's `app.events`, with our dispatcher."""
+    """Celery's `app.events`, using `TaskEventDispatcher`."""
 
     dispatcher_cls = "celeriac.observe.task_events:TaskEventDispatcher"
 
 
 class FlushEvents(bootsteps.StartStopStep):
-    """Sends what has been gathered before a stopping worker hangs up."""
+    """A consumer bootstep that sends the buffered events before the worker disconnects."""
 
     requires: Any = ("celery.worker.consumer.events:Events",)
 
     def stop(self, c: Any) -> None:
-        """Send it."""
+        """Send the buffered events."""
         if c.event_dispatcher:
             c.event_dispatcher.flush()
 
 
 class TaskEventDispatcher(EventDispatcher):
-    """Celery's dispatcher, that gathers a worker's task events; all others go as Celery sends them."""
+    """An event dispatcher that batches a worker's task events. Other events are sent as in Celery."""
 
     def __init__(
         self,
@@ -89,15 +89,15 @@ class TaskEventDispatcher(EventDispatcher):
         **options: Any,
     ) -> None:
         super().__init__(connection, hostname, enabled, channel, *args, **options)
-        # Given a channel, it is a sender's, and lives for one event.
-        self._gathers = channel is None and self.serializer == "json"
-        self._gathered: list[dict[str, Any]] = []
-        self._known: dict[str, dict[str, Any]] = {}
+        # A dispatcher with a channel belongs to a sender, and is used for only one event.
+        self._is_batching = channel is None and self.serializer == "json"
+        self._buffered_events: list[dict[str, Any]] = []
+        self._details_by_task_id: dict[str, dict[str, Any]] = {}
         self._received: Any = None
-        self._is_planned = False
+        self._is_flush_scheduled = False
         self._flushed_at = 0.0
-        if self._gathers:
-            # Weakly: a worker that connects anew makes a new dispatcher, and the old one must go.
+        if self._is_batching:
+            # Connect weakly, because a worker that reconnects creates a new dispatcher and drops the old one.
             signals.task_received.connect(self._on_received)
             signals.task_revoked.connect(self._on_revoked)
 
@@ -111,8 +111,8 @@ class TaskEventDispatcher(EventDispatcher):
         Event: Any = CeleryEvent,  # noqa: N803
         **fields: Any,
     ) -> None:
-        """Send an event, or keep it for a moment to be sent with others."""
-        if not (self._gathers and type.startswith("task-")):
+        """Send an event, or buffer it briefly if it is a task event."""
+        if not (self._is_batching and type.startswith("task-")):
             super().send(type, blind, utcoffset, retry, retry_policy, Event, **fields)
             return
         if not self.enabled or (self.groups and "task" not in self.groups):
@@ -120,41 +120,41 @@ class TaskEventDispatcher(EventDispatcher):
         self._enrich_event(type, fields)
         fields["type"] = type
         fields["timestamp"] = time.time()
-        self._gathered.append(fields)
-        if type not in _EARLY and time.monotonic() - self._flushed_at >= GATHER_S:
-            # A pool that runs tasks in the loop's own thread comes to nothing else until the task has ended.
+        self._buffered_events.append(fields)
+        if type not in _PRE_RUN_EVENTS and time.monotonic() - self._flushed_at >= GATHER_S:
+            # A pool that runs tasks in the loop's thread cannot flush again until the task has ended.
             self.flush()
-        elif len(self._gathered) >= BATCH_MAX or state.should_stop is not None:
+        elif len(self._buffered_events) >= BATCH_MAX or state.should_stop is not None:
             self.flush()
-        elif not self._is_planned:
+        elif not self._is_flush_scheduled:
             self._schedule_flush(GATHER_S)
 
     def flush(self, errors: bool = True, groups: bool = True) -> None:
-        """Send what was gathered; what cannot be sent now waits for the next time."""
+        """Send the buffered events. If that fails, keep them and schedule another attempt."""
         self._flushed_at = time.monotonic()
-        self._is_planned = False
+        self._is_flush_scheduled = False
         super().flush(errors=errors, groups=groups)
         with self.mutex:
-            if not groups or not self._gathered or self.publisher is None:
+            if not groups or not self._buffered_events or self.publisher is None:
                 return
-            # A part of the list, since other threads may add to it meanwhile.
-            batch = self._gathered[:WAITING_MAX]
+            # Take a copy, because other threads may append events in the meantime.
+            batch = self._buffered_events[:WAITING_MAX]
             try:
                 self._send_batch(batch)
             except Exception:
-                # Whatever a broker raises: the tasks this tells of go on.
-                del self._gathered[: max(len(self._gathered) - WAITING_MAX, 0)]
-                # Not left to the next event, which may be long in coming.
+                # A broker error must not affect the tasks that these events describe.
+                del self._buffered_events[: max(len(self._buffered_events) - WAITING_MAX, 0)]
+                # Do not rely on the next event to trigger a flush, because it may be a long time away.
                 self._schedule_flush(AGAIN_S)
             else:
-                del self._gathered[: len(batch)]
+                del self._buffered_events[: len(batch)]
 
     def extend_buffer(self, other: Any) -> None:
-        """Keep what a dispatcher whose connection was lost could not send."""
+        """Take over the unsent events of a dispatcher that has lost its connection."""
         super().extend_buffer(other)
         if isinstance(other, TaskEventDispatcher):
-            self._gathered[:0] = other._gathered
-            self._known |= other._known
+            self._buffered_events[:0] = other._buffered_events
+            self._details_by_task_id |= other._details_by_task_id
 
     def _send_batch(self, batch: list[dict[str, Any]]) -> None:
         common = {"hostname": self.hostname, "pid": self.pid, "utcoffset": celery_utcoffset()}
@@ -164,11 +164,11 @@ class TaskEventDispatcher(EventDispatcher):
             event["clock"] = number
             event.update(common)
         body: Any = batch
-        how: dict[str, Any] = {"serializer": self.serializer}
+        encoding: dict[str, Any] = {"serializer": self.serializer}
         try:
-            # kombu's encoder takes more, as the odd text with a lone surrogate, and is slow.
+            # Prefer the fast encoder. kombu's is the fallback, because it also accepts values such as lone surrogates.
             body = _encode(batch).decode()
-            how = {"content_type": "application/json", "content_encoding": "utf-8"}
+            encoding = {"content_type": "application/json", "content_encoding": "utf-8"}
         except (TypeError, ValueError, RecursionError):
             pass
         self.publisher.publish(
@@ -178,32 +178,36 @@ class TaskEventDispatcher(EventDispatcher):
             declare=[self.exchange],
             headers=self.headers,
             delivery_mode=self.delivery_mode,
-            **how,
+            **encoding,
         )
 
     def _enrich_event(self, kind: str, fields: dict[str, Any]) -> None:
-        """Add to an event what is known of its task and Celery leaves out."""
+        """Add the task details that Celery's event lacks."""
         if kind == "task-received":
             request, self._received = self._received, None
             if request is not None and request.id == fields.get("uuid"):
                 fields.update(self._describe_received_task(request))
             return
         task_id = fields.get("uuid", "")
-        known = self._known.pop(task_id, None) if kind in _ENDS else self._known.get(task_id)
+        known = (
+            self._details_by_task_id.pop(task_id, None)
+            if kind in _FINAL_EVENTS
+            else self._details_by_task_id.get(task_id)
+        )
         if known is not None:
             fields.update(known)
         if kind in ("task-failed", "task-retried") and known is not None and self._may_send_logs(known):
             lines = task_lines.recent_task_log_lines(task_id)[-_LOG_LINES_MAX:]
             if lines:
                 fields["logs"] = [(line.at, line.level, line.said[:_LOG_CHARS_MAX]) for line in lines]
-        if kind in _ENDS and (used := usage.pop_task_resource_usage(task_id)) is not None:
+        if kind in _FINAL_EVENTS and (used := usage.pop_task_resource_usage(task_id)) is not None:
             fields.update(used._asdict())
         traceback = fields.get("traceback")
         if isinstance(traceback, str) and len(traceback) > TRACEBACK_CHARS_MAX:
             fields["traceback"] = "…" + traceback[-TRACEBACK_CHARS_MAX:]
 
     def _may_send_logs(self, task: dict[str, Any]) -> bool:
-        """Logs often contain arguments, so they leave the worker only if arguments are stored in full."""
+        """Return whether arguments are stored in full. Logs often contain them, so otherwise they are not sent."""
         records = getattr(getattr(getattr(self.app, "celeriac", None), "plan", None), "records", None)
         return records is not None and records.arguments == "full" and not task.get("encrypted")
 
@@ -220,9 +224,9 @@ class TaskEventDispatcher(EventDispatcher):
             known["generation"] = generation
         if headers.get("argsrepr") == _ENCRYPTED_ARGUMENTS:
             known["encrypted"] = True
-        if len(self._known) >= KNOWN_MAX:
-            self._known.pop(next(iter(self._known)), None)
-        self._known[request.id] = known
+        if len(self._details_by_task_id) >= KNOWN_MAX:
+            self._details_by_task_id.pop(next(iter(self._details_by_task_id)), None)
+        self._details_by_task_id[request.id] = known
         steps, tags = (
             upcoming_canvas_tasks(request.message.payload),
             wire.parse_tags_header(headers.get(wire.TAGS)),
@@ -240,8 +244,9 @@ class TaskEventDispatcher(EventDispatcher):
         self._received = request
 
     def _on_revoked(self, sender: Any = None, request: Any = None, **_: Any) -> None:
-        # Celery drops a revoked or expired task before it says what it was, and tells the signal after the event.
-        event = self._gathered[-1] if self._gathered else {}
+        # Celery drops a revoked or expired task without a task-received event, and sends this signal after its
+        # task-revoked event.
+        event = self._buffered_events[-1] if self._buffered_events else {}
         if event.get("type") == "task-revoked" and request is not None and event.get("uuid") == request.id:
             fields = {
                 "name": getattr(sender, "name", None),
@@ -252,10 +257,10 @@ class TaskEventDispatcher(EventDispatcher):
             event.update({name: value for name, value in fields.items() if name not in event})
 
     def _schedule_flush(self, after_s: float) -> None:
-        self._is_planned = True
+        self._is_flush_scheduled = True
         hub = get_event_loop()
         if hub is not None:
-            # By way of the loop: other threads may not touch its timers.
+            # Go through the loop, because other threads must not modify its timers.
             hub.call_soon(hub.call_later, after_s, self.flush)
             return
         timer = threading.Timer(after_s, self.flush)

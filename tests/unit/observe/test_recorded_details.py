@@ -35,7 +35,7 @@ def test_worker_sends_logs_only_with_full_arguments(monkeypatch, arguments, is_e
     dispatcher = object.__new__(TaskEventDispatcher)
     plan = Plan(records=Records(arguments=arguments))
     dispatcher.app = SimpleNamespace(celeriac=SimpleNamespace(plan=plan))
-    dispatcher._known = {"a": {"encrypted": is_encrypted}}
+    dispatcher._details_by_task_id = {"a": {"encrypted": is_encrypted}}
     fields = {"uuid": "a"}
     dispatcher._enrich_event("task-failed", fields)
     assert (SECRET in str(fields)) == is_sent

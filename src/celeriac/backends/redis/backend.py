@@ -270,6 +270,10 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
         payload = self.get(self.get_key_for_group(group_id))
         return None if payload is None else {"result": self._decode_group_result(payload)}
 
+    # The names of earlier releases.
+    standing = check_write_allowed
+    part_payload = encode_part_outcome
+
 
 @lru_cache(maxsize=256)
 def _encode_metadata(state: str, run: Attempt, keep_s: float | None, is_json: bool) -> bytes:
