@@ -68,3 +68,16 @@ def test_further_connections_are_opened_on_demand_and_closed_later(postgres_url,
         pass
     assert engine.pool.checkedin() == 1
     engine.dispose()
+
+
+def test_stores_of_one_schema_share_a_connection_until_the_last_is_closed(postgres_url, tmp_path):
+    def backend_pid(engine):
+        with sql.connected(engine) as connection:
+            return connection.exec_driver_sql("SELECT pg_backend_pid()").scalar()
+
+    first, second = (open_engine(f"{postgres_url}?schema=jobs", tmp_path) for _ in range(2))
+    pid = backend_pid(first)
+    sql.close_engine(first)
+    assert backend_pid(second) == pid
+    sql.close_engine(second)
+    assert second.pool.checkedin() == 0

@@ -60,7 +60,14 @@ from celeriac.coordination.tables import (
     places,
 )
 from celeriac.errors import CoordinationError, CoordinationUnavailable
-from celeriac.stores.sql import connected, dialect_insert, display_url, is_transient, open_engine
+from celeriac.stores.sql import (
+    close_engine,
+    connected,
+    dialect_insert,
+    display_url,
+    is_transient,
+    open_engine,
+)
 
 #: The interval at which each process deletes expired rows.
 _PRUNE_EVERY_S = 60.0
@@ -106,7 +113,7 @@ class SqlCoordination:
         return display_url(self._engine)
 
     def close(self) -> None:
-        self._engine.dispose()
+        close_engine(self._engine)
 
     def acquire(self, name: str, holder: str, ttl: timedelta) -> LeaseTerm | None:
         with self._write_transaction() as connection:

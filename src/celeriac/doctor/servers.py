@@ -18,7 +18,7 @@ from celeriac.observe.metrics.rabbitmq_api import get_json, management_api_url
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.stores import REDIS_SCHEMES
-from celeriac.stores.sql import connected, open_engine
+from celeriac.stores.sql import close_engine, connected, open_engine
 from celeriac.transports.rabbitmq import delay_queues, management
 from celeriac.transports.rabbitmq.permissions import names_without_permission
 from celeriac.transports.settings import BrokerSettings
@@ -64,7 +64,7 @@ def _measure_clock_skew(url: str, plan: Plan) -> Iterator[ClockSkew]:
                     connection.execute(text("SELECT extract(epoch FROM clock_timestamp())")).scalar_one()
                 )
         finally:
-            engine.dispose()
+            close_engine(engine)
     else:
         return
     answered_at = time.time()

@@ -6,11 +6,10 @@ from celeriac.plan.model import Plan
 from celeriac.plan.topology import topology
 from celeriac.plan.workers import max_concurrency, named_executor
 
-#: Broker statements, LISTEN, results, coordination and the outbox.
-_PER_WORKER = 5
-#: For each slot, by executor. Both kinds use results and coordination, and a `processes` slot also consumes.
-_PER_SLOT = {"processes": 4, "prefork": 2}
-_PER_SERVICE = 5
+#: Broker statements, LISTEN, results, and one that the other stores share.
+_PER_WORKER = _PER_SERVICE = 4
+#: For each slot, by executor. A `prefork` slot does not listen.
+_PER_SLOT = {"processes": 4, "prefork": 3}
 
 
 def estimate_connections(plan: Plan, cpus: int) -> int:

@@ -21,6 +21,7 @@ from celeriac.errors import RecordsError, RecordsUnavailable
 from celeriac.records.schema import HEAD
 from celeriac.stores.space import disk_is_full
 from celeriac.stores.sql import (
+    close_engine,
     connected,
     create_missing_schema,
     display_url,
@@ -63,7 +64,7 @@ class Database:
 
     def close(self) -> None:
         """Close all connections."""
-        self._engine.dispose()
+        close_engine(self._engine)
 
     @property
     def _dialect(self) -> str:

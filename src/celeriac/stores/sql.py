@@ -5,11 +5,13 @@ from __future__ import annotations
 import importlib
 import importlib.util
 import logging
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
+from weakref import WeakSet, WeakValueDictionary
 
 from sqlalchemy import URL, Connection, Dialect, Engine, QueuePool, create_engine, event, make_url
 from sqlalchemy.exc import ArgumentError, DBAPIError, OperationalError
@@ -21,7 +23,13 @@ from celeriac.plan.brokers import capabilities_of, scheme_of
 from celeriac.plan.postgres import PostgresUrl, parse_url
 from celeriac.private_files import make_private_file, make_private_folder
 from celeriac.stores import SQL_SCHEMES, sqlite
-from celeriac.stores.forks import no_fork, protect_inherited_from_gc, reset_after_fork, reset_if_forked
+from celeriac.stores.forks import (
+    ProcessLocal,
+    no_fork,
+    protect_inherited_from_gc,
+    reset_after_fork,
+    reset_if_forked,
+)
 from celeriac.stores.postgres import create_schema
 
 CONNECT_TIMEOUT_S = 10
@@ -49,7 +57,7 @@ def open_engine(url: str, folder: Path) -> Engine:
     """
     try:
         if capabilities_of(url).is_postgres or scheme_of(url).startswith(("postgresql+", "postgres+")):
-            return open_postgres_engine(parse_url(url))
+            return _open_postgres_engine(url)
         parsed = make_url(url)
     except (ArgumentError, ValueError) as error:
         raise RecordsError(
@@ -155,7 +163,7 @@ def engine_if_exists(url: str, folder: Path) -> Iterator[Engine | None]:
     try:
         yield engine
     finally:
-        engine.dispose()
+        close_engine(engine)
 
 
 def is_transient(error: DBAPIError, engine: Engine) -> bool:
@@ -213,12 +221,36 @@ def _execute_with_retry(cursor: Any, statement: str, parameters: Any, _context: 
     return True
 
 
-def open_postgres_engine(url: PostgresUrl) -> Engine:
-    """Return a fork-safe engine on which unqualified table names refer to the URL's schema.
+#: The engines by URL, and the views of each that stores are using.
+_shared_engines: WeakValueDictionary[str, Engine] = WeakValueDictionary()
+_open_views: WeakSet[Engine] = WeakSet()
+_sharing = ProcessLocal(threading.Lock)
 
-    Raises:
-        RecordsError: If psycopg is not installed.
-    """
+
+def _open_postgres_engine(url: str) -> Engine:
+    """Return an engine. The stores of one schema, such as those beside a broker, share this process's connections."""
+    parsed = parse_url(url)
+    if parsed.schema is None:
+        return _create_postgres_engine(parsed)
+    with _sharing.get():
+        engine = _shared_engines[url] = _shared_engines.get(url) or _create_postgres_engine(parsed)
+        view = engine.execution_options()
+        _open_views.add(view)
+    return view
+
+
+def close_engine(engine: Engine) -> None:
+    """Close an engine's connections, unless another store shares them. The engine reconnects if it is used again."""
+    reset_if_forked()
+    with _sharing.get():
+        _open_views.discard(engine)
+        is_shared = any(view.pool is engine.pool for view in _open_views)
+    if not is_shared:
+        engine.dispose()
+
+
+def _create_postgres_engine(url: PostgresUrl) -> Engine:
+    """Return a fork-safe engine on which unqualified table names refer to the URL's schema."""
     if importlib.util.find_spec("psycopg") is None:
         raise RecordsError(
             "RECORD-005",

@@ -20,7 +20,7 @@ from celeriac.publish.outbox.databases import managed_schema, open_database
 from celeriac.publish.outbox.table import TABLE, DatabaseInfo, SchemaAccess
 from celeriac.publish.spool import SpoolRecord
 from celeriac.stores.locks import locked
-from celeriac.stores.sql import connected, create_missing_schema
+from celeriac.stores.sql import close_engine, connected, create_missing_schema
 
 #: The advisory lock that is held while the managed table is created ("CelO" in ASCII).
 _CREATION_LOCK = 0x43656C4F
@@ -55,7 +55,7 @@ class Outbox:
 
     def close(self) -> None:
         """Close the connections. The next call opens a new one."""
-        self._engine.dispose()
+        close_engine(self._engine)
 
     @contextmanager
     def lock_pending_rows(self, after: int, limit: int) -> Iterator[list[SpoolRecord]]:
