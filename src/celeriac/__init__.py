@@ -113,6 +113,8 @@ from kombu.transport import TRANSPORT_ALIASES  # noqa: E402 - another kombu may 
 # kombu finds the transport of a URL by its scheme in this table alone (it reads no entry points), so a name is entered
 # here; the transport itself is imported by the first connection that uses it.
 TRANSPORT_ALIASES.setdefault("sqlite", "celeriac.transports.sqlite.transport:Transport")
+for _scheme in ("postgresql", "postgres", "django"):
+    TRANSPORT_ALIASES.setdefault(_scheme, "celeriac.transports.postgres.transport:Transport")
 TRANSPORT_ALIASES.setdefault("celeriac-redis", "celeriac.transports.redis.transport:Transport")
 TRANSPORT_ALIASES.setdefault("celeriac-cluster", "celeriac.transports.redis.transport:ClusterTransport")
 TRANSPORT_ALIASES.setdefault(

@@ -23,7 +23,7 @@ from celeriac import Plan, create_app
 from celeriac.app.pending import PendingTasks
 from celeriac.control.moving import move_between_brokers
 from celeriac.control.outbox import flush_outbox, outbox_report
-from celeriac.errors import SendingError
+from celeriac.errors import CommandError, SendingError
 from celeriac.plan.reading import plan_from_mapping
 from celeriac.publish.outbox import destination
 from celeriac.publish.outbox.relay import OutboxRelay
@@ -233,6 +233,14 @@ def test_staged_tasks_move_to_the_next_broker(without_relay, make_app, engine, p
     assert _pending(app) == {}
     assert move_between_brokers(plan, file, postgres_url).queues == {"celery": 1}
     assert _pending(app) == {"ready": 1}
+
+
+@pytest.mark.timeout(100)
+def test_move_to_another_url_of_the_same_broker_is_refused(make_app, postgres_url):
+    plan = make_app().celeriac.plan
+    with pytest.raises(CommandError, match="UP-070"):
+        move_between_brokers(plan, postgres_url, f"{postgres_url}?schema=celeriac&application_name=move")
+    assert move_between_brokers(plan, postgres_url, f"{postgres_url}?schema=other").queues == {}
 
 
 def test_reading_the_outbox_creates_nothing(postgres_url, engine, tmp_path):

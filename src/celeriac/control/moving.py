@@ -26,6 +26,7 @@ from celeriac.flow.export import suspend_limited_tasks
 from celeriac.pending import ExportResult
 from celeriac.plan import Plan
 from celeriac.plan.brokers import FILESYSTEM, MEMORY, find_scheme
+from celeriac.plan.postgres import parse_broker_url
 from celeriac.schedule.ledger import LedgerEntry, ScheduleLedger
 from celeriac.transports.settings import BrokerSettings
 
@@ -83,6 +84,8 @@ def move_between_brokers(
     for side in (old, new):
         if not BrokerSettings(side.broker).capabilities.is_file:
             require_reachable_broker(side)
+    if _is_same_postgres_broker(old, new):
+        raise _same_broker_error(target)
     with (
         audited_action(plan, "move", f"{redacted(source)} to {redacted(target)}") as entry,
         PendingTasks(old, lambda: old_app) as pending,
@@ -124,14 +127,35 @@ def _has_consumers(plan: Plan, load: LoadApp) -> bool:
     )
 
 
+def _same_broker_error(target: str) -> CommandError:
+    return CommandError(
+        "UP-070", "both brokers are the same.", at=redacted(target), fix="pass a different broker with --to"
+    )
+
+
+def _is_same_postgres_broker(old: Plan, new: Plan) -> bool:
+    """Ask the servers, because one database has many URLs. A move into the same tables would never end."""
+    if not all(BrokerSettings(plan.broker).capabilities.is_postgres for plan in (old, new)):
+        return False
+    if parse_broker_url(old.broker).schema != parse_broker_url(new.broker).schema:
+        return False
+    from celeriac.stores.sql import close_engine, connected, open_engine  # noqa: PLC0415 - slow to import
+
+    identities = set()
+    for plan in (old, new):
+        engine = open_engine(plan.broker, plan.folder)
+        try:
+            with connected(engine) as connection:
+                query = "SELECT current_database(), pg_postmaster_start_time()"
+                identities.add(tuple(connection.exec_driver_sql(query).one()))
+        finally:
+            close_engine(engine)
+    return len(identities) == 1
+
+
 def _require_movable(plan: Plan, source: str, target: str) -> None:
     if len({BrokerSettings(url, plan.folder).absolute_url for url in (source, target)}) == 1:
-        raise CommandError(
-            "UP-070",
-            "both brokers are the same.",
-            at=redacted(target),
-            fix="pass a different broker with --to",
-        )
+        raise _same_broker_error(target)
     for url in (source, target):
         scheme = find_scheme(url)
         if scheme is None or scheme.capabilities in (MEMORY, FILESYSTEM):

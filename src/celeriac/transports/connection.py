@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -11,6 +12,7 @@ from kombu.utils.url import url_to_parts
 from celeriac.compat.connection import OpeningConnection
 from celeriac.compat.kombu import connection_parameters
 from celeriac.plan.brokers import REGISTRY
+from celeriac.redaction import redacted_url
 from celeriac.transports.location import resolve_url
 
 #: Schemes by the name under which kombu knows their transport. The first scheme of a transport takes precedence.
@@ -98,6 +100,21 @@ class FailoverConnection(OpeningConnection):
         if scheme := _SCHEMES.get(name.partition("+")[0]):
             name = scheme.name
         return f"{'rediss' if name == 'redis' and self.ssl else name}://{rest}"
+
+    def info(self) -> dict[str, Any]:
+        """Describe the connection for `celery inspect stats`, which removes only the `password` entry.
+
+        If the transport parses the URL itself, kombu's `hostname` is the whole URL.
+        """
+        info: dict[str, Any] = super().info()
+        if "://" in str(info["hostname"]):
+            info["hostname"] = redacted_url(info["hostname"])
+        info["alternates"] = [redacted_url(url) for url in info["alternates"] or ()]
+        return info
+
+    def __reduce__(self) -> Any:
+        # kombu's own method would pickle the redacted values.
+        return partial(type(self), **connection_parameters(self)), ()
 
     def Pool(self, limit: int | None = None, **kwargs: Any) -> ConnectionPool:  # noqa: N802 - kombu's name
         """Return a pool of connections with the same settings and failover behaviour."""
