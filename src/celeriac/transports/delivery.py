@@ -243,7 +243,8 @@ class MessageDeliverer(ABC, Generic[Item]):
 
     def requeue_and_reset_batch(self) -> None:
         """Requeue the undelivered messages because of a slow task, and fetch single messages again."""
-        self._batch = 1
+        # The shortened batch says nothing about the speed of the next one.
+        self._batch, self._is_measured = 1, True
         self.requeue_all()
 
     def drop_surplus_replies(self, queue: str) -> None:
