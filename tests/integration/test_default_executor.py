@@ -221,8 +221,6 @@ def test_broadcast_task_runs_once_per_worker(shop):
 def test_slots_share_one_rate_limit(shop):
     key = uuid4().hex
     shop.control("rate_limit", "shop.work", "1/s")
-    # An inspection returns after the slots have read the command before it.
-    assert shop.app.control.inspect(timeout=WITHIN_S, limit=1).active()
     began = time.monotonic()
     for result in [shop.send(key) for _ in range(2)]:
         result.get(timeout=WITHIN_S)
@@ -263,6 +261,19 @@ def test_slot_that_hangs_at_startup_is_replaced(project):
     made = project(plan=plan, tasks=tasks)
     made.start_celeriac("worker", "web").wait_for_log("did not start within worker_proc_alive_timeout")
     assert made.celeriac("send", "shop.work", "key", "--wait").returncode == 0
+
+
+def test_no_task_runs_before_the_worker_ready_handlers_have_returned(project):
+    tasks = TASKS + (
+        "@signals.worker_ready.connect\n"
+        "def prepare(**_):\n"
+        "    work.delay('key')\n"
+        "    time.sleep(1)\n"
+        "    note('key.runs', 'prepared')\n"
+    )
+    made = project(plan=PLAN.format(broker="sqlite:///broker.db", lease_s=10), tasks=tasks)
+    made.start_celeriac("worker", "web").wait_for_log("succeeded")
+    assert (made.folder / "key.runs").read_text().startswith("prepared\n")
 
 
 def test_application_code_makes_the_plan_and_the_worker_fall_back_to_prefork(project):

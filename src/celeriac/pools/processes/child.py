@@ -67,11 +67,16 @@ class SlotController:
         prefetched: PrefetchFile,
         rate_limits: RateLimitFile,
         number: int,
+        is_worker_ready: bool,
     ) -> None:
         self.app, self.hostname = app, hostname
         self._memory, self._line, self.number = memory, line, number
         self.slow_tasks, self.rate_limits = SlowTaskGuard(prefetched), rate_limits
         self._channel: Any = None
+        #: Set once the parent has finished starting, or the slot is told to stop.
+        self.may_proceed = threading.Event()
+        if is_worker_ready:
+            self.may_proceed.set()
         self._copy, self._descriptors = copy, descriptors
         self._make_consumer, self._settings = consumer, settings
         self._scheduled_calls: deque[Callable[[], Any]] = deque()
@@ -166,6 +171,7 @@ class SlotController:
         """Finish the running task, requeue prefetched tasks and exit. Any thread may call this."""
         state.should_stop = self.exitcode
         self._stop_deliveries()
+        self.may_proceed.set()
         self.call_soon(_noop_to_wake_loop)
 
     def _stop_deliveries(self) -> None:
@@ -203,7 +209,8 @@ class SlotController:
         """Do nothing, because a slot's pool does not use the event loop."""
 
     def _run_scheduled_calls(self) -> None:
-        os.read(self._wakeup_pipe[0], 4096)
+        with suppress(BlockingIOError):
+            os.read(self._wakeup_pipe[0], 4096)
         while self._scheduled_calls:
             self._scheduled_calls.popleft()()
 
@@ -245,6 +252,9 @@ class SlotController:
 
     def _on_consumer_started(self, consumer: Any) -> None:
         self._register_with_parent(consumer.task_consumer.channel)
+        # As with prefork, no task runs before the worker has fetched revocations and sent `worker_ready`.
+        self.may_proceed.wait()
+        self._run_scheduled_calls()
 
     def _send_descriptor(self, kind: bytes, descriptor: int) -> None:
         with suppress(OSError):  # the parent has exited

@@ -65,6 +65,8 @@ def _handle_command(
         and not (isinstance(reply, dict) and "error" in reply)
     ):
         _forward_to_slots(pool, translate, panel_state, arguments)
+        # Wait until the slots have read the command, so that it applies to the tasks that are sent after the reply.
+        pool.refresh()
     return reply
 
 
@@ -137,6 +139,8 @@ class CommandServer:
                     self._line.send((number, self._describe_tasks()))
                 elif command == "stop":
                     self._slot.stop()
+                elif command == "ready":
+                    self._slot.may_proceed.set()
                 elif command == "flush":
                     self._slot.slow_tasks.flush_during_task()
                 elif command == "revoke":

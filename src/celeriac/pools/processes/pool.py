@@ -196,6 +196,11 @@ class TaskPool(BasePool):
             revoked: Any = state.revoked
             self.broadcast("revoke", task_ids=list(revoked))
 
+    def let_slots_run_tasks(self) -> None:
+        """Tell the slots that the worker has finished starting."""
+        self._starter.is_worker_ready = True
+        self.broadcast("ready")
+
     def broadcast(self, command: str, **arguments: Any) -> None:
         """Send a command to all slots."""
         for slot in self.slots:

@@ -54,6 +54,10 @@ def parent_consumer_class(base: Any) -> Any:
             super().register_with_event_loop(hub)
             self.pool.monitor_from_event_loop(hub)
 
+        def on_ready(self) -> None:
+            super().on_ready()
+            self.pool.let_slots_run_tasks()
+
         def add_task_queue(
             self,
             queue: str,

@@ -20,6 +20,8 @@ class SlotStarter:
     def __init__(self, app: Any, hostname: str, options: dict[str, Any]) -> None:
         self._app, self._hostname, self._options = app, hostname, options
         self._rate_limits = RateLimitFile()
+        #: Whether new slots may run tasks at once, because the worker has finished starting.
+        self.is_worker_ready = False
 
     def preload(self) -> None:
         """Create the objects that all slots need before forking, so that they share the memory."""
@@ -69,6 +71,7 @@ class SlotStarter:
                 prefetched=slot.prefetched,
                 rate_limits=self._rate_limits,
                 number=slot.number,
+                is_worker_ready=self.is_worker_ready,
             ).run_until_stopped()
 
         slot.start(run_slot, clear)
