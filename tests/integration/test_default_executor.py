@@ -41,7 +41,7 @@ broker_transport_options = {{ lease = {lease_s} }}
 """
 
 TASKS = """\
-import ctypes, os, time
+import asyncio, ctypes, os, signal, subprocess, time
 from pathlib import Path
 
 from billiard.process import current_process
@@ -62,6 +62,24 @@ def work(self, key, block=None):
     elif block:
         while not Path(f"{key}.end").exists():
             time.sleep(0.02)
+
+@shared_task(name="shop.cancelled")
+def cancelled(key):
+    note(f"{key}.runs", os.getpid())
+    raise asyncio.CancelledError
+
+@shared_task(name="shop.signal_children")
+def signal_children():
+    reader, writer = os.pipe()
+    if not (pid := os.fork()):
+        os.write(writer, b"!")
+        for _ in range(3000):
+            time.sleep(0.01)
+        os._exit(0)
+    os.read(reader, 1)
+    os.kill(pid, signal.SIGTERM)
+    program = subprocess.Popen(["sh", "-c", "ulimit -c 0; kill -QUIT $$"])
+    return [os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]), program.wait()]
 
 @signals.worker_before_create_process.connect
 def before_fork(**_):
@@ -164,10 +182,7 @@ def test_short_tasks_overtake_an_unexpectedly_slow_one_without_being_redelivered
     shop.unblock(slow)
     for result in (*blockers, *sent):
         result.get(timeout=WITHIN_S)
-    runs, expected = [run[:3] for run in shop.runs(short)], [[result.id, "0", "False"] for result in sent]
-    assert sorted(runs) == sorted(expected)
-    # PostgreSQL puts a message that is requeued twice behind the other requeued ones.
-    assert runs == expected or shop.app.conf.broker_url.startswith("postgres")
+    assert [run[:3] for run in shop.runs(short)] == [[result.id, "0", "False"] for result in sent]
 
 
 def test_task_that_holds_the_gil_for_longer_than_the_lease_runs_once(shop):
@@ -218,9 +233,32 @@ def test_broadcast_task_runs_once_per_worker(shop):
 
 
 @pytest.mark.full(except_for=["sqlite"])
+def test_base_exception_fails_the_task_without_a_redelivery(shop):
+    key = uuid4().hex
+    result = shop.app.send_task("shop.cancelled", (key,))
+    eventually(result.ready, within=WITHIN_S)
+    assert (result.state, type(result.result).__name__) == ("FAILURE", "CancelledError")
+    assert len(shop.runs(key)) == 1
+
+
+@pytest.mark.full(except_for=["sqlite"])
+def test_task_can_signal_its_own_children(shop):
+    exit_codes = shop.app.send_task("shop.signal_children").get(timeout=WITHIN_S)
+    assert exit_codes == [-signal.SIGTERM, -signal.SIGQUIT]
+
+
+@pytest.mark.full(except_for=["sqlite"])
 def test_slots_share_one_rate_limit(shop):
     key = uuid4().hex
     shop.control("rate_limit", "shop.work", "1/s")
+    # The slots apply the command between two tasks, and a stalled one may not have read it yet.
+    keys = [shop.blocker(), shop.blocker()]
+    blockers = [shop.send(blocker, "sleep") for blocker in keys]
+    for blocker in keys:
+        shop.wait_for_runs(blocker, 1)
+    for blocker, result in zip(keys, blockers, strict=True):
+        shop.unblock(blocker)
+        result.get(timeout=WITHIN_S)
     began = time.monotonic()
     for result in [shop.send(key) for _ in range(2)]:
         result.get(timeout=WITHIN_S)

@@ -24,8 +24,6 @@ from celeriac.plan.workers import POOLS, cpu_count, named_executor, worker_setti
 
 #: Each slot has its own broker connections, so a pool with more slots than this and than CPUs uses `prefork`.
 MAX_SLOTS = 32
-#: A slot needs four connections to PostgreSQL, which allows 100 by default. This limit ignores the number of CPUs.
-MAX_POSTGRES_SLOTS = 16
 #: A replaced slot has to reconnect, so a pool that replaces its processes more often uses `prefork`.
 MIN_TASKS_PER_CHILD = 100
 #: The signals that `prefork` sends in the main process, and `processes` in the slots.
@@ -135,9 +133,7 @@ def _broker_reasons(app: Any, pool: Pool) -> Iterator[str]:
 def _connection_reasons(app: Any, pool: Pool) -> Iterator[str]:
     conf = app.conf
     slots = pool.autoscale.max if pool.autoscale else pool.concurrency or conf.worker_concurrency
-    slots = int(slots) if str(slots).isdigit() and int(slots) else cpu_count()
-    is_postgres = connection_capabilities(app.connection_for_read()).is_postgres
-    if slots > (MAX_POSTGRES_SLOTS if is_postgres else max(MAX_SLOTS, cpu_count())):
+    if str(slots).isdigit() and int(slots) > max(MAX_SLOTS, cpu_count()):
         yield f"each of the {slots} slots would open its own broker connections"
     tasks_per_child = pool.max_tasks_per_child or conf.worker_max_tasks_per_child
     if tasks_per_child and tasks_per_child < MIN_TASKS_PER_CHILD:

@@ -95,7 +95,6 @@ def test_named_executor_is_used(choose, options, executor, reason):
         ({"broker": "amqp://127.0.0.1:1"}, "heartbeats to RabbitMQ"),
         ({"broker": "amqps://127.0.0.1:1"}, "does not support this broker"),
         ({"broker": "redis://127.0.0.1:1", "settings": {"broker_transport": "redis"}}, "does not support"),
-        ({"broker": "postgresql://127.0.0.1:1/shop", "concurrency": 17}, "17 slots"),
         ({"concurrency": 33}, "33 slots"),
         ({"autoscale": Autoscale(min=1, max=50)}, "50 slots"),
         ({"settings": {"worker_concurrency": 40}}, "40 slots"),

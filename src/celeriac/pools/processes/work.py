@@ -13,7 +13,6 @@ from billiard.compat import mem_rss
 from billiard.einfo import ExceptionInfo
 from billiard.exceptions import SoftTimeLimitExceeded
 from celery.concurrency.base import BasePool
-from celery.exceptions import WorkerLostError
 from celery.utils.log import get_logger
 
 from celeriac.compat.worker import exit_by_signal
@@ -69,9 +68,19 @@ class SlotPool(BasePool):
 
     def install_signal_handlers(self) -> None:
         """Handle the parent's time-limit signals, and leave shutdown signals to the parent."""
-        signal.signal(signal.SIGUSR1, self._on_soft_limit_signal)
-        signal.signal(signal.SIGTERM, self._on_terminate_signal)
-        signal.signal(signal.SIGQUIT, signal.SIG_IGN)
+        # SIGQUIT gets a handler because the programs that a task starts would inherit SIG_IGN.
+        for number in (signal.SIGUSR1, signal.SIGTERM, signal.SIGQUIT):
+            signal.signal(number, self._on_signal)
+
+    def _on_signal(self, signum: int, frame: FrameType | None) -> None:
+        if os.getpid() != self._pid:
+            # A process that a task has forked inherits this handler, and must not act for the slot.
+            signal.signal(signum, signal.SIG_DFL)
+            signal.raise_signal(signum)
+        elif signum == signal.SIGUSR1:
+            self._on_soft_limit_signal()
+        elif signum == signal.SIGTERM:
+            self._on_terminate_signal(signum, frame)
 
     def on_apply(
         self,
@@ -111,10 +120,9 @@ class SlotPool(BasePool):
         except (SystemExit, KeyboardInterrupt):
             # The parent is terminating this process. Leave the task marked as running for it to recover.
             raise
-        except BaseException as error:
+        except BaseException:  # such as asyncio.CancelledError, which fails the task as it does with prefork
             self._memory.end()
-            lost = error if isinstance(error, MemoryError) else WorkerLostError(repr(error))
-            error_callback(ExceptionInfo((type(lost), lost, error.__traceback__)))
+            error_callback(ExceptionInfo())
         else:
             callback(outcome)
             self._memory.end()
@@ -129,7 +137,7 @@ class SlotPool(BasePool):
             logger.info("child process exiting after exceeding memory limit (%dKiB)", self._max_memory_kib)
             self._on_recycle()
 
-    def _on_soft_limit_signal(self, signum: int, frame: FrameType | None) -> None:
+    def _on_soft_limit_signal(self) -> None:
         if self._number and self._memory.is_termination_requested(self._number, softly=True):
             if self._timeout_callback is not None:
                 self._timeout_callback(True, self._run_soft_s)
