@@ -867,3 +867,24 @@ def test_chord_note_lists_the_predecessors_of_header_tasks(app: Celery, backend:
         note = decode_manifest(app, whole.parent.id, backend.chords.read_manifest(whole.parent.id))
         assert note.parts == tuple(ids)
         assert list(map(len, ids)) == [2, 1]
+
+
+def test_buffered_results_of_parts_are_stored_before_the_body_is_sent(
+    three: Any, backend: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    events: list[str] = []
+    write = backend.write
+
+    def write_and_record(outcomes: list[Any]) -> None:
+        write(outcomes)
+        events.extend(outcome.task_id for outcome in outcomes)
+
+    monkeypatch.setattr(backend, "write", write_and_record)
+    monkeypatch.setattr(backend, "_fire_chord", lambda *_: events.append("body"))
+    BUFFER.begin()
+    try:
+        for index in range(3):
+            three(index, index)
+    finally:
+        BUFFER.end()
+    assert events == ["part0", "part1", "body", "part2"]

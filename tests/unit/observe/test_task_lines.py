@@ -3,8 +3,9 @@
 import logging
 
 import pytest
+from celery.app.trace import LOG_SUCCESS
 
-from celeriac.observe import task_lines
+from celeriac.observe import logs, task_lines
 
 
 @pytest.fixture
@@ -39,3 +40,16 @@ def test_only_the_newest_lines_are_kept(kept):
     assert lines == [f"{number}" for number in range(1000 - len(lines), 1000)]
     assert len(lines) > 15
     assert sum(file.seek(0, 2) for file in task_lines._files) < 4200
+
+
+def test_success_line_is_not_buffered(kept, monkeypatch):
+    monkeypatch.setattr(logs, "current_log_task", lambda: logs.LogTaskContext("add", "one", "default", 1))
+    factory = logging.getLogRecordFactory()
+    logs.install_record_factory()
+    try:
+        about = {"name": "add", "id": "one", "runtime": 1, "return_value": 2}
+        for message, arguments in (("working", ()), (LOG_SUCCESS, (about,))):
+            logging.getLogger("shop").makeRecord("shop", logging.INFO, "", 0, message, arguments, None)
+    finally:
+        logging.setLogRecordFactory(factory)
+    assert said("one") == ["working"]
