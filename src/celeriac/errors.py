@@ -263,7 +263,13 @@ class BrokerError(CeleriacError):
 
 
 class BrokerUnavailable(BrokerError):
-    """The broker is temporarily unavailable. A retry may succeed."""
+    """The broker is temporarily unavailable. A retry may succeed.
+
+    Attributes:
+        is_refusal: Whether the server refused the request, which therefore had no effect.
+    """
+
+    is_refusal: bool = False
 
 
 class BrokerCorrupt(BrokerError):

@@ -18,7 +18,7 @@ from kombu.entity import Exchange, maybe_delivery_mode
 from kombu.exceptions import OperationalError
 
 from celeriac import wire
-from celeriac.errors import QueueFull
+from celeriac.errors import BrokerUnavailable, QueueFull
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.publish.batching import Done, EncodedMessage, send_batch, split_into_batches
 from celeriac.publish.bounds import ValidatingProducer, is_task_message
@@ -413,7 +413,8 @@ class Publisher(ValidatingProducer):
                 waiting[0] = self._handle_full_queue(full, step, full.queue, sent)
             except self._failures as error:
                 tries += 1
-                in_doubt = in_doubt or (is_sending and self._can_be_in_doubt)
+                is_refusal = isinstance(error, BrokerUnavailable) and error.is_refusal
+                in_doubt = in_doubt or (is_sending and self._can_be_in_doubt and not is_refusal)
                 self._discard_channel()
                 if not retry or self._should_give_up(tries, began, give_up_at, policy):
                     fallback.handle_unsent(error, sent=sent, left=waiting, in_doubt=in_doubt)

@@ -118,4 +118,5 @@ class Lease(ABC):
 
 
 def _report_lease_error(error: Exception) -> None:
-    emit("broker", "broker.trouble", error=getattr(error, "message", repr(error)))
+    # Renewals fail for as long as an outage lasts, so this is the report that includes the code and the fix.
+    emit("broker", "broker.trouble", error=str(error) if isinstance(error, BrokerError) else repr(error))

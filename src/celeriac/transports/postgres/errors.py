@@ -21,6 +21,8 @@ _EXHAUSTED = ("too many clients", "too many connections", "connection slots", "n
 _READ_ONLY = ("session is read-only", "hot standby mode")
 #: The SQLSTATE classes of invalid and oversized values.
 _INVALID_DATA = ("22", "54")
+#: A missing privilege, a read-only server and exhausted connections.
+_REFUSALS = ("BROKER-652", "BROKER-653", "BROKER-654")
 
 
 def parse_url(url: str) -> PostgresUrl:
@@ -38,6 +40,13 @@ def parse_url(url: str) -> PostgresUrl:
 
 def to_broker_error(error: Exception, url: PostgresUrl) -> BrokerError:
     """Return the coded error for a psycopg exception. All but invalid data may pass, so workers retry them."""
+    coded = _classify(error, url)
+    if isinstance(coded, BrokerUnavailable):
+        coded.is_refusal = coded.code in _REFUSALS
+    return coded
+
+
+def _classify(error: Exception, url: PostgresUrl) -> BrokerError:
     state = getattr(error, "sqlstate", None) or ""
     text = str(error).strip() or type(error).__name__
     reason = redacted(text.splitlines()[0].rstrip("."))
