@@ -51,10 +51,12 @@ def slow(seconds=0.0):
 """
 
 
-@pytest.fixture(params=["sqlite", "redis"])
+@pytest.fixture(params=["sqlite", "redis", pytest.param("postgres", marks=pytest.mark.full)])
 def broker(request: pytest.FixtureRequest) -> str:
     if request.param == "sqlite":
         return "sqlite:///.celeriac/broker.db"
+    if request.param == "postgres":
+        return str(request.getfixturevalue("postgres_url"))
     server = request.getfixturevalue("redis_server")
     server.flush()
     return str(server.database(5))

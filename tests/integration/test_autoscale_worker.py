@@ -47,10 +47,12 @@ def note(number, duration_s):
 Eventually = Callable[..., object]
 
 
-@pytest.fixture(params=["sqlite", "redis", "rabbitmq"])
+@pytest.fixture(params=["sqlite", "redis", "rabbitmq", pytest.param("postgres", marks=pytest.mark.full)])
 def broker(request: pytest.FixtureRequest) -> str:
     if request.param == "sqlite":
         return "sqlite:///broker.db"
+    if request.param == "postgres":
+        return str(request.getfixturevalue("postgres_url"))
     if request.param == "rabbitmq":
         return str(request.getfixturevalue("rabbitmq_server").new_vhost())
     server = request.getfixturevalue("redis_server")

@@ -101,7 +101,7 @@ def service() -> Iterator[Service]:
     started.server.server_close()
 
 
-@pytest.fixture(params=["sqlite", "redis"])
+@pytest.fixture(params=["sqlite", "redis", pytest.param("postgres", marks=pytest.mark.full)])
 def shop(request, project, service) -> Project:
     where = {
         "broker": "sqlite:///.celeriac/broker.db",
@@ -112,6 +112,8 @@ def shop(request, project, service) -> Project:
         redis = request.getfixturevalue("redis_server")
         redis.flush()
         where = {"broker": redis.database(4), "coordination": redis.database(5), "executor": "solo"}
+    elif request.param == "postgres":
+        where |= dict.fromkeys(("broker", "coordination"), request.getfixturevalue("postgres_url"))
     return project(plan=PLAN.format(**where), tasks=TASKS, environ={"SERVICE": service.url})
 
 

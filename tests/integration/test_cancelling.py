@@ -53,7 +53,7 @@ def sleep(seconds):
 """
 
 
-@pytest.fixture(params=["sqlite", "redis"])
+@pytest.fixture(params=["sqlite", "redis", pytest.param("postgres", marks=pytest.mark.full)])
 def shop(request, project, monkeypatch):
     environ = {
         "SHOP_BROKER": "sqlite:///.celeriac/broker.db",
@@ -63,6 +63,8 @@ def shop(request, project, monkeypatch):
         server = request.getfixturevalue("redis_server")
         server.flush()
         environ = {"SHOP_BROKER": server.url, "SHOP_RESULTS": server.url}
+    elif request.param == "postgres":
+        environ = dict.fromkeys(environ, request.getfixturevalue("postgres_url"))
     for name, value in environ.items():
         monkeypatch.setenv(name, value)
     shop = project(plan=PLAN, tasks=TASKS, environ=environ)
@@ -313,7 +315,7 @@ def test_purging_a_rabbitmq_queue_fails_its_chords(project, rabbitmq_server, mon
     app.close()
 
 
-@pytest.mark.parametrize("broker", ["sqlite", "redis", "rabbitmq"])
+@pytest.mark.parametrize("broker", ["sqlite", "redis", "rabbitmq", "postgres"])
 @pytest.mark.full(except_for=["rabbitmq"])
 def test_running_tasks_are_cancelled_by_name_and_queue(request, project, monkeypatch, broker):
     url = "sqlite:///.celeriac/broker.db"
@@ -321,6 +323,8 @@ def test_running_tasks_are_cancelled_by_name_and_queue(request, project, monkeyp
         server = request.getfixturevalue("redis_server")
         server.flush()
         url = server.url
+    elif broker == "postgres":
+        url = request.getfixturevalue("postgres_url")
     elif broker == "rabbitmq":
         url = request.getfixturevalue("rabbitmq_server").new_vhost()
     environ = {"SHOP_BROKER": url, "SHOP_RESULTS": "sqlite:///.celeriac/results.db"}

@@ -50,13 +50,15 @@ def handle_dead_letter(task_id, reason):
 """
 
 
-@pytest.fixture(params=["sqlite", "redis"])
+@pytest.fixture(params=["sqlite", "redis", pytest.param("postgres", marks=pytest.mark.full)])
 def shop(request, project):
     broker = "sqlite:///.celeriac/broker.db"
     if request.param == "redis":
         server = request.getfixturevalue("redis_server")
         server.flush()
         broker = server.database(9)
+    elif request.param == "postgres":
+        broker = request.getfixturevalue("postgres_url")
     made = project(plan=PLAN.format(broker=broker))
     made.write("proj.py", PROJ)
     return made

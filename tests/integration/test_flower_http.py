@@ -70,10 +70,12 @@ class Site:
         return {uuid: task["state"] for uuid, task in json.loads(self.get("/api/tasks")).items()}
 
 
-@pytest.fixture(params=["sqlite", "redis", "rabbitmq"])
+@pytest.fixture(params=["sqlite", "redis", "rabbitmq", pytest.param("postgres", marks=pytest.mark.full)])
 def broker(request) -> str:
     if request.param == "sqlite":
         return "sqlite:///.celeriac/broker.db"
+    if request.param == "postgres":
+        return str(request.getfixturevalue("postgres_url"))
     if request.param == "rabbitmq":
         return request.getfixturevalue("rabbitmq_server").new_vhost()
     server = request.getfixturevalue("redis_server")

@@ -63,7 +63,14 @@ HELD = 4
 
 
 @pytest.fixture(
-    params=[("gevent", "sqlite"), ("gevent", "rabbitmq"), ("eventlet", "sqlite"), ("eventlet", "redis")],
+    params=[
+        ("gevent", "sqlite"),
+        ("gevent", "rabbitmq"),
+        ("eventlet", "sqlite"),
+        ("eventlet", "redis"),
+        ("gevent", "postgres"),
+        ("eventlet", "postgres"),
+    ],
     ids="-".join,
 )
 def green(request: pytest.FixtureRequest) -> tuple[str, str]:
@@ -76,6 +83,8 @@ def green(request: pytest.FixtureRequest) -> tuple[str, str]:
         return executor, server.database(14)
     if broker == "rabbitmq":
         return executor, request.getfixturevalue("rabbitmq_server").new_vhost()
+    if broker == "postgres":
+        return executor, request.getfixturevalue("postgres_url")
     return executor, EMBEDDED
 
 

@@ -53,7 +53,7 @@ def total(parts):
 """
 
 
-@pytest.fixture(params=["sqlite", "redis"])
+@pytest.fixture(params=["sqlite", "redis", pytest.param("postgres", marks=pytest.mark.full)])
 def shop(request, project, monkeypatch):
     environ = {
         "SHOP_BROKER": "sqlite:///.celeriac/broker.db",
@@ -63,6 +63,8 @@ def shop(request, project, monkeypatch):
         server = request.getfixturevalue("redis_server")
         server.flush()
         environ = {"SHOP_BROKER": server.url, "SHOP_RESULTS": server.url}
+    elif request.param == "postgres":
+        environ = dict.fromkeys(environ, request.getfixturevalue("postgres_url"))
     for name, value in environ.items():
         monkeypatch.setenv(name, value)
     return project(plan=PLAN, tasks=TASKS, environ=environ)

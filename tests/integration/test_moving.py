@@ -77,6 +77,8 @@ def url_of(name: str, request: pytest.FixtureRequest, folder: Path) -> str:
         return f"sqlite:///{folder / 'other' / 'broker.db'}"
     if name == "cluster":
         return str(request.getfixturevalue("redis_cluster").space())
+    if name == "postgres":
+        return str(request.getfixturevalue("postgres_url"))
     if name == "rabbitmq":
         return str(request.getfixturevalue("rabbitmq_server").new_vhost())
     # What a killed move had in hand in an earlier test comes back to its queue.
@@ -92,6 +94,8 @@ def url_of(name: str, request: pytest.FixtureRequest, folder: Path) -> str:
         ("cluster", "sqlite"),
         ("sqlite", "redis"),
         ("redis", "rabbitmq"),
+        ("sqlite", "postgres"),
+        ("postgres", "redis"),
         pytest.param("rabbitmq", "redis", marks=pytest.mark.soak),
     ],
 )

@@ -39,12 +39,14 @@ def fragile(switch):
 """
 
 
-@pytest.fixture(params=["redis", "rabbitmq"])
+@pytest.fixture(params=["redis", "rabbitmq", pytest.param("postgres", marks=pytest.mark.full)])
 def shop(request, project):
     if request.param == "redis":
         server = request.getfixturevalue("redis_server")
         server.flush()
         broker, results = server.database(0), server.database(1)
+    elif request.param == "postgres":
+        broker = results = request.getfixturevalue("postgres_url")
     else:
         broker, results = (
             request.getfixturevalue("rabbitmq_server").new_vhost(),

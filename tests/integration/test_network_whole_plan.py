@@ -133,12 +133,16 @@ class Shop:
         return file.read_text().split() if file.exists() else []
 
 
-@pytest.fixture(scope="module", params=["redis", "rabbitmq"])
+@pytest.fixture(
+    scope="module", params=["redis", "rabbitmq", pytest.param("postgres", marks=pytest.mark.full)]
+)
 def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     if request.param == "redis":
         server = request.getfixturevalue("redis_server")
         server.flush()
         broker, results = server.database(12), server.database(13)
+    elif request.param == "postgres":
+        broker = results = request.getfixturevalue("postgres_server").new_database()
     else:
         broker = request.getfixturevalue("rabbitmq_server").new_vhost()
         results = "sqlite:///.celeriac/results.db"

@@ -44,7 +44,9 @@ def note(name, seconds=0):
 """
 
 
-@pytest.fixture(params=["sqlite", "redis", "rabbitmq", "sqs"])
+@pytest.fixture(
+    params=["sqlite", "redis", "rabbitmq", "sqs", pytest.param("postgres", marks=pytest.mark.full)]
+)
 def shop(request: pytest.FixtureRequest, project: Callable[..., Project]) -> Project:
     """A project on an empty broker of each kind."""
     plan, environ = PLAN, dict[str, str]()
@@ -54,6 +56,8 @@ def shop(request: pytest.FixtureRequest, project: Callable[..., Project]) -> Pro
         environ = {"SHOP_BROKER": server.url}
     elif request.param == "rabbitmq":
         environ = {"SHOP_BROKER": request.getfixturevalue("rabbitmq_server").new_vhost()}
+    elif request.param == "postgres":
+        environ = {"SHOP_BROKER": request.getfixturevalue("postgres_url")}
     elif request.param == "sqs":
         server = request.getfixturevalue("sqs_server")
         plan += SQS

@@ -16,10 +16,12 @@ from servers.project import Project
 from servers.waiting import eventually
 
 
-@pytest.fixture(scope="module", params=["sqlite", "redis"])
+@pytest.fixture(scope="module", params=["sqlite", "redis", pytest.param("postgres", marks=pytest.mark.full)])
 def environ(request: pytest.FixtureRequest) -> dict[str, str]:
     if request.param == "sqlite":
         return {}
+    if request.param == "postgres":
+        return {"SHOP_BROKER": request.getfixturevalue("postgres_server").new_database()}
     server = request.getfixturevalue("redis_server")
     return {"SHOP_BROKER": server.database(11)}
 

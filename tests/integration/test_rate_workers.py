@@ -91,7 +91,7 @@ def free():
 """
 
 
-@pytest.fixture(params=["sqlite", "redis", "rabbitmq"])
+@pytest.fixture(params=["sqlite", "redis", "rabbitmq", pytest.param("postgres", marks=pytest.mark.full)])
 def broker(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
@@ -108,6 +108,8 @@ def shop(broker: str, request: pytest.FixtureRequest, project) -> Project:
         redis = request.getfixturevalue("redis_server")
         redis.flush()
         where |= {"broker": redis.database(4), "coordination": redis.database(5), "executor": "processes"}
+    if broker == "postgres":
+        where |= dict.fromkeys(("broker", "results", "coordination"), request.getfixturevalue("postgres_url"))
     if broker == "rabbitmq":
         where |= {"broker": request.getfixturevalue("rabbitmq_server").new_vhost()}
     return project(plan=PLAN.format(**where), tasks=TASKS)

@@ -37,13 +37,15 @@ def price(self, item, price=0):
 """
 
 
-@pytest.fixture(params=["sqlite", "redis", "cluster"])
+@pytest.fixture(params=["sqlite", "redis", "cluster", pytest.param("postgres", marks=pytest.mark.full)])
 def shop(request, project, monkeypatch):
     url = "sqlite:///.celeriac/broker.db"
     if request.param == "redis":
         server = request.getfixturevalue("redis_server")
         server.flush()
         url = server.url
+    elif request.param == "postgres":
+        url = request.getfixturevalue("postgres_url")
     elif request.param == "cluster":
         url = request.getfixturevalue("redis_cluster").space()
     monkeypatch.setenv("SHOP_BROKER", url)

@@ -43,11 +43,13 @@ def hold():
 """
 
 
-@pytest.fixture(params=["sqlite", "redis", "rabbitmq"])
+@pytest.fixture(params=["sqlite", "redis", "rabbitmq", pytest.param("postgres", marks=pytest.mark.full)])
 def shop(request, project):
     """A project on each kind of broker, with its metrics served: the project, and what asks for the scale."""
     if request.param == "rabbitmq":
         url = request.getfixturevalue("rabbitmq_server").new_vhost()
+    elif request.param == "postgres":
+        url = request.getfixturevalue("postgres_url")
     elif request.param == "redis":
         server = request.getfixturevalue("redis_server")
         server.flush()

@@ -172,10 +172,12 @@ class Shop:
             }
 
 
-@pytest.fixture(params=["sqlite", "redis"])
+@pytest.fixture(params=["sqlite", "redis", pytest.param("postgres", marks=pytest.mark.full)])
 def broker(request: pytest.FixtureRequest) -> str:
     if request.param == "sqlite":
         return ""
+    if request.param == "postgres":
+        return str(request.getfixturevalue("postgres_url"))
     server: RedisServer = request.getfixturevalue("redis_server")
     server.flush()
     return server.url

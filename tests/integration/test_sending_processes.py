@@ -36,10 +36,12 @@ def _app(broker: str, folder: Path) -> Celery:
     return app
 
 
-@pytest.fixture(params=["redis", "sqlite", "rabbitmq"])
+@pytest.fixture(params=["redis", "sqlite", "rabbitmq", pytest.param("postgres", marks=pytest.mark.full)])
 def app(request: pytest.FixtureRequest, tmp_path: Path) -> Any:
     if request.param == "sqlite":
         made = _app("sqlite:///broker.db", tmp_path)
+    elif request.param == "postgres":
+        made = _app(request.getfixturevalue("postgres_url"), tmp_path)
     else:
         server = request.getfixturevalue(f"{request.param}_server")
         made = _app(server.database(7) if request.param == "redis" else server.url, tmp_path)
