@@ -122,14 +122,16 @@ class PostgresServer:
 
 
 @contextmanager
-def running_postgres(settings: Mapping[str, str] = DISPOSABLE) -> Iterator[PostgresServer]:
-    """Run a server with these settings until the block ends.
+def running_postgres(
+    settings: Mapping[str, str] = DISPOSABLE, parent: Path | None = None
+) -> Iterator[PostgresServer]:
+    """Run a server with these settings until the block ends. Its data is in `parent`, or the temporary directory.
 
     Raises:
         FileNotFoundError: If PostgreSQL is not installed.
         TimeoutError: If the server does not start.
     """
-    folder = Path(tempfile.mkdtemp(prefix="celeriac-pg-"))
+    folder = Path(tempfile.mkdtemp(prefix="celeriac-pg-", dir=parent))
     try:
         server = PostgresServer(folder, settings)
         try:

@@ -1,0 +1,208 @@
+"""Compares the PostgreSQL broker with procrastinate and pgqueuer on the same server, and with Celery on Redis."""
+
+from __future__ import annotations
+
+import os
+import signal
+import statistics
+import sys
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import click
+import psutil
+from tests.servers.postgres_server import PostgresServer
+from tests.servers.redis_server import running_redis
+
+from benchmarks import report, ticks
+from benchmarks.__main__ import load_when_quiet
+from benchmarks.postgres import systems
+from benchmarks.processes import cpu_time_s, process_tree, scratch_directory
+from benchmarks.runner import Runner
+from benchmarks.systems import STOCK, environ_of
+
+STOCK_NAME = "Celery on Redis, results stored"
+WARM_UP_TASKS, SINGLE_SENDS = 200, 1_500
+#: The latency samples per round. Only Celeriac with results stored gets enough for a 99th percentile.
+IDLE_SAMPLES, PEER_IDLE_SAMPLES = 100, 25
+SHALLOW, DEEP = 10_000, 1_000_000
+#: The share of the deep backlog whose drain is timed.
+DEEP_SHARE = 0.2
+
+Measurement = dict[str, Any]
+
+
+@click.command()
+@click.option("--rounds", default=1, show_default=True, type=click.IntRange(1), help="Medians are reported.")
+@click.option(
+    "--scale", default=1.0, type=click.FloatRange(0.01, 2), help="A multiplier for the task counts."
+)
+@click.option(
+    "--only", default="", metavar="TEXT", help='Measure the systems with this in their name, or "backlog".'
+)
+@click.option("--loaded", is_flag=True, help="Measure even if the machine is busy.")
+def main(rounds: int, scale: float, only: str, loaded: bool) -> None:
+    """Print Markdown tables. A complete run writes its measurements to benchmarks/results/."""
+    names = [entry.system.name for entry in systems.SYSTEMS] + [STOCK_NAME, "backlog"]
+    selected = [name for name in names if only.lower() in name.lower()]
+    if not selected:
+        raise click.UsageError(f"--only matches none of: {'; '.join(names)}")
+    load = load_when_quiet(loaded=loaded, load_now=lambda: os.getloadavg()[0])
+    # Convert SIGTERM to SystemExit, so that an interrupted run stops its workers.
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+    measured: dict[str, list[Measurement]] = {name: [] for name in selected if name != "backlog"}
+    with systems.running_server() as server:
+        environment = systems.describe_environment(server, load)
+        for number in range(1, rounds + 1):
+            for name, measurements in measured.items():
+                measurements.append(measure_system(name, server, scale))
+                click.echo(f"Round {number}: {name} drains {measurements[-1]['drain']:,.0f}/s", err=True)
+        backlog = measure_backlogs(server, scale) if "backlog" in selected else {}
+    click.echo(f"\n{systems_table(measured)}\n\n{ratios_table(measured, backlog)}\n")
+    if not only and scale == 1:
+        click.echo(
+            f"Wrote {report.write_run('postgres', {**environment, 'rounds': measured, 'backlog': backlog})}"
+        )
+
+
+def measure_system(name: str, server: PostgresServer, scale: float) -> Measurement:
+    if name == STOCK_NAME:
+        with scratch_directory() as directory, running_redis(directory) as redis:
+            runner = Runner(STOCK, directory, environ_of(STOCK, directory, redis, stored=True))
+            return _measure(runner, redis.pid, scale, PEER_IDLE_SAMPLES)
+    [entry] = [entry for entry in systems.SYSTEMS if entry.system.name == name]
+    with systems.open_runner(entry, server) as runner:
+        return _measure(
+            runner, server.pid, scale, IDLE_SAMPLES if entry is systems.STORED else PEER_IDLE_SAMPLES
+        )
+
+
+def _measure(runner: Runner, server_pid: int, scale: float, idle_samples: int) -> Measurement:
+    """Measure the drain of a backlog, single sends to running workers, and the latency of idle workers."""
+    with _warm_workers(runner) as workers:
+        measurement = _drain(runner, workers, server_pid, int(runner.system.tasks * scale))
+        count = int(SINGLE_SENDS * scale)
+        sent = runner.send("one_by_one", count)
+        measurement["end_to_end"] = count / (runner.wait().last - sent["started"])
+        measurement["sender_us"] = sent["processor_s"] / count * 1e6
+        latencies = runner.send("one_by_one", max(int(idle_samples * scale), 5) + 1, what="idle")["latencies"]
+        measurement["idle_ms"] = [latency_s * 1000 for latency_s in latencies]
+    runner.check()
+    return measurement
+
+
+def measure_backlogs(server: PostgresServer, scale: float) -> Measurement:
+    """Measure Celeriac's drain rate with a small backlog and with a large one, with results ignored."""
+    with systems.open_runner(systems.IGNORED, server) as runner:
+        with _warm_workers(runner) as workers:
+            shallow = [_drain(runner, workers, server.pid, SHALLOW) for _ in range(3)]
+        runner.check()
+        finished, depth = runner.sent, int(DEEP * scale)
+        with ThreadPoolExecutor(2) as senders:
+            list(senders.map(lambda _: runner.send("in_bulk", depth // 2), range(2)))
+        with runner.workers(runner.system.workers) as workers:
+            # The workers are new, so let them warm up first.
+            first = runner.wait(finished + depth // 200)
+            deep = _time_drain(runner, workers, server.pid, first, first.finished + int(depth * DEEP_SHARE))
+        if ticks.count_distinct(runner.ticks) != ticks.read(runner.ticks).finished:
+            raise RuntimeError("a task of the large backlog ran twice")
+    return {"shallow": shallow, "deep": deep, "depth": depth}
+
+
+@contextmanager
+def _warm_workers(runner: Runner) -> Iterator[list[int]]:
+    with runner.workers(runner.system.workers) as workers:
+        # Send until both processes have run tasks. Each has its own file of completions.
+        for _ in range(20):
+            runner.send("one_by_one", WARM_UP_TASKS)
+            runner.wait()
+            if len(list(runner.ticks.iterdir())) >= 2:
+                break
+        else:
+            raise RuntimeError(f"{runner.system.name}: only one worker process runs tasks")
+        yield workers
+
+
+def _drain(runner: Runner, workers: Sequence[int], server_pid: int, count: int) -> Measurement:
+    """Suspend the workers while `count` tasks are sent, so that the drain includes no start-up."""
+    finished, processes = runner.sent, process_tree(workers)
+    for process in processes:
+        process.suspend()
+    try:
+        runner.send("in_bulk", count)
+    finally:
+        for process in processes:
+            with suppress(psutil.NoSuchProcess):
+                process.resume()
+    return _time_drain(runner, workers, server_pid, runner.wait(finished + 1), runner.sent)
+
+
+def _time_drain(
+    runner: Runner, workers: Sequence[int], server_pid: int, first: ticks.Progress, target: int
+) -> Measurement:
+    worker_s, server_s = cpu_time_s(workers), systems.server_cpu_s(server_pid)
+    last = runner.wait(target)
+    count = last.finished - first.finished
+    if not count:
+        raise click.ClickException("the backlog drained too quickly to be timed.\n  fix: increase --scale")
+    return {
+        "drain": count / (last.last - first.last),
+        "worker_us": (cpu_time_s(workers) - worker_s) / count * 1e6,
+        "server_us": (systems.server_cpu_s(server_pid) - server_s) / count * 1e6,
+    }
+
+
+def _median(measurements: Sequence[Measurement], figure: str) -> float:
+    return statistics.median(measurement[figure] for measurement in measurements)
+
+
+def systems_table(measured: dict[str, list[Measurement]]) -> str:
+    """Return the medians of the rounds. The latency percentiles are those of all rounds' samples together."""
+    lines = [
+        "| System | Drain, tasks/s | End to end, tasks/s | Idle latency p50 | p99 "
+        "| Drain CPU µs per task: workers + server | CPU µs per send |",
+        "|---|---:|---:|---:|---:|---:|---:|",
+    ]
+    for name, measurements in measured.items():
+        samples = [latency for measurement in measurements for latency in measurement["idle_ms"]]
+        p99 = statistics.quantiles(samples, n=100, method="inclusive")[98]
+        cells = (
+            f"{_median(measurements, 'drain'):,.0f}",
+            f"{_median(measurements, 'end_to_end'):,.0f}",
+            f"{statistics.median(samples):.1f} ms",
+            f"{p99:.1f} ms" if len(samples) >= 100 else "–",
+            f"{_median(measurements, 'worker_us'):,.0f} + {_median(measurements, 'server_us'):,.0f}",
+            f"{_median(measurements, 'sender_us'):,.0f}",
+        )
+        lines.append(f"| {name} | {' | '.join(cells)} |")
+    return "\n".join(lines)
+
+
+def ratios_table(measured: dict[str, list[Measurement]], backlog: Measurement) -> str:
+    """Return the median of each round's ratio of Celeriac's rate to another system's."""
+    stored, ignored = systems.STORED.system.name, systems.IGNORED.system.name
+    comparisons = (
+        ("drain", stored, systems.PROCRASTINATE.system.name),
+        ("drain", ignored, systems.PGQUEUER.system.name),
+        ("drain", ignored, systems.PGQUEUER_TUNED.system.name),
+        ("end_to_end", stored, STOCK_NAME),
+    )
+    lines = ["| Rate | Of | Compared with | Ratio |", "|---|---|---|---:|"]
+    for figure, ours, peer in comparisons:
+        if ours in measured and peer in measured:
+            pairs = zip(measured[ours], measured[peer], strict=True)
+            ratio = statistics.median(own[figure] / other[figure] for own, other in pairs)
+            lines.append(f"| {figure.replace('_', ' ').capitalize()} | {ours} | {peer} | {ratio:.2f}× |")
+    if backlog:
+        deep, shallow = backlog["deep"]["drain"], _median(backlog["shallow"], "drain")
+        lines.append(
+            f"| Drain | The first {DEEP_SHARE:.0%} of a backlog of {backlog['depth']:,} ({deep:,.0f}/s) "
+            f"| A backlog of {SHALLOW:,} ({shallow:,.0f}/s) | {deep / shallow:.2f}× |"
+        )
+    return "\n".join(lines)
+
+
+if __name__ == "__main__":
+    main()

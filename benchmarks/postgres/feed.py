@@ -1,0 +1,26 @@
+"""The sender of the snapshot benchmark. It keeps a fixed backlog until it is stopped, so the worker sets the rate."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+
+from benchmarks import ticks
+from benchmarks.apps import BULK, ours
+
+BACKLOG = 5_000
+
+
+def main() -> None:
+    directory, sent = Path(os.environ["BENCH_TICKS"]), 0
+    while True:
+        if sent - ticks.read(directory).finished >= BACKLOG:
+            time.sleep(0.05)
+            continue
+        ours.in_bulk("noop", [(number % ticks.NUMBERS,) for number in range(sent, sent + BULK)])
+        sent += BULK
+
+
+if __name__ == "__main__":
+    main()
