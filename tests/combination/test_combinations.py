@@ -15,9 +15,15 @@ from simulation.bugs import BUGS
 from simulation.scenario import ACTIONS, FAULTS, FEATURES, HAND_OFF_FAULTS, PAIRS, Act, Fault, generate
 
 HERE = Path(__file__).parent
-STORES = ("sqlite", "redis", "postgres")
+#: The coordination store. With "postgres-broker", the broker and the results are in the same database.
+STORES = ("sqlite", "redis", "postgres", "postgres-broker")
 #: The seeds that CI runs on each store.
-SEEDS = {"sqlite": range(18), "redis": range(18, 49), "postgres": range(74, 77)}
+SEEDS = {
+    "sqlite": range(18),
+    "redis": range(18, 49),
+    "postgres": range(74, 77),
+    "postgres-broker": range(6, 12),
+}
 SOAK_SEEDS = range(1000, 1000 + int(os.environ.get("CELERIAC_SOAK_SEEDS", "1000")))
 _HISTORY_LINES = 80
 
@@ -32,11 +38,19 @@ def simulate(request, tmp_path) -> Callable[..., list[dict]]:
         url = ""
         if store == "redis":
             url = request.getfixturevalue("redis_server").database(13)
-        elif store == "postgres":
+        elif store != "sqlite":
             url = request.getfixturevalue("postgres_server").new_database()
         path = os.pathsep.join(map(str, (HERE, HERE.parent, HERE.parents[1] / "src")))
         done = subprocess.run(
-            [sys.executable, "-m", "simulation", "--json", f"--url={url}", *map(str, arguments)],
+            [
+                sys.executable,
+                "-m",
+                "simulation",
+                "--json",
+                f"--store={store}",
+                f"--url={url}",
+                *map(str, arguments),
+            ],
             env={**os.environ, "PYTHONPATH": path, "PYTHONHASHSEED": "0"},
             cwd=tmp_path,
             capture_output=True,

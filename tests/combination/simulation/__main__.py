@@ -34,7 +34,9 @@ def simulate(scenario: Scenario, directory: Path, url: str, arguments: argparse.
     faults.INJECTOR.latency.seed(scenario.seed)
     faults.reset_server(url)
     os.environ["SIMULATION_KEYS"] = system.new_encryption_key()
-    simulation = world.World(scenario, directory, url or f"sqlite:///{directory}/coordination.db")
+    coordination = url or f"sqlite:///{directory}/coordination.db"
+    is_all_postgres = arguments.store == "postgres-broker"
+    simulation = world.World(system.Deployment(scenario, directory, coordination, is_all_postgres))
     history = simulation.history
     logging.root.handlers = [world.LogRecorder(history) if arguments.logs else logging.NullHandler()]
     logging.root.setLevel(logging.INFO if arguments.logs else logging.CRITICAL)
@@ -70,7 +72,7 @@ def start_server(store: str, servers: ExitStack) -> str:
     if store == "redis":
         directory = servers.enter_context(tempfile.TemporaryDirectory())
         return servers.enter_context(running_redis(Path(directory))).url
-    return servers.enter_context(running_postgres()).new_database() if store == "postgres" else ""
+    return servers.enter_context(running_postgres()).new_database() if store != "sqlite" else ""
 
 
 def main() -> int:
@@ -78,7 +80,12 @@ def main() -> int:
     parser.add_argument(
         "scenarios", nargs="+", help='seeds, ranges like 0-99, or "POLICY+POLICY/FAULT/HAND_OFF"'
     )
-    parser.add_argument("--store", choices=("sqlite", "redis", "postgres"), default="sqlite")
+    parser.add_argument(
+        "--store",
+        choices=("sqlite", "redis", "postgres", "postgres-broker"),
+        default="sqlite",
+        help="the coordination store; postgres-broker also keeps the broker and the results there",
+    )
     parser.add_argument(
         "--url", help="use this coordination store, and erase it, instead of starting a server"
     )

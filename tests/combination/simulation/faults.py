@@ -9,17 +9,20 @@ from __future__ import annotations
 import fcntl
 import os
 import random
+import re
 import sqlite3
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
 import psycopg
 import redis
 from greenlet import getcurrent
+from psycopg.pq import TransactionStatus
 
 from simulation.scheduler import EPOCH, SCHEDULER, Process
 
@@ -28,6 +31,10 @@ T = TypeVar("T")
 _WRITES = ("INSERT", "UPDATE", "DELETE", "REPLACE")
 #: More hand-offs than this mean that a task is going round in circles.
 _HAND_OFFS_AT_START, _HAND_OFFS_PER_S = 500, 30
+#: The store that a PostgreSQL connection belongs to, by its application name.
+_POSTGRES_STORES = {"celeriac broker": "broker", "celeriac results": "results", "outbox": "outbox"}
+#: A statement that changes rows, including a call of one of the broker's functions.
+_POSTGRES_WRITE = re.compile(r"INSERT INTO|DELETE FROM|UPDATE \S+ (AS \w+ )?SET|FROM \S+\.celeriac_\w+\(")
 _HARNESS = "simulation"
 _CLOCK_KEY = "simulation:clock"
 
@@ -65,7 +72,7 @@ end
 """
 
 _RESET_POSTGRES = """
-DROP SCHEMA IF EXISTS public, simulation CASCADE;
+DROP SCHEMA IF EXISTS public, simulation, broker_1, broker_2, broker_3 CASCADE;
 CREATE SCHEMA public;
 CREATE SCHEMA simulation;
 CREATE TABLE simulation.clock AS SELECT 0::float8 AS epoch;
@@ -112,7 +119,11 @@ class Injector:
         for outage in self.outages if name != "test" else ():
             if outage.store == store and name.startswith(outage.role) and SCHEDULER.now < outage.until:
                 raise error("simulated outage")
-        if store == "coordination" and self._server_time != SCHEDULER.now:
+        if store == "coordination":
+            self.update_server_clock()
+
+    def update_server_clock(self) -> None:
+        if self._server_time != SCHEDULER.now:
             self._server_time = SCHEDULER.now
             self.set_server_clock(EPOCH + SCHEDULER.now)
 
@@ -239,23 +250,56 @@ def _intercept_sqlite() -> None:
 
 
 def _intercept_postgres() -> None:
-    cursor, commit = psycopg.Connection.cursor, psycopg.Connection.commit
+    cursor, commit, execute = psycopg.Connection.cursor, psycopg.Connection.commit, psycopg.Cursor.execute
 
     def cursor_intercepted(connection: Any, *args: Any, **options: Any) -> Any:
-        if not hasattr(connection, "is_tracked"):
-            connection.is_tracked = True
+        if not hasattr(connection, "store"):
+            name = connection.info.parameter_status("application_name")
+            connection.store = _POSTGRES_STORES.get(name, "coordination")
             SCHEDULER.process.cleanups.append(lambda: _disconnect(connection))
-        INJECTOR.reach("coordination", psycopg.OperationalError)
+        INJECTOR.reach(connection.store, psycopg.OperationalError)
+        INJECTOR.update_server_clock()
         return cursor(connection, *args, **options)
 
     def commit_intercepted(connection: Any) -> None:
+        store = getattr(connection, "store", "coordination")
         try:
-            INJECTOR.hand_off("coordination", lambda: commit(connection), psycopg.OperationalError)
+            INJECTOR.hand_off(store, lambda: commit(connection), psycopg.OperationalError)
         except psycopg.OperationalError:
             connection.rollback()
             raise
 
+    def execute_intercepted(cursor: Any, query: Any, *args: Any, **options: Any) -> Any:
+        connection = cursor.connection
+        is_committed = connection.autocommit and connection.info.transaction_status == TransactionStatus.IDLE
+        if is_committed and _POSTGRES_WRITE.search(str(query)):
+            return INJECTOR.hand_off(
+                connection.store, lambda: execute(cursor, query, *args, **options), psycopg.OperationalError
+            )
+        execute(cursor, query, *args, **options)
+        if "pg_notify" in str(query):
+            notifications.count += 1
+            for fiber in notifications.waiters:
+                SCHEDULER.wake(fiber)
+        return cursor
+
+    def notifies_intercepted(connection: Any, *, timeout: float) -> Iterator[psycopg.Notify]:
+        """Wait in simulated time. A round trip then collects every notification that has been committed."""
+        if connection.seen_notifications == notifications.count:
+            notifications.waiters.append(getcurrent())
+            SCHEDULER.wait(timeout)
+            notifications.waiters.remove(getcurrent())
+        INJECTOR.reach(connection.store, psycopg.OperationalError)
+        if connection.seen_notifications != notifications.count:
+            connection.seen_notifications = notifications.count
+            connection.pgconn.exec_(b"SELECT")
+            while raw := connection.pgconn.notifies():
+                yield psycopg.Notify(raw.relname.decode(), raw.extra.decode(), raw.be_pid)
+
+    notifications = SimpleNamespace(count=0, waiters=[])
+    psycopg.Connection.seen_notifications = 0
     psycopg.Connection.cursor, psycopg.Connection.commit = cursor_intercepted, commit_intercepted
+    psycopg.Cursor.execute, psycopg.Connection.notifies = execute_intercepted, notifies_intercepted
 
 
 def _disconnect(connection: Any) -> None:

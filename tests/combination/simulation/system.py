@@ -9,6 +9,7 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from weakref import WeakValueDictionary
 
 import celery
 import celery._state
@@ -29,6 +30,7 @@ from celeriac.publish.outbox.table import outbox_table
 from celeriac.security.encryption import new_key
 from celeriac.stores import redis as redis_store
 from celeriac.stores import sql as sql_store
+from celeriac.transports.postgres import database as postgres_database
 from celeriac.transports.sqlite import group_commit
 from celeriac.worker.crashes import DEATHS
 from simulation.history import Observation
@@ -44,7 +46,7 @@ _PRELOADED_PACKAGES = [
         f"celeriac.{name}"
         for name in ("app", "backends", "control", "coordination", "flow", "publish", "worker")
     ),
-    *("celeriac.transports.sqlite", "celeriac.security", "celery.worker"),
+    *("celeriac.transports.sqlite", "celeriac.transports.postgres", "celeriac.security", "celery.worker"),
 ]
 _PRELOADED_MODULES = [
     *("alembic.command", "alembic.config", "sqlalchemy.dialects.sqlite", "sqlalchemy.dialects.postgresql"),
@@ -82,6 +84,7 @@ def install() -> None:
         ProcessVariable(
             state.requests.copy, lambda own: (state.requests.clear(), state.requests.update(own)), dict
         ),
+        attribute(postgres_database, "_pools", WeakValueDictionary),
         attribute(group_commit, "_gatherings", dict),
         attribute(state, "should_stop"),
         attribute(kombu.asynchronous.hub, "_current_loop"),
@@ -92,34 +95,53 @@ def install() -> None:
 
 @dataclass(frozen=True)
 class Deployment:
-    """One version of the plan and the code."""
+    """One version of the plan and the code.
+
+    Attributes:
+        is_all_postgres: Whether the broker, the results and the application's transactions use the coordination
+            store's PostgreSQL database. Otherwise they use SQLite files.
+    """
 
     scenario: Scenario
     directory: Path
     coordination: str
+    is_all_postgres: bool
     broker_number: int = 1
     changes: tuple[str, ...] = ()
 
     @property
     def broker(self) -> str:
+        if self.is_all_postgres:
+            return f"{self.coordination}?schema=broker_{self.broker_number}"
         return f"sqlite:///{self.directory}/broker-{self.broker_number}.db"
 
     @property
     def outbox(self) -> str:
+        if self.is_all_postgres:
+            return f"{self.coordination.replace('://', '+psycopg://')}?application_name=outbox"
         return f"sqlite:///{self.directory}/outbox.db"
+
+    @property
+    def results(self) -> str:
+        return self.coordination if self.is_all_postgres else f"sqlite:///{self.directory}/results.db"
+
+    @property
+    def has_outbox_table(self) -> bool:
+        """A transaction in the broker's own database inserts straight into the queue."""
+        return self.scenario.has("outbox", "rollback") and not self.is_all_postgres
 
     def write_plan(self) -> Path:
         scenario = self.scenario
         lines = [
             '[celeriac]\nname = "shop"',
             f'broker = "{self.broker}"\ncoordination = "{self.coordination}"',
-            f'results = "sqlite:///{self.directory}/results.db"',
+            f'results = "{self.results}"\nstate = "sqlite:///{self.directory}/records.db"',
             f'[queues.{QUEUE}]\n[pools.main]\nqueues = ["{QUEUE}"]\nexecutor = "threads"',
             "[sending]",
         ]
         if scenario.has("spool"):
             lines.append("spool = {}")
-        if scenario.has("outbox", "rollback"):
+        if self.has_outbox_table:
             lines.append(f'outbox = {{ database = "{self.outbox}" }}')
         if scenario.has("encryption"):
             lines.append('[security]\nkeys = "${SIMULATION_KEYS:-}"\nencrypt = true')

@@ -11,7 +11,6 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
 from math import inf
-from pathlib import Path
 from typing import Any, TypeVar
 
 from celery import chain, chord, group
@@ -19,7 +18,7 @@ from celery import chain, chord, group
 from simulation import properties
 from simulation.faults import INJECTOR, ArmedFault, Outage
 from simulation.history import Call, History, Observation, Run
-from simulation.scenario import PLAN_CHANGES, Act, Audit, Fault, Scenario, Send, Wait
+from simulation.scenario import PLAN_CHANGES, Act, Audit, Fault, Send, Wait
 from simulation.scheduler import EPOCH, SCHEDULER, Process, start_thread
 from simulation.system import QUEUE, Deployment, Node, is_rejection
 
@@ -71,10 +70,10 @@ class Member:
 
 
 class World:
-    def __init__(self, scenario: Scenario, directory: Path, coordination: str) -> None:
-        self.history = History(scenario)
-        self._scenario = scenario
-        self._deployment = Deployment(scenario, directory, coordination)
+    def __init__(self, deployment: Deployment) -> None:
+        self.history = History(deployment.scenario)
+        self._scenario = deployment.scenario
+        self._deployment = deployment
         self._numbers = itertools.count(1)
         self._members: dict[str, Member] = {}
         self._workers: dict[Member, threading.Thread] = {}
@@ -84,7 +83,7 @@ class World:
     def run(self) -> None:
         INJECTOR.on_fault = self._record_fault
         self._observer = self._create_node()
-        if self._scenario.has("outbox", "rollback"):
+        if self._deployment.has_outbox_table:
             self._observer.create_outbox()
         self._start_workers()
         INJECTOR.hand_offs = 0
