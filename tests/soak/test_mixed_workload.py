@@ -22,6 +22,7 @@ from pathlib import Path
 import pytest
 from soak_history import History
 
+from servers.postgres_server import DURABLE, PostgresServer, running_postgres
 from servers.rabbitmq_server import has_newer, running_node
 from servers.redis_cluster import running_cluster
 from servers.redis_faults import FaultyRedis
@@ -98,13 +99,20 @@ def all_frozen(servers: Sequence[FaultyRedis]) -> Iterator[None]:
         yield
 
 
-def restart(server: FaultyRedis) -> None:
+def restart(server: FaultyRedis | PostgresServer) -> None:
     server.kill()
     time.sleep(3)
     server.start()
 
 
-@pytest.fixture(params=["sqlite", "redis", "redis-cluster", "rabbitmq"])
+@contextmanager
+def crashed(server: PostgresServer) -> Iterator[None]:
+    server.kill()
+    yield
+    server.start()
+
+
+@pytest.fixture(params=["sqlite", "redis", "redis-cluster", "rabbitmq", "postgres"])
 def backend(request, tmp_path) -> Iterator[Backend]:
     if request.param == "sqlite":
 
@@ -115,6 +123,9 @@ def backend(request, tmp_path) -> Iterator[Backend]:
 
         urls = (f"sqlite:///{tmp_path}/{name}.db" for name in ("broker", "results", "coordination"))
         yield Backend(*urls, lock_broker, lambda: write_locked(tmp_path / "coordination.db"))
+    elif request.param == "postgres":
+        with running_postgres(DURABLE) as postgres:
+            yield Backend(*[postgres.url] * 3, lambda: restart(postgres), lambda: crashed(postgres))
     elif request.param == "redis-cluster":
         with running_cluster(tmp_path / "cluster") as cluster:
             nodes = itertools.cycle(cluster.nodes)
