@@ -42,9 +42,9 @@ class Difference:
         return is_here and any(fnmatchcase(test, each) for each in self.tests)
 
 
-OURS = ("redis-*", "rabbitmq-*", "sqlite-*")
+OURS = ("redis-*", "rabbitmq-*", "postgres-*", "sqlite-*")
 #: where the results are
-ON_REDIS = ("redis-*", "rabbitmq-*")
+ON_REDIS = ("redis-*", "rabbitmq-*", "postgres-*")
 ON_SQLITE = ("sqlite-*",)
 PROCESSES = ("redis-processes",)
 ASYNCIO = ("redis-asyncio",)
@@ -68,7 +68,7 @@ DIFFERENCES: tuple[Difference, ...] = (
     ),
     Difference(
         ("test_canvas.py::test_chord::test_reapplying_frozen_chord_dispatches_body_again",),
-        ("redis-*",),
+        ("redis-*", "postgres-*"),
         "a group id fires once, whatever is redelivered; a frozen chord that is applied again has the same id",
     ),
     Difference(
@@ -153,12 +153,12 @@ DIFFERENCES: tuple[Difference, ...] = (
     # What the tests take for granted.
     Difference(
         ("test_canvas.py::test_chain::test_chord_header_id_duplicated_on_rabbitmq_msg_duplication[[]*",),
-        ON_SQLITE,
+        (*ON_SQLITE, "postgres-*"),
         "sends a Signal object as a property, which only AMQP leaves out",
     ),
     Difference(
         ("test_worker.py::test_concurrency_auto_sizes_prefork_pool",),
-        ON_SQLITE,
+        (*ON_SQLITE, "postgres-*"),
         "starts a worker without the plan, and stock Celery does not know this broker",
     ),
     Difference(

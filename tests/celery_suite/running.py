@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from celery_suite.source import unpack_tests
+from servers.postgres_server import running_postgres
 from servers.rabbitmq_server import running_rabbitmq
 from servers.redis_server import RedisServer
 
@@ -33,7 +34,8 @@ class Setting:
     """One way of running them.
 
     name: how it is called in the tables.
-    transport: "redis" or "sqlite", for the broker and the results alike; or "rabbitmq", with results on Redis.
+    transport: "redis" or "sqlite", for the broker and the results alike; or "rabbitmq" or "postgres", with results
+        on Redis, without which most canvas tests skip themselves.
     is_ours: whether the apps are adopted by a plan; False is stock Celery.
     """
 
@@ -51,6 +53,7 @@ SETTINGS = {
         Setting("redis-asyncio", "redis", "asyncio"),
         Setting("sqlite-prefork", "sqlite", "prefork"),
         Setting("rabbitmq-prefork", "rabbitmq", "prefork"),
+        Setting("postgres-prefork", "postgres", "prefork"),
         Setting("stock-redis", "redis", "prefork", is_ours=False),
     )
 }
@@ -148,6 +151,9 @@ def _broker(setting: Setting, data: Path, redis: RedisServer) -> Iterator[str]:
     if setting.transport == "rabbitmq":
         with running_rabbitmq(data) as rabbitmq:
             yield rabbitmq.url
+    elif setting.transport == "postgres":
+        with running_postgres() as postgres:
+            yield postgres.url
     else:
         yield f"sqlite:///{data}/broker.db" if setting.transport == "sqlite" else redis.url
 

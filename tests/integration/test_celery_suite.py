@@ -33,7 +33,7 @@ def outcome_of(name: str, folder: Path, select: tuple[str, ...], within_s: float
 
 
 @pytest.mark.timeout(3 * QUICK_WITHIN_S + 60)
-@pytest.mark.parametrize("name", ["redis-prefork", "redis-processes"])
+@pytest.mark.parametrize("name", ["redis-prefork", "redis-processes", "postgres-prefork"])
 @pytest.mark.full(except_for=["redis-prefork"])
 def test_subset_of_celerys_own_tests_passes(name: str, tmp_path: Path) -> None:
     outcome = outcome_of(name, tmp_path, QUICK, QUICK_WITHIN_S)
