@@ -23,6 +23,10 @@ class PostgresBackend(SqlBackend):
         database = self._notifier.database
         super().__init__(app, url, database, database.at, **kwargs)
 
+    def as_uri(self, include_password: bool = False) -> str:
+        """Return the URL for a worker's banner. Celery's own method cannot parse one with several hosts."""
+        return str(self.url) if include_password else self._notifier.database.at
+
     def subscribe_to_results(self, task_ids: Iterable[str]) -> AbstractContextManager[Subscription]:
         """Subscribe to notifications for these tasks."""
         return self._notifier.subscribe_to_tasks(task_ids)

@@ -37,3 +37,9 @@ def test_settings_of_a_postgres_broker_hide_the_password(scheme, tmp_path):
     settings = app.conf.table()
     assert "db.example" in settings["broker_url"]
     assert "S3cr" not in str(settings)
+
+
+def test_banner_shows_a_result_backend_with_several_hosts(tmp_path):
+    url = "postgresql://shop:S3cr%40tPw@one.example:5432,two.example:5432/shop"
+    backend = create_app(Plan(broker=url, folder=tmp_path)).backend
+    assert backend.as_uri() == "postgresql://shop:***@one.example:5432,two.example:5432/shop?schema=celeriac"
