@@ -888,3 +888,17 @@ def test_buffered_results_of_parts_are_stored_before_the_body_is_sent(
     finally:
         BUFFER.end()
     assert events == ["part0", "part1", "body", "part2"]
+
+
+def test_result_of_a_part_is_not_left_in_the_buffer(
+    three: Any, backend: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another process can complete the chord at any moment, and the body may read the results of the parts."""
+    written: list[str] = []
+    monkeypatch.setattr(backend, "write", lambda outcomes: written.extend(each.task_id for each in outcomes))
+    BUFFER.begin()
+    try:
+        three(0, 0)
+        assert written == ["part0"]
+    finally:
+        BUFFER.end()

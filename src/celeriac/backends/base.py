@@ -160,6 +160,9 @@ class ResultBackend(Backend):
             if store_result and not (request and request.ignore_result):
                 self._store_outcome_for_batch_calls(task_id, result, state, None, request)
                 self.store_result(task_id, result, state, request=request)
+                if request and request.chord and not request.chain:
+                    # Another process may be about to start the chord's body, which can read this result.
+                    BUFFER.try_write_task(task_id)
 
     def mark_as_failure(
         self,

@@ -175,6 +175,25 @@ class ResultBuffer:
             if any(outcome.task_id == task_id for _, outcome in tuple(self._waiting)):
                 self.flush()
 
+    def try_write_task(self, task_id: str) -> None:
+        """Write one task's results ahead of the others, without waiting for the disk syncs.
+
+        If the store fails, the results stay buffered and the next flush reports the error.
+        """
+        if not self._waiting or self._has_failed:
+            return
+        with self._writing:
+            with self._lock:
+                own = [entry for entry in self._waiting if entry[1].task_id == task_id]
+            try:
+                _write_grouped_by_store(own)
+            except Exception as error:
+                self._report_write_error(error)
+                return
+            written = {id(entry) for entry in own}
+            with self._lock:
+                self._waiting = [entry for entry in self._waiting if id(entry) not in written]
+
     def _try_flush(self, *, waits: bool = False) -> None:
         """Flush unless another thread is flushing, or with `waits` after it. The background thread retries errors."""
         if self._writing.acquire(blocking=waits):

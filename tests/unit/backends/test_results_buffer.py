@@ -98,6 +98,30 @@ def test_flush_task_writes_only_if_that_task_has_a_buffered_result(
     assert store.calls == [["a", "b"]]
 
 
+def test_try_write_task_leaves_other_results_and_syncs_for_the_flush(
+    buffer: ResultBuffer, store: Store
+) -> None:
+    synced = []
+    buffer.begin()
+    buffer.put(store, result("a"))
+    buffer.put(store, result("part"))
+    buffer.sync_before_flush(lambda: synced.append(True))
+    buffer.try_write_task("part")
+    assert (store.calls, synced) == ([["part"]], [])
+    buffer.flush()
+    assert (store.calls, synced) == ([["part"], ["a"]], [True])
+
+
+def test_try_write_task_keeps_the_result_if_the_store_fails(buffer: ResultBuffer, store: Store) -> None:
+    buffer.begin()
+    buffer.put(store, result("part"))
+    store.is_away = True
+    buffer.try_write_task("part")
+    store.is_away = False
+    buffer.flush()
+    assert store.calls == [["part"]]
+
+
 def test_put_flushes_a_buffer_older_than_20_ms(buffer: ResultBuffer, store: Store, clock: Clock) -> None:
     buffer.begin()
     buffer.put(store, result("a"))
