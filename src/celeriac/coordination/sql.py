@@ -72,6 +72,8 @@ from celeriac.stores.sql import (
 #: The interval at which each process deletes expired rows.
 _PRUNE_EVERY_S = 60.0
 _BUCKETS = 10
+#: The SQLSTATEs of a missing privilege. Without USAGE on a schema, PostgreSQL reports its tables as undefined.
+_ACCESS_LOST = ("42501", "42P01")
 
 
 class SqlCoordination:
@@ -390,6 +392,13 @@ class SqlCoordination:
                     f"the coordination store is unavailable: {error.orig}.",
                     at=self.redacted_url,
                     fix="start the server, release its lock, or free some space",
+                ) from error
+            if self._is_ready and getattr(error.orig, "sqlstate", None) in _ACCESS_LOST:
+                raise CoordinationUnavailable(
+                    "COORD-006",
+                    f"the coordination store is unavailable: {str(error.orig).splitlines()[0]}.",
+                    at=self.redacted_url,
+                    fix="grant this user access to Celeriac's schema and tables",
                 ) from error
             raise CoordinationError(
                 "COORD-007", f"the coordination store failed: {error.orig}.", at=self.redacted_url
