@@ -11,6 +11,7 @@ import psycopg
 import pytest
 import sqlalchemy
 from celery import Celery, chord
+from celery.app.utils import filter_hidden_settings
 
 import celeriac
 from celeriac.errors import SendingError
@@ -256,3 +257,13 @@ def test_worker_that_starts_during_a_refusal_recovers(reason, code, make_shop, d
         worker.wait_for_log(code)
     assert app.send_task("shop.add", (1, 2)).get(timeout=90) == 3
     assert worker.is_running()
+
+
+@pytest.mark.parametrize(
+    "secrets",
+    [":hunter2secret@db/shop", "@db/shop?password=hunter2secret", "@db/shop?sslpassword=hunter2secret"],
+)
+def test_settings_that_workers_report_hide_the_broker_password(secrets):
+    reported = filter_hidden_settings({"broker_url": f"postgresql://ann{secrets}"})["broker_url"]
+    assert "@db/shop" in reported
+    assert "hunter2secret" not in reported
