@@ -2,17 +2,27 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Generator
 from typing import Any
 
 import psycopg
 
+from celeriac.polling import wait_until_readable
+
 
 class TimeoutConnection(psycopg.Connection[Any]):
     """A connection that closes and raises `OperationalError` if the server does not respond within `timeout_s`."""
 
     timeout_s = 10.0
+
+    def notifies(self, *, timeout: float | None = None, **options: Any) -> Generator[psycopg.Notify]:
+        if timeout and "eventlet" in sys.modules:
+            # psycopg does not yield to eventlet while it waits, so a listener would stop every other green thread.
+            wait_until_readable([self.fileno()], timeout)
+            timeout = 0
+        return super().notifies(timeout=timeout, **options)
 
     def wait(self, gen: Any, *args: Any, **kwargs: Any) -> Any:
         if kwargs.get("timeout") is not None:
