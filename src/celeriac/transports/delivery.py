@@ -35,7 +35,7 @@ _LINGER_S = 0.004
 #: How many fetches linger after that has paid off.
 _LINGERING_FETCHES = 8
 #: Otherwise, lingering is tried during the first part of each period of the monotonic clock.
-_TRIAL_PERIOD_S, _TRIAL_S = 0.2, 0.010
+_TRIAL_PERIOD_S, _TRIAL_S = 0.25, 0.005
 #: The polling interval in the absence of notifications.
 LOOK_EVERY_S = 1.0
 
