@@ -224,6 +224,24 @@ def test_full_queue_keeps_committed_tasks_staged(without_relay, make_app, engine
     assert _pending(app) == {"ready": 2}
 
 
+def test_workers_publish_staged_tasks_after_an_outbox_is_added(
+    without_relay, make_app, engine, postgres_server
+):
+    queues = {"celery": {"max_length": 9}}
+    before = make_app(queues=queues)
+    with engine.begin() as connection, celeriac.outbox(connection):
+        before.tasks["shop.add"].delay(1)
+    other = postgres_server.new_database()
+    other_engine = create_engine(_with_driver(other))
+    celeriac.outbox_table(MetaData()).create(other_engine)
+    other_engine.dispose()
+
+    relay = OutboxRelay(make_app(queues=queues, sending={"outbox": {"database": other}}))
+    relay.publish_leftovers_periodically()
+    relay._relay_once()
+    assert _pending(before) == {"ready": 1}
+
+
 def test_staged_tasks_move_to_the_next_broker(without_relay, make_app, engine, postgres_url, tmp_path):
     app = make_app(queues={"celery": {"max_length": 9}})
     with engine.begin() as connection, celeriac.outbox(connection):

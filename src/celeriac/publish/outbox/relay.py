@@ -8,10 +8,11 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Collection
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any
 
 from celery import signals
+from msgspec.structs import replace
 
 from celeriac.events import emit
 from celeriac.publish.draining import (
@@ -116,7 +117,7 @@ class OutboxRelay:
         self._idle = threading.Event()
         self._idle.set()
         self._is_woken = self._sweeps = self._has_backlog = self._has_failed = False
-        self._busy_since = self._used_at = float("-inf")
+        self._busy_since = self._used_at = self._next_staged_check = float("-inf")
         self._lock = threading.Lock()
         self._queues_to_announce: set[str] = set()
         self._watched: dict[Wakeup, tuple[Callable[[], bool], float]] = {}
@@ -210,6 +211,8 @@ class OutboxRelay:
             self._outbox = Outbox(self._plan)
         if self._send is None:
             self._send = make_stored_message_sender(self._app())
+        if self._sweeps:
+            self._publish_staged_in_broker(self._send)
         try:
             published, has_backlog = drain_outbox(self._outbox, self._send)
         except Busy:
@@ -223,6 +226,15 @@ class OutboxRelay:
         if has_backlog:
             return _MIN_POLL_S if published else _RETRY_INTERVAL_S
         return None
+
+    def _publish_staged_in_broker(self, send: StoredMessageSender) -> None:
+        """Publish the rows that senders staged in a PostgreSQL broker before the plan had `[sending.outbox]`."""
+        earlier = replace(self._plan, sending=replace(self._plan.sending, outbox=None))
+        if earlier.outbox_url in (None, self._plan.outbox_url) or time.monotonic() < self._next_staged_check:
+            return
+        self._next_staged_check = time.monotonic() + _SWEEP_INTERVAL_S
+        with closing(Outbox(earlier)) as outbox:
+            drain_outbox(outbox, send)
 
     def _report_error(self, error: Exception) -> None:
         self._has_failed = True
