@@ -170,6 +170,8 @@ def redacted_url(url: str) -> str:
     scheme, separator, rest = url.partition("://")
     if _HOST_FIRST.match(rest):
         rest = _NAMED_OR_REFERENCE.sub(_hide_named_value, rest)
+    elif (query_start := rest.find("?", rest.find("@") + 1)) >= 0 and "@" in rest[:query_start]:
+        rest = rest[:query_start] + _NAMED_OR_REFERENCE.sub(_hide_named_value, rest[query_start:])
     credentials, at, host = rest.rpartition("@")
     user, colon, password = credentials.partition(":")
     if not at or re.search(r"[/?#]", user) or re.fullmatch(_REFERENCE, password):

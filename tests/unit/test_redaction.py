@@ -190,3 +190,11 @@ def test_json_keeps_settings_stored_under_a_name_that_looks_secret(
 
 def test_json_hides_credentials_in_values_converted_to_text() -> None:
     assert json.loads(redaction.as_json([OSError("redis://:secret@h")])) == ["redis://:***@h"]
+
+
+@pytest.mark.parametrize("user", ["shop", "shop:first"])
+@pytest.mark.parametrize("query", ["password=hunter2", "sslmode=require&sslpassword=hunter@2&schema=jobs"])
+def test_url_with_a_user_hides_the_password_in_its_query(user, query):
+    shown = redaction.redacted_url(f"postgresql://{user}@db/shop?{query}")
+    assert "@db/shop?" in shown
+    assert not any(part in shown for part in ("hunter", "2", "first"))

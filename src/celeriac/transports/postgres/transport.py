@@ -10,7 +10,7 @@ from kombu.transport import virtual
 
 from celeriac.errors import BrokerUnavailable
 from celeriac.plan.brokers import POSTGRES
-from celeriac.redaction import redacted, redacted_url
+from celeriac.redaction import redacted_url
 from celeriac.transports.postgres.channel import Channel
 from celeriac.transports.postgres.database import Database, Options, shared_pool
 from celeriac.transports.postgres.lease import Lease
@@ -54,7 +54,7 @@ class Transport(LeasingTransport, virtual.Transport):
         return version("psycopg")
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
-        return uri if include_password else redacted(redacted_url(uri))
+        return uri if include_password else redacted_url(uri)
 
     @property
     def reaches_server(self) -> bool:
