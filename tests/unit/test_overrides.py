@@ -17,7 +17,7 @@ THEIRS = ("amqp", "billiard", "botocore", "celery", "django", "flower", "kombu",
 #: their constructors are called by us alone, or only by keywords
 BUILT_BY_US = {
     "Consumer", "DeliveringProducer", "OutputHandler", "PlannedSchedule", "PostgresBackend", "Producers",
-    "Publisher", "QueueProbe", "SharedLogFile", "SlotPool", "SQLiteBackend", "SqlBackend",
+    "Publisher", "QueueProbe", "SharedLogFile", "SharedTokenBucket", "SlotPool", "SQLiteBackend", "SqlBackend",
 }  # fmt: skip
 BY_PLACE = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 

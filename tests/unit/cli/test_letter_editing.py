@@ -24,7 +24,7 @@ path.write_bytes({mark!r} + text.replace("\\n", {ends!r}).encode({encoding!r}))
 @pytest.fixture
 def letters():
     call = SimpleNamespace(task="shop.add", args=[], kwargs={"note": "price"})
-    return SimpleNamespace(editable=lambda _: call)
+    return SimpleNamespace(editable_call=lambda _: call)
 
 
 @pytest.fixture
