@@ -7,6 +7,9 @@ import pytest
 ALIASES = [
     ("celeriac.control.broker", "holders", "all_consumers"),
     ("celeriac.control.broker", "viewing", "open_searchable_admin"),
+    ("celeriac.control.broker", "Overview", "QueueOverview"),
+    ("celeriac.control.broker", "read_overview", "read_queue_overview"),
+    ("celeriac.control.broker", "read_partial_overview", "read_overview_of_available_queues"),
     ("celeriac.control.cancelling", "choose", "task_filter"),
     ("celeriac.control.letters", "Letters", "DeadLetterService"),
     ("celeriac.control.runs", "document", "run_to_json"),
@@ -14,6 +17,8 @@ ALIASES = [
     ("celeriac.observe", "health_of", "summarize_health"),
     ("celeriac.observe", "workers_in", "read_worker_health"),
     ("celeriac.plan", "is_guarded", "uses_message_security"),
+    ("celeriac.plan", "check_calls", "check_schedule_arguments"),
+    ("celeriac.plan", "matching_tasks_key", "matching_task_pattern"),
     ("celeriac.records", "Audit", "AuditLog"),
     ("celeriac.records", "Mishap", "RunError"),
     ("celeriac.records", "Records", "DeadLetterStore"),

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
 __all__ = [
     "NO_VIEW",
     "LoadApp",
+    "Overview",
     "QueueOverview",
     "QueueReport",
     "all_consumers",
@@ -57,7 +58,9 @@ __all__ = [
     "queue_states",
     "queues",
     "queues_without_letters",
+    "read_overview",
     "read_overview_of_available_queues",
+    "read_partial_overview",
     "read_queue_overview",
     "require_celeriac_workers",
     "viewing",
@@ -415,3 +418,6 @@ def _queue_report(
 # The names of earlier releases.
 holders = all_consumers
 viewing = open_searchable_admin
+Overview = QueueOverview
+read_overview = read_queue_overview
+read_partial_overview = read_overview_of_available_queues

@@ -85,6 +85,7 @@ __all__ = [
     "celery_arguments",
     "celery_environ",
     "check",
+    "check_calls",
     "check_schedule_arguments",
     "check_targets",
     "console_process",
@@ -93,6 +94,7 @@ __all__ = [
     "is_guarded",
     "json_schema",
     "matching_task_pattern",
+    "matching_tasks_key",
     "plan_variables",
     "policy_for",
     "read_plan",
@@ -103,5 +105,7 @@ __all__ = [
 ]
 
 
-# The name of earlier releases.
+# The names of earlier releases.
 is_guarded = uses_message_security
+check_calls = check_schedule_arguments
+matching_tasks_key = matching_task_pattern
