@@ -241,7 +241,7 @@ def test_outbox_preserves_the_call_options(
     assert flush_outbox(app.celeriac.plan, app) == 1
     with app.connection_for_read() as connection:
         row = connection.default_channel.store
-        with row.reading() as db:
+        with row.read_connection() as db:
             queue, priority, due, envelope, body = db.execute(
                 "SELECT queue, priority, due, envelope, body FROM messages"
             ).fetchone()

@@ -39,7 +39,7 @@ class Session:
         """Create a session whose processes use `environ` and write their output to the directory `logs`.
 
         Raises:
-            TutorialError: If no pool consumes a queue that a role needs.
+            TutorialError: If no pool consumes the queue of one of the tutorial's tasks.
         """
         self.app = app
         self.plan: Plan = runtime_of(app).plan

@@ -125,7 +125,7 @@ def receipt_key(name: str) -> str:
 
 
 def group_by_claim(messages: Iterable[HeldMessage]) -> dict[int, str]:
-    """Return the `held` argument of `celeriac_ack` and `celeriac_requeue`."""
+    """Return the message ids of each claim as an array literal, for `celeriac_ack` and `celeriac_requeue`."""
     ids: defaultdict[int, list[int]] = defaultdict(list)
     for claim, number in messages:
         ids[claim].append(number)

@@ -31,7 +31,7 @@ class BrokerUrl(msgspec.Struct, frozen=True):
 
     @property
     def folder(self) -> Path:
-        """The directory of the notification pipes and pages."""
+        """The directory of each consumer's notification pipe and its file of running message ids."""
         return self.path.with_name(self.path.name + ".d")
 
 
