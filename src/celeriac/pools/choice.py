@@ -1,6 +1,6 @@
 """The choice of a pool's executor.
 
-If neither the plan nor the application names one, a pool uses `processes`, which is several times faster than `prefork`
+If neither the plan nor the application names one, a pool uses `processes`, which is faster than `prefork`
 for short tasks. It uses `prefork` instead if the application could notice the difference. That mostly concerns code
 that expects every message to pass through the worker's main process.
 """
