@@ -168,7 +168,7 @@ class ResultBuffer:
                     raise
 
     def flush_task(self, task_id: str) -> None:
-        """Make sure that a task's results are written. If it has none, the other results stay buffered."""
+        """Flush the buffer if it contains a result of this task."""
         reset_if_forked()
         # Wait for a write that is in progress, because it may contain the task's result.
         with self._writing:

@@ -134,7 +134,7 @@ def _same_broker_error(target: str) -> CommandError:
 
 
 def _is_same_postgres_broker(old: Plan, new: Plan) -> bool:
-    """Ask the servers, because one database has many URLs. A move into the same tables would never end."""
+    """Compare brokers by querying them, because two URLs can refer to the same tables."""
     if not all(BrokerSettings(plan.broker).capabilities.is_postgres for plan in (old, new)):
         return False
     if parse_broker_url(old.broker).schema != parse_broker_url(new.broker).schema:

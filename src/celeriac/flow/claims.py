@@ -482,7 +482,7 @@ def _resolve_duplicate_call(
 
 
 def _republish_call_as_new_revision(claim: UniquenessClaim) -> tuple[UniquenessClaim, NewCallDecision]:
-    """Have a call published as a new revision of the claim's task."""
+    """Arrange for a call to be published as a new revision of the claim's task."""
     edition = claim.next_revision(claim.task_id)
     return replace(claim, issued=edition), NewCallDecision("send", claim.task_id, edition)
 

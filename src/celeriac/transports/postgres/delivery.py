@@ -94,7 +94,7 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
     # Scheduling.
 
     def on_notification(self) -> None:
-        """Note that a consumed queue may have messages. Any thread may call this."""
+        """Record that a consumed queue may have messages. This method is thread-safe."""
         self._notified_at = time.monotonic()
 
     def stop_pausing(self) -> None:
