@@ -92,7 +92,7 @@ def fill(state: str) -> None:
             ]
         )
     with closing(RunStore(state)) as runs:
-        runs.keep(_run(number, now) for number in range(_ORIGINALS))
+        runs.store_runs(_run(number, now) for number in range(_ORIGINALS))
     engine = open_engine(state, Path())
     with engine.begin() as connection:
         _copy(connection, runs_table, RUNS, ("task_id",), ("began_at", "seen_at"))

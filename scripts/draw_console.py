@@ -54,7 +54,7 @@ def fill(plan: Plan) -> None:
             history.append(RunEvent(began + 0.4, "retrying", "web-2@host", attempt))
     described = Description(True, died_at - 96, "shop.import_row", "default")
     with closing(RunStore(plan.state, plan.folder)) as runs:
-        runs.keep([Run(task_id=SHOWN, history=tuple(history), description=described)])
+        runs.store_runs([Run(task_id=SHOWN, history=tuple(history), description=described)])
 
 
 def main() -> None:

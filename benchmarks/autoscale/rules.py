@@ -8,10 +8,10 @@ from typing import Protocol
 
 from benchmarks.autoscale.arrivals import Day
 from celeriac.pools.autoscale import (
+    ArrivalRateAndDuration,
     Backlog,
     Demand,
     RateEstimator,
-    Rates,
     ScalingBounds,
     ScalingState,
     ScalingTiming,
@@ -128,7 +128,7 @@ class Celeriac:
         self.starts_within_s = 0.2 if slots_each == 1 else 3.0
         self._day, self._is_blind = day, is_blind
         self._bounds = ScalingBounds(day.least // slots_each, day.most // slots_each)
-        self._pace = ScalingTiming.of([day.max_wait_s], least_s=5.0 if slots_each == 1 else 15.0)
+        self._pace = ScalingTiming.from_max_waits([day.max_wait_s], least_s=5.0 if slots_each == 1 else 15.0)
         self._memory, self._meter = ScalingState(), RateEstimator(self._pace.arrivals_s)
 
     def units(self, sight: Sight) -> int:
@@ -136,7 +136,9 @@ class Celeriac:
             sight.now, ended=sight.ended, running=sight.running, waiting=sight.ready
         )
         line = Backlog(messages=sight.ready, oldest_age_s=sight.oldest_age_s, max_wait_s=self._day.max_wait_s)
-        demand = Demand(lines=(line,), running=sight.running, rates=Rates() if self._is_blind else rates)
+        demand = Demand(
+            lines=(line,), running=sight.running, rates=ArrivalRateAndDuration() if self._is_blind else rates
+        )
         decision = decide_scaling(
             self._bounds,
             self._pace,

@@ -80,7 +80,7 @@ class Beats:
         """The leader's process; waits for one."""
 
         def pid() -> int | None:
-            term = self.store.current("shop/beat")
+            term = self.store.current_lease("shop/beat")
             led_by = int(term.holder.split(":")[1]) if term else None
             return led_by if led_by in self.running else None
 

@@ -8,7 +8,7 @@ import os
 import pytest
 
 from celeriac.errors import SuperviseError
-from celeriac.stores.locks import locked
+from celeriac.stores.locks import hold_file_lock
 from celeriac.supervise.restart import RestartFiles, RestartRequest
 from servers.waiting import eventually
 
@@ -124,5 +124,5 @@ def test_restart_without_workers_explains_why(project, arguments, code):
 
 def test_second_restart_is_refused_while_one_is_in_progress(tmp_path):
     request = RestartRequest(supervisor_pid=os.getpid(), pool=None, timeout_s=1, delay_s=0)
-    with locked(tmp_path / "restart.lock"), pytest.raises(SuperviseError, match="UP-074"):
+    with hold_file_lock(tmp_path / "restart.lock"), pytest.raises(SuperviseError, match="UP-074"):
         RestartFiles(tmp_path).request_restart_and_wait(request, print)

@@ -61,11 +61,11 @@ def test_one_holder_at_a_time(store: Coordination, name: str) -> None:
     assert term is not None
     assert (term.name, term.holder) == (name, "a")
     assert store.acquire(name, "b", LONG) is None
-    assert store.current(name) == term
+    assert store.current_lease(name) == term
 
 
 def test_unused_lease_has_no_holder(store: Coordination, name: str) -> None:
-    assert store.current(name) is None
+    assert store.current_lease(name) is None
 
 
 def test_reacquiring_a_lease_keeps_the_term(store: Coordination, name: str) -> None:
@@ -87,7 +87,7 @@ def test_released_lease_has_no_holder(store: Coordination, name: str) -> None:
     term = store.acquire(name, "a", LONG)
     assert term is not None
     assert store.release(term)
-    assert store.current(name) is None
+    assert store.current_lease(name) is None
     assert not store.release(term)
     assert not store.renew(term, LONG)
 
@@ -97,13 +97,13 @@ def test_expired_lease_can_be_acquired(store: Coordination, name: str, eventuall
     new = eventually(lambda: store.acquire(name, "b", LONG), within=60)
     assert old is not None
     assert new.number > old.number  # type: ignore[attr-defined]
-    assert store.current(name) == new
+    assert store.current_lease(name) == new
 
 
 def test_expired_leader_cannot_renew_lease(store: Coordination, name: str, eventually: Eventually) -> None:
     term = store.acquire(name, "a", SHORT)
     assert term is not None
-    eventually(lambda: store.current(name) is None, within=60)
+    eventually(lambda: store.current_lease(name) is None, within=60)
     assert not store.renew(term, LONG)
     assert not store.release(term)
 
@@ -112,7 +112,7 @@ def test_expired_leader_reacquires_with_a_new_term(
     store: Coordination, name: str, eventually: Eventually
 ) -> None:
     old = store.acquire(name, "a", SHORT)
-    eventually(lambda: store.current(name) is None, within=60)
+    eventually(lambda: store.current_lease(name) is None, within=60)
     new = store.acquire(name, "a", LONG)
     assert old is not None
     assert new is not None
@@ -128,7 +128,7 @@ def test_expired_leader_cannot_release_the_next_term(
     assert old is not None
     assert not store.release(old)
     assert not store.renew(old, LONG)
-    assert store.current(name) == new
+    assert store.current_lease(name) == new
 
 
 def test_renewing_makes_a_short_lease_last(store: Coordination, name: str, eventually: Eventually) -> None:
@@ -139,9 +139,9 @@ def test_renewing_makes_a_short_lease_last(store: Coordination, name: str, event
             break
     assert is_renewed
     assert store.acquire(f"{name}/not renewed", "a", ttl) is not None
-    eventually(lambda: store.current(f"{name}/not renewed") is None)
+    eventually(lambda: store.current_lease(f"{name}/not renewed") is None)
     assert store.acquire(name, "b", LONG) is None
-    assert store.current(name) == term
+    assert store.current_lease(name) == term
 
 
 def test_concurrent_first_use_of_a_postgres_database_succeeds(
@@ -313,7 +313,7 @@ def test_under_a_term_only_its_holder_writes(store: Coordination, name: str) -> 
 
 def test_expired_term_cannot_write(store: Coordination, name: str, eventually: Eventually) -> None:
     old = store.acquire(name, "a", SHORT)
-    eventually(lambda: store.current(name) is None, within=60)
+    eventually(lambda: store.current_lease(name) is None, within=60)
     assert not store.compare_and_swap(name, ABSENT, b"late", under=old)
     new = store.acquire(name, "b", LONG)
     assert not store.compare_and_swap(name, ABSENT, b"late", under=old)

@@ -294,7 +294,7 @@ def test_rabbitmq_removes_a_whole_queue(subject: Subject) -> None:
 
 @pytest.mark.parametrize("subject", ["spool"], indirect=True)
 def test_spool_removes_one_task_of_a_record(subject: Subject) -> None:
-    with spooling(), subject.app.producer_or_acquire() as publisher, publisher.collecting():
+    with spooling(), subject.app.producer_or_acquire() as publisher, publisher.collect_batch():
         first, second = (subject.app.send_task("shop.order", producer=publisher).id for _ in range(2))
     assert subject.remove(TaskFilter(ids=frozenset([first]))) == {first}
     assert subject.scan() == {second}

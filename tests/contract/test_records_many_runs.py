@@ -61,7 +61,8 @@ def test_a_hundred_thousand_runs_are_recorded_listed_and_pruned_quickly(records_
     for first in range(0, RUNS, BATCH):
         events = [event for n in range(first, min(first + BATCH, RUNS)) for event in told(n, began_at)]
         timed(
-            "commit", lambda events=events: runs.keep([run_from_event(event, "redacted") for event in events])
+            "commit",
+            lambda events=events: runs.store_runs([run_from_event(event, "redacted") for event in events]),
         )
     print(f"{records_url[:10]} recorded {RUNS / (time.monotonic() - start):.0f} runs a second")
     for what, wanted in (

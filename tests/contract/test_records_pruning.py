@@ -55,7 +55,7 @@ def test_pruning_blocks_no_writer_for_more_than_50_ms(
     runs = RunStore("sqlite:///records.db", tmp_path)
     old = _old_runs(20_000)
     for start in range(0, len(old), 1000):
-        runs.keep(old[start : start + 1000])
+        runs.store_runs(old[start : start + 1000])
 
     def measure(work: Callable[[], object]) -> list[float]:
         command = [sys.executable, "-c", WRITER, str(tmp_path)]

@@ -70,7 +70,7 @@ def test_run_round_trips(runs):
         run("a", (1.0, "received"), (2.0, "running"), (4.5, "failed"), eta=1.5, args="(1,)", root_id="r"),
         mishap=RunError(4.5, "ValueError('é')", "Traceback…"),
     )
-    assert runs.keep([whole]) == 1
+    assert runs.store_runs([whole]) == 1
     seen = runs.get("a")
     assert seen.run == whole
     assert (seen.outcome.state, seen.outcome.run_s, seen.outcome.attempts) == ("failed", 2.5, 1)
@@ -79,9 +79,9 @@ def test_run_round_trips(runs):
 
 def test_late_duplicate_and_reordered_events_merge_into_one_run(runs):
     parts = [run("a", part) for part in [(3.0, "succeeded"), (1.0, "received"), (2.0, "running")]]
-    runs.keep(parts[:1])
-    runs.keep([parts[1], parts[1], parts[2]])
-    runs.keep(parts)
+    runs.store_runs(parts[:1])
+    runs.store_runs([parts[1], parts[1], parts[2]])
+    runs.store_runs(parts)
     seen = runs.get("a")
     assert [sighting.state for sighting in seen.run.history] == ["received", "running", "succeeded"]
     assert runs.count(EVERY) == 1
@@ -91,7 +91,7 @@ def test_concurrent_recorders_lose_no_events(runs, records_url):
     def keep(number):
         own = RunStore(records_url)
         for task in range(10):
-            own.keep([run(f"t{task}", (float(number), "running"))])
+            own.store_runs([run(f"t{task}", (float(number), "running"))])
         own.close()
 
     runs.count(EVERY)
@@ -102,7 +102,7 @@ def test_concurrent_recorders_lose_no_events(runs, records_url):
 
 
 def test_a_letter_ends_the_run_that_is_on_record(runs, letters):
-    runs.keep([run("a", (1.0, "received"), (2.0, "running"))])
+    runs.store_runs([run("a", (1.0, "received"), (2.0, "running"))])
     letters.insert_letters([LETTER])
     seen = runs.get("a")
     assert (seen.outcome.state, seen.outcome.ended_at, seen.outcome.attempts) == ("dead", 30.0, 2)
@@ -112,19 +112,19 @@ def test_a_letter_ends_the_run_that_is_on_record(runs, letters):
 def test_error_of_the_failure_event_wins_over_the_dead_letter(runs, letters):
     letters.insert_letters([LETTER])
     failed = run("a", (2.0, "running"), (29.9, "failed"))
-    runs.keep([replace(failed, mishap=RunError(29.9, "TimeLimitExceeded(60)", None))])
+    runs.store_runs([replace(failed, mishap=RunError(29.9, "TimeLimitExceeded(60)", None))])
     assert runs.get("a").run.mishap.error == "TimeLimitExceeded(60)"
 
 
 def test_a_run_that_is_recorded_after_its_letter_finds_it(runs, letters):
     letters.insert_letters([LETTER])
     assert runs.count(EVERY) == 0, "a letter alone makes no run"
-    runs.keep([run("a", (1.0, "received"), (2.0, "running"))])
+    runs.store_runs([run("a", (1.0, "received"), (2.0, "running"))])
     assert runs.get("a").outcome.state == "dead"
 
 
 def test_pages_follow_each_other_without_gap_or_repeat_even_at_equal_times(runs):
-    runs.keep([run(f"{n:02}", (float(n // 3), "received")) for n in range(20)])
+    runs.store_runs([run(f"{n:02}", (float(n // 3), "received")) for n in range(20)])
     found, page = [], runs.find(EVERY, limit=7)
     while page:
         found += ids(page)
@@ -159,7 +159,7 @@ def test_pages_follow_each_other_without_gap_or_repeat_even_at_equal_times(runs)
     ],
 )
 def test_filter_combines_all_its_conditions(runs, wanted, expected):
-    runs.keep(
+    runs.store_runs(
         [
             run("a"),
             replace(
@@ -177,7 +177,7 @@ def test_filter_combines_all_its_conditions(runs, wanted, expected):
 
 
 def test_search_returns_the_total_on_every_page(runs):
-    runs.keep([run(f"{n:02}", (float(n // 3), "received"), args="(7,)") for n in range(20)])
+    runs.store_runs([run(f"{n:02}", (float(n // 3), "received"), args="(7,)") for n in range(20)])
     wanted, found = RunFilter(text="7,"), []
     page = runs.search(wanted, limit=7)
     while page.runs:
@@ -188,7 +188,7 @@ def test_search_returns_the_total_on_every_page(runs):
 
 
 def test_id_prefix_search_treats_no_character_as_a_wildcard(runs):
-    runs.keep([run(name) for name in ("ab1", "ab2", "b")])
+    runs.store_runs([run(name) for name in ("ab1", "ab2", "b")])
     assert runs.ids_with_prefix("ab") == ["ab1", "ab2"]
     assert runs.ids_with_prefix("_") == []
 
@@ -196,7 +196,7 @@ def test_id_prefix_search_treats_no_character_as_a_wildcard(runs):
 def test_pruning_shrinks_the_sqlite_file(tmp_path):
     runs = RunStore(f"sqlite:///{tmp_path}/records.db")
     for first in range(0, 10_000, 2_000):
-        runs.keep([run(f"{n} {'x' * 600}", (n / 1e6, "received")) for n in range(first, first + 2_000)])
+        runs.store_runs([run(f"{n} {'x' * 600}", (n / 1e6, "received")) for n in range(first, first + 2_000)])
     full = (tmp_path / "records.db").stat().st_size
     while runs.prune(timedelta(0)):
         pass
@@ -205,8 +205,8 @@ def test_pruning_shrinks_the_sqlite_file(tmp_path):
 
 
 def test_pruning_deletes_only_expired_runs_in_batches(runs):
-    runs.keep([run(f"old-{n}", (n / 1e5, "received")) for n in range(1005)])
-    runs.keep([run("fresh", (0.001, "received"), (900.0, "running"))])
+    runs.store_runs([run(f"old-{n}", (n / 1e5, "received")) for n in range(1005)])
+    runs.store_runs([run("fresh", (0.001, "received"), (900.0, "running"))])
     assert runs.prune(timedelta(seconds=1000)) == 0, "nothing is that old"
     keep = timedelta(seconds=500)
     steps = list(iter(lambda: runs.prune(keep), 0))

@@ -40,7 +40,7 @@ def test_each_attempt_is_counted_once_however_often_it_is_reported(stores):
         start + 5, "succeeded", "w", 2, run_s=0.5, detail=EventDetail(cpu_s=0.25, memory_bytes=7)
     )
     for batch in ([run("a", "shop.a", *first)], [run("a", "shop.a", second), run("b", "shop.b", second)]) * 2:
-        runs.keep(batch)
+        runs.store_runs(batch)
     for period in PERIODS.values():
         tallies = [row.tally for row in stats.stats_by_task(period, task="shop.a")]
         assert sum(tally.succeeded for tally in tallies) == sum(tally.retried for tally in tallies) == 1
@@ -53,7 +53,7 @@ def test_totals_equal_the_sum_of_a_periods_intervals(stores):
     runs, stats, clock = stores
     clock.now = 1_800_000_000.0 + 1234
     ages_s = {*range(0, 4000, 200), *range(0, 90_000, 2000), *range(0, 9 * 86400, 9000)}
-    runs.keep([run(str(age), "shop.a", RunEvent(clock.now - age, "succeeded")) for age in ages_s])
+    runs.store_runs([run(str(age), "shop.a", RunEvent(clock.now - age, "succeeded")) for age in ages_s])
     clock.now += 700
     for period in PERIODS.values():
         totals = stats.totals_by_task(period)
@@ -64,7 +64,7 @@ def test_totals_equal_the_sum_of_a_periods_intervals(stores):
 
 def test_depths_keep_the_maximum_and_expired_rows_are_deleted(stores):
     runs, stats, clock = stores
-    runs.keep([run("a", "shop.a", RunEvent(clock.now, "succeeded"))])
+    runs.store_runs([run("a", "shop.a", RunEvent(clock.now, "succeeded"))])
     for depth in (3, 9, 4):
         stats.record_queue_depths({"low": depth, "high": 1})
     assert list(stats.peak_queue_depths(PERIODS["hour"]).values()) == [10]

@@ -107,13 +107,13 @@ def left_in(backend: Any) -> int:
     """Count everything that a backend keeps, expired or not."""
     if isinstance(backend, PostgresBackend):
         tables = ("results", "groups", "chords", "chord_parts")
-        with backend.database.statement() as execute:
+        with backend.database.autocommit_executor() as execute:
             return sum(execute(f"SELECT count(*) FROM celeriac_{table}", {}).scalar() for table in tables)
     if isinstance(backend, SQLiteBackend):
         counts = [
             f"(SELECT count(*) FROM {table})" for table in ("results", "groups", "chords", "chord_parts")
         ]
-        with backend.file.statement() as execute:
+        with backend.file.autocommit_executor() as execute:
             return int(execute(f"SELECT {' + '.join(counts)}").fetchone()[0])
     return len(backend.client.keys(backend.task_keyprefix.removesuffix(b"celery-task-meta-") + b"*"))
 

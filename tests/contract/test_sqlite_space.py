@@ -111,6 +111,6 @@ def test_file_from_an_earlier_release_is_converted_to_auto_vacuum(tmp_path: Path
     backend.cleanup()
     backend.store_result("next", 1, "SUCCESS")
     assert _size(path) < 10 * MB
-    with backend.file.statement() as execute:
+    with backend.file.autocommit_executor() as execute:
         assert execute("PRAGMA auto_vacuum").fetchone() == (2,)
     assert backend.get_result("kept") == "kept"

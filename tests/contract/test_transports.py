@@ -393,12 +393,16 @@ def test_late_forget_does_not_delete_a_newer_message(broker: Broker) -> None:
     connection = broker.connect()
     channel = connection.default_channel
     send(connection, "old", headers={"id": "1", "task": "t"})
-    (old,) = [each for some in channel.withdraw(["jobs"], MessageFilter(), time.time() - 1) for each in some]
+    (old,) = [
+        each
+        for some in channel.hide_and_revoke_matching(["jobs"], MessageFilter(), time.time() - 1)
+        for each in some
+    ]
     reader = Reader(broker.connect())
     assert reader.drain(1) == ["old"]
     reader.connection.release()
     send(connection, "new", headers={"id": "2", "task": "t"})
-    channel.forget([old])
+    channel.delete_hidden_messages([old])
     assert waiting(connection) == 1
 
 

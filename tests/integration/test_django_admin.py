@@ -196,7 +196,7 @@ from celeriac.records import Runs
 import time
 now = time.time()
 runs = Runs(project_plan().state, project_plan().folder)
-runs.keep(
+runs.store_runs(
     Run(
         task_id=f"id-{n:04d}",
         history=(

@@ -233,7 +233,7 @@ from celeriac.records import Runs
 from celeriac.records.run import Description, Run, RunEvent
 runs = Runs(project_plan().state, project_plan().folder)
 for start in range(0, 12_000, 2000):
-    runs.keep(
+    runs.store_runs(
         Run(
             task_id=f"run-{n:05}",
             history=(RunEvent(at=1.7e9 - n, state="succeeded"),),

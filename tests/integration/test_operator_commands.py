@@ -86,7 +86,7 @@ def test_commands_use_the_transport_options_of_the_app(make_app, redis_server):
         f'broker = "{redis_server.url}"', broker_transport_options={"global_keyprefix": "shop:"}
     )
     task_id = app.send_task("shop.add").id
-    assert broker.queues_without_letters(plan)[0].ready == 1
+    assert broker.queue_reports_without_dead_letter_counts(plan)[0].ready == 1
     assert explain(plan, app, task_id).verdict == "waiting"
     assert cancelling.purge(plan, app, "default").revoked == 1
 
@@ -99,7 +99,7 @@ def test_move_keeps_a_task_in_its_queue_when_the_routing_key_differs(make_app, r
     assert move_between_brokers(plan, source, SECOND).queues == {"default": 1}
     assert [
         (queue.name, queue.ready)
-        for queue in broker.queues_without_letters(plan_for_broker(plan, SECOND))
+        for queue in broker.queue_reports_without_dead_letter_counts(plan_for_broker(plan, SECOND))
         if queue.ready
     ] == [("default", 1)]
 
@@ -120,7 +120,7 @@ def test_purge_and_move_report_the_scheduled_tasks_that_rabbitmq_keeps(make_app,
 def test_task_in_a_fallback_broker_is_shown_and_forwarded(make_app):
     plan, app = make_app(f"broker = {[FIRST, SECOND]}")
     task_id = app_for_other_broker(app, plan_for_broker(plan, SECOND)).send_task("shop.add").id
-    assert broker.queues_without_letters(plan)[0].staged == 1
+    assert broker.queue_reports_without_dead_letter_counts(plan)[0].staged == 1
     assert SECOND in explain(plan, app, task_id).sentence
     assert WorkloadReader(plan, lambda: app)().ready["default"] == 1
     with PendingTasks.of(app) as pending:
@@ -169,7 +169,7 @@ def test_metrics_mark_an_unavailable_store_instead_of_counting_zero(make_app, tm
     assert (readings[names.STORE_UP]["spool",], readings[names.STORE_UP]["broker",]) == ((0.0,), (1.0,))
     assert readings[names.QUEUE_STAGED] == {}
     assert readings[names.QUEUE_RUNNABLE]["default",] == (1.0,)
-    assert broker.queues_without_letters(plan)[0].staged is None
+    assert broker.queue_reports_without_dead_letter_counts(plan)[0].staged is None
 
 
 def test_queues_are_discovered_on_redis_without_a_plan(redis_server, tmp_path):
@@ -179,7 +179,9 @@ def test_queues_are_discovered_on_redis_without_a_plan(redis_server, tmp_path):
         headers = {"id": "1", "task": "shop.add"}
         connection.Producer().publish([], routing_key="undeclared", headers=headers, priority=6)
         connection.default_channel.client.lpush("unrelated-list", "not a message")
-    reports = broker.queues_without_letters(Plan(broker=redis_server.url, folder=tmp_path, observing=True))
+    reports = broker.queue_reports_without_dead_letter_counts(
+        Plan(broker=redis_server.url, folder=tmp_path, observing=True)
+    )
     assert {report.name: report.ready for report in reports} == {"declared": 0, "undeclared": 1}
 
 

@@ -31,8 +31,8 @@ from celeriac.integrations.asgi import Sender
 from celeriac.plan import Outbox, Policy, Sending
 from celeriac.publish.draining import make_stored_message_sender
 from celeriac.publish.outbox.relay import OutboxRelay, drain_outbox, get_relay
-from celeriac.publish.outbox.store import Busy
 from celeriac.publish.outbox.store import Outbox as Store
+from celeriac.publish.outbox.store import OutboxLocked
 from celeriac.testing.bench import bench
 from servers.project import PLAN
 from servers.redis_faults import FaultyRedis
@@ -346,7 +346,7 @@ def test_concurrent_relays_send_each_task_once(
         while _rows(engine):
             try:
                 sent.append(drain_outbox(store, by)[0])
-            except Busy:
+            except OutboxLocked:
                 continue
 
     threads = [threading.Thread(target=send) for _ in range(3)]

@@ -188,7 +188,9 @@ def test_inspecting_creates_nothing(broker: Broker) -> None:
     with pytest.raises(ChannelError, match="NOT_FOUND"):
         connection.default_channel.queue_declare("jobs", passive=True)
     assert connection.default_channel.queue_names() == []
-    assert list(connection.default_channel.withdraw(["jobs"], wire.MessageFilter(), None)) == []
+    assert (
+        list(connection.default_channel.hide_and_revoke_matching(["jobs"], wire.MessageFilter(), None)) == []
+    )
     assert not broker.has_schema()
 
 
@@ -284,7 +286,7 @@ def test_message_that_commits_out_of_order_is_found_by_the_next_fetch(broker: Br
 def test_positions_miss_nothing_among_concurrent_transactions(broker: Broker, monkeypatch: Any) -> None:
     # Without the periodic search from the start, a missed message would stay in the queue.
     monkeypatch.setattr(
-        "celeriac.transports.postgres.delivery._Rescan.record",
+        "celeriac.transports.postgres.delivery._IndexRescanSchedule.record",
         lambda self, _: setattr(self, "next_at", math.inf),
     )
     readers = [broker.connect(f"{broker.url}{number}") for number in range(2)]
@@ -609,7 +611,7 @@ def test_admin_describes_every_state(broker: Broker) -> None:
     send(connection, "later", id="delayed", task="t", eta=in_seconds(3600), **deferred)
     running, _ = get(connection), get(connection)
     running.channel.mark_started(running.delivery_tag)
-    connection.transport.lease.read("jobs")
+    connection.transport.lease.register_queue("jobs")
     connection.transport.lease.renew()
     with broker.admin() as admin:
         (queue,) = admin.queues()

@@ -38,7 +38,7 @@ def test_stores_leave_the_tables_of_the_application_alone(postgres_server, tmp_p
         upgrade(engine)
         with closing(open_coordination(plan.coordination)) as coordination:
             assert coordination.acquire("beat", "me", timedelta(minutes=5))
-        with closing(PostgresDatabase(plan.results)) as results, results.statement() as execute:
+        with closing(PostgresDatabase(plan.results)) as results, results.autocommit_executor() as execute:
             assert execute("SELECT count(*) FROM jobs.celeriac_results", {}).scalar() == 0
 
         assert has_current_schema(plan.state, tmp_path)
@@ -52,19 +52,19 @@ def test_further_connections_are_opened_on_demand_and_closed_later(postgres_url,
     monkeypatch.setattr(sql, "_SURPLUS_KEPT_S", 3600)
     monkeypatch.setattr(sql, "_GROW_AFTER_S", 3600)
     with ThreadPoolExecutor() as threads:
-        with sql.connected(engine):
+        with sql.open_connection(engine):
             waiter = threads.submit(lambda: engine.connect().close())
             assert not wait([waiter], timeout=0.1).done
         waiter.result(60)
     assert engine.pool.checkedin() == 1
 
     monkeypatch.setattr(sql, "_GROW_AFTER_S", 0)
-    with sql.connected(engine), sql.connected(engine):
+    with sql.open_connection(engine), sql.open_connection(engine):
         pass
     assert engine.pool.checkedin() == 2
 
     monkeypatch.setattr(sql, "_SURPLUS_KEPT_S", 0)
-    with sql.connected(engine):
+    with sql.open_connection(engine):
         pass
     assert engine.pool.checkedin() == 1
     engine.dispose()
@@ -72,7 +72,7 @@ def test_further_connections_are_opened_on_demand_and_closed_later(postgres_url,
 
 def test_stores_of_one_schema_share_a_connection_until_the_last_is_closed(postgres_url, tmp_path):
     def backend_pid(engine):
-        with sql.connected(engine) as connection:
+        with sql.open_connection(engine) as connection:
             return connection.exec_driver_sql("SELECT pg_backend_pid()").scalar()
 
     first, second = (open_engine(f"{postgres_url}?schema=jobs", tmp_path) for _ in range(2))

@@ -57,7 +57,7 @@ def total(parts):
 
 def _use_results(url: str) -> None:
     database = Database(url)
-    with database.statement() as execute:
+    with database.autocommit_executor() as execute:
         execute("SELECT count(*) FROM celeriac_results", {})
     database.close()
 

@@ -211,7 +211,7 @@ def test_queue_with_other_arguments_respects_the_prefetch_count(
     reader = Reader(url, Queue("jobs"), prefetch=2)
     eventually(reader.reads(2))
     assert not reader.reads(3)()
-    assert (reader.waits(), list(reader.connection.transport.differing)) == (7, ["jobs"])
+    assert (reader.waits(), list(reader.connection.transport.mismatched_queue_errors)) == (7, ["jobs"])
     reader.connection.close()
 
 

@@ -312,7 +312,7 @@ def test_new_letters_queue_has_no_delivery_limit_and_an_older_one_does_not_diffe
     for name in ("old", "new"):
         connection = host.connect(letters_queue=name, quorum_queues=[name])
         Queue(name)(connection.default_channel).declare()
-        assert connection.transport.differing == {}
+        assert connection.transport.mismatched_queue_errors == {}
     assert host.describe("new")["arguments"]["x-delivery-limit"] == -1
 
 

@@ -468,7 +468,7 @@ def test_fetch_stops_at_the_message_that_exceeds_its_size_limit(server: FaultyRe
         for size in (10, 10, 3 << 20, 3 << 20, 3 << 20):
             connection.Producer().publish(b"x" * size, routing_key="jobs", declare=[JOBS])
         channel = connection.default_channel
-        channel.connection.take_lease(channel).read("jobs")
+        channel.connection.take_lease(channel).register_queue("jobs")
         taken = [
             [len(each.raw) > 1000 for each in channel._delivery.fetch(["jobs"], [], 256)] for _ in range(4)
         ]

@@ -31,7 +31,7 @@ ORDER BY 1, 2
 def use_every_store(plan: Plan) -> None:
     with closing(create_app(plan)) as app:
         app.send_task("shop.add")
-    with closing(PostgresDatabase(plan.results)) as results, results.statement() as execute:
+    with closing(PostgresDatabase(plan.results)) as results, results.autocommit_executor() as execute:
         execute("DELETE FROM jobs.celeriac_results", {})
     with closing(open_coordination(plan.coordination)) as coordination:
         assert coordination.acquire("beat", "me", timedelta(minutes=5))

@@ -148,7 +148,7 @@ def test_batch_waits_for_a_missing_queue(make: Any, name: str) -> None:
     app = make()
     batch = [RawMessage(b"[%d]" % number, name, {}, {}, "application/json", "utf-8") for number in range(3)]
     hasty = SharedPublisher(app, deadline_s=3.0)
-    with pytest.raises(hasty.errors, match=f"there is no queue {name}"):
+    with pytest.raises(hasty.broker_error_types, match=f"there is no queue {name}"):
         hasty.publish_all(batch)
     with app.connection_for_write() as connection:
         later = threading.Timer(0.3, app.amqp.queues[name](connection.default_channel).declare)

@@ -109,7 +109,7 @@ def relax_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
 def record(plan: Plan, *runs: Run) -> None:
     """Add runs to the history."""
     with closing(RunStore(plan.state, plan.folder)) as history:
-        history.keep(runs)
+        history.store_runs(runs)
 
 
 @contextmanager

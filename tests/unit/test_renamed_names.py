@@ -10,6 +10,7 @@ ALIASES = [
     ("celeriac.control.broker", "Overview", "QueueOverview"),
     ("celeriac.control.broker", "read_overview", "read_queue_overview"),
     ("celeriac.control.broker", "read_partial_overview", "read_overview_of_available_queues"),
+    ("celeriac.control.broker", "queues_without_letters", "queue_reports_without_dead_letter_counts"),
     ("celeriac.control.cancelling", "choose", "task_filter"),
     ("celeriac.control.letters", "Letters", "DeadLetterService"),
     ("celeriac.control.runs", "document", "run_to_json"),
@@ -91,6 +92,7 @@ METHOD_ALIASES = [
     ("celeriac.records.records", "DeadLetterStore", "release", "release_claim"),
     ("celeriac.records.runs", "RunStore", "with_prefix", "ids_with_prefix"),
     ("celeriac.records.runs", "RunStore", "parts_of_workflows", "recent_workflow_runs"),
+    ("celeriac.records.runs", "RunStore", "keep", "store_runs"),
 ]
 
 

@@ -75,7 +75,7 @@ class Autoscaler(CeleryAutoscaler):
         self._acted_on = seen.at
         before, running = self.processes, len(state.active_requests)
         least = max(self.min_concurrency, 1)
-        decision = self._watch.decide(
+        decision = self._watch.decide_size(
             ScalingBounds(least, max(self.max_concurrency, least)),
             _consumers_to_worker_counts(seen.sights, getattr(self.pool, "consumers", 1)),
             units=before,

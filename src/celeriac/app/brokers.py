@@ -15,7 +15,7 @@ from celeriac.app.choice import BrokerSelection, new_broker_selection
 from celeriac.errors import AppError, redacted
 from celeriac.events import emit
 from celeriac.plan import Plan
-from celeriac.transports.registry import PROBE_TIMEOUT_S, check_writable, probe
+from celeriac.transports.registry import PROBE_TIMEOUT_S, check_writable, probe_broker
 from celeriac.transports.settings import CONNECTION_SETTINGS, BrokerSettings
 
 #: Forces the selection of a broker, given by its redacted URL. `up` sets it for its children.
@@ -111,7 +111,7 @@ def probe_broker_with_settings(plan: Plan, url: str, conf: Any = None) -> str | 
     names = () if conf is None else CONNECTION_SETTINGS
     settings = {**plan.celery, **{name: conf[name] for name in names if conf.value_set_for(name)}}
     settings[_OPTIONS] = {**plan.celery.get(_OPTIONS, {}), **(settings.get(_OPTIONS) or {})}
-    return probe(BrokerSettings(url, plan.folder, settings))
+    return probe_broker(BrokerSettings(url, plan.folder, settings))
 
 
 def select_broker_or_first(plan: Plan, conf: Any = None) -> Plan:
@@ -188,7 +188,7 @@ def broker_unreachable_reason(
     url: str, folder: Path, timeout_s: float = PROBE_TIMEOUT_S, options: Mapping[str, Any] | None = None
 ) -> str | None:
     """Return the reason why the broker at `url` cannot be reached, or None if it responds."""
-    return probe(BrokerSettings(url, folder, {"broker_transport_options": options}), timeout_s)
+    return probe_broker(BrokerSettings(url, folder, {"broker_transport_options": options}), timeout_s)
 
 
 def supports_remote_control(app: Celery) -> bool:

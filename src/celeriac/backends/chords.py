@@ -176,7 +176,7 @@ class ChordBackend(ResultBackend):
 
     def apply_chord(self, header_result_args: tuple[Any, ...], body: Any, **_: Any) -> None:
         """Remember the chord for its manifest, and store the header's structure if it is nested."""
-        self._sending.begin(header_result_args[0], header_result_args[1], body)
+        self._sending.remember_chord(header_result_args[0], header_result_args[1], body)
         if not isinstance(header_result_args[1], list | tuple):
             # A generator header is flat, and reading it here would exhaust it.
             return

@@ -58,7 +58,7 @@ _NOTIFY = text(f"SELECT pg_notify('{CHANNEL}', marks) FROM unnest(CAST(:marks AS
 
 
 def _make_dialect(url: PostgresUrl) -> Dialect:
-    prefix = url.qualify("celeriac_")
+    prefix = url.qualified_table_name("celeriac_")
     return Dialect(
         prefix=prefix,
         types={
@@ -104,7 +104,7 @@ SELECT task_id, (SELECT NOT pg_try_advisory_xact_lock({LISTENER_LOCK})) FROM sto
 
 def schema_sql(url: PostgresUrl) -> str:
     """Return the statements that create the result tables in an existing schema."""
-    table = url.qualify("celeriac_results_format")
+    table = url.qualified_table_name("celeriac_results_format")
     return (
         f"{schema_statements(_make_dialect(url))}\n"
         f"CREATE TABLE {table} (version integer NOT NULL);\n"
@@ -150,7 +150,7 @@ class PostgresDatabase:
         reset_after_fork(self, PostgresDatabase._reset_after_fork)
 
     @contextmanager
-    def statement(self) -> Iterator[Execute]:
+    def autocommit_executor(self) -> Iterator[Execute]:
         with self._translate_errors():
             self._ensure_tables()
             with self._engine.connect() as connection:
@@ -212,7 +212,7 @@ class PostgresDatabase:
             "connect_timeout": CONNECT_TIMEOUT_S,
             "application_name": "celeriac results",
         }
-        connection = TimeoutConnection.connect(**defaults | self._url.parameters())
+        connection = TimeoutConnection.connect(**defaults | self._url.connect_arguments())
         connection.timeout_s = ANSWER_TIMEOUT_S
         adapt_to_pooler(connection)
         return connection
@@ -328,7 +328,7 @@ def _has_tables(connection: Connection, url: PostgresUrl) -> bool:
     # Query the catalog, because `to_regclass` can cache a negative answer.
     if not inspect(connection).has_table("celeriac_results_format", url.schema):
         return False
-    table = url.qualify("celeriac_results_format")
+    table = url.qualified_table_name("celeriac_results_format")
     version = connection.exec_driver_sql(f"SELECT max(version) FROM {table}").scalar() or 0
     if version > VERSION:
         raise ResultsError(

@@ -83,7 +83,7 @@ class SqlBackend(WaitingBackend, ChordBackend):
         return self._read_write_decision(task_id, run)
 
     def _read_write_decision(self, task_id: str, run: Attempt) -> WriteDecision:
-        with self.database.statement() as execute:
+        with self.database.autocommit_executor() as execute:
             row = execute(self._standing, write_decision_parameters(task_id, run)).fetchone()
         if row is None:
             return WriteDecision.OPEN
@@ -96,7 +96,7 @@ class SqlBackend(WaitingBackend, ChordBackend):
         return self._fetch_payload(self._read, task_id)
 
     def _fetch_payload(self, query: str, name: str) -> Payload | None:
-        with self.database.statement() as execute:
+        with self.database.autocommit_executor() as execute:
             row = execute(query, {"id": storable_id(name)}).fetchone()
         return row and row[0]
 
@@ -115,7 +115,7 @@ class SqlBackend(WaitingBackend, ChordBackend):
         BUFFER.flush()
         for start in range(0, len(task_ids), _IDS_PER_READ):
             named = {storable_id(task_id): task_id for task_id in task_ids[start : start + _IDS_PER_READ]}
-            with self.database.statement() as execute:
+            with self.database.autocommit_executor() as execute:
                 found = execute(
                     self._read_ready, {"ids": self.database.to_ids_parameter(list(named))}
                 ).fetchall()
@@ -127,7 +127,7 @@ class SqlBackend(WaitingBackend, ChordBackend):
         self._delete("results", "task_id", str(task_id))
 
     def _delete(self, table: str, key: str, name: str) -> None:
-        with self.database.statement() as execute:
+        with self.database.autocommit_executor() as execute:
             execute(
                 f"DELETE FROM {self.database.dialect.prefix}{table} WHERE {key} = :id",
                 {"id": storable_id(name)},
@@ -142,7 +142,7 @@ class SqlBackend(WaitingBackend, ChordBackend):
             "payload": self.serialize_result({"result": result.as_tuple()}),
             "keep_s": self.expires or None,
         }
-        with self.database.statement() as execute:
+        with self.database.autocommit_executor() as execute:
             execute(
                 f"INSERT INTO {sql.prefix}groups (group_id, payload, expires_at) VALUES (:id, :payload, {sql.later}) "
                 "ON CONFLICT (group_id) DO UPDATE SET payload = excluded.payload, expires_at = excluded.expires_at",

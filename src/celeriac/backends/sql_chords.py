@@ -138,7 +138,7 @@ class SqlChords:
 
     def finished_parts(self, group_id: str) -> list[FinishedPart]:
         sql = self._database.dialect
-        with self._database.statement() as execute:
+        with self._database.autocommit_executor() as execute:
             found = execute(
                 f"SELECT p.task_id, p.failed, p.payload FROM {self._parts} AS p JOIN {self._chords} AS c "
                 f"ON c.group_id = p.group_id WHERE p.group_id = :id AND c.state <> 'fired' "
@@ -151,14 +151,14 @@ class SqlChords:
         ]
 
     def read_header_shape(self, group_id: str) -> Payload | None:
-        with self._database.statement() as execute:
+        with self._database.autocommit_executor() as execute:
             row = execute(
                 f"SELECT header FROM {self._chords} WHERE group_id = :id", {"id": storable_id(group_id)}
             ).fetchone()
         return row and row[0]
 
     def list_open_chords(self) -> dict[str, ChordProgress]:
-        with self._database.statement() as execute:
+        with self._database.autocommit_executor() as execute:
             found = execute(
                 f"SELECT n.group_id, c.size + c.added, c.arrived, c.state FROM {self._groups} AS n "
                 f"LEFT JOIN {self._chords} AS c ON c.group_id = substr(n.group_id, {len(_NOTE) + 1}) "
@@ -176,14 +176,14 @@ class SqlChords:
         }
 
     def read_manifest(self, group_id: str) -> bytes | None:
-        with self._database.statement() as execute:
+        with self._database.autocommit_executor() as execute:
             row = execute(
                 f"SELECT payload FROM {self._groups} WHERE group_id = :id", {"id": _manifest_id(group_id)}
             ).fetchone()
         return row and row[0]
 
     def _delete_manifest(self, name: str) -> None:
-        with self._database.statement() as execute:
+        with self._database.autocommit_executor() as execute:
             execute(f"DELETE FROM {self._groups} WHERE group_id = :id", {"id": name})
 
     def mark_fired(self, group_id: str) -> None:
@@ -209,7 +209,7 @@ class SqlChords:
     def delete_expired(self) -> bool:
         """Delete one batch of expired chords and their parts, and return whether there may be more."""
         is_expired = f"expires_at <= {self._database.dialect.now}"
-        with self._database.statement() as execute:
+        with self._database.autocommit_executor() as execute:
             if execute(f"SELECT 1 FROM {self._chords} WHERE {is_expired} LIMIT 1", {}).fetchone() is None:
                 return False
             # Mark them as fired first, so that a late part cannot find a partly deleted chord.

@@ -58,7 +58,7 @@ class Database(Protocol):
     dialect: Dialect
     step: AdaptiveBatchSize
 
-    def statement(self) -> AbstractContextManager[Execute]:
+    def autocommit_executor(self) -> AbstractContextManager[Execute]:
         """Yield a function that executes statements in autocommit mode."""
 
     def transaction(self) -> AbstractContextManager[Execute]:
@@ -182,6 +182,6 @@ def delete_batch(database: Database, table: str, which: str, **values: Any) -> b
     """Delete one batch of the rows that satisfy `which`, and return whether there may be more."""
     sql, rows = database.dialect, database.step.rows
     statement = f"DELETE FROM {sql.prefix}{table} WHERE {sql.row_limit_condition(table, which)}"
-    with database.statement() as execute, database.step.measure_and_adjust():
+    with database.autocommit_executor() as execute, database.step.measure_and_adjust():
         deleted = execute(statement, {**values, "rows": rows}).rowcount
     return bool(deleted == rows)

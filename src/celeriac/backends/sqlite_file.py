@@ -80,7 +80,7 @@ class ResultsFile:
         return connection
 
     @contextmanager
-    def statement(self) -> Iterator[Execute]:
+    def autocommit_executor(self) -> Iterator[Execute]:
         with no_fork, _translate_errors(self.path):
             yield self.connection().execute
 
@@ -124,7 +124,7 @@ class ResultsFile:
 
     def data_version(self) -> int:
         """Return a number that changes whenever another connection writes to the file."""
-        with self.statement() as execute:
+        with self.autocommit_executor() as execute:
             return int(execute("PRAGMA data_version", {}).fetchone()[0])
 
     def reclaim_space(self, for_s: float) -> bool:

@@ -16,7 +16,7 @@ from celery.canvas import Signature, maybe_signature
 from celery.result import AsyncResult, ResultSet
 from kombu.utils import json as kombu_json
 
-from celeriac.security import ReceivedMessage, guard_of
+from celeriac.security import ReceivedMessage, message_guard_of
 
 #: The maximum number of chords being sent. Older entries belong to sends that were abandoned.
 _SENDING_MAX = 1000
@@ -46,7 +46,7 @@ class PendingChords:
     def __init__(self) -> None:
         self._chords: dict[str, tuple[Any, Any]] = {}
 
-    def begin(self, group_id: str, results: Any, body: Any) -> None:
+    def remember_chord(self, group_id: str, results: Any, body: Any) -> None:
         """Remember a chord until its size is known."""
         while len(self._chords) >= _SENDING_MAX:
             self._chords.pop(next(iter(self._chords)), None)
@@ -108,7 +108,7 @@ def _ancestor_ids(result: Any) -> Iterator[str]:
 
 def _encrypt_or_sign_body(app: Any, group_id: str, body: dict[str, Any]) -> dict[str, Any]:
     """Return the manifest's body field, encrypted or signed if the app's messages are."""
-    guard = guard_of(app)
+    guard = message_guard_of(app)
     if guard is None:
         return {"body": body}
     message = json.dumps([[], {}, {"chord": body}]).encode()
@@ -119,7 +119,7 @@ def _encrypt_or_sign_body(app: Any, group_id: str, body: dict[str, Any]) -> dict
 
 
 def _verify_and_decrypt_body(app: Any, group_id: str, manifest: dict[str, Any]) -> Any:
-    guard = guard_of(app)
+    guard = message_guard_of(app)
     if guard is None or "message" not in manifest:
         return manifest["body"]
     body, content_type, content_encoding, headers = manifest["message"]

@@ -147,7 +147,7 @@ def flower_command(project: Project, name: str | None, address: str | None, requ
     import logging
     import os
 
-    from celeriac.control.broker import queues_without_letters
+    from celeriac.control.broker import queue_reports_without_dead_letter_counts
     from celeriac.observe.flower import run_flower
     from celeriac.supervise.parent_link import notify_ready
 
@@ -176,7 +176,7 @@ def flower_command(project: Project, name: str | None, address: str | None, requ
                 "messages_unacknowledged": queue.unacked,
                 "consumers": queue.consumers,
             }
-            for queue in queues_without_letters(plan, lambda: app)
+            for queue in queue_reports_without_dead_letter_counts(plan, lambda: app)
         ]
 
     return run_flower(app, plan, flower, on_ready, require_auth=require_auth, read_queues=read_queue_lengths)

@@ -172,14 +172,17 @@ def warn_if_no_recorder(plan: Plan, app: Celery) -> None:
     """Warn if task history is enabled but no recorder is running. `celeriac up` always starts one."""
     from celery import signals
 
-    from celeriac.control.broker import queues_without_letters
+    from celeriac.control.broker import queue_reports_without_dead_letter_counts
     from celeriac.events import emit
     from celeriac.supervise.parent_link import is_supervised
 
     def check_recorder(**_: Any) -> None:
         # Broker errors are reported elsewhere.
         with suppress(CeleriacError, OSError):
-            reading = {queue.name: queue.consumers for queue in queues_without_letters(plan, lambda: app)}
+            reading = {
+                queue.name: queue.consumers
+                for queue in queue_reports_without_dead_letter_counts(plan, lambda: app)
+            }
             if reading.get(plan.letters.queue) == 0:
                 emit("worker", "worker.unrecorded")
 

@@ -343,12 +343,12 @@ class RecoverableTransport(pyamqp.Transport):
         client.declared_entities.clear()
         connection.client = client
 
-    def discard(self, connection: Any) -> None:
+    def drop_connection(self, connection: Any) -> None:
         """Drop a connection without the closing handshake."""
         super()._collect(connection)
 
     def _collect(self, connection: Any) -> None:
-        self.discard(connection)
+        self.drop_connection(connection)
 
 
 class _WriteBuffer:

@@ -161,7 +161,7 @@ class FastSender:
     ) -> Any:
         """Send a task and return its `AsyncResult`. `links` contains the callbacks and the errbacks."""
         app, amqp, name = self._app, self._amqp, task.name
-        args, kwargs, shadow, options = _prepare_call(task, args, kwargs, shadow, options)
+        args, kwargs, shadow, options = _check_and_prepare_call(task, args, kwargs, shadow, options)
         take = options.pop
         ignore_result = take("ignore_result", task.ignore_result)
         add_to_parent, chord, chain = take("add_to_parent", True), take("chord", None), take("chain", None)
@@ -208,7 +208,7 @@ class FastSender:
 
     def _acquire_producer(self) -> Any:
         try:
-            return self._amqp.producer_pool.take()
+            return self._amqp.producer_pool.acquire_batch_or_direct_producer()
         except LimitExceeded:
             return self._app._acquire_producer(self._app.conf.broker_pool_acquire_timeout)
 
@@ -229,7 +229,7 @@ def _check_arguments(task: Any, args: Any, kwargs: Any) -> None:
             check(*(args or ()), **(kwargs or {}))
 
 
-def _prepare_call(
+def _check_and_prepare_call(
     task: Any, args: Any, kwargs: Any, shadow: str | None, options: dict[str, Any]
 ) -> tuple[Any, Any, str | None, dict[str, Any]]:
     """Check the arguments, and apply the task's shadow name and options, as `Task.apply_async` does."""

@@ -10,7 +10,7 @@ from celeriac.app.pending import PendingTasks
 from celeriac.console.context import ConsoleContext, ReadResult
 from celeriac.control.breakers import BreakerReport
 from celeriac.control.breakers import breaker_reports as read_breakers
-from celeriac.control.broker import QueueReport, queues_without_letters
+from celeriac.control.broker import QueueReport, queue_reports_without_dead_letter_counts
 from celeriac.control.failures import FailureGroup, group_failures
 from celeriac.control.letters import OPEN
 from celeriac.control.schedules import ScheduleReport, open_schedules
@@ -83,7 +83,7 @@ def read_queue_reports(
     """Return the queues, with those that need attention first."""
 
     def read_queues() -> list[QueueReport]:
-        reports = queues_without_letters(context.plan, context.app)
+        reports = queue_reports_without_dead_letter_counts(context.plan, context.app)
         context.trends.record_lengths(reports)
         return sorted(reports, key=lambda queue: not (queue.is_late or queue.is_unread or queue.paused_at))
 

@@ -55,6 +55,7 @@ __all__ = [
     "open_searchable_admin",
     "paused_queues",
     "queue_consumer_count",
+    "queue_reports_without_dead_letter_counts",
     "queue_states",
     "queues",
     "queues_without_letters",
@@ -244,7 +245,7 @@ def queues(
     return [replace(report, letters=counts.get(report.name, 0)) for report in result.queues]
 
 
-def queues_without_letters(plan: Plan, load: LoadApp | None = None) -> list[QueueReport]:
+def queue_reports_without_dead_letter_counts(plan: Plan, load: LoadApp | None = None) -> list[QueueReport]:
     """Return the same as `queues`, without reading the records. `letters` is None."""
     return [replace(report, letters=None) for report in queues(plan, load, {})]
 
@@ -421,3 +422,4 @@ viewing = open_searchable_admin
 Overview = QueueOverview
 read_overview = read_queue_overview
 read_partial_overview = read_overview_of_available_queues
+queues_without_letters = queue_reports_without_dead_letter_counts

@@ -13,7 +13,7 @@ from celery.states import READY_STATES, REVOKED
 from celeriac.app.brokers import supports_remote_control
 from celeriac.app.pending import PendingTasks
 from celeriac.control.acting import audited_action, describe_items, format_count
-from celeriac.control.broker import QueueReport, is_internal, queues_without_letters
+from celeriac.control.broker import QueueReport, is_internal, queue_reports_without_dead_letter_counts
 from celeriac.control.results import read_backend_result
 from celeriac.control.worker_queries import query_running_and_reserved_tasks, remote_control
 from celeriac.errors import BrokerError
@@ -294,7 +294,7 @@ def _find_queue_report(plan: Plan, app: Celery, queue: str) -> QueueReport:
     excluded = plan.letters.queue, DELAYED
     reports = {
         report.name: report
-        for report in queues_without_letters(plan, lambda: app)
+        for report in queue_reports_without_dead_letter_counts(plan, lambda: app)
         if report.name not in excluded
     }
     if queue not in reports or is_internal(queue):

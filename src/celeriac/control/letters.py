@@ -29,7 +29,7 @@ from celeriac.errors import BrokerError, CeleriacError, LetterError
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, Fault, Letter, LetterCount, LetterFilter, State
 from celeriac.runtime import dead_letter_callback
-from celeriac.security import guard_of
+from celeriac.security import message_guard_of
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -174,7 +174,7 @@ class DeadLetterService:
         letter = require_letter(self._records, letter_id)
         children = tuple(self._records.ids(LetterFilter(replay_of=letter.id)))
         try:
-            call = decode_call(letter, self._app.conf.accept_content, guard_of(self._app))
+            call = decode_call(letter, self._app.conf.accept_content, message_guard_of(self._app))
         except Unreadable as error:
             return LetterView(letter=letter, call=None, unreadable=str(error), children=children)
         return LetterView(letter=letter, call=call, unreadable=None, children=children)
@@ -190,7 +190,7 @@ class DeadLetterService:
     def decoded_call(self, letter: Letter) -> DecodedCall | None:
         """Return a letter's call, or None if it cannot be decoded."""
         try:
-            return decode_call(letter, self._app.conf.accept_content, guard_of(self._app))
+            return decode_call(letter, self._app.conf.accept_content, message_guard_of(self._app))
         except Unreadable:
             return None
 
@@ -304,7 +304,7 @@ class DeadLetterService:
         fields["body"] = base64.b64encode(letter.body).decode()
         try:
             fields["call"] = msgspec.structs.asdict(
-                decode_call(letter, self._app.conf.accept_content, guard_of(self._app))
+                decode_call(letter, self._app.conf.accept_content, message_guard_of(self._app))
             )
         except Unreadable:
             fields["call"] = None

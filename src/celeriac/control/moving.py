@@ -16,7 +16,7 @@ import msgspec
 from celeriac.app.pending import PendingTasks
 from celeriac.app.pending.siblings import app_for_plan_broker, count_unfinished_chords, plan_for_broker
 from celeriac.control.acting import audited_action, format_count
-from celeriac.control.broker import LoadApp, queues_without_letters
+from celeriac.control.broker import LoadApp, queue_reports_without_dead_letter_counts
 from celeriac.control.worker_queries import require_reachable_broker
 from celeriac.coordination import ABSENT, open_coordination
 from celeriac.errors import CommandError, redacted
@@ -122,7 +122,7 @@ def _has_consumers(plan: Plan, load: LoadApp) -> bool:
     """Return whether a worker is consuming tasks. SQS reports only the messages that are in flight."""
     return any(
         queue.unacked if queue.consumers is None else queue.consumers
-        for queue in queues_without_letters(plan, load)
+        for queue in queue_reports_without_dead_letter_counts(plan, load)
         if queue.name != plan.letters.queue
     )
 
@@ -139,13 +139,13 @@ def _is_same_postgres_broker(old: Plan, new: Plan) -> bool:
         return False
     if parse_broker_url(old.broker).schema != parse_broker_url(new.broker).schema:
         return False
-    from celeriac.stores.sql import close_engine, connected, open_engine  # noqa: PLC0415 - slow to import
+    from celeriac.stores.sql import close_engine, open_connection, open_engine  # noqa: PLC0415 - slow to import
 
     identities = set()
     for plan in (old, new):
         engine = open_engine(plan.broker, plan.folder)
         try:
-            with connected(engine) as connection:
+            with open_connection(engine) as connection:
                 query = "SELECT current_database(), pg_postmaster_start_time()"
                 identities.add(tuple(connection.exec_driver_sql(query).one()))
         finally:

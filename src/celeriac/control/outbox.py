@@ -49,7 +49,9 @@ def outbox_report(plan: Plan, load: Callable[[], Celery]) -> OutboxReport | None
             tasks=stats.tasks,
             aside=stats.aside,
             oldest_age_s=stats.oldest_age_s,
-            troubles=tuple(f"{row}: {error}" for row, error in outbox.aside(_NAMED)) if stats.aside else (),
+            troubles=tuple(f"{row}: {error}" for row, error in outbox.quarantined_errors(_NAMED))
+            if stats.aside
+            else (),
         )
 
 
@@ -61,14 +63,14 @@ def flush_outbox(plan: Plan, app: Celery, *, aside: bool = False) -> int:
         SendingError: If there is no outbox, or if it is unusable.
     """
     from celeriac.publish.outbox.relay import drain_outbox  # noqa: PLC0415 - importing SQLAlchemy is slow
-    from celeriac.publish.outbox.store import Busy  # noqa: PLC0415
+    from celeriac.publish.outbox.store import OutboxLocked  # noqa: PLC0415
 
     with closing(open_outbox(plan, lambda: app)) as outbox, audited_action(plan, "send", "outbox") as entry:
         if aside:
             outbox.retry_quarantined()
         try:
             sent, _ = drain_outbox(outbox, make_stored_message_sender(app))
-        except Busy as busy:
+        except OutboxLocked as busy:
             raise CommandError(
                 "UP-043",
                 "another process is already flushing the outbox.",

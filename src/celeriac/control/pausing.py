@@ -14,7 +14,7 @@ from celeriac.control.acting import audited_action
 from celeriac.control.broker import (
     is_internal,
     paused_queues,
-    queues_without_letters,
+    queue_reports_without_dead_letter_counts,
     require_celeriac_workers,
 )
 from celeriac.coordination import open_coordination
@@ -115,7 +115,11 @@ def _require_pausable(plan: Plan, load: Callable[[], Celery], queues: Sequence[s
         )
     if all(queue in plan.queues for queue in queues):
         return
-    found = [queue.name for queue in queues_without_letters(plan, load) if queue.name != plan.letters.queue]
+    found = [
+        queue.name
+        for queue in queue_reports_without_dead_letter_counts(plan, load)
+        if queue.name != plan.letters.queue
+    ]
     for queue in queues:
         if queue not in found or is_internal(queue):
             raise BrokerError(

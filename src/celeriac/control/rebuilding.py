@@ -22,7 +22,7 @@ from celeriac.errors import BrokerError
 from celeriac.observe.metrics.rabbitmq_api import management_api_url, queue_type, unacked_counts
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
-from celeriac.publish.confirmed import Refused, publish_confirmed
+from celeriac.publish.confirmed import PartlyRejected, publish_confirmed
 from celeriac.transports.rabbitmq.delays import delayed_route, without_delivery_history
 
 _TEMPORARY_PREFIX = "celeriac.rebuild."
@@ -135,7 +135,7 @@ def _declare_passively(connection: Any, queue: str) -> Any:
 def _arguments_differ(connection: Any, entity: Any) -> bool:
     with connection.channel() as channel:
         entity(channel).declare()
-    return entity.name in connection.transport.differing
+    return entity.name in connection.transport.mismatched_queue_errors
 
 
 def _wait_until_idle(api: str, connection: Any, queue: str, on_wait: Callable[[int], object]) -> int:
@@ -170,7 +170,7 @@ def _recreate_queue(connection: Any, entity: Any, queued: int, on_progress: Call
     _restore_bindings(connection, routes, away_from=queue, to=temporary)
     time.sleep(_ROUTING_DELAY_S)
     # Otherwise the next declaration would be a passive one.
-    connection.transport.differing.pop(queue, None)
+    connection.transport.mismatched_queue_errors.pop(queue, None)
     for _ in range(_MAX_DELETE_ATTEMPTS):
         on_progress(_move_messages(connection, queue, temporary))
         with suppress(PreconditionFailed), connection.channel() as channel:
@@ -237,7 +237,7 @@ def _move_messages(connection: Any, source: str, target: str, limit: float = mat
                 publish_confirmed(
                     channel, [(_copy_message(message), _direct_publish_options(target)) for message in found]
                 )
-            except Refused as full:
+            except PartlyRejected as full:
                 refused.update(full.places)
             for index, message in enumerate(found):
                 if index in refused:

@@ -20,7 +20,7 @@ from celeriac.errors import BrokerError
 from celeriac.pending import LookupResult
 from celeriac.records import Letter
 from celeriac.redaction import shell_quote
-from celeriac.security import guard_of
+from celeriac.security import message_guard_of
 from celeriac.transports.payload import parse_timestamp
 from celeriac.wire import RewrittenMessage
 from celeriac.worker.delayed import rewrite_delayed_task
@@ -115,7 +115,7 @@ def _rewrite_message(
             f"task {headers['id']} expires at {format_local_time(expires)}, before it would run. Nothing was changed.",
             fix="name an earlier time",
         )
-    guard = guard_of(app)
+    guard = message_guard_of(app)
     if change is None and guard is None:
         return RewrittenMessage(headers, due)
     letter = Letter(
@@ -154,7 +154,7 @@ def _rewrite_message(
 
 def _require_valid_arguments(app: Celery, letter: Letter) -> None:
     """Raise `BrokerError` if the task is registered and its signature rejects the arguments."""
-    call = decode_call(letter, app.conf.accept_content, guard_of(app))
+    call = decode_call(letter, app.conf.accept_content, message_guard_of(app))
     task = app.tasks.get(call.task)
     if task is not None and (why := argument_mismatch(task, call.args, call.kwargs)):
         raise BrokerError(

@@ -113,7 +113,7 @@ class ScheduleService:
 
     def leader_lease(self) -> LeaseTerm | None:
         """Return the term of the beat process that is the leader, or None if there is no leader."""
-        return self._store.current(self._lease)
+        return self._store.current_lease(self._lease)
 
     def schedule_reports(self, names: Iterable[str] = ()) -> list[ScheduleReport]:
         """Return the current state of the named schedules, or of all schedules sorted by name."""

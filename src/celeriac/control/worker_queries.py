@@ -20,7 +20,7 @@ from celeriac.plan.brokers import capabilities_of, scheme_of
 from celeriac.runtime import POLICIES_SETTING
 from celeriac.transports.admin import ConsumerState
 from celeriac.transports.generic import summarize_error, unreachable_error
-from celeriac.transports.registry import probe
+from celeriac.transports.registry import probe_broker
 from celeriac.transports.settings import BrokerSettings
 from celeriac_probe import heartbeats
 
@@ -44,7 +44,7 @@ class TaskOnWorker(msgspec.Struct, frozen=True, kw_only=True):
 
 def require_reachable_broker(plan: Plan) -> None:
     """Raise `BrokerError` if the plan's broker is unreachable."""
-    reason = probe(BrokerSettings.from_plan(plan))
+    reason = probe_broker(BrokerSettings.from_plan(plan))
     if reason is not None:
         raise unreachable_error(plan.broker, reason)
 

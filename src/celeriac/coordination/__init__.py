@@ -80,13 +80,13 @@ def tables_exist(url: str, folder: Path = Path()) -> bool:
     from sqlalchemy.exc import DBAPIError  # noqa: PLC0415
 
     from celeriac.coordination.tables import layout  # noqa: PLC0415
-    from celeriac.stores.sql import connected, engine_if_exists, is_transient  # noqa: PLC0415
+    from celeriac.stores.sql import engine_if_exists, is_transient, open_connection  # noqa: PLC0415
 
     with engine_if_exists(url, folder) as engine:
         if engine is None:
             return False
         try:
-            with connected(engine) as connection:
+            with open_connection(engine) as connection:
                 return inspect(connection).has_table(layout.name)
         except DBAPIError as error:
             if is_transient(error, engine):

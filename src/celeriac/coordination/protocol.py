@@ -80,7 +80,7 @@ class Coordination(Protocol):
     def release(self, term: LeaseTerm) -> bool:
         """Release a lease so that it can be acquired again. Return False if the term had already ended."""
 
-    def current(self, name: str) -> LeaseTerm | None:
+    def current_lease(self, name: str) -> LeaseTerm | None:
         """Return the lease's current term, or None if it is not held."""
 
     def claim(self, key: str, owner: str, ttl: timedelta) -> bool:

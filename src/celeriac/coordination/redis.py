@@ -255,7 +255,7 @@ class RedisCoordination:
             self._run_named_script("renew", [self._key("lease", term.name)], term.holder, term.number, 0)
         )
 
-    def current(self, name: str) -> LeaseTerm | None:
+    def current_lease(self, name: str) -> LeaseTerm | None:
         found = self._run_named_script("current", [self._key("lease", name)])
         return LeaseTerm(name, found[0].decode(), int(found[1])) if found else None
 

@@ -62,10 +62,10 @@ from celeriac.coordination.tables import (
 from celeriac.errors import CoordinationError, CoordinationUnavailable
 from celeriac.stores.sql import (
     close_engine,
-    connected,
     dialect_insert,
     display_url,
     is_transient,
+    open_connection,
     open_engine,
 )
 
@@ -144,7 +144,7 @@ class SqlCoordination:
     def release(self, term: LeaseTerm) -> bool:
         return self._set_lease_expiry(term, 0.0)
 
-    def current(self, name: str) -> LeaseTerm | None:
+    def current_lease(self, name: str) -> LeaseTerm | None:
         query = select(leases.c.holder, leases.c.number).where(leases.c.name == name)
         with self._read_connection() as connection:
             row = connection.execute(query.where(leases.c.lapses_at > self._now_expression())).first()
@@ -326,14 +326,14 @@ class SqlCoordination:
     def _read_connection(self) -> Iterator[Connection]:
         with self._translate_errors():
             self._ensure_tables()
-            with connected(self._engine) as connection:
+            with open_connection(self._engine) as connection:
                 yield connection
 
     @contextmanager
     def _write_transaction(self, *, survives_power_loss: bool = True) -> Iterator[Connection]:
         with self._translate_errors():
             self._ensure_tables()
-            with connected(self._engine) as connection:
+            with open_connection(self._engine) as connection:
                 if self._is_sqlite:
                     # Without fsync, the file is locked for a tenth of the time.
                     level = "FULL" if survives_power_loss else "NORMAL"
@@ -354,11 +354,11 @@ class SqlCoordination:
     def _clock_offset(self) -> float:
         """Return the offset from the monotonic clock to the store's time, which all processes share until a reboot."""
         known = select(boots.c.ahead_s).where(boots.c.boot == boot_id())
-        with connected(self._engine) as connection:
+        with open_connection(self._engine) as connection:
             ahead_s = connection.execute(known).scalar()
             if ahead_s is not None:
                 return float(ahead_s)
-        with connected(self._engine) as connection:
+        with open_connection(self._engine) as connection:
             begin_write_transaction(connection)
             statement = self._insert(boots).values(
                 boot=boot_id(), ahead_s=self._clock.wall() - self._clock.steady()

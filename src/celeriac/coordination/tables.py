@@ -23,7 +23,7 @@ from sqlalchemy.sql import text
 
 from celeriac.coordination.rate_limit import RateState
 from celeriac.errors import CoordinationError
-from celeriac.stores.sql import connected, create_missing_schema, display_url
+from celeriac.stores.sql import create_missing_schema, display_url, open_connection
 
 #: The layout version. A store with a higher one was written by a newer Celeriac, and is rejected.
 VERSION = 2
@@ -150,10 +150,10 @@ def create_tables(engine: Engine) -> None:
     Raises:
         CoordinationError: If a newer version of Celeriac created the tables.
     """
-    with connected(engine) as connection:
+    with open_connection(engine) as connection:
         if _schema_version(connection) == VERSION:
             return
-    with connected(engine) as connection:
+    with open_connection(engine) as connection:
         begin_write_transaction(connection)
         if connection.dialect.name != "sqlite":
             connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": _POSTGRES_LOCK})
@@ -183,10 +183,10 @@ def add_permit_tables(engine: Engine) -> None:
 
     The layout version stays the same, because those releases work without knowing about the additions.
     """
-    with connected(engine) as connection:
+    with open_connection(engine) as connection:
         if _has_group_column(connection):
             return
-    with connected(engine) as connection:
+    with open_connection(engine) as connection:
         begin_write_transaction(connection)
         if connection.dialect.name != "sqlite":
             connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": _POSTGRES_LOCK})

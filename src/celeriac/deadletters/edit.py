@@ -22,7 +22,7 @@ from celeriac.deadletters.call import (
 from celeriac.deadletters.letter import read_json, read_task_info
 from celeriac.errors import LetterError
 from celeriac.records import Letter
-from celeriac.security import guard_of
+from celeriac.security import message_guard_of
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -47,10 +47,10 @@ class CallEdit(msgspec.Struct, frozen=True, kw_only=True):
 def editable_call(letter: Letter, app: Celery) -> DecodedCall:
     """Return a letter's call, or an empty call if its message cannot be decoded."""
     try:
-        return decode_call(letter, app.conf.accept_content, guard_of(app))
+        return decode_call(letter, app.conf.accept_content, message_guard_of(app))
     except Unreadable:
         # The callbacks of a forged message must not be signed with our key.
-        embed = _recover_canvas_fields(letter) if guard_of(app) is None else dict(_EMPTY_EMBED)
+        embed = _recover_canvas_fields(letter) if message_guard_of(app) is None else dict(_EMPTY_EMBED)
         return DecodedCall(task=letter.task or "", args=[], kwargs={}, embed=embed)
 
 
@@ -92,7 +92,7 @@ def edit_letter_call(
         )
     edited_call = DecodedCall(task=task, embed=call.embed, protocol=call.protocol, **document)
     edited = _encode_call_into_letter(letter, edited_call, app, fate)
-    guard = guard_of(app)
+    guard = message_guard_of(app)
     if guard is not None:
         body = [edited_call.args, edited_call.kwargs, edited_call.embed]
         guard.hide_arguments(task, (edited.headers, {}, body, None))

@@ -14,7 +14,7 @@ from celeriac.deadletters.edit import CallEdit, edit_letter_call
 from celeriac.errors import LetterError
 from celeriac.records import Letter
 from celeriac.redaction import shell_quote
-from celeriac.security import guard_of
+from celeriac.security import message_guard_of
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -38,7 +38,7 @@ def fill_placeholders(letter: Letter, app: Celery) -> Letter:
     """
     if letter.reason != INCOMPLETE:
         return letter
-    call = decode_call(letter, app.conf.accept_content, guard_of(app))
+    call = decode_call(letter, app.conf.accept_content, message_guard_of(app))
     missing = dict.fromkeys(_find_placeholders([call.args, call.kwargs]))
     if not missing:
         return letter

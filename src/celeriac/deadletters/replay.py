@@ -28,7 +28,7 @@ from celeriac.publish.shared import RawMessage, SharedPublisher
 from celeriac.records import Letter
 from celeriac.redaction import shell_quote
 from celeriac.runtime import runtime_of
-from celeriac.security import guard_of
+from celeriac.security import message_guard_of
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -161,7 +161,7 @@ class DeadLetterReplayer:
         if letter.state == "replaying":
             self._require_no_replay_in_progress(letter, force=force)
         try:
-            decode_call(letter, self._app.conf.accept_content, guard_of(self._app))
+            decode_call(letter, self._app.conf.accept_content, message_guard_of(self._app))
             fill_placeholders(letter, self._app)
         except Unreadable as error:
             raise LetterError(
@@ -218,7 +218,7 @@ class DeadLetterReplayer:
             )
         try:
             exists = self._publisher.has_queue(queue)
-        except self._publisher.errors as error:
+        except self._publisher.broker_error_types as error:
             return LetterError(
                 "LETTER-008",
                 f"dead letter {letter.id} was not sent: the broker cannot be reached ({error!s}).",
@@ -272,7 +272,7 @@ class DeadLetterReplayer:
                 for letter_id, message in messages.items()
             ]
             return {letter_id: error for errors in failed for letter_id, error in errors.items()}
-        except self._publisher.errors as error:
+        except self._publisher.broker_error_types as error:
             return {
                 letter_id: LetterError(
                     "LETTER-011",
@@ -315,7 +315,7 @@ class DeadLetterReplayer:
 
     def _prepare_replay(self, letter: Letter) -> Letter:
         """Return the letter with the message to publish, encrypted and signed again if required."""
-        guard = guard_of(self._app)
+        guard = message_guard_of(self._app)
         letter = decrypt_letter(letter, guard) if guard is not None else letter
         headers, body = replay_headers_and_body(letter)
         fresh = msgspec.structs.replace(letter, headers=headers, body=body)

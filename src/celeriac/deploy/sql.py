@@ -81,14 +81,14 @@ def _store_sql(store: str, url: PostgresUrl) -> str:
 
         return postgres_database.schema_sql(url)
     if store == "state":
-        versions = url.qualify("alembic_version")
+        versions = url.qualified_table_name("alembic_version")
         return (
             f"{_tables_sql([*records.metadata.sorted_tables, *stats.task_stats.metadata.sorted_tables], url)}"
             f"CREATE TABLE {versions} (version_num VARCHAR(32) CONSTRAINT alembic_version_pkc PRIMARY KEY);\n"
             f"INSERT INTO {versions} VALUES ('{records.HEAD}');"
         )
     if store == "coordination":
-        layout = url.qualify(coordination.layout.name)
+        layout = url.qualified_table_name(coordination.layout.name)
         version = f"INSERT INTO {layout} (version) VALUES ({coordination.VERSION});"  # noqa: S608
         return _tables_sql(coordination.metadata.sorted_tables, url) + version
     # The application's own migration may already have created the outbox.

@@ -66,7 +66,7 @@ def run_rules(
     began = time.monotonic()
     snapshot = SystemSnapshot(plan, load, problems, within_s)
     wanted = tuple(rule for rule in rules if not (plan.observing and rule.needs_plan))
-    snapshot.begin(look for rule in wanted for look in rule.reads)
+    snapshot.start_readings(look for rule in wanted for look in rule.reads)
     findings: list[Finding] = []
     unjudged: list[SkippedRule] = []
     for rule in wanted:

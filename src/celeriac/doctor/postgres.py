@@ -126,7 +126,7 @@ def read_postgres_state(plan: Plan) -> PostgresState | None:
 
     url = parse_broker_url(plan.broker)
     defaults: dict[str, Any] = {"connect_timeout": _CONNECT_TIMEOUT_S, "application_name": "celeriac doctor"}
-    with psycopg.connect(**defaults | url.parameters(), autocommit=True) as connection:
+    with psycopg.connect(**defaults | url.connect_arguments(), autocommit=True) as connection:
         is_pooled = adapt_to_pooler(connection)
         cursor = connection.cursor(row_factory=dict_row)
         (state,) = cursor.execute(_STATE, {"schema": url.schema}).fetchall()

@@ -18,7 +18,7 @@ from celeriac.observe.metrics.rabbitmq_api import get_json, management_api_url
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.stores import REDIS_SCHEMES
-from celeriac.stores.sql import close_engine, connected, open_engine
+from celeriac.stores.sql import close_engine, open_connection, open_engine
 from celeriac.transports.rabbitmq import delay_queues, management
 from celeriac.transports.rabbitmq.permissions import names_without_permission
 from celeriac.transports.settings import BrokerSettings
@@ -58,7 +58,7 @@ def _measure_clock_skew(url: str, plan: Plan) -> Iterator[ClockSkew]:
     elif scheme in ("postgresql", "postgres", "django"):
         engine = open_engine(url, plan.folder)
         try:
-            with connected(engine) as connection:
+            with open_connection(engine) as connection:
                 asked_at = time.time()
                 server_s = float(
                     connection.execute(text("SELECT extract(epoch FROM clock_timestamp())")).scalar_one()
@@ -75,7 +75,7 @@ def _measure_clock_skew(url: str, plan: Plan) -> Iterator[ClockSkew]:
     )
 
 
-class Alarm(msgspec.Struct, frozen=True, kw_only=True):
+class RabbitMQAlarm(msgspec.Struct, frozen=True, kw_only=True):
     """A RabbitMQ resource alarm, during which a node blocks publishers.
 
     Attributes:
@@ -90,7 +90,7 @@ class Alarm(msgspec.Struct, frozen=True, kw_only=True):
     limit: int
 
 
-def read_rabbitmq_alarms(plan: Plan) -> list[Alarm]:
+def read_rabbitmq_alarms(plan: Plan) -> list[RabbitMQAlarm]:
     """Return the active alarms, or an empty list if the plan does not specify the management API.
 
     Raises:
@@ -100,16 +100,16 @@ def read_rabbitmq_alarms(plan: Plan) -> list[Alarm]:
     return [alarm for node in get_json(api, "nodes") for alarm in _node_alarms(node)] if api else []
 
 
-def _node_alarms(node: dict[str, Any]) -> Iterator[Alarm]:
+def _node_alarms(node: dict[str, Any]) -> Iterator[RabbitMQAlarm]:
     name = str(node.get("name"))
     if "mem_alarm" not in node or "disk_free_alarm" not in node:
         raise ValueError(f"{name} has not reported its alarms yet")
     if node.get("mem_alarm"):
-        yield Alarm(
+        yield RabbitMQAlarm(
             node=name, kind="memory", used=int(node.get("mem_used", 0)), limit=int(node.get("mem_limit", 0))
         )
     if node.get("disk_free_alarm"):
-        yield Alarm(
+        yield RabbitMQAlarm(
             node=name,
             kind="disk",
             used=int(node.get("disk_free", 0)),
@@ -131,7 +131,7 @@ def mismatched_queues(plan: Plan, load: Callable[[], Celery]) -> dict[str, str]:
                 # The passive declaration raises for a missing queue, so no queue is created.
                 channel.queue_declare(queue.name, passive=True)
                 queue(channel).queue_declare()
-        return dict(getattr(connection.transport, "differing", {}))
+        return dict(getattr(connection.transport, "mismatched_queue_errors", {}))
 
 
 class QueueExpiryPolicy(msgspec.Struct, frozen=True, kw_only=True):

@@ -25,7 +25,7 @@ from celeriac.schedule.reading import read_enabled_schedules
 from celeriac.schedule.slots import DeclaredSchedule
 from celeriac.stores.sql import engine_if_exists
 from celeriac.transports.location import resolve_redis_url
-from celeriac.transports.registry import probe
+from celeriac.transports.registry import probe_broker
 from celeriac.transports.settings import BrokerSettings
 from celeriac_probe import heartbeats
 
@@ -73,7 +73,7 @@ class LazyReading(Generic[Seen]):
         self._seen: list[Seen] = []
         self._gap = ReadingUnavailable(name, "")
 
-    def begin(self) -> None:
+    def start_in_background(self) -> None:
         """Start the reading without waiting for it."""
         with self._lock:
             if self._deadline is None:
@@ -83,7 +83,7 @@ class LazyReading(Generic[Seen]):
 
     def result(self) -> Seen:
         """Return the reading, or raise `ReadingUnavailable` if it failed or missed the deadline."""
-        self.begin()
+        self.start_in_background()
         assert self._deadline is not None
         if not self._done.wait(max(self._deadline - time.monotonic(), 0.0)):
             raise ReadingUnavailable(self.name, f"no answer within {self._within_s:g}s")
@@ -143,7 +143,7 @@ class SystemSnapshot:
         self.postgres: LazyReading[postgres.PostgresState | None] = self._make_lazy_reading(
             "postgres", self._read_postgres
         )
-        self.alarms: LazyReading[list[servers.Alarm]] = self._make_lazy_reading(
+        self.alarms: LazyReading[list[servers.RabbitMQAlarm]] = self._make_lazy_reading(
             "alarms", lambda: servers.read_rabbitmq_alarms(plan)
         )
         self.differing: LazyReading[dict[str, str]] = self._make_lazy_reading(
@@ -156,7 +156,7 @@ class SystemSnapshot:
             "permissions", self._if_broker_reachable(lambda: servers.forbidden_delay_queue_names(plan))
         )
         self.registered: LazyReading[dict[str, set[str]]] = self._make_lazy_reading(
-            "registered", lambda: servers.registered_tasks_by_worker(load(), self.workers())
+            "registered", lambda: servers.registered_tasks_by_worker(load(), self.live_worker_names())
         )
         self.cluster: LazyReading[list[ClusterNode]] = self._make_lazy_reading(
             "cluster", self._if_broker_reachable(self._read_cluster_nodes)
@@ -216,21 +216,21 @@ class SystemSnapshot:
             "memory", lambda: host.measure_memory(self.pulses.result())
         )
 
-    def begin(self, names: Iterable[str]) -> None:
+    def start_readings(self, names: Iterable[str]) -> None:
         """Start the named readings concurrently."""
         for name in dict.fromkeys(names):
             look: LazyReading[Any] = getattr(self, name)
-            look.begin()
+            look.start_in_background()
 
     def live_consumers(self) -> list[Any]:
         """Return the broker's live consumers, or raise `ReadingUnavailable`."""
         return [consumer for consumer in self.holders.result() if broker.is_alive(consumer)]
 
-    def workers(self) -> list[str]:
+    def live_worker_names(self) -> list[str]:
         """Return the names of the broker's live workers, excluding the recorder, or raise `ReadingUnavailable`."""
         return sorted({consumer.name for consumer in self.live_consumers() if "@" in consumer.name})
 
-    def is_running(self) -> bool:
+    def is_any_process_running(self) -> bool:
         """Return whether any process of the plan is running, or raise `ReadingUnavailable`."""
         return self.up.result() is not None or bool(self.live_consumers())
 
@@ -251,7 +251,7 @@ class SystemSnapshot:
         """Return the reason why the broker is unreachable, or None if it is reachable."""
         plan = self.plan
         if not capabilities_of(plan.broker).is_file:
-            return probe(BrokerSettings.from_plan(plan), _CONNECTED_WITHIN_S)
+            return probe_broker(BrokerSettings.from_plan(plan), _CONNECTED_WITHIN_S)
         try:
             # Unlike a connection, the admin does not create a missing file.
             with broker.open_searchable_admin(plan) as view:
@@ -297,7 +297,7 @@ class SystemSnapshot:
         return stalls.find_stalls(
             build_queue_sample(self.queues.result(), self.live_consumers()),
             lambda: build_queue_sample(
-                broker.queues_without_letters(plan, load), broker.consumers(plan, load)
+                broker.queue_reports_without_dead_letter_counts(plan, load), broker.consumers(plan, load)
             ),
         )
 
@@ -367,7 +367,7 @@ class SystemSnapshot:
         from celeriac.schedule.leadership import lease_name  # noqa: PLC0415
 
         with closing(open_coordination(self.plan.coordination, self.plan.folder)) as store:
-            return store.current(lease_name(self.plan.name))
+            return store.current_lease(lease_name(self.plan.name))
 
     def _count_unresolved_letters(self) -> list[LetterCount]:
         plan = self.plan

@@ -38,7 +38,7 @@ from celeriac.flow.rules import LimitRules
 from celeriac.flow.unique import UniqueTasks
 from celeriac.publish.batching import EncodedMessage
 from celeriac.publish.errors import PartlySent
-from celeriac.publish.publisher import Delivery, Merged
+from celeriac.publish.publisher import BrokerSendAttempt, CallMerged
 
 T = TypeVar("T")
 _NOTHING_SENT = "Nothing was sent."
@@ -54,7 +54,7 @@ class _SendProgress:
         accepted: The ids of the calls that will run.
     """
 
-    def __init__(self, delivery: Delivery) -> None:
+    def __init__(self, delivery: BrokerSendAttempt) -> None:
         self._delivery = delivery
         self.accepted: list[str] = []
         self._in_doubt: list[str] = []
@@ -71,7 +71,7 @@ class _SendProgress:
         return messages
 
     def publish(self, messages: Sequence[EncodedMessage], *, in_doubt: bool = False) -> None:
-        """See `Delivery.publish`."""
+        """See `BrokerSendAttempt.publish`."""
         try:
             self._delivery.publish(messages, in_doubt=in_doubt)
         except PartlySent as error:
@@ -88,7 +88,7 @@ class _SendProgress:
     def handle_full_queue(
         self, error: QueueFull, messages: Sequence[EncodedMessage]
     ) -> Sequence[EncodedMessage]:
-        """See `Delivery.handle_full_queue`."""
+        """See `BrokerSendAttempt.handle_full_queue`."""
         remaining = self._delivery.handle_full_queue(error, messages)
         self.mark_accepted([message for message in messages if message.queue == error.queue])
         return remaining
@@ -149,7 +149,7 @@ class FlowAdmission:
 
     def add_headers_and_claim(
         self, headers: dict[str, Any], properties: dict[str, Any], unsent: Callable[[str], bool] | None
-    ) -> tuple[dict[str, Any] | None, Merged | None]:
+    ) -> tuple[dict[str, Any] | None, CallMerged | None]:
         """Complete a call's identity and request its claim. See `celeriac.publish.publisher.Admission`."""
         if has_inherited_headers(headers):
             for name in CALL_HEADERS:
@@ -224,7 +224,7 @@ class FlowAdmission:
             self._next_blocked_check = time.monotonic() + pause_s
         return not queues.isdisjoint(self._queues_with_blocked)
 
-    def send(self, messages: Sequence[EncodedMessage], delivery: Delivery) -> None:
+    def send(self, messages: Sequence[EncodedMessage], delivery: BrokerSendAttempt) -> None:
         """Publish, park or hold each message. See `celeriac.publish.publisher.Admission`."""
         if not self._is_store_visible_to_workers([message.headers for message in messages]):
             delivery.publish(messages)
@@ -404,10 +404,10 @@ class FlowAdmission:
 
 def _apply_duplicate_decision(
     decision: NewCallDecision, headers: dict[str, Any], properties: dict[str, Any]
-) -> tuple[dict[str, Any] | None, Merged | None]:
+) -> tuple[dict[str, Any] | None, CallMerged | None]:
     action, task_id, edition, not_after = decision
     if action in ("join", "drop"):
-        return None, Merged(task_id, is_dropped=action == "drop")
+        return None, CallMerged(task_id, is_dropped=action == "drop")
     if wire.MERGE in headers:
         headers[wire.MERGE] = "held" if action == "hold" else "claimed"
     headers[wire.EDITION] = edition
@@ -419,7 +419,7 @@ def _apply_duplicate_decision(
     if headers.get("root_id") == headers["id"]:
         renamed["root_id"] = task_id
     properties["correlation_id"] = task_id
-    return renamed, Merged(task_id)
+    return renamed, CallMerged(task_id)
 
 
 def _task_ids(messages: Sequence[EncodedMessage]) -> list[str]:

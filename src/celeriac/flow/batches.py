@@ -32,7 +32,7 @@ from celeriac.flow.messages import (
 from celeriac.flow.names import Limit, digest_if_too_long
 from celeriac.plan import Batch, Policy
 from celeriac.publish.batching import EncodedMessage
-from celeriac.security import guard_of
+from celeriac.security import message_guard_of
 from celeriac.security.guard import HIDDEN, ReceivedMessage
 
 #: How long a call's id leads to its batch.
@@ -188,7 +188,7 @@ class BatchCollector:
         )
 
     def _verify_and_decrypt(self, call: EncodedMessage) -> ReceivedMessage:
-        guard = guard_of(self._context.app)
+        guard = message_guard_of(self._context.app)
         received = ReceivedMessage(
             call.body, call.content_type, call.content_encoding, call.headers, call.properties
         )

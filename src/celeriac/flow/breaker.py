@@ -96,7 +96,7 @@ class SharedBreaker:
                 return
             state, version = self._load_state()
             # Ignore calls that started before the breaker's last state change.
-            if state.turn == passage.standing.turn and self._replace(state, version, "open"):
+            if state.turn == passage.standing.turn and self._transition_to(state, version, "open"):
                 self._log_breaker_opened(failures)
 
     def record_inconclusive(self, passage: AdmittedCall) -> None:
@@ -119,7 +119,7 @@ class SharedBreaker:
     def reset(self) -> None:
         """Close the breaker."""
         state, version = self._load_state()
-        while state.state != "closed" and not self._replace(state, version, "closed"):
+        while state.state != "closed" and not self._transition_to(state, version, "closed"):
             state, version = self._load_state()
         emit("flow", "breaker.reset", breaker=self.settings.name)
 
@@ -133,10 +133,10 @@ class SharedBreaker:
         assert passage.probe is not None
         passage.probe.stop_renewing()
         with self._suppress_store_outages():
-            return self._replace(passage.standing, passage.version, state)
+            return self._transition_to(passage.standing, passage.version, state)
         return False
 
-    def _replace(self, current: BreakerState, version: int, state: str) -> bool:
+    def _transition_to(self, current: BreakerState, version: int, state: str) -> bool:
         after = current.with_new_state("open" if state == "open" else "closed", self._clock.wall())
         if state == "open":
             # Write the timer first, because an open breaker without one would allow a probe immediately.

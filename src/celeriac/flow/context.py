@@ -124,7 +124,7 @@ class FlowContext:
                 return int(publisher.channel.queue_declare(queue=queue, passive=True).message_count)
         except ChannelError:
             return 0
-        except self._publisher.errors:
+        except self._publisher.broker_error_types:
             return None
 
     @property

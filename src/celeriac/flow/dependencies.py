@@ -148,7 +148,7 @@ class TaskDependencyTracker:
             headers: Those of a task in this queue. The name of the queue may only have a digest of the task id.
         """
         if self._names.parse_permit_queue_name(limit)[0] == "event":
-            return self._context.store.current(f"told:{limit}") is not None
+            return self._context.store.current_lease(f"told:{limit}") is not None
         return any(
             self._read_final_state(parse_dependency(wait)[1])
             for wait in self._dependencies_in_wait_queue(limit, headers)

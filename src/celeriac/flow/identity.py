@@ -19,7 +19,7 @@ from kombu.utils import json as kombu_json
 from celeriac.errors import AppError
 from celeriac.events import emit
 from celeriac.plan import Policy
-from celeriac.security import guard_of
+from celeriac.security import message_guard_of
 
 #: A longer key is replaced by its digest.
 _MAX_KEY_LENGTH = 80
@@ -98,7 +98,7 @@ def canonical_key(task: Any, value: object) -> str:
     else:
         text = str(value)
     # Headers are not encrypted, so they must not reveal an argument that is.
-    is_readable = len(text) <= _MAX_KEY_LENGTH and "\0" not in text and guard_of(task.app) is None
+    is_readable = len(text) <= _MAX_KEY_LENGTH and "\0" not in text and message_guard_of(task.app) is None
     return text if is_readable else digest(text)
 
 

@@ -168,7 +168,7 @@ class RunRecorder:
 
     def _store_batch(self, batch: list[Run]) -> None:
         try:
-            self._runs.keep(batch)
+            self._runs.store_runs(batch)
         except RecordsUnavailable:
             raise
         except RecordsError:

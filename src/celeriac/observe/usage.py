@@ -71,7 +71,7 @@ class ResourceMeter:
         return ResourceUsage(cpu_s, cpu_wait_s, own.ru_maxrss * _RSS_UNIT_BYTES)
 
 
-class _Measurements:
+class _TaskUsageMeasurements:
     """The measurements of one worker. Create it before the worker forks."""
 
     def __init__(self, *, owns_process: bool) -> None:
@@ -97,7 +97,7 @@ class _Measurements:
         return ResourceUsage(*values)
 
 
-_measurements: _Measurements | None = None
+_measurements: _TaskUsageMeasurements | None = None
 
 
 def start_measuring_task_usage(sender: Any, **_: Any) -> None:
@@ -106,7 +106,7 @@ def start_measuring_task_usage(sender: Any, **_: Any) -> None:
     executor = str(sender.pool_cls).lower()
     if _measurements is not None or any(name in executor for name in _COOPERATIVE):
         return
-    _measurements = _Measurements(owns_process="thread" not in executor)
+    _measurements = _TaskUsageMeasurements(owns_process="thread" not in executor)
     signals.task_prerun.connect(_measurements.start_measuring, weak=False)
     signals.task_postrun.connect(_measurements.stop_measuring, weak=False)
 

@@ -40,11 +40,11 @@ class PostgresUrl:
     django_alias: str | None
     options: dict[str, str] = field(repr=False, hash=False)
 
-    def qualify(self, name: str) -> str:
+    def qualified_table_name(self, name: str) -> str:
         """Return the name of a table as SQL, with the schema if there is one."""
         return name if self.schema is None else f'"{self.schema}".{name}'
 
-    def parameters(self) -> dict[str, Any]:
+    def connect_arguments(self) -> dict[str, Any]:
         """Return the arguments of `psycopg.connect`. Call this for each connection, because Django's may change.
 
         Raises:

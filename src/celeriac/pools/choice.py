@@ -110,15 +110,15 @@ def _reasons_for_prefork(app: Any, pool: Pool) -> Iterator[str]:
         yield "processes is the default only on Linux"
     if app.conf.get("worker_pool_start_method", "fork") != "fork":
         yield "worker_pool_start_method is not fork"
-    yield from _broker_reasons(app, pool)
-    yield from _connection_reasons(app, pool)
-    for description, implementation in _extensions(app):
+    yield from _broker_reasons_for_prefork(app, pool)
+    yield from _connection_reasons_for_prefork(app, pool)
+    for description, implementation in _iter_main_process_extensions(app):
         path = _import_path(implementation)
         if not path.startswith(("celery.", "celeriac.")):
             yield f"the {description} {path} expects tasks to pass through the main process"
 
 
-def _broker_reasons(app: Any, pool: Pool) -> Iterator[str]:
+def _broker_reasons_for_prefork(app: Any, pool: Pool) -> Iterator[str]:
     broker = connection_capabilities(app.connection_for_read())
     if not broker.settles_for_slots:
         yield f"processes does not support this broker ({broker.name})"
@@ -130,7 +130,7 @@ def _broker_reasons(app: Any, pool: Pool) -> Iterator[str]:
             yield f'the queue "{name}" is temporary, and needs a single consumer'
 
 
-def _connection_reasons(app: Any, pool: Pool) -> Iterator[str]:
+def _connection_reasons_for_prefork(app: Any, pool: Pool) -> Iterator[str]:
     conf = app.conf
     slots = pool.autoscale.max if pool.autoscale else pool.concurrency or conf.worker_concurrency
     if str(slots).isdigit() and int(slots) > max(MAX_SLOTS, cpu_count()):
@@ -148,7 +148,7 @@ def _connection_reasons(app: Any, pool: Pool) -> Iterator[str]:
             yield f"the app limits its connections with {setting}, and each slot would open its own"
 
 
-def _extensions(app: Any) -> Iterator[tuple[str, object]]:
+def _iter_main_process_extensions(app: Any) -> Iterator[tuple[str, object]]:
     """Yield the code that `prefork` runs in the main process, with a description of each piece."""
     for blueprint in ("worker", "consumer"):
         for step in sorted(app.steps[blueprint], key=_import_path):

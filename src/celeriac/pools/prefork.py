@@ -27,15 +27,15 @@ class TimeLimits(billiard_pool.TimeoutHandler):
     """billiard's timeout handler, which here ignores tasks whose function has already returned."""
 
     def on_soft_timeout(self, job: Any) -> None:
-        if not _has_returned(job):
+        if not _has_task_function_returned(job):
             super().on_soft_timeout(job)
 
     def on_hard_timeout(self, job: Any) -> None:
-        if not _has_returned(job):
+        if not _has_task_function_returned(job):
             super().on_hard_timeout(job)
 
 
-def _has_returned(job: Any) -> bool:
+def _has_task_function_returned(job: Any) -> bool:
     return any(SLOT.is_storing_outcome(pid) for pid in job.worker_pids())
 
 

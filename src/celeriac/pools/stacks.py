@@ -60,7 +60,7 @@ def running_task_stack(pool: Any, task_id: str) -> str | None:
 
 def _task_pid(pool: Any, task_id: str) -> int | None:
     for slot in getattr(pool, "slots", ()):  # only the `processes` executor has slots
-        run = slot.run()
+        run = slot.current_run()
         if run is not None and run.task_id == task_id:
             return int(slot.pid)
     running = (request for request in copy_requests(state.active_requests) if request.id == task_id)

@@ -28,10 +28,10 @@ from celeriac.publish.draining import SpoolForwarder
 from celeriac.publish.outage import KEEPER, OutageFallback
 from celeriac.publish.pool import ProducerPool
 from celeriac.publish.publisher import Publisher
-from celeriac.publish.shared import connect
+from celeriac.publish.shared import create_publishing_connection
 from celeriac.publish.spool import Spool
 from celeriac.runtime import overflow_actions_by_queue, sending_settings
-from celeriac.security import guard_of
+from celeriac.security import message_guard_of
 from celeriac.stores.forks import ProcessLocal
 from celeriac.tasks.after import dependency_headers
 
@@ -86,7 +86,7 @@ class AMQP(compat.AMQP):
         limit = app.conf.broker_pool_limit
         runtime = getattr(app, "celeriac", None)
         spool = open_spool(runtime.plan) if runtime is not None else None
-        connection = connect(app, deadline_s)
+        connection = create_publishing_connection(app, deadline_s)
         outage = OutageFallback(app, spool, connection_capabilities(connection).stores_once)
         if spool is not None:
             SpoolForwarder(app, spool, outage.mark_recovered)
@@ -96,7 +96,14 @@ class AMQP(compat.AMQP):
         }
         admission = runtime.gate.admission if runtime is not None and runtime.gate is not None else None
         return ProducerPool(
-            connections, limit, deadline_s, outage, blocking, guard_of(app), self.max_size_bytes, admission
+            connections,
+            limit,
+            deadline_s,
+            outage,
+            blocking,
+            message_guard_of(app),
+            self.max_size_bytes,
+            admission,
         )
 
     def Producer(  # type: ignore[override]  # noqa: N802 - Celery's name
@@ -152,13 +159,13 @@ def drain_spool_in_workers(app: Any) -> None:
     # The signal must not keep an unused app alive.
     weakly = weakref.ref(app)
 
-    def begin(**_: Any) -> None:
+    def start_spool_forwarder(**_: Any) -> None:
         app = weakly()
         if app is not None:
             # Creating the pool starts the spool forwarder.
             _ = app.amqp.producer_pool
 
-    signals.worker_ready.connect(begin, weak=False)
+    signals.worker_ready.connect(start_spool_forwarder, weak=False)
 
 
 class Route(msgspec.Struct, frozen=True):
@@ -183,7 +190,7 @@ class TaskSender:
         self._amqp = amqp
         self._by_celery = by_celery
         self._queues = amqp.queues
-        self._guard = guard_of(amqp.app)
+        self._guard = message_guard_of(amqp.app)
         # Read once, as Celery does.
         self._retry, self._policy = conf.task_publish_retry, conf.task_publish_retry_policy
         self._delivery_mode = conf.task_default_delivery_mode
@@ -238,11 +245,11 @@ class TaskSender:
                 sender=name, body=body, exchange=route.exchange, routing_key=route.routing_key, declare=route.declare,
                 headers=headers, properties=properties, retry_policy=policy,
             )  # fmt: skip
-        done: Done | None = None
+        on_published: Done | None = None
         # Create the closure only if it is needed, because a batch holds one for each of thousands of messages.
         if sent_event or signals.after_task_publish.receivers:
 
-            def done() -> None:
+            def on_published() -> None:
                 run(
                     self._notify_published,
                     name,
@@ -268,7 +275,7 @@ class TaskSender:
             timeout=timeout,
             confirm_timeout=confirm_timeout,
             chord=_chord_body(body),
-            done=done,
+            done=on_published,
             **properties,
         )
 

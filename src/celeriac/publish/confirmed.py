@@ -13,7 +13,7 @@ _BLOCKED = "RabbitMQ is blocking publishers because of a memory or disk alarm"
 _UNCONFIRMED = "RabbitMQ did not confirm the messages in time"
 
 
-class Refused(Exception):
+class PartlyRejected(Exception):
     """RabbitMQ rejected some messages of a batch and accepted the others.
 
     Attributes:
@@ -40,7 +40,7 @@ def publish_to_exchange(channel: Any, message: Any, arguments: Mapping[str, Any]
     """
     try:
         publish_confirmed(channel, [(message, arguments)])
-    except Refused as refused:
+    except PartlyRejected as refused:
         if refused.lacks_queue:
             raise Unroutable(f'exchange "{arguments["exchange"]}" has no queue for the message') from None
         # RabbitMQ rejects a command or an event if any subscriber's node is down. The other subscribers have it.
@@ -59,14 +59,14 @@ def publish_to_queue(
     """
     try:
         publish_confirmed(channel, [(message, arguments)])
-    except Refused as refused:
+    except PartlyRejected as refused:
         if not refused.lacks_queue:
             raise
         for entity in declare:
             entity(channel).declare()
         try:
             publish_confirmed(channel, [(message, arguments)])
-        except Refused as again:
+        except PartlyRejected as again:
             if not again.lacks_queue:
                 raise
             raise RecoverableConnectionError(str(again)) from None
@@ -91,11 +91,11 @@ def publish_confirmed(channel: Any, messages: Sequence[tuple[Any, Mapping[str, A
         answers.close()
         refused = answers.refused | _indexes_of_messages_to_resend(messages, answers.returned)
         names = ", ".join(sorted(key for _, key in answers.returned))
-        raise Refused(sorted(refused), f"there is no queue {names}", lacks_queue=True)
+        raise PartlyRejected(sorted(refused), f"there is no queue {names}", lacks_queue=True)
     # A channel that has failed is not reused, because late confirmations could still arrive on it.
     connection.answers = answers
     if answers.refused:
-        raise Refused(sorted(answers.refused), "the queue is full, or rejected the message")
+        raise PartlyRejected(sorted(answers.refused), "the queue is full, or rejected the message")
 
 
 class ConfirmChannel:

@@ -11,9 +11,9 @@ from celeriac.errors import QueueFull
 from celeriac.events import emit
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.publish.batching import EncodedMessage
-from celeriac.publish.confirmed import Refused
+from celeriac.publish.confirmed import PartlyRejected
 from celeriac.publish.publisher import Publisher
-from celeriac.publish.shared import RaisingFallback, connect
+from celeriac.publish.shared import RaisingFallback, create_publishing_connection
 from celeriac.publish.spool import Spool, SpoolRecord, Unreadable, decode_record
 from celeriac.runtime import runtime_of, sending_settings
 from celeriac.stores.loops import BackgroundLoop
@@ -38,7 +38,7 @@ class StoredMessageSender:
         if not self.takes_once:
             for message in step:
                 message.headers.pop(wire.ONCE, None)
-        self._publisher.deliver(step)
+        self._publisher.send_stored_messages(step)
 
 
 class BrokerOutage(Exception):
@@ -127,7 +127,7 @@ def _send_single_record(
         return 0
     try:
         send(step)
-    except (QueueFull, Refused):
+    except (QueueFull, PartlyRejected):
         full |= queues
         return 0
     except BrokerOutage:
@@ -156,7 +156,9 @@ class _StoredMessageFallback(RaisingFallback):
 def make_stored_message_sender(app: Any) -> StoredMessageSender:
     """Return a `StoredMessageSender` for the app, with its own connection."""
     deadline_s = sending_settings(app).deadline.total_seconds()
-    publisher = Publisher(connect(app, deadline_s, room_s=_ROOM_S), deadline_s, _StoredMessageFallback())
+    publisher = Publisher(
+        create_publishing_connection(app, deadline_s, room_s=_ROOM_S), deadline_s, _StoredMessageFallback()
+    )
     flow = runtime_of(app).gate
     publisher.admission = None if flow is None else flow.admission
     return StoredMessageSender(publisher, connection_capabilities(publisher.connection).stores_once)

@@ -40,7 +40,7 @@ def send_many(calls: Iterable[Call], *, app: Any = None) -> list[AsyncResult]:
         return [_send_call(app, call, None) for call in given]
     with app.producer_or_acquire(None) as producer:
         # kombu has batches since 5.7.
-        collecting: Any = getattr(producer, "collecting", None) or getattr(producer, "batch", nullcontext)
+        collecting: Any = getattr(producer, "collect_batch", None) or getattr(producer, "batch", nullcontext)
         with collecting():
             return [_send_call(app, call, producer) for call in given]
 

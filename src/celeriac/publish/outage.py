@@ -59,7 +59,7 @@ class OutageFallback:
         self._takes_once = takes_once
         self._bypass_until = 0.0
 
-    def bypasses_broker(self, messages: Sequence[EncodedMessage]) -> bool:
+    def store_instead_of_publishing(self, messages: Sequence[EncodedMessage]) -> bool:
         """Store messages in the outbox, or in the spool after a recent failure. Return False to publish them."""
         keeper = KEEPER.get()
         if keeper is not None and keeper.store_messages(self._app, messages):

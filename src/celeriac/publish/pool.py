@@ -9,7 +9,7 @@ from kombu.connection import ConnectionPool
 
 from celeriac.compat.canvas import is_called_from_group
 from celeriac.compat.kombu import FixedPool
-from celeriac.publish.publisher import COLLECTING, Admission, Fallback, Publisher
+from celeriac.publish.publisher import COLLECTING, Admission, Publisher, UnsentMessageHandler
 from celeriac.security import MessageGuard
 from celeriac.stores.forks import protect_inherited_from_gc, reset_after_fork, reset_if_forked
 
@@ -26,7 +26,7 @@ class ProducerPool(FixedPool):
         connections: ConnectionPool,
         limit: int | None,
         deadline_s: float,
-        fallback: Fallback,
+        fallback: UnsentMessageHandler,
         blocking: Collection[str],
         guard: MessageGuard | None = None,
         max_size_bytes: int | None = None,
@@ -54,12 +54,14 @@ class ProducerPool(FixedPool):
         return p() if callable(p) else p
 
     def acquire(self, block: bool = False, timeout: float | None = None) -> Publisher:
-        producer = self.take(block, timeout)
+        producer = self.acquire_batch_or_direct_producer(block, timeout)
         if not producer.is_collecting_in_thread and is_called_from_group():
             producer.begin_batch()
         return producer
 
-    def take(self, block: bool = False, timeout: float | None = None) -> Publisher:
+    def acquire_batch_or_direct_producer(
+        self, block: bool = False, timeout: float | None = None
+    ) -> Publisher:
         """Return the producer that is collecting a batch in this thread, or else one that publishes immediately.
 
         Raises:

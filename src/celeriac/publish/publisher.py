@@ -1,7 +1,8 @@
 """The publisher, which sends every task, schedule and dead letter.
 
 It encodes exactly as kombu's producer does, and waits for the broker's confirmation. A failed send is retried on a new
-connection until the deadline. After that, the publisher's `Fallback` spools the messages or raises an error.
+connection until the deadline. After that, the publisher's `UnsentMessageHandler` spools the messages or raises an
+error.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from celeriac.errors import BrokerUnavailable, QueueFull
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.publish.batching import Done, EncodedMessage, send_batch, split_into_batches
 from celeriac.publish.bounds import ValidatingProducer, is_task_message
-from celeriac.publish.confirmed import Refused
+from celeriac.publish.confirmed import PartlyRejected
 from celeriac.publish.outage import KEEPER
 from celeriac.security import MessageGuard
 
@@ -34,10 +35,10 @@ _USUAL: dict[str, Any] = {"mandatory": False, "immediate": False}
 _PAUSE_S = 0.05
 
 
-class Fallback(Protocol):
+class UnsentMessageHandler(Protocol):
     """Handles the messages that the broker does not accept."""
 
-    def bypasses_broker(self, messages: Sequence[EncodedMessage]) -> bool:
+    def store_instead_of_publishing(self, messages: Sequence[EncodedMessage]) -> bool:
         """Store messages in the outbox, or in the spool after a recent failure. Return False to publish them."""
         ...
 
@@ -63,7 +64,7 @@ class Fallback(Protocol):
         ...
 
 
-class Merged(Exception):
+class CallMerged(Exception):
     """Tells `apply_async` that its call was merged into another task, whose result it must return.
 
     Attributes:
@@ -76,7 +77,7 @@ class Merged(Exception):
         self.is_dropped = is_dropped
 
 
-class Delivery:
+class BrokerSendAttempt:
     """The broker's side of one send. Its deadline starts when it is created."""
 
     def __init__(self, publisher: Publisher, retry: bool, policy: dict[str, Any]) -> None:
@@ -112,7 +113,7 @@ class Admission(Protocol):
 
     def add_headers_and_claim(
         self, headers: dict[str, Any], properties: dict[str, Any], unsent: Callable[[str], bool] | None
-    ) -> tuple[dict[str, Any] | None, Merged | None]:
+    ) -> tuple[dict[str, Any] | None, CallMerged | None]:
         """Complete a call's identity, before its message is encoded.
 
         Args:
@@ -122,7 +123,7 @@ class Admission(Protocol):
             The headers to send, or None to send nothing. Also the task into which the call was merged, if any.
         """
 
-    def send(self, messages: Sequence[EncodedMessage], delivery: Delivery) -> None:
+    def send(self, messages: Sequence[EncodedMessage], delivery: BrokerSendAttempt) -> None:
         """Publish the messages that may run, and store the others. After an error, nothing unsent is left behind."""
 
     def release_unsent_calls(self, messages: Sequence[Mapping[str, Any]]) -> None:
@@ -146,7 +147,7 @@ class Publisher(ValidatingProducer):
         self,
         connection: Any,
         deadline_s: float,
-        fallback: Fallback,
+        fallback: UnsentMessageHandler,
         blocking: Collection[str] = (),
         guard: MessageGuard | None = None,
     ) -> None:
@@ -218,7 +219,7 @@ class Publisher(ValidatingProducer):
         if reply_to is not None and not isinstance(reply_to, str):
             properties["reply_to"] = reply_to.name
         admission = self.admission if wire.KEY in headers else None
-        merged: Merged | None = None
+        merged: CallMerged | None = None
         if admission is not None:
             # A transaction may be rolled back, which would leave a claim behind.
             unsent = self._collected_ids.__contains__ if KEEPER.get() is None else None
@@ -279,7 +280,7 @@ class Publisher(ValidatingProducer):
         if merged is not None:
             raise merged
 
-    def _finish_merged_call(self, merged: Merged, done: Done | None) -> NoReturn:
+    def _finish_merged_call(self, merged: CallMerged, done: Done | None) -> NoReturn:
         """End the send of a call without a message. Its signals must still come in pairs."""
         if done is not None:
             if self._collected is None:
@@ -298,7 +299,7 @@ class Publisher(ValidatingProducer):
             self._collected = before
 
     @contextmanager
-    def collecting(self, policy: dict[str, Any] | None = None) -> Iterator[None]:
+    def collect_batch(self, policy: dict[str, Any] | None = None) -> Iterator[None]:
         """Collect the tasks that are published in the block, and send them in batches when it ends.
 
         Inside the block, the pool returns this publisher, so chains and chords within a group join the batch. If
@@ -341,7 +342,7 @@ class Publisher(ValidatingProducer):
 
     def begin_batch(self) -> None:
         """Start collecting tasks. `__exit__` sends them, unless the block has failed."""
-        self._open_batch = self.collecting()
+        self._open_batch = self.collect_batch()
         self._open_batch.__enter__()
 
     def reuse_in_batch(self) -> Publisher:
@@ -360,7 +361,7 @@ class Publisher(ValidatingProducer):
         finally:
             self.release()
 
-    def deliver(self, step: Sequence[EncodedMessage]) -> None:
+    def send_stored_messages(self, step: Sequence[EncodedMessage]) -> None:
         """Send spooled or committed messages in one step, without retrying."""
         if any(wire.RESERVED in message.headers for message in step):
             self.deliver_batches([list(step)], False, {})  # Their sender has already admitted them.
@@ -386,7 +387,7 @@ class Publisher(ValidatingProducer):
         tries = 0
         while waiting:
             step = waiting[0]
-            if not in_doubt and fallback.bypasses_broker(step):
+            if not in_doubt and fallback.store_instead_of_publishing(step):
                 waiting.pop(0)
                 continue
             began = time.monotonic()
@@ -396,7 +397,7 @@ class Publisher(ValidatingProducer):
                 channel = self.channel
                 is_sending = True
                 send_batch(channel, step, self._declare_entity)
-            except Refused as refused:
+            except PartlyRejected as refused:
                 places = set(refused.places)
                 sent += [message for place, message in enumerate(step) if place not in places]
                 waiting[0] = [step[place] for place in refused.places]
@@ -443,19 +444,23 @@ class Publisher(ValidatingProducer):
             any(wire.KEY in message.headers for step in waiting for message in step)
             or (admission.bounded_queues and any(map(admission.counts_blocked_tasks, waiting)))
         ):
-            admission.send([message for step in waiting for message in step], Delivery(self, retry, policy))
+            admission.send(
+                [message for step in waiting for message in step], BrokerSendAttempt(self, retry, policy)
+            )
         else:
             self.deliver_batches(waiting, retry, policy)
 
     def _handle_full_queue(
         self, error: QueueFull, step: list[EncodedMessage], queue: str, sent: list[EncodedMessage]
     ) -> list[EncodedMessage]:
-        """Call `Fallback.on_queue_full`. Spooled messages will run, so a later error must report them as sent."""
+        """Call `UnsentMessageHandler.on_queue_full`. Spooled messages will run, so a later error must report
+        them as sent.
+        """
         remaining = self.fallback.on_queue_full(error, step, queue, sent=sent)
         sent += [message for message in step if not queue or message.queue == queue]
         return remaining
 
-    def _should_wait_for_capacity(self, refused: Refused, messages: Sequence[EncodedMessage]) -> bool:
+    def _should_wait_for_capacity(self, refused: PartlyRejected, messages: Sequence[EncodedMessage]) -> bool:
         if refused.lacks_queue:
             # Make the next attempt declare the queue again.
             self.connection.declared_entities.clear()
@@ -485,7 +490,7 @@ class Publisher(ValidatingProducer):
         self.revive(connection)
 
 
-def _queue_full_error(refused: Refused, queue: str) -> QueueFull:
+def _queue_full_error(refused: PartlyRejected, queue: str) -> QueueFull:
     return QueueFull(
         "SEND-005",
         f'queue "{queue}" is full: the broker refused {len(refused.places)} messages. They were not sent.',

@@ -20,7 +20,7 @@ from celeriac.publish.batching import EncodedMessage, split_into_batches
 from celeriac.publish.bounds import max_message_size
 from celeriac.publish.publisher import Publisher
 from celeriac.runtime import sending_settings
-from celeriac.security import guard_of
+from celeriac.security import message_guard_of
 
 #: The deadline must cover three timeouts: the first attempt's reply, a reconnect, and the retry's reply.
 _PARTS = 3
@@ -37,7 +37,9 @@ _NOT_CARRIED = frozenset(
 _PERSISTENT = 2
 
 
-def connect(app: Any, deadline_s: float, room_s: float | None = None, transport: Any = None) -> Any:
+def create_publishing_connection(
+    app: Any, deadline_s: float, room_s: float | None = None, transport: Any = None
+) -> Any:
     """Return an unopened publishing connection whose timeouts fit within a deadline.
 
     Args:
@@ -68,7 +70,7 @@ def connect(app: Any, deadline_s: float, room_s: float | None = None, transport:
 class RaisingFallback:
     """The fallback for a publisher without a spool, which raises the broker's error."""
 
-    def bypasses_broker(self, messages: Sequence[EncodedMessage]) -> bool:
+    def store_instead_of_publishing(self, messages: Sequence[EncodedMessage]) -> bool:
         return False
 
     def handle_unsent(self, error: Exception, *, sent: Sequence[EncodedMessage], **_: Any) -> NoReturn:
@@ -148,7 +150,7 @@ class SharedPublisher:
             publisher.deliver_batches(split_into_batches(prepared), True, {})
 
     def has_queue(self, queue: str) -> bool:
-        """Return whether the broker would store a message for this queue. Raise one of `errors` if it is
+        """Return whether the broker would store a message for this queue. Raise one of `broker_error_types` if it is
         unreachable.
         """
         with self.locked_publisher() as publisher:
@@ -171,7 +173,7 @@ class SharedPublisher:
         return connection_capabilities(self._connect())
 
     @property
-    def errors(self) -> tuple[type[BaseException], ...]:
+    def broker_error_types(self) -> tuple[type[BaseException], ...]:
         """The exception classes that indicate a broker failure."""
         transport = self._app.connection_for_write().transport
         return (
@@ -190,7 +192,7 @@ class SharedPublisher:
             publisher = held.publisher
             if publisher is None:
                 publisher = held.publisher = Publisher(
-                    self._connect(), self._deadline_s, RaisingFallback(), guard=guard_of(self._app)
+                    self._connect(), self._deadline_s, RaisingFallback(), guard=message_guard_of(self._app)
                 )
                 publisher.max_size_bytes = max_message_size(self._app)
             try:
@@ -216,7 +218,7 @@ class SharedPublisher:
                 connection.collect(_FAREWELL_S)
 
     def _connect(self) -> Any:
-        return connect(self._app, self._deadline_s)
+        return create_publishing_connection(self._app, self._deadline_s)
 
 
 def _encode_raw_message(publisher: Publisher, message: RawMessage, declare: Queue | None) -> EncodedMessage:

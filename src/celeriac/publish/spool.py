@@ -25,7 +25,7 @@ from celeriac.publish.batching import EncodedMessage
 from celeriac.publish.errors import NotSent
 from celeriac.stores import sqlite
 from celeriac.stores.forks import no_fork
-from celeriac.stores.locks import locked
+from celeriac.stores.locks import hold_file_lock
 
 #: "celo", which distinguishes a spool from other SQLite files.
 _APPLICATION_ID = 0x63656C6F
@@ -97,7 +97,7 @@ class Spool:
             ).fetchall()
         return [SpoolRecord(*row) for row in rows]
 
-    def records(
+    def read_records(
         self, after: int, limit: int, task_id: str | None = None
     ) -> list[tuple[SpoolRecord, str | None]]:
         """Return the records that follow the number `after`, each with its error if it is quarantined.
@@ -173,7 +173,7 @@ class Spool:
     @contextmanager
     def try_drain_lock(self) -> Iterator[bool]:
         """Try to acquire the lock for publishing, and yield whether that succeeded. A killed process releases it."""
-        with locked(self.path.with_name(f"{self.path.name}.lock"), waits=False) as is_ours:
+        with hold_file_lock(self.path.with_name(f"{self.path.name}.lock"), waits=False) as is_ours:
             yield is_ours
 
     @contextmanager

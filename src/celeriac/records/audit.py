@@ -68,7 +68,7 @@ class AuditLog(Database):
             )
         if who is not None:
             query = query.where(audit.c.who == who)
-        with self._reading() as connection:
+        with self._read_connection() as connection:
             return [AuditEntry(**row) for row in connection.execute(query).mappings()]
 
     def latest_successful_action(self, verb: str, target: str) -> AuditEntry | None:
@@ -78,7 +78,7 @@ class AuditLog(Database):
             ~audit.c.failed,
             audit.c.about.contains(escape_for_storage(target), autoescape=True),
         )
-        with self._reading() as connection:
+        with self._read_connection() as connection:
             rows = connection.execute(query.order_by(audit.c.at.desc()).limit(100)).mappings().all()
         return next((AuditEntry(**row) for row in rows if target in re.split(",? ", row["about"])), None)
 

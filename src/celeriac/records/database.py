@@ -22,11 +22,11 @@ from celeriac.records.schema import HEAD
 from celeriac.stores.space import disk_is_full
 from celeriac.stores.sql import (
     close_engine,
-    connected,
     create_missing_schema,
     display_url,
     engine_if_exists,
     is_transient,
+    open_connection,
     open_engine,
 )
 from celeriac.stores.sqlite import AdaptiveBatchSize, reclaim_space
@@ -71,12 +71,12 @@ class Database:
         return self._engine.dialect.name
 
     @contextmanager
-    def _reading(self) -> Iterator[Connection]:
+    def _read_connection(self) -> Iterator[Connection]:
         with self._translate_errors():
             is_outdated = not self._is_upgraded and _engine_revision(self._engine) not in (None, HEAD)
             if not is_outdated:
                 self._ensure_schema()
-            with connected(self._engine) as connection:
+            with open_connection(self._engine) as connection:
                 if is_outdated:
                     # The release that wrote these records may still be running. The migration is visible to this
                     # read alone, and is rolled back when the connection is returned.
@@ -93,11 +93,11 @@ class Database:
                 or _engine_revision(self._engine) != keeps_revision
             ):
                 self._ensure_schema()
-            with connected(self._engine) as connection, connection.begin():
+            with open_connection(self._engine) as connection, connection.begin():
                 yield connection
 
     @contextmanager
-    def _merge_transaction(self, keeps_revision: str | None = None) -> Iterator[Connection]:
+    def _run_merge_lock_transaction(self, keeps_revision: str | None = None) -> Iterator[Connection]:
         """Provide a transaction that holds the merge lock, so that no other writer can change the runs."""
         with self._transaction(keeps_revision) as connection:
             if self._dialect == "sqlite":
@@ -107,7 +107,7 @@ class Database:
             yield connection
 
     def _lock_schema_revision(self, connection: Connection) -> str | None:
-        """Return the schema's revision in a `_merge_transaction` block, and delay any migration until the
+        """Return the schema's revision in a `_run_merge_lock_transaction` block, and delay any migration until the
         block ends.
         """
         if self._is_upgraded:
@@ -125,11 +125,11 @@ class Database:
         """
         some = delete(key.table).where(key.in_(wanted.limit(self._step.rows)))
         if self._dialect != "sqlite":
-            with self._merge_transaction() as connection, self._step.measure_and_adjust():
+            with self._run_merge_lock_transaction() as connection, self._step.measure_and_adjust():
                 return connection.execute(some).rowcount
         with self._translate_errors():
             self._ensure_schema()
-            with connected(self._engine) as connection:
+            with open_connection(self._engine) as connection:
                 # Skip fsync so that other writers wait less. Rows that a power loss restores are deleted again.
                 connection.exec_driver_sql("PRAGMA synchronous = NORMAL")
                 try:
@@ -150,7 +150,7 @@ class Database:
     def _reclaim_space(self) -> None:
         """Return some of the free pages of an SQLite file to the file system."""
         if self._dialect == "sqlite":
-            with self._translate_errors(), connected(self._engine) as connection:
+            with self._translate_errors(), open_connection(self._engine) as connection:
                 driver: Any = connection.connection.driver_connection
                 reclaim_space(driver, _GIVE_BACK_FOR_S)
 
@@ -218,10 +218,10 @@ def upgrade(engine: Engine) -> None:
     Raises:
         RecordsError: If a newer version of Celeriac wrote the records.
     """
-    with connected(engine) as connection:
+    with open_connection(engine) as connection:
         if _read_revision(connection) == HEAD:
             return
-    with connected(engine) as connection:
+    with open_connection(engine) as connection:
         _migrate(connection)
         connection.commit()
 
@@ -239,7 +239,7 @@ def _migrate(connection: Connection) -> None:
 
 
 def _engine_revision(engine: Engine) -> str | None:
-    with connected(engine) as connection:
+    with open_connection(engine) as connection:
         return _read_revision(connection)
 
 
@@ -253,7 +253,7 @@ def has_current_schema(url: str, folder: Path) -> bool:
     with engine_if_exists(url, folder) as engine:
         if engine is None:
             return False
-        with connected(engine) as connection:
+        with open_connection(engine) as connection:
             return _read_revision(connection) == HEAD
 
 

@@ -58,7 +58,7 @@ class DeadLetterStore(Database):
         if not batch:
             return 0
         # Commands that only list letters record the queued ones first, and must not lock the older release out.
-        with self._merge_transaction(keeps_revision=_BEFORE_FAULTS) as connection:
+        with self._run_merge_lock_transaction(keeps_revision=_BEFORE_FAULTS) as connection:
             has_faults = self._lock_schema_revision(connection) != _BEFORE_FAULTS
             new = insert_if_new(connection, batch, self._clock.wall(), has_faults=has_faults)
             mark_runs_dead(connection, batch)
@@ -66,21 +66,21 @@ class DeadLetterStore(Database):
 
     def get(self, letter_id: str) -> Letter | None:
         """Return a dead letter, or None if it does not exist."""
-        with self._reading() as connection:
+        with self._read_connection() as connection:
             row = connection.execute(select(letters).where(letters.c.id == letter_id)).mappings().first()
         return None if row is None else from_row(dict(row))
 
     def get_all(self, ids: Sequence[str]) -> dict[str, Letter]:
         """Return dead letters by id, omitting those that do not exist."""
         query = select(letters).where(letters.c.id.in_(ids))
-        with self._reading() as connection:
+        with self._read_connection() as connection:
             found = (from_row(dict(row)) for row in connection.execute(query).mappings())
             return {letter.id: letter for letter in found}
 
     def ids_with_prefix(self, prefix: str, limit: int = 10) -> list[str]:
         """Return up to `limit` ids that start with `prefix`."""
         query = select(letters.c.id).where(prefix_condition(letters.c.id, prefix, self._dialect))
-        with self._reading() as connection:
+        with self._read_connection() as connection:
             return list(connection.execute(query.order_by(letters.c.id).limit(limit)).scalars())
 
     def find(
@@ -90,7 +90,7 @@ class DeadLetterStore(Database):
         page = select_newest_ids(wanted, limit, skip, after, self._dialect)
         query = select(letters).join(page, page.c.id == letters.c.id)
         query = query.order_by(letters.c.died_at.desc(), letters.c.id.desc())
-        with self._reading() as connection:
+        with self._read_connection() as connection:
             return [from_row(dict(row)) for row in connection.execute(query).mappings()]
 
     def task_names(self, limit: int = 100) -> list[str]:
@@ -98,26 +98,26 @@ class DeadLetterStore(Database):
         name = select(func.min(letters.c.task).label("task")).cte("names", recursive=True)
         later = select(func.min(letters.c.task)).where(letters.c.task > name.c.task).scalar_subquery()
         names = name.union_all(select(later).where(name.c.task.is_not(None)))
-        with self._reading() as connection:
+        with self._read_connection() as connection:
             found = connection.execute(select(names.c.task).limit(limit + 1)).scalars()
             return [name for name in found if name is not None][:limit]
 
     def ids(self, wanted: LetterFilter) -> list[str]:
         """Return the ids of all matching dead letters, oldest first."""
         query = select(letters.c.id).where(filter_condition(wanted, self._dialect))
-        with self._reading() as connection:
+        with self._read_connection() as connection:
             return list(connection.execute(query.order_by(letters.c.died_at, letters.c.id)).scalars())
 
     def count(self, wanted: LetterFilter) -> int:
         """Count the matching dead letters."""
         query = select(func.count()).select_from(letters).where(filter_condition(wanted, self._dialect))
-        with self._reading() as connection:
+        with self._read_connection() as connection:
             return int(connection.execute(query).scalar_one())
 
     def failure_time_range(self, wanted: LetterFilter) -> tuple[float | None, float | None]:
         """Return the earliest and latest failure times of the matching dead letters. Both are None if none match."""
         ends = func.min(letters.c.died_at), func.max(letters.c.died_at)
-        with self._reading() as connection:
+        with self._read_connection() as connection:
             first, last = connection.execute(
                 select(*ends).where(filter_condition(wanted, self._dialect))
             ).one()
@@ -128,7 +128,7 @@ class DeadLetterStore(Database):
         key = (letters.c.state, letters.c.reason, letters.c.task, letters.c.queue)
         number, last = func.count().label("letters"), func.max(letters.c.died_at).label("last_died_at")
         query = select(*key, number, last).where(filter_condition(wanted, self._dialect)).group_by(*key)
-        with self._reading() as connection:
+        with self._read_connection() as connection:
             found = connection.execute(query.order_by(number.desc(), last.desc())).mappings()
             return [LetterCount(**row) for row in found]
 
@@ -144,7 +144,7 @@ class DeadLetterStore(Database):
         numbers = func.count(), func.min(letters.c.died_at), func.max(letters.c.died_at)
         query = select(*key, *numbers).where(letters.c.state.in_(states), letters.c.fault.is_not(None))
         found: dict[str, tuple[int, float, float]] = {}
-        with self._reading() as connection:
+        with self._read_connection() as connection:
             for _, fault, count, first, last in connection.execute(query.group_by(*key)):
                 others = found.get(fault, (0, first, last))
                 found[fault] = (others[0] + count, min(others[1], first), max(others[2], last))

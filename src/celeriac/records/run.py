@@ -150,7 +150,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 def merge_runs(one: Run, other: Run) -> Run:
     """Merge two records of the same task. The operation is commutative and idempotent."""
     parents = [run.description.parent_id for run in (one, other) if run.description.parent_id is not None]
-    described = _more_complete(one.description, other.description)
+    described = _more_complete_description(one.description, other.description)
     mishaps = [run_error for run_error in (one.mishap, other.mishap) if run_error is not None]
     return Run(
         task_id=one.task_id,
@@ -182,7 +182,7 @@ def _event_sort_key(event: RunEvent) -> tuple[object, ...]:
     )
 
 
-def _more_complete(one: Description, other: Description) -> Description:
+def _more_complete_description(one: Description, other: Description) -> Description:
     if (one.is_full, one.at) != (other.is_full, other.at):
         return one if (one.is_full, one.at) > (other.is_full, other.at) else other
     return max(one, other, key=_description_tiebreaker)

@@ -90,9 +90,9 @@ class RunStore(Database):
 
     _has_stats_tables = False
 
-    def keep(self, batch: Iterable[Run]) -> int:
+    def store_runs(self, batch: Iterable[Run]) -> int:
         """Merge runs into the history and the statistics in one transaction. Return the number of tasks."""
-        with self._merge_transaction() as connection:
+        with self._run_merge_lock_transaction() as connection:
             if not self._has_stats_tables:
                 create_tables(connection)
             merged, stored = _merge_with_stored(connection, batch)
@@ -104,19 +104,19 @@ class RunStore(Database):
     def recent_workers(self, limit: int = 2000) -> set[str]:
         """Return the workers that appear in the newest runs."""
         newest = select(runs.c.worker).order_by(runs.c.seen_at.desc()).limit(limit)
-        with self._reading() as connection:
+        with self._read_connection() as connection:
             return {worker for worker in connection.execute(newest).scalars() if worker}
 
     def get(self, task_id: str) -> RunRecord | None:
         """Return a task's run, or None if it has not been recorded."""
-        with self._reading() as connection:
+        with self._read_connection() as connection:
             row = connection.execute(select(*RUN_COLUMNS).where(runs.c.task_id == task_id)).mappings().first()
         return None if row is None else _to_run_record(row)
 
     def ids_with_prefix(self, prefix: str, limit: int = 10) -> list[str]:
         """Return up to `limit` task ids that start with `prefix`."""
         query = select(runs.c.task_id).where(prefix_condition(runs.c.task_id, prefix, self._dialect))
-        with self._reading() as connection:
+        with self._read_connection() as connection:
             return list(connection.execute(query.order_by(runs.c.task_id).limit(limit)).scalars())
 
     def find(
@@ -134,7 +134,7 @@ class RunStore(Database):
         whole = (
             select(*RUN_COLUMNS).join(page, page.c.task_id == runs.c.task_id).order_by(*_newest_first_order())
         )
-        with self._reading() as connection:
+        with self._read_connection() as connection:
             return [_to_run_record(row) for row in connection.execute(whole).mappings()]
 
     def search(self, wanted: RunFilter, limit: int = 50, after: RunRecord | None = None) -> SearchPage:
@@ -159,7 +159,7 @@ class RunStore(Database):
             newest if after is None else newest.where(_older_than_condition(after, matching.c))
         ).subquery()
         whole = select(page.c.count, *RUN_COLUMNS).join(page, page.c.task_id == runs.c.task_id)
-        with self._reading() as connection:
+        with self._read_connection() as connection:
             found = connection.execute(whole.order_by(*_newest_first_order())).mappings().all()
             there = connection.execute(
                 _count_query(self._newest_runs_query(wanted, runs.c.seen_at))
@@ -191,7 +191,7 @@ class RunStore(Database):
             .join(parts, parts.c.task_id == runs.c.task_id)
             .order_by(*_newest_first_order())
         )
-        with self._reading() as connection:
+        with self._read_connection() as connection:
             return [_to_run_record(row) for row in connection.execute(query).mappings()]
 
     def _newest_runs_query(self, wanted: RunFilter, *columns: ColumnElement[Any]) -> Select[Any]:
@@ -204,7 +204,7 @@ class RunStore(Database):
         """Count the matching runs, stopping at `at_most`."""
         # Every index has this column, so the rows themselves need not be read.
         matching = select(runs.c.seen_at).where(_filter_condition(wanted, self._dialect)).limit(at_most)
-        with self._reading() as connection:
+        with self._read_connection() as connection:
             return int(connection.execute(_count_query(matching)).scalar_one())
 
     def count_by_state(self) -> dict[str, int]:
@@ -213,7 +213,7 @@ class RunStore(Database):
         others = [state for state in RUN_STATES if state != "succeeded"]
         every_run = select(func.count()).select_from(runs)
         parts = [every_run, *(every_run.where(runs.c.state == state) for state in others)]
-        with self._reading() as connection:
+        with self._read_connection() as connection:
             total, *sizes = connection.execute(select(*(part.scalar_subquery() for part in parts))).one()
         by_state = {**dict(zip(others, sizes, strict=True)), "succeeded": total - sum(sizes)}
         counts = {str(state): size for state, size in by_state.items() if size}
@@ -229,6 +229,7 @@ class RunStore(Database):
     # The names of earlier releases.
     with_prefix = ids_with_prefix
     parts_of_workflows = recent_workflow_runs
+    keep = store_runs
 
 
 def _filter_uses_only_indexed_columns(wanted: RunFilter) -> bool:
@@ -298,7 +299,7 @@ def _filter_condition(wanted: RunFilter, dialect: str, columns: Columns = runs.c
 def merge_and_store_runs(connection: Connection, batch: Iterable[Run]) -> int:
     """Merge runs with their stored history and dead letters, store them, and return the number of tasks.
 
-    The caller must hold the lock of `Database._merge_transaction`.
+    The caller must hold the lock of `Database._run_merge_lock_transaction`.
     """
     merged, _ = _merge_with_stored(connection, batch)
     _write_runs(connection, merged)

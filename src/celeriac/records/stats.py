@@ -123,7 +123,7 @@ class StatsStore(Database):
         )
         if queues is not None:
             query = query.where(queue_depths.c.queue.in_(queues))
-        with self._reading() as connection:
+        with self._read_connection() as connection:
             if not inspect(connection).has_table(queue_depths.name):
                 return {}
             return {at: int(depth) for at, depth in connection.execute(query.group_by(queue_depths.c.at))}
@@ -141,7 +141,7 @@ class StatsStore(Database):
             for period in PERIODS.values()
             for queue, depth in depths.items()
         ]
-        with self._merge_transaction() as connection:
+        with self._run_merge_lock_transaction() as connection:
             _metadata.create_all(connection)
             insert = _insert_statement(connection, queue_depths)
             is_higher = insert.excluded.depth > queue_depths.c.depth
@@ -164,7 +164,7 @@ class StatsStore(Database):
         query = query.where(condition, *self._period_conditions(task_stats, period))
         if queue is not None:
             query = query.where(task_stats.c.queue == queue)
-        with self._reading() as connection:
+        with self._read_connection() as connection:
             if not inspect(connection).has_table(task_stats.name):
                 return []
             return [
@@ -179,7 +179,9 @@ class StatsStore(Database):
 
 
 def create_tables(connection: Connection) -> None:
-    """Create the tables if they are missing. The caller must hold the lock of `Database._merge_transaction`."""
+    """Create the tables if they are missing. The caller must hold the lock of
+    `Database._run_merge_lock_transaction`.
+    """
     _metadata.create_all(connection)
 
 
@@ -191,7 +193,7 @@ def add_attempts_to_stats(
     Comparing with the stored history means that an event which two recorders receive is counted once.
 
     Args:
-        connection: A transaction from `Database._merge_transaction`.
+        connection: A transaction from `Database._run_merge_lock_transaction`.
         runs: The updated runs.
         before: The previously stored runs by task id.
         now: The current time. Attempts that are too old for a period are not added to it.

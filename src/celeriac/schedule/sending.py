@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from celeriac import wire
 from celeriac.plan.brokers import STOCK_REDIS, connection_capabilities
 from celeriac.publish.publisher import Publisher
-from celeriac.publish.shared import SharedPublisher, connect
+from celeriac.publish.shared import SharedPublisher, create_publishing_connection
 from celeriac.schedule.slots import DeclaredSchedule
 from celeriac.wire import ONCE
 
@@ -74,7 +74,7 @@ class SchedulePublisher(SharedPublisher):
         give_up_at = time.monotonic() + _TIMEOUT_S
         if len(tasks) > 1 and self.capabilities.stores_once:
             try:
-                with self.locked_publisher() as publisher, publisher.collecting():
+                with self.locked_publisher() as publisher, publisher.collect_batch():
                     for place, task in enumerate(tasks):
                         try:
                             self._send(task, publisher)
@@ -132,7 +132,7 @@ class SchedulePublisher(SharedPublisher):
         broker = connection_capabilities(stock)
         # Add idempotent sends to kombu's stock Redis transport.
         is_taught = broker.is_redis and not broker.stores_once
-        return connect(
+        return create_publishing_connection(
             self._app,
             _STEP_TIMEOUT_S,
             transport=with_deduplication(stock.get_transport_cls()) if is_taught else None,

@@ -1,7 +1,7 @@
 """Message encryption and signing, which protect tasks from other clients of the broker.
 
-`MessageGuard.protect_outgoing` encrypts and signs outgoing messages, and `MessageGuard.open` verifies and decrypts
-incoming ones.
+`MessageGuard.protect_outgoing` encrypts and signs outgoing messages, and `MessageGuard.unprotect_in_place` verifies and
+decrypts incoming ones.
 A message that must not run raises `MessageRefused`, and becomes a dead letter in its original form. The packages that
 publish, run, dead-letter and replay tasks all depend on this one. In the code, "seal" means encrypt. See
 docs/how-to/secure-tasks.md.
@@ -13,16 +13,16 @@ from celeriac.security.encryption import new_key, new_signing_pair
 from celeriac.security.guard import (
     MessageGuard,
     ReceivedMessage,
-    guard_of,
     install_message_guard,
+    message_guard_of,
     original_message,
 )
 
 __all__ = [
     "MessageGuard",
     "ReceivedMessage",
-    "guard_of",
     "install_message_guard",
+    "message_guard_of",
     "new_key",
     "new_signing_pair",
     "original_message",

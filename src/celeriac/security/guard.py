@@ -41,7 +41,9 @@ class ReceivedMessage(NamedTuple):
 
 
 def original_message(message: Any) -> Any:
-    """Return a message as it was before `MessageGuard.open`, or the message itself if it was not changed."""
+    """Return a message as it was before `MessageGuard.unprotect_in_place`, or the message itself if it was
+    not changed.
+    """
     return getattr(message, "celeriac_received", message)
 
 
@@ -134,7 +136,7 @@ class MessageGuard:
             tasks, EncodedBody(plain, content_type, encoding, compression), headers, properties
         )
 
-    def open(self, message: Any) -> None:
+    def unprotect_in_place(self, message: Any) -> None:
         """Verify and decrypt a kombu message in place. `original_message` returns the original.
 
         Raises:
@@ -305,7 +307,7 @@ def install_message_guard(app: Any, plan: Plan, policy_of: Callable[[str], Polic
         app.conf[_SETTING] = True
 
 
-def guard_of(app: Any) -> MessageGuard | None:
+def message_guard_of(app: Any) -> MessageGuard | None:
     """Return the app's guard, or None if its plan does not need one.
 
     Raises:

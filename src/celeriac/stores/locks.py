@@ -40,7 +40,7 @@ def lock_for_process(descriptor: int, *, shared: bool = False, length: int = 0) 
 
 
 @contextmanager
-def locked(path: Path, *, waits: bool = True) -> Iterator[bool]:
+def hold_file_lock(path: Path, *, waits: bool = True) -> Iterator[bool]:
     """Lock a file for the duration of the block, creating it if necessary. Yield whether the lock was acquired.
 
     Raises:

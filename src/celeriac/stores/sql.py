@@ -96,8 +96,8 @@ class ForkSafePool(QueuePool):
 class ElasticPool(ForkSafePool):
     """A pool that opens a further connection only after waiting briefly for a busy one.
 
-    A process has several background threads, and would otherwise keep a connection for each. `connected` closes the
-    further connections when they are no longer needed.
+    A process has several background threads, and would otherwise keep a connection for each. `open_connection` closes
+    the further connections when they are no longer needed.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -142,7 +142,7 @@ def reset_pool_after_fork(engine: Engine) -> None:
 
 
 @contextmanager
-def connected(engine: Engine) -> Iterator[Connection]:
+def open_connection(engine: Engine) -> Iterator[Connection]:
     """Yield a connection. On SQLite, forks by other threads wait until the block ends."""
     if isinstance(engine.pool, ElasticPool):
         reset_if_forked()
@@ -268,7 +268,7 @@ def _create_postgres_engine(url: PostgresUrl) -> Engine:
 
     @event.listens_for(engine, "do_connect")
     def add_parameters(_dialect: object, _record: object, _args: object, parameters: dict[str, Any]) -> None:
-        parameters.update(defaults | url.parameters())
+        parameters.update(defaults | url.connect_arguments())
 
     @event.listens_for(engine, "connect")
     def prepare_session(connection: Any, _record: object) -> None:

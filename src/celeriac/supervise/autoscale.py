@@ -42,7 +42,7 @@ class AutoscaledPool:
         for heartbeat in heartbeats.read_all(str(self._heartbeat_folder)):
             if heartbeat.alive and heartbeat.name.partition("@")[0] in workers:
                 running, ended = running + heartbeat.busy, ended + heartbeat.ended
-        return self._watch.decide(
+        return self._watch.decide_size(
             ScalingBounds(self.least, self.most),
             seen.sights,
             units=len(workers),

@@ -17,7 +17,7 @@ import msgspec
 from celeriac import private_files
 from celeriac.control.processes import is_supervisor_running
 from celeriac.errors import SuperviseError
-from celeriac.stores.locks import locked
+from celeriac.stores.locks import hold_file_lock
 
 POLL_S = 0.2
 _LOCK, _REQUEST, _STATUS = "restart.lock", "restart-request.json", "restart-status.json"
@@ -78,7 +78,7 @@ class RestartFiles:
         Raises:
             SuperviseError: If another restart is in progress, the supervisor does not respond, or the restart fails.
         """
-        with locked(self.folder / _LOCK, waits=False) as is_acquired:
+        with hold_file_lock(self.folder / _LOCK, waits=False) as is_acquired:
             if not is_acquired:
                 raise SuperviseError(
                     "UP-074", "another `celeriac restart` is in progress.", fix="wait for it to finish"

@@ -17,7 +17,7 @@ from celeriac.flow.identity import require_key_argument
 from celeriac.flow.waiting import TELL_TASK, register_emit_event_task
 from celeriac.plan import Plan, Policy, TaskResults, policy_for
 from celeriac.runtime import plan_with_app_policies
-from celeriac.security import guard_of
+from celeriac.security import message_guard_of
 from celeriac.tasks.backoff import exception_classes
 from celeriac.tasks.batched import is_batched, validate_batch_task
 from celeriac.tasks.running import wrap_task_run
@@ -38,7 +38,7 @@ def effective_policy(app: Any, name: str, declared: Policy | None) -> Policy:
     """
     plan = plan_with_app_policies(app)
     policy = merge_policy(plan, name, declared) if plan is not None else declared or Policy()
-    if policy.encrypt and guard_of(app) is None:
+    if policy.encrypt and message_guard_of(app) is None:
         raise SecurityError(
             "SEC-008",
             f"the policy of {name} enables encryption, but the plan has no keys",

@@ -34,7 +34,7 @@ from celeriac.flow.messages import CALL_HEADERS
 from celeriac.flow.waiting import dependency_headers, remove_inherited_after_option
 from celeriac.plan import Policy
 from celeriac.publish.outage import KEEPER
-from celeriac.publish.publisher import Merged
+from celeriac.publish.publisher import CallMerged
 from celeriac.tasks.batched import single_call_argument
 from celeriac.tasks.pickled import pickle_arguments
 
@@ -98,7 +98,7 @@ def send_call(
         args, kwargs = pickle_arguments(args, kwargs)
     try:
         return send(args, kwargs, call.options)
-    except Merged as merged:
+    except CallMerged as merged:
         if merged.is_dropped:
             return EagerResult(merged.task_id, None, states.IGNORED, name=task.name)
         result = task.AsyncResult(merged.task_id)

@@ -22,7 +22,7 @@ from kombu.transport import TRANSPORT_ALIASES, memory, virtual
 from kombu.utils.imports import symbol_by_name
 
 from celeriac.flow import get_flow_control
-from celeriac.security import guard_of
+from celeriac.security import message_guard_of
 from celeriac.worker.check import validate_task_message
 from celeriac.worker.request import extend_request_classes
 
@@ -121,9 +121,9 @@ class InlineWorker:
         if task is None:
             message.ack()  # The task belongs to another app. The journal has recorded it.
             return
-        guard = guard_of(self._app)
+        guard = message_guard_of(self._app)
         if guard is not None:
-            guard.open(message)
+            guard.unprotect_in_place(message)
         validate_task_message(message)
         request_class = create_request_cls(
             symbol_by_name(task.Request), task, self._pool, _HOSTNAME, None, app=self._app

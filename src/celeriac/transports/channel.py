@@ -73,7 +73,7 @@ class LeasingChannel(ChannelFeatures, Channel):
         super().basic_consume(queue, no_ack, callback, consumer_tag, **kwargs)
         if no_ack:
             self._unacked_only.add(queue)
-        self.connection.take_lease(self).read(queue)
+        self.connection.take_lease(self).register_queue(queue)
         self._delivery.request_fetch()
 
     def basic_cancel(self, consumer_tag: str) -> None:
@@ -102,7 +102,7 @@ class LeasingChannel(ChannelFeatures, Channel):
     def _to_kombu_message(self, item: Any) -> Any:
         """Return a kombu message, or None if the item was dropped, delayed or dead-lettered instead."""
         try:
-            payload = self._delivery.deliverable_payload(item)
+            payload = self._delivery.payload_if_deliverable(item)
         except MalformedEnvelope as malformed:
             self.dead_letter(item, str(malformed))
             return None
@@ -183,7 +183,7 @@ class LeasingChannel(ChannelFeatures, Channel):
         is_stalled: bool = self._delivery.is_batch_stalled
         return is_stalled
 
-    def report_batches(self, callback: Callable[[Sequence[tuple[str, str]]], None]) -> None:
+    def set_batch_callback(self, callback: Callable[[Sequence[tuple[str, str]]], None]) -> None:
         """Pass the queues and delivery tags of every batch of more than one message to `callback`.
 
         The caller becomes responsible for requeuing the messages that are prefetched behind a slow task.

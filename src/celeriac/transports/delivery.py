@@ -78,7 +78,7 @@ class MessageDeliverer(ABC, Generic[Item]):
         """
 
     @abstractmethod
-    def deliverable_payload(self, item: Item) -> dict[str, Any] | None:
+    def payload_if_deliverable(self, item: Item) -> dict[str, Any] | None:
         """Return a message's kombu payload, or None if it was dropped, delayed or dead-lettered instead.
 
         Raises:
@@ -90,7 +90,7 @@ class MessageDeliverer(ABC, Generic[Item]):
 
     @abstractmethod
     def _tag_of_item(self, item: Item) -> str:
-        """Return the delivery tag that the message has in `deliverable_payload`."""
+        """Return the delivery tag that the message has in `payload_if_deliverable`."""
 
     @abstractmethod
     def _is_leased(self, item: Item) -> bool:
@@ -163,7 +163,7 @@ class MessageDeliverer(ABC, Generic[Item]):
 
     def _deliver(self, item: Item) -> None:
         try:
-            payload = self.deliverable_payload(item)
+            payload = self.payload_if_deliverable(item)
         except MalformedEnvelope as malformed:
             self._channel.dead_letter(item, str(malformed))
             return

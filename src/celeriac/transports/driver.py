@@ -91,7 +91,7 @@ class TransportFeatures:
 class EditableChannel(Protocol):
     """The channel of a broker that can change or remove individual queued messages."""
 
-    def withdraw(
+    def hide_and_revoke_matching(
         self, queues: Sequence[str], choice: MessageFilter, until: float | None
     ) -> Iterator[list[Any]]:
         """Yield pages of matching unreserved messages, marked as revoked and hidden until the time `until`.
@@ -99,8 +99,8 @@ class EditableChannel(Protocol):
         If `until` is None, the messages are only read.
         """
 
-    def forget(self, messages: Sequence[Any]) -> None:
-        """Delete messages that `withdraw` returned."""
+    def delete_hidden_messages(self, messages: Sequence[Any]) -> None:
+        """Delete messages that `hide_and_revoke_matching` returned."""
 
     def revoke_reserved(self, queues: Sequence[str], ids: Collection[str]) -> None:
         """Mark reserved tasks as revoked, so that they do not run if they are redelivered."""

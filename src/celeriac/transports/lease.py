@@ -56,7 +56,7 @@ class Lease(ABC):
         )
 
     @abstractmethod
-    def read(self, queue: str) -> None:
+    def register_queue(self, queue: str) -> None:
         """Register as a consumer of a queue."""
 
     @abstractmethod

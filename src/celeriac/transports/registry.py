@@ -38,7 +38,7 @@ def check_writable(connection: Any) -> None:
     load_driver(connection_capabilities(connection)).check_writable(connection.default_channel)
 
 
-def probe(settings: BrokerSettings, timeout_s: float = PROBE_TIMEOUT_S) -> str | None:
+def probe_broker(settings: BrokerSettings, timeout_s: float = PROBE_TIMEOUT_S) -> str | None:
     """Connect to a broker, allowing `timeout_s` for each of its addresses.
 
     Returns:

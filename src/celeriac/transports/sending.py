@@ -90,7 +90,7 @@ def match_bindings(
     return names
 
 
-class NoRoomYet(Exception):
+class BlockingQueueFull(Exception):
     """A blocking queue is full, and nothing was stored."""
 
     def __init__(self, error: QueueFull) -> None:
@@ -99,7 +99,7 @@ class NoRoomYet(Exception):
 
 
 def retry_while_full(store: Callable[[], Sent], timeout_s: float = ROOM_PATIENCE_S) -> Sent:
-    """Call `store`, and retry while it raises `NoRoomYet`.
+    """Call `store`, and retry while it raises `BlockingQueueFull`.
 
     Raises:
         QueueFull: If the queue is still full after `timeout_s`.
@@ -108,7 +108,7 @@ def retry_while_full(store: Callable[[], Sent], timeout_s: float = ROOM_PATIENCE
     while True:
         try:
             return store()
-        except NoRoomYet as full:
+        except BlockingQueueFull as full:
             now = time.monotonic()
             deadline = deadline or now + timeout_s
             if now >= deadline:

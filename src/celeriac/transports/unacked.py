@@ -68,10 +68,9 @@ class AcksWait(BrokerUnavailable):
 class UnackedMessages(QoS):
     """kombu's QoS for leased messages. It maps delivery tags to the channel's own references to held messages.
 
-    The channel must provide `held_message(tag)`, `remove(acked)`, `requeue_rejected(held)`, `return_to_queue(held)`,
-    `mark(held)`,
-    `unmark(held)`, `before_acks()`, `is_in_delivery_loop()` and `wake()`. `remove` returns how many of the messages the
-    consumer still held.
+    The channel must provide `held_message(tag)`, `remove_acked(acked)`, `requeue_rejected(held)`,
+    `return_to_queue(held)`, `set_started_mark(held)`, `unmark(held)`, `before_acks()`, `is_in_delivery_loop()` and
+    `wake()`. `remove_acked` returns how many of the messages the consumer still held.
     """
 
     def __init__(self, channel: Any, prefetch_count: int = 0) -> None:
@@ -196,9 +195,9 @@ class UnackedMessages(QoS):
     def mark_started(self, delivery_tag: str) -> None:
         held = self._held.get(delivery_tag)
         if held is not None:
-            self.channel.mark(held)
+            self.channel.set_started_mark(held)
 
-    def drain_acked(self) -> list[Any]:
+    def take_buffered_acks(self) -> list[Any]:
         """Flush the buffered results, and return the buffered acks for the caller to send.
 
         Raises:
@@ -255,13 +254,13 @@ class UnackedMessages(QoS):
             return
         with self._writing:
             try:
-                acked = self.drain_acked()
+                acked = self.take_buffered_acks()
             except AcksWait:
                 return
             if not acked:
                 return
             try:
-                removed = self.channel.remove(acked)
+                removed = self.channel.remove_acked(acked)
             except BrokerUnavailable as error:
                 self.rebuffer_acks(acked)
                 self.in_doubt = True

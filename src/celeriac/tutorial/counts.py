@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from celery import Celery
 
-from celeriac.control.broker import queues_without_letters
+from celeriac.control.broker import queue_reports_without_dead_letter_counts
 from celeriac.control.runs import History
 from celeriac.control.verdict import format_error
 from celeriac.plan import Plan
@@ -63,7 +63,7 @@ class TutorialCounts:
         self._history.close()
 
     def _read_queue_counts(self) -> dict[str, QueueCount]:
-        reports = queues_without_letters(self._plan)
+        reports = queue_reports_without_dead_letter_counts(self._plan)
         return {
             report.name: QueueCount(report.name, report.ready, report.unacked, report.consumers)
             for report in reports

@@ -27,7 +27,7 @@ from celeriac.events import emit
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.redaction import sanitize
 from celeriac.runtime import DelayScheduler, release_waiting_tasks, runtime_of
-from celeriac.security import guard_of
+from celeriac.security import message_guard_of
 from celeriac.tasks.policy import adjust_soft_limit, apply_policies, set_default_time_limit
 from celeriac.transports.connection import Connection
 from celeriac.transports.driver import channel_features, transport_features
@@ -60,7 +60,7 @@ class Consumer(CeleryConsumer):
         app, worker = options["app"], options["controller"]
         # Apply policies before the pool forks, so that its processes inherit them.
         apply_policies(app)
-        guard = guard_of(app)
+        guard = message_guard_of(app)
         if guard is not None:
             guard.require_keys()
         set_default_time_limit(worker)
@@ -137,7 +137,7 @@ class Consumer(CeleryConsumer):
         if self._has_thread_safe_ack and not args:
             kwargs = direct_ack_handler_options(self) | kwargs
         handle = super().create_task_handler(*args, **kwargs)
-        guard = guard_of(self.app)
+        guard = message_guard_of(self.app)
         is_ours_to_raise = (*self.connection_errors, *self.channel_errors, OperationalError)
 
         connection: Any = self.connection
@@ -156,7 +156,7 @@ class Consumer(CeleryConsumer):
                     counted = message.delivery_info.get("deliveries", 0)
                     message.delivery_info["deliveries"] = counted + earlier
                 if guard is not None:
-                    guard.open(message)
+                    guard.unprotect_in_place(message)
                 handle(message)
             except is_ours_to_raise:
                 raise

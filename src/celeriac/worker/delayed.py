@@ -30,6 +30,6 @@ def rewrite_delayed_task(app: Celery, task_id: str, change: Callable[[Any], Rewr
     with editable_channel(app) as channel:
         names = [] if channel is None else task_queue_names(app, channel, None)
         while channel is not None and (message := channel.find_delayed(names, task_id)) is not None:
-            if channel.rewrite(message, change(message)):
+            if channel.replace_delayed_message(message, change(message)):
                 return message
         return None

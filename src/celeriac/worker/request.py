@@ -135,7 +135,7 @@ class Request(compat.Request):
         elif not isinstance(error, Terminated | Ignore | Retry):
             self._set_pending_dead_letter("failed", error, exc_info)
         super().on_failure(exc_info, send_failed_event=send_failed_event, return_ok=return_ok)
-        self._settle_early_ack()
+        self._dead_letter_if_acked_early()
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
         """Handle an exceeded time limit of `timeout` seconds. At the hard limit, the pool process is killed."""
@@ -149,7 +149,7 @@ class Request(compat.Request):
         try:
             super().on_timeout(soft, timeout)
             if not soft:
-                self._settle_early_ack()
+                self._dead_letter_if_acked_early()
         except Exception as failure:
             self._requeue_after_error(failure)
 
@@ -356,7 +356,7 @@ class Request(compat.Request):
         is_more = isinstance(raised, type) and issubclass(raised, type(exception))
         self._owed = PermanentFailure(reason, exception, exc_info.traceback, raised if is_more else None)
 
-    def _settle_early_ack(self) -> None:
+    def _dead_letter_if_acked_early(self) -> None:
         if self._owed is not None and self.acknowledged:
             self._dead_letter_and_ack()
 
@@ -365,7 +365,7 @@ class Request(compat.Request):
         death, self._owed = self._owed, None
         assert death is not None
         try:
-            if self._becomes_dead_letter(death):
+            if self._should_become_dead_letter(death):
                 runtime_of(self.app).sink.publish_dead_letter(
                     self.message,
                     reason=death.reason,
@@ -385,7 +385,7 @@ class Request(compat.Request):
         else:
             self._ack_and_clean_up()
 
-    def _becomes_dead_letter(self, death: PermanentFailure) -> bool:
+    def _should_become_dead_letter(self, death: PermanentFailure) -> bool:
         if death.reason == "poison":
             return True
         policy: Policy | None = getattr(self.task, "policy", None)

@@ -25,7 +25,7 @@ from celeriac.flow.pending import BlockedTasks
 from celeriac.pending import StoredMessage
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.runtime import release_waiting_tasks, runtime_of
-from celeriac.security import guard_of
+from celeriac.security import message_guard_of
 from celeriac.wire import MessageFilter, crash_count_from_headers, replay_generation_of
 from celeriac.worker.check import backend_request_fields, validate_task_message
 
@@ -78,9 +78,9 @@ def revoke_queued_tasks(
         if channel is None:
             return
         names = task_queue_names(app, channel, queues)
-        for messages in channel.withdraw(names, choice, time.time() + _HELD_BACK_S):
+        for messages in channel.hide_and_revoke_matching(names, choice, time.time() + _HELD_BACK_S):
             if messages:
-                channel.forget(record_revoked(app, messages))
+                channel.delete_hidden_messages(record_revoked(app, messages))
                 yield [message.headers["id"] for message in messages]
 
 
@@ -143,14 +143,14 @@ def record_revoked(app: Any, messages: Sequence[Any]) -> list[Any]:
         # Other backends work without them.
         with suppress(ImportError):
             app.loader.import_default_modules()
-    guard, accept = guard_of(app), prepare_accept_content(app.conf.accept_content)
+    guard, accept = message_guard_of(app), prepare_accept_content(app.conf.accept_content)
     ended = []
     with app.events.default_dispatcher(enabled=bool(app.conf.worker_send_task_events)) as dispatcher:
         for message in messages:
             message.accept = accept
             try:
                 if guard is not None:
-                    guard.open(message)
+                    guard.unprotect_in_place(message)
                 validate_task_message(message)
             except Exception as unreadable:  # A worker may have the key that this process lacks.
                 emit("tasks", "task.revoke_left", task_id=message.headers["id"], error=repr(unreadable))

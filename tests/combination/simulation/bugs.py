@@ -56,7 +56,7 @@ BUGS = {
         tuple(f"concurrency+limit/crash after/{hand_off}" for hand_off in range(18, 45)),
     ),
     "key-from-task-id": Bug(
-        "celeriac.transports.sqlite.messages:send", _deduplicate_by_task_id, "unfinished", ("0-29",)
+        "celeriac.transports.sqlite.messages:insert_message", _deduplicate_by_task_id, "unfinished", ("0-29",)
     ),
     "capacity-off-by-one": Bug(
         "celeriac.flow.rules:LimitRules.concurrency_limits_for", _allow_one_more, "concurrency", ("1-29",)

@@ -279,7 +279,9 @@ class Node:
     def count_pending(self) -> dict[str, int]:
         """Return the counts that `celeriac queues` shows."""
         [report] = [
-            each for each in broker.queues_without_letters(self.plan, lambda: self.app) if each.name == QUEUE
+            each
+            for each in broker.queue_reports_without_dead_letter_counts(self.plan, lambda: self.app)
+            if each.name == QUEUE
         ]
         names = ("staged", "delayed", "blocked", "ready", "unacked")
         return {name: count for name in names if (count := getattr(report, name, 0))}

@@ -110,7 +110,7 @@ def test_hostile_text_stays_text_and_secrets_stay_hidden_on_every_page(console):
     keep(asked.plan, bad)
     sighting = RunEvent(time.time(), "retrying", HOSTILE, 1)
     with closing(RunStore(asked.plan.state, asked.plan.folder)) as runs:
-        runs.keep(
+        runs.store_runs(
             [
                 Run(
                     task_id="<script>alert(1)</script>\x1b",
@@ -194,7 +194,7 @@ def test_search_results_can_be_replayed_or_cancelled_in_bulk(console):
         for number in range(6)
     ]
     with closing(RunStore(asked.plan.state, asked.plan.folder)) as kept:
-        kept.keep(runs)
+        kept.store_runs(runs)
     found = asked.get("/tasks?task=shop.import_row&queue=low", headers=JSON).json()
     assert (found["count"], [it["id"][-1] for it in found["runs"]]) == (5, ["0", "1", "2", "4", "5"])
     assert asked.get("/tasks?q=task-0004", headers=JSON).json()["count"] == 1, "found by its id"
@@ -265,7 +265,7 @@ def test_workflow_shows_its_steps_and_the_one_it_is_waiting_for(console):
     rows = [run(f"row-{number}", "shop.row", "succeeded", "first", "g", 1 + number) for number in range(5)]
     last = run("row-5", "shop.row", "running", "first", "g", 9)
     with closing(RunStore(asked.plan.state, asked.plan.folder)) as kept:
-        kept.keep([run("first", "shop.split", "succeeded"), *rows, last])
+        kept.store_runs([run("first", "shop.split", "succeeded"), *rows, last])
     assert [it["root_id"] for it in asked.get("/workflows", headers=JSON).json()["workflows"]] == ["first"]
     split, group = asked.get("/workflows/first", headers=JSON).json()["nodes"]
     assert (group["states"], group["after"], group["depth"]) == (

@@ -78,7 +78,7 @@ def plan(tmp_path) -> Plan:
 
 def keep(plan, *made: Run) -> None:
     with closing(RunStore(plan.state, plan.folder)) as runs:
-        runs.keep(made)
+        runs.store_runs(made)
 
 
 def test_why_falls_back_to_the_history(plan):

@@ -56,7 +56,7 @@ def test_setting_the_clock_of_the_machine_moves_no_lease(
     late = SqlCoordination(f"sqlite:///{file}", clock=machine.clock)
     machine.wait(59)
     assert late.acquire("l", "b", MINUTE) is None
-    assert late.current("l") == term
+    assert late.current_lease("l") == term
     machine.wait(2)
     assert late.acquire("l", "b", MINUTE) is not None
     late.close()
@@ -117,13 +117,13 @@ def test_a_store_of_a_newer_celeriac_is_refused_and_left_alone(store: SqlCoordin
     with sqlite3.connect(file) as database:
         database.execute("UPDATE celeriac_coordination SET version = 99")
     with pytest.raises(CoordinationError, match="COORD-005"):
-        SqlCoordination(f"sqlite:///{file}").current("l")
+        SqlCoordination(f"sqlite:///{file}").current_lease("l")
 
 
 def test_file_that_is_not_a_database_is_rejected(file: Path) -> None:
     file.write_text("no database at all, but long enough to have a header of one\n" * 20)
     with pytest.raises(CoordinationError) as raised:
-        SqlCoordination(f"sqlite:///{file}").current("l")
+        SqlCoordination(f"sqlite:///{file}").current_lease("l")
     assert not isinstance(raised.value, CoordinationUnavailable)
     assert file.read_text().startswith("no database")
 
@@ -146,7 +146,7 @@ def test_unreachable_server_is_unavailable_and_its_password_is_hidden() -> None:
     for url in ("redis://:geheim@127.0.0.1:1/0", "postgresql://shop:geheim@127.0.0.1:1/shop"):
         store = open_coordination(url)
         with pytest.raises(CoordinationUnavailable) as raised:
-            store.current("l")
+            store.current_lease("l")
         assert "geheim" not in str(raised.value)
         assert "geheim" not in store.redacted_url
         store.close()
@@ -171,7 +171,7 @@ def test_older_schema_is_upgraded_without_losing_data(store: SqlCoordination, fi
         database.execute("DROP TABLE celeriac_places")
         database.execute("UPDATE celeriac_coordination SET version = 1")
     again = SqlCoordination(f"sqlite:///{file}", clock=store._clock)
-    assert again.current("l") == term
+    assert again.current_lease("l") == term
     assert again.request_rate_slot("r", "a", RateSpec(MINUTE, MINUTE)) == timedelta()
     with sqlite3.connect(file) as database:
         assert database.execute("SELECT version FROM celeriac_coordination").fetchone() == (2,)

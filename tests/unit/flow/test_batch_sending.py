@@ -17,7 +17,7 @@ from celeriac.control.why import explain
 from celeriac.coordination.permits_sql import SqlPermits
 from celeriac.errors import AppError, CoordinationUnavailable, WrongCall
 from celeriac.plan import Security, Sending
-from celeriac.security import guard_of
+from celeriac.security import message_guard_of
 from celeriac.security.encryption import new_key
 from celeriac.tasks.policy import apply_policies
 from celeriac.testing.bench import bench
@@ -184,7 +184,7 @@ def test_encrypted_calls_stay_encrypted_in_the_batch(tmp_path: Path) -> None:
         app.tasks["save"].delay(f"secret {number}")
     (message,) = take_all(app)
     assert "secret" not in str(message.headers) + str(message.body)
-    guard_of(app).open(message)
+    message_guard_of(app).unprotect_in_place(message)
     assert b"secret 0" in message.body
     assert b"secret 2" in message.body
     app.close()

@@ -38,7 +38,7 @@ from celeriac import (
     wire,
 )
 from celeriac.app.pending import PendingTasks, predecessors
-from celeriac.control.broker import queues_without_letters
+from celeriac.control.broker import queue_reports_without_dead_letter_counts
 from celeriac.control.rescheduling import reschedule
 from celeriac.control.why import explain
 from celeriac.coordination.permits import LimitDueForSweep
@@ -52,7 +52,7 @@ from celeriac.pending import TaskFilter
 from celeriac.plan import Queue, Security, Sending, SharedLimit, Spool
 from celeriac.publish import NotSent
 from celeriac.publish.errors import PartlySent
-from celeriac.publish.publisher import Delivery
+from celeriac.publish.publisher import BrokerSendAttempt
 from celeriac.security.encryption import new_key
 from celeriac.tasks.policy import apply_policies
 from celeriac.testing.inline import InlineWorker
@@ -200,7 +200,7 @@ def test_a_refused_send_leaves_neither_claims_nor_blocked_tasks(
     shop = make(ONE_AT_A_TIME, Policy(unique=Unique()))
     calls = [*(shop.a.s(number) for number in range(3)), shop.b.s("unique")]
     with monkeypatch.context() as patched:
-        patched.setattr(Delivery, "publish", refuse)
+        patched.setattr(BrokerSendAttempt, "publish", refuse)
         with pytest.raises(NotSent):
             send_many(calls)
     with pytest.raises(EncodeError):
@@ -708,21 +708,21 @@ def test_a_send_that_fails_after_holding_a_call_reports_that_call_as_sent(
     shop = make(Policy(key="key", unique=Unique(on_conflict="again")))
     shop.a.delay("first", key="held")
     ending = shop.a.delay("second", key="ended")
-    hold, publish = shop.flow.unique.store_call_in_claim, Delivery.publish
+    hold, publish = shop.flow.unique.store_call_in_claim, BrokerSendAttempt.publish
 
     def end_claim_and_hold(message: Any) -> bool:
         if message.headers[wire.KEY] == "ended":
             shop.flow.unique.release_claim({**message.headers, "id": ending.id}, "failed")
         return hold(message)
 
-    def refuse(delivery: Delivery, messages: Any, **options: Any) -> None:
+    def refuse(delivery: BrokerSendAttempt, messages: Any, **options: Any) -> None:
         if messages:
             raise NotSent("SEND-001", "the broker is down. Nothing was sent.")
         publish(delivery, messages, **options)
 
     with monkeypatch.context() as patched:
         patched.setattr(shop.flow.unique, "store_call_in_claim", end_claim_and_hold)
-        patched.setattr(Delivery, "publish", refuse)
+        patched.setattr(BrokerSendAttempt, "publish", refuse)
         with pytest.raises(PartlySent) as raised:
             send_many([shop.a.s("held", key="held"), shop.a.s("rejected", key="ended")])
     error = raised.value
@@ -854,7 +854,9 @@ def test_tasks_that_a_rate_or_breaker_has_deferred_are_blocked(
     later = shop.a.apply_async(countdown=600)
     shop.work()
     (report,) = (
-        it for it in queues_without_letters(shop.plan, lambda: shop.app) if it.waiting and it.blocked
+        it
+        for it in queue_reports_without_dead_letter_counts(shop.plan, lambda: shop.app)
+        if it.waiting and it.blocked
     )
     assert (report.delayed, report.blocked, report.blocked_by) == (1, 3, {"rate": 2, "breaker": 1})
     assert report.oldest_blocked_s is not None

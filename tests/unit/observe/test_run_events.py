@@ -125,7 +125,7 @@ def test_any_event_is_either_rejected_as_unreadable_or_storable(kept_runs, kind,
     except UnreadableEvent:
         return
     if found is not None:
-        assert kept_runs.keep([found]) == 1
+        assert kept_runs.store_runs([found]) == 1
 
 
 @pytest.fixture(scope="module")

@@ -60,14 +60,14 @@ def tell(tmp_path, runs):
 
 
 def test_rejected_run_does_not_drop_its_batch(tell, runs, said, monkeypatch, eventually):
-    keep = runs.keep
+    keep = runs.store_runs
 
     def refuse_one(batch):
         if any(run.task_id == "c" for run in batch):
             raise RecordsError("RECORD-008", "the records failed: a value")
         return keep(batch)
 
-    monkeypatch.setattr(runs, "keep", refuse_one)
+    monkeypatch.setattr(runs, "store_runs", refuse_one)
     tell("a", "b", "c", "d", "e")
     assert eventually(lambda: runs.count(RunFilter()) == 4)
     assert eventually(lambda: ("runs.dropped", {"count": 1, "reason": "the database refuses it"}) in said)
@@ -90,7 +90,7 @@ def test_events_are_written_after_the_database_is_unlocked(
 
 
 def test_recorder_survives_an_unexpected_error(tell, runs, said, monkeypatch, eventually):
-    keep = runs.keep
+    keep = runs.store_runs
     troubles = [ZeroDivisionError("no")]
 
     def stumble(batch):
@@ -98,7 +98,7 @@ def test_recorder_survives_an_unexpected_error(tell, runs, said, monkeypatch, ev
             raise troubles.pop()
         return keep(batch)
 
-    monkeypatch.setattr(runs, "keep", stumble)
+    monkeypatch.setattr(runs, "store_runs", stumble)
     tell("a")
     assert eventually(lambda: any(event == "recorder.waiting" for event, _ in said), within=60)
 
@@ -113,8 +113,8 @@ def test_recorder_survives_an_unexpected_error(tell, runs, said, monkeypatch, ev
 
 def test_old_runs_are_pruned_while_new_ones_come(tmp_path, monkeypatch, eventually, request):
     old = RunStore("sqlite:///records.db", tmp_path)
-    old.keep([Run(task_id=f"old-{n}", history=(RunEvent(1.0 + n, "received"),)) for n in range(1500)])
-    old.keep([Run(task_id="fresh", history=(RunEvent(time.time(), "received"),))])
+    old.store_runs([Run(task_id=f"old-{n}", history=(RunEvent(1.0 + n, "received"),)) for n in range(1500)])
+    old.store_runs([Run(task_id="fresh", history=(RunEvent(time.time(), "received"),))])
     monkeypatch.setattr(recording, "_IDLE_S", 0.05)
     request.getfixturevalue("tell")("new")
     assert eventually(lambda: sorted(seen.run.task_id for seen in old.find(RunFilter())) == ["fresh", "new"])

@@ -47,7 +47,7 @@ def test_coordination_stays_on_the_broker_if_the_records_are_in_a_file():
     ],
 )  # fmt: skip
 def test_url_becomes_connection_parameters(url, parameters):
-    assert parse_url(url).parameters() == parameters
+    assert parse_url(url).connect_arguments() == parameters
 
 
 @pytest.mark.parametrize(

@@ -8,10 +8,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from celeriac.pools.autoscale import (
+    ArrivalRateAndDuration,
     Backlog,
     Demand,
     RateEstimator,
-    Rates,
     ScalingBounds,
     ScalingDecision,
     ScalingState,
@@ -20,14 +20,18 @@ from celeriac.pools.autoscale import (
 )
 
 BOUNDS = ScalingBounds(2, 8)
-PACE = ScalingTiming.of([2.0])
+PACE = ScalingTiming.from_max_waits([2.0])
 IDLE = Demand(lines=(Backlog(messages=0, max_wait_s=2.0),), running=0)
 
 
 def waiting(
     messages: float, age_s: float = 0.0, *, running: int = 0, task_s: float | None = None, per_s: float = 0.0
 ) -> Demand:
-    rates = Rates() if task_s is None else Rates(arrivals_per_s=per_s, task_s=task_s)
+    rates = (
+        ArrivalRateAndDuration()
+        if task_s is None
+        else ArrivalRateAndDuration(arrivals_per_s=per_s, task_s=task_s)
+    )
     line = Backlog(messages=messages, oldest_age_s=age_s if messages else None, max_wait_s=2.0)
     return Demand(lines=(line,), running=running, rates=rates)
 
@@ -92,7 +96,9 @@ def test_a_worker_of_many_slots_is_counted_by_its_slots() -> None:
 
 
 def test_a_queue_without_an_objective_counts_by_its_messages() -> None:
-    demand = Demand(lines=(Backlog(messages=4),), running=0, rates=Rates(arrivals_per_s=0.0, task_s=0.01))
+    demand = Demand(
+        lines=(Backlog(messages=4),), running=0, rates=ArrivalRateAndDuration(arrivals_per_s=0.0, task_s=0.01)
+    )
     assert once(demand, units=3) == 4
 
 
@@ -132,9 +138,11 @@ def test_gap_in_observations_restarts_the_calm_window() -> None:
 
 
 def test_the_pace_follows_the_strictest_objective() -> None:
-    assert ScalingTiming.of([2.0, 60.0]) == ScalingTiming(cool_down_s=5.0, calm_s=60.0)
-    assert ScalingTiming.of([900.0]) == ScalingTiming(cool_down_s=60.0, calm_s=300.0, arrivals_s=450.0)
-    assert ScalingTiming.of([None]) == ScalingTiming(cool_down_s=30.0, calm_s=150.0)
+    assert ScalingTiming.from_max_waits([2.0, 60.0]) == ScalingTiming(cool_down_s=5.0, calm_s=60.0)
+    assert ScalingTiming.from_max_waits([900.0]) == ScalingTiming(
+        cool_down_s=60.0, calm_s=300.0, arrivals_s=450.0
+    )
+    assert ScalingTiming.from_max_waits([None]) == ScalingTiming(cool_down_s=30.0, calm_s=150.0)
 
 
 def test_the_meter_measures_arrivals_and_run_time() -> None:
@@ -149,7 +157,7 @@ def test_the_meter_measures_arrivals_and_run_time() -> None:
 def test_rate_estimator_has_no_estimate_before_a_task_has_ended() -> None:
     meter = RateEstimator()
     for second in range(9):
-        assert meter.add_sample(float(second), ended=0, running=4, waiting=9) == Rates()
+        assert meter.add_sample(float(second), ended=0, running=4, waiting=9) == ArrivalRateAndDuration()
 
 
 lines = st.builds(
@@ -159,7 +167,9 @@ lines = st.builds(
     max_wait_s=st.none() | st.floats(0.1, 10_000),
 )
 rates = st.builds(
-    Rates, arrivals_per_s=st.none() | st.floats(0, 10_000), task_s=st.none() | st.floats(0, 10_000)
+    ArrivalRateAndDuration,
+    arrivals_per_s=st.none() | st.floats(0, 10_000),
+    task_s=st.none() | st.floats(0, 10_000),
 )
 demands = st.builds(
     Demand, lines=st.lists(lines, max_size=4).map(tuple), running=st.integers(0, 1000), rates=rates
@@ -169,7 +179,7 @@ bounds_ = st.tuples(st.integers(0, 50), st.integers(1, 50)).map(lambda it: Scali
 
 @st.composite
 def histories(draw: st.DrawFn) -> tuple[ScalingBounds, ScalingTiming, list[tuple[float, ScalingDecision]]]:
-    bounds, pace = draw(bounds_), ScalingTiming.of([draw(st.none() | st.floats(0.1, 2000))])
+    bounds, pace = draw(bounds_), ScalingTiming.from_max_waits([draw(st.none() | st.floats(0.1, 2000))])
     units = draw(st.integers(bounds.least, bounds.most))
     slots_each = draw(st.integers(1, 20))
     memory, now, made = ScalingState(), draw(st.floats(0, 1e9)), []
@@ -212,7 +222,7 @@ def test_scaler_never_reverses_direction_within_the_cool_down(
 def test_overload_scales_to_the_maximum_and_idleness_to_the_minimum(
     bounds: ScalingBounds, max_wait_s: float, step_s: float
 ) -> None:
-    pace = ScalingTiming.of([max_wait_s])
+    pace = ScalingTiming.from_max_waits([max_wait_s])
     late = Backlog(messages=1000, oldest_age_s=max_wait_s * 2, max_wait_s=max_wait_s)
     busy = [Demand(lines=(late,), running=bounds.most)] * int(40 / step_s + 12)
     idle = [Demand(lines=(), running=0)] * int(((bounds.most + 2) * 60 + 700) / step_s)

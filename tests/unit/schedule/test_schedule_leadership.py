@@ -78,7 +78,7 @@ def test_a_leader_stops_trusting_its_term_before_the_store_does(
     term = a.acquire_or_renew_lease()
     time.now += 8.1
     assert a.unexpired_lease_term() is None
-    assert store.current("shop/beat") == term
+    assert store.current_lease("shop/beat") == term
     assert a.acquire_or_renew_lease() == term, "nobody followed: the store gives it the same term again"
 
 

@@ -16,7 +16,7 @@ import celeriac
 from celeriac import wire
 from celeriac.errors import MessageRefused, SecurityError
 from celeriac.plan import Plan, Policy, Security, Sender
-from celeriac.security import MessageGuard, guard_of, new_key, new_signing_pair, original_message
+from celeriac.security import MessageGuard, message_guard_of, new_key, new_signing_pair, original_message
 from celeriac.security.guard import task_names_in_message
 
 OLD, NEW = new_key(), new_key()
@@ -65,7 +65,7 @@ def came(parts: dict[str, Any]) -> Message:
 def refusal(by: MessageGuard, parts: dict[str, Any]) -> MessageRefused:
     message = came(parts)
     with pytest.raises(MessageRefused) as refused:
-        by.open(message)
+        by.unprotect_in_place(message)
     assert message.body == parts["body"]
     assert message.headers == parts["headers"]
     return refused.value
@@ -73,7 +73,7 @@ def refusal(by: MessageGuard, parts: dict[str, Any]) -> MessageRefused:
 
 def test_encrypted_message_decrypts_to_its_arguments_without_security_headers():
     message = came(sent(guard()))
-    guard().open(message)
+    guard().unprotect_in_place(message)
     assert message.payload == [[1, 2], {}, NOTHING]
     assert wire.SEALED not in message.headers
     assert wire.SEALED in original_message(message).headers
@@ -89,7 +89,7 @@ def test_body_is_compressed_before_it_is_encrypted():
     parts = sent(guard(), args=("a" * 10_000,), compression="gzip")
     assert len(parts["body"]) < 1000
     message = came(parts)
-    guard().open(message)
+    guard().unprotect_in_place(message)
     assert message.payload[0] == ["a" * 10_000]
 
 
@@ -146,7 +146,7 @@ def test_a_body_with_any_bit_turned_is_refused(place: int, bit: int):
 )
 def test_application_headers_are_preserved_and_authenticated(value: Any):
     parts = sent(guard(), team=value)
-    guard().open(came(parts))
+    guard().unprotect_in_place(came(parts))
     parts["headers"]["team"] = [value]
     assert refusal(guard(), parts).reason == "forged"
 
@@ -155,13 +155,13 @@ def test_headers_that_brokers_change_are_not_authenticated():
     parts = sent(guard(), **{wire.ONCE: "key"})
     del parts["headers"][wire.ONCE]
     parts["headers"].update({"x-death": [{"count": 1}], "x-delivery-count": 2})
-    guard().open(came(parts))
+    guard().unprotect_in_place(came(parts))
 
 
 def test_plaintext_message_is_rejected_unless_the_plan_accepts_it():
     clear = sent(guard(encrypt=False))
     assert refusal(guard(), clear).code == "SEC-010"
-    guard(unprotected="accept").open(came(clear))
+    guard(unprotected="accept").unprotect_in_place(came(clear))
 
 
 def test_a_message_in_the_old_protocol_is_forged():
@@ -175,9 +175,9 @@ def test_a_message_in_the_old_protocol_is_forged():
 def test_old_keys_decrypt_and_the_newest_key_encrypts():
     before = sent(guard(keys=OLD))
     both = guard(keys=f"{NEW}, {OLD}")
-    both.open(came(before))
+    both.unprotect_in_place(came(before))
     after = sent(both)
-    guard(keys=NEW).open(came(after))
+    guard(keys=NEW).unprotect_in_place(came(after))
     assert refusal(guard(keys=NEW), before).reason == "unreadable"
 
 
@@ -202,7 +202,7 @@ def test_forged_message_cannot_trigger_an_encrypted_task():
 def test_a_policy_may_leave_a_task_in_clear():
     by = guard({"shop.add": Policy(encrypt=False)})
     assert wire.SEALED not in sent(by)["headers"]
-    guard({"shop.add": Policy(encrypt=False)}).open(came(sent(by)))
+    guard({"shop.add": Policy(encrypt=False)}).unprotect_in_place(came(sent(by)))
 
 
 def web(**security: Any) -> MessageGuard:
@@ -211,7 +211,7 @@ def web(**security: Any) -> MessageGuard:
 
 def test_a_signed_message_of_a_declared_sender_is_run():
     message = came(sent(web()))
-    web().open(message)
+    web().unprotect_in_place(message)
     assert message.payload[0] == [1, 2]
     assert wire.SIGNED not in message.headers
 
@@ -245,7 +245,7 @@ def test_a_signed_message_that_is_packed_on_the_way_is_still_signed():
     app = celeriac.create_app(
         Plan(security=Security(senders=SENDERS, sender="web", signing_key=WEB[0]), broker="memory://")
     )
-    found = guard_of(app)
+    found = message_guard_of(app)
     assert found is not None
     parts = sent(found, compression="gzip")
     # What a producer does with it afterwards: it packs the body, and says so in a header that is free.
@@ -253,7 +253,7 @@ def test_a_signed_message_that_is_packed_on_the_way_is_still_signed():
     import zlib
 
     message = Message(**{**parts, "body": zlib.compress(parts["body"])}, accept={"application/json"})
-    found.open(message)
+    found.unprotect_in_place(message)
     assert message.payload[0] == [1, 2]
 
 
@@ -286,7 +286,7 @@ def test_settings_and_pickles_of_an_app_hold_no_key():
     assert NEW not in repr(app.conf.table(with_defaults=True))
     assert NEW.encode() not in pickle.dumps(app)
     with pytest.raises(SecurityError, match="SEC-009"):
-        guard_of(pickle.loads(pickle.dumps(app)))
+        message_guard_of(pickle.loads(pickle.dumps(app)))
 
 
 def test_policy_that_requires_encryption_is_rejected_without_keys():

@@ -23,7 +23,7 @@ def test_a_child_forked_while_other_threads_are_inside_sqlite_can_use_the_file(t
 
     def work() -> None:
         while not over.is_set():
-            with results.statement() as execute:
+            with results.autocommit_executor() as execute:
                 execute(BUSY).fetchall()
         results.close()
 
@@ -42,7 +42,7 @@ def test_a_child_forked_while_other_threads_are_inside_sqlite_can_use_the_file(t
 
 def test_process_can_fork_inside_its_own_statement(tmp_path: Path) -> None:
     results = ResultsFile(tmp_path / "results.db")
-    with results.statement():
+    with results.autocommit_executor():
         assert _fork_and_read(results, forks=1) == 0
     results.close()
 
@@ -52,7 +52,7 @@ def _fork_and_read(results: ResultsFile, forks: int = 0) -> int:
     child = os.fork()
     if child == 0:
         signal.alarm(60)
-        with results.statement() as execute:
+        with results.autocommit_executor() as execute:
             execute("SELECT count(*) FROM sqlite_master").fetchall()
         os._exit(_fork_and_read(results, forks - 1) if forks else 0)
     return os.waitpid(child, 0)[1]

@@ -32,7 +32,7 @@ class Channel:
     def held_message(self, tag: str) -> str:
         return tag
 
-    def remove(self, acked: list[str]) -> int:
+    def remove_acked(self, acked: list[str]) -> int:
         self.written.append(list(acked))
         return len(acked)
 
@@ -131,7 +131,7 @@ class OneSlot(MessageDeliverer[str]):
     def _deliver(self, item: str) -> None:
         self.qos.append("message", item)
 
-    _fetch_batch = deliverable_payload = _is_leased = _requeue_items = None
+    _fetch_batch = payload_if_deliverable = _is_leased = _requeue_items = None
 
     def _tag_of_item(self, item: str) -> str:
         return str(item)

@@ -58,7 +58,7 @@ class Arrivals(delivery.MessageDeliverer[int]):
         self._time.now = max(self._time.now, self._next)
         self.request_fetch()
 
-    def deliverable_payload(self, item: int) -> dict[str, Any] | None: ...
+    def payload_if_deliverable(self, item: int) -> dict[str, Any] | None: ...
     def _tag_of_item(self, item: int) -> str:
         return str(item)
 

@@ -42,7 +42,7 @@ def test_a_child_forked_in_the_middle_of_a_write_can_use_the_file(tmp_path: Path
 def test_inspecting_the_broker_keeps_the_lease_of_the_same_process(tmp_path: Path) -> None:
     page = StartedMessages(tmp_path, 7)
     assert _fork_and_ask(lambda: has_consumer_process_exited(tmp_path, 7)) is False
-    page.mark(3)
+    page.mark_started(3)
     assert started_message_ids(tmp_path, 7) == {3}
     assert _fork_and_ask(lambda: has_consumer_process_exited(tmp_path, 7)) is False
     assert _fork_and_ask(lambda: started_message_ids(tmp_path, 7) == {3}) is True

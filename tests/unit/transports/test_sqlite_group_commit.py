@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from celeriac.errors import BrokerUnavailable
-from celeriac.transports.sending import NoRoomYet, OutgoingMessage, queue_full_error
+from celeriac.transports.sending import BlockingQueueFull, OutgoingMessage, queue_full_error
 from celeriac.transports.sqlite.group_commit import GroupCommit
 from celeriac.transports.sqlite.location import BrokerUrl
 from celeriac.transports.sqlite.store import Store
@@ -56,7 +56,7 @@ def send(store: Counting, numbers: Sequence[int]) -> list[Future[set[str]]]:
         def write(db: sqlite3.Connection, _: Sequence[OutgoingMessage]) -> set[str]:
             db.execute("INSERT INTO meta VALUES (?, 'sent')", (str(number),))
             if number == 3:
-                raise NoRoomYet(queue_full_error("default", 1, 1))
+                raise BlockingQueueFull(queue_full_error("default", 1, 1))
             return {str(number)}
 
         return gathering.send(store, (), write)
@@ -84,7 +84,7 @@ def test_concurrent_publishes_share_one_commit(store: Counting) -> None:
 
 def test_rejected_publish_does_not_affect_the_others(store: Counting) -> None:
     answers = send(store, range(OTHERS))
-    assert isinstance(answers[3].exception(), NoRoomYet)
+    assert isinstance(answers[3].exception(), BlockingQueueFull)
     assert not any(answer.exception() for answer in answers if answer is not answers[3])
     assert sent(store) == set(range(OTHERS)) - {3}
 

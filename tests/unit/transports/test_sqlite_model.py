@@ -84,7 +84,7 @@ class BrokerAgainstModel(RuleBasedStateMachine):
         row = to_row(message, queue, self.now, ttl)
         due = self.now + delay if delay else None
         with self.store.write_transaction() as db:
-            stored = messages.send(db, _with_due(row, due))
+            stored = messages.insert_message(db, _with_due(row, due))
             number = db.execute("SELECT max(id) FROM messages").fetchone()[0]
         assert stored == (once is None or once not in self.once)
         if stored:
@@ -132,7 +132,7 @@ class BrokerAgainstModel(RuleBasedStateMachine):
     @precondition(lambda self: self._held())
     def start(self, data: st.DataObject) -> None:
         number = data.draw(st.sampled_from(self._held()))
-        self.pages[self.expected[number].owner or 0].mark(number)
+        self.pages[self.expected[number].owner or 0].mark_started(number)
 
     @rule(data=st.data())
     @precondition(lambda self: self._held())

@@ -72,7 +72,7 @@ def leases(client: Client) -> Iterator[MakeLeases]:
 
 def test_capacity_is_the_limit_minus_held_and_claimed_messages(client: Client, leases: MakeLeases) -> None:
     held = leases(limit=4)
-    held.hold(JOBS, ["a"])
+    held.start_renewing(JOBS, ["a"])
     assert held.capacity() == 3
     assert held.reserve_capacity(0) == 3
     assert (held.capacity(), held.reserve_capacity(0)) == (0, 0)
@@ -87,7 +87,7 @@ def test_sqs_gives_ten_at_most_however_many_may_be_held(client: Client, leases: 
 
 def test_settling_a_message_wakes_a_waiting_receiver(client: Client, leases: MakeLeases) -> None:
     held = leases(limit=1)
-    held.hold(JOBS, ["a"])
+    held.start_renewing(JOBS, ["a"])
     claimed: list[int] = []
     waiting = threading.Thread(target=lambda: claimed.append(held.reserve_capacity(60)))
     waiting.start()
@@ -100,8 +100,8 @@ def test_leases_are_renewed_ten_at_a_time_and_each_queue_by_itself(
     client: Client, leases: MakeLeases
 ) -> None:
     held = leases()
-    held.hold(JOBS, [f"j{number}" for number in range(12)])
-    held.hold(MAIL, ["m"])
+    held.start_renewing(JOBS, [f"j{number}" for number in range(12)])
+    held.start_renewing(MAIL, ["m"])
     held.renew()
     assert sorted(len(handles) for _, handles in client.renewed) == [1, 2, 10]
     assert {url for url, handles in client.renewed if "m" in handles} == {MAIL}
@@ -109,7 +109,7 @@ def test_leases_are_renewed_ten_at_a_time_and_each_queue_by_itself(
 
 def test_released_message_is_not_hidden_again(client: Client, leases: MakeLeases) -> None:
     held = leases()
-    held.hold(JOBS, ["a", "b"])
+    held.start_renewing(JOBS, ["a", "b"])
     held.release_with_delay(JOBS, "a", 0)
     held.renew()
     assert (client.shown, client.renewed) == ([("a", 0)], [(JOBS, ["b"])])
@@ -119,7 +119,7 @@ def test_an_ack_that_sqs_did_not_take_stays_hidden_and_is_tried_again(
     client: Client, leases: MakeLeases
 ) -> None:
     held = leases(limit=1)
-    held.hold(JOBS, ["a"])
+    held.start_renewing(JOBS, ["a"])
     client.trouble = AWAY
     held.delete_message(JOBS, "a")
     assert held.capacity() == 1
@@ -144,7 +144,7 @@ def test_renewal_continues_after_an_outage_or_a_lost_message(
     client: Client, leases: MakeLeases, caplog: pytest.LogCaptureFixture
 ) -> None:
     held = leases()
-    held.hold(JOBS, ["a", "b"])
+    held.start_renewing(JOBS, ["a", "b"])
     client.trouble = AWAY
     held.renew()
     client.trouble, client.gone = None, {"a"}
@@ -183,7 +183,7 @@ def test_a_time_that_cannot_be_read_delays_nothing(eta: object) -> None:
 def test_renewal_thread_survives_an_unexpected_error(client: Client, leases: MakeLeases) -> None:
     held = leases(lease_s=1)
     client.trouble = RuntimeError("a client that went wrong")
-    held.hold(JOBS, ["a"])
+    held.start_renewing(JOBS, ["a"])
     eventually(lambda: client.tries >= 2)
     client.trouble = None
     eventually(lambda: client.renewed)

@@ -81,7 +81,7 @@ def test_receiver_long_polls_an_empty_queue_and_polls_immediately_under_load(
 def test_receiver_does_not_poll_without_capacity(
     queue: Queue, leases: VisibilityLeases, receiver: Any
 ) -> None:
-    leases.hold(URL, ["x", "y"])
+    leases.start_renewing(URL, ["x", "y"])
     queue.answers = [["a"]]
     receiver()
     leases.stop_renewing("x")
@@ -95,7 +95,7 @@ def test_messages_beyond_the_capacity_are_requeued(
     def fill(url: str, count: int, wait_s: int) -> list[dict[str, Any]]:
         # Another queue's messages came while this one was waited for.
         if not queue.taken and not queue.given_back:
-            leases.hold(URL, ["x"])
+            leases.start_renewing(URL, ["x"])
             return [{"ReceiptHandle": "a"}, {"ReceiptHandle": "b"}]
         return original(url, count, wait_s)
 

@@ -26,7 +26,7 @@ class Channel:
     def held_message(self, tag: str) -> str:
         return tag
 
-    def remove(self, acked: list[str]) -> int:
+    def remove_acked(self, acked: list[str]) -> int:
         self.asked.set()
         assert self.answer.wait(60)
         if self.is_away:
@@ -110,7 +110,7 @@ def test_nothing_is_fetched_nor_acked_while_results_cannot_be_stored() -> None:
     holding.append("message", "1")
     holding.ack("1")
     with pytest.raises(AcksWait):
-        holding.drain_acked()
+        holding.take_buffered_acks()
     assert (holding.unsettled_messages, channel.removed) == (["1"], [])
     channel.results_are_away = False
     holding.write_acks()

@@ -156,7 +156,7 @@ class BrokerStore:
             for state in occupied:
                 tasks: Iterator[PendingTask] = (
                     self._to_pending_task(message)
-                    for messages in channel.withdraw([state.name], selection, None)
+                    for messages in channel.hide_and_revoke_matching([state.name], selection, None)
                     for message in messages
                 )
                 # Stop at the last task that is wanted, instead of reading those that follow.
@@ -178,7 +178,7 @@ class BrokerStore:
         if not names:
             return
         with self._open_channel(BrokerSettings.from_app(self._load(), self._plan)) as channel:
-            for messages in channel.withdraw(names, selection, time.time() + _HIDDEN_S):
+            for messages in channel.hide_and_revoke_matching(names, selection, time.time() + _HIDDEN_S):
                 if messages:
                     revoked = revoke(
                         [
@@ -186,7 +186,9 @@ class BrokerStore:
                             for message in messages
                         ]
                     )
-                    channel.forget([message for message in messages if message.headers["id"] in revoked])
+                    channel.delete_hidden_messages(
+                        [message for message in messages if message.headers["id"] in revoked]
+                    )
                     # The messages that were not deleted are marked, so a worker will discard them.
                     yield [message.headers["id"] for message in messages]
 

@@ -237,7 +237,7 @@ class SpoolStore(_UnpublishedTaskStore):
         """Do nothing, because the file is opened for each operation."""
 
     def _read_record_page(self, after: int, task_id: str | None) -> list[tuple[SpoolRecord, str | None]]:
-        return self._spool.records(after, _PAGE_SIZE, task_id)
+        return self._spool.read_records(after, _PAGE_SIZE, task_id)
 
     @contextmanager
     def _lock_record_page(self, after: int) -> Iterator[_LockedRecordPage]:
@@ -288,7 +288,7 @@ class OutboxStore(_UnpublishedTaskStore):
         return self._opened
 
     def _read_record_page(self, after: int, task_id: str | None) -> list[tuple[SpoolRecord, str | None]]:
-        return self._outbox.records(after, _PAGE_SIZE, task_id)
+        return self._outbox.read_task_rows(after, _PAGE_SIZE, task_id)
 
     @contextmanager
     def _lock_record_page(self, after: int) -> Iterator[_LockedRecordPage]:

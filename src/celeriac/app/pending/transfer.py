@@ -46,7 +46,12 @@ def transfer_messages(source: Celery, target: Celery, queues: Sequence[str]) -> 
     connection: Any = source.connection_for_read()
     connection.transport_options = {**connection.transport_options, "takes_early": True}
     with closing(SharedPublisher(target)) as publisher:
-        errors = (KombuError, *publisher.errors, *connection.connection_errors, *connection.channel_errors)
+        errors = (
+            KombuError,
+            *publisher.broker_error_types,
+            *connection.connection_errors,
+            *connection.channel_errors,
+        )
         try:
             if not publisher.capabilities.makes_queues:
                 _declare_queues(target, [name for name in queues if not publisher.has_queue(name)])

@@ -43,7 +43,7 @@ def check_postgres_vacuum_blocked(snapshot: SystemSnapshot) -> Iterator[Finding]
         for place, blocker in enumerate(server.blockers)
         if place == 0 or blocker.age_s is not None or blocker.kind != "backend"
     ]
-    for blocker in list(filter(_is_old, suspects))[:_MAX_BLOCKERS]:
+    for blocker in list(filter(_is_vacuum_blocker_old, suspects))[:_MAX_BLOCKERS]:
         subject, fix = _describe_blocker(blocker)
         duration = "" if blocker.age_s is None else f"{format_age(blocker.age_s)} and "
         is_trouble = (blocker.age_s or 0) >= _TROUBLE_AGE_S or blocker.transactions >= _TROUBLE_TRANSACTIONS
@@ -63,7 +63,7 @@ def check_postgres_vacuum_blocked(snapshot: SystemSnapshot) -> Iterator[Finding]
         )
 
 
-def _is_old(blocker: VacuumBlocker) -> bool:
+def _is_vacuum_blocker_old(blocker: VacuumBlocker) -> bool:
     if blocker.age_s is not None and blocker.age_s >= _ADVICE_AGE_S:
         return True
     if blocker.kind in ("replica", "slot"):
@@ -109,9 +109,11 @@ def check_postgres_privileges(snapshot: SystemSnapshot) -> Iterator[Finding]:
     server = snapshot.postgres.result()
     if server is None:
         return
-    user, schema = _quote(server.user), _quote(server.schema)
+    user, schema = _quote_sql_identifier(server.user), _quote_sql_identifier(server.schema)
     if not server.has_tables and not server.may_create:
-        place = f"SCHEMA {schema}" if server.has_schema else f"DATABASE {_quote(server.database)}"
+        place = (
+            f"SCHEMA {schema}" if server.has_schema else f"DATABASE {_quote_sql_identifier(server.database)}"
+        )
         problem = f"create the tables in the schema {schema}"
         fix = f"GRANT CREATE ON {place} TO {user}; or have the owner run the output of `celeriac render sql`"
     elif not server.may_use_schema:
@@ -126,7 +128,7 @@ def check_postgres_privileges(snapshot: SystemSnapshot) -> Iterator[Finding]:
     )
 
 
-def _quote(name: str) -> str:
+def _quote_sql_identifier(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
 
 
@@ -207,5 +209,5 @@ def check_postgres_unsynced(snapshot: SystemSnapshot) -> Iterator[Finding]:
         yield Finding(
             at=format_address(snapshot.plan.broker),
             message="synchronous_commit is off, so a server crash can lose confirmed tasks",
-            fix=f"ALTER ROLE {_quote(server.user)} SET synchronous_commit = on;",
+            fix=f"ALTER ROLE {_quote_sql_identifier(server.user)} SET synchronous_commit = on;",
         )

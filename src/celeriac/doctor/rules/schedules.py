@@ -39,7 +39,7 @@ def check_beat_is_running(snapshot: SystemSnapshot) -> Iterator[Finding]:
     if not names or (leader is not None and died is None):
         return
     if (
-        not snapshot.is_running()
+        not snapshot.is_any_process_running()
         or _has_beat_just_started(snapshot)
         or scheduler_class(snapshot.load()) != OURS
     ):

@@ -33,7 +33,7 @@ def check_any_process_running(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
     There is no `celeriac up` in this directory, no consumer at the broker and no leading beat.
     """
-    if not snapshot.is_running() and snapshot.coordination.result() is None:
+    if not snapshot.is_any_process_running() and snapshot.coordination.result() is None:
         yield Finding(
             at=f"plan {snapshot.plan.name}",
             message="nothing is running: no worker, no beat and no celeriac up",
@@ -106,7 +106,7 @@ def check_empty_queue_without_workers(snapshot: SystemSnapshot) -> Iterator[Find
     Queues of pools that may have zero `replicas` are not reported.
     """
     plan = snapshot.plan
-    if not snapshot.is_running():
+    if not snapshot.is_any_process_running():
         return
     up = snapshot.up.result()
     starting = {process.pool for process in up.processes if process.state == "starting"} if up else set()

@@ -26,7 +26,7 @@ import msgspec
 from celeriac import private_files
 from celeriac.plan import Plan
 from celeriac.stores.forks import ProcessLocal
-from celeriac.stores.locks import lock_for_process, locked
+from celeriac.stores.locks import hold_file_lock, lock_for_process
 
 #: The metric family's name, followed by its label values.
 Key = tuple[str, ...]
@@ -220,7 +220,7 @@ class CountsFolder:
         """
         if not self.folder.is_dir():
             return {}
-        with locked(self.folder / "lock"):
+        with hold_file_lock(self.folder / "lock"):
             total, folded = self._read_total_file()
             files = self._counter_files()
             dead = [path for path in files if not is_owner_running(path)]

@@ -62,7 +62,7 @@ class Job:
     def terminate(self, signal: int) -> None:
         """Do nothing. Celery calls this after `TaskPool.terminate_job`, which has already ended the job."""
 
-    def accept(self) -> None:
+    def report_started(self) -> None:
         """Report to Celery that the task has started."""
         if self._accept_callback is not None:
             self._accept_callback(self.number, time.monotonic())
@@ -81,7 +81,7 @@ class Job:
         if self._timeout:
             timers.append(loop.call_later(self._timeout, self._on_hard_time_limit))
         try:
-            self.accept()
+            self.report_started()
             outcome = await GreenletCall(self.run_in_current_thread, self._translate_cancellation)
         except JobCancelled:
             return
@@ -89,47 +89,47 @@ class Job:
             if not self._is_finished:
                 raise
         except BaseException as error:
-            self.fail(error)
+            self.report_tracer_error(error)
         else:
-            self.succeed(outcome)
+            self.report_result(outcome)
         finally:
             for timer in timers:
                 timer.cancel()
 
-    def succeed(self, outcome: Any) -> None:
+    def report_result(self, outcome: Any) -> None:
         """Pass the tracer's result to Celery, unless an outcome has already been reported."""
         if not self._is_finished and self._callback is not None:
             self._is_finished = True
             self._callback(outcome)
 
-    def fail(self, error: BaseException) -> None:
+    def report_tracer_error(self, error: BaseException) -> None:
         """Report an exception from the tracer itself. The tracer handles the task's own exceptions."""
         if not self._is_finished and self._error_callback is not None:
             self._is_finished = True
             self._error_callback(ExceptionInfo((type(error), error, error.__traceback__)))
 
-    def interrupt(self, error: BaseException) -> None:
+    def raise_in_coroutine(self, error: BaseException) -> None:
         """Raise an exception at the coroutine's current `await`. Only the loop's thread may call this."""
         if self._task is not None and not self._task.done():
             self._to_raise = error
             self._task.cancel()
 
-    def end(self) -> None:
+    def cancel_until_finished(self) -> None:
         """Cancel the job until it ends, without reporting an outcome. Only the loop's thread may call this."""
         self._is_finished = True
         if self._task is not None and not self._task.done():
-            self.interrupt(JobCancelled())
-            asyncio.get_running_loop().call_later(_RECANCEL_INTERVAL_S, self.end)
+            self.raise_in_coroutine(JobCancelled())
+            asyncio.get_running_loop().call_later(_RECANCEL_INTERVAL_S, self.cancel_until_finished)
 
     def _on_soft_time_limit(self) -> None:
         if self._timeout_callback is not None:
             self._timeout_callback(True, self._soft_timeout)
-        self.interrupt(SoftTimeLimitExceeded())
+        self.raise_in_coroutine(SoftTimeLimitExceeded())
 
     def _on_hard_time_limit(self) -> None:
         if self._is_finished:
             return
-        self.end()
+        self.cancel_until_finished()
         if self._timeout_callback is not None:
             self._timeout_callback(False, self._timeout)
 
@@ -155,14 +155,14 @@ class GreenletBridge(greenlet):
     _loop: Any
     _task: Any
 
-    def begin(self) -> None:
+    def attach_to_task(self) -> None:
         """Attach the greenlet to the current asyncio task."""
         self.parent = getcurrent()
         self._loop, self._task = asyncio.get_running_loop(), asyncio.current_task()
         # Copy the context, so that the function sees the caller's variables but cannot change them.
         self.gr_context = contextvars.copy_context()
 
-    def end(self) -> Any:
+    def take_result(self) -> Any:
         """Return the function's result, and drop all references to the task."""
         outcome, self.outcome = self.outcome, None
         self._task, self.gr_context = None, _EMPTY
@@ -170,19 +170,19 @@ class GreenletBridge(greenlet):
 
     def run(self, function: Callable[[], Any] | None) -> None:
         while function is not None:
-            self._leave_loop()
+            self._hide_running_loop()
             try:
                 self.outcome = function()
             finally:
-                self._enter_loop()
+                self._restore_running_loop()
             function = None
-            function = self._wait(_FINISHED)
+            function = self._switch_to_parent(_FINISHED)
 
     def celeriac_drive(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Run a coroutine to completion, passing each future that it awaits to the parent greenlet."""
         send: Callable[[Any], Any] = coroutine.send
         value: Any = None
-        self._enter_loop()
+        self._restore_running_loop()
         try:
             while True:
                 try:
@@ -190,23 +190,23 @@ class GreenletBridge(greenlet):
                 except StopIteration as end:
                     return end.value
                 try:
-                    value, send = self._wait(waited_for), coroutine.send
+                    value, send = self._switch_to_parent(waited_for), coroutine.send
                 except BaseException as error:
                     value, send = error, coroutine.throw
         finally:
-            self._leave_loop()
+            self._hide_running_loop()
 
-    def _wait(self, value: Any) -> Any:
+    def _switch_to_parent(self, value: Any) -> Any:
         assert self.parent is not None
         return self.parent.switch(value)
 
-    def _leave_loop(self) -> None:
+    def _hide_running_loop(self) -> None:
         """Hide the running loop from synchronous code, which may block or start its own loop."""
         # Since Python 3.14 a thread has one current task, whichever loop runs.
         asyncio._leave_task(self._loop, self._task)
         asyncio._set_running_loop(None)
 
-    def _enter_loop(self) -> None:
+    def _restore_running_loop(self) -> None:
         """Restore the running loop and the current asyncio task."""
         asyncio._set_running_loop(self._loop)
         asyncio._enter_task(self._loop, self._task)
@@ -245,7 +245,7 @@ class GreenletCall:
     def __await__(self) -> Generator[Any, Any, Any]:
         free = _idle.bridges
         bridge = free.pop() if free else GreenletBridge()
-        bridge.begin()
+        bridge.attach_to_task()
         step: Callable[[Any], Any] = bridge.switch
         argument: Any = self._function
         while (waited_for := step(argument)) is not _FINISHED:
@@ -255,7 +255,7 @@ class GreenletCall:
                 step, argument = bridge.throw, self._translate(error)
             except BaseException as error:
                 step, argument = bridge.throw, error
-        outcome = bridge.end()
+        outcome = bridge.take_result()
         if len(free) < _MAX_IDLE_BRIDGES:
             free.append(bridge)
         return outcome

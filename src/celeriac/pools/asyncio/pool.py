@@ -117,9 +117,9 @@ class TaskPool(BasePool):
                 self._starting.append(job)
                 if not self._is_woken:
                     self._is_woken = True
-                    self._loop.call_soon_threadsafe(self._run_starting_jobs)
+                    self._loop.call_soon_threadsafe(self._launch_jobs_on_loop)
 
-    def _run_starting_jobs(self) -> None:
+    def _launch_jobs_on_loop(self) -> None:
         self._is_woken = False  # reset this first, so that no wake-up is lost
         while self._starting:
             self._run_on_loop(self._starting.popleft())
@@ -164,15 +164,15 @@ class TaskPool(BasePool):
         if job is None:
             return
         if is_soft:
-            job.interrupt(SoftTimeLimitExceeded())
+            job.raise_in_coroutine(SoftTimeLimitExceeded())
         else:
-            job.end()
+            job.cancel_until_finished()
 
     def _cancel_all_jobs(self) -> None:
         with self._lock:
             running = list(self._running.values())
         for job in running:
-            job.end()
+            job.cancel_until_finished()
 
     async def _wait_until_idle(self) -> None:
         while self._running or self._waiting:
@@ -212,10 +212,10 @@ def _raise_gc_threshold() -> None:
 
 
 def _run_synchronously(job: Job) -> None:
-    job.accept()
+    job.report_started()
     try:
         outcome = job.run_in_current_thread()
     except BaseException as error:
-        job.fail(error)
+        job.report_tracer_error(error)
     else:
-        job.succeed(outcome)
+        job.report_result(outcome)

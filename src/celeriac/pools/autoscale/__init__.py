@@ -7,9 +7,9 @@ workers of a pool. benchmarks/README.md compares it with other algorithms.
 from __future__ import annotations
 
 from celeriac.pools.autoscale.decision import (
+    ArrivalRateAndDuration,
     Backlog,
     Demand,
-    Rates,
     ScalingBounds,
     ScalingDecision,
     ScalingState,
@@ -19,11 +19,11 @@ from celeriac.pools.autoscale.decision import (
 from celeriac.pools.autoscale.watch import QueueSample, RateEstimator, ScalingController
 
 __all__ = [
+    "ArrivalRateAndDuration",
     "Backlog",
     "Demand",
     "QueueSample",
     "RateEstimator",
-    "Rates",
     "ScalingBounds",
     "ScalingController",
     "ScalingDecision",

@@ -51,7 +51,7 @@ class ScalingTiming:
     arrivals_s: float = 20.0
 
     @classmethod
-    def of(cls, max_waits_s: Iterable[float | None], *, least_s: float = 5.0) -> ScalingTiming:
+    def from_max_waits(cls, max_waits_s: Iterable[float | None], *, least_s: float = 5.0) -> ScalingTiming:
         """Derive the time constants from the shortest `max_wait`. `least_s` is the minimum cool-down."""
         wait_s = min((wait for wait in max_waits_s if wait is not None), default=30.0)
         cool_down_s = min(max(wait_s, least_s), 60.0)
@@ -112,7 +112,7 @@ def decide_scaling(
     wanted = _units_for_slots(demand.slots_needed(GROW_ABOVE), slots_each)
     wanted_with_margin = max(wanted, _units_for_slots(demand.slots_needed(SHRINK_BELOW), slots_each))
     floor = _units_for_slots(demand.work, slots_each)
-    memory = _record_demand(memory, pace, wanted_with_margin, now)
+    memory = _add_demand_sample(memory, pace, wanted_with_margin, now)
     target, because = units, "enough"
     if units < bounds.least or units > bounds.most:
         target, because = min(max(units, bounds.least), bounds.most), "outside the configured range"
@@ -150,7 +150,7 @@ def _has_elapsed(since: float | None, span_s: float, now: float) -> bool:
     return since is None or now - since >= span_s
 
 
-def _record_demand(memory: ScalingState, pace: ScalingTiming, need: int, now: float) -> ScalingState:
+def _add_demand_sample(memory: ScalingState, pace: ScalingTiming, need: int, now: float) -> ScalingState:
     # After a gap in the observations, start a new window instead of assuming that demand was low.
     is_gap = memory.seen_at is None or now - memory.seen_at > pace.calm_s
     history = () if is_gap else memory.needs
@@ -207,7 +207,7 @@ class Backlog:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Rates:
+class ArrivalRateAndDuration:
     """The recent arrival rate and the mean task duration. Each is None until it has been measured."""
 
     arrivals_per_s: float | None = None
@@ -220,7 +220,7 @@ class Demand:
 
     lines: tuple[Backlog, ...]
     running: int
-    rates: Rates = Rates()
+    rates: ArrivalRateAndDuration = ArrivalRateAndDuration()
 
     @property
     def waiting(self) -> float:

@@ -7,9 +7,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from celeriac.pools.autoscale.decision import (
+    ArrivalRateAndDuration,
     Backlog,
     Demand,
-    Rates,
     ScalingBounds,
     ScalingDecision,
     ScalingState,
@@ -50,12 +50,12 @@ class ScalingController:
         self._slots_each = slots_each
         self._is_shared = is_shared
         # Use a longer cool-down for workers, which take seconds to start.
-        self.pace = ScalingTiming.of(max_waits_s.values(), least_s=5.0 if is_shared else 15.0)
+        self.pace = ScalingTiming.from_max_waits(max_waits_s.values(), least_s=5.0 if is_shared else 15.0)
         self._memory = ScalingState()
         self._meter = RateEstimator(self.pace.arrivals_s)
         self._filled_at: dict[str, float] = {}
 
-    def decide(
+    def decide_size(
         self,
         bounds: ScalingBounds,
         sights: Iterable[QueueSample],
@@ -98,7 +98,9 @@ class ScalingController:
             (max_wait_s for max_wait_s in self._max_waits_s.values() if max_wait_s is not None), default=None
         )
 
-    def _estimate_backlog(self, sample: QueueSample, rates: Rates, running: int, now: float) -> Backlog:
+    def _estimate_backlog(
+        self, sample: QueueSample, rates: ArrivalRateAndDuration, running: int, now: float
+    ) -> Backlog:
         share = self._worker_share_of_messages(sample)
         age_s = sample.oldest_age_s
         if not sample.messages:
@@ -127,7 +129,7 @@ class RateEstimator:
         self._last: tuple[float, int, float] | None = None
         self._seconds = self._arrived = self._busy_s = self._ended = 0.0
 
-    def add_sample(self, at: float, *, ended: int, running: int, waiting: float) -> Rates:
+    def add_sample(self, at: float, *, ended: int, running: int, waiting: float) -> ArrivalRateAndDuration:
         """Add a measurement taken at the monotonic time `at`, and return the updated estimates.
 
         `ended` is the total number of finished tasks. If it has decreased, the measurement only sets a new baseline.
@@ -145,7 +147,9 @@ class RateEstimator:
         self._ended = self._ended * of_tasks + new
         return self._current_rates()
 
-    def _current_rates(self) -> Rates:
+    def _current_rates(self) -> ArrivalRateAndDuration:
         if self._ended < 1 or not self._seconds:
-            return Rates()
-        return Rates(arrivals_per_s=self._arrived / self._seconds, task_s=self._busy_s / self._ended)
+            return ArrivalRateAndDuration()
+        return ArrivalRateAndDuration(
+            arrivals_per_s=self._arrived / self._seconds, task_s=self._busy_s / self._ended
+        )

@@ -221,7 +221,7 @@ class SlotController:
         if identity != self._identity:
             self._register_with_parent(request.message.channel)
         if not identity:
-            self._share_connection(request.message.channel)
+            self._send_broker_socket_to_parent(request.message.channel)
         if not identity or not request.task.acks_late:
             self._copy.write(request.message)
         self.pool.request = request
@@ -232,7 +232,7 @@ class SlotController:
     _identity = ""
     _shared: Any = None
 
-    def _share_connection(self, channel: Any) -> None:
+    def _send_broker_socket_to_parent(self, channel: Any) -> None:
         """Send the parent a duplicate of the broker socket, once per connection."""
         # A RabbitMQ channel reconnects by itself, and then has a new `life`.
         life = getattr(channel, "life", channel)
@@ -244,7 +244,7 @@ class SlotController:
         """Send the parent this consumer's id and lock, so that it can settle our messages after a crash."""
         self._identity = channel_features(channel).consumer_id
         self._memory.set_consumer_id(self._identity)
-        guard = channel.guard() if self._identity else None
+        guard = channel.takeover_guard() if self._identity else None
         if guard is not None:
             # Keep our descriptor open too. The lock is released when both copies are closed.
             self._guard = guard

@@ -34,19 +34,19 @@ def command_handlers(pool: Any) -> dict[str, Callable[..., Any]]:
     wrapped: dict[str, Callable[..., Any]] = {
         name: partial(_handle_command, pool, name, handler) for name, handler in Panel.data.items()
     }
-    wrapped["stats"] = partial(_report_stats, pool, wrapped["stats"])
+    wrapped["stats"] = partial(_handle_stats_command, pool, wrapped["stats"])
     wrapped["scheduled"] = wrapped["dump_schedule"] = partial(_list_scheduled_tasks, pool)
     return wrapped
 
 
-def _report_stats(pool: Any, handler: Callable[..., Any], panel_state: Any, **arguments: Any) -> Any:
+def _handle_stats_command(pool: Any, handler: Callable[..., Any], panel_state: Any, **arguments: Any) -> Any:
     # The parent's own count does not follow the pool's size.
     prefetch_count = pool.limit * panel_state.consumer.prefetch_multiplier
     return {**handler(panel_state, **arguments), "prefetch_count": prefetch_count}
 
 
 def _list_scheduled_tasks(pool: Any, panel_state: Any, **_: Any) -> list[dict[str, Any]]:
-    pool.refresh()
+    pool.refresh_worker_state()
     return list(pool.mirror.scheduled)
 
 
@@ -57,7 +57,7 @@ def _handle_command(
     if translate is not None and name in _FORWARDED_FIRST:
         _forward_to_slots(pool, translate, panel_state, arguments)
     if name in _NEEDS_SLOT_STATE and (name != "revoke_by_stamped_headers" or arguments.get("terminate")):
-        pool.refresh()
+        pool.refresh_worker_state()
     reply = handler(panel_state, **arguments)
     if (
         translate is not None
@@ -66,7 +66,7 @@ def _handle_command(
     ):
         _forward_to_slots(pool, translate, panel_state, arguments)
         # Wait until the slots have read the command, so that it applies to the tasks that are sent after the reply.
-        pool.refresh()
+        pool.refresh_worker_state()
     return reply
 
 
@@ -80,46 +80,46 @@ def _forward_to_slots(
 SlotCommand = tuple[str, dict[str, Any]]
 
 
-def _translate_revoke(app: Any, arguments: dict[str, Any]) -> SlotCommand:
+def _revoke_command_for_slots(app: Any, arguments: dict[str, Any]) -> SlotCommand:
     ids = arguments["task_id"]
     return "revoke", {"task_ids": [ids] if isinstance(ids, str) else list(ids or ())}
 
 
-def _translate_hello(app: Any, arguments: dict[str, Any]) -> SlotCommand:
+def _hello_command_for_slots(app: Any, arguments: dict[str, Any]) -> SlotCommand:
     return "revoke", {"task_ids": list(arguments.get("revoked") or ())}
 
 
-def _translate_stamps(app: Any, arguments: dict[str, Any]) -> SlotCommand:
+def _revoke_by_stamps_command_for_slots(app: Any, arguments: dict[str, Any]) -> SlotCommand:
     return "stamps", {"stamps": dict(state.revoked_stamps)}
 
 
-def _translate_rate_limit(app: Any, arguments: dict[str, Any]) -> SlotCommand:
+def _rate_limit_command_for_slots(app: Any, arguments: dict[str, Any]) -> SlotCommand:
     return "rate_limit", {"task_name": arguments["task_name"], "rate_limit": arguments["rate_limit"]}
 
 
-def _translate_time_limit(app: Any, arguments: dict[str, Any]) -> SlotCommand:
+def _time_limit_command_for_slots(app: Any, arguments: dict[str, Any]) -> SlotCommand:
     task = app.tasks[arguments["task_name"]]
     return "time_limit", {"task_name": task.name, "soft": task.soft_time_limit, "hard": task.time_limit}
 
 
-def _translate_enable_events(app: Any, arguments: dict[str, Any]) -> SlotCommand:
+def _enable_events_command_for_slots(app: Any, arguments: dict[str, Any]) -> SlotCommand:
     return "enable_events", {}
 
 
-def _translate_disable_events(app: Any, arguments: dict[str, Any]) -> SlotCommand:
+def _disable_events_command_for_slots(app: Any, arguments: dict[str, Any]) -> SlotCommand:
     return "disable_events", {}
 
 
 #: Translates each control command into the command that is forwarded to the slots.
 _TRANSLATIONS: dict[str, Callable[[Any, dict[str, Any]], SlotCommand]] = {
-    "revoke": _translate_revoke,
-    "terminate": _translate_revoke,
-    "hello": _translate_hello,
-    "revoke_by_stamped_headers": _translate_stamps,
-    "rate_limit": _translate_rate_limit,
-    "time_limit": _translate_time_limit,
-    "enable_events": _translate_enable_events,
-    "disable_events": _translate_disable_events,
+    "revoke": _revoke_command_for_slots,
+    "terminate": _revoke_command_for_slots,
+    "hello": _hello_command_for_slots,
+    "revoke_by_stamped_headers": _revoke_by_stamps_command_for_slots,
+    "rate_limit": _rate_limit_command_for_slots,
+    "time_limit": _time_limit_command_for_slots,
+    "enable_events": _enable_events_command_for_slots,
+    "disable_events": _disable_events_command_for_slots,
 }
 
 

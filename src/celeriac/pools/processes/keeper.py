@@ -29,7 +29,11 @@ class LeaseKeeper:
         #: The process id and the run behind which each slot's messages were last requeued.
         self._requeued: dict[int, tuple[int, int]] = {}
         self._loop = BackgroundLoop(
-            "slot-leases", self._serve_slots, TICK_S, on_error=_report_error, on_stop=self._disconnect
+            "slot-leases",
+            self._maintain_slot_leases,
+            TICK_S,
+            on_error=_report_error,
+            on_stop=self._disconnect,
         )
 
     def start(self) -> None:
@@ -42,7 +46,7 @@ class LeaseKeeper:
     def stop(self) -> None:
         self._loop.stop()
 
-    def _serve_slots(self) -> None:
+    def _maintain_slot_leases(self) -> None:
         try:
             for slot in list(self._slots()):
                 if (running := slot.running_consumer()) is not None:

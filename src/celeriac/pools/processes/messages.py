@@ -117,7 +117,7 @@ class InheritedConnection:
         """Return the channel with this number."""
         return Channel(self, number)
 
-    def exchange(self, frames: bytes, expected_reply: bytes) -> None:
+    def send_and_await_reply(self, frames: bytes, expected_reply: bytes) -> None:
         """Send frames and wait for the expected reply, skipping any data that was meant for the dead process.
 
         Raises:
@@ -147,17 +147,17 @@ class Channel:
 
     def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
         """Ack one message."""
-        self._settle(_ACK, delivery_tag, int(multiple))
+        self._ack_or_reject_and_close(_ACK, delivery_tag, int(multiple))
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
         """Requeue one message, or drop it."""
-        self._settle(_REJECT, delivery_tag, int(requeue))
+        self._ack_or_reject_and_close(_REJECT, delivery_tag, int(requeue))
 
-    def _settle(self, method: int, tag: int, bits: int) -> None:
+    def _ack_or_reject_and_close(self, method: int, tag: int, bits: int) -> None:
         """Acknowledge or reject the slot's message, and close the channel."""
         settled = _pack_method_frame(_SETTLED, self._number, _BASIC, method, tag, bits)
         close = _pack_method_frame(_CLOSE, self._number, _CHANNEL, _CHANNEL_CLOSE, _NORMAL, 0, 0, 0)
-        self._wire.exchange(
+        self._wire.send_and_await_reply(
             settled + close, _pack_method_frame(_CLOSED, self._number, _CHANNEL, _CHANNEL_CLOSED)
         )
 

@@ -9,7 +9,7 @@ from typing import Any
 from celery.platforms import signals
 from celery.worker import state
 
-from celeriac.pools.processes.slot import Slot, Termination
+from celeriac.pools.processes.slot import Slot, TerminationRequest
 from celeriac.pools.processes.slot_memory import SlotRun
 
 #: How long to wait for the slots' replies. A task that holds the GIL prevents a reply.
@@ -42,12 +42,14 @@ class SlotRequest:
         if number == signals.signum("SIGUSR1"):
             self._slot.raise_soft_limit(self._run.number)
         else:
-            self._slot.terminate_run(Termination(self._run.number, "revoked", number), number)
+            self._slot.terminate_run(TerminationRequest(self._run.number, "revoked", number), number)
 
     def cancel(self, pool: Any, signal: Any = None, emit_retry: bool = True) -> None:
         """Terminate the task if the worker is shutting down, but not if only the parent has lost its connection."""
         if self._run is not None and pool.is_stopping:
-            self._slot.terminate_run(Termination(self._run.number, "cancelled"), signals.signum("SIGTERM"))
+            self._slot.terminate_run(
+                TerminationRequest(self._run.number, "cancelled"), signals.signum("SIGTERM")
+            )
 
 
 class StateMirror:
@@ -66,11 +68,11 @@ class StateMirror:
         active = [
             SlotRequest(self._app, slot, self._task_info_from_memory(slot, run), run)
             for slot in slots
-            if (run := slot.run()) is not None
+            if (run := slot.current_run()) is not None
         ]
         self._replace_state(active, [], slots)
 
-    def refresh(self, slots: Iterable[Slot]) -> None:
+    def refresh_from_slots(self, slots: Iterable[Slot]) -> None:
         """Query the slots for their tasks. For a slot that does not reply, use its shared memory."""
         slots = list(slots)
         deadline = time.monotonic() + _TIMEOUT_S
@@ -79,7 +81,7 @@ class StateMirror:
         active, reserved, scheduled = [], [], []
         for slot in slots:
             reply = slot.receive_task_list(deadline)
-            run = slot.run()
+            run = slot.current_run()
             if run is not None:
                 infos = reply["active"] if reply is not None else []
                 info = next(

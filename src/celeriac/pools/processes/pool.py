@@ -21,7 +21,7 @@ from celeriac.pools.forking import prepare_to_fork
 from celeriac.pools.processes.child import RECYCLE_EXIT_CODE
 from celeriac.pools.processes.keeper import LeaseKeeper
 from celeriac.pools.processes.mirror import StateMirror
-from celeriac.pools.processes.recovery import DeadSlot, recover_slot
+from celeriac.pools.processes.recovery import DeadSlot, recover_dead_slot_messages
 from celeriac.pools.processes.slot import Slot
 from celeriac.pools.processes.slot_memory import SlotHealth
 from celeriac.pools.processes.starting import SlotStarter
@@ -102,7 +102,7 @@ class TaskPool(BasePool):
         self._is_waited_for = False
         self.on_close()
         leave_by = time.monotonic() + _LEAVE_S
-        while any(slot.run() is None for slot in self.slots) and time.monotonic() < leave_by:
+        while any(slot.current_run() is None for slot in self.slots) and time.monotonic() < leave_by:
             self._wait_for_any_exit()
             self.maintain()
         self._is_dropping = True
@@ -129,7 +129,7 @@ class TaskPool(BasePool):
         n = min(n, len(staying) - 1)
         self.limit -= max(n, 0)
         # The first slot stays, because it consumes the broadcast queues.
-        staying.sort(key=lambda slot: (slot.number == 1, slot.run() is not None, -slot.number))
+        staying.sort(key=lambda slot: (slot.number == 1, slot.current_run() is not None, -slot.number))
         for slot in staying[: max(n, 0)]:
             slot.stop()
 
@@ -171,7 +171,7 @@ class TaskPool(BasePool):
         """Store a reference to the parent's consumer."""
         self._consumer = consumer
 
-    def check_broker(self, connection: Any) -> None:
+    def require_supported_broker(self, connection: Any) -> None:
         """Check that the broker allows the parent to settle a dead slot's messages.
 
         Raises:
@@ -206,9 +206,9 @@ class TaskPool(BasePool):
         for slot in self.slots:
             slot.send_command(command, **arguments)
 
-    def refresh(self) -> None:
+    def refresh_worker_state(self) -> None:
         """Query the slots and update Celery's worker state."""
-        self.mirror.refresh(self.slots)
+        self.mirror.refresh_from_slots(self.slots)
 
     def maintain(self) -> None:
         """Recover the tasks of dead slots, start replacements, and update Celery's worker state."""
@@ -264,16 +264,16 @@ class TaskPool(BasePool):
             return
         hub, sentinel = self._hub, slot.process.sentinel
 
-        def ended() -> None:
+        def on_process_exit() -> None:
             hub.remove_reader(sentinel)
             self.maintain()
 
-        hub.add_reader(sentinel, ended)
+        hub.add_reader(sentinel, on_process_exit)
 
     # Handling exits.
 
     def _on_slot_exit(self, slot: Slot) -> None:
-        code, run = slot.exit_code() or 0, slot.run()
+        code, run = slot.exit_code() or 0, slot.current_run()
         slot.receive_descriptors()
         consumer, order = slot.memory.read_consumer_id(), slot.order
         if self._hub is not None:
@@ -295,7 +295,7 @@ class TaskPool(BasePool):
 
     def _release_slot(self, slot: Slot) -> None:
         slot.is_unsettled = False
-        slot.release()
+        slot.release_broker_resources()
         if slot.is_retiring or self.is_stopping:
             self.slots.remove(slot)
             self.mirror.retain_slot_counters(slot)
@@ -305,7 +305,7 @@ class TaskPool(BasePool):
         while self._unsettled:
             dead = self._unsettled[0]
             try:
-                recover_slot(self.app, self._hostname, self._consumer, dead)
+                recover_dead_slot_messages(self.app, self._hostname, self._consumer, dead)
             except Exception as error:  # retry until the broker is available again
                 if not self._has_logged_error:
                     logger.warning(
@@ -344,7 +344,7 @@ class TaskPool(BasePool):
         """
         now = time.monotonic()
         give_up_at = (self._dropping_since or now) + self.app.conf.worker_soft_shutdown_timeout
-        while any(slot.run() is not None for slot in self.slots) and time.monotonic() < give_up_at:
+        while any(slot.current_run() is not None for slot in self.slots) and time.monotonic() < give_up_at:
             self._wait_for_any_exit()
             self.maintain()
         self.mirror.update_from_memory(self.slots)

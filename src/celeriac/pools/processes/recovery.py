@@ -12,9 +12,9 @@ from celery.worker.strategy import hybrid_to_proto2, proto1_to_proto2
 from kombu.utils.imports import symbol_by_name
 
 from celeriac.plan.brokers import connection_capabilities
-from celeriac.pools.processes.slot import Slot, Termination
+from celeriac.pools.processes.slot import Slot, TerminationRequest
 from celeriac.pools.processes.slot_memory import SlotRun
-from celeriac.security import guard_of
+from celeriac.security import message_guard_of
 from celeriac.transports.driver import channel_features
 
 logger = get_logger(__name__)
@@ -34,18 +34,18 @@ class DeadSlot(NamedTuple):
     exit_code: int
     run: SlotRun | None
     consumer: str
-    order: Termination | None
+    order: TerminationRequest | None
     is_dropped: bool
 
 
-class NoPool:
+class NullPool:
     """A stand-in pool for `Request.terminate`, when the task's process has already exited."""
 
     def terminate_job(self, pid: int, signal: int | None = None) -> None:
         """Do nothing."""
 
 
-def recover_slot(app: Any, hostname: str, consumer: Any, dead: DeadSlot) -> None:
+def recover_dead_slot_messages(app: Any, hostname: str, consumer: Any, dead: DeadSlot) -> None:
     """Settle all messages of a dead slot, and then release its lease or connection.
 
     This raises the broker's error if the broker is unavailable. Calling it again does not settle any message twice.
@@ -70,7 +70,7 @@ def recover_slot(app: Any, hostname: str, consumer: Any, dead: DeadSlot) -> None
             other.reject_log_error(logger, errors, requeue=True)
         if channel is not None:
             channel.end_dead_consumer(dead.consumer)
-    dead.slot.release()
+    dead.slot.release_broker_resources()
 
 
 def _read_message_copy(app: Any, dead: DeadSlot, run: SlotRun) -> Any:
@@ -113,9 +113,9 @@ def _report_outcome(
         request.on_failure(_exception_info(TimeLimitExceeded(order.value)))
         request.on_timeout(False, order.value)
     elif order.why == "revoked":
-        request.terminate(NoPool(), int(order.value))
+        request.terminate(NullPool(), int(order.value))
     else:
-        request.cancel(NoPool())
+        request.cancel(NullPool())
         if not message.acknowledged:
             message.reject_log_error(logger, errors, requeue=True)
 
@@ -130,9 +130,9 @@ def _exception_info(error: Exception) -> ExceptionInfo:
 def _rebuild_request(
     app: Any, hostname: str, consumer: Any, task: Any, message: Any, errors: tuple[Any, ...]
 ) -> Any:
-    guard = guard_of(app)
+    guard = message_guard_of(app)
     if guard is not None:
-        guard.open(message)
+        guard.unprotect_in_place(message)
     if "args" in message.headers or "task" in message.headers:
         parts = (message.body, message.headers, False, app.uses_utc_timezone())
         if isinstance(message.payload, dict):

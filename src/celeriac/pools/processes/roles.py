@@ -47,7 +47,7 @@ def parent_consumer_class(base: Any) -> Any:
 
         def loop_args(self) -> tuple[Any, ...]:
             connection, consumer, *others = super().loop_args()[1:]
-            self.pool.check_broker(connection)
+            self.pool.require_supported_broker(connection)
             return (self, connection, IdleTaskConsumer(consumer), *others)
 
         def register_with_event_loop(self, hub: Any) -> None:

@@ -30,7 +30,7 @@ GUARD, WIRE = b"guard", b"wire"
 Clear = Callable[[], None]
 
 
-class Termination(NamedTuple):
+class TerminationRequest(NamedTuple):
     """A request to terminate one task run.
 
     Attributes:
@@ -57,7 +57,7 @@ class Slot:
         self.number = number
         self.memory, self.copy = SlotMemory(names), CurrentMessageFile()
         self.prefetched = PrefetchFile()
-        self.order: Termination | None = None
+        self.order: TerminationRequest | None = None
         self.is_retiring = self._is_told_to_stop = False
         self.is_unsettled = False
         self._guard: int | None = None
@@ -114,7 +114,7 @@ class Slot:
 
     def enforce_time_limits(self, now: float) -> None:
         """Signal a task that has exceeded a time limit, and kill a process that has ignored a termination."""
-        run = self.memory.run()
+        run = self.memory.current_run()
         if self._kill_at and self.order is not None:
             if run is None or run.number != self.order.number:
                 self._kill_at = 0.0  # the run has already ended
@@ -125,14 +125,14 @@ class Slot:
             spent_s = now - run.since
             if run.hard_s and spent_s >= run.hard_s:
                 self.terminate_run(
-                    Termination(run.number, "limit", run.hard_s), signal.SIGTERM, _AFTER_LIMIT_S
+                    TerminationRequest(run.number, "limit", run.hard_s), signal.SIGTERM, _AFTER_LIMIT_S
                 )
             elif run.soft_s and spent_s >= run.soft_s and self._soft_limited_run != run.number:
                 self.raise_soft_limit(run.number)
 
     def report_slow_task(self, now: float) -> bool:
         """Tell the process to write its buffers if its task has just become slow, and return whether it has."""
-        run = self.run()
+        run = self.current_run()
         if run is None or run.number == self._slow_run or now - run.since <= SLOW_S:
             return False
         # The main thread may be blocked on a full pipe, which must not delay the time limits.
@@ -147,7 +147,7 @@ class Slot:
     def running_consumer(self) -> tuple[str, SlotRun] | None:
         """Return the consumer id and the running task, or None if the slot is idle or holds no lease."""
         with self._close_lock:
-            run = self.run()
+            run = self.current_run()
             consumer = self.memory.read_consumer_id() if run is not None else ""
         return (consumer, run) if run is not None and consumer else None
 
@@ -159,7 +159,7 @@ class Slot:
                 yield ()
                 return
             with self.prefetched.locked():
-                yield self.prefetched.read_last(run.prefetched) if self.run() == run else ()
+                yield self.prefetched.read_last(run.prefetched) if self.current_run() == run else ()
 
     def raise_soft_limit(self, number: int) -> None:
         """Raise SoftTimeLimitExceeded in this run."""
@@ -167,7 +167,9 @@ class Slot:
         self.memory.request_termination(number, softly=True)
         self.signal(signal.SIGUSR1)
 
-    def terminate_run(self, order: Termination, number: int, timeout_s: float = _AFTER_REVOKE_S) -> None:
+    def terminate_run(
+        self, order: TerminationRequest, number: int, timeout_s: float = _AFTER_REVOKE_S
+    ) -> None:
         """Terminate a run by sending the signal `number`, followed by SIGKILL after `timeout_s`."""
         if self.order is not None and self.order.number == order.number:
             return
@@ -179,7 +181,7 @@ class Slot:
     def apply_foreign_sigterm(self) -> None:
         """End a process that someone else has sent SIGTERM. As with prefork, its task counts as having crashed."""
         if self.memory.has_foreign_sigterm and self.order is None and not self._is_told_to_stop:
-            if (run := self.run()) is not None:
+            if (run := self.current_run()) is not None:
                 self.memory.request_termination(run.number, softly=False)
                 self.signal(signal.SIGTERM)
             self.restart()
@@ -248,9 +250,9 @@ class Slot:
         if guard is not None:
             os.close(guard)
 
-    def run(self) -> SlotRun | None:
+    def current_run(self) -> SlotRun | None:
         """Return the running task, or None if the slot is idle or has no process."""
-        return self.memory.run() if self.process is not None else None
+        return self.memory.current_run() if self.process is not None else None
 
     def close_pipes(self) -> None:
         """Close the parent's ends of the command pipe and the descriptor socket."""
@@ -265,7 +267,7 @@ class Slot:
             self.close_pipes()
         self.process = None
 
-    def release(self) -> None:
+    def release_broker_resources(self) -> None:
         """Close the consumer lock and the duplicate socket, so that the broker can redeliver remaining messages.
 
         A newly forked slot must also call this for every other slot, because its inherited copies would keep them open.
@@ -276,7 +278,7 @@ class Slot:
     def close(self) -> None:
         """Release all of the slot's resources."""
         self.close_pipes()
-        self.release()
+        self.release_broker_resources()
         with self._close_lock:
             self.copy.close()
             self.prefetched.close()

@@ -76,7 +76,9 @@ class SlotMemory:
 
     # Methods for the slot.
 
-    def begin(self, task_id: str, name: str, tag: str, soft_s: float, hard_s: float, prefetched: int) -> int:
+    def record_task_start(
+        self, task_id: str, name: str, tag: str, soft_s: float, hard_s: float, prefetched: int
+    ) -> int:
         """Record that a task has started, and return the run's number."""
         number = self._number = self._number + 2
         _NUMBER.pack_into(self._map, 0, number - 1)
@@ -100,7 +102,7 @@ class SlotMemory:
         _NUMBER.pack_into(self._map, self._counter_offsets[counted], count)
         return number
 
-    def end(self) -> None:
+    def record_task_end(self) -> None:
         """Record that the slot is idle."""
         _TIME.pack_into(self._map, _NUMBER.size, 0.0)
 
@@ -133,11 +135,11 @@ class SlotMemory:
         _NUMBER.pack_into(self._map, _INITIALIZED_AT, 0)
         _NUMBER.pack_into(self._map, _SIGNALLED_AT, 0)
         self._counts = self.task_start_counts()
-        self.end()
+        self.record_task_end()
 
     # Methods for the parent.
 
-    def run(self) -> SlotRun | None:
+    def current_run(self) -> SlotRun | None:
         """Return the running task, or None if the slot is idle or is writing the record right now."""
         for _ in range(3):
             number, since, began, soft_s, hard_s, prefetched, task_id, name, tag = _RUN.unpack_from(

@@ -88,9 +88,9 @@ class SlowTaskGuard:
         """Use the channel from which the slot consumes. RabbitMQ cannot requeue a message without counting it."""
         self._channel = channel if isinstance(channel, LeasingChannel) else None
         if self._channel is not None:
-            self._channel.report_batches(self._prefetched.write)
+            self._channel.set_batch_callback(self._prefetched.write)
 
-    def prepare(self, name: str) -> int:
+    def release_work_if_slow(self, name: str) -> int:
         """Release the batched work if a task may be slow, and return the number of messages that stay prefetched."""
         if self._quick_runs_needed.get(name, 1):
             if self._channel is not None:
@@ -121,7 +121,7 @@ class SlowTaskGuard:
             sys.setswitchinterval(interval_s)
             self._consumer_lock.release()
 
-    def finish(self, name: str, duration_s: float) -> None:
+    def record_run_time(self, name: str, duration_s: float) -> None:
         """Record a task's run time. Call this after the run has been removed from shared memory."""
         channel, is_slow = self._channel, duration_s > SLOW_S
         if is_slow:

@@ -49,11 +49,11 @@ class SlotStarter:
         }
         others, options = list(others), dict(self._options)
 
-        def clear() -> None:
+        def close_inherited_resources() -> None:
             # If a sibling's pipe stayed open here, that sibling would not notice the parent's death.
             for other in others:
                 other.close_pipes()
-                other.release()
+                other.release_broker_resources()
             if hub is not None:
                 hub.poller.close()
 
@@ -74,7 +74,7 @@ class SlotStarter:
                 is_worker_ready=self.is_worker_ready,
             ).run_until_stopped()
 
-        slot.start(run_slot, clear)
+        slot.start(run_slot, close_inherited_resources)
 
 
 def sends_task_events(consumer: Any) -> bool:

@@ -99,9 +99,9 @@ class SlotPool(BasePool):
         self._timeout_callback = timeout_callback
         self._run_soft_s = self._soft_s if soft_timeout is None else soft_timeout
         accept_callback(self._pid, time.monotonic())
-        prefetched = slow_tasks.prepare(request.name)
+        prefetched = slow_tasks.release_work_if_slow(request.name)
         started_at = time.monotonic()
-        number = self._memory.begin(
+        number = self._memory.record_task_start(
             request.id,
             request.name,
             str(request.message.delivery_tag),
@@ -121,12 +121,12 @@ class SlotPool(BasePool):
             # The parent is terminating this process. Leave the task marked as running for it to recover.
             raise
         except BaseException:  # such as asyncio.CancelledError, which fails the task as it does with prefork
-            self._memory.end()
+            self._memory.record_task_end()
             error_callback(ExceptionInfo())
         else:
             callback(outcome)
-            self._memory.end()
-        slow_tasks.finish(request.name, time.monotonic() - started_at)
+            self._memory.record_task_end()
+        slow_tasks.record_run_time(request.name, time.monotonic() - started_at)
         self._check_recycle_limits()
 
     def _check_recycle_limits(self) -> None:

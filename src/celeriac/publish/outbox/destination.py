@@ -33,7 +33,7 @@ LOOKUP_WAIT_S = 5.0
 Answer = TypeVar("Answer")
 
 
-class Caller(NamedTuple):
+class CallerConnection(NamedTuple):
     """The connection that runs the caller's transaction.
 
     Attributes:
@@ -77,10 +77,10 @@ class OutboxDestination:
     def __init__(self, plan: Plan, url: str) -> None:
         self._plan, self._url = plan, url
         self._managed_schema = managed_schema(url)
-        self._database = Lookup(lambda: self._query(Outbox.describe))
-        self._created = Lookup(lambda: self._query(Outbox.create_managed_table))
+        self._database = BackgroundQuery(lambda: self._query(Outbox.describe_database))
+        self._created = BackgroundQuery(lambda: self._query(Outbox.create_managed_table))
 
-    def table_for(self, caller: Caller) -> tuple[str, str]:
+    def table_for(self, caller: CallerConnection) -> tuple[str, str]:
         """Return the schema and the name of the outbox table that the relays read.
 
         Raises:
@@ -99,7 +99,7 @@ class OutboxDestination:
                 caller.cache[key] = found
         return found
 
-    def _find_migrated_table(self, caller: Caller) -> tuple[tuple[str, str], bool]:
+    def _find_migrated_table(self, caller: CallerConnection) -> tuple[tuple[str, str], bool]:
         callers = describe_database(caller.kind, caller.fetch_row)
         if not callers.has_outbox:
             raise no_table_error(caller.at)
@@ -128,7 +128,7 @@ class OutboxDestination:
             )
         return (schema, NAME), relays is not None
 
-    def _verify_managed_table(self, caller: Caller, schema: str) -> bool:
+    def _verify_managed_table(self, caller: CallerConnection, schema: str) -> bool:
         """Have the table created if necessary. Return False if the plan's database did not answer in time."""
         if caller.kind != "postgresql":
             raise self._other_database_error(caller)
@@ -163,7 +163,7 @@ class OutboxDestination:
         with closing(Outbox(self._plan)) as outbox:
             return method(outbox)
 
-    def _other_database_error(self, caller: Caller) -> SendingError:
+    def _other_database_error(self, caller: CallerConnection) -> SendingError:
         return SendingError(
             "SEND-013",
             f"the plan's outbox is in another database, {self._url}. Nothing was sent.",
@@ -172,7 +172,7 @@ class OutboxDestination:
         )
 
 
-class Lookup(Generic[Answer]):
+class BackgroundQuery(Generic[Answer]):
     """A query of the plan's database, which runs in a thread on a connection of its own.
 
     Args:
@@ -183,11 +183,11 @@ class Lookup(Generic[Answer]):
     def __init__(self, query: Callable[[], Answer]) -> None:
         self._query = query
         self._reset()
-        reset_after_fork(self, Lookup._reset)
+        reset_after_fork(self, BackgroundQuery._reset)
 
     def _reset(self) -> None:
         self._lock = threading.Lock()
-        self._attempt: _Attempt[Answer] | None = None
+        self._attempt: _QueryAttempt[Answer] | None = None
         self.failure = f"no answer within {LOOKUP_WAIT_S:g}s"
 
     def result(self, is_current: Callable[[Answer], bool]) -> Answer | None:
@@ -204,7 +204,7 @@ class Lookup(Generic[Answer]):
                 attempt.finished.is_set() and (attempt.answer is None or not is_current(attempt.answer))
             ):
                 is_retry = attempt is not None and attempt.answer is None and attempt.error is None
-                attempt = self._attempt = _Attempt(0.0 if is_retry else LOOKUP_WAIT_S)
+                attempt = self._attempt = _QueryAttempt(0.0 if is_retry else LOOKUP_WAIT_S)
                 threading.Thread(
                     target=self._run, args=(attempt, is_retry), name="celeriac-outbox-lookup", daemon=True
                 ).start()
@@ -213,7 +213,7 @@ class Lookup(Generic[Answer]):
             raise attempt.error
         return attempt.answer
 
-    def _run(self, attempt: _Attempt[Answer], is_retry: bool) -> None:
+    def _run(self, attempt: _QueryAttempt[Answer], is_retry: bool) -> None:
         try:
             with delay_forks():
                 attempt.answer = self._query()
@@ -232,7 +232,7 @@ class Lookup(Generic[Answer]):
             attempt.finished.set()
 
 
-class _Attempt(Generic[Answer]):
+class _QueryAttempt(Generic[Answer]):
     def __init__(self, wait_s: float) -> None:
         self.deadline = time.monotonic() + wait_s
         self.finished = threading.Event()

@@ -19,9 +19,9 @@ from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.plan.postgres import DEFAULT_SCHEMA, parse_broker_url, store_url_in_broker_database
 from celeriac.publish.batching import EncodedMessage
-from celeriac.publish.outbox.destination import Caller, Lookup
+from celeriac.publish.outbox.destination import BackgroundQuery, CallerConnection
 from celeriac.publish.outbox.table import SchemaAccess, describe_schema
-from celeriac.publish.shared import connect
+from celeriac.publish.shared import create_publishing_connection
 from celeriac.transports.postgres.schema import insert_statement
 
 _TABLES = frozenset({"celeriac_messages", "celeriac_payloads"})
@@ -34,7 +34,7 @@ _RECHECK_S = 10.0
 _CREATION_TIMEOUT_S = 30.0
 
 
-class Insert(NamedTuple):
+class InsertStatement(NamedTuple):
     """A statement with `:name` parameters, and their values."""
 
     statement: str
@@ -51,7 +51,7 @@ class DirectInserts:
         self._holds_outbox = plan.outbox_url == store_url_in_broker_database(plan.broker)
         declared = app.conf.broker_transport_options.get("queues") or {}
         self._bounded_queues = {*declared, *(name for name, queue in plan.queues.items() if queue.max_length)}
-        self._broker = Lookup(self._create_tables)
+        self._broker = BackgroundQuery(self._create_tables)
 
     @classmethod
     def for_app(cls, app: Any, plan: Plan) -> DirectInserts | None:
@@ -59,7 +59,7 @@ class DirectInserts:
         is_used = capabilities_of(plan.broker).is_postgres and app.conf.broker_write_url == plan.broker
         return cls(app, plan) if is_used else None
 
-    def build_insert(self, message: EncodedMessage) -> Insert | None:
+    def build_insert(self, message: EncodedMessage) -> InsertStatement | None:
         """Return the statement that enqueues a message, or None if it must go through the outbox table."""
         if not message.is_task or message.exchange or not _STAGING_HEADERS.isdisjoint(message.headers):
             return None
@@ -73,24 +73,24 @@ class DirectInserts:
             "properties": {**message.properties, "priority": message.priority or 0},
         }
         statement, values = insert_statement(self._schema, message.queue, payload)
-        return Insert(_with_named_parameters(statement), values)
+        return InsertStatement(_with_named_parameters(statement), values)
 
-    def is_open_to(self, caller: Caller) -> bool:
+    def can_insert_directly(self, caller: CallerConnection) -> bool:
         """Return whether the caller's connection is known to reach the broker's tables, and may insert into them."""
         key = ("celeriac-direct", self._url)
         is_open, checked_at = caller.cache.get(key, (False, float("-inf")))
         if not is_open and time.monotonic() - checked_at >= _RECHECK_S:
-            is_open = caller.kind == "postgresql" and self._examine(caller)
+            is_open = caller.kind == "postgresql" and self._check_caller_access(caller)
             caller.cache[key] = (is_open, time.monotonic())
         return bool(is_open)
 
-    def announce(self, queues: Collection[str]) -> None:
+    def wake_consumers_after_commit(self, queues: Collection[str]) -> None:
         """Wake the workers of some queues, on Celeriac's own connection. Call this after the commit."""
         app: Any = self._app()
         with app.producer_or_acquire() as producer:
             producer.channel.wake_consumers(queues)
 
-    def _examine(self, caller: Caller) -> bool:
+    def _check_caller_access(self, caller: CallerConnection) -> bool:
         callers = describe_schema(self._schema, caller.fetch_row, _PRIVILEGES)
         # The caller's connection has already been verified against the outbox's database.
         is_same_database = self._holds_outbox or caller.uses_url(self._url, callers.name)
@@ -106,7 +106,10 @@ class DirectInserts:
 
     def _create_tables(self) -> SchemaAccess:
         # Unlike `default_channel`, `channel()` does not wrap the driver's errors in kombu's.
-        with connect(self._app(), _CREATION_TIMEOUT_S) as connection, connection.channel() as channel:
+        with (
+            create_publishing_connection(self._app(), _CREATION_TIMEOUT_S) as connection,
+            connection.channel() as channel,
+        ):
             channel.ensure_tables()
             return describe_schema(self._schema, lambda query: channel.database.read(query)[0], _PRIVILEGES)
 

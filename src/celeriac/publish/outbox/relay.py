@@ -24,7 +24,7 @@ from celeriac.publish.draining import (
 from celeriac.publish.outbox.databases import no_outbox_error
 from celeriac.publish.outbox.destination import OutboxDestination
 from celeriac.publish.outbox.direct import DirectInserts
-from celeriac.publish.outbox.store import Busy, Outbox
+from celeriac.publish.outbox.store import Outbox, OutboxLocked
 from celeriac.runtime import runtime_of
 from celeriac.stores.forks import ProcessLocal, protect_inherited_from_gc, reset_after_fork, reset_if_forked
 from celeriac.stores.loops import BackgroundLoop
@@ -63,13 +63,13 @@ def drain_outbox(outbox: Outbox, send: StoredMessageSender) -> tuple[int, bool]:
                     return published, bool(full_queues)
                 last_id = records[-1].number
                 published += send_records(outbox, send, records, full_queues)
-        except Busy:
+        except OutboxLocked:
             if not published:
                 raise
             return published, True
 
 
-class Wakeup:
+class RelayWakeup:
     """The work that one transaction leaves for a relay.
 
     Attributes:
@@ -120,7 +120,7 @@ class OutboxRelay:
         self._busy_since = self._used_at = self._next_staged_check = float("-inf")
         self._lock = threading.Lock()
         self._queues_to_announce: set[str] = set()
-        self._watched: dict[Wakeup, tuple[Callable[[], bool], float]] = {}
+        self._watched: dict[RelayWakeup, tuple[Callable[[], bool], float]] = {}
 
     def wake(self, queues: Collection[str] = (), *, has_rows: bool = True) -> None:
         """Wake the workers of `queues`, and with `has_rows` publish the committed rows."""
@@ -131,7 +131,7 @@ class OutboxRelay:
             self._idle.clear()
         self._start()
 
-    def watch(self, wakeup: Wakeup, has_ended: Callable[[], bool]) -> None:
+    def watch(self, wakeup: RelayWakeup, has_ended: Callable[[], bool]) -> None:
         """Send a wakeup once `has_ended` returns True, for a transaction without a hook that follows its commit."""
         reset_if_forked()
         with self._lock:
@@ -156,7 +156,7 @@ class OutboxRelay:
         delay_s = _IDLE_S
         try:
             watch_delay_s = self._check_watched_transactions()
-            self._announce_queues()
+            self._wake_consumers_of_queues()
             delay_s = min(self._relay_rows(), watch_delay_s)
         finally:
             with self._lock:
@@ -182,13 +182,13 @@ class OutboxRelay:
             wakeup.send()
         return delay_s
 
-    def _announce_queues(self) -> None:
+    def _wake_consumers_of_queues(self) -> None:
         with self._lock:
             queues, self._queues_to_announce = self._queues_to_announce, set()
         if queues and self.direct is not None:
             # The tasks are stored, and workers also poll.
             with suppress(Exception):
-                self.direct.announce(queues)
+                self.direct.wake_consumers_after_commit(queues)
 
     def _relay_rows(self) -> float:
         """Publish rows if there may be any, and return the delay before the next attempt."""
@@ -215,7 +215,7 @@ class OutboxRelay:
             self._publish_staged_in_broker(self._send)
         try:
             published, has_backlog = drain_outbox(self._outbox, self._send)
-        except Busy:
+        except OutboxLocked:
             if self._busy_since < 0:
                 self._busy_since = time.monotonic()
             return _poll_delay_s(self._busy_since) or _RETRY_INTERVAL_S

@@ -19,14 +19,14 @@ from celeriac.publish.outbox import table
 from celeriac.publish.outbox.databases import managed_schema, open_database
 from celeriac.publish.outbox.table import TABLE, DatabaseInfo, SchemaAccess
 from celeriac.publish.spool import SpoolRecord
-from celeriac.stores.locks import locked
-from celeriac.stores.sql import close_engine, connected, create_missing_schema
+from celeriac.stores.locks import hold_file_lock
+from celeriac.stores.sql import close_engine, create_missing_schema, open_connection
 
 #: The advisory lock that is held while the managed table is created ("CelO" in ASCII).
 _CREATION_LOCK = 0x43656C4F
 
 
-class Busy(Exception):
+class OutboxLocked(Exception):
     """Another process is publishing from this SQLite file."""
 
 
@@ -77,7 +77,7 @@ class Outbox:
             .order_by(self._table.c.id)
             .limit(limit)
         )
-        with self._lock_sqlite_file(), self._connected() as connection:
+        with self._lock_sqlite_file(), self._open_connection() as connection:
             if self._file is None:
                 query = query.with_for_update(skip_locked=True)
             rows = connection.execute(query).all()
@@ -93,16 +93,16 @@ class Outbox:
                 if not connection.invalidated:
                     connection.commit()
 
-    def records(
+    def read_task_rows(
         self, after: int, limit: int, task_id: str | None = None
     ) -> list[tuple[SpoolRecord, str | None]]:
         """Return the task rows that follow the number `after`, each with its error if it is quarantined."""
         if not self._has_table():
             return []
-        query = _task_rows(self._table, after, limit)
+        query = _task_rows_query(self._table, after, limit)
         if task_id is not None:
             query = query.where(self._table.c.task_id == task_id)
-        with self._connected() as connection:
+        with self._open_connection() as connection:
             rows = connection.execute(query).all()
         return [(SpoolRecord(row.id, row.written_at, 1, row.payload), row.trouble) for row in rows]
 
@@ -112,8 +112,8 @@ class Outbox:
         if not self._has_table():
             yield []
             return
-        with self._lock_sqlite_file(waits=True), self._connected() as connection:
-            rows = connection.execute(_task_rows(self._table, after, limit).with_for_update()).all()
+        with self._lock_sqlite_file(waits=True), self._open_connection() as connection:
+            rows = connection.execute(_task_rows_query(self._table, after, limit).with_for_update()).all()
             self._taking = connection
             try:
                 yield [SpoolRecord(row.id, row.written_at, 1, row.payload) for row in rows]
@@ -136,13 +136,13 @@ class Outbox:
         """Make quarantined rows pending again, and return their number."""
         if not self._has_table():
             return 0
-        with self._connected() as connection:
+        with self._open_connection() as connection:
             again = update(self._table).where(self._table.c.trouble.is_not(None)).values(trouble=None)
             tried = connection.execute(again).rowcount
             connection.commit()
             return tried
 
-    def aside(self, limit: int) -> list[tuple[int, str]]:
+    def quarantined_errors(self, limit: int) -> list[tuple[int, str]]:
         """Return the ids and errors of the oldest quarantined rows."""
         if not self._has_table():
             return []
@@ -151,7 +151,7 @@ class Outbox:
             .where(self._table.c.trouble.is_not(None))
             .order_by(self._table.c.id)
         )
-        with self._connected() as connection:
+        with self._open_connection() as connection:
             return [(row.id, row.trouble) for row in connection.execute(query.limit(limit))]
 
     def find(self, task_id: str) -> tuple[float, str | None] | None:
@@ -161,7 +161,7 @@ class Outbox:
         query = select(self._table.c.written_at, self._table.c.trouble).where(
             self._table.c.task_id == task_id
         )
-        with self._connected() as connection:
+        with self._open_connection() as connection:
             row = connection.execute(query.limit(1)).first()
             return None if row is None else (row.written_at, row.trouble)
 
@@ -175,23 +175,23 @@ class Outbox:
             func.min(self._table.c.written_at).filter(waits),
             func.count().filter(~waits),
         ).where(self._table.c.task.is_not(None))
-        with self._connected() as connection:
+        with self._open_connection() as connection:
             tasks, oldest, aside = connection.execute(counted).one()
         return OutboxStats(tasks, None if oldest is None else max(time.time() - oldest, 0.0), aside)
 
-    def describe(self) -> DatabaseInfo:
+    def describe_database(self) -> DatabaseInfo:
         """Identify the database and the table's schema."""
         if self._file is not None:
             # Connecting could block on the caller's own lock.
             return DatabaseInfo(table.file_identity(self._file), str(self._file), True, "main")
-        with self._connected() as connection:
+        with self._open_connection() as connection:
             return describe_connection(connection)
 
     def create_managed_table(self) -> SchemaAccess:
         """Create the table that Celeriac manages unless it exists, and describe its schema."""
         assert self._table.schema is not None
         is_missing = not self._has_table()
-        with self._connected() as connection:
+        with self._open_connection() as connection:
             if is_missing:
                 create_missing_schema(connection)
                 connection.execute(select(func.pg_advisory_xact_lock(_CREATION_LOCK)))
@@ -203,7 +203,7 @@ class Outbox:
 
     def _has_table(self) -> bool:
         if not self._is_table_expected:
-            with self._connected() as connection:
+            with self._open_connection() as connection:
                 self._is_table_expected = inspect(connection).has_table(self._table.name, self._table.schema)
         return self._is_table_expected
 
@@ -223,15 +223,15 @@ class Outbox:
             return
         lock = self._file.with_name(f"{self._file.name}.outbox-lock")
         _create_file_with_same_permissions(self._file, lock)
-        with locked(lock, waits=waits) as is_ours:
+        with hold_file_lock(lock, waits=waits) as is_ours:
             if not is_ours:
-                raise Busy
+                raise OutboxLocked
             yield
 
     @contextmanager
-    def _connected(self) -> Iterator[Connection]:
+    def _open_connection(self) -> Iterator[Connection]:
         try:
-            with connected(self._engine) as connection:
+            with open_connection(self._engine) as connection:
                 yield connection
         except DBAPIError as error:
             if self._table is not TABLE:
@@ -242,7 +242,7 @@ class Outbox:
                     at=self.at,
                     fix="start the database; if a privilege is missing, have its owner run `celeriac render sql`",
                 ) from error
-            with suppress(DBAPIError), connected(self._engine) as connection:
+            with suppress(DBAPIError), open_connection(self._engine) as connection:
                 if describe_connection(connection).schema is None:
                     raise no_table_error(self.at) from error
             raise SendingError(
@@ -253,7 +253,7 @@ class Outbox:
             ) from error
 
 
-def _task_rows(rows: Table, after: int, limit: int) -> Select[Any]:
+def _task_rows_query(rows: Table, after: int, limit: int) -> Select[Any]:
     return select(rows).where(rows.c.id > after, rows.c.task.is_not(None)).order_by(rows.c.id).limit(limit)
 
 

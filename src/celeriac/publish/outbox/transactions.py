@@ -20,9 +20,9 @@ from celeriac.compat.sqlalchemy import is_autocommit, transaction_connection
 from celeriac.errors import SendingError
 from celeriac.publish.batching import EncodedMessage
 from celeriac.publish.outbox.databases import unsupported_database_error
-from celeriac.publish.outbox.destination import Caller
-from celeriac.publish.outbox.direct import Insert
-from celeriac.publish.outbox.relay import OutboxRelay, Wakeup
+from celeriac.publish.outbox.destination import CallerConnection
+from celeriac.publish.outbox.direct import InsertStatement
+from celeriac.publish.outbox.relay import OutboxRelay, RelayWakeup
 from celeriac.publish.outbox.table import KINDS, NAME, TABLE
 from celeriac.publish.spool import encode_record
 
@@ -86,10 +86,10 @@ def transaction_of(database: Any) -> Transaction:
     )
 
 
-class _Batch:
+class _UninsertedMessages:
     """Messages that have yet to be inserted, and the wakeup that records where they went."""
 
-    def __init__(self, messages: Sequence[EncodedMessage], wakeup: Wakeup) -> None:
+    def __init__(self, messages: Sequence[EncodedMessage], wakeup: RelayWakeup) -> None:
         self._wakeup = wakeup
         direct = wakeup.relay.direct
         # Encode now, so that an invalid message fails its own call even if the insert is deferred.
@@ -98,20 +98,20 @@ class _Batch:
             for message in messages
         ]
 
-    def insert(self, caller: Caller, execute_many: ExecuteMany) -> None:
+    def insert(self, caller: CallerConnection, execute_many: ExecuteMany) -> None:
         """Insert each message into its queue if that keeps every guarantee, and otherwise into the outbox table."""
         relay = self._wakeup.relay
         schema, name = relay.destination.table_for(caller)
-        inserts = [entry for _, entry in self._entries if isinstance(entry, Insert)]
-        if inserts and relay.direct is not None and relay.direct.is_open_to(caller):
+        inserts = [entry for _, entry in self._entries if isinstance(entry, InsertStatement)]
+        if inserts and relay.direct is not None and relay.direct.can_insert_directly(caller):
             execute_many(inserts[0].statement, [entry.values for entry in inserts])
             self._wakeup.queues |= {
-                message.queue for message, entry in self._entries if isinstance(entry, Insert)
+                message.queue for message, entry in self._entries if isinstance(entry, InsertStatement)
             }
-            staged = [entry for _, entry in self._entries if not isinstance(entry, Insert)]
+            staged = [entry for _, entry in self._entries if not isinstance(entry, InsertStatement)]
         else:
             staged = [
-                _to_outbox_row(message) if isinstance(entry, Insert) else entry
+                _to_outbox_row(message) if isinstance(entry, InsertStatement) else entry
                 for message, entry in self._entries
             ]
         if staged:
@@ -139,8 +139,8 @@ class _ConnectionTransaction:
 
     def write(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
         connection = self._connection
-        wakeup = _wakeups.setdefault(connection, {}).setdefault(relay, Wakeup(relay))
-        _insert_now_or_defer(connection, _Batch(messages, wakeup))
+        wakeup = _wakeups.setdefault(connection, {}).setdefault(relay, RelayWakeup(relay))
+        _insert_now_or_defer(connection, _UninsertedMessages(messages, wakeup))
         if not event.contains(connection, "commit", _watch_commit):
             event.listen(connection, "commit", _watch_commit)
 
@@ -161,7 +161,7 @@ class _SessionTransaction:
                 fix="pass the connection of one of its models: "
                 'celeriac.outbox(session.connection(bind_arguments={"mapper": Order}))',
             ) from error
-        wakeup = session.info.setdefault(_RELAYS, {}).setdefault(relay, Wakeup(relay))
+        wakeup = session.info.setdefault(_RELAYS, {}).setdefault(relay, RelayWakeup(relay))
         if bind.dialect.is_async:
             transaction = session.get_nested_transaction() or session.get_transaction() or session.begin()
             connection = transaction_connection(transaction, bind)
@@ -170,7 +170,7 @@ class _SessionTransaction:
                 joins_by_savepoint = transaction.nested or session.join_transaction_mode == "create_savepoint"
                 connection = None if joins_by_savepoint else bind
             if connection is None:
-                _awaiting_connection.setdefault(transaction, []).append(_Batch(messages, wakeup))
+                _awaiting_connection.setdefault(transaction, []).append(_UninsertedMessages(messages, wakeup))
                 return
         else:
             connection = session.connection(bind_arguments=dict(_BIND_ARGUMENTS))
@@ -178,7 +178,7 @@ class _SessionTransaction:
             # The connection's owner may commit instead of the session.
             _ConnectionTransaction(connection).write(messages, relay)
         else:
-            _insert_now_or_defer(connection, _Batch(messages, wakeup))
+            _insert_now_or_defer(connection, _UninsertedMessages(messages, wakeup))
 
 
 class _DjangoTransaction:
@@ -193,12 +193,12 @@ class _DjangoTransaction:
 
     def write(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
         self._require_transaction()
-        connection, wakeup = self._connection, Wakeup(relay)
+        connection, wakeup = self._connection, RelayWakeup(relay)
         address = tuple(str(connection.settings_dict.get(key)) for key in ("HOST", "PORT", "NAME"))
         known = _django_caches.setdefault((self._alias, *address), {})
         with connection.cursor() as cursor:
             _insert_with_cursor(
-                _Batch(messages, wakeup), cursor, connection.vendor, self._alias, self._at, known
+                _UninsertedMessages(messages, wakeup), cursor, connection.vendor, self._alias, self._at, known
             )
         self._on_commit(wakeup.send, using=self._alias)
 
@@ -222,11 +222,16 @@ class _PsycopgTransaction:
         connection, info = self._connection, self._connection.info
         url = URL.create("postgresql", info.user, None, info.host, info.port, info.dbname)
         known = _psycopg_caches.setdefault(connection, {})
-        wakeup = known.setdefault(relay, Wakeup(relay))
+        wakeup = known.setdefault(relay, RelayWakeup(relay))
         # The connection's own cursors may use other placeholders or row types.
         with Cursor(connection, row_factory=tuple_row) as cursor:
             _insert_with_cursor(
-                _Batch(messages, wakeup), cursor, "postgresql", url, url.render_as_string(), known
+                _UninsertedMessages(messages, wakeup),
+                cursor,
+                "postgresql",
+                url,
+                url.render_as_string(),
+                known,
             )
         # An abandoned connection must still be collected, which rolls its transaction back.
         reference = ref(connection)
@@ -239,9 +244,9 @@ class _PsycopgTransaction:
 
 _django_caches: dict[tuple[str, ...], dict[Any, Any]] = {}
 _psycopg_caches: WeakKeyDictionary[Any, dict[Any, Any]] = WeakKeyDictionary()
-_wakeups: WeakKeyDictionary[Connection, dict[OutboxRelay, Wakeup]] = WeakKeyDictionary()
-_deferred: WeakKeyDictionary[Connection, list[_Batch]] = WeakKeyDictionary()
-_awaiting_connection: WeakKeyDictionary[SessionTransaction, list[_Batch]] = WeakKeyDictionary()
+_wakeups: WeakKeyDictionary[Connection, dict[OutboxRelay, RelayWakeup]] = WeakKeyDictionary()
+_deferred: WeakKeyDictionary[Connection, list[_UninsertedMessages]] = WeakKeyDictionary()
+_awaiting_connection: WeakKeyDictionary[SessionTransaction, list[_UninsertedMessages]] = WeakKeyDictionary()
 
 
 def _is_idle(connection: Any) -> bool:
@@ -249,28 +254,28 @@ def _is_idle(connection: Any) -> bool:
 
 
 def _insert_with_cursor(
-    batch: _Batch, cursor: Any, kind: str, source: URL | str, at: str, known: dict[Any, Any]
+    batch: _UninsertedMessages, cursor: Any, kind: str, source: URL | str, at: str, known: dict[Any, Any]
 ) -> None:
     def fetch_row(query: str) -> Any:
         cursor.execute(query)
         return cursor.fetchone()
 
     def execute_many(statement: str, rows: Sequence[dict[str, Any]]) -> None:
-        positional, names = _to_positional(statement)
+        positional, names = _to_positional_parameters(statement)
         cursor.executemany(positional, [[row[name] for name in names] for row in rows])
 
-    batch.insert(Caller(kind, source, at, fetch_row, known), execute_many)
+    batch.insert(CallerConnection(kind, source, at, fetch_row, known), execute_many)
 
 
 @cache
-def _to_positional(statement: str) -> tuple[str, list[str]]:
+def _to_positional_parameters(statement: str) -> tuple[str, list[str]]:
     """Replace `:name` parameters with `%s`, and return their names in order."""
     parameter = re.compile(r"(?<![:\w\\]):(\w+)")
     positional = parameter.sub("%s", statement.replace("%", "%%")).replace("\\:", ":")
     return positional, parameter.findall(statement)
 
 
-def _insert_now_or_defer(connection: Connection, batch: _Batch) -> None:
+def _insert_now_or_defer(connection: Connection, batch: _UninsertedMessages) -> None:
     at = connection.engine.url.render_as_string()
     if connection.dialect.name not in KINDS:
         raise unsupported_database_error(connection.dialect.name, at)
@@ -282,13 +287,15 @@ def _insert_now_or_defer(connection: Connection, batch: _Batch) -> None:
         _insert_batch(connection, batch)
 
 
-def _insert_batch(connection: Connection, batch: _Batch) -> None:
+def _insert_batch(connection: Connection, batch: _UninsertedMessages) -> None:
     url = connection.engine.url
 
     def fetch_row(query: str) -> Any:
         return connection.exec_driver_sql(query).one()
 
-    caller = Caller(connection.dialect.name, url, url.render_as_string(), fetch_row, connection.info)
+    caller = CallerConnection(
+        connection.dialect.name, url, url.render_as_string(), fetch_row, connection.info
+    )
     # Unlike a Table, a textual statement is not affected by `schema_translate_map`.
     batch.insert(caller, lambda statement, rows: connection.execute(_to_text(statement), rows))
 
@@ -296,7 +303,7 @@ def _insert_batch(connection: Connection, batch: _Batch) -> None:
 _to_text = cache(text)
 
 
-def _defer_insert(connection: Connection, batch: _Batch) -> None:
+def _defer_insert(connection: Connection, batch: _UninsertedMessages) -> None:
     """Insert rows before the connection's next statement or commit, because `delay()` cannot await.
 
     Nothing can happen in the transaction in between, so the effect is that of inserting them now.

@@ -10,16 +10,16 @@ from celeriac.events import emit
 from celeriac.transports.channel import LeasingChannel
 from celeriac.transports.postgres.delivery import FetchedMessage, PostgresDeliverer
 from celeriac.transports.postgres.editing import EditingChannel
-from celeriac.transports.postgres.lease import new_token, renew_lease
+from celeriac.transports.postgres.lease import random_bigint, renew_lease
 from celeriac.transports.postgres.rows import (
     STORED,
     HeldMessage,
     encode_body,
-    group_by_claim,
+    message_ids_by_claim,
     to_json,
     to_stored_row,
 )
-from celeriac.transports.sqlite.envelope import to_letter
+from celeriac.transports.sqlite.envelope import to_dead_letter
 
 #: Replaces a message with its dead letter. A message that was consumed without acknowledgement has no row any more.
 _DEAD_LETTER = """
@@ -63,7 +63,7 @@ class Channel(LeasingChannel, EditingChannel):
         self, queue: str, no_ack: bool, callback: Callable[..., Any], consumer_tag: str, **kwargs: Any
     ) -> None:
         super().basic_consume(queue, no_ack, callback, consumer_tag, **kwargs)
-        self._delivery.stop_pausing()
+        self._delivery.allow_immediate_query()
 
     @property
     def next_due_time(self) -> float | None:
@@ -85,7 +85,7 @@ class Channel(LeasingChannel, EditingChannel):
         return self._size(queue)
 
     def promote_delayed(self, queue: str, at_most: int) -> int:
-        self._delivery.stop_pausing()
+        self._delivery.allow_immediate_query()
         return super().promote_delayed(queue, at_most)
 
     # Acknowledging.
@@ -93,7 +93,7 @@ class Channel(LeasingChannel, EditingChannel):
     def held_message(self, delivery_tag: str) -> HeldMessage:
         return HeldMessage.from_tag(delivery_tag)
 
-    def mark(self, held: HeldMessage) -> None:
+    def set_started_mark(self, held: HeldMessage) -> None:
         self.started.add(held)
         if held in self.unmarked:
             self.unmarked.discard(held)
@@ -108,20 +108,20 @@ class Channel(LeasingChannel, EditingChannel):
         self.started.discard(held)
         self.unmarked.discard(held)
 
-    def remove(self, acked: Sequence[HeldMessage]) -> int:
+    def remove_acked(self, acked: Sequence[HeldMessage]) -> int:
         """Delete acknowledged messages, and return how many this consumer still held."""
-        held = to_json(group_by_claim(acked))
+        held = to_json(message_ids_by_claim(acked))
         return self.database.write("SELECT * FROM {schema}.celeriac_ack(%s)", (held,))[0][0]
 
     def requeue(self, messages: Sequence[HeldMessage], *, was_delivered: bool, crashes: int = 0) -> None:
         """Requeue the messages that are still held, and add `crashes` to their counts."""
         requeued = self.database.write(
             "SELECT * FROM {schema}.celeriac_requeue(%s, %s, %s)",
-            (to_json(group_by_claim(messages)), was_delivered, crashes),
+            (to_json(message_ids_by_claim(messages)), was_delivered, crashes),
         )
         for held in messages:
             self.clear_started_mark(held)
-        self._delivery.stop_pausing()
+        self._delivery.allow_immediate_query()
         self.connection.notify(queue for (queue,) in requeued)
 
     def return_to_queue(self, messages: Sequence[HeldMessage]) -> None:
@@ -134,14 +134,14 @@ class Channel(LeasingChannel, EditingChannel):
     def dead_letter(self, item: FetchedMessage, why: str, reason: str = "malformed") -> None:
         """Dead-letter a malformed or poison message."""
         transport, (held, stored) = self.connection, item
-        envelope, body, letter = to_letter(stored, "postgresql", reason, why, transport.clock.wall())
+        envelope, body, letter = to_dead_letter(stored, "postgresql", reason, why, transport.clock.wall())
         content = encode_body(body)
         values = {
             "queue": transport.letters_queue,
             "size": len(envelope) + len(content or b""),
             "task_id": stored.task_id,
             "task": stored.task,
-            "held": to_json(group_by_claim([held])),
+            "held": to_json(message_ids_by_claim([held])),
             "is_deleted": not held.claim,
             "is_text": isinstance(body, str),
             "envelope": envelope,
@@ -170,7 +170,7 @@ class Channel(LeasingChannel, EditingChannel):
         """The id by which another process can take over this one's messages, or "" before it consumes."""
         return str(self.lease.consumer) if self.lease is not None else ""
 
-    def guard(self) -> None:
+    def takeover_guard(self) -> None:
         """Do nothing, because the lease already protects this consumer's messages until it expires."""
 
     def renew_consumer(self, consumer: str) -> float:
@@ -185,7 +185,7 @@ class Channel(LeasingChannel, EditingChannel):
         self.requeue([HeldMessage.from_tag(tag) for _, tag in undelivered], was_delivered=False)
 
     def _dead_consumer_messages(self, consumer: str) -> Iterable[tuple[str, FetchedMessage]]:
-        claim = new_token()
+        claim = random_bigint()
         rows = self.database.write(
             _TAKE_OVER, {"dead": int(consumer), "successor": self.lease.consumer, "claim": claim}
         )

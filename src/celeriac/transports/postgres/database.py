@@ -57,7 +57,7 @@ class Options(NamedTuple):
     max_connections: float = 2
 
     @classmethod
-    def read(cls, options: Mapping[str, Any]) -> Options:
+    def from_transport_options(cls, options: Mapping[str, Any]) -> Options:
         """Read the options that are set, or raise BROKER-657."""
         values = {name: options[name] for name in cls._fields if options.get(name) is not None}
         for name, value in values.items():
@@ -87,7 +87,7 @@ def connect(url: PostgresUrl, options: Options) -> Session:
     parameters: dict[str, Any] = {
         **_DEFAULTS,
         "connect_timeout": math.ceil(options.connect_timeout),
-        **url.parameters(),
+        **url.connect_arguments(),
         "client_encoding": "utf8",
     }
     # Name resolution and TLS setup take process-wide locks, which a fork must not inherit.
@@ -111,7 +111,7 @@ def connect(url: PostgresUrl, options: Options) -> Session:
     return session
 
 
-class _Slot:
+class _ConnectionSlot:
     """The right to hold one connection."""
 
     session: Session | None = None
@@ -131,7 +131,7 @@ class ConnectionPool:
     def __init__(self, url: PostgresUrl) -> None:
         self.url = url
         self.has_tables = False
-        self._idle: deque[_Slot] = deque()
+        self._idle: deque[_ConnectionSlot] = deque()
         self._users: WeakSet[object] = WeakSet()
         self._reset()
         reset_after_fork(self, ConnectionPool._reset)
@@ -141,8 +141,8 @@ class ConnectionPool:
         self._lock = threading.RLock()
         self._idle = deque()
         # A weak set, so that a slot that an exception from a signal handler kept from being released is not lost.
-        self._slots: WeakSet[_Slot] = WeakSet()
-        self._waiters: deque[Queue[_Slot]] = deque()
+        self._slots: WeakSet[_ConnectionSlot] = WeakSet()
+        self._waiters: deque[Queue[_ConnectionSlot]] = deque()
 
     def __del__(self) -> None:
         reset_if_forked()
@@ -169,14 +169,14 @@ class ConnectionPool:
         finally:
             self._release(slot)
 
-    def _acquire(self, user: object, options: Options) -> _Slot:
+    def _acquire(self, user: object, options: Options) -> _ConnectionSlot:
         with self._lock:
             self._users.add(user)
             if self._idle:
                 return self._idle.pop()
             if not self._slots:
                 return self._new_slot()
-            inbox: Queue[_Slot] = Queue()
+            inbox: Queue[_ConnectionSlot] = Queue()
             self._waiters.append(inbox)
         deadline = time.monotonic() + options.socket_timeout
         wait_s = _GROW_AFTER_S
@@ -200,12 +200,12 @@ class ConnectionPool:
             raise
         raise errors.unavailable_error("all connections of this process are busy", self.url)
 
-    def _new_slot(self) -> _Slot:
-        slot = _Slot()
+    def _new_slot(self) -> _ConnectionSlot:
+        slot = _ConnectionSlot()
         self._slots.add(slot)
         return slot
 
-    def _release(self, slot: _Slot) -> None:
+    def _release(self, slot: _ConnectionSlot) -> None:
         with self._lock:
             if self._waiters:
                 self._waiters.popleft().put(slot)
@@ -217,7 +217,7 @@ class ConnectionPool:
                 if slot.returned_at - self._idle[0].returned_at > _SPARE_KEPT_S:
                     self._close_oldest()
 
-    def leave(self, user: object) -> None:
+    def remove_user(self, user: object) -> None:
         """Close the connections if `user` was the last one."""
         reset_if_forked()
         with self._lock:
@@ -273,7 +273,7 @@ class Database:
             return self._find_tables(session, create=create)
 
     def close(self) -> None:
-        self.pool.leave(self)
+        self.pool.remove_user(self)
 
     @contextmanager
     def session(self) -> Iterator[Session]:
@@ -319,7 +319,9 @@ class Database:
         query = "SELECT 1 FROM pg_tables WHERE schemaname = %s AND tablename = 'celeriac_broker_format'"
         if not session.execute(query, (self.url.schema,)).fetchall():
             return False
-        query = f"SELECT coalesce(max(version), 0) FROM {self.url.qualify('celeriac_broker_format')}"
+        query = (
+            f"SELECT coalesce(max(version), 0) FROM {self.url.qualified_table_name('celeriac_broker_format')}"
+        )
         ((version,),) = session.execute(query).fetchall()
         if version > VERSION:
             raise BrokerError(

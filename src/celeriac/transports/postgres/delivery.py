@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 from celeriac.transports import delivery
 from celeriac.transports.delivery import BATCH_MAX, LOOK_EVERY_S
 from celeriac.transports.postgres.database import SLOW_TIMEOUT_S
-from celeriac.transports.postgres.lease import new_token
+from celeriac.transports.postgres.lease import random_bigint
 from celeriac.transports.postgres.notifier import COALESCE_S
-from celeriac.transports.postgres.rows import HeldMessage, group_by_claim, to_json, to_stored_row
+from celeriac.transports.postgres.rows import HeldMessage, message_ids_by_claim, to_json, to_stored_row
 from celeriac.transports.sqlite.envelope import StoredRow, to_payload
 from celeriac.wire import REVOKED
 
@@ -29,7 +29,7 @@ class FetchedMessage(NamedTuple):
     stored: StoredRow
 
 
-class _Rescan:
+class _IndexRescanSchedule:
     """Schedules a search from the start of an index, which is slow while an old snapshot prevents vacuum."""
 
     def __init__(self, min_interval_s: float, max_share: float) -> None:
@@ -41,16 +41,16 @@ class _Rescan:
         self.next_at = now + max(self._min_interval_s, (now - started_at) / self._max_share)
 
 
-class _Cursor:
+class _FetchCursor:
     """Where the next fetch from one set of queues resumes its searches."""
 
     def __init__(self) -> None:
         self.position: object = None
         self.due_from: float | None = None
         # A position is exact, unless a crash or failover that a pooler hid has made the server reuse transaction ids.
-        self.ready_rescan = _Rescan(30.0, 0.002)
+        self.ready_rescan = _IndexRescanSchedule(30.0, 0.002)
         # A long transaction can commit a delayed message after its due time.
-        self.delayed_rescan = _Rescan(1.0, 0.01)
+        self.delayed_rescan = _IndexRescanSchedule(1.0, 0.01)
 
 
 class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
@@ -58,13 +58,13 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self._cursors: dict[frozenset[str], _Cursor] = {}
+        self._cursors: dict[frozenset[str], _FetchCursor] = {}
         #: The number of consecutive empty fetches.
         self._misses = 0
         self._queried_at = self._notified_at = -math.inf
         self._due_at = math.inf
 
-    def deliverable_payload(self, item: FetchedMessage) -> dict[str, Any] | None:
+    def payload_if_deliverable(self, item: FetchedMessage) -> dict[str, Any] | None:
         transport, (held, stored) = self._channel.connection, item
         payload = to_payload(stored, held.tag)
         is_poison = stored.deliveries >= transport.letters_after and stored.queue != transport.letters_queue
@@ -97,7 +97,7 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         """Record that a consumed queue may have messages. This method is thread-safe."""
         self._notified_at = time.monotonic()
 
-    def stop_pausing(self) -> None:
+    def allow_immediate_query(self) -> None:
         """Let the next iteration query the server."""
         self._misses = 0
         self.request_fetch()
@@ -137,12 +137,12 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         self, acking: list[str], no_ack: list[str], capacity: int, no_ack_capacity: int
     ) -> list[FetchedMessage]:
         """Send the buffered acknowledgements and claim messages, in one statement."""
-        channel, lease, claim = self._channel, self._channel.lease, new_token()
+        channel, lease, claim = self._channel, self._channel.lease, random_bigint()
         queues = list(dict.fromkeys(no_ack + acking))
         if len(self._cursors) > _CURSORS_KEPT:
             self._cursors.clear()
         # The cursor is put back only after a success, because a failure may have been a crash of the server.
-        cursor = self._cursors.pop(frozenset(queues), None) or _Cursor()
+        cursor = self._cursors.pop(frozenset(queues), None) or _FetchCursor()
         started_at = time.monotonic()
         rescans_ready = started_at >= cursor.ready_rescan.next_at
         rescans_delayed = started_at >= cursor.delayed_rescan.next_at and not rescans_ready
@@ -159,8 +159,8 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             "position": None if rescans_ready else cursor.position,
             "due_from": None if rescans_delayed else cursor.due_from,
         }
-        if acked := channel.qos.drain_acked():
-            request["acks"] = group_by_claim(acked)
+        if acked := channel.qos.take_buffered_acks():
+            request["acks"] = message_ids_by_claim(acked)
         started_at = time.monotonic()
         try:
             *rows, (*_, summary) = channel.database.write(
@@ -169,7 +169,7 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
                 timeout_s=SLOW_TIMEOUT_S if rescans_ready else 0.0,
             )
         except BaseException:
-            lease.abandon_claim(claim)
+            lease.requeue_unconfirmed_claim(claim)
             channel.qos.rebuffer_acks(acked)
             channel.qos.in_doubt |= bool(acked)
             raise

@@ -11,7 +11,7 @@ from celeriac.transports.postgres.queues import SendingChannel
 from celeriac.transports.postgres.rows import (
     STORED,
     array_literal,
-    deferral_of,
+    deferral_reason_and_send_time,
     encode_body,
     storable_text,
     to_stored_row,
@@ -52,13 +52,13 @@ FROM changed WHERE m.id = changed.id RETURNING m.id
 class EditingChannel(SendingChannel):
     """Implements `celeriac.transports.driver.EditableChannel`."""
 
-    def withdraw(
+    def hide_and_revoke_matching(
         self, queues: Sequence[str], choice: MessageFilter, until: float | None
     ) -> Iterator[list[Any]]:
         """Yield matching tasks in pages, each marked as revoked and delayed until `until`.
 
-        A worker revokes the tasks that have not been deleted with `forget` by then. If `until` is None, nothing is
-        changed.
+        A worker revokes the tasks that have not been deleted with `delete_hidden_messages` by then. If `until` is None,
+        nothing is changed.
         """
         # A listing begins with the delayed messages, as on Redis, so that a caller can stop after them.
         for condition in ("due IS NOT NULL", "due IS NULL") if until is None else ("true",):
@@ -114,8 +114,8 @@ class EditingChannel(SendingChannel):
                 messages.append(message)
         return messages
 
-    def forget(self, messages: Sequence[Any]) -> None:
-        """Delete messages that `withdraw` returned, after writing their buffered results."""
+    def delete_hidden_messages(self, messages: Sequence[Any]) -> None:
+        """Delete messages that `hide_and_revoke_matching` returned, after writing their buffered results."""
         self.connection.before_acks.flush()
         self.database.read(
             "WITH gone AS (DELETE FROM {schema}.celeriac_messages WHERE id = ANY(%s::bigint[]) AND owner IS NULL"
@@ -149,10 +149,10 @@ class EditingChannel(SendingChannel):
         condition = "m.due IS NOT NULL AND m.queue = ANY(%s) AND m.task_id = %s"
         return next(iter(self._read_tasks(condition, list(queues), storable_text(task_id))), None)
 
-    def rewrite(self, message: Any, new: RewrittenMessage) -> bool:
+    def replace_delayed_message(self, message: Any, new: RewrittenMessage) -> bool:
         """Replace a message that `find_delayed` returned. Return False if it has changed or is no longer delayed."""
         stored = message.celeriac_stored
-        deferred_by, first_sent = deferral_of(new.headers)
+        deferred_by, first_sent = deferral_reason_and_send_time(new.headers)
         values = {
             "id": stored.id,
             "old_envelope": stored.envelope,

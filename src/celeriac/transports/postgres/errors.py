@@ -40,13 +40,13 @@ def parse_url(url: str) -> PostgresUrl:
 
 def to_broker_error(error: Exception, url: PostgresUrl) -> BrokerError:
     """Return the coded error for a psycopg exception. All but invalid data may pass, so workers retry them."""
-    coded = _classify(error, url)
+    coded = _classify_psycopg_error(error, url)
     if isinstance(coded, BrokerUnavailable):
         coded.is_refusal = coded.code in _REFUSALS
     return coded
 
 
-def _classify(error: Exception, url: PostgresUrl) -> BrokerError:
+def _classify_psycopg_error(error: Exception, url: PostgresUrl) -> BrokerError:
     state = getattr(error, "sqlstate", None) or ""
     text = str(error).strip() or type(error).__name__
     reason = redacted(text.splitlines()[0].rstrip("."))

@@ -27,7 +27,7 @@ _SWEEP_EVERY_S, _SWEEP_SHARE = 5.0, 0.01
 _LOST_CLAIM_CHECKS = 600
 
 
-def new_token() -> int:
+def random_bigint() -> int:
     """Return a positive random `bigint`. Unlike a sequence's value, it is not issued again after a failover."""
     return secrets.randbits(62) + 1
 
@@ -88,7 +88,7 @@ class Lease(lease.Lease):
         return time.monotonic() - self._renewed_at < max(self._lease_s / 2, 2.0)
 
     def _register(self) -> None:
-        consumer, queues = new_token(), list(self._queues)
+        consumer, queues = random_bigint(), list(self._queues)
         self._database.write(
             "INSERT INTO {schema}.celeriac_consumers (id, name, host, pid, queues, lease_s, expires)"
             f" VALUES (%s, %s, %s, %s, %s, %s, {NOW} + %s)",
@@ -96,7 +96,7 @@ class Lease(lease.Lease):
         )
         self.consumer, self._stored_queues = consumer, queues
 
-    def read(self, queue: str) -> None:
+    def register_queue(self, queue: str) -> None:
         with self._changing:
             self._queues[queue] = None
             self._transport.notifier.subscribe(self._on_notification, self._database.options)
@@ -123,7 +123,7 @@ class Lease(lease.Lease):
                 channel.on_notification(queue)
             self.waker.wake()
 
-    def abandon_claim(self, claim: int) -> None:
+    def requeue_unconfirmed_claim(self, claim: int) -> None:
         """Have the next renewals requeue the messages of a fetch that failed but may have been committed."""
         self._lost_claims.append((self._renewals + _LOST_CLAIM_CHECKS, claim))
 

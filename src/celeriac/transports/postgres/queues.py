@@ -114,14 +114,14 @@ class SendingChannel(virtual.Channel):
             "unused_ttl_s": _ms_to_seconds(arguments.get("x-expires")),
             "auto_delete": bool(kwargs.get("auto_delete")),
         }
-        self.connection.declare(queue, None, _DECLARE_QUEUE, values)
+        self.connection.declare_and_remember(queue, None, _DECLARE_QUEUE, values)
 
     def queue_bind(
         self, queue: str, exchange: str | None = None, routing_key: str = "", *_: Any, **__: Any
     ) -> None:
         binding = (exchange or "amq.direct", routing_key or "", queue)
         statement = "INSERT INTO {schema}.celeriac_bindings VALUES (%s, %s, %s) ON CONFLICT DO NOTHING"
-        self.connection.declare(queue, binding, statement, binding)
+        self.connection.declare_and_remember(queue, binding, statement, binding)
 
     def queue_unbind(
         self, queue: str, exchange: str | None = None, routing_key: str = "", *_: Any, **__: Any

@@ -81,14 +81,14 @@ def encode_message(
         task=row.task and storable_text(row.task),
     )
     if row.due is not None:
-        columns.deferred_by, columns.first_sent = deferral_of(message["headers"])
+        columns.deferred_by, columns.first_sent = deferral_reason_and_send_time(message["headers"])
     if row.once is not None:
-        columns.once = receipt_key(f"once {copy} {row.once}")
+        columns.once = hash_to_uuid(f"once {copy} {row.once}")
         columns.once_s = _HELD_KEPT_S if row.once.startswith(wire.HELD_ONCE) else _ONCE_KEPT_S
     return columns, row.envelope, body
 
 
-def deferral_of(headers: Mapping[str, Any]) -> tuple[str | None, float | None]:
+def deferral_reason_and_send_time(headers: Mapping[str, Any]) -> tuple[str | None, float | None]:
     """Return why a worker has deferred a delayed task, and when the task was first sent."""
     reason, place = headers.get(wire.BLOCKED), headers.get(wire.PLACE)
     if reason not in DEFERRAL_REASONS:
@@ -119,12 +119,12 @@ def storable_text(text: str) -> str:
     return text.encode("utf-8", "backslashreplace").decode().replace("\0", "\\0")
 
 
-def receipt_key(name: str) -> str:
+def hash_to_uuid(name: str) -> str:
     """Hash a name of any length into a value for a `uuid` column."""
     return hashlib.blake2b(name.encode("utf-8", "surrogatepass"), digest_size=16).hexdigest()
 
 
-def group_by_claim(messages: Iterable[HeldMessage]) -> dict[int, str]:
+def message_ids_by_claim(messages: Iterable[HeldMessage]) -> dict[int, str]:
     """Return the message ids of each claim as an array literal, for `celeriac_ack` and `celeriac_requeue`."""
     ids: defaultdict[int, list[int]] = defaultdict(list)
     for claim, number in messages:

@@ -8,9 +8,9 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from celeriac.transports.postgres.rows import ATTEMPT, MessageColumns, encode_message, receipt_key, to_json
+from celeriac.transports.postgres.rows import ATTEMPT, MessageColumns, encode_message, hash_to_uuid, to_json
 from celeriac.transports.sending import (
-    NoRoomYet,
+    BlockingQueueFull,
     OutgoingMessage,
     match_bindings,
     queue_full_error,
@@ -30,7 +30,7 @@ _POSITION_KEPT_S = 60.0
 Route = dict[str, float | None]
 
 
-class _Count(NamedTuple):
+class _BoundedQueueCount(NamedTuple):
     """A bounded queue's last count, and how many more messages may be sent without another."""
 
     counted_at: float
@@ -47,7 +47,7 @@ class MessageWriter:
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
-        self._counts: dict[str, _Count] = {}
+        self._counts: dict[str, _BoundedQueueCount] = {}
         self._confirmed: str | None = None
 
     def send(self, outgoing: Sequence[OutgoingMessage]) -> None:
@@ -89,7 +89,7 @@ class MessageWriter:
     def _store(self, outgoing: Sequence[OutgoingMessage], routes: Sequence[Route]) -> None:
         earlier = _unconfirmed_attempt(outgoing)
         attempt = earlier or (os.urandom(16).hex(), 1, len(outgoing))
-        receipt = receipt_key(f"send {attempt[0]} {attempt[1]}")
+        receipt = hash_to_uuid(f"send {attempt[0]} {attempt[1]}")
         now, bounds = self._transport.clock.wall(), self._transport.queue_bounds
         messages: list[MessageColumns] = []
         content: list[bytes] = []
@@ -120,10 +120,10 @@ class MessageWriter:
         self._confirmed = None if earlier else receipt
         for queue, count in reply["lengths"].items():
             room = bounds[queue]["max_length"] - count["length"] - adds[queue]
-            self._counts[queue] = _Count(time.monotonic(), int(room * _UNCOUNTED_SHARE), count)
+            self._counts[queue] = _BoundedQueueCount(time.monotonic(), int(room * _UNCOUNTED_SHARE), count)
         if queue := reply.get("full"):
             full = queue_full_error(queue, reply["lengths"][queue]["length"], bounds[queue]["max_length"])
-            raise NoRoomYet(full) if bounds[queue].get("when_full", "block") == "block" else full
+            raise BlockingQueueFull(full) if bounds[queue].get("when_full", "block") == "block" else full
         if earlier:
             for message in outgoing:
                 message.message["properties"].pop(ATTEMPT, None)

@@ -44,7 +44,7 @@ class Transport(LeasingTransport, virtual.Transport):
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
-        self.database = Database(shared_pool(client.hostname), Options.read(self._options))
+        self.database = Database(shared_pool(client.hostname), Options.from_transport_options(self._options))
         self.notifier = shared_notifier(self.database.pool)
         self.writer = MessageWriter(self)
         #: The statements that declared each queue and its bindings.
@@ -75,7 +75,7 @@ class Transport(LeasingTransport, virtual.Transport):
         """Wake the consumers of queues whose messages have been committed."""
         self.notifier.notify(self.database, queues)
 
-    def declare(self, queue: str, binding: object, statement: str, values: Any) -> None:
+    def declare_and_remember(self, queue: str, binding: object, statement: str, values: Any) -> None:
         """Declare a queue, or one of its bindings, and remember how."""
         self.database.write(statement, values)
         self.declarations.setdefault(queue, {})[binding] = statement, values

@@ -22,7 +22,7 @@ class BlockedConnections:
         self._lock = threading.Lock()
         self._connections: dict[str, Any] = {}
 
-    def adopt(self, connection: Any) -> bool:
+    def take_over_if_blocked(self, connection: Any) -> bool:
         """Take over a blocked py-amqp connection. Return False if the caller must close it instead."""
         with self._lock:
             if connection.host in self._connections:

@@ -525,7 +525,7 @@ class Channel(ChannelFeatures, RecoverableChannel):
     def held_message(self, number: int) -> int:
         return number
 
-    def remove(self, acked: Sequence[int]) -> int:
+    def remove_acked(self, acked: Sequence[int]) -> int:
         with self._deliveries_lock:
             tags = []
             for number in acked:

@@ -127,7 +127,7 @@ class Transport(DeliveringTransport, RecoverableTransport):
         self._ack_timer: Any = None
 
     @property
-    def differing(self) -> dict[str, str]:
+    def mismatched_queue_errors(self) -> dict[str, str]:
         """RabbitMQ's error for each queue that exists with other arguments than it was declared with."""
         return self.topology.differing
 
@@ -200,21 +200,24 @@ class Transport(DeliveringTransport, RecoverableTransport):
         connection = self.link or connection
         if connection.is_blocked:
             # RabbitMQ would not read the request to close.
-            self.discard(connection)
+            self.drop_connection(connection)
             return
         self._stop_background_threads()
         super().close_connection(connection)
 
-    def discard(self, connection: Any) -> None:
+    def drop_connection(self, connection: Any) -> None:
         is_own = self._pid == os.getpid()
         if is_own:
             # A forked child shares the event loop's descriptors with its parent.
             self.unregister_from_event_loop(self.link, self._loop)
         self._stop_background_threads()
         if not (
-            is_own and connection is not None and connection.is_blocked and ALARMS.get().adopt(connection)
+            is_own
+            and connection is not None
+            and connection.is_blocked
+            and ALARMS.get().take_over_if_blocked(connection)
         ):
-            super().discard(connection)
+            super().drop_connection(connection)
 
     def _stop_background_threads(self) -> None:
         self.reconnects = False

@@ -91,7 +91,7 @@ class LeasingChannel(Leasing, SendingChannel):
 
     def _fetch_one(self, queue: str, *, no_ack: bool) -> FetchedMessage | None:
         if not no_ack:
-            self.lease.read(queue)
+            self.lease.register_queue(queue)
         fetched = self._delivery.fetch([] if no_ack else [queue], [queue] if no_ack else [], 1)
         return fetched[0] if fetched else None
 
@@ -139,7 +139,7 @@ class LeasingChannel(Leasing, SendingChannel):
         """Return all messages that this channel has fetched and not acknowledged."""
         return [*self.qos.unsettled_messages, *(item.held for item in self._delivery.undelivered_messages)]
 
-    def mark(self, held: HeldMessage) -> None:
+    def set_started_mark(self, held: HeldMessage) -> None:
         self.started.add(held)
         lease = self.lease
         # A worker's first crash counts against all of its messages, so only redelivered ones need to be marked.
@@ -154,7 +154,7 @@ class LeasingChannel(Leasing, SendingChannel):
     def clear_started_mark(self, held: HeldMessage) -> None:
         self.started.discard(held)
 
-    def remove(self, acked: Sequence[HeldMessage]) -> int:
+    def remove_acked(self, acked: Sequence[HeldMessage]) -> int:
         """Delete acknowledged messages, and return how many this consumer still held."""
         if self.lease is None:
             return 0
@@ -187,7 +187,7 @@ class LeasingChannel(Leasing, SendingChannel):
     def delete_undelivered(self, held: HeldMessage) -> None:
         """Delete a message without delivering it."""
         if held.number:
-            self.remove([held])
+            self.remove_acked([held])
 
     def return_to_queue(self, helds: Sequence[HeldMessage]) -> None:
         self._delivery.requeue_held(helds, "0")
@@ -257,7 +257,7 @@ class LeasingChannel(Leasing, SendingChannel):
         """The id by which another process can take over this one's messages, or "" before it consumes."""
         return self.lease.consumer if self.lease is not None else ""
 
-    def guard(self) -> None:
+    def takeover_guard(self) -> None:
         """Do nothing, because the lease already protects this consumer's messages until it expires."""
 
     def renew_consumer(self, consumer: str) -> float:

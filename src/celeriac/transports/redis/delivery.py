@@ -86,7 +86,7 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
     def _is_leased(self, item: FetchedMessage) -> bool:
         return item.held.number > 0
 
-    def deliverable_payload(self, item: FetchedMessage) -> dict[str, Any] | None:
+    def payload_if_deliverable(self, item: FetchedMessage) -> dict[str, Any] | None:
         payload = to_payload(item)
         wall, held = self._clock.wall(), item.held
         ttl_s = self._channel.message_ttl_s(held.queue)
@@ -154,7 +154,7 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         consumer = channel.lease.consumer
         if self._in_doubt and (missed := self._recover_unconfirmed(consumer, acking, room)):
             return missed
-        acked = channel.qos.drain_acked()
+        acked = channel.qos.take_buffered_acks()
         carried = [held for held in acked[:ACKS_MAX] if held.consumer == consumer and held.queue in acking]
         channel.qos.rebuffer_acks(acked[ACKS_MAX:])
         if len(carried) < len(acked[:ACKS_MAX]):
@@ -252,7 +252,7 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
     def _write_acks_separately(self, apart: list[HeldMessage], carried: list[HeldMessage]) -> None:
         """Write acknowledgements for other queues or an earlier consumer id, which the fetch cannot carry."""
         try:
-            removed = self._channel.remove(apart)
+            removed = self._channel.remove_acked(apart)
         except BrokerError:
             self._channel.qos.rebuffer_acks([*apart, *carried])
             self._channel.qos.in_doubt = True

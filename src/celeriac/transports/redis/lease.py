@@ -78,7 +78,7 @@ class Lease(lease.Lease):
     def _is_recent_enough_for_lease(self, moment: float) -> bool:
         return time.monotonic() - moment < max(self._lease_s / 2, 2.0)
 
-    def read(self, queue: str) -> None:
+    def register_queue(self, queue: str) -> None:
         """Take a lease on a queue, and reap its expired consumers."""
         if queue in self._queues:
             return

@@ -21,7 +21,7 @@ from celeriac.transports.redis.envelope import ATTEMPT, encode, priority_of
 from celeriac.transports.redis.keys import Keys
 from celeriac.transports.redis.pushing import build_push_template
 from celeriac.transports.redis.scripts import PUSH, SEND
-from celeriac.transports.sending import NoRoomYet, OutgoingMessage, queue_full_error, retry_while_full
+from celeriac.transports.sending import BlockingQueueFull, OutgoingMessage, queue_full_error, retry_while_full
 
 #: How long the server recognizes a retried send. It covers a long wait in the spool.
 SENDER_KEPT_S = 86_400
@@ -258,7 +258,7 @@ class MessageWriter:
             bound = self._bound_of(queue)
             full = queue_full_error(queue, reply[2], bound.max_length if bound else None)
             if bound is not None and bound.when_full == "block":
-                raise NoRoomYet(full)
+                raise BlockingQueueFull(full)
             raise full
 
     def _to_queued_message(

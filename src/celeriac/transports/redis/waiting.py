@@ -36,13 +36,13 @@ class QueuedMessagesMixin:
         """Return the queues that Celeriac has declared. Redis has no list of those that stock Celery uses."""
         return sorted(name.decode() for name in self._server.call("SMEMBERS", self.keys.queues))
 
-    def withdraw(
+    def hide_and_revoke_matching(
         self, queues: Sequence[str], choice: MessageFilter, until: float | None
     ) -> Iterator[list[Any]]:
         """Yield matching tasks in batches, each marked as revoked and delayed until `until`.
 
-        A worker revokes the tasks that have not been deleted with `forget` by then. If `until` is None, nothing is
-        changed.
+        A worker revokes the tasks that have not been deleted with `delete_hidden_messages` by then. If `until` is None,
+        nothing is changed.
         """
         for queue in queues:
             yield from self._revoke_delayed_pages(queue, choice, until)
@@ -61,8 +61,8 @@ class QueuedMessagesMixin:
                     marked = parked[:1] + mark_revoked(parked[1:])
                     self._server.run(REVOKE_HELD, [held], (numbers[parked], parked, marked))
 
-    def forget(self, messages: Sequence[Any]) -> None:
-        """Delete messages that `withdraw` returned, after writing their buffered results."""
+    def delete_hidden_messages(self, messages: Sequence[Any]) -> None:
+        """Delete messages that `hide_and_revoke_matching` returned, after writing their buffered results."""
         self.connection.before_acks.flush()
         self._server.call_all([("ZREM", *message.celeriac_kept) for message in messages])
 
@@ -76,7 +76,7 @@ class QueuedMessagesMixin:
                     return message
         return None
 
-    def rewrite(self, message: Any, new: RewrittenMessage) -> bool:
+    def replace_delayed_message(self, message: Any, new: RewrittenMessage) -> bool:
         """Replace a message that `find_delayed` returned. Return False if it is no longer delayed."""
         delayed, member = message.celeriac_kept
         raw = rewrite_envelope(member[1:], new)

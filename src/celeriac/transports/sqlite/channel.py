@@ -30,7 +30,7 @@ _IS_DELAYED = "id IN (SELECT id FROM messages WHERE due IS NOT NULL)"
 class SQLiteDeliverer(delivery.MessageDeliverer[Fetched]):
     """Delivers a channel's ready rows."""
 
-    def deliverable_payload(self, item: Fetched) -> dict[str, Any]:
+    def payload_if_deliverable(self, item: Fetched) -> dict[str, Any]:
         owner, stored = item
         payload = to_payload(stored, f"{owner}-{stored.id}")
         if self._channel.connection.takes_early:
@@ -57,7 +57,7 @@ class SQLiteDeliverer(delivery.MessageDeliverer[Fetched]):
     def _fetch(self, acking: list[str], unacked_only: list[str], wall: float) -> Sequence[Fetched]:
         channel, lease = self._channel, self._channel.lease
         number, capacity = lease.number, self._fetch_capacity()
-        acked = channel.qos.drain_acked()
+        acked = channel.qos.take_buffered_acks()
         try:
             with channel.store.write_transaction() as db:
                 removed = messages.ack(db, acked)
@@ -113,15 +113,15 @@ class Channel(LeasingChannel, SendingChannel):
         owner, number = delivery_tag.split("-")
         return int(owner), int(number)
 
-    def mark(self, held: tuple[int, int]) -> None:
+    def set_started_mark(self, held: tuple[int, int]) -> None:
         if self.lease is not None and held[0] == self.lease.number:
-            self.lease.page.mark(held[1])
+            self.lease.page.mark_started(held[1])
 
     def clear_started_mark(self, held: tuple[int, int]) -> None:
         if self.lease is not None:
             self.lease.page.mark_finished(held[1])
 
-    def remove(self, acked: list[tuple[int, int]]) -> int:
+    def remove_acked(self, acked: list[tuple[int, int]]) -> int:
         """Delete acknowledged messages, and return how many this consumer still held."""
         with self.store.write_transaction() as db:
             return messages.ack(db, acked)
@@ -161,7 +161,7 @@ class Channel(LeasingChannel, SendingChannel):
         """The id by which another process can take over this one's messages, or "" before it consumes."""
         return str(self.lease.number) if self.lease is not None else ""
 
-    def guard(self) -> LivenessLock | None:
+    def takeover_guard(self) -> LivenessLock | None:
         """Return a guard that reserves this consumer's messages for its holder if this process dies."""
         return LivenessLock(self.store.location.folder, self.lease.number) if self.lease is not None else None
 
@@ -204,13 +204,13 @@ class Channel(LeasingChannel, SendingChannel):
         with self.store.write_transaction() as db:
             return messages.promote_delayed_early(db, queue, at_most)
 
-    def withdraw(
+    def hide_and_revoke_matching(
         self, queues: Sequence[str], choice: MessageFilter, until: float | None
     ) -> Iterator[list[Any]]:
         """Yield matching tasks in batches, each marked as revoked and delayed until `until`.
 
-        A worker revokes the tasks that have not been deleted with `forget` by then. If `until` is None, nothing is
-        changed.
+        A worker revokes the tasks that have not been deleted with `delete_hidden_messages` by then. If `until` is None,
+        nothing is changed.
         """
         # A listing begins with the delayed messages, as on Redis, so that a caller can stop after them.
         for condition in (_IS_DELAYED, "due IS NULL") if until is None else ("1",):
@@ -241,8 +241,8 @@ class Channel(LeasingChannel, SendingChannel):
                         (mark_revoked(stored.envelope), stored.id),
                     )
 
-    def forget(self, messages: Sequence[Any]) -> None:
-        """Delete messages that `withdraw` returned, after writing their buffered results."""
+    def delete_hidden_messages(self, messages: Sequence[Any]) -> None:
+        """Delete messages that `hide_and_revoke_matching` returned, after writing their buffered results."""
         self.before_acks()
         with self.store.write_transaction() as db:
             # Check for the mark, because a worker may have removed the row and its id may have been reused.
@@ -267,7 +267,7 @@ class Channel(LeasingChannel, SendingChannel):
         message.celeriac_stored = stored
         return None if REVOKED in payload["headers"] else message
 
-    def rewrite(self, message: Any, new: RewrittenMessage) -> bool:
+    def replace_delayed_message(self, message: Any, new: RewrittenMessage) -> bool:
         """Replace a message that `find_delayed` returned. Return False if it has changed or is no longer delayed."""
         stored: StoredRow = message.celeriac_stored
         envelope = rewrite_envelope(stored.envelope, new)

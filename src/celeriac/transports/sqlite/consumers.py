@@ -54,7 +54,7 @@ class StartedMessages:
     def __contains__(self, message: int) -> bool:
         return message in self._slots
 
-    def mark(self, message: int) -> None:
+    def mark_started(self, message: int) -> None:
         """Record that a message's task is running."""
         if message not in self._slots and self._free:
             slot = self._slots[message] = self._free.pop()

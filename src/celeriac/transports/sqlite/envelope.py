@@ -100,7 +100,9 @@ def to_payload(stored: StoredRow, tag: str) -> dict[str, Any]:
     return payload
 
 
-def to_letter(stored: StoredRow, broker: str, reason: str, why: str, now: float) -> tuple[bytes, Body, str]:
+def to_dead_letter(
+    stored: StoredRow, broker: str, reason: str, why: str, now: float
+) -> tuple[bytes, Body, str]:
     """Convert a row into a dead letter, and return its envelope, body and id.
 
     `broker` is the file's id, from which the id of a letter without a task id is derived. If the envelope is invalid,

@@ -59,7 +59,7 @@ class Lease(lease.Lease):
             # Create the page before the commit. A consumer without a page would be considered dead.
             return number, StartedMessages(self._folder, number)
 
-    def read(self, queue: str) -> None:
+    def register_queue(self, queue: str) -> None:
         """Register as a consumer of a queue, and subscribe to its notifications."""
         with self._changing:
             self._queues.add(queue)

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from celeriac.transports.sending import queue_full_error
 from celeriac.transports.sqlite import queues
-from celeriac.transports.sqlite.envelope import Row, StoredRow, to_letter
+from celeriac.transports.sqlite.envelope import Row, StoredRow, to_dead_letter
 from celeriac.wire import REVOKED
 
 STORED = "id, queue, priority, deliveries, redelivered, sent, task_id, task, envelope, body"
@@ -22,7 +22,7 @@ class DeadLetterRule(NamedTuple):
     broker: str
 
 
-def send(
+def insert_message(
     db: sqlite3.Connection, row: Row, *, is_new_work: bool = True, bounds: queues.QueueLimits | None = None
 ) -> bool:
     """Store a message, or return False if its deduplication key is already known.
@@ -195,7 +195,7 @@ def dead_letter(
         # A dead letter cannot be dead-lettered again. Leave it for the next recorder.
         db.execute("UPDATE messages SET owner = NULL WHERE id = ?", (stored.id,))
         return None
-    envelope, body, letter = to_letter(stored, rule.broker, reason, why, now)
+    envelope, body, letter = to_dead_letter(stored, rule.broker, reason, why, now)
     if queues.queue_limits(db, rule.queue) is None:
         queues.declare_queue(db, rule.queue, now=now)
     # Insert instead of updating, because a message that was consumed without acknowledgement has no row.

@@ -11,7 +11,7 @@ from kombu.transport import virtual
 from celeriac.clock import Clock
 from celeriac.errors import QueueFull
 from celeriac.transports.sending import (
-    NoRoomYet,
+    BlockingQueueFull,
     OutgoingMessage,
     PublishBatch,
     match_bindings,
@@ -211,10 +211,10 @@ def _store_one(db: sqlite3.Connection, message: OutgoingMessage, queue: str, now
     bounds = queues.queue_limits(db, queue)
     row = to_row(message.message, queue, now, bounds.message_ttl_s if bounds else None)
     try:
-        messages.send(db, row, is_new_work=message.is_new_work, bounds=bounds)
+        messages.insert_message(db, row, is_new_work=message.is_new_work, bounds=bounds)
     except QueueFull as full:
         if bounds is not None and bounds.when_full == "block":
-            raise NoRoomYet(full) from full
+            raise BlockingQueueFull(full) from full
         raise
 
 

@@ -70,7 +70,7 @@ class Channel(QueueChannel):
             payload = self._to_kombu_payload(url, queue, message, is_leased=not no_ack)
             if payload is not None:
                 if not no_ack:
-                    self._leases.hold(url, [message["ReceiptHandle"]])
+                    self._leases.start_renewing(url, [message["ReceiptHandle"]])
                 got = self.Message(payload, channel=self)
                 if not no_ack:
                     self.qos.append(got, got.delivery_tag)

@@ -66,7 +66,9 @@ class VisibilityLeases:
             return claimed
 
     def release_capacity(self, claimed: int) -> None:
-        """Release capacity reserved by `reserve_capacity`. Call this after passing the received messages to `hold`."""
+        """Release capacity reserved by `reserve_capacity`. Call this after passing the received messages to
+        `start_renewing`.
+        """
         with self._changed:
             self._claimed -= claimed
             self._changed.notify_all()
@@ -82,7 +84,7 @@ class VisibilityLeases:
 
     # Held messages.
 
-    def hold(self, url: str, handles: Iterable[str]) -> None:
+    def start_renewing(self, url: str, handles: Iterable[str]) -> None:
         """Start renewing the leases of newly received messages."""
         with self._changed:
             self._held |= dict.fromkeys(handles, url)

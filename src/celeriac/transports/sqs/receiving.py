@@ -106,7 +106,7 @@ class Receiver:
     ) -> None:
         """Hold up to `capacity` messages, and requeue the rest."""
         accepted = [] if self._stopping.is_set() else messages[:capacity]
-        leases.hold(url, (message["ReceiptHandle"] for message in accepted))
+        leases.start_renewing(url, (message["ReceiptHandle"] for message in accepted))
         for message in messages[len(accepted) :]:
             leases.release_with_delay(url, message["ReceiptHandle"], 0)
         failure: Exception | None = None
