@@ -287,7 +287,7 @@ def test_rabbitmq_removes_a_whole_queue(subject: Subject) -> None:
     ready = subject.send()
     subject.send(queue="mail")
     with PendingTasks.of(subject.app) as pending:
-        eventually(lambda: pending.count().known() == 2)
+        eventually(lambda: pending.count().known_task_count() == 2)
         removal = pending.remove(EVERYTHING, "default")
     assert removal.ids == (ready,)
 

@@ -87,7 +87,7 @@ class SQLiteWorld(World):
         channel, number = survivor.default_channel, self.lease_of(connection).number
         with channel.store.write_transaction() as db:
             folder = Path(channel.store.location.folder)
-            consumers.reap_consumer(db, folder, number, channel.connection.letter_rule, self.now)
+            consumers.reap_consumer(db, folder, number, channel.connection.dead_letter_policy, self.now)
 
     def close(self) -> None:
         super().close()

@@ -112,7 +112,7 @@ def test_purge_and_move_report_the_scheduled_tasks_that_rabbitmq_keeps(make_app,
         for level in range(MAX_LEVEL + 1):
             Queue(level_name(level))(connection.default_channel).declare()
         connection.Producer().publish([], routing_key=level_name(9))
-    eventually(lambda: broker.read_queue_overview(plan).census.known(state="scheduled") == 1)
+    eventually(lambda: broker.read_queue_overview(plan).census.known_task_count(state="scheduled") == 1)
     assert "scheduled tasks" in cancelling.purge(plan, app, "default").unseen[0]
     assert move_between_brokers(plan, source, SECOND).scheduled == 1
 

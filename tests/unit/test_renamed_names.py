@@ -80,6 +80,8 @@ METHOD_ALIASES = [
     ("celeriac.control.runs", "History", "parts_of_workflows", "recent_workflow_runs"),
     ("celeriac.control.runs", "History", "with_prefix", "runs_with_id_prefix"),
     ("celeriac.hooks", "HookList", "tell", "call_each"),
+    ("celeriac.pending", "PendingCounts", "known", "known_task_count"),
+    ("celeriac.pending", "PendingCounts", "reasons", "blocked_counts_by_reason"),
     ("celeriac.records.audit", "AuditLog", "keep", "add_entry"),
     ("celeriac.records.records", "DeadLetterStore", "span", "failure_time_range"),
     ("celeriac.records.records", "DeadLetterStore", "settle", "mark_replayed"),
@@ -93,6 +95,14 @@ METHOD_ALIASES = [
     ("celeriac.records.runs", "RunStore", "with_prefix", "ids_with_prefix"),
     ("celeriac.records.runs", "RunStore", "parts_of_workflows", "recent_workflow_runs"),
     ("celeriac.records.runs", "RunStore", "keep", "store_runs"),
+    ("celeriac.transports.redis.transport", "Transport", "is_read", "is_queue_consumed"),
+    (
+        "celeriac.transports.redis.transport",
+        "ClusterTransport",
+        "cluster_by",
+        "get_or_create_cluster_topology",
+    ),
+    ("celeriac.transports.sqlite.transport", "Transport", "letter_rule", "dead_letter_policy"),
 ]
 
 

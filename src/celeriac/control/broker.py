@@ -389,7 +389,7 @@ def _queue_report(
 ) -> QueueReport:
     name, declared = state.name, plan.queues.get(state.name)
     max_wait_s = declared.max_wait.total_seconds() if declared and declared.max_wait else None
-    waiting = state.ready + (state.delayed or 0) + census.known(name, "blocked")
+    waiting = state.ready + (state.delayed or 0) + census.known_task_count(name, "blocked")
     is_task_queue = name not in (plan.letters.queue, DELAYED)
     return QueueReport(
         name=name,
@@ -397,7 +397,7 @@ def _queue_report(
         delayed=state.delayed,
         unacked=state.unacked,
         blocked=census.total(name, "blocked") if is_task_queue else 0,
-        blocked_by=census.reasons(name),
+        blocked_by=census.blocked_counts_by_reason(name),
         staged=census.total(name, "staged") if is_task_queue else 0,
         staged_in=census.counts_by_store(name, "staged"),
         oldest_age_s=state.oldest_age_s,

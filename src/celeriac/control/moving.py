@@ -112,7 +112,7 @@ def move_between_brokers(
         queues=dict(export.queues),
         held=remaining.total(state="reserved"),
         schedules=schedules,
-        scheduled=remaining.known(state="scheduled"),
+        scheduled=remaining.known_task_count(state="scheduled"),
         chords=count_unfinished_chords(old_app) if export.queues and old.results != new.results else 0,
         unseen=tuple(f"The {gap.store} may still hold tasks: {gap.message}." for gap in export.gaps),
     )

@@ -67,15 +67,15 @@ class PendingCounts:
             return None
         if any(count.count is None for count in self._matching_counts(queue, state, reason)):
             return None
-        return self.known(queue, state, reason)
+        return self.known_task_count(queue, state, reason)
 
-    def known(
+    def known_task_count(
         self, queue: str | None = None, state: PendingState | None = None, reason: BlockedReason | None = None
     ) -> int:
         """Return the number of matching tasks that could be counted. This is a lower bound."""
         return sum(count.count or 0 for count in self._matching_counts(queue, state, reason))
 
-    def reasons(self, queue: str | None = None) -> dict[BlockedReason, int]:
+    def blocked_counts_by_reason(self, queue: str | None = None) -> dict[BlockedReason, int]:
         """Return the number of blocked tasks for each reason, the most frequent first."""
         reasons: Counter[BlockedReason] = Counter()
         for count in self._matching_counts(queue, "blocked"):
@@ -86,7 +86,8 @@ class PendingCounts:
     def counts_by_store(self, queue: str | None = None, state: PendingState | None = None) -> dict[str, int]:
         """Return the number of matching tasks in each store that has some."""
         counts = {
-            store: PendingCounts({store: counts}).known(queue, state) for store, counts in self.counts.items()
+            store: PendingCounts({store: counts}).known_task_count(queue, state)
+            for store, counts in self.counts.items()
         }
         return {store: count for store, count in counts.items() if count}
 
@@ -99,7 +100,9 @@ class PendingCounts:
 
     def runnable_count(self, queue: str) -> int:
         """Return the number of tasks that an additional worker could run: those that are ready or due."""
-        return self.known(queue, "ready") + sum(count.due for count in self._matching_counts(queue))
+        return self.known_task_count(queue, "ready") + sum(
+            count.due for count in self._matching_counts(queue)
+        )
 
     def _matching_counts(
         self, queue: str | None = None, state: PendingState | None = None, reason: BlockedReason | None = None
@@ -109,6 +112,10 @@ class PendingCounts:
                 is_selected = queue in (None, count.queue) and state in (None, count.state)
                 if is_selected and reason in (None, count.reason):
                     yield count
+
+    # The names of earlier releases.
+    known = known_task_count
+    reasons = blocked_counts_by_reason
 
 
 @dataclass(frozen=True)

@@ -91,14 +91,14 @@ class AwaitedTaskSearch:
             if not admin.is_searchable:
                 return _SearchResult(at)
             census = pending.count()
-            if census.known() > _MAX_MESSAGES:
+            if census.known_task_count() > _MAX_MESSAGES:
                 return _SearchResult(at)
             blocked = list(self._blocked_messages())
             queued = admin.search_messages("", 2 * _MAX_MESSAGES)
             bodies = [*(_as_bytes(item.body) for item in blocked), *(item.body for item in queued)]
             is_complete = not (
                 census.gaps
-                or census.known(state="staged")
+                or census.known_task_count(state="staged")
                 or len(queued) == 2 * _MAX_MESSAGES
                 or self._any_task_acks_early()
                 or admin.workers_without_lease()

@@ -88,7 +88,7 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
         faults=redact_failure_groups(privacy, faults.value),
         workers=None if workers.value is None else len({worker.name for worker in workers.value}),
         running=None if workers.value is None else sum(worker.running for worker in workers.value),
-        blocked={str(reason): count for reason, count in census.value.reasons().items()}
+        blocked={str(reason): count for reason, count in census.value.blocked_counts_by_reason().items()}
         if census.value
         else {},
         schedules=tuple(

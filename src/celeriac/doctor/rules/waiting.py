@@ -201,7 +201,10 @@ def check_limit_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
         declared = snapshot.plan.queues.get(name)
         max_wait_s = declared.max_wait.total_seconds() if declared and declared.max_wait else None
         for reason in _LIMITS:
-            count, age_s = census.known(name, reason=reason), census.oldest_age_s(name, reason=reason) or 0.0
+            count, age_s = (
+                census.known_task_count(name, reason=reason),
+                census.oldest_age_s(name, reason=reason) or 0.0,
+            )
             if age_s > (max_wait_s or _LONG_BLOCKED_S):
                 objective = f", and max_wait is {format_age(max_wait_s)}" if max_wait_s else ""
                 yield Finding(

@@ -229,7 +229,7 @@ def _pending_task_metrics(census: PendingCounts, paused: Collection[str]) -> Rea
     oldest: Rows = {}
     staged: Rows = {}
     for queue in census.queues:
-        for reason, count in census.reasons(queue).items():
+        for reason, count in census.blocked_counts_by_reason(queue).items():
             blocked[queue, reason] = (float(count),)
             if (age_s := census.oldest_age_s(queue, "blocked", reason)) is not None:
                 oldest[queue, reason] = (age_s,)

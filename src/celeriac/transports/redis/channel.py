@@ -84,7 +84,8 @@ class LeasingChannel(Leasing, SendingChannel):
         self._unacked_only.discard(queue)
         # Keep the lease while a task of this queue is still running.
         is_done = not (
-            self.connection.is_read(queue) or any(held.queue == queue for held in self.unsettled_messages())
+            self.connection.is_queue_consumed(queue)
+            or any(held.queue == queue for held in self.unsettled_messages())
         )
         if self.lease is not None and is_done:
             self.lease.unregister_queue(queue)

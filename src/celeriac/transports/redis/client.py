@@ -81,10 +81,10 @@ class Client:
     ) -> Any:
         """Run a script and return its reply, sending the source if the server has not cached it."""
         try:
-            return self._request(encode_script_call(script, keys, arguments), ahead)
+            return self._send_and_read_reply(encode_script_call(script, keys, arguments), ahead)
         except exceptions.NoScriptError:
             pass
-        return self._request(encode_script_call(script, keys, arguments, is_new=True), ahead)
+        return self._send_and_read_reply(encode_script_call(script, keys, arguments, is_new=True), ahead)
 
     def run_replicated(
         self, script: Script, keys: Sequence[str] | PackedKeys, arguments: Sequence[Argument], replicas: int
@@ -109,7 +109,7 @@ class Client:
 
     def call(self, *command: Argument) -> Any:
         """Run a command and return its reply."""
-        return self._request(encode_command(command))
+        return self._send_and_read_reply(encode_command(command))
 
     def call_all(self, commands: Iterable[Sequence[Argument]]) -> list[Any]:
         """Run commands in one round trip and return their replies. An error in any of them is raised."""
@@ -153,7 +153,7 @@ class Client:
         with self._lock:
             self._drop_connection()
 
-    def _request(self, packed: bytes, ahead: TrackingPrefix | None = None) -> Any:
+    def _send_and_read_reply(self, packed: bytes, ahead: TrackingPrefix | None = None) -> Any:
         with self._lock:
             try:
                 connection = self._ensure_connection()

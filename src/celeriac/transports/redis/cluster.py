@@ -23,30 +23,30 @@ _PAUSE_S = 0.01
 #: How long calls to an unresponsive master fail immediately.
 _FAIL_FAST_S = 1.0
 
-One = TypeVar("One", bound=Client)
-Answer = TypeVar("Answer")
+MasterClient = TypeVar("MasterClient", bound=Client)
+Reply = TypeVar("Reply")
 Command = Sequence[Argument]
 
 
-class ClusterClient(Client, Generic[One]):
+class ClusterClient(Client, Generic[MasterClient]):
     """A `Client` for a cluster. The keys of one call must be in one slot, and a call without keys goes to any master.
 
     `make` creates the client for one master.
     """
 
-    def __init__(self, cluster: Cluster, at: str, make: Callable[[Any, str], One]) -> None:
+    def __init__(self, cluster: Cluster, at: str, make: Callable[[Any, str], MasterClient]) -> None:
         super().__init__(None, at)
         self._cluster, self._make = cluster, make
-        self._clients: dict[Address, One] = {}
+        self._clients: dict[Address, MasterClient] = {}
         self._unavailable: dict[Address, tuple[float, BrokerUnavailable]] = {}
 
     @property
-    def used_server_clients(self) -> Sequence[One]:
+    def used_server_clients(self) -> Sequence[MasterClient]:
         """The clients of the masters that have been used."""
         return tuple(self._clients.values())
 
     @property
-    def all_server_clients(self) -> Sequence[One]:
+    def all_server_clients(self) -> Sequence[MasterClient]:
         """The clients of all masters."""
         return tuple(map(self._client_for_address, self._query_slot_map(lambda: self._cluster.masters)))
 
@@ -98,56 +98,58 @@ class ClusterClient(Client, Generic[One]):
         self,
         requests: list[Any],
         key_of: Callable[[Any], Any],
-        ask: Callable[[Client, list[Any]], list[Answer]],
-    ) -> list[Answer]:
+        call: Callable[[Client, list[Any]], list[Reply]],
+    ) -> list[Reply]:
         """Send each master its share of the requests, and return the replies in the original order."""
         parts: dict[Address, list[int]] = {}
         for index, request in enumerate(requests):
             parts.setdefault(self._master_of_key(key_of(request)), []).append(index)
-        answers: dict[int, Answer] = {}
-        for leader, indexes in parts.items():
+        answers: dict[int, Reply] = {}
+        for master, indexes in parts.items():
             batch = [requests[index] for index in indexes]
             try:
-                replies = self._request(leader, lambda client, batch=batch: ask(client, batch))  # type: ignore[misc]
+                replies = self._call_master_or_fail_fast(
+                    master, lambda client, batch=batch: call(client, batch)
+                )  # type: ignore[misc]
             except BrokerError as error:
                 if not cluster_redirection(error.__cause__):
                     raise
                 # Some keys have moved, so route each request separately.
                 replies = [
-                    self._call_master(key_of(it), lambda client, it=it: ask(client, [it]))[0]  # type: ignore[misc]
-                    for it in batch
+                    self._call_master(key_of(item), lambda client, item=item: call(client, [item]))[0]  # type: ignore[misc]
+                    for item in batch
                 ]
             answers.update(zip(indexes, replies, strict=True))
         return [answers[index] for index in range(len(requests))]
 
-    def _call_master(self, key: str | bytes | None, ask: Callable[[One], Answer]) -> Answer:
+    def _call_master(self, key: str | bytes | None, call: Callable[[MasterClient], Reply]) -> Reply:
         """Call the master of a key, and retry briefly while the key is migrating."""
         give_up_at = time.monotonic() + _MIGRATION_WAIT_S
         while True:
             try:
-                return self._request(self._master_of_key(key), ask)
+                return self._call_master_or_fail_fast(self._master_of_key(key), call)
             except BrokerError as error:
                 # A redirected command has not run, so it is safe to retry.
                 if not cluster_redirection(error.__cause__) or time.monotonic() > give_up_at:
                     raise
             time.sleep(_PAUSE_S)
 
-    def _request(self, leader: Address, ask: Callable[[One], Answer]) -> Answer:
+    def _call_master_or_fail_fast(self, master: Address, call: Callable[[MasterClient], Reply]) -> Reply:
         """Call one master, failing fast if it has just been unresponsive so that it does not delay other calls."""
-        if leader in self._unavailable:
-            until, error = self._unavailable[leader]
+        if master in self._unavailable:
+            until, error = self._unavailable[master]
             if time.monotonic() < until:
                 raise error
-            del self._unavailable[leader]
+            del self._unavailable[master]
         try:
-            return ask(self._client_for_address(leader))
+            return call(self._client_for_address(master))
         except BrokerError as error:
             cause = error.__cause__
             if cluster_redirection(cause) == "MOVED":
                 self._cluster.invalidate()
             elif isinstance(cause, LOST) and isinstance(error, BrokerUnavailable):
-                self._cluster.invalidate(leader)
-                self._unavailable[leader] = time.monotonic() + _FAIL_FAST_S, error
+                self._cluster.invalidate(master)
+                self._unavailable[master] = time.monotonic() + _FAIL_FAST_S, error
             raise
 
     def _master_of_key(self, key: str | bytes | None) -> Address:
@@ -156,13 +158,13 @@ class ClusterClient(Client, Generic[One]):
             return self._query_slot_map(lambda: cluster.masters[0])
         return self._query_slot_map(lambda: cluster.master_of(cluster.hash_slot_of_key(key)))
 
-    def _query_slot_map(self, ask: Callable[[], Answer]) -> Answer:
+    def _query_slot_map(self, call: Callable[[], Reply]) -> Reply:
         try:
-            return ask()
+            return call()
         except exceptions.RedisError as error:
             raise to_broker_error(error, self.at) from error
 
-    def _client_for_address(self, address: Address) -> One:
+    def _client_for_address(self, address: Address) -> MasterClient:
         client = self._clients.get(address)
         if client is None:
             created = self._make(self._cluster.pool_for_server(address), f"{address[0]}:{address[1]}")

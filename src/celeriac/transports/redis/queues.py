@@ -258,7 +258,7 @@ class ClusterSendingChannel(SendingChannel):
             kind = SSLConnection if is_tls else PlainConnection
             return ConnectionPool(kind, host=address[0], port=address[1], **options)
 
-        found: Cluster = self.connection.cluster_by(create_server_pool)
+        found: Cluster = self.connection.get_or_create_cluster_topology(create_server_pool)
         return found
 
     def connection_options(self) -> dict[str, Any]:

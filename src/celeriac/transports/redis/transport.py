@@ -55,7 +55,7 @@ class Transport(LeasingTransport, stock.Transport):
         """Whether the server is reachable. During an outage the transport reconnects without raising errors."""
         return self.lease is None or bool(self.lease.reaches_server)
 
-    def is_read(self, queue: str) -> bool:
+    def is_queue_consumed(self, queue: str) -> bool:
         """Return whether a channel of this connection consumes the queue."""
         return any(queue in channel.consumed_queue_names for channel in self.channels)
 
@@ -86,6 +86,9 @@ class Transport(LeasingTransport, stock.Transport):
             server.notifier.detach()
             server.disconnect()
         self._request_fetch()
+
+    # The name of earlier releases.
+    is_read = is_queue_consumed
 
 
 def _noop_wake_callback() -> None: ...
@@ -134,7 +137,7 @@ class ClusterTransport(Transport):
             self._options.setdefault("global_keyprefix", f"{client.virtual_host}:")
         self._cluster: Cluster | None = None
 
-    def cluster_by(self, connect: Callable[[Address], Any]) -> Cluster:
+    def get_or_create_cluster_topology(self, connect: Callable[[Address], Any]) -> Cluster:
         """Return the topology that all channels share. `connect` creates the pool for one server."""
         if self._cluster is None:
             client: Any = self.client
@@ -147,6 +150,9 @@ class ClusterTransport(Transport):
                 self._options.get("address_remap"),
             )
         return self._cluster
+
+    # The name of earlier releases.
+    cluster_by = get_or_create_cluster_topology
 
 
 class TlsClusterTransport(ClusterTransport):

@@ -133,7 +133,7 @@ class Channel(LeasingChannel, SendingChannel):
     def requeue_rejected(self, held: tuple[int, int]) -> None:
         """Requeue a rejected message. If its task had started, count the delivery, which may dead-letter it."""
         owner, number = held
-        rule, lease = self.connection.letter_rule, self.lease
+        rule, lease = self.connection.dead_letter_policy, self.lease
         with self.store.write_transaction() as db:
             queue = messages.queue_of_message(db, number)
             letter = None
@@ -148,7 +148,7 @@ class Channel(LeasingChannel, SendingChannel):
         notifier.notify(self.store.location.folder, {queue or rule.queue, rule.queue})
 
     def dead_letter(self, item: Fetched, why: str) -> None:
-        rule, stored = self.connection.letter_rule, item[1]
+        rule, stored = self.connection.dead_letter_policy, item[1]
         with self.store.write_transaction(synced=True) as db:
             messages.dead_letter(db, stored, rule, "malformed", why, self.connection.clock.wall())
         emit("broker", "broker.set_aside", queue=stored.queue, reason=why)

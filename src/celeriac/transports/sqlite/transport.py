@@ -51,7 +51,7 @@ class Transport(LeasingTransport, virtual.Transport):
         return uri
 
     @property
-    def letter_rule(self) -> DeadLetterRule:
+    def dead_letter_policy(self) -> DeadLetterRule:
         if self._rule is None:
             self._rule = DeadLetterRule(self.letters_queue, self.letters_after, self.store.broker_file_id())
         return self._rule
@@ -65,7 +65,10 @@ class Transport(LeasingTransport, virtual.Transport):
             self.location,
             name=self._options.get("consumer_name"),
             lease_s=float(self._options.get("lease", self.location.lease_s)),
-            rule=self.letter_rule,
+            rule=self.dead_letter_policy,
             clock=self.clock,
             on_tick=self._run_maintenance,
         )
+
+    # The name of earlier releases.
+    letter_rule = dead_letter_policy
