@@ -34,7 +34,7 @@ class TableLayout:
     """The offsets of the strings and numbers in a table, and the constant bytes between them.
 
     Raises:
-        Unusual: If one of the table's values contains a nested list or table.
+        UnsupportedTableValue: If one of the table's values contains a nested list or table.
     """
 
     def __init__(self, table: Mapping[str, Any]) -> None:
@@ -106,7 +106,7 @@ def read_table(data: bytes, at: int, end: int) -> dict[str, Any]:
     """Decode the table whose fields are in `data[at:end]`.
 
     Raises:
-        Unusual: If it has a field type that is left to py-amqp.
+        UnsupportedTableValue: If it has a field type that is left to py-amqp.
         ValueError, IndexError, struct.error: If the data is not a valid table.
     """
     layout = _layouts.get(end - at)

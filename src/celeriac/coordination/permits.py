@@ -1,10 +1,10 @@
-"""The protocol for permit queues: who may run under a limit, and who is next.
+"""The protocol for permit queues, which track the running and waiting tasks of each concurrency limit.
 
 A limit has a capacity. Each task is known to it by a ticket, which is normally the task id, and is in one state:
 
 - *parked*: the store holds its message, ordered by its place (the time at which it was sent).
-- *being handed off*: it is next, and a process is publishing it. The store keeps the message until `confirm`, and
-  hands it out again after `RESEND_AFTER`, so a crash loses nothing.
+- *being handed off*: it is next, and a process is publishing it. The store keeps the message until that is
+  confirmed, and hands it out again after `RESEND_AFTER`, so a crash loses nothing.
 - *reserved*: it is at the broker. Reservations count against the capacity, so that the broker's queue does not fill
   with tasks that cannot run. They only keep the order: a task may run without one.
 - *running*: it holds a permit under a lease. Only permits decide whether a task may run, so a limit holds however
@@ -52,8 +52,8 @@ class ParkRequest(NamedTuple):
     """A task to be parked.
 
     Attributes:
-        group: The label under which `summarize` counts it.
-        sweep_after: The latest time at which `due` reports its limit.
+        group: The label under which `summarize_parked_groups` counts it.
+        sweep_after: The longest delay before its limit is due for a sweep.
     """
 
     applicant: PermitRequest
@@ -83,7 +83,7 @@ class ParkResult(NamedTuple):
 
 
 class ParkedTaskTransfer(NamedTuple):
-    """Replaces parked tasks of one limit by a single hand-off in another."""
+    """A request to remove parked tasks from one limit, and store one message for publishing in their place."""
 
     limit: str
     tickets: Sequence[str]
@@ -126,7 +126,7 @@ class LimitDueForSweep(NamedTuple):
     Attributes:
         group: The group of its first parked task, or "" if that is unknown or there is none.
         first_place: The place of its first parked task, if it has one.
-        has_work: Whether `dispatch` would expire a lease or start a hand-off.
+        has_work: Whether a sweep would expire a lease or release a task.
         overdue_s: How long ago its oldest reservation expired. None if none has, or if that task is parked elsewhere.
     """
 
@@ -173,7 +173,7 @@ class PermitStore(Protocol):
         """Apply each transfer whose tasks are all still parked. The rest of their limit is swept after a delay."""
 
     def confirm_handoffs(self, handoffs: Sequence[tuple[ParkedMessage, timedelta]]) -> list[ParkedMessage]:
-        """Complete hand-offs, and return further ones.
+        """Confirm that released tasks were published, and return any further tasks that this releases.
 
         Each becomes a reservation for the given time, or is removed if that is zero. A confirmation only applies
         while the store is handing off exactly this message, so a late one cannot erase a newer entry.
@@ -200,7 +200,7 @@ class PermitStore(Protocol):
     def release_next_tasks(
         self, limit: str, capacity: int | None = None, *, expire: bool = False
     ) -> list[ParkedMessage]:
-        """Expire leases, and return the hand-offs that are due or have become possible.
+        """Expire leases, and return the parked tasks that can now be published or must be published again.
 
         Args:
             capacity: The limit's new capacity.
@@ -214,7 +214,7 @@ class PermitStore(Protocol):
         """Set the next sweep time of limits that are still due."""
 
     def read_limit_usage(self, limits: Sequence[str]) -> list[LimitUsage]:
-        """Return the occupancy of each limit."""
+        """Return the capacity and the numbers of running, reserved and parked tasks of each limit."""
 
     def permit_holder_tickets(self, limit: str) -> list[str]:
         """Return the tickets of the running tasks, followed by those of the reserved ones."""
@@ -235,7 +235,7 @@ class PermitStore(Protocol):
         """Yield the parked tasks of all limits with this prefix. Those of one limit are in order."""
 
     def handoffs(self, prefix: str) -> list[ParkedMessage]:
-        """Return the unconfirmed hand-offs."""
+        """Return the tasks that have been released, but whose publishing has not been confirmed."""
 
     def remove_parked_task(self, limit: str, ticket: str) -> bool:
         """Remove a parked task. Return False if it is not parked."""
@@ -259,7 +259,7 @@ class PermitStore(Protocol):
 
 
 def summarize_parked_positions(places: Mapping[str, Sequence[int]], reached: int) -> list[ParkedGroupSummary]:
-    """Summarize the places of each group's tasks."""
+    """Return a summary for each group, given the queue positions of its tasks."""
     return [
         ParkedGroupSummary(group, len(found), min(found), sum(place <= reached for place in found))
         for group, found in places.items()
@@ -267,7 +267,7 @@ def summarize_parked_positions(places: Mapping[str, Sequence[int]], reached: int
 
 
 def make_alias_ticket(ticket: str, unique: str) -> str:
-    """Return a second ticket for the same task id. `unique` tells it apart from other aliases."""
+    """Return a ticket for a second message with the same task id. `unique` distinguishes it from other ones."""
     digest = hashlib.sha256(unique.encode()).hexdigest()[:12]
     return f"{task_id_of_ticket(ticket)}{ALIAS_SEPARATOR}{digest}"
 

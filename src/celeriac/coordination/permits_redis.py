@@ -34,7 +34,7 @@ _CHUNK = 500
 
 
 class _GroupIndexMember(NamedTuple):
-    """A member of the index. Its encoding sorts by group, then by place."""
+    """An entry in the index of parked tasks. Its encoding sorts by group, then by place."""
 
     group: str
     place: int

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
-from typing import Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from sqlalchemy import ColumnElement, Connection, bindparam, exists, func, or_, select
 
@@ -32,6 +32,9 @@ from celeriac.coordination.permits import (
 )
 from celeriac.coordination.tables import IS_HANDOFF, IS_PARKED, limits, permits
 
+if TYPE_CHECKING:
+    from sqlalchemy import Select
+
 T = TypeVar("T")
 #: Rows per statement or transaction. Other processes wait for the locked limits meanwhile.
 _CHUNK = 500
@@ -46,7 +49,7 @@ _STORED = select(_row.limit_name, _row.who, _row.message)
 
 
 class Database(NamedTuple):
-    """The parts of a coordination store that permits use.
+    """The functions through which the permit store accesses the SQL coordination database.
 
     Attributes:
         reading: Opens a connection.
@@ -91,7 +94,7 @@ _LOAD_MESSAGE = select(_row.message).where(*_ONE_ROW)
 
 
 class _LockedLimit:
-    """One limit, locked until the transaction ends.
+    """A limit with its permits and reservations. Its row is locked until the transaction ends.
 
     Args:
         capacity: Its new capacity, or None to keep the stored one.
@@ -601,7 +604,7 @@ def _chunks(items: Sequence[T]) -> Iterator[Sequence[T]]:
     return (items[start : start + _CHUNK] for start in range(0, len(items), _CHUNK))
 
 
-def _first_parked_query(limit: str, count: int) -> Any:
+def _first_parked_query(limit: str, count: int) -> Select[Any]:
     return _STORED.where(_row.limit_name == limit, _PARKED).order_by(_row.place, _row.who).limit(count)
 
 

@@ -41,7 +41,7 @@ MARKER = "told"
 
 
 class ConditionalWrite(NamedTuple):
-    """A conditional write. `version` is the version that `load` returned, or `ABSENT` to create the document."""
+    """A conditional write. `version` is the version that was read, or `ABSENT` to create the document."""
 
     key: str
     version: int

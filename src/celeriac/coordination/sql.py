@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import (
     DOUBLE_PRECISION,
@@ -68,6 +68,9 @@ from celeriac.stores.sql import (
     open_connection,
     open_engine,
 )
+
+if TYPE_CHECKING:
+    from sqlalchemy import Delete
 
 #: The interval at which each process deletes expired rows.
 _PRUNE_EVERY_S = 60.0
@@ -236,7 +239,7 @@ class SqlCoordination:
         return [fresh.get(key, ABSENT) if key in written else ABSENT for key in keys]
 
     def _create_documents(
-        self, new: list[dict[str, Any]], connection: Connection, lapses_at: Any
+        self, new: list[dict[str, Any]], connection: Connection, lapses_at: ColumnElement[float] | None
     ) -> set[str]:
         """Create documents, and return the keys of those that no other process has created in the meantime."""
         if not new:
@@ -405,11 +408,13 @@ class SqlCoordination:
             ) from error
 
 
-def _overwrite_documents(new: list[dict[str, Any]], connection: Connection, lapses_at: Any) -> None:
+def _overwrite_documents(
+    new: list[dict[str, Any]], connection: Connection, lapses_at: ColumnElement[float] | None
+) -> None:
     if new:
         same = documents.update().where(documents.c.key == bindparam("at"))
         connection.execute(same.values(lapses_at=lapses_at), new)
 
 
-def _delete_expired_statement(table: Table, now: ColumnElement[float]) -> Any:
+def _delete_expired_statement(table: Table, now: ColumnElement[float]) -> Delete:
     return table.delete().where(table.c.lapses_at <= now)

@@ -75,7 +75,7 @@ counts = Table(
     Index("celeriac_counts_lapsed", "lapses_at"),
 )
 
-#: The `turns.RateState` of each rate limit, in microseconds.
+#: The state of each rate limit, in microseconds.
 lines = Table(
     "celeriac_lines",
     metadata,

@@ -8,7 +8,7 @@
     dispatcher
     batches | dependencies | rules | leases | claims
     context
-    steering | messages | rates | breaker
+    overrides | messages | rates | breaker
     identity | names
 
 `pending` lists, removes and exports blocked tasks. `waiting` and `block` have the public functions.

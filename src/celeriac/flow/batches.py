@@ -35,10 +35,10 @@ from celeriac.publish.batching import EncodedMessage
 from celeriac.security import message_guard_of
 from celeriac.security.guard import HIDDEN, ReceivedMessage
 
-#: How long a call's id leads to its batch.
+#: How long a call's batch can be looked up by the call's id.
 _LOOKUP_TTL = timedelta(days=1)
 _MAX_REPR_LENGTH = 1024
-#: The headers of its first call that a batch does not take over.
+#: A batch copies the headers of its first call, except for these.
 _NOT_COPIED = (CALL_HEADERS - {wire.KEY, wire.PLACE}) | {
     *("group", "group_index", "shadow", "compression"),
     *(wire.ONCE, wire.SEALED, wire.SIGNED, wire.UNTIL, wire.AFTER_IGNORED),
@@ -63,14 +63,14 @@ class BatchCollector:
         return Limit(self._names.permit_queue_name("batch", subject), "batch", 0, task, policy.batch.wait)
 
     def emit_full_batches(self, limit: Limit) -> list[ParkedMessage]:
-        """Replace calls by as many full batches as they make, and return the hand-offs."""
+        """Combine the parked calls into as many full batches as possible, and return the batches to publish."""
         batch = self._context.policy_for_task(limit.family).batch
         assert batch is not None
         parked = self._context.permits.read_limit_usage([limit.name])[0].parked
         return self._emit_batches(limit.name, batch, parked // batch.size, min_size=batch.size)
 
     def emit_due_batches(self, limit: str) -> list[ParkedMessage]:
-        """Close a queue's first batch, however small, and its other full ones. Return the hand-offs."""
+        """Combine a queue's parked calls into at least one batch, even a partial one. Return the batches to publish."""
         permits = self._context.permits
         first = permits.first_parked_messages(limit, 1)
         batch = (
@@ -137,7 +137,7 @@ class BatchCollector:
     def _merge_unexpired_calls(
         self, calls: Sequence[EncodedMessage]
     ) -> Iterator[tuple[Sequence[EncodedMessage], EncodedMessage]]:
-        """Halve the calls until each part fits into a message and can be decoded here."""
+        """Merge calls into one message. If it is too large or a call cannot be decoded, split them and try again."""
         if not calls:
             return
         try:

@@ -19,7 +19,7 @@ from celeriac.events import emit
 from celeriac.plan import Breaker
 from celeriac.stores.loops import BackgroundLoop
 
-#: The state of a breaker that is unused for this long expires, which closes the breaker.
+#: If a breaker is unused for this long, its stored state expires, which closes it.
 _KEPT = timedelta(days=7)
 #: How many write conflicts with other callers are retried before the breaker counts as unavailable.
 _TRIES = 5
@@ -100,7 +100,7 @@ class SharedBreaker:
                 self._log_breaker_opened(failures)
 
     def record_inconclusive(self, passage: AdmittedCall) -> None:
-        """Record a call that showed nothing about the service. If it was the probe, the next call probes."""
+        """Record a call that was neither a success nor a failure. If it was the probe, the next call probes."""
         if passage.probe is None:
             return
         with self._suppress_store_outages():
@@ -238,17 +238,17 @@ class BreakerState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def encode_state(state: BreakerState) -> bytes:
-    """Serialize a state."""
+    """Serialize a breaker's state as JSON."""
     return msgspec.json.encode(state)
 
 
 def decode_state(value: bytes) -> BreakerState:
-    """Deserialize a state. Raises `msgspec.DecodeError`."""
+    """Deserialize a breaker's state. Raises `msgspec.DecodeError`."""
     return msgspec.json.decode(value, type=BreakerState)
 
 
 class HalfOpenProbeLease:
-    """The timer of a probing call. While it exists, no other call probes."""
+    """The lease of the one call that tests a half-open breaker. While it is held, no other call is admitted."""
 
     def __init__(self, store: Coordination, timer: str, ttl: timedelta) -> None:
         """Create the document `timer`, which expires `ttl` after this process has died."""
@@ -260,11 +260,11 @@ class HalfOpenProbeLease:
         self._loop = BackgroundLoop("breaker-probe", self._renew, interval_s, first_delay_s=interval_s)
 
     def start_renewing(self) -> None:
-        """Start renewing the timer."""
+        """Start renewing the lease in a background thread."""
         self._loop.start()
 
     def stop_renewing(self) -> None:
-        """Let the timer expire."""
+        """Stop renewing the lease, so that it expires."""
         self._loop.stop()
 
     def _renew(self) -> None:

@@ -52,26 +52,28 @@ class DuplicateRule(NamedTuple):
 
 
 class DeferredDuplicateCall(NamedTuple):
-    """A message that is stored in a claim."""
+    """The message of a duplicate call, which is stored in the claim until it may be published."""
 
     edition: int
     message: bytes
 
 
 class UniquenessClaim(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The state of one set of duplicate calls. Times are epoch seconds. The encoded field names are a stored format.
+    """The stored record that reserves a unique key for one task. Times are epoch seconds.
+
+    The encoded field names are a stored format.
 
     Attributes:
         task_id: The task that holds the claim.
         edition: The oldest revision of that task that may run.
         issued: The newest revision that a sender has been told to publish.
         is_sent: Whether the task has been published or parked.
-        is_exclusive: Whether something waits for this very message, so that no other may replace it.
+        is_exclusive: Whether a caller or a workflow depends on this message, so that no other may replace it.
         has_begun: Whether it is too late to replace the task's arguments.
         since: The time of the first call.
         newest_at: The time of the newest call.
         due: When the task's message was to be delivered.
-        latest_due: The same for the latest of all its editions.
+        latest_due: The latest delivery time of any of its revisions.
         has_countdown: Whether the caller chose that time.
         expires_at: When the message expires, or 0.
         to_send: A held message that has become the task's message, until it has been published.
@@ -107,10 +109,10 @@ class UniquenessClaim(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class NewCall(NamedTuple):
-    """A new call.
+    """A new call of a unique or debounced task.
 
     Attributes:
-        is_exclusive: Whether something waits for its own id, so that it must be sent in any case.
+        is_exclusive: Whether a caller or a workflow depends on its task id, so that it must always be sent.
         parent_id: The running task that is making the call.
         due: When it is to run, in epoch seconds. 0 means now.
     """
@@ -122,7 +124,7 @@ class NewCall(NamedTuple):
 
 
 class NewCallDecision(NamedTuple):
-    """What to do with a call.
+    """What the sender must do with a new call of a unique or debounced task.
 
     Attributes:
         action: "send" publishes it and "hold" stores it in the claim, both under `task_id`. "join" and "drop" discard
@@ -137,7 +139,7 @@ class NewCallDecision(NamedTuple):
 
 
 class RunDecision(NamedTuple):
-    """Whether a delivered message runs, and which held message must be published first."""
+    """Whether a delivered message may run, and the stored duplicate (if any) that must be published first."""
 
     runs: bool
     to_send: bytes = b""
@@ -498,7 +500,7 @@ def _claim_with_current_revision(claim: UniquenessClaim, edition: int) -> Unique
 
 
 def _make_stored_duplicate_current(claim: UniquenessClaim, task_id: str, due: float) -> UniquenessClaim:
-    """Return the claim after a held message has become the current one."""
+    """Return a new claim in which the stored duplicate of `task_id` is the message to publish."""
     is_same_task = task_id == claim.task_id
     return UniquenessClaim(
         task_id,

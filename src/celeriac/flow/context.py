@@ -71,7 +71,7 @@ class FlowContext:
 
     @cached_property
     def application_headers(self) -> ApplicationHeaders:
-        """Tells calls with different application headers apart."""
+        """Distinguishes calls by the headers that the application has added."""
         return ApplicationHeaders(self.plan.sending.ignore_headers)
 
     @cached_property

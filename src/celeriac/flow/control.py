@@ -85,7 +85,7 @@ class FlowControl:
         headers: Headers = _NO_HEADERS,
         held: Collection[str] = (),
     ) -> AbstractContextManager[None]:
-        """Return the block in which a task runs. See `ExecutionGuard.guard_run`."""
+        """Return a context manager that enforces a task's limits. See `ExecutionGuard.guard_run`."""
         return self._execution.guard_run(policy, {**headers, "task": task, "id": task_id}, expires_in, held)
 
     def held_limit_names(self, policy: Policy, task: str, headers: Headers) -> list[str]:
@@ -130,7 +130,7 @@ class FlowControl:
         breaker.record_success(passage)
 
     def task_rate_limits(self, policy: Policy, task: str, key: str) -> list[SharedRateLimiter]:
-        """Return a task's own rate and its shared one, as far as it has them."""
+        """Return a task's own rate limit and its shared one, omitting any that it does not have."""
         return [
             rate
             for rate in (self.rules.task_rate_limit(policy, task, key), self.rules.shared_rate_limit(policy))
@@ -149,7 +149,7 @@ class FlowControl:
         ending: Literal["failed", "revoked", "expired"],
         successors: Sequence[str] = (),
     ) -> None:
-        """Release everything that waits for a task that will not run again.
+        """Release the dependents, reservations and claim of a task that has failed, expired or been revoked.
 
         Args:
             successors: The ids of the chain steps and chord bodies that end with it.
@@ -184,7 +184,7 @@ class FlowControl:
         self.dispatcher.release_all_parked_tasks(self.context.names.permit_queue_name("paused", target))
 
     def flush_batch_calls(self) -> None:
-        """Publish every waiting call of a batch task now, however few there are."""
+        """Publish the waiting calls of all batch tasks now, even if their batches are not full."""
         if self.batches.shortest_batch_wait() is not None:
             for limit in self.context.permits.active_limit_names(
                 self.context.names.permit_queue_name("batch", ""), UNLIMITED

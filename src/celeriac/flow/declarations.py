@@ -1,4 +1,4 @@
-"""Which limits the live workers declare. Two versions of a plan can run together during a deploy.
+"""Tracks which limits the running workers enforce, because two versions of a plan can coexist during a deploy.
 
 Workers share one document, which maps each declaration to its expiry.
 """

@@ -69,7 +69,7 @@ def awaited_task_key(task_id: str) -> str:
 
 
 class TaskDependencyTracker:
-    """The waits of one app. Every method that uses the store raises `CoordinationError` if it is unavailable."""
+    """Tracks the tasks and events that an app's tasks are waiting for. Store outages raise `CoordinationError`."""
 
     def __init__(self, context: FlowContext) -> None:
         self._context = context
@@ -77,7 +77,7 @@ class TaskDependencyTracker:
         self._is_announced = False
 
     def next_wait_queue(self, headers: Headers) -> Limit | None:
-        """Return the queue for the first thing that a task is still waiting for."""
+        """Return the permit queue for a task's first unfinished dependency, or None if it has none."""
         waits = headers.get(wire.AFTER)
         if not waits:
             return None
@@ -155,7 +155,7 @@ class TaskDependencyTracker:
         )
 
     def remove_finished_wait(self, message: EncodedMessage, limit: str) -> None:
-        """Remove a finished wait from a message that is leaving its queue, and note whether it has failed."""
+        """Remove a finished dependency from a message's headers, and mark the message if the dependency failed."""
         headers = message.headers
         finished = self._dependencies_in_wait_queue(limit, headers)
         if not finished:
@@ -171,7 +171,7 @@ class TaskDependencyTracker:
             headers.pop(wire.UNTIL, None)
 
     def timeout_timer_for(self, message: EncodedMessage, limit: Limit) -> ParkRequest | None:
-        """Return the entry that ends a message's wait at its timeout or expiry, if it has one."""
+        """Return a timer entry that releases a waiting task at its timeout or expiry, or None if it has neither."""
         deadline = wait_deadline(message.headers)
         if limit.kind not in ("after", "event") or not deadline:
             return None
@@ -191,7 +191,7 @@ class TaskDependencyTracker:
             self._context.permits.remove_parked_task(*self._timer_limit_and_ticket(headers))
 
     def release_timed_out_task(self, timer: EncodedMessage) -> list[ParkedMessage]:
-        """Take a task whose timer has fired out of its queue, and return its hand-off."""
+        """Remove a task whose wait has timed out from its queue, and return its message for publishing."""
         found = self._context.permits.find_parked_task(default_permit_ticket(timer.headers["id"]))
         if found is None or self._names.parse_permit_queue_name(found[0].limit)[0] not in ("after", "event"):
             return []
@@ -206,7 +206,7 @@ class TaskDependencyTracker:
         )
 
     def release_orphaned_dependents(self, limit: str, task_id: str) -> list[ParkedMessage]:
-        """Take out the first dependents of a task whose outcome will never be known, so that a worker fails them."""
+        """Release the first dependents of a task whose outcome will never be known, marked so that they fail."""
         handoffs: list[ParkedMessage] = []
         for stored in self._context.permits.first_parked_messages(limit, MAX_HANDOFFS):
             message = decode_stored_message(stored.message)
@@ -271,7 +271,7 @@ class TaskDependencyTracker:
                 return
 
     def _enable_outcome_tracking(self, *, tracks_outcomes: bool) -> None:
-        """Tell workers that this plan uses waits. Other plans are spared the cost of tracking outcomes."""
+        """Record in the store that this plan uses dependencies. Workers of other plans do not track outcomes."""
         store, key = self._context.store, self._names.document_key("after")
         value = b"after" if tracks_outcomes else b"event"
         while not self._is_announced:
@@ -283,7 +283,7 @@ class TaskDependencyTracker:
 
 
 def _mark_timed_out(message: EncodedMessage) -> EncodedMessage:
-    """Return a message that no longer waits. A worker fails it after a timeout, and discards it after an expiry."""
+    """Return the message without its dependencies. A worker fails it if it timed out, or discards it if it expired."""
     headers = dict(message.headers)
     waits = headers.pop(wire.AFTER, None)
     if waits and headers.get(wire.UNTIL) == wait_deadline(headers):

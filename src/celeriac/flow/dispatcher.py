@@ -1,7 +1,8 @@
 """Moves messages between the broker and the permit queues of the coordination store.
 
-A hand-off publishes the message, or parks it in its next queue, before it confirms the old entry. If the process
-dies in between, the sweeper repeats the hand-off, and the broker recognizes the duplicate by its key.
+A *hand-off* is a task that a permit queue has released. It is published, or parked in its next queue, before its old
+entry is confirmed. If the process dies in between, the sweeper repeats the hand-off, and the broker recognizes the
+duplicate by its key.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ def reservation_ttl(kind: str) -> timedelta:
 
 
 class PermitDispatcher:
-    """Routes, parks and hands off the messages of one app."""
+    """Reserves permits for an app's messages, parks the blocked ones, and publishes them once they are released."""
 
     def __init__(
         self,
@@ -165,7 +166,7 @@ class PermitDispatcher:
     def publish_handoffs(
         self, handoffs: Sequence[ParkedMessage], rounds: int = _INLINE_ROUNDS
     ) -> list[ParkedMessage]:
-        """Complete hand-offs and those that follow from them. Return the ones that succeeded.
+        """Publish released tasks, and any further tasks that this releases. Return the ones that were published.
 
         Failures are logged and left to the sweeper.
         """
@@ -207,7 +208,7 @@ class PermitDispatcher:
         return sum(handoff.limit == limit for handoff in completed)
 
     def cancel_reservations(self, headers: Headers, limits: Sequence[str]) -> None:
-        """Give up reservations of a task that will not use them, and hand off the next tasks."""
+        """Cancel a task's unused permit reservations, and publish the tasks that are next in those queues."""
         try:
             self.publish_handoffs(self._cancel_stored_reservations(headers, limits))
         except CoordinationError as error:
@@ -271,7 +272,7 @@ class PermitDispatcher:
             policy, message
         ):
             return [gate]
-        # A claim already keeps duplicate calls apart. Only a call that a worker has turned back queues behind one.
+        # A claim already keeps duplicate calls apart. Only a call that a worker has deferred must queue.
         limits = self._rules.uniqueness_limit_for(policy, task, headers) if wire.HELD in headers else []
         limits += self._rules.concurrency_limits_for(policy, task, key)
         names = [limit.name for limit in limits]

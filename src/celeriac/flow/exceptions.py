@@ -28,7 +28,7 @@ class MustQueue(NotNow):
 
 
 class Deferred(Ignore):
-    """The task has been sent back to wait. The arguments are an explanation and the reason."""
+    """The task has been republished to run later. The arguments are an explanation and the reason."""
 
     def __str__(self) -> str:
         return str(self.args[0])

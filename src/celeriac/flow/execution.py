@@ -1,4 +1,4 @@
-"""The worker's side of flow control: what a task must pass before it runs, and what it releases afterwards."""
+"""The worker's side of flow control: checks a task's limits before it runs, and releases its permits afterwards."""
 
 from __future__ import annotations
 
@@ -47,10 +47,10 @@ class _RunAttempt:
 
 
 class ExecutionGuard:
-    """Guards the runs of one app's tasks.
+    """Enforces dependencies, pauses, concurrency limits, breakers, rates and uniqueness around each run of a task.
 
     Args:
-        guard_with: Returns the block that a circuit breaker guards.
+        guard_with: Returns a context manager that applies a circuit breaker.
     """
 
     def __init__(
@@ -74,7 +74,7 @@ class ExecutionGuard:
     def guard_run(
         self, policy: Policy, headers: Headers, expires_in: timedelta | None, held: Collection[str]
     ) -> Iterator[None]:
-        """Run a block as one run of a task.
+        """Acquire a task's limits, run the block, and release them.
 
         Args:
             held: The limits in which the task's inline caller holds a permit, which this run shares.

@@ -42,9 +42,9 @@ from celeriac.publish.batching import EncodedMessage
 _CHUNK = 50
 #: Matches no stored message, so that `PermitStore.cancel_reservation` leaves hand-offs alone.
 _NO_PLACE = 2**62
-#: How long workers take to follow a pause.
+#: How long it takes for all workers to notice a pause.
 _PAUSE_TAKES_S = 2 * READ_EVERY_S
-#: When the old workers resume if the move is killed.
+#: If the export is killed, the old workers resume after this long.
 _MAX_PAUSE_S = 600.0
 _POLL_S = 0.2
 
@@ -164,7 +164,7 @@ def _limits_with_permits_in_use(source: FlowContext) -> list[LimitUsage]:
 
 
 def _copy_reservations(source: FlowContext, target: FlowContext) -> list[str]:
-    """Let the tasks that are at the old broker keep their turn ahead of the parked ones. Return their limits."""
+    """Copy the permit reservations, so that queued tasks stay ahead of parked ones. Return the limits' names."""
     occupied = _limits_with_permits_in_use(source)
     for limit, capacity, *_ in occupied:
         kind = source.names.parse_permit_queue_name(limit)[0]
@@ -186,7 +186,7 @@ def _mark_as_copied(source: FlowContext, target: FlowContext, name: str, item: P
 
 
 def _is_same_store(source: FlowContext, target: FlowContext) -> bool:
-    """Find out with a test document, because different URLs can name one store."""
+    """Return whether both use the same store. This writes a test document, because their URLs may differ."""
     if (
         target.store_is_sqlite_file != source.store_is_sqlite_file
         or source.names.prefix != target.names.prefix

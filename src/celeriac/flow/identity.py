@@ -1,4 +1,4 @@
-"""The identity of a call: its key, and what makes another call equal to it. It is computed once, at send time."""
+"""Computes a call's limit key and its deduplication key. Both are computed once, when the call is sent."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ _NEUTRAL_HEADERS = (
 
 
 def has_flow_control(policy: Policy | None) -> bool:
-    """Return whether anything in a policy can keep its task from running at once."""
+    """Return whether a policy has any setting that can delay or merge its task's calls."""
     return policy is not None and (
         policy.concurrency is not None
         or policy.rate is not None
@@ -120,9 +120,9 @@ def policy_key_value(task: Any, args: Sequence[Any] | None, kwargs: Mapping[str,
 def deduplication_key(
     task: Any, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, key: str
 ) -> str:
-    """Return what duplicate calls have in common: their key, or else their arguments.
+    """Return the value that identifies duplicate calls: the call's key, or else a digest of its arguments.
 
-    All calls of a debounced task without a key are equal.
+    All calls of a debounced task without a key are duplicates.
     """
     policy = task.policy
     if key or policy.key is not None or policy.debounce is not None:
@@ -153,10 +153,10 @@ def require_key_argument(task: Any, key: str) -> None:
 
 
 class ApplicationHeaders:
-    """Tells calls apart by the headers that the application has added, such as a tenant.
+    """Distinguishes calls by the headers that the application has added, such as a tenant id.
 
     Args:
-        ignored: More names or globs of headers that make no difference.
+        ignored: Names or globs of further headers to ignore.
     """
 
     def __init__(self, ignored: Sequence[str]) -> None:
@@ -166,7 +166,7 @@ class ApplicationHeaders:
         self._reported: set[tuple[str, str]] = set()
 
     def dedup_key_suffix(self, task: str, identity: str, headers: Mapping[str, Any]) -> str:
-        """Return what to append to a call's identity. That is "" for a call without application headers."""
+        """Return a digest of the application's headers for the deduplication key, or "" if there are none."""
         significant = self._significant_headers(headers)
         previous_identity, previous = self._previous.get(task, (None, significant))
         self._previous[task] = identity, significant

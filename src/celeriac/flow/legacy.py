@@ -1,4 +1,4 @@
-"""Reading what release e689fc88 has parked, which has no group."""
+"""Support for tasks that release e689fc88 has parked, which have no group label."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ CLAIMS_MARKED = "claims-marked"
 
 
 def classify_legacy_message(names: KeyNames, stored: ParkedMessage) -> tuple[str, int]:
-    """Return the group and place that this release would have parked a message with."""
+    """Return the group label and queue position for a message that was parked without them."""
     kind, subject = names.parse_permit_queue_name(stored.limit)
     try:
         message = decode_stored_message(stored.message)

@@ -28,12 +28,12 @@ CALL_HEADERS = frozenset(
 
 
 def default_permit_ticket(task_id: str) -> str:
-    """Return the ticket of a task that needs no alias."""
+    """Return the default ticket for a task id. A ticket identifies a task in the permit queues."""
     return digest_if_too_long(task_id, 180)
 
 
 def permit_ticket(headers: Headers) -> str:
-    """Return the name of a message in permit queues."""
+    """Return the ticket that identifies a message in the permit queues."""
     own, ticket = default_permit_ticket(headers["id"]), headers.get(wire.TICKET)
     return ticket if isinstance(ticket, str) and task_id_of_ticket(ticket) == own else own
 
@@ -50,7 +50,7 @@ def has_inherited_headers(headers: Headers) -> bool:
 
 
 def queue_position(headers: Headers) -> int:
-    """Return when a task was first sent, in microseconds. That is now for a task from another kind of sender."""
+    """Return when a task was first sent, in epoch microseconds, or the current time if the header is missing."""
     place = headers.get(wire.PLACE)
     return place if isinstance(place, int) and 0 <= place < 2**53 else time.time_ns() // 1000
 
@@ -62,7 +62,7 @@ def limits_reserved_by_message(headers: Headers) -> list[str]:
 
 
 def epoch_seconds(value: object) -> float:
-    """Convert an `eta` or `expires` header. Return 0 if it is missing or invalid."""
+    """Convert an `eta` or `expires` header to epoch seconds. Return 0 if it is missing or invalid."""
     if not isinstance(value, str | datetime):
         return 0.0
     try:

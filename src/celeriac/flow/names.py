@@ -37,11 +37,11 @@ _GROUP_SEPARATOR = "\x1f"
 
 
 class Limit(NamedTuple):
-    """One permit queue that a task must pass.
+    """The name, kind and capacity of a permit queue in which a task may have to wait.
 
     Attributes:
         name: Its name in the store.
-        family: What the plan declares it as, without the key. Statistics are kept by family.
+        family: The limit's name in the plan, without the per-call key. Statistics are grouped by family.
         sweep_after: How soon after a task is parked the sweeper must look at the queue.
     """
 
@@ -53,7 +53,7 @@ class Limit(NamedTuple):
 
 
 class ParkedGroup(NamedTuple):
-    """Parked tasks that are counted together."""
+    """The kind, limit family and broker queue by which parked tasks are grouped for counting."""
 
     kind: str
     family: str
@@ -68,7 +68,7 @@ def digest_if_too_long(text: str, max_length: int = 150) -> str:
 
 
 class KeyNames:
-    """Builds and parses the names of one plan. Several plans can share a store."""
+    """Builds and parses a plan's keys in the coordination store. They are prefixed, so plans can share a store."""
 
     def __init__(self, plan_name: str) -> None:
         self._plan_name = plan_name
@@ -84,11 +84,11 @@ class KeyNames:
         return kind, subject
 
     def parked_group_label(self, group: ParkedGroup) -> str:
-        """Return the label of a group."""
+        """Return the string under which a group of parked tasks is stored."""
         return self.prefix + _GROUP_SEPARATOR.join(group)
 
     def parse_group_label(self, label: str) -> ParkedGroup:
-        """Return the group that has a label."""
+        """Parse a stored group label into its kind, family and queue."""
         return ParkedGroup(*label.removeprefix(self.prefix).split(_GROUP_SEPARATOR, 2))
 
     def document_key(self, name: str) -> str:

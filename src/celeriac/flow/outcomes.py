@@ -1,4 +1,4 @@
-"""Tells dependents about the tasks that finish in this process, in the background and in batches."""
+"""Records the outcomes of this process's tasks and releases their dependents, in background batches."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class _TaskOutcome(NamedTuple):
 
 
 class OutcomeReporter:
-    """Collects outcomes, and records them once the plan uses `after=`."""
+    """Buffers the outcomes of finished tasks, and writes them to the store if any task is sent with `after=`."""
 
     def __init__(
         self, context: FlowContext, dependencies: TaskDependencyTracker, dispatcher: PermitDispatcher
@@ -46,7 +46,7 @@ class OutcomeReporter:
         )
 
     def add_finished_task(self, task_id: str, state: str | None, *, has_result: bool) -> None:
-        """Note that a task has finished. This never blocks."""
+        """Buffer the outcome of a finished task. This never blocks."""
         self._stages[0].append(_TaskOutcome(task_id, state, has_result, time.monotonic()))
         if not self._loop.is_running:
             self._loop.start()

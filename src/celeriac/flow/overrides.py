@@ -1,4 +1,4 @@
-"""What operators change while workers run: pauses, and overrides of the plan's limits.
+"""Pauses and overrides of the plan's limits, which operators set while workers are running.
 
 Each is one document in the coordination store. An override applies until the plan's own value changes.
 """
@@ -60,12 +60,12 @@ Item = TypeVar("Item", Pause, LimitOverride)
 
 
 def pauses_key(plan_name: str) -> str:
-    """Return the key of a plan's pauses."""
+    """Return the key of the document that stores a plan's pauses."""
     return f"{plan_name[:100]}:pauses"
 
 
 def overrides_key(plan_name: str) -> str:
-    """Return the key of the changes to a plan's limits."""
+    """Return the key of the document that stores a plan's limit overrides."""
     return f"{plan_name[:100]}:limits"
 
 
@@ -223,7 +223,7 @@ class OverrideCache:
         return {target: pause for target, pause in self._pauses.items() if pause.is_active(now)}
 
     def ended_pauses(self) -> list[str]:
-        """Return the pauses that ended long enough ago for every process to know."""
+        """Return the targets of pauses that ended long enough ago for every process to have noticed."""
         before = time.time() - 3 * READ_EVERY_S
         return [target for target, pause in self._pauses.items() if not pause.is_active(before)]
 

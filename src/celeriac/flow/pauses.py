@@ -28,7 +28,7 @@ _UNKNOWN_PAUSES_TIMEOUT_S = 30.0
 
 
 class PauseWatcher:
-    """Polls the paused queues in the background, and keeps the last answer."""
+    """Polls the coordination store for paused queues in the background, and caches the result."""
 
     def __init__(self, plan_name: str, url: str, folder: Path) -> None:
         self._key = pauses_key(plan_name)

@@ -45,7 +45,7 @@ _MAX_DUE = 500
 
 
 class _BlockedTask(NamedTuple):
-    """A blocked task, and whether it is already being handed off."""
+    """A blocked task. `is_leaving` means that it has been released, but its publishing is not yet confirmed."""
 
     stored: ParkedMessage
     message: EncodedMessage
@@ -249,7 +249,7 @@ class BlockedTasks:
                     yield _BlockedTask(stored, decode_stored_message(stored.message), is_leaving)
 
     def _is_call_still_in_claim(self, task: _BlockedTask) -> bool:
-        """Return False for the marker of a call that its claim no longer holds."""
+        """Return False if this entry is the stale marker of a duplicate call that is no longer stored."""
         if self._names.parse_permit_queue_name(task.stored.limit)[0] != "held":
             return True
         claim, task_id = (
@@ -264,7 +264,7 @@ class BlockedTasks:
         return list(self._decode_entries(self._context.permits.handoffs(self._names.prefix), is_leaving=True))
 
     def _duplicate_calls_from_earlier_release(self) -> list[_BlockedTask]:
-        """Return the calls that release e689fc88 has held, until a worker of this release has marked them."""
+        """Return the duplicate calls that release e689fc88 has stored, unless a worker has indexed them since."""
         store = self._context.store
         may_hold = any(
             policy.unique and policy.unique.on_conflict in ("again", "replace")

@@ -18,9 +18,9 @@ _BLIND_WAIT = timedelta(seconds=5)
 
 
 def rate_to_spec(rate: Rate) -> RateSpec:
-    """Return the pace at which no window of the rate's unit has more starts than the rate allows.
+    """Return the interval and slack with which no window of the rate's unit has more starts than allowed.
 
-    The slack lets a broker deliver slightly late without a start being wasted. The pace is slower to make up for it.
+    The slack lets a broker deliver slightly late without a start being wasted. The interval is longer to compensate.
     """
     slack = min(rate.unit / _SLACK, _MOST_SLACK)
     # Round up to a microsecond, because a slightly shorter interval would allow one start too many.
@@ -28,7 +28,7 @@ def rate_to_spec(rate: Rate) -> RateSpec:
 
 
 class SharedRateLimiter:
-    """One rate limit. It is safe to use from several threads, and after a fork."""
+    """A rate limit that all workers share. It is safe to use from several threads, and after a fork."""
 
     def __init__(self, plan: str, task: str, rate_text: str, store: Coordination) -> None:
         """Raise `ValueError` if `rate_text` is not a rate. The plan's name lets several plans share a store."""
@@ -39,7 +39,7 @@ class SharedRateLimiter:
         self._key = f"rate:{digest_if_too_long(f'{plan}:{task}')}"
 
     def admit_run(self, task_id: str, patience: timedelta | None) -> None:
-        """Count the start of a run.
+        """Let a task start if the rate limit allows it, and otherwise reserve a later start time for it.
 
         Args:
             patience: The time until the task expires, if it does.
@@ -63,7 +63,7 @@ class SharedRateLimiter:
             raise self._deferral_error(wait, patience)
 
     def time_until_reservation(self, task_id: str) -> timedelta | None:
-        """Return the time until a waiting task's turn, or None if it has none."""
+        """Return the time until a deferred task's reserved start, or None if it has no reservation."""
         return self._store.time_until_reservation(self._key, digest_if_too_long(task_id))
 
     def _deferral_error(self, wait: timedelta, patience: timedelta | None) -> NotNow:

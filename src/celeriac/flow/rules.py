@@ -17,7 +17,7 @@ _PAUSE_SWEEP = timedelta(seconds=1)
 
 
 class LimitRules:
-    """Answers which limits apply to a task."""
+    """Determines which pauses, concurrency limits and rate limits apply to a task."""
 
     def __init__(self, context: FlowContext) -> None:
         self._context = context
@@ -54,7 +54,7 @@ class LimitRules:
         return self._names.permit_queue_name("equal", f"{scope}={headers.get(wire.EQUAL) or ''}")
 
     def concurrency_limits_for(self, policy: Policy, task: str, key: str) -> list[Limit]:
-        """Return a task's own concurrency limit and then its shared one, as far as it has them."""
+        """Return a task's own concurrency limit and then its shared one, omitting any that it does not have."""
         limits = []
         capacity = self._task_concurrency_limit(policy, task)[0]
         if capacity is not None:
@@ -80,7 +80,7 @@ class LimitRules:
         return None if rate is None else self.build_rate_limiter(f"limit {policy.limit}", rate)
 
     def build_rate_limiter(self, subject: str, rate: str) -> SharedRateLimiter:
-        """Return a rate limit.
+        """Return a limiter for a rate such as "100/m", stored under `subject`.
 
         Raises:
             FlowError: If `rate` is invalid.
@@ -116,7 +116,7 @@ class LimitRules:
         return policy.concurrency is not None and (policy.key is not None) == has_key
 
     def _limit_scope_name(self, policy: Policy, task: str, key: str) -> str:
-        """Return what a task's own limits count: the task, or one key across all tasks of a plan entry."""
+        """Return the name under which a task's own limits are counted: the task name, or its plan entry and key."""
         return task if policy.key is None else f"{self._plan_entry_name(task)}={key}"
 
     def _plan_entry_name(self, task: str) -> str:

@@ -1,4 +1,4 @@
-"""Releases blocked tasks that no other event will release.
+"""Periodically releases blocked tasks that are not released by the end of another task.
 
 That covers due batches and timeouts, ended pauses, limits that the plan no longer has, and everything that a dead
 process left half done. A sweep reads only the queues whose sweep time has come, and the longer a queue has been
@@ -55,7 +55,7 @@ _SEARCH_AFTER = timedelta(seconds=30)
 
 
 class _SweepResult(NamedTuple):
-    """The hand-offs that visiting a queue has started, and when to come back if it is still due."""
+    """The tasks that sweeping a queue has released, and the delay before it is swept again."""
 
     handoffs: list[ParkedMessage]
     delay: timedelta = RESEND_AFTER
@@ -155,7 +155,7 @@ class Sweeper:
         self._next_housekeeping = time.monotonic() + _HOUSEKEEPING_EVERY_S
 
     def _index_unlisted_duplicate_calls(self) -> None:
-        """List the held calls that have no marker: when this worker starts, and then once an hour."""
+        """Add markers for stored duplicate calls that lack one. This runs at worker start-up, and then hourly."""
         context = self._context
         policies = (*context.registered_policies().values(), *context.plan.tasks.values())
         if not any(
@@ -279,7 +279,7 @@ class Sweeper:
         return self._postpone_sweep(delay)
 
     def _postpone_sweep(self, delay: timedelta) -> _SweepResult:
-        """Return a visit that found nothing to do. The next one is after `delay`, or later if there are many queues."""
+        """Return an empty result that delays the next sweep by `delay`, or by more if there are many queues."""
         if time.monotonic() >= self._next_count:
             self._queue_count = self._context.permits.count_limits()
             self._next_count = time.monotonic() + _HOUSEKEEPING_EVERY_S

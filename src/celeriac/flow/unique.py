@@ -87,7 +87,7 @@ def iter_claims(store: Coordination, names: KeyNames) -> Iterator[tuple[str, Uni
 def waiting_duplicate_marker(
     names: KeyNames, claim_name: str, task_id: str, message: bytes = b""
 ) -> ParkedMessage:
-    """Return the entry that lists a held call in the permit queues, where it is counted, found and swept."""
+    """Return the permit queue entry for a stored duplicate call, by which commands and the sweeper find it."""
     limit = names.permit_queue_name("held", names.parse_permit_queue_name(claim_name)[1])
     return ParkedMessage(limit, make_alias_ticket(default_permit_ticket(task_id), "held"), message)
 
@@ -98,7 +98,7 @@ def claim_name_of_marker(names: KeyNames, marker: ParkedMessage) -> str:
 
 
 class UniqueTasks:
-    """The unique and debounced tasks of one app. Store errors propagate, except where a method says otherwise."""
+    """Manages the claims of an app's unique and debounced tasks. Store errors propagate unless noted otherwise."""
 
     def __init__(self, context: FlowContext, rules: LimitRules, dispatcher: PermitDispatcher) -> None:
         self._context = context
@@ -254,7 +254,7 @@ class UniqueTasks:
     # -- operating
 
     def duplicate_task_id(self, headers: Headers) -> str | None:
-        """Return the id of another pending or running task that is equal to the one with these headers."""
+        """Return the id of a pending or running duplicate of the task with these headers, or None."""
         if not _is_unique(headers):
             return None
         name = self._claim_name_and_rule(headers)[0]
@@ -268,7 +268,7 @@ class UniqueTasks:
         )
 
     def claim_for_replay(self, headers: Headers, queue: str) -> None:
-        """Claim the name of a task that is being replayed."""
+        """Claim the unique key for a task that is being replayed, unless another task holds it."""
         if _is_unique(headers):
             self.claims.claim_for_replay(
                 self._claim_name_and_rule(headers)[0], headers["id"], headers.get(wire.EDITION) or 0, queue
@@ -283,7 +283,7 @@ class UniqueTasks:
             )
 
     def sweep_waiting_duplicate(self, marker: ParkedMessage) -> None:
-        """Publish a held call whose predecessor has gone, or remove the marker of one that is no longer held."""
+        """Publish a stored duplicate if the task ahead of it has ended or is lost, or remove its marker if stale."""
         name, headers = (
             claim_name_of_marker(self._context.names, marker),
             decode_stored_message(marker.message).headers,
@@ -326,7 +326,7 @@ class UniqueTasks:
             self._unended.pop((name, task_id), None)
 
     def _publish_waiting_duplicate(self, name: str, held: bytes) -> None:
-        """Publish a claim's `to_send`. If that fails, the claim keeps it."""
+        """Publish the duplicate call that a claim has released. If that fails, it stays in the claim."""
         if held:
             message = decode_stored_message(held)
             self._dispatcher.publish_or_park([message])

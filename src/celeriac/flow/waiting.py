@@ -1,4 +1,4 @@
-"""The public side of waiting: the `after=` option, `wait_for` and `tell`."""
+"""The public API for tasks that wait for other tasks or events: the `after=` option, `wait_for` and `tell`."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ def tell(event: str, *, key: object = "", app: Celery | None = None) -> int:
 
 
 def register_emit_event_task(app: Celery) -> None:
-    """Add the built-in task by which an event travels through the outbox or the broker."""
+    """Register the built-in task that emits an event. It carries events through the outbox or the broker."""
 
     def emit_event_task(event: str) -> None:
         get_flow_control(app).emit_event(event)

@@ -1,4 +1,4 @@
-"""Encoded messages, and their publishing in batches. The code calls a batch a "step"."""
+"""Encoded messages, and their publishing in batches."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from kombu.exceptions import EncodeError
 
@@ -13,6 +13,9 @@ from celeriac.plan.brokers import connection_capabilities
 from celeriac.runtime import sending_settings
 from celeriac.security import MessageGuard
 from celeriac.worker.check import LIMIT_BYTES, MalformedTask, require_safe_header
+
+if TYPE_CHECKING:
+    from celery import Celery
 
 
 def is_task_message(body: Any, headers: dict[str, Any]) -> bool:
@@ -56,7 +59,7 @@ class Unsendable(SendingError, EncodeError):
     """A task's message is invalid. Nothing was sent, and retrying will not help."""
 
 
-def max_message_size(app: Any) -> int | None:
+def max_message_size(app: Celery) -> int | None:
     """Return the app's maximum message size in bytes, or None if there is no limit."""
     return (
         sending_settings(app).max_size or connection_capabilities(app.connection_for_write()).max_size_bytes

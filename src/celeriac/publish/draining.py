@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from celeriac import wire
 from celeriac.errors import QueueFull
@@ -17,6 +17,9 @@ from celeriac.publish.shared import RaisingFallback, create_publishing_connectio
 from celeriac.publish.spool import Spool, SpoolRecord, Unreadable, decode_record
 from celeriac.runtime import runtime_of, sending_settings
 from celeriac.stores.loops import BackgroundLoop
+
+if TYPE_CHECKING:
+    from celery import Celery
 
 #: How often a process checks the spool.
 _EVERY_S = 1.0
@@ -63,7 +66,7 @@ def drain_spool(spool: Spool, send: StoredMessageSender) -> int:
     A full queue delays only its own tasks. A record that the broker rejects is quarantined.
 
     Raises:
-        Away: If the broker is unavailable. The remaining records stay in the spool.
+        BrokerOutage: If the broker is unavailable. The remaining records stay in the spool.
     """
     drained = 0
     with spool.try_drain_lock() as is_mine:
@@ -83,7 +86,7 @@ def send_records(
     Records for the queues in `full` are skipped, and queues that turn out to be full are added to it.
 
     Raises:
-        Away: If the broker is unavailable.
+        BrokerOutage: If the broker is unavailable.
     """
     readable: list[tuple[SpoolRecord, list[EncodedMessage]]] = []
     for record in records:
@@ -167,7 +170,7 @@ def make_stored_message_sender(app: Any) -> StoredMessageSender:
 class SpoolForwarder:
     """Publishes the spooled tasks in the background as soon as the broker accepts them."""
 
-    def __init__(self, app: Any, spool: Spool, on_back: Callable[[], None]) -> None:
+    def __init__(self, app: Celery, spool: Spool, on_back: Callable[[], None]) -> None:
         self._app = app
         self._spool = spool
         self._on_back = on_back

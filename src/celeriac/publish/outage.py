@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from contextvars import ContextVar
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from celery.canvas import maybe_signature
 
@@ -18,6 +18,9 @@ from celeriac.publish.errors import CommandNotSent, NotSent, PartlySent
 from celeriac.publish.spool import Spool
 from celeriac.runtime import overflow_actions_by_queue
 
+if TYPE_CHECKING:
+    from celery import Celery
+
 #: After a failure, tasks go straight to the spool for this long.
 _BYPASS_S = 2.0
 #: The maximum number of task ids in an error message.
@@ -29,7 +32,7 @@ class MessageStore(Protocol):
 
     is_open: bool
 
-    def store_messages(self, app: Any, messages: Sequence[EncodedMessage]) -> bool:
+    def store_messages(self, app: Celery, messages: Sequence[EncodedMessage]) -> bool:
         """Store the messages, or return False if they must be published immediately."""
         ...
 
@@ -53,7 +56,7 @@ class OutageFallback:
         takes_once: Whether the broker stores a batch atomically and deduplicates it.
     """
 
-    def __init__(self, app: Any, spool: Spool | None, takes_once: bool) -> None:
+    def __init__(self, app: Celery, spool: Spool | None, takes_once: bool) -> None:
         self._app = app
         self.spool = spool
         self._takes_once = takes_once

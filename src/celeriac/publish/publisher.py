@@ -78,7 +78,7 @@ class CallMerged(Exception):
 
 
 class BrokerSendAttempt:
-    """The broker's side of one send. Its deadline starts when it is created."""
+    """Publishes the messages of one send within one deadline, which starts when this object is created."""
 
     def __init__(self, publisher: Publisher, retry: bool, policy: dict[str, Any]) -> None:
         self._publisher = publisher
@@ -114,7 +114,7 @@ class Admission(Protocol):
     def add_headers_and_claim(
         self, headers: dict[str, Any], properties: dict[str, Any], unsent: Callable[[str], bool] | None
     ) -> tuple[dict[str, Any] | None, CallMerged | None]:
-        """Complete a call's identity, before its message is encoded.
+        """Add a call's flow-control headers and claim it if it is unique, before its message is encoded.
 
         Args:
             unsent: Whether the caller has collected a task id without sending it yet. None forbids claims.
@@ -281,7 +281,7 @@ class Publisher(ValidatingProducer):
             raise merged
 
     def _finish_merged_call(self, merged: CallMerged, done: Done | None) -> NoReturn:
-        """End the send of a call without a message. Its signals must still come in pairs."""
+        """End the send of a call that was merged into a duplicate. It must still send `after_task_publish`."""
         if done is not None:
             if self._collected is None:
                 done()
@@ -362,7 +362,7 @@ class Publisher(ValidatingProducer):
             self.release()
 
     def send_stored_messages(self, step: Sequence[EncodedMessage]) -> None:
-        """Send spooled or committed messages in one step, without retrying."""
+        """Send messages from the spool or the outbox as one batch, without retrying."""
         if any(wire.RESERVED in message.headers for message in step):
             self.deliver_batches([list(step)], False, {})  # Their sender has already admitted them.
         else:
@@ -376,11 +376,11 @@ class Publisher(ValidatingProducer):
         give_up_at: float = 0.0,
         in_doubt: bool = False,
     ) -> None:
-        """Publish messages step by step. Each step is atomic if the broker supports that.
+        """Publish batches of messages in order. Each batch is atomic if the broker supports that.
 
         Args:
-            give_up_at: The monotonic deadline of the first step, if it has already started.
-            in_doubt: Whether the first step may already have been accepted.
+            give_up_at: The monotonic deadline of the first batch, if it has already started.
+            in_doubt: Whether the first batch may already have been accepted.
         """
         fallback = self.fallback
         sent: list[EncodedMessage] = []

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property
-from typing import Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from kombu.entity import Queue
 from kombu.exceptions import ChannelError, OperationalError
@@ -21,6 +21,9 @@ from celeriac.publish.bounds import max_message_size
 from celeriac.publish.publisher import Publisher
 from celeriac.runtime import sending_settings
 from celeriac.security import message_guard_of
+
+if TYPE_CHECKING:
+    from celery import Celery
 
 #: The deadline must cover three timeouts: the first attempt's reply, a reconnect, and the retry's reply.
 _PARTS = 3
@@ -113,7 +116,7 @@ class SharedPublisher:
     It connects on first use. Broker errors are raised, and messages are never spooled.
     """
 
-    def __init__(self, app: Any, deadline_s: float | None = None) -> None:
+    def __init__(self, app: Celery, deadline_s: float | None = None) -> None:
         """`deadline_s` limits how long a publish is retried, and defaults to the plan's `[sending].deadline`."""
         self._app = app
         self._deadline_s = deadline_s or sending_settings(app).deadline.total_seconds()

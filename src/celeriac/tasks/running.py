@@ -44,7 +44,7 @@ from celeriac.tasks.pickled import unpickle_arguments
 from celeriac.tasks.sending import RUNNING_UNIQUE
 
 _GUARDED = "celeriac_guarded"
-#: Set on a refusal that an inline call has raised, which is an ordinary error for its caller.
+#: Marks a `NotNow` from an eager call. For the calling task, it is an ordinary error and not a deferral.
 _INLINE = "celeriac_inline"
 _NO_POLICY = Policy()
 _NO_LIMITS = nullcontext()
@@ -150,7 +150,7 @@ def _acquire_limits(
 
 
 def _add_missing_flow_headers(task: Any, flow: FlowControl, args: Any, kwargs: Any) -> dict[str, Any]:
-    """Add what a sender that did not know the policy has left out. Retries and deferrals keep it."""
+    """Add the flow-control headers that are missing because the sender did not know the task's policy."""
     policy, request = task.policy or _NO_POLICY, task.request
     headers: dict[str, Any] = dict(request.headers or {})
     if wire.KEY not in headers:
@@ -211,7 +211,7 @@ def _wait_for_limits_inline(
 
 
 def _defer_running_task(task: Any, refusal: NotNow, args: Any, kwargs: Any) -> NoReturn:
-    """Send the running task back to wait. Its current message is acknowledged after the new one was accepted.
+    """Republish the running task to run later. Its current message is acknowledged after the new one is accepted.
 
     Raises:
         Deferred: Once the task has been sent back.
@@ -259,7 +259,7 @@ def _defer_running_task(task: Any, refusal: NotNow, args: Any, kwargs: Any) -> N
 
 
 def _deferral_dedup_key(request: Any, headers: Mapping[str, Any]) -> str:
-    """Return a key that is the same only if this very message is deferred again, after a redelivery.
+    """Return a key that repeats only if the same message is redelivered and deferred again.
 
     The task id is not enough, because `replace()`, unique tasks and explicit ids reuse it. The place is not reused.
     """
@@ -285,7 +285,7 @@ def _record_success_for_dependents(task: Any, flow: FlowControl) -> None:
 
 
 def _record_superseded_by_newer_call(task: Any, flow: FlowControl | None, newer_id: str) -> None:
-    """End a retried or redelivered call that must not overwrite the work of a newer one."""
+    """Store REVOKED for a retried or redelivered call that must not overwrite the work of a newer call."""
     request = task.request
     if flow is None or newer_id == request.id:
         return

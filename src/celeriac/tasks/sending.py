@@ -2,10 +2,11 @@
 
 1. *Apply the policy* (`_apply_policy`). A retry keeps its identity and returns to its own queue. Any other call loses
    the flow-control headers that it has copied from another task.
-2. *Compute the identity* (`_add_flow_headers`): the key, the dependencies, and what makes another call equal to this
-one. 3. *Build the message*. Celery routes it and sends `before_task_publish`, whose receivers may add headers.
-4. *Claim* (`Admission.add_headers_and_claim`). A call of a unique or debounced task may be merged into another task
-here. 5. *Encode and protect* (`Publisher.publish`). From here on, only headers that start with "x-" may change.
+2. *Add headers* (`_add_flow_headers`): the limit key, the dependencies and the deduplication key.
+3. *Build the message*. Celery routes it and sends `before_task_publish`, whose receivers may add headers.
+4. *Claim* (`Admission.add_headers_and_claim`). A unique or debounced call may be merged
+   into another task.
+5. *Encode and protect* (`Publisher.publish`). From here on, only headers that start with "x-" may change.
 6. *Admit and publish* (`Admission.send`). The message goes to the broker, or is parked until its turn.
 
 A plain call, without flow control or headers, only takes steps 3 and 5 before it is published.
@@ -47,7 +48,7 @@ RUNNING_UNIQUE: ContextVar[str | None] = ContextVar("celeriac-running-unique", d
 
 @dataclass
 class _OutgoingCall:
-    """A call on its way. `headers` is the dictionary in `options`."""
+    """A call that is being sent. `headers` is the dictionary in `options`."""
 
     task: Any
     policy: Policy

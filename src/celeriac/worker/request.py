@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import cache
-from typing import Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from billiard.einfo import ExceptionInfo
 from celery import signals, states
@@ -35,6 +35,9 @@ from celeriac.runtime import CrashCounter, runtime_of
 from celeriac.tasks.running import Died
 from celeriac.transports.driver import channel_features
 from celeriac.worker.crashes import DEATHS, to_worker_lost_error, unfinished_delivery_count, unwrap_exception
+
+if TYPE_CHECKING:
+    from celery import Celery
 
 
 class PermanentFailure(NamedTuple):
@@ -272,7 +275,7 @@ class Request(compat.Request):
         may_requeue: bool = True,
         reason: str = "poison",
     ) -> None:
-        """Requeue the message, or make it a dead letter, for `reason`, when it has had all of its deliveries."""
+        """Requeue the message, or dead-letter it with `reason` if it has reached its delivery limit."""
         state.task_ready(self)
         is_stopping = state.should_stop is not None or state.should_terminate is not None
         if is_stopping and self.task.acks_late and not self.acknowledged and may_requeue:
@@ -414,7 +417,7 @@ def source_queue(message: Any) -> str:
     return str(info.get("queue") or info.get("routing_key") or "")
 
 
-def extend_request_classes(app: Any) -> None:
+def extend_request_classes(app: Celery) -> None:
     """Replace each task's custom Request class with one that inherits from both it and Celeriac's."""
     for task in app.tasks.values():
         own = symbol_by_name(task.Request)

@@ -84,7 +84,7 @@ def revoke_queued_tasks(
                 yield [message.headers["id"] for message in messages]
 
 
-def _revoke_blocked_tasks(app: Any, ids: Sequence[str]) -> None:
+def _revoke_blocked_tasks(app: Celery, ids: Sequence[str]) -> None:
     """Revoke those of the tasks that are in the coordination store."""
     flow = runtime_of(app).gate if hasattr(app, "celeriac") else None
     if flow is None or not flow.store_exists():
@@ -136,7 +136,7 @@ def task_queue_names(app: Any, channel: Any, queues: Collection[str] | None) -> 
     return [name for name in names if name != letters and not name.endswith(_MAILBOX)]
 
 
-def record_revoked(app: Any, messages: Sequence[Any]) -> list[Any]:
+def record_revoked(app: Celery, messages: Sequence[Any]) -> list[Any]:
     """Record tasks as revoked and return their messages. Messages that cannot be decoded here are skipped."""
     if any(message.headers["task"] not in app.tasks for message in messages):
         # `celery control` does not import task modules. Importing them sets up Django, which may store the results.
@@ -160,7 +160,7 @@ def record_revoked(app: Any, messages: Sequence[Any]) -> list[Any]:
     return ended
 
 
-def _announce_revoked(app: Any, message: Any, dispatcher: Any) -> None:
+def _announce_revoked(app: Celery, message: Any, dispatcher: Any) -> None:
     headers = backend_request_fields(message)
     # A redelivery that was deferred has stored STARTED, which only an attempt with the same count may overwrite.
     deliveries = message.delivery_info.get("deliveries", 0) + crash_count_from_headers(headers)

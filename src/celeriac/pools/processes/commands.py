@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable
 from functools import partial
 from multiprocessing.connection import Connection
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celery.worker import state
 from celery.worker.control import Panel
@@ -15,6 +15,12 @@ from kombu.utils.encoding import safe_repr
 
 from celeriac.compat.worker import scheduled_requests
 from celeriac.pools.request_sets import copy_requests
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+    from celeriac.pools.processes.child import SlotController
+    from celeriac.pools.processes.pool import TaskPool
 
 #: Commands that inspect or terminate tasks, and therefore need the slots' current state.
 _NEEDS_SLOT_STATE = frozenset(
@@ -29,7 +35,7 @@ _NEEDS_SLOT_STATE = frozenset(
 _FORWARDED_FIRST = frozenset(("revoke", "terminate"))
 
 
-def command_handlers(pool: Any) -> dict[str, Callable[..., Any]]:
+def command_handlers(pool: TaskPool) -> dict[str, Callable[..., Any]]:
     """Return wrappers for all registered control commands, including the application's own."""
     wrapped: dict[str, Callable[..., Any]] = {
         name: partial(_handle_command, pool, name, handler) for name, handler in Panel.data.items()
@@ -39,19 +45,21 @@ def command_handlers(pool: Any) -> dict[str, Callable[..., Any]]:
     return wrapped
 
 
-def _handle_stats_command(pool: Any, handler: Callable[..., Any], panel_state: Any, **arguments: Any) -> Any:
+def _handle_stats_command(
+    pool: TaskPool, handler: Callable[..., Any], panel_state: Any, **arguments: Any
+) -> Any:
     # The parent's own count does not follow the pool's size.
     prefetch_count = pool.limit * panel_state.consumer.prefetch_multiplier
     return {**handler(panel_state, **arguments), "prefetch_count": prefetch_count}
 
 
-def _list_scheduled_tasks(pool: Any, panel_state: Any, **_: Any) -> list[dict[str, Any]]:
+def _list_scheduled_tasks(pool: TaskPool, panel_state: Any, **_: Any) -> list[dict[str, Any]]:
     pool.refresh_worker_state()
     return list(pool.mirror.scheduled)
 
 
 def _handle_command(
-    pool: Any, name: str, handler: Callable[..., Any], panel_state: Any, **arguments: Any
+    pool: TaskPool, name: str, handler: Callable[..., Any], panel_state: Any, **arguments: Any
 ) -> Any:
     translate = _TRANSLATIONS.get(name)
     if translate is not None and name in _FORWARDED_FIRST:
@@ -71,7 +79,7 @@ def _handle_command(
 
 
 def _forward_to_slots(
-    pool: Any, translate: Callable[..., SlotCommand], panel_state: Any, arguments: dict[str, Any]
+    pool: TaskPool, translate: Callable[..., SlotCommand], panel_state: Any, arguments: dict[str, Any]
 ) -> None:
     command, details = translate(panel_state.app, arguments)
     pool.broadcast(command, **details)
@@ -80,33 +88,33 @@ def _forward_to_slots(
 SlotCommand = tuple[str, dict[str, Any]]
 
 
-def _revoke_command_for_slots(app: Any, arguments: dict[str, Any]) -> SlotCommand:
+def _revoke_command_for_slots(app: Celery, arguments: dict[str, Any]) -> SlotCommand:
     ids = arguments["task_id"]
     return "revoke", {"task_ids": [ids] if isinstance(ids, str) else list(ids or ())}
 
 
-def _hello_command_for_slots(app: Any, arguments: dict[str, Any]) -> SlotCommand:
+def _hello_command_for_slots(app: Celery, arguments: dict[str, Any]) -> SlotCommand:
     return "revoke", {"task_ids": list(arguments.get("revoked") or ())}
 
 
-def _revoke_by_stamps_command_for_slots(app: Any, arguments: dict[str, Any]) -> SlotCommand:
+def _revoke_by_stamps_command_for_slots(app: Celery, arguments: dict[str, Any]) -> SlotCommand:
     return "stamps", {"stamps": dict(state.revoked_stamps)}
 
 
-def _rate_limit_command_for_slots(app: Any, arguments: dict[str, Any]) -> SlotCommand:
+def _rate_limit_command_for_slots(app: Celery, arguments: dict[str, Any]) -> SlotCommand:
     return "rate_limit", {"task_name": arguments["task_name"], "rate_limit": arguments["rate_limit"]}
 
 
-def _time_limit_command_for_slots(app: Any, arguments: dict[str, Any]) -> SlotCommand:
+def _time_limit_command_for_slots(app: Celery, arguments: dict[str, Any]) -> SlotCommand:
     task = app.tasks[arguments["task_name"]]
     return "time_limit", {"task_name": task.name, "soft": task.soft_time_limit, "hard": task.time_limit}
 
 
-def _enable_events_command_for_slots(app: Any, arguments: dict[str, Any]) -> SlotCommand:
+def _enable_events_command_for_slots(app: Celery, arguments: dict[str, Any]) -> SlotCommand:
     return "enable_events", {}
 
 
-def _disable_events_command_for_slots(app: Any, arguments: dict[str, Any]) -> SlotCommand:
+def _disable_events_command_for_slots(app: Celery, arguments: dict[str, Any]) -> SlotCommand:
     return "disable_events", {}
 
 
@@ -126,7 +134,7 @@ _TRANSLATIONS: dict[str, Callable[[Any, dict[str, Any]], SlotCommand]] = {
 class CommandServer:
     """Serves the parent's commands in a slot's background thread. Consumer changes are passed to the event loop."""
 
-    def __init__(self, slot: Any, line: Connection) -> None:
+    def __init__(self, slot: SlotController, line: Connection) -> None:
         self._slot = slot
         self._line = line
 
@@ -148,9 +156,7 @@ class CommandServer:
                 elif command == "stamps":
                     state.revoked_stamps.update(arguments["stamps"])
                 else:
-                    self._slot.call_soon(
-                        lambda command=command, arguments=arguments: self._apply_command(command, arguments)
-                    )
+                    self._slot.call_soon(partial(self._apply_command, command, arguments))
         except (EOFError, OSError):
             os._exit(1)
 

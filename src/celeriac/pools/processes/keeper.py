@@ -1,11 +1,11 @@
-"""The parent's substitute for a slot's lease thread, which cannot run while a task holds the GIL."""
+"""Renews the slots' broker leases from the parent, because a slot cannot do so while its task holds the GIL."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celeriac.events import emit
 from celeriac.pools.processes.slot import Slot
@@ -14,6 +14,9 @@ from celeriac.pools.processes.slow_tasks import SLOW_S
 from celeriac.stores.loops import BackgroundLoop
 from celeriac.transports.lease import TICK_S
 
+if TYPE_CHECKING:
+    from celery import Celery
+
 
 class LeaseKeeper:
     """Renews the leases of busy slots, and requeues the messages that are prefetched behind their tasks.
@@ -21,7 +24,7 @@ class LeaseKeeper:
     It connects to the broker when it first sees a running task. `slots` returns the pool's current slots.
     """
 
-    def __init__(self, app: Any, slots: Callable[[], Iterable[Slot]]) -> None:
+    def __init__(self, app: Celery, slots: Callable[[], Iterable[Slot]]) -> None:
         self._app, self._slots = app, slots
         self._connection: Any = None
         #: The consumer id of each slot, and the time at which its lease should be renewed.
@@ -40,7 +43,7 @@ class LeaseKeeper:
         self._loop.start()
 
     def wake(self) -> None:
-        """Look at the slots now, because a task has become slow."""
+        """Check the slots now, because a task has become slow."""
         self._loop.wake()
 
     def stop(self) -> None:

@@ -1,4 +1,4 @@
-"""What the parent needs to settle a dead slot's message: a copy of the message and a duplicate of the socket.
+"""Lets the parent ack or reject a dead slot's message, using a copy of the message and a duplicate of the socket.
 
 Before a slot runs a task, it writes the message to an in-memory file if the message is acknowledged early or came from
 RabbitMQ. Celeriac's Redis and SQLite brokers keep unacknowledged messages themselves.
@@ -71,7 +71,7 @@ class CurrentMessageFile:
         place = getattr(channel, "channel_id", 0) or 0
         os.pwrite(self._file, _HEAD.pack(len(packed), place) + packed, 0)
 
-    def read(self, tag: str, wire: Any = None, *, is_acked: bool) -> Message | None:
+    def read(self, tag: str, wire: InheritedConnection | None = None, *, is_acked: bool) -> Message | None:
         """Return the stored message if it has this delivery tag, and otherwise None.
 
         `wire` is the connection on which to settle the message, unless it has already been acknowledged.

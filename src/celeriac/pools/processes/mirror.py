@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celery.platforms import signals
 from celery.worker import state
 
 from celeriac.pools.processes.slot import Slot, TerminationRequest
 from celeriac.pools.processes.slot_memory import SlotRun
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+    from celeriac.pools.processes.pool import TaskPool
 
 #: How long to wait for the slots' replies. A task that holds the GIL prevents a reply.
 _TIMEOUT_S = 0.4
@@ -22,7 +27,7 @@ class SlotRequest:
     acknowledged = False
     eta = None
 
-    def __init__(self, app: Any, slot: Slot, info: dict[str, Any], run: SlotRun | None) -> None:
+    def __init__(self, app: Celery, slot: Slot, info: dict[str, Any], run: SlotRun | None) -> None:
         self._slot, self._run, self._info = slot, run, info
         self.id, self.name = str(info["id"]), str(info["name"])
         self.task = self.type = app.tasks.get(self.name)
@@ -34,7 +39,7 @@ class SlotRequest:
         """Describe the task in the format of `celery inspect`."""
         return {key: value for key, value in self._info.items() if key != "stamps"}
 
-    def terminate(self, pool: Any, signal: Any = None) -> None:
+    def terminate(self, pool: TaskPool, signal: Any = None) -> None:
         """Terminate the task if it is running. A slot discards a revoked task that has not started."""
         number = signals.signum(signal or "SIGTERM")
         if self._run is None:
@@ -44,7 +49,7 @@ class SlotRequest:
         else:
             self._slot.terminate_run(TerminationRequest(self._run.number, "revoked", number), number)
 
-    def cancel(self, pool: Any, signal: Any = None, emit_retry: bool = True) -> None:
+    def cancel(self, pool: TaskPool, signal: Any = None, emit_retry: bool = True) -> None:
         """Terminate the task if the worker is shutting down, but not if only the parent has lost its connection."""
         if self._run is not None and pool.is_stopping:
             self._slot.terminate_run(
@@ -55,7 +60,7 @@ class SlotRequest:
 class StateMirror:
     """Keeps Celery's worker state in the parent consistent with the slots."""
 
-    def __init__(self, app: Any, hostname: str) -> None:
+    def __init__(self, app: Celery, hostname: str) -> None:
         self._app, self._hostname = app, hostname
         self._requests: list[SlotRequest] = []
         self._known: dict[int, dict[str, Any]] = {}
@@ -95,7 +100,7 @@ class StateMirror:
         self.scheduled = scheduled
         self._replace_state(active, reserved, slots)
 
-    def cancel_running_tasks(self, pool: Any) -> None:
+    def cancel_running_tasks(self, pool: TaskPool) -> None:
         """Cancel all tasks that were running at the last update."""
         for request in self._requests:
             request.cancel(pool)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from billiard.common import human_status
 from billiard.einfo import ExceptionInfo
@@ -16,6 +16,9 @@ from celeriac.pools.processes.slot import Slot, TerminationRequest
 from celeriac.pools.processes.slot_memory import SlotRun
 from celeriac.security import message_guard_of
 from celeriac.transports.driver import channel_features
+
+if TYPE_CHECKING:
+    from celery import Celery
 
 logger = get_logger(__name__)
 
@@ -45,7 +48,7 @@ class NullPool:
         """Do nothing."""
 
 
-def recover_dead_slot_messages(app: Any, hostname: str, consumer: Any, dead: DeadSlot) -> None:
+def recover_dead_slot_messages(app: Celery, hostname: str, consumer: Any, dead: DeadSlot) -> None:
     """Settle all messages of a dead slot, and then release its lease or connection.
 
     This raises the broker's error if the broker is unavailable. Calling it again does not settle any message twice.
@@ -73,7 +76,7 @@ def recover_dead_slot_messages(app: Any, hostname: str, consumer: Any, dead: Dea
     dead.slot.release_broker_resources()
 
 
-def _read_message_copy(app: Any, dead: DeadSlot, run: SlotRun) -> Any:
+def _read_message_copy(app: Celery, dead: DeadSlot, run: SlotRun) -> Any:
     task = app.tasks.get(run.name)
     is_acked = task is not None and not task.acks_late
     if dead.slot.wire is None and not is_acked:
@@ -82,7 +85,7 @@ def _read_message_copy(app: Any, dead: DeadSlot, run: SlotRun) -> Any:
 
 
 def _report_outcome(
-    app: Any,
+    app: Celery,
     hostname: str,
     consumer: Any,
     dead: DeadSlot,
@@ -128,7 +131,7 @@ def _exception_info(error: Exception) -> ExceptionInfo:
 
 
 def _rebuild_request(
-    app: Any, hostname: str, consumer: Any, task: Any, message: Any, errors: tuple[Any, ...]
+    app: Celery, hostname: str, consumer: Any, task: Any, message: Any, errors: tuple[Any, ...]
 ) -> Any:
     guard = message_guard_of(app)
     if guard is not None:

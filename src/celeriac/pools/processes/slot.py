@@ -179,7 +179,7 @@ class Slot:
         self.signal(number)
 
     def apply_foreign_sigterm(self) -> None:
-        """End a process that someone else has sent SIGTERM. As with prefork, its task counts as having crashed."""
+        """Terminate a process that received an external SIGTERM. As with prefork, its task counts as crashed."""
         if self.memory.has_foreign_sigterm and self.order is None and not self._is_told_to_stop:
             if (run := self.current_run()) is not None:
                 self.memory.request_termination(run.number, softly=False)

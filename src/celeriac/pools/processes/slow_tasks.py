@@ -5,7 +5,7 @@ hold all of these back. The slot therefore *releases* them: it requeues its pref
 delivery, and writes everything that is buffered.
 
 If a task's name is new to the slot or was slow recently, that happens before the task starts. Otherwise, the parent
-notices when the task has run for `SLOW_S`. It requeues the messages itself (see `keeper`), because the task may hold
+notices when the task has run for `SLOW_S`. It requeues the messages itself, because the task may hold
 the GIL, and tells the slot's command thread to write the buffers.
 """
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celery.worker.consumer.events import Events
 
@@ -13,11 +13,20 @@ from celeriac.pools.processes.rate_limits import RateLimitFile
 from celeriac.pools.processes.roles import slot_consumer_class
 from celeriac.pools.processes.slot import Slot
 
+if TYPE_CHECKING:
+    import socket
+    from multiprocessing.connection import Connection
+
+    from celery import Celery
+
+    from celeriac.pools.processes.messages import CurrentMessageFile
+    from celeriac.pools.processes.slot_memory import SlotMemory
+
 
 class SlotStarter:
     """Forks the slots of one worker. `options` are Celery's pool options."""
 
-    def __init__(self, app: Any, hostname: str, options: dict[str, Any]) -> None:
+    def __init__(self, app: Celery, hostname: str, options: dict[str, Any]) -> None:
         self._app, self._hostname, self._options = app, hostname, options
         self._rate_limits = RateLimitFile()
         #: Whether new slots may run tasks at once, because the worker has finished starting.
@@ -57,7 +66,9 @@ class SlotStarter:
             if hub is not None:
                 hub.poller.close()
 
-        def run_slot(memory: Any, line: Any, copy: Any, descriptors: Any) -> int:
+        def run_slot(
+            memory: SlotMemory, line: Connection, copy: CurrentMessageFile, descriptors: socket.socket
+        ) -> int:
             return SlotController(
                 self._app,
                 self._hostname,

@@ -7,7 +7,7 @@ import signal
 import time
 from collections.abc import Callable
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from billiard.compat import mem_rss
 from billiard.einfo import ExceptionInfo
@@ -18,6 +18,9 @@ from celery.utils.log import get_logger
 from celeriac.compat.worker import exit_by_signal
 from celeriac.pools.processes.slot_memory import SlotMemory
 from celeriac.pools.processes.slow_tasks import SlowTaskGuard
+
+if TYPE_CHECKING:
+    from celery import Celery
 
 logger = get_logger(__name__)
 
@@ -42,7 +45,7 @@ class SlotPool(BasePool):
         self,
         memory: SlotMemory,
         *,
-        app: Any,
+        app: Celery,
         slow_tasks: SlowTaskGuard,
         limits: tuple[float, float],
         max_tasks: int | None,

@@ -191,7 +191,7 @@ class BackgroundQuery(Generic[Answer]):
         self.failure = f"no answer within {LOOKUP_WAIT_S:g}s"
 
     def result(self, is_current: Callable[[Answer], bool]) -> Answer | None:
-        """Return the answer, or None if it is not available in time. Nobody waits for a retry after an outage.
+        """Return the query's result, or None if it is not ready in time. Callers do not wait for a retry.
 
         Args:
             is_current: Whether an earlier answer can be reused. A mismatch can be stale, because the server may have
