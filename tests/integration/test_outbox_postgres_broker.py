@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -24,6 +24,7 @@ from celeriac.app.pending import PendingTasks
 from celeriac.control.moving import move_between_brokers
 from celeriac.control.outbox import flush_outbox, outbox_report
 from celeriac.errors import CommandError, SendingError
+from celeriac.pending import TaskFilter
 from celeriac.plan.reading import plan_from_mapping
 from celeriac.publish.outbox import destination
 from celeriac.publish.outbox.relay import OutboxRelay
@@ -123,7 +124,7 @@ def test_async_session_inserts_before_its_commit(without_relay, make_app, postgr
         engine = create_async_engine(_with_driver(postgres_url))
         for commits in (False, True):
             async with AsyncSession(engine) as session:
-                with celeriac.outbox(session):
+                async with celeriac.outbox(session):
                     app.tasks["shop.add"].delay(1)
                 await (session.commit() if commits else session.rollback())
         await engine.dispose()
@@ -142,6 +143,70 @@ def test_psycopg_connection_needs_a_transaction(without_relay, make_app, postgre
             with connection.transaction(force_rollback=rolls_back), celeriac.outbox(connection):
                 add.delay(2)
     assert _pending(app) == {"ready": 1}
+
+
+@pytest.mark.parametrize(("queue", "state"), [({}, "ready"), ({"max_length": 9}, "staged")])
+def test_async_psycopg_sends_only_what_it_commits(queue, state, without_relay, make_app, postgres_url):
+    app = make_app(queues={"celery": queue})
+
+    def send(name: str) -> None:
+        app.tasks["shop.add"].apply_async(task_id=name)
+
+    async def run() -> None:
+        async with await psycopg.AsyncConnection.connect(postgres_url, row_factory=dict_row) as connection:
+            async with connection.transaction(force_rollback=True), celeriac.outbox(connection):
+                send("rolled back")
+            with pytest.raises(psycopg.errors.DivisionByZero):
+                async with connection.transaction(), celeriac.outbox(connection):
+                    send("in a failed transaction")
+                    await connection.execute("SELECT 1 / 0")
+            async with connection.transaction():
+                async with celeriac.outbox(connection):
+                    send("committed")
+                    async with connection.transaction(force_rollback=True), celeriac.outbox(connection):
+                        send("in a savepoint")
+                with suppress(KeyError):
+                    async with celeriac.outbox(connection):
+                        send("before a handled error")
+                        raise KeyError
+                assert _pending(app) == {}
+
+    asyncio.run(run())
+    with PendingTasks.of(app) as pending:
+        found = {task.id: task.state for task in pending.scan(TaskFilter()).tasks}
+    assert found == {"committed": state, "before a handled error": state}
+
+
+def test_async_psycopg_refuses_a_block_that_cannot_follow_its_transaction(make_app, postgres_url):
+    app = make_app()
+
+    async def run() -> None:
+        async with await psycopg.AsyncConnection.connect(postgres_url) as connection:
+            await connection.execute("SELECT 1")
+            with pytest.raises(SendingError, match="SEND-012"):
+                async with celeriac.outbox(connection):
+                    pass
+            async with connection.transaction():
+                with (
+                    pytest.raises(SendingError, match=r"(?s)SEND-016.*async with"),
+                    celeriac.outbox(connection),
+                ):
+                    pass
+                async with celeriac.outbox(connection), connection.transaction():
+                    with pytest.raises(SendingError, match="SEND-025"):
+                        app.tasks["shop.add"].delay(1)
+
+    asyncio.run(run())
+    assert _pending(app) == {}
+
+
+def test_outbox_decorates_a_function(without_relay, make_app, postgres_url):
+    app = make_app()
+    with psycopg.connect(postgres_url) as connection:
+        send = celeriac.outbox(connection)(app.tasks["shop.add"].delay)
+        assert send(1).id != send(2).id
+        assert _pending(app) == {}
+    assert _pending(app) == {"ready": 2}
 
 
 def test_transaction_sends_no_notification(without_relay, make_app, postgres_url):
@@ -224,22 +289,60 @@ def test_full_queue_keeps_committed_tasks_staged(without_relay, make_app, engine
     assert _pending(app) == {"ready": 2}
 
 
-def test_workers_publish_staged_tasks_after_an_outbox_is_added(
-    without_relay, make_app, engine, postgres_server
-):
+@pytest.fixture
+def app_with_added_outbox(without_relay, make_app, engine, postgres_server) -> Celery:
+    """Return an app with the task "old" staged in the broker, and "new" in an outbox that was added afterwards."""
     queues = {"celery": {"max_length": 9}}
-    before = make_app(queues=queues)
     with engine.begin() as connection, celeriac.outbox(connection):
-        before.tasks["shop.add"].delay(1)
+        make_app(queues=queues).tasks["shop.add"].apply_async(task_id="old")
     other = postgres_server.new_database()
     other_engine = create_engine(_with_driver(other))
     celeriac.outbox_table(MetaData()).create(other_engine)
+    app = make_app(queues=queues, sending={"deadline": "60s", "outbox": {"database": other}})
+    with other_engine.begin() as connection, celeriac.outbox(connection):
+        app.tasks["shop.add"].apply_async(task_id="new")
     other_engine.dispose()
+    return app
 
-    relay = OutboxRelay(make_app(queues=queues, sending={"outbox": {"database": other}}))
+
+def test_workers_publish_staged_tasks_after_an_outbox_is_added(app_with_added_outbox):
+    relay = OutboxRelay(app_with_added_outbox)
     relay.publish_leftovers_periodically()
     relay._relay_once()
-    assert _pending(before) == {"ready": 1}
+    assert _pending(app_with_added_outbox) == {"ready": 2}
+
+
+def test_commands_see_staged_tasks_after_an_outbox_is_added(app_with_added_outbox):
+    app = app_with_added_outbox
+    assert _pending(app) == {"staged": 2}
+    assert outbox_report(app.celeriac.plan, lambda: app).tasks == 2
+    with PendingTasks.of(app) as pending:
+        assert [pending.find(name).task.store for name in ("old", "new")] == ["outbox", "outbox"]
+        assert pending.remove(TaskFilter(ids=frozenset(["old"]))).ids == ("old",)
+    assert app.AsyncResult("old").state == "REVOKED"
+    assert _pending(app) == {"staged": 1}
+
+
+def test_flush_publishes_staged_tasks_after_an_outbox_is_added(app_with_added_outbox):
+    app = app_with_added_outbox
+    assert flush_outbox(app.celeriac.plan, app) == 2
+    assert _pending(app) == {"ready": 2}
+
+
+def test_move_takes_the_brokers_staged_tasks_and_leaves_the_outbox(app_with_added_outbox, tmp_path):
+    plan = app_with_added_outbox.celeriac.plan
+    moved = move_between_brokers(plan, plan.broker, f"sqlite:///{tmp_path}/broker.db")
+    assert moved.queues == {"celery": 1}
+    with PendingTasks.of(app_with_added_outbox) as pending:
+        assert [task.id for task in pending.scan(TaskFilter()).tasks] == ["new"]
+
+
+def test_outbox_that_names_the_brokers_schema_is_counted_once(without_relay, make_app, engine, postgres_url):
+    outbox = {"database": f"{_with_driver(postgres_url)}?application_name=web&schema=celeriac"}
+    app = make_app(queues={"celery": {"max_length": 9}}, sending={"outbox": outbox})
+    with engine.begin() as connection, celeriac.outbox(connection):
+        app.tasks["shop.add"].delay(1)
+    assert _pending(app) == {"staged": 1}
 
 
 def test_staged_tasks_move_to_the_next_broker(without_relay, make_app, engine, postgres_url, tmp_path):

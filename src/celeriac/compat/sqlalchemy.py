@@ -1,4 +1,4 @@
-"""Connection state that SQLAlchemy 2.0 and 2.1 have no common public interface for."""
+"""Connection state that SQLAlchemy 2.0 and 2.1 have no common public interface for, and their bridge to asyncio."""
 
 from __future__ import annotations
 
@@ -6,6 +6,10 @@ from typing import Any
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import SessionTransaction
+from sqlalchemy.util import await_only, greenlet_spawn
+
+#: A plain function that runs under `greenlet_spawn` can wait for a coroutine with `await_only`.
+__all__ = ["await_only", "greenlet_spawn", "is_autocommit", "transaction_connection"]
 
 
 def transaction_connection(transaction: SessionTransaction, bind: Engine | Connection) -> Connection | None:

@@ -18,6 +18,8 @@ from celeriac.redaction import redacted
 if TYPE_CHECKING:
     from celery import Celery
 
+    from celeriac.publish.outbox.store import Outbox
+
 
 _NAMED = 10
 
@@ -42,17 +44,22 @@ def outbox_report(plan: Plan, load: Callable[[], Celery]) -> OutboxReport | None
     """Return the state of the outbox, or None if the plan has none. Raise `SendingError` if it is unreadable."""
     if plan.outbox_url is None:
         return None
-    with closing(open_outbox(plan, load)) as outbox:
-        stats = outbox.stats()
-        return OutboxReport(
-            database=redacted(outbox.at),
-            tasks=stats.tasks,
-            aside=stats.aside,
-            oldest_age_s=stats.oldest_age_s,
-            troubles=tuple(f"{row}: {error}" for row, error in outbox.quarantined_errors(_NAMED))
-            if stats.aside
-            else (),
-        )
+    tasks, aside, ages_s, troubles = 0, 0, list[float](), list[str]()
+    for url in plan.outbox_urls:
+        with closing(open_outbox(plan, url, load)) as outbox:
+            stats = outbox.stats()
+            tasks, aside = tasks + stats.tasks, aside + stats.aside
+            if stats.oldest_age_s is not None:
+                ages_s.append(stats.oldest_age_s)
+            if stats.aside:
+                troubles += (f"{row}: {error}" for row, error in outbox.quarantined_errors(_NAMED))
+    return OutboxReport(
+        database=redacted(plan.outbox_url),
+        tasks=tasks,
+        aside=aside,
+        oldest_age_s=max(ages_s, default=None),
+        troubles=tuple(troubles[:_NAMED]),
+    )
 
 
 def flush_outbox(plan: Plan, app: Celery, *, aside: bool = False) -> int:
@@ -62,27 +69,39 @@ def flush_outbox(plan: Plan, app: Celery, *, aside: bool = False) -> int:
         CommandError: If another process is flushing the outbox, or if the broker is unavailable.
         SendingError: If there is no outbox, or if it is unusable.
     """
-    from celeriac.publish.outbox.relay import drain_outbox  # noqa: PLC0415 - importing SQLAlchemy is slow
+    from celeriac.publish.outbox.databases import no_outbox_error  # noqa: PLC0415 - SQLAlchemy loads slowly
+
+    if plan.outbox_url is None:
+        raise no_outbox_error(plan)
+    sent = 0
+    with audited_action(plan, "send", "outbox") as entry:
+        for url in plan.outbox_urls:
+            with closing(open_outbox(plan, url, lambda: app)) as outbox:
+                if aside:
+                    outbox.retry_quarantined()
+                sent += _flush_table(outbox, app)
+        entry.outcome = f"sent {format_count(sent, 'task')}"
+    return sent
+
+
+def _flush_table(outbox: Outbox, app: Celery) -> int:
+    from celeriac.publish.outbox.relay import drain_outbox  # noqa: PLC0415
     from celeriac.publish.outbox.store import OutboxLocked  # noqa: PLC0415
 
-    with closing(open_outbox(plan, lambda: app)) as outbox, audited_action(plan, "send", "outbox") as entry:
-        if aside:
-            outbox.retry_quarantined()
-        try:
-            sent, _ = drain_outbox(outbox, make_stored_message_sender(app))
-        except OutboxLocked as busy:
-            raise CommandError(
-                "UP-043",
-                "another process is already flushing the outbox.",
-                at=outbox.at,
-                fix="wait for it; `celeriac outbox` shows how much is left",
-            ) from busy
-        except BrokerOutage as away:
-            raise CommandError(
-                "UP-044",
-                f"the broker is unavailable: {str(away).rstrip('.')}. The tasks stay in the outbox.",
-                at=outbox.at,
-                fix="repeat this when the broker is back, or let the workers flush the outbox",
-            ) from away
-        entry.outcome = f"sent {format_count(sent, 'task')}"
-        return sent
+    try:
+        sent, _ = drain_outbox(outbox, make_stored_message_sender(app))
+    except OutboxLocked as busy:
+        raise CommandError(
+            "UP-043",
+            "another process is already flushing the outbox.",
+            at=outbox.at,
+            fix="wait for it; `celeriac outbox` shows how much is left",
+        ) from busy
+    except BrokerOutage as away:
+        raise CommandError(
+            "UP-044",
+            f"the broker is unavailable: {str(away).rstrip('.')}. The tasks stay in the outbox.",
+            at=outbox.at,
+            fix="repeat this when the broker is back, or let the workers flush the outbox",
+        ) from away
+    return sent

@@ -19,7 +19,7 @@ from celeriac.plan.brokers import (
     default_database_url,
     default_results_url,
 )
-from celeriac.plan.postgres import store_url_in_broker_database
+from celeriac.plan.postgres import is_same_schema, store_url_in_broker_database
 from celeriac.plan.tables import OneOrMore, Range, SecretMarker
 from celeriac.plan.tables.deploying import Deploy
 from celeriac.plan.tables.observing import Alerts, Console, Flower, Logs, Metrics, Sentry, Tracing
@@ -203,6 +203,20 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         if self.sending.outbox is not None:
             return self.sending.outbox.database
         return store_url_in_broker_database(self.broker) if capabilities_of(self.broker).is_postgres else None
+
+    @property
+    def outbox_urls(self) -> tuple[str, ...]:
+        """The databases that can hold staged tasks, starting with `outbox_url`.
+
+        A PostgreSQL broker keeps the tasks that were staged before the plan had `[sending.outbox]`.
+        """
+        if self.outbox_url is None:
+            return ()
+        if capabilities_of(self.broker).is_postgres:
+            in_broker = store_url_in_broker_database(self.broker)
+            if not is_same_schema(in_broker, self.outbox_url):
+                return (self.outbox_url, in_broker)
+        return (self.outbox_url,)
 
     @property
     def state_folder(self) -> Path:

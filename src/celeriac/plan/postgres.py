@@ -103,6 +103,20 @@ def store_url_in_broker_database(broker: str) -> str:
     return f"{broker.rstrip('?&')}{'&' if '?' in broker.rstrip('?') else '?'}schema={DEFAULT_SCHEMA}"
 
 
+def is_same_schema(first: str, second: str) -> bool:
+    """Return whether two URLs specify the same server, database and schema, regardless of user and options."""
+
+    def location(url: str) -> tuple[str | None, ...]:
+        parsed = parse_url(url)
+        options = {"port": "5432", "dbname": parsed.options.get("user")} | parsed.options
+        return (parsed.django_alias, parsed.schema, *map(options.get, ("host", "port", "dbname")))
+
+    try:
+        return location(first) == location(second)
+    except ValueError:
+        return first == second
+
+
 def _host_parameters(addresses: list[str]) -> dict[str, str]:
     hosts, ports = [], []
     for address in addresses:

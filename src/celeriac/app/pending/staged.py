@@ -5,8 +5,9 @@ from __future__ import annotations
 import time
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
@@ -113,33 +114,14 @@ class _UnpublishedTaskStore(ABC):
         """Publish and delete records of the page that is currently locked."""
 
     def count(self) -> Sequence[PendingCount]:
-        counts: Counter[str] = Counter()
-        # Workers publish staged tasks, so those that are not quarantined must wake a pool that has none.
-        due: Counter[str] = Counter()
-        oldest: dict[str, float] = {}
-        for record, error in self._iter_records():
-            for entry in _message_summaries(record):
-                counts[entry.queue] += 1
-                due[entry.queue] += error is None
-                oldest[entry.queue] = min(oldest.get(entry.queue, record.at), record.at)
-        now = time.time()
-        return [
-            PendingCount(
-                queue=queue,
-                state="staged",
-                count=count,
-                oldest_age_s=max(now - oldest[queue], 0.0),
-                due=due[queue],
-            )
-            for queue, count in counts.items()
-        ]
+        return _count_records(self.iter_records())
 
     def find(self, task_id: str) -> PendingTask | None:
         return next(self.scan(TaskFilter(ids=frozenset([task_id]))), None)
 
     def scan(self, selection: TaskFilter, queue: str | None = None) -> Iterator[PendingTask]:
         only_id = next(iter(selection.ids)) if selection.ids and len(selection.ids) == 1 else None
-        for record, error in self._iter_records(only_id):
+        for record, error in self.iter_records(only_id):
             for entry in _select_tasks_from_record(record, selection, queue):
                 yield PendingTask(
                     id=entry.headers.id,
@@ -186,11 +168,35 @@ class _UnpublishedTaskStore(ABC):
             after = page.records[-1].number
             yield Counter(entry.queue for record in published for entry in _message_summaries(record))
 
-    def _iter_records(self, task_id: str | None = None) -> Iterator[tuple[SpoolRecord, str | None]]:
+    def iter_records(self, task_id: str | None = None) -> Iterator[tuple[SpoolRecord, str | None]]:
+        """Yield the records in order, each with its error if it is quarantined."""
         after = 0
         while page := self._read_record_page(after, task_id):
             yield from page
             after = page[-1][0].number
+
+
+def _count_records(records: Iterable[tuple[SpoolRecord, str | None]]) -> list[PendingCount]:
+    counts: Counter[str] = Counter()
+    # Workers publish staged tasks, so those that are not quarantined must wake a pool that has none.
+    due: Counter[str] = Counter()
+    oldest: dict[str, float] = {}
+    for record, error in records:
+        for entry in _message_summaries(record):
+            counts[entry.queue] += 1
+            due[entry.queue] += error is None
+            oldest[entry.queue] = min(oldest.get(entry.queue, record.at), record.at)
+    now = time.time()
+    return [
+        PendingCount(
+            queue=queue,
+            state="staged",
+            count=count,
+            oldest_age_s=max(now - oldest[queue], 0.0),
+            due=due[queue],
+        )
+        for queue, count in counts.items()
+    ]
 
 
 def _select_tasks_from_record(
@@ -266,13 +272,44 @@ class SpoolStore(_UnpublishedTaskStore):
         send_records(self._spool, send, records, full_queues)
 
 
-class OutboxStore(_UnpublishedTaskStore):
-    """The outbox table. Only committed rows are visible."""
+class OutboxStore:
+    """The plan's outbox tables. Only committed rows are visible."""
 
     name = "outbox"
+    states: tuple[PendingState, ...] = ("staged",)
 
     def __init__(self, plan: Plan, load: Callable[[], Celery]) -> None:
+        self._tables = [_OutboxTable(plan, url, load) for url in plan.outbox_urls]
+
+    def close(self) -> None:
+        for table in self._tables:
+            table.close()
+
+    def count(self) -> Sequence[PendingCount]:
+        return _count_records(chain.from_iterable(table.iter_records() for table in self._tables))
+
+    def find(self, task_id: str) -> PendingTask | None:
+        return next(self.scan(TaskFilter(ids=frozenset([task_id]))), None)
+
+    def scan(self, selection: TaskFilter, queue: str | None = None) -> Iterator[PendingTask]:
+        for table in self._tables:
+            yield from table.scan(selection, queue)
+
+    def remove(self, selection: TaskFilter, queue: str | None, revoke: Revoke) -> Iterator[Sequence[str]]:
+        for table in self._tables:
+            yield from table.remove(selection, queue, revoke)
+
+    def export(self, target: Celery) -> Iterator[Mapping[str, int]]:
+        for table in self._tables:
+            yield from table.export(target)
+
+
+class _OutboxTable(_UnpublishedTaskStore):
+    name = OutboxStore.name
+
+    def __init__(self, plan: Plan, url: str, load: Callable[[], Celery]) -> None:
         self._plan = plan
+        self._url = url
         self._load = load
         self._opened: Outbox | None = None
 
@@ -284,7 +321,7 @@ class OutboxStore(_UnpublishedTaskStore):
     @property
     def _outbox(self) -> Outbox:
         if self._opened is None:
-            self._opened = open_outbox(self._plan, self._load)
+            self._opened = open_outbox(self._plan, self._url, self._load)
         return self._opened
 
     def _read_record_page(self, after: int, task_id: str | None) -> list[tuple[SpoolRecord, str | None]]:
@@ -297,7 +334,7 @@ class OutboxStore(_UnpublishedTaskStore):
             yield _LockedRecordPage(records, lambda record, _: self._outbox.remove([record.number]))
 
     def _is_used_by_plan(self, plan: Plan) -> bool:
-        return plan.outbox_url == self._plan.outbox_url and plan.folder == self._plan.folder
+        return self._url in plan.outbox_urls and plan.folder == self._plan.folder
 
     def _publish_locked_records(
         self, records: Sequence[SpoolRecord], send: StoredMessageSender, full_queues: set[str]
@@ -305,19 +342,19 @@ class OutboxStore(_UnpublishedTaskStore):
         send_records(self._outbox, send, records, full_queues)
 
 
-def open_outbox(plan: Plan, load: Callable[[], Celery]) -> Outbox:
-    """Return the plan's outbox. If it is in a Django database, call `load` first to set up Django."""
+def open_outbox(plan: Plan, url: str | None, load: Callable[[], Celery]) -> Outbox:
+    """Return one of the plan's outbox tables. If it is in a Django database, call `load` first to set up Django."""
     # Only projects with an outbox pay for importing SQLAlchemy.
     from celeriac.publish.outbox.databases import DJANGO  # noqa: PLC0415
     from celeriac.publish.outbox.store import Outbox  # noqa: PLC0415
 
-    if (plan.outbox_url or "").startswith(DJANGO):
+    if (url or "").startswith(DJANGO):
         load()
         from django.core.exceptions import ImproperlyConfigured  # noqa: PLC0415
         from django.utils.connection import ConnectionDoesNotExist  # noqa: PLC0415
 
         try:
-            return Outbox(plan)
+            return Outbox(plan, url)
         except (ImproperlyConfigured, ConnectionDoesNotExist) as error:
             raise SendingError(
                 "SEND-020",
@@ -325,4 +362,4 @@ def open_outbox(plan: Plan, load: Callable[[], Celery]) -> Outbox:
                 at="[sending.outbox].database",
                 fix="set DJANGO_SETTINGS_MODULE, and use an alias from settings.DATABASES",
             ) from error
-    return Outbox(plan)
+    return Outbox(plan, url)

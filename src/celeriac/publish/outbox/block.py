@@ -2,46 +2,93 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from typing import Any
+from collections.abc import Callable, Sequence
+from functools import wraps
+from typing import Any, ParamSpec, TypeVar
 
+from celeriac.errors import SendingError
 from celeriac.publish.batching import EncodedMessage
 from celeriac.publish.outage import KEEPER, is_new_task
 from celeriac.publish.outbox.relay import get_relay
-from celeriac.publish.outbox.transactions import Transaction, transaction_of
+from celeriac.publish.outbox.transactions import AsyncPsycopgTransaction, Transaction, transaction_of
 
 #: The broker of inline tests. Their tasks run immediately, so they cannot wait for a commit.
 _INLINE_BROKER = "celeriac-inline:"
 
+P = ParamSpec("P")
+R = TypeVar("R")
 
-@contextmanager
-def outbox(database: Any = "default") -> Iterator[None]:
+
+def outbox(database: Any = "default") -> OutboxContext:
     """Publish the tasks sent in this block when the database transaction commits, or never if it rolls back.
 
-    `delay()` returns a result as usual. Do not wait for it before the commit.
+    Use it with `with` or `async with`, or as the decorator of a plain function. `delay()` returns a result as usual.
+    Do not wait for it before the commit.
 
     Args:
-        database: A SQLAlchemy `Session`, `scoped_session` or `Connection`, the async variant of one of these, a
-            psycopg `Connection`, or the alias of a Django database.
+        database: A SQLAlchemy `Session`, `scoped_session` or `Connection`, a psycopg `Connection`, the async variant
+            of one of these, or the alias of a Django database. A psycopg `AsyncConnection` needs `async with`, inside
+            `connection.transaction()`.
 
     Raises:
         SendingError: If there is no transaction, the plan has no outbox, its table is missing, or it is in
-            another database. Most of these are raised by the call that sends a task. With an async driver they are
-            raised by the next statement or the commit.
+            another database. Most of these are raised by the call that sends a task. With async SQLAlchemy they are
+            raised by the next statement or the commit, and with async psycopg at the end of the block.
     """
-    block = _OutboxBlock(transaction_of(database))
-    token = KEEPER.set(block)
-    try:
-        yield
-    finally:
-        block.is_open = False
-        KEEPER.reset(token)
+    return OutboxContext(database)
+
+
+class OutboxContext:
+    """The context manager that `outbox` returns."""
+
+    def __init__(self, database: Any) -> None:
+        self._database = database
+
+    def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
+        """Run each call of a function in a block of its own."""
+
+        @wraps(function)
+        def run_in_block(*args: P.args, **kwargs: P.kwargs) -> R:
+            with OutboxContext(self._database):
+                return function(*args, **kwargs)
+
+        return run_in_block
+
+    def __enter__(self) -> None:
+        transaction = transaction_of(self._database)
+        if isinstance(transaction, AsyncPsycopgTransaction):
+            raise SendingError(
+                "SEND-016",
+                "outbox() cannot write to a psycopg AsyncConnection in a plain `with` block.",
+                at="celeriac.outbox()",
+                fix="write `async with connection.transaction(), celeriac.outbox(connection):`",
+            )
+        self._open(transaction)
+
+    def __exit__(self, *_: object) -> None:
+        self._close()
+
+    async def __aenter__(self) -> None:
+        self._open(transaction_of(self._database))
+
+    async def __aexit__(self, *_: object) -> None:
+        self._close()
+        # Insert after an exception too, because the caller may catch it and commit.
+        if isinstance(self._block.transaction, AsyncPsycopgTransaction):
+            await self._block.transaction.flush()
+
+    def _open(self, transaction: Transaction) -> None:
+        self._block = _OutboxBlock(transaction)
+        self._token = KEEPER.set(self._block)
+
+    def _close(self) -> None:
+        self._block.is_open = False
+        KEEPER.reset(self._token)
 
 
 class _OutboxBlock:
     def __init__(self, transaction: Transaction) -> None:
-        self._transaction = transaction
+        self.transaction = transaction
         # A coroutine that was started in the block inherits its context and can outlive it.
         self.is_open = True
 
@@ -51,7 +98,7 @@ class _OutboxBlock:
             return False
         if str(app.conf.broker_url).startswith(_INLINE_BROKER):
             return False
-        self._transaction.write(messages, get_relay(app))
+        self.transaction.write(messages, get_relay(app))
         return True
 
 

@@ -29,13 +29,12 @@ class OutboxDatabase(NamedTuple):
     file: Path | None
 
 
-def open_database(plan: Plan) -> OutboxDatabase:
-    """Return the plan's outbox database without connecting.
+def open_database(plan: Plan, url: str | None) -> OutboxDatabase:
+    """Return one of the plan's outbox databases without connecting.
 
     Raises:
         SendingError: If the plan has no outbox (SEND-010), or the database is not supported (SEND-014).
     """
-    url = plan.outbox_url
     if url is None:
         raise no_outbox_error(plan)
     if url.startswith(DJANGO) and managed_schema(url) is None:

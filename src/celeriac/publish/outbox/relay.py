@@ -12,7 +12,6 @@ from contextlib import closing, suppress
 from typing import Any
 
 from celery import signals
-from msgspec.structs import replace
 
 from celeriac.events import emit
 from celeriac.publish.draining import (
@@ -229,12 +228,12 @@ class OutboxRelay:
 
     def _publish_staged_in_broker(self, send: StoredMessageSender) -> None:
         """Publish the rows that senders staged in a PostgreSQL broker before the plan had `[sending.outbox]`."""
-        earlier = replace(self._plan, sending=replace(self._plan.sending, outbox=None))
-        if earlier.outbox_url in (None, self._plan.outbox_url) or time.monotonic() < self._next_staged_check:
+        if time.monotonic() < self._next_staged_check:
             return
         self._next_staged_check = time.monotonic() + _SWEEP_INTERVAL_S
-        with closing(Outbox(earlier)) as outbox:
-            drain_outbox(outbox, send)
+        for url in self._plan.outbox_urls[1:]:
+            with closing(Outbox(self._plan, url)) as outbox:
+                drain_outbox(outbox, send)
 
     def _report_error(self, error: Exception) -> None:
         self._has_failed = True

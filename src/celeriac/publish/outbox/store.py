@@ -43,11 +43,16 @@ class Outbox:
 
     Every method raises `SendingError` if the table is missing (SEND-011) or the database is unavailable (SEND-015).
     A table that Celeriac manages counts as empty until the first sender creates it.
+
+    Args:
+        plan: The plan.
+        url: One of the plan's `outbox_urls`. The default is the one that senders write to.
     """
 
-    def __init__(self, plan: Plan) -> None:
-        self._engine, self._file = open_database(plan)
-        self.at = plan.outbox_url or ""
+    def __init__(self, plan: Plan, url: str | None = None) -> None:
+        url = url or plan.outbox_url
+        self._engine, self._file = open_database(plan, url)
+        self.at = url or ""
         schema = managed_schema(self.at)
         self._table = TABLE if schema is None else table.managed_table(schema)
         self._is_table_expected = schema is None

@@ -16,7 +16,8 @@ from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
-from celeriac.compat.sqlalchemy import is_autocommit, transaction_connection
+from celeriac.compat.psycopg import transaction_depth
+from celeriac.compat.sqlalchemy import await_only, greenlet_spawn, is_autocommit, transaction_connection
 from celeriac.errors import SendingError
 from celeriac.publish.batching import EncodedMessage
 from celeriac.publish.outbox.databases import unsupported_database_error
@@ -50,7 +51,7 @@ def transaction_of(database: Any) -> Transaction:
     """Return the transaction of a session, a connection or a Django database alias.
 
     Raises:
-        SendingError: If `database` has another type (SEND-016), or Django is not in a transaction (SEND-012).
+        SendingError: If `database` has another type (SEND-016), or is not in a transaction (SEND-012).
     """
     if isinstance(database, str) and find_spec("django") is not None:
         return _DjangoTransaction(database)
@@ -68,8 +69,11 @@ def transaction_of(database: Any) -> Transaction:
         return _SessionTransaction(database)
     if isinstance(database, Connection):
         return _ConnectionTransaction(database)
-    if "psycopg" in sys.modules and isinstance(database, sys.modules["psycopg"].Connection):
-        return _PsycopgTransaction(database)
+    if (psycopg := sys.modules.get("psycopg")) is not None:
+        if isinstance(database, psycopg.Connection):
+            return _PsycopgTransaction(database)
+        if isinstance(database, psycopg.AsyncConnection):
+            return AsyncPsycopgTransaction(database)
     raise SendingError(
         "SEND-016",
         f"outbox() needs a session or a connection, but was given a {type(database).__name__}.",
@@ -80,6 +84,7 @@ def transaction_of(database: Any) -> Transaction:
             "Connection",
             "AsyncConnection (all from SQLAlchemy)",
             "psycopg.Connection",
+            "psycopg.AsyncConnection",
             "the alias of a Django database",
         ],
         fix="pass the object that runs your transaction",
@@ -90,7 +95,7 @@ class _UninsertedMessages:
     """Messages that have yet to be inserted, and the wakeup that records where they went."""
 
     def __init__(self, messages: Sequence[EncodedMessage], wakeup: RelayWakeup) -> None:
-        self._wakeup = wakeup
+        self.wakeup = wakeup
         direct = wakeup.relay.direct
         # Encode now, so that an invalid message fails its own call even if the insert is deferred.
         self._entries = [
@@ -100,12 +105,12 @@ class _UninsertedMessages:
 
     def insert(self, caller: CallerConnection, execute_many: ExecuteMany) -> None:
         """Insert each message into its queue if that keeps every guarantee, and otherwise into the outbox table."""
-        relay = self._wakeup.relay
+        relay = self.wakeup.relay
         schema, name = relay.destination.table_for(caller)
         inserts = [entry for _, entry in self._entries if isinstance(entry, InsertStatement)]
         if inserts and relay.direct is not None and relay.direct.can_insert_directly(caller):
             execute_many(inserts[0].statement, [entry.values for entry in inserts])
-            self._wakeup.queues |= {
+            self.wakeup.queues |= {
                 message.queue for message, entry in self._entries if isinstance(entry, InsertStatement)
             }
             staged = [entry for _, entry in self._entries if not isinstance(entry, InsertStatement)]
@@ -121,7 +126,7 @@ class _UninsertedMessages:
                 "VALUES (:written_at, :task, :task_id, :payload)",
                 staged,
             )
-            self._wakeup.has_rows = True
+            self.wakeup.has_rows = True
 
 
 def _to_outbox_row(message: EncodedMessage) -> dict[str, Any]:
@@ -219,27 +224,71 @@ class _PsycopgTransaction:
         from psycopg.rows import tuple_row  # noqa: PLC0415
 
         self._require_transaction()
-        connection, info = self._connection, self._connection.info
-        url = URL.create("postgresql", info.user, None, info.host, info.port, info.dbname)
-        known = _psycopg_caches.setdefault(connection, {})
-        wakeup = known.setdefault(relay, RelayWakeup(relay))
+        batch = _psycopg_batch(self._connection, messages, relay)
         # The connection's own cursors may use other placeholders or row types.
-        with Cursor(connection, row_factory=tuple_row) as cursor:
-            _insert_with_cursor(
-                _UninsertedMessages(messages, wakeup),
-                cursor,
-                "postgresql",
-                url,
-                url.render_as_string(),
-                known,
-            )
-        # An abandoned connection must still be collected, which rolls its transaction back.
-        reference = ref(connection)
-        relay.watch(wakeup, lambda: _is_idle(reference()))
+        with Cursor(self._connection, row_factory=tuple_row) as cursor:
+            _insert_with_psycopg(self._connection, cursor, batch)
 
     def _require_transaction(self) -> None:
         if self._connection.autocommit and _is_idle(self._connection):
             raise _no_transaction_error("celeriac.outbox()", "put it inside `with connection.transaction():`")
+
+
+class AsyncPsycopgTransaction:
+    """Collects messages until `flush`, because `delay()` cannot await and psycopg has no hook before a statement.
+
+    The `connection.transaction()` block that is open at the start outlasts the outbox block. The messages therefore
+    belong to it, and nothing can commit or roll it back before they are inserted.
+    """
+
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
+        self._depth = transaction_depth(connection)
+        self._batches: list[_UninsertedMessages] = []
+        if not self._depth:
+            raise _no_transaction_error(
+                "celeriac.outbox()", "put it inside `async with connection.transaction():`"
+            )
+
+    def write(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
+        """Keep messages for `flush`, or raise SEND-025 if they were sent in another transaction block."""
+        if transaction_depth(self._connection) != self._depth:
+            raise SendingError(
+                "SEND-025",
+                "the task was sent in a savepoint that began after outbox(), whose rollback would not remove it. "
+                "Nothing was sent.",
+                at="celeriac.outbox()",
+                fix="open another `async with celeriac.outbox(connection):` inside that transaction block",
+            )
+        self._batches.append(_psycopg_batch(self._connection, messages, relay))
+
+    async def flush(self) -> None:
+        """Insert the collected messages, unless the transaction has failed and can only be rolled back."""
+        from psycopg import AsyncCursor  # noqa: PLC0415 - psycopg is optional
+        from psycopg.rows import tuple_row  # noqa: PLC0415
+
+        connection = self._connection
+        if not self._batches or connection.info.transaction_status.name in ("INERROR", "UNKNOWN"):
+            return
+        async with AsyncCursor(connection, row_factory=tuple_row) as cursor:
+            for batch in self._batches:
+                await greenlet_spawn(_insert_with_psycopg, connection, _AwaitingCursor(cursor), batch)
+
+
+class _AwaitingCursor:
+    """Gives an async cursor a blocking interface, under `greenlet_spawn`."""
+
+    def __init__(self, cursor: Any) -> None:
+        self._cursor = cursor
+
+    def execute(self, query: str) -> None:
+        await_only(self._cursor.execute(query))
+
+    def executemany(self, statement: str, rows: Sequence[Sequence[Any]]) -> None:
+        await_only(self._cursor.executemany(statement, rows))
+
+    def fetchone(self) -> Any:
+        return await_only(self._cursor.fetchone())
 
 
 _django_caches: dict[tuple[str, ...], dict[Any, Any]] = {}
@@ -251,6 +300,23 @@ _awaiting_connection: WeakKeyDictionary[SessionTransaction, list[_UninsertedMess
 
 def _is_idle(connection: Any) -> bool:
     return connection is None or connection.closed or connection.info.transaction_status.name == "IDLE"
+
+
+def _psycopg_batch(
+    connection: Any, messages: Sequence[EncodedMessage], relay: OutboxRelay
+) -> _UninsertedMessages:
+    return _UninsertedMessages(
+        messages, _psycopg_caches.setdefault(connection, {}).setdefault(relay, RelayWakeup(relay))
+    )
+
+
+def _insert_with_psycopg(connection: Any, cursor: Any, batch: _UninsertedMessages) -> None:
+    info = connection.info
+    url = URL.create("postgresql", info.user, None, info.host, info.port, info.dbname)
+    _insert_with_cursor(batch, cursor, "postgresql", url, url.render_as_string(), _psycopg_caches[connection])
+    # An abandoned connection must still be collected, which rolls its transaction back.
+    reference = ref(connection)
+    batch.wakeup.relay.watch(batch.wakeup, lambda: _is_idle(reference()))
 
 
 def _insert_with_cursor(
