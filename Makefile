@@ -81,10 +81,11 @@ slow-paths: $(DEV) ## run the executor contract with all fast paths disabled
 	scripts/install-servers quick
 	CELERIAC_SLOW_PATHS=all $(BIN)/python -m pytest tests/contract/executors $(SLOW_PATHS_TESTS) $(ARGS)
 
-versions: $(DEV) ## run the storage tests with the oldest and newest Python, Redis, Valkey and SQLite
+versions: $(DEV) ## run the storage tests with the oldest and newest Python, Redis, Valkey, SQLite and PostgreSQL
 	scripts/install-servers quick
 	scripts/test-versions oldest $(VERSIONS_TESTS)
 	scripts/test-versions newest $(VERSIONS_TESTS)
+	scripts/test-versions postgres $(VERSIONS_TESTS)
 
 timing: $(DEV) ## check the documented timeouts against the clock; needs an idle machine
 	scripts/install-servers
