@@ -73,7 +73,10 @@ class CeleriacError(Exception):
         at: The location, such as "celeriac.toml:41, [pools.images].queues".
         known: The accepted values, if there is a list of them.
         fix: A suggested fix.
+        sent_nothing: Whether this is the error of a send that certainly stored none of its tasks.
     """
+
+    sent_nothing: bool = False
 
     def __init__(
         self,
@@ -278,6 +281,8 @@ class BrokerCorrupt(BrokerError):
 
 class QueueFull(BrokerError):
     """A task was not sent because its queue has reached `max_length`. The `queue` attribute has the queue's name."""
+
+    sent_nothing = True
 
     def __init__(
         self,

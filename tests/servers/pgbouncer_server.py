@@ -34,6 +34,8 @@ def running_pgbouncer(database: str, folder: Path, *, sessions: int) -> Iterator
         f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\nauth_type = any\n"
         f"pool_mode = transaction\ndefault_pool_size = {sessions}\nmax_client_conn = 200\n"
     )
+    # Opening /dev/stdin checks the file's permissions again, whatever the umask has made them.
+    settings.chmod(0o644)
     options: dict[str, Any] = {}
     if os.geteuid() == 0:
         # It refuses to run as root.

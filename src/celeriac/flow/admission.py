@@ -41,7 +41,6 @@ from celeriac.publish.errors import PartlySent
 from celeriac.publish.publisher import BrokerSendAttempt, CallMerged
 
 T = TypeVar("T")
-_NOTHING_SENT = "Nothing was sent."
 _FULL_POLL_S = 0.1
 #: How long a sender of plain tasks remembers which queues have blocked tasks, and how long after an outage.
 _BLOCKED_CHECK_S, _BLOCKED_CHECK_RETRY_S = 0.1, 30.0
@@ -80,7 +79,8 @@ class _SendProgress:
             self._in_doubt += [*error.in_doubt, *(error.unsent if in_doubt else ())]
             raise
         except Exception as error:
-            if in_doubt or (self.accepted and _NOTHING_SENT not in str(error)):
+            sent_nothing = isinstance(error, CeleriacError) and error.sent_nothing
+            if in_doubt or (self.accepted and not sent_nothing):
                 self._in_doubt += _task_ids(messages)
             raise
         self.mark_accepted(messages)
@@ -110,12 +110,13 @@ class _SendProgress:
             return None
         if not isinstance(error, CeleriacError):
             return None
-        if not (self.accepted or (self._in_doubt and _NOTHING_SENT in error.message)):
+        if not (self.accepted or (self._in_doubt and error.sent_nothing)):
             return None
+        reason = error.message.removesuffix(" Nothing was sent.")
         return PartlySent(
             "SEND-021",
             f"{len(self.accepted)} tasks were sent, {len(unsent)} were not, and {len(self._in_doubt)} may have been: "
-            f"{error.message.replace(_NOTHING_SENT, '').rstrip()}",
+            f"{reason}",
             sent=self.accepted,
             unsent=_task_ids(unsent),
             in_doubt=self._in_doubt,

@@ -58,6 +58,8 @@ _GROWTH_BYTES = 64 * 1024
 class Unsendable(SendingError, EncodeError):
     """A task's message is invalid. Nothing was sent, and retrying will not help."""
 
+    sent_nothing = True
+
 
 def max_message_size(app: Celery) -> int | None:
     """Return the app's maximum message size in bytes, or None if there is no limit."""

@@ -12,8 +12,10 @@ from celeriac.errors import SendingError
 class NotSent(SendingError, OperationalError):
     """The broker did not accept a task within the sending deadline.
 
-    Nothing was sent, unless the message says that the broker may have stored the task without confirming it.
+    `sent_nothing` is False if the broker may have stored the task without confirming it.
     """
+
+    sent_nothing = True
 
 
 class PartlySent(NotSent):
@@ -24,6 +26,8 @@ class PartlySent(NotSent):
         unsent: The ids of the tasks that were not sent.
         in_doubt: The ids of the tasks that were transmitted but not confirmed. They may or may not run.
     """
+
+    sent_nothing = False
 
     def __init__(
         self,

@@ -162,13 +162,15 @@ class OutageFallback:
                 if in_doubt
                 else "Nothing was sent."
             )
-            return NotSent(
+            not_sent = NotSent(
                 "SEND-001",
                 f"the broker is not accepting tasks for {queues}: {reason}. "
                 f"{_describe_tasks(unsent)} cannot be sent. {ending}",
                 at=at,
                 fix=f"{fix}; [sending].spool would store tasks on disk during an outage",
             )
+            not_sent.sent_nothing = not in_doubt
+            return not_sent
         failure = PartlySent(
             "SEND-002",
             f"{len(sent)} tasks were sent, {len(unsent)} for {queues} were not ({_describe_tasks(unsent)}): {reason}.",

@@ -22,6 +22,8 @@ Sent = TypeVar("Sent")
 class Unroutable(BrokerError, InconsistencyError):
     """No queue is bound for the message, so it was not sent."""
 
+    sent_nothing = True
+
 
 def unroutable_error(exchange: str, routing_key: str, bound: Sequence[tuple[str, str]]) -> Unroutable:
     """Return the error for an unroutable message. `bound` lists the exchange's routing keys and queues."""

@@ -52,6 +52,7 @@ from celeriac.pending import TaskFilter
 from celeriac.plan import Queue, Security, Sending, SharedLimit, Spool
 from celeriac.publish import NotSent
 from celeriac.publish.errors import PartlySent
+from celeriac.publish.outage import OutageFallback
 from celeriac.publish.publisher import BrokerSendAttempt
 from celeriac.security.encryption import new_key
 from celeriac.tasks.policy import apply_policies
@@ -702,8 +703,9 @@ def test_a_reserved_task_counts_against_max_length_on_sqlite(make: MakeShop) -> 
             shop.a.delay(3)
 
 
+@pytest.mark.parametrize("in_doubt", [False, True])
 def test_a_send_that_fails_after_holding_a_call_reports_that_call_as_sent(
-    make: MakeShop, monkeypatch: pytest.MonkeyPatch
+    in_doubt: bool, make: MakeShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop = make(Policy(key="key", unique=Unique(on_conflict="again")))
     shop.a.delay("first", key="held")
@@ -717,7 +719,9 @@ def test_a_send_that_fails_after_holding_a_call_reports_that_call_as_sent(
 
     def refuse(delivery: BrokerSendAttempt, messages: Any, **options: Any) -> None:
         if messages:
-            raise NotSent("SEND-001", "the broker is down. Nothing was sent.")
+            # What a later attempt reports does not settle the doubt about an earlier one.
+            refusal = ConnectionError("Nothing was sent." if in_doubt else "the broker is down")
+            OutageFallback(shop.app, None, True).handle_unsent(refusal, sent=[], left=[messages], in_doubt=in_doubt)
         publish(delivery, messages, **options)
 
     with monkeypatch.context() as patched:
@@ -726,8 +730,9 @@ def test_a_send_that_fails_after_holding_a_call_reports_that_call_as_sent(
         with pytest.raises(PartlySent) as raised:
             send_many([shop.a.s("held", key="held"), shop.a.s("rejected", key="ended")])
     error = raised.value
-    assert "Nothing was sent" not in str(error)
-    assert (len(error.sent), len(error.unsent), error.in_doubt) == (1, 1, ())
+    assert not error.sent_nothing
+    assert in_doubt or "Nothing was sent" not in str(error)
+    assert (len(error.sent), len(error.unsent), len(error.in_doubt)) == ((1, 0, 1) if in_doubt else (1, 1, 0))
     assert sorted(shop.work()) == ["first", "held", "second"]
     assert shop.app.AsyncResult(error.sent[0]).state == "SUCCESS"
 

@@ -13,6 +13,7 @@ if importlib.util.find_spec("psycopg") is None:
     raise BrokerError(
         "BROKER-656",
         "a PostgreSQL broker needs the package psycopg, which is not installed.",
+        at="[celeriac].broker",
         fix=install_command("postgres"),
     )
 
