@@ -296,6 +296,20 @@ def test_a_message_past_its_expiration_is_never_delivered(broker: Broker) -> Non
     assert reader.finds_nothing()
 
 
+@leasing_only
+def test_queue_options_limit_the_age_and_the_number_of_messages(broker: Broker) -> None:
+    connection = broker.connect()
+    brief, small = Queue("brief", routing_key="brief", message_ttl=0.05), Queue("small", max_length=1)
+    connection.Producer().publish("short-lived", routing_key="brief", declare=[brief])
+    connection.Producer().publish("lasting", routing_key="small", declare=[small])
+    with pytest.raises(QueueFull):
+        connection.Producer().publish("too many", routing_key="small")
+    threading.Event().wait(0.1)  # the message's own time, on the broker's clock
+    reader = Reader(connection, brief, small)
+    assert reader.drain(1) == ["lasting"]
+    assert reader.finds_nothing()
+
+
 @not_on_sqs
 def test_fanout_reaches_exactly_the_bound_queues(broker: Broker) -> None:
     connection = broker.connect()

@@ -15,6 +15,7 @@ from celeriac import events
 from celeriac.clock import SYSTEM, Clock
 from celeriac.errors import BrokerUnavailable, RecordsError, RecordsUnavailable
 from celeriac.observe.runs import UnreadableEvent, run_from_event, unpack_events
+from celeriac.plan.brokers import connection_capabilities
 from celeriac.plan.tables.tasks import Records as Kept
 from celeriac.records import Run
 from celeriac.transports.driver import channel_features
@@ -104,8 +105,14 @@ class RunRecorder:
 
     def _event_queue(self, channel: Any) -> Queue:
         """Return the event queue. Each recorder has its own, unless the broker lacks topics and all share one."""
-        shared = channel_features(channel).events_queue
-        return Queue(shared) if shared else self._app.events.Receiver(channel, routing_key="task.#").queue
+        if shared := channel_features(channel).events_queue:
+            return Queue(shared)
+        queue = self._app.events.Receiver(channel, routing_key="task.#").queue
+        capabilities = connection_capabilities(channel.connection.client)
+        if capabilities.is_file or capabilities.is_postgres:
+            # The events are on disk, and are deleted when the recorder's lease ends. Keep them while it catches up.
+            queue.message_ttl = None
+        return queue
 
     def _fill_batch(self, connection: Any) -> None:
         """Read events until the batch is full or `GATHER_S` has passed."""

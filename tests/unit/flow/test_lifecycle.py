@@ -721,7 +721,9 @@ def test_a_send_that_fails_after_holding_a_call_reports_that_call_as_sent(
         if messages:
             # What a later attempt reports does not settle the doubt about an earlier one.
             refusal = ConnectionError("Nothing was sent." if in_doubt else "the broker is down")
-            OutageFallback(shop.app, None, True).handle_unsent(refusal, sent=[], left=[messages], in_doubt=in_doubt)
+            OutageFallback(shop.app, None, True).handle_unsent(
+                refusal, sent=[], left=[messages], in_doubt=in_doubt
+            )
         publish(delivery, messages, **options)
 
     with monkeypatch.context() as patched:

@@ -119,3 +119,18 @@ def test_old_runs_are_pruned_while_new_ones_come(tmp_path, monkeypatch, eventual
     request.getfixturevalue("tell")("new")
     assert eventually(lambda: sorted(seen.run.task_id for seen in old.find(RunFilter())) == ["fresh", "new"])
     old.close()
+
+
+def test_events_wait_for_a_recorder_that_is_behind(tmp_path, runs):
+    with (
+        create_app(Plan(folder=tmp_path, records=Records())) as app,
+        app.connection_for_write() as connection,
+    ):
+        app.conf.event_queue_ttl = 0.001
+        channel = connection.default_channel
+        queue = RunRecorder(app, runs, Records())._event_queue(channel)(channel)
+        queue.declare()
+        with app.events.Dispatcher(connection, hostname="w@h") as dispatcher:
+            dispatcher.send("task-started", uuid="late")
+        time.sleep(0.01)
+        assert queue.get(no_ack=True, accept=["json"]) is not None

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from kombu.transport import virtual
+from kombu.transport.base import to_rabbitmq_queue_arguments
 
 from celeriac.clock import Clock
 from celeriac.errors import QueueFull
@@ -60,6 +61,10 @@ class SendingChannel(virtual.Channel):
         self.state.exchanges.pop(exchange, None)
         self._declared.clear()
 
+    def prepare_queue_arguments(self, arguments: Mapping[str, Any], **options: Any) -> Any:
+        """Add a `Queue`'s `expires`, `message_ttl` and `max_length` to the arguments of its declaration."""
+        return to_rabbitmq_queue_arguments(arguments, **options)
+
     def _new_queue(self, queue: str, **kwargs: Any) -> None:
         arguments = kwargs.get("arguments") or {}
         bounds = self.connection.queue_bounds.get(queue, {})
@@ -70,6 +75,9 @@ class SendingChannel(virtual.Channel):
             "unused_ttl_s": _ms_to_seconds(arguments.get("x-expires")),
             "auto_delete": bool(kwargs.get("auto_delete")),
         }
+        if declared["unused_ttl_s"] is not None:
+            # The queue may have expired with its bindings, and declaring it again restarts its expiry.
+            self._declared -= {entry for entry in self._declared if queue in (entry[1], entry[-1])}
         if self._is_first_declaration("queue", queue, *declared.values()):
             with self.store.write_transaction() as db:
                 queues.declare_queue(db, queue, now=self.connection.clock.wall(), **declared)
