@@ -66,7 +66,8 @@ def _render_object(name: str, value: Any) -> Iterator[str]:
     yield _to_markdown(docstring)
     if inspect.isclass(value):
         for method_name, method in vars(value).items():
-            if inspect.isfunction(method) and method.__doc__ and not method_name.startswith("_"):
+            is_own_name = inspect.isfunction(method) and method.__name__ == method_name  # not an alias
+            if is_own_name and method.__doc__ and not method_name.startswith("_"):
                 yield f"#### `{name}.{method_name}`\n"
                 yield _format_definition(method_name, method, is_method=True)
                 yield _to_markdown(inspect.getdoc(method) or "")

@@ -17,7 +17,7 @@ from shlex import quote
 from typing import NoReturn
 
 #: Byte-order marks. UTF-32 is tested first, because its mark begins with that of UTF-16.
-_MARKS = (
+_BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
@@ -27,8 +27,14 @@ _MARKS = (
 #: Zero-width joiners, which are unprintable but legitimate in emoji and in some scripts.
 _JOINERS = "\u200c\u200d"
 #: The unprintable characters that a value may contain: newlines, tabs and fixed-width spaces.
-_IN_VALUES = "\n\t\u00a0\u202f\u3000"
-_NAMES = {"\r": "carriage return", "\n": "line break", "\t": "tab", "\0": "NUL", "\ufeff": "byte-order mark"}
+_UNPRINTABLE_ALLOWED_IN_VALUES = "\n\t\u00a0\u202f\u3000"
+_CHARACTER_NAMES = {
+    "\r": "carriage return",
+    "\n": "line break",
+    "\t": "tab",
+    "\0": "NUL",
+    "\ufeff": "byte-order mark",
+}
 _TYPOGRAPHIC_QUOTES = "“”„‘’‚«»"
 
 _ASSIGNMENT = re.compile(
@@ -50,7 +56,7 @@ def decode_file_bytes(raw: bytes) -> str:
     Raises:
         UnicodeDecodeError: If the bytes are not valid in that encoding.
     """
-    encoding = next((name for mark, name in _MARKS if raw.startswith(mark)), None)
+    encoding = next((name for mark, name in _BYTE_ORDER_MARKS if raw.startswith(mark)), None)
     if encoding is None and b"\0" in raw[:2]:
         encoding = "utf-16-be" if raw[:1] == b"\0" else "utf-16-le"
     return raw.decode(encoding or "utf-8").replace("\r\n", "\n").replace("\r", "\n")
@@ -65,7 +71,11 @@ def find_unprintable_character(text: str, allowed: str = "") -> str | None:
     )
     if found is None:
         return None
-    return _NAMES.get(found) or unicodedata.name(found, "").lower() or f"control character U+{ord(found):04X}"
+    return (
+        _CHARACTER_NAMES.get(found)
+        or unicodedata.name(found, "").lower()
+        or f"control character U+{ord(found):04X}"
+    )
 
 
 def read(path: Path, environ: Mapping[str, str]) -> dict[str, str]:
@@ -92,8 +102,8 @@ def read(path: Path, environ: Mapping[str, str]) -> dict[str, str]:
         assignment = _ASSIGNMENT.match(text, at)
         if assignment is None:
             _raise_invalid_line(path, line, _invalid_line_reason(text[at:].partition("\n")[0]))
-        value = _expand_value(assignment, {**environ, **found})
-        if char := find_unprintable_character(value, _IN_VALUES):
+        value = _expand_variables_in_value(assignment, {**environ, **found})
+        if char := find_unprintable_character(value, _UNPRINTABLE_ALLOWED_IN_VALUES):
             _raise_invalid_line(path, line, f"the value of {assignment['name']} holds a {char}")
         if value[:1] in _TYPOGRAPHIC_QUOTES and value:
             _raise_invalid_line(path, line, f"the value of {assignment['name']} is in typographic quotes")
@@ -102,12 +112,12 @@ def read(path: Path, environ: Mapping[str, str]) -> dict[str, str]:
     return found
 
 
-def _expand_value(assignment: re.Match[str], known: Mapping[str, str]) -> str:
+def _expand_variables_in_value(assignment: re.Match[str], known: Mapping[str, str]) -> str:
     if assignment["single"] is not None:
         return assignment["single"]
     is_quoted = assignment["double"] is not None
 
-    def resolve_reference(reference: re.Match[str]) -> str:
+    def resolve_variable_reference(reference: re.Match[str]) -> str:
         if reference["escaped"]:
             return reference["escaped"] if is_quoted else reference[0]
         if reference["braced"]:
@@ -115,7 +125,9 @@ def _expand_value(assignment: re.Match[str], known: Mapping[str, str]) -> str:
         # A password may contain a dollar sign, so a reference to an unknown variable is left unchanged.
         return known.get(reference["bare"], reference[0])
 
-    return _REFERENCE.sub(resolve_reference, assignment["double"] if is_quoted else assignment["plain"])
+    return _REFERENCE.sub(
+        resolve_variable_reference, assignment["double"] if is_quoted else assignment["plain"]
+    )
 
 
 def _invalid_line_reason(line: str) -> str:

@@ -25,7 +25,7 @@ _RECORD = struct.Struct("=8sqiiiiddd")
 #: Follows the record: why the worker is failing, and why it is not ready. Older releases omit and ignore it.
 _REASONS = struct.Struct("=200s200s")
 _FILE_SIZE = _RECORD.size + _REASONS.size
-_MOST = 2**31 - 1
+_INT32_MAX = 2**31 - 1
 #: This process's own heartbeat files. Reading one through another descriptor would release its lock.
 own: dict[str, int] = {}
 
@@ -76,7 +76,9 @@ def encode_heartbeat(
     not_ready_reason: str = "",
 ) -> bytes:
     """Serialize the record of a heartbeat file."""
-    record = _RECORD.pack(_MAGIC, pid, phase, slots, busy, ended & _MOST, started_at, beat_at, excused_until)
+    record = _RECORD.pack(
+        _MAGIC, pid, phase, slots, busy, ended & _INT32_MAX, started_at, beat_at, excused_until
+    )
     return record + _REASONS.pack(failure.encode(errors="replace"), not_ready_reason.encode(errors="replace"))
 
 
@@ -94,12 +96,14 @@ def read(path: str) -> Heartbeat | None:
     except OSError:
         return None
     try:
-        return _parse_heartbeat(path, os.read(descriptor, _FILE_SIZE), alive=_is_locked(descriptor))
+        return _parse_heartbeat(
+            path, os.read(descriptor, _FILE_SIZE), alive=_is_file_locked_by_worker(descriptor)
+        )
     finally:
         os.close(descriptor)
 
 
-def _is_locked(descriptor: int) -> bool:
+def _is_file_locked_by_worker(descriptor: int) -> bool:
     try:
         # Use a shared lock, so that one reader does not mistake another for the worker.
         fcntl.lockf(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)

@@ -72,9 +72,9 @@ def check_workers(
     workers = os.path.join(folder, WORKERS)
     found = heartbeats.read_all(workers)
     if worker is not None:
-        found = [each for each in found if worker in (each.name, each.name.partition("@")[0])]
+        found = [beat for beat in found if worker in (beat.name, beat.name.partition("@")[0])]
     if host is not None:
-        found = [each for each in found if each.name.endswith("@" + host)]
+        found = [beat for beat in found if beat.name.endswith("@" + host)]
     if not found:
         who = (
             f"worker {worker} has no"
@@ -85,13 +85,13 @@ def check_workers(
         )
         return UNHEALTHY, f"unhealthy: {who} heartbeat file in {workers}"
     find_problem = heartbeats.readiness_problem if ready else heartbeats.liveness_problem
-    troubles = [(each.name, find_problem(each, stale_s)) for each in found]
-    wrong = [f"{name} is {trouble}" for name, trouble in troubles if trouble]
-    if wrong:
-        return UNHEALTHY, "unhealthy: " + "; ".join(wrong)
+    problems = [(beat.name, find_problem(beat, stale_s)) for beat in found]
+    failures = [f"{name} is {problem}" for name, problem in problems if problem]
+    if failures:
+        return UNHEALTHY, "unhealthy: " + "; ".join(failures)
     if len(found) == 1:
         return HEALTHY, f"healthy: {found[0].name}, {heartbeats.describe_activity(found[0])}"
-    slots, busy = sum(each.slots for each in found), sum(each.busy for each in found)
+    slots, busy = sum(beat.slots for beat in found), sum(beat.busy for beat in found)
     return HEALTHY, f"healthy: {len(found)} workers, {busy} of {slots} slots busy"
 
 
@@ -99,10 +99,10 @@ def nearest_project() -> str:
     """Return the nearest directory that contains `.celeriac/`, or else the working directory."""
     here = folder = os.getcwd()
     while not os.path.isdir(os.path.join(folder, ".celeriac")):
-        above = os.path.dirname(folder)
-        if above == folder:
+        parent = os.path.dirname(folder)
+        if parent == folder:
             return here
-        folder = above
+        folder = parent
     return folder
 
 
@@ -116,10 +116,10 @@ def _parse_options(arguments: list[str]) -> dict[str, str]:
         elif argument in ("--ready", "--here"):
             options[argument] = ""
         elif name in ("--worker", "--stale", "--folder"):
-            given = value if equals else next(rest, None)
-            if given is None:
+            option_value = value if equals else next(rest, None)
+            if option_value is None:
                 raise UsageError(f"{name} needs a value")
-            options[name] = given
+            options[name] = option_value
         else:
             raise UsageError(f'there is no option "{argument}"')
     return options

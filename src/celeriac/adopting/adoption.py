@@ -302,7 +302,7 @@ def _broker_and_result_urls(snapshot: AppSnapshot) -> list[tuple[str, str]]:
 def _find_launcher_differences(
     snapshot: AppSnapshot, launched: Sequence[CommandLine], app_path: str | None
 ) -> list[Difference]:
-    """Return a difference for each launcher, unless `-A` names a module of the project that can replace it."""
+    """Report that the setup of each program that wraps Celery is skipped, unless the `-A` module replaces it."""
     is_new = app_path is not None and all(line.app != app_path for line in launched)
     if is_new and not _is_in_site_packages(snapshot):
         return []

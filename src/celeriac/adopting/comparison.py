@@ -43,7 +43,7 @@ _KOMBU_PRIORITIES = {"priority_order": "lowest_first", "priority_steps": [0, 3, 
 
 
 class Difference(msgspec.Struct, frozen=True, kw_only=True):
-    """A value that differs without the plan (`before`) and with it (`after`)."""
+    """A configuration value that the plan changes from `before` to `after`."""
 
     what: str
     before: Any
@@ -93,9 +93,7 @@ def uses_kombu_redis(snapshot: AppSnapshot) -> bool:
 
 
 def queue_order_to_preserve(snapshot: AppSnapshot) -> str | None:
-    """Return the `queue_order_to_preserve` that pools need to keep kombu's default, or None if the app's own
-    order applies.
-    """
+    """Return the `queue_order` that preserves kombu's default, or None if the app sets its own order."""
     is_default = uses_kombu_redis(snapshot) and "queue_order_strategy" not in _transport_options(snapshot)
     return "round_robin" if is_default else None
 

@@ -17,7 +17,7 @@ _BEFORE_NAME = re.compile(r"(?:ExecStart=|command=)?[@+-]?(?:\S*/)?")
 
 
 def find_launcher(words: Sequence[str]) -> str | None:
-    """Return the launcher among the words that precede `celery` in a command, or None if there is none."""
+    """Return the Python program that wraps `celery` in a command, given the preceding words, or None."""
     names = [_BEFORE_NAME.sub("", word, count=1) for word in words]
     for index, name in enumerate(names):
         if name in _RUNNERS:

@@ -71,7 +71,7 @@ def select_broker(
             known=plan.brokers,
             fix="stop the processes that use the old plan, or add that broker to the plan again",
         )
-    return plan.on(broker, selection.because)
+    return plan.with_broker(broker, selection.because)
 
 
 def _explicit_broker_choice(broker: str) -> BrokerSelection:
@@ -124,7 +124,7 @@ def select_broker_or_first(plan: Plan, conf: Any = None) -> Plan:
 
 
 def forget_fallback_selection(plan: Plan) -> bool:
-    """Make `select_broker` select again if this process has fallen back. Return whether it has."""
+    """Discard this process's selection of a fallback broker, so that it selects again. Return whether it did."""
     key = (plan.state_folder.absolute(), plan.brokers)
     if _made.get(key) not in _probed or _made[key].find_selected_broker(plan.brokers) == plan.brokers[0]:
         return False

@@ -64,7 +64,7 @@ class ConnectionSettings:
             self._select_broker()
 
     def apply_and_watch(self) -> None:
-        """Derive the settings now, and again after each change."""
+        """Set the transport and its options now, and again whenever a connection setting changes."""
         self._apply_transport()
         watch_assignments(self._app.conf, self._on_assignment)
 
@@ -99,7 +99,7 @@ class ConnectionSettings:
         }
 
     def _reselect_broker_after_fallback(self) -> None:
-        """Select the broker again, because the new settings may be what a preferred one was lacking."""
+        """Select the broker again, because the changed settings may make a preferred broker reachable."""
         app, before = self._app, broker_dependent_settings(self.plan)
         if not self._selects_broker or app.conf.broker_url != before["broker_url"] or has_used_broker(app):
             return

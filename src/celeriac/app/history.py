@@ -21,7 +21,11 @@ _TIMEOUT_S = 8.0
 
 @contextmanager
 def recording_history(plan: Plan, app: Celery) -> Iterator[Callable[[], object]]:
-    """Record while the block runs, if the plan has `[records]`. Yield a function that waits until events arrive."""
+    """Record task history and queue depths during the block, if the plan has `[records]`.
+
+    Yields:
+        A function that waits until the recorder is listening for events.
+    """
     if plan.records is None:
         yield lambda: None
         return

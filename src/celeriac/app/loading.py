@@ -1,4 +1,4 @@
-"""Finding the Celery app that a command works on."""
+"""Loading of a project's Celery app, and starting its worker."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ def warn_of_ignored_dotenv(plan: Plan) -> None:
 
 
 def _broker_urls(plan: Plan) -> list[str]:
-    return [absolute_url(url, plan.folder) for url in plan.candidates]
+    return [absolute_url(url, plan.folder) for url in plan.broker_urls]
 
 
 def find_foreign_apps(app: Celery, plan: Plan) -> list[PlanError]:

@@ -144,7 +144,7 @@ def default_celery_settings(plan: Plan) -> dict[str, Any]:
 
 
 def _shortest_grace_s(plan: Plan) -> float:
-    # A worker learns of its pool only by its command line, so the app takes the grace that fits every pool.
+    # The app does not know which pool its worker belongs to, so use a grace period that fits every pool.
     graces = [pool.grace for pool in plan.pools.values()]
     return min(graces).total_seconds() if graces else 60.0
 
@@ -153,7 +153,7 @@ _GREATEST_PRIORITY = 9
 
 
 def task_queues(plan: Plan) -> list[Queue]:
-    """Return one kombu queue for each of the plan's, bound to an exchange of its own name."""
+    """Return a kombu `Queue` for each queue in the plan, bound to an exchange with the same name."""
     has_arguments = capabilities_of(plan.broker).declares_bounds
     # A quorum queue with this argument is refused.
     ordered = [name for name in queues_with_priorities(plan) if queue_type(plan, name) == "classic"]

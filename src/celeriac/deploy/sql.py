@@ -46,9 +46,9 @@ def render(plan: Plan) -> dict[str, str]:
 
 
 def _postgres_stores(plan: Plan) -> Iterator[tuple[str, PostgresUrl]]:
-    broker = next((url for url in plan.candidates if capabilities_of(url).is_postgres), None)
+    broker = next((url for url in plan.broker_urls if capabilities_of(url).is_postgres), None)
     if broker is not None:
-        plan = plan.on(broker, "")
+        plan = plan.with_broker(broker, "")
         yield "broker", parse_broker_url(broker)
     stores = {"results": plan.results, "state": plan.state, "coordination": plan.coordination}
     for store, url in {**stores, "outbox": plan.outbox_url or ""}.items():

@@ -165,7 +165,7 @@ def _build_unit(plan: Plan, process: Process) -> DeploymentUnit:
         title=title,
         kind=process.kind,
         argv=(*argv, "--purge-once") if has_purge_at_start_queues(plan) else argv,
-        replicas=pool.workers,
+        replicas=pool.replica_range,
         pool=pool,
         longest=longest,
         stop_after=duration + KILL_DELAY,

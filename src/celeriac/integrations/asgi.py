@@ -62,13 +62,13 @@ class Sent:
             TimeoutError: If the task has not finished in time.
         """
         async with asyncio.timeout(timeout):
-            result = await self._sender.run(self._result)
-            await wait_until_ready(result, lambda: self._sender.run(self._is_ready))
-        return await self._sender.run(self._value_or_raise)
+            result = await self._sender.run_in_thread(self._result)
+            await wait_until_ready(result, lambda: self._sender.run_in_thread(self._is_ready))
+        return await self._sender.run_in_thread(self._value_or_raise)
 
     async def state(self) -> str:
         """Return the task's current state: PENDING, STARTED, RETRY, SUCCESS, FAILURE or REVOKED."""
-        return str(await self._sender.run(lambda: self._result().state))
+        return str(await self._sender.run_in_thread(lambda: self._result().state))
 
     def _result(self) -> AsyncResult:
         # Create it in the thread that uses it, because result backends are not shared between threads.
@@ -138,9 +138,9 @@ class Sender:
                 return str(self.app.send_task(target, args, kwargs, **options).id)
             return str(target.apply_async(args, kwargs, **options).id)
 
-        return Sent(self, publish_task() if is_in_outbox_block() else await self.run(publish_task))
+        return Sent(self, publish_task() if is_in_outbox_block() else await self.run_in_thread(publish_task))
 
-    async def run(self, function: Callable[[], Value]) -> Value:
+    async def run_in_thread(self, function: Callable[[], Value]) -> Value:
         """Run a blocking function in one of the sender's threads, with the caller's context variables.
 
         Raises:
@@ -154,6 +154,9 @@ class Sender:
             )
         context = contextvars.copy_context()
         return await asyncio.get_running_loop().run_in_executor(self._pool, context.run, function)
+
+    # The name of earlier releases.
+    run = run_in_thread
 
     def _close_connections(self, pool: ThreadPoolExecutor) -> None:
         pool.shutdown()
@@ -230,11 +233,11 @@ class Checks:
         self._asking = asyncio.Lock()
         self._logged = ""
 
-    async def live(self) -> Answer:
+    async def check_liveness(self) -> Answer:
         """Report that this process is responding."""
         return 200, {"live": True}
 
-    async def ready(self) -> Answer:
+    async def check_broker_readiness(self) -> Answer:
         """Report whether the broker accepts tasks. The check times out after 3 seconds."""
         try:
             async with asyncio.timeout(_BROKER_WITHIN_S):
@@ -248,7 +251,7 @@ class Checks:
             return 200, {"ready": True, "reasons": []}
         return 503, {"ready": False, "reasons": [f"the broker cannot be reached: {reason}"]}
 
-    async def celery(self) -> Answer:
+    async def check_workers(self) -> Answer:
         """Report `{workers, active_tasks, healthy}` for all workers that respond, or for this host's workers on SQS.
 
         The check takes 1 second, and its result is cached for 2 seconds.
@@ -258,6 +261,11 @@ class Checks:
                 self._kept = await self._query_workers()
                 self._asked_at = time.monotonic()
             return self._kept
+
+    # The names of earlier releases.
+    live = check_liveness
+    ready = check_broker_readiness
+    celery = check_workers
 
     async def _query_workers(self) -> Answer:
         try:
@@ -318,7 +326,11 @@ class Checks:
 def health(celery: Celery) -> Callable[[Scope, Receive, Send], Awaitable[None]]:
     """Return an ASGI application that serves `live`, `ready` and `celery` below the path it is mounted at."""
     checks = Checks(celery)
-    pages = {"live": checks.live, "ready": checks.ready, "celery": checks.celery}
+    pages = {
+        "live": checks.check_liveness,
+        "ready": checks.check_broker_readiness,
+        "celery": checks.check_workers,
+    }
 
     async def health_application(scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":

@@ -48,17 +48,18 @@ def health_router(celery: Celery, prefix: str = "/health", **options: Any) -> AP
     router = APIRouter(prefix=prefix, **options)
     checks = Checks(celery)
 
-    @router.get("/live")
-    async def live() -> JSONResponse:
-        return _to_response(await checks.live())
+    # FastAPI derives operation ids from the route names, so they must not change.
+    @router.get("/live", name="live")
+    async def liveness_endpoint() -> JSONResponse:
+        return _to_response(await checks.check_liveness())
 
-    @router.get("/ready")
-    async def ready() -> JSONResponse:
-        return _to_response(await checks.ready())
+    @router.get("/ready", name="ready")
+    async def readiness_endpoint() -> JSONResponse:
+        return _to_response(await checks.check_broker_readiness())
 
-    @router.get("/celery")
-    async def celery_() -> JSONResponse:
-        return _to_response(await checks.celery())
+    @router.get("/celery", name="celery_")
+    async def worker_health_endpoint() -> JSONResponse:
+        return _to_response(await checks.check_workers())
 
     return router
 

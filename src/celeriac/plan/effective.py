@@ -44,7 +44,7 @@ def register_settings(plan: Plan, owner: Owner, read: Callable[[Owner], Settings
 def effective_settings(plan: Plan) -> Settings:
     """Return the settings of the plan's app, or its `[celery]` table if this process has no such app."""
     for source in _sources_for_folder(plan.folder):
-        if source.plan.celery == plan.celery and plan.broker in source.plan.candidates:
+        if source.plan.celery == plan.celery and plan.broker in source.plan.broker_urls:
             return _read_source_settings(source)
     return plan.celery
 
@@ -55,8 +55,8 @@ def settings_for_store(url: str) -> Settings:
     The result is empty if this process has no such plan.
     """
     for source in reversed(_sources.copy().values()):
-        for broker in source.plan.candidates:
-            plan = source.plan if broker == source.plan.broker else source.plan.on(broker, "")
+        for broker in source.plan.broker_urls:
+            plan = source.plan if broker == source.plan.broker else source.plan.with_broker(broker, "")
             if url in (plan.coordination, plan.results):
                 settings = _read_source_settings(source)
                 return settings if settings.get("broker_url") else {**settings, "broker_url": broker}

@@ -54,7 +54,7 @@ def required_extras(plan: Plan) -> tuple[RequiredExtra, ...]:
 
 
 def _find_required_extras(plan: Plan) -> Iterator[RequiredExtra]:
-    addresses = [("broker", url) for url in plan.candidates]
+    addresses = [("broker", url) for url in plan.broker_urls]
     addresses += [(key, getattr(plan, key)) for key in ("results", "state", "coordination")]
     for key, url in addresses:
         extra = capabilities_of(url).extra or _OF_STORES.get(scheme_of(url).partition("+")[0])

@@ -205,7 +205,7 @@ def parse_docstring(struct: type[msgspec.Struct]) -> StructDocs:
             current = fields.setdefault(found[1], [])
             current.append(found[2])
         elif found and not line.startswith(" ") and fields:
-            # A field that reading fills in is no part of the file.
+            # This line describes a computed field, which cannot be set in a file.
             current = []
         else:
             current.append(line.strip())

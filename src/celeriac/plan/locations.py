@@ -73,7 +73,7 @@ class FileLayout(msgspec.Struct, frozen=True):
         return (*self.table, *laid, *head, *path)
 
     def table_header_depth(self, path: PlanPath, environment: str | None = None) -> int:
-        """Return how many leading keys of the TOML key path belong in the table header."""
+        """Return how many leading keys of a path are written inside the `[table.header]` brackets."""
         outer = len(self.table) + (2 if environment else 0)
         if path and path[0] in HEAD:
             return outer + len(self.head)

@@ -166,7 +166,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     def _register_secrets(self) -> None:
         """Register the secrets in the plan and the environment for redaction from this process's output."""
         flowers = [settings for settings in (self.flower, *self.flowers.values()) if settings]
-        urls = [*self.candidates, self.results, self.state, self.coordination, *self.needs]
+        urls = [*self.broker_urls, self.results, self.state, self.coordination, *self.needs]
         urls += [self.broker_api, *(settings.broker_api for settings in flowers)] + (
             [self.sentry.dsn] if self.sentry else []
         )
@@ -178,11 +178,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         redaction.register_secrets(urls, secrets, os.environ)
 
     @property
-    def candidates(self) -> tuple[str, ...]:
+    def broker_urls(self) -> tuple[str, ...]:
         """All configured broker URLs, in order of preference."""
         return self.brokers or (self.broker,)
 
-    def on(self, broker: str, because: str) -> Plan:
+    def with_broker(self, broker: str, because: str) -> Plan:
         """Return a copy that uses `broker`, with the URLs that depend on the broker derived again."""
         return msgspec.structs.replace(
             self,
@@ -223,6 +223,10 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         """The `.celeriac/` directory, which contains the project's runtime files."""
         return self.folder / ".celeriac"
 
+    # The names of earlier releases.
+    candidates = broker_urls
+    on = with_broker
+
 
 def policy_for(plan: Plan, task_name: str) -> Policy:
     """Return the most specific policy that matches a task, or an empty `Policy`. Entries are never merged."""
@@ -244,7 +248,7 @@ def matching_task_pattern(plan: Plan, task_name: str) -> str | None:
 
 
 def queues_with_priorities(plan: Plan) -> frozenset[str]:
-    """Return the queues that get tasks with a priority."""
+    """Return the queues to which a policy with a `priority` routes tasks."""
     with_priority = (policy for policy in plan.tasks.values() if policy.priority is not None)
     return frozenset(policy.queue or plan.default_queue for policy in with_priority)
 
@@ -258,8 +262,9 @@ def queue_type(plan: Plan, queue: str) -> str:
 
 
 def uses_message_security(plan: Plan) -> bool:
-    """Return whether the plan uses encryption or signing. Keys alone count, because tasks can enable encryption in
-    code.
+    """Return whether the plan uses encryption or signing.
+
+    Configured keys are enough, because tasks can enable encryption in code.
     """
     security = plan.security
     sealed = security.encrypt or any(policy.encrypt for policy in plan.tasks.values())

@@ -100,7 +100,7 @@ def _process_environ(plan: Plan) -> dict[str, str]:
 def _build_processes(plan: Plan) -> Iterator[Process]:
     plan_option, env = _plan_option(plan), _process_environ(plan)
     for name, pool in plan.pools.items():
-        for replica in range(1, pool.workers.min + 1):
+        for replica in range(1, pool.replica_range.min + 1):
             yield worker_process(plan, name, replica)
     yield Process(name="recorder", kind="recorder", argv=("celeriac", "recorder", *plan_option), env=env)
     beats = bool(plan.schedules) if plan.beat.replicas is None else plan.beat.replicas

@@ -2,7 +2,7 @@
 
 The rules follow Debian's cron. A time that is skipped runs at the end of the gap, and a time that is repeated runs
 the first time. A schedule that runs every hour follows elapsed time instead, so skipped times do not run and
-repeated times run twice. Slots that fall on the same instant are merged.
+repeated times run twice. Occurrences that fall on the same instant are merged.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _HORIZON = 366 * 41 * _DAY
 
 
 class CronTimes(BinarySearchTimes):
-    """The slots of a Celery crontab. As in Celery, both the day of the month and the weekday must match.
+    """The occurrences of a Celery crontab. As in Celery, both the day of the month and the weekday must match.
 
     Each field is stored as a bit mask, because a beat may hold 100,000 schedules.
     """
@@ -49,7 +49,7 @@ class CronTimes(BinarySearchTimes):
         return None if shown is None else slot
 
     def _next_hourly_occurrence(self, moment: float) -> float | None:
-        """Return the next slot of an hourly schedule, stepping through each UTC offset change."""
+        """Return the next occurrence of an hourly schedule, stepping through each UTC offset change."""
         while True:
             wall = to_local_time(moment, self.zone)
             shown = self._next_local_time(wall)
@@ -100,7 +100,7 @@ _shared: WeakValueDictionary[str, CronTimes] = WeakValueDictionary()
 
 
 def cron_times(cron: crontab, zone: tzinfo) -> CronTimes:
-    """Return the slots of a crontab. Equal crontabs share one object."""
+    """Return the occurrences of a crontab. Equal crontabs share one object."""
     text = _describe_crontab(cron, zone)
     slots = _shared.get(text)
     if slots is None:

@@ -1,4 +1,4 @@
-"""Sends the tasks of due schedules in three steps: claim the slot, publish the task, and settle the slot.
+"""Sends the tasks of due schedules in three steps: claim the occurrence, publish the task, and record it as sent.
 
 Each step is done for a batch of schedules, and is recorded in the ledger before the next step begins.
 """
@@ -35,9 +35,9 @@ AT_ONCE = 500
 _RECHECK_S = 1.0
 #: The bounds of the exponential backoff after a failed publish.
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.2, 5.0
-#: A batch gets enough steps to finish one slot. It then continues for at most _TURN_S, so that the lease is renewed.
+#: A batch gets enough steps to finish one occurrence. After that its time is limited, so that the lease is renewed.
 _STEPS, _TURN_S = 5, 0.1
-#: The maximum number of queued slots with `overlap = "queue"`.
+#: The maximum number of queued occurrences with `overlap = "queue"`.
 WAITING_MAX = 100
 
 
@@ -49,19 +49,19 @@ class DueSchedule(NamedTuple):
 
 
 class NextAction(Enum):
-    """The next step for a claimed slot: publish its task, or record that it was published."""
+    """The next step for a claimed occurrence: publish its task, or record that it was published."""
 
     TO_SEND = auto()
     SENT = auto()
 
 
-#: An entry to write, the next step for a claimed slot, or the time at which the schedule is next due.
+#: An entry to write, the next step for a claimed occurrence, or the time at which the schedule is next due.
 Step = ScheduleState | NextAction | float
 Later = list[tuple[DeclaredSchedule, float]]
 
 
 class ScheduleDispatcher:
-    """Processes due schedules for the leader."""
+    """Publishes the tasks of due schedules while this beat is the leader."""
 
     def __init__(
         self,
@@ -76,7 +76,7 @@ class ScheduleDispatcher:
         """Create a dispatcher.
 
         Args:
-            deadline_s: How late a slot can be before it counts as missed.
+            deadline_s: How late an occurrence can be before it counts as missed.
             on_sent: Called with the schedules that were sent, and the time.
         """
         self._app = app
@@ -94,7 +94,7 @@ class ScheduleDispatcher:
         self._failures.clear()
 
     def process_due(self, schedules: Sequence[DeclaredSchedule]) -> Later:
-        """Process up to AT_ONCE schedules, and return when each is next due, in epoch seconds.
+        """Process one batch of schedules, and return when each is next due, in epoch seconds.
 
         A time in the past means immediately, and infinity means never.
 
@@ -128,7 +128,7 @@ class ScheduleDispatcher:
     def _advance_schedules_one_step(
         self, jobs: Iterable[DueSchedule], term: LeaseTerm, later: Later
     ) -> list[DueSchedule]:
-        """Advance each schedule by one step, and return those that have more steps."""
+        """Perform the next claim, publish or record step of each schedule. Return those with steps remaining."""
         changed: list[tuple[DueSchedule, ScheduleState]] = []
         to_send: list[DueSchedule] = []
         sent: list[DueSchedule] = []
@@ -157,7 +157,7 @@ class ScheduleDispatcher:
         if page.version == ABSENT:
             return ScheduleState(text=slots.text, settled=now if declared.since is None else declared.since)
         if entry.text != slots.text:
-            # The schedule was changed or re-enabled, so its past slots do not count as missed.
+            # The schedule was changed or re-enabled, so its past occurrences do not count as missed.
             begins = 0.0 if declared.since == 0 else now
             return replace(entry, text=slots.text, settled=max(entry.settled, begins), waiting=())
         if entry.paused_until is not None and now >= entry.paused_until:
@@ -205,7 +205,7 @@ class ScheduleDispatcher:
         )
 
     def _resume_claimed_occurrence(self, job: DueSchedule, slot: float, term: LeaseTerm, now: float) -> Step:
-        """Return the next step for a claimed slot."""
+        """Return the next step for a claimed occurrence."""
         declared, page = job
         if self._sent_but_unrecorded.get(page.name) == slot:
             return NextAction.SENT
@@ -242,7 +242,7 @@ class ScheduleDispatcher:
         return jobs
 
     def _publish_claimed_tasks(self, jobs: Sequence[DueSchedule], later: Later) -> list[DueSchedule]:
-        """Publish the tasks of claimed slots, and return the jobs that the broker accepted."""
+        """Publish the tasks of claimed occurrences, and return the jobs that the broker accepted."""
         calls = []
         for declared, page in jobs:
             slot = page.entry.claimed
@@ -275,7 +275,7 @@ class ScheduleDispatcher:
         return sent
 
     def _record_sent(self, jobs: Sequence[DueSchedule], later: Later) -> list[DueSchedule]:
-        """Record that slots were sent. This is valid even if the term has ended."""
+        """Record sent occurrences in the ledger, even if this beat is no longer the leader."""
         now, settled = self._clock.wall(), []
         self._on_sent([job.declared for job in jobs], now)
         while jobs:
@@ -326,12 +326,12 @@ class ScheduleDispatcher:
 
 
 def format_occurrence(slot: float) -> str:
-    """Format a slot as an ISO time in UTC."""
+    """Format an occurrence as an ISO time in UTC."""
     return datetime.fromtimestamp(slot, UTC).isoformat(timespec="milliseconds" if slot % 1 else "seconds")
 
 
 def _apply_overlap_policy(declared: DeclaredSchedule, entry: ScheduleState, slot: float) -> ScheduleState:
-    """Return the new entry for a slot that is due while the previous run is unfinished."""
+    """Skip or queue an occurrence that is due while the previous run is unfinished. Return the new state."""
     if declared.overlap == "queue" and len(entry.waiting) < WAITING_MAX:
         return replace(entry, settled=slot, waiting=(*entry.waiting, slot))
     why = (
@@ -344,7 +344,7 @@ def _apply_overlap_policy(declared: DeclaredSchedule, entry: ScheduleState, slot
 
 
 def _mark_occurrence_handled(entry: ScheduleState, slot: float) -> ScheduleState:
-    # A queued slot is already settled, and later slots may be too.
+    # A queued occurrence is already settled, and later occurrences may be too.
     return replace(entry, claimed=None, claimed_at=0.0, settled=max(entry.settled, slot))
 
 
@@ -355,7 +355,7 @@ def _timestamp_or_infinity(slot: float | None) -> float:
 def _is_claim_expired(
     slots: ScheduleTimes, catch_up: CatchUp, entry: ScheduleState, now: float, deadline_s: float
 ) -> bool:
-    """Return whether a claimed slot has been unsent for so long that it counts as missed."""
+    """Return whether a claimed occurrence has been unsent for so long that it counts as missed."""
     if catch_up == "all" or entry.claimed is None or now - entry.claimed_at <= deadline_s:
         return False
     return (

@@ -64,7 +64,7 @@ class LeaderElection:
         return self.unexpired_lease_term()
 
     def unexpired_lease_term(self) -> LeaseTerm | None:
-        """Return the current term, or None if the lease may have expired."""
+        """Return this beat's term as leader, or None if it is a follower or its lease may have expired."""
         if self._term is not None and self._clock.steady() >= self._trusted_until:
             emit("schedule", "schedule.leader_unsure", term=self._term.number)
             self._term = None

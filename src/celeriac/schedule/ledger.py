@@ -1,7 +1,7 @@
 """The ledger, which records the progress of each schedule in the coordination store.
 
-Each schedule has one versioned document. The leader claims a slot in it before publishing the task, and marks the
-slot as settled afterwards. A new leader can therefore tell which slots may already have been sent.
+Each schedule has one versioned document. The leader claims an occurrence in it before publishing the task, and marks it
+as sent afterwards. A new leader can therefore tell which occurrences may already have been sent.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ OFF = ""
 
 
 class ScheduleState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The stored state of one schedule. Times and slots are epoch seconds.
+    """The stored state of one schedule. Times and occurrences are epoch seconds.
 
     Attributes:
-        text: A description of the schedule's times, or OFF if it is disabled. Slots are counted from its last
+        text: A description of the schedule's times, or OFF if it is disabled. Occurrences are counted from its last
             change.
-        settled: Every slot up to this one has been sent, skipped or missed.
-        claimed: The slot that is being sent. It may already have reached the broker.
-        claimed_in: The term in which the slot was claimed.
-        waiting: Slots that are waiting for the previous run to finish, with `overlap = "queue"`.
-        sent, missed, skipped: The number of slots with each outcome.
+        settled: Every occurrence up to this one has been sent, skipped or missed.
+        claimed: The occurrence that is being sent. It may already have reached the broker.
+        claimed_in: The term in which the occurrence was claimed.
+        waiting: Occurrences that are waiting for the previous run to finish, with `overlap = "queue"`.
+        sent, missed, skipped: The number of occurrences with each outcome.
         last_slot, sent_at, task_id: The most recently sent task.
         running: The id of the last task, if `overlap` needs it and it has not been seen to finish.
         paused_at: When the schedule was paused, or None.
@@ -57,7 +57,7 @@ class ScheduleState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
 
 class LedgerEntry(msgspec.Struct, frozen=True):
-    """An entry with its version in the store. The version is ABSENT if it has not been stored yet."""
+    """A schedule's state with its version in the store. The version is ABSENT if it has not been stored yet."""
 
     name: str
     entry: ScheduleState
@@ -65,7 +65,7 @@ class LedgerEntry(msgspec.Struct, frozen=True):
 
 
 class ScheduleLedger:
-    """Reads and writes the entries of one project's schedules."""
+    """Reads and writes the stored progress of one project's schedules."""
 
     def __init__(self, store: Coordination, project: str) -> None:
         self._store = store
@@ -106,7 +106,7 @@ class ScheduleLedger:
     def write(
         self, page: LedgerEntry, entry: ScheduleState, under: LeaseTerm | None = None
     ) -> LedgerEntry | None:
-        """Replace an entry. Return None if it has changed since it was read, or if the term has ended."""
+        """Store a schedule's new state. Return None if it has changed since it was read, or the lease was lost."""
         return self.write_many([(page, entry)], under)[0]
 
     def write_many(
@@ -126,11 +126,11 @@ class ScheduleLedger:
         ]
 
     def task_id(self, name: str, slot: float) -> str:
-        """Return the task id for a slot. Every beat computes the same id."""
+        """Return the task id for an occurrence. Every beat computes the same id."""
         return str(uuid5(_TASKS, f"{self._project}\n{name}\n{slot:.3f}"))
 
     def idempotency_key(self, name: str, slot: float) -> str:
-        """Return the idempotency key that lets the broker discard a duplicate of a slot's task."""
+        """Return the idempotency key that lets the broker discard a duplicate of an occurrence's task."""
         return f"schedule:{self.task_id(name, slot)}"
 
     def _store_key(self, name: str) -> str:

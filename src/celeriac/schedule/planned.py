@@ -1,4 +1,4 @@
-"""Converts between the plan's schedules, Celery's schedule objects and slots.
+"""Converts between the plan's schedules, Celery's schedule objects and occurrences.
 
 Schedulers with their own store, such as RedBeat and django-celery-beat, only support Celery's `crontab`, `schedule`
 and `solar` classes. A schedule from the plan is therefore an instance of one of these where possible.
@@ -70,7 +70,7 @@ class _UtcAppStub:
 
 
 class CustomScheduleTimes(BinarySearchTimes):
-    """The slots of a custom schedule class, found by calling its `remaining_estimate`."""
+    """The occurrences of a custom schedule class, found by calling its `remaining_estimate`."""
 
     zone: tzinfo = UTC
     # A custom schedule can change at any time, so instances are never equal.
@@ -99,7 +99,7 @@ def parse_cron(text: str) -> crontab:
 
 
 def times_from_plan(declared: Schedule) -> ScheduleTimes:
-    """Return the slots of a validated schedule from the plan.
+    """Return the occurrences of a validated schedule from the plan.
 
     Raises:
         ScheduleError: If it is a solar schedule and ephem is not installed.
@@ -121,7 +121,7 @@ def times_from_plan(declared: Schedule) -> ScheduleTimes:
 
 
 def times_from_celery(declared: BaseSchedule) -> ScheduleTimes:
-    """Return the slots of a Celery schedule object."""
+    """Return the occurrences of a Celery schedule object."""
     if isinstance(declared, crontab) and _uses_base_class_timing(declared, crontab):
         return cron_times(declared, declared.tz)
     if isinstance(declared, solar) and _uses_base_class_timing(declared, solar):
@@ -142,7 +142,7 @@ def _uses_base_class_timing(declared: BaseSchedule, kind: type[BaseSchedule]) ->
     )
 
 
-#: When another scheduler should check again on a schedule that has no future slots.
+#: When another scheduler should check again on a schedule that has no future occurrences.
 _IDLE_RECHECK_S = 3600.0
 
 

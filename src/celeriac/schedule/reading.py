@@ -24,7 +24,7 @@ def plan_of(app: Any) -> Plan:
 
 
 class ScheduleEntryLoader(Scheduler):
-    """Celery's entries for the schedules in the plan and the code.
+    """A Celery scheduler that only loads the entries of `beat_schedule` and keeps them in memory.
 
     Attributes:
         is_touched: Whether `schedule` has been accessed, and so possibly modified, since this flag was reset.

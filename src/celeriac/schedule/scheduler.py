@@ -1,4 +1,4 @@
-"""Celeriac's beat scheduler, which uses leader election to send each slot once.
+"""Celeriac's beat scheduler, which uses leader election to send each occurrence once.
 
 All of its state is in the coordination store, so it needs no schedule file or pid file. Celery's own command can
 use it through `beat_scheduler` or `celery beat -S celeriac`.
@@ -218,7 +218,7 @@ class Scheduler(ScheduleEntryLoader):
         )
 
     def _schedule_queue_for_term(self, term: LeaseTerm) -> ScheduleQueue:
-        """Return the agenda, rebuilding it if the term has changed or the clock was set back."""
+        """Return the schedule queue. Rebuild it after a new leader election, or if the clock was set back."""
         now, before = self._clock.wall(), self._last_tick_at
         self._last_tick_at = now
         if self._agenda is None or term.number != self._led or now < before - _SET_BACK_S:

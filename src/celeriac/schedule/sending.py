@@ -1,6 +1,6 @@
 """Publishing of scheduled tasks, and checks for whether they have finished.
 
-A slot is one occurrence of a schedule. The publisher uses short timeouts and never sends a task twice on its own.
+The publisher uses short timeouts and never sends a task twice on its own.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Slots: the times at which a schedule sends its task, in epoch seconds.
+"""A schedule's occurrences: the times at which it sends its task, in epoch seconds.
 
-Slots are computed only from the schedule, never from when a task last ran, so all beats agree on them.
+Occurrences are computed only from the schedule, never from when a task last ran, so all beats agree on them.
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ class ScheduleTimes(Protocol):
 
     @property
     def text(self) -> str:
-        """A readable description. Schedules with the same description have the same slots."""
+        """A readable description. Schedules with the same description have the same occurrences."""
 
     @property
     def zone(self) -> tzinfo:
-        """The time zone in which to display the slots."""
+        """The time zone in which to display the occurrences."""
 
     def next_occurrence_after(self, moment: float) -> float | None:
-        """Return the first slot after `moment`, or None if there is none."""
+        """Return the first occurrence after `moment`, or None if there is none."""
 
     def latest_occurrence_in_range(self, moment: float, after: float) -> float | None:
-        """Return the last slot that is later than `after` and not later than `moment`, or None."""
+        """Return the last occurrence that is later than `after` and not later than `moment`, or None."""
 
 
 class TimesComparedByDescription:
-    """A base class for slots that are compared by their description."""
+    """A base class for schedule times that are equal if they have the same type and `text`."""
 
     __slots__ = ()
     text: Any
@@ -49,7 +49,7 @@ class TimesComparedByDescription:
 
 
 class IntervalTimes(TimesComparedByDescription):
-    """Slots at a fixed interval, aligned to the Unix epoch."""
+    """Occurrences at a fixed interval, aligned to the Unix epoch."""
 
     __slots__ = ("_every_ms",)
     zone: tzinfo = UTC
@@ -69,12 +69,12 @@ class IntervalTimes(TimesComparedByDescription):
         return last if last > after else None
 
     def _intervals_since_epoch(self, moment: float) -> int:
-        # Allow for floating-point rounding in a stored slot.
+        # Allow for floating-point rounding in a stored occurrence.
         return math.floor(moment * 1000 + 0.001) // self._every_ms
 
 
 class OneOffTime(TimesComparedByDescription):
-    """A single slot."""
+    """The time of a schedule that runs only once."""
 
     __slots__ = ("_at", "zone")
 
@@ -94,7 +94,7 @@ class OneOffTime(TimesComparedByDescription):
 
 
 class TimesWithinDateRange:
-    """The slots of another schedule between two optional, inclusive bounds."""
+    """The occurrences of another schedule between two optional, inclusive bounds."""
 
     __slots__ = ("_not_after", "_not_before", "_slots", "zone")
 
@@ -119,7 +119,7 @@ class TimesWithinDateRange:
         return self._slots, self._not_before, self._not_after
 
     def next_occurrence_after(self, moment: float) -> float | None:
-        # Start just before the bound, to include a slot that is exactly on it.
+        # Start just before the bound, to include an occurrence that is exactly on it.
         slot = self._slots.next_occurrence_after(max(moment, self._not_before - 0.001))
         return None if slot is None or slot > self._not_after else slot
 
@@ -135,7 +135,7 @@ class BinarySearchTimes(TimesComparedByDescription):
     __slots__ = ()
 
     def next_occurrence_after(self, moment: float) -> float | None:
-        """Return the first slot after `moment`, or None if there is none."""
+        """Return the first occurrence after `moment`, or None if there is none."""
         raise NotImplementedError
 
     def latest_occurrence_in_range(self, moment: float, after: float) -> float | None:
@@ -170,8 +170,8 @@ class DeclaredSchedule:
         source: Where the schedule is defined.
         options: Options for `apply_async`.
         is_single: Whether the schedule is disabled after it has been sent once.
-        since: When to start counting slots if no beat has seen the schedule. None means now. 0 also makes a past
-            slot due after the schedule's time is changed.
+        since: When to start counting occurrences if no beat has seen the schedule. None means now. 0 also makes a past
+            occurrence due after the schedule's time is changed.
         fault: Why the schedule is invalid.
     """
 
@@ -190,14 +190,14 @@ class DeclaredSchedule:
 
 
 _COUNTED_MAX = 10_000
-#: Slots are whole milliseconds.
+#: Occurrences are whole milliseconds.
 _BEFORE_S = 0.001
 
 
 def last_missed_occurrence(
     slots: ScheduleTimes, catch_up: CatchUp, settled: float, now: float, deadline_s: float
 ) -> float | None:
-    """Return the last slot after `settled` that must not be sent any more, or None if there is none."""
+    """Return the latest occurrence after `settled` that the `catch_up` policy skips, or None."""
     if catch_up == "all":
         return None
     if catch_up == "none":
@@ -205,14 +205,14 @@ def last_missed_occurrence(
     newest = slots.latest_occurrence_in_range(now, settled)
     if newest is None:
         return None
-    # Send every slot that is within the deadline. If there is none, send only the newest.
+    # Send every occurrence that is within the deadline. If there is none, send only the newest.
     is_in_time = now - newest <= deadline_s
     return slots.latest_occurrence_in_range(now - deadline_s if is_in_time else newest - _BEFORE_S, settled)
 
 
 @lru_cache(1024)  # schedules with the same slots have missed the same ones
 def count_missed_occurrences(slots: ScheduleTimes, settled: float, last: float) -> int:
-    """Count the slots after `settled` and up to `last`, stopping at 10,000."""
+    """Count the occurrences after `settled` and up to `last`, stopping at 10,000."""
     count, slot = 0, settled
     while (
         count < _COUNTED_MAX

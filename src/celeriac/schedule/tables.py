@@ -32,7 +32,7 @@ _COLUMNS = (
     "pk", "name", "task", "enabled", "args", "kwargs", "headers", "expires", "expire_seconds", "start_time", "one_off",
     "last_run_at", "date_changed", *_OPTIONS, *(f"{clock}_id" for clock in _CLOCKS),
 )  # fmt: skip
-#: The slots of each schedule row, or the error that it caused, by type and id.
+#: The occurrences of each schedule row, or the error that it caused, by type and id.
 _Known = dict[tuple[str, Any], ScheduleTimes | Exception]
 #: Replaces the time of the last change until all rows have been read.
 _UNREAD = object()
@@ -82,7 +82,7 @@ class DjangoBeatTables:
             return False
 
     def read(self) -> Iterator[DeclaredSchedule]:
-        """Yield every row as a schedule. A disabled row has no slots. Raises one of `errors` on failure."""
+        """Yield every row as a schedule. A disabled row has no occurrences. Raises one of `errors` on failure."""
         # An incomplete read must be repeated.
         self._edited_at, self._next_poll_at = _UNREAD, time.monotonic() + ASK_EVERY_S
         self._write_last_run_times()

@@ -270,7 +270,7 @@ class MessageGuard:
         return self._security.unprotected == "accept"
 
     def _decode_body(self, message: ReceivedMessage) -> Any:
-        """Deserialize a body to find the tasks that it triggers. Return None if it is invalid and cannot run."""
+        """Deserialize a body, to find the chained tasks and callbacks in it. Return None if it is invalid."""
         try:
             accept = prepare_accept_content(self._accept())
             return loads(message.body, message.content_type, message.content_encoding, accept)
@@ -301,14 +301,14 @@ _SETTING = "celeriac_is_guarded"
 
 
 def install_message_guard(app: Any, plan: Plan, policy_of: Callable[[str], Policy]) -> None:
-    """Install a guard on the app if the plan needs one. `policy_of` returns the policy for a task name."""
+    """Enable encryption and signing if the plan uses them. `policy_of` returns the policy for a task name."""
     if uses_message_security(plan):
         setattr(app, _GUARD, MessageGuard(plan.security, policy_of, lambda: app.conf.accept_content))
         app.conf[_SETTING] = True
 
 
 def message_guard_of(app: Any) -> MessageGuard | None:
-    """Return the app's guard, or None if its plan does not need one.
+    """Return the app's `MessageGuard`, or None if its plan uses neither encryption nor signing.
 
     Raises:
         SecurityError: If this process received the app by pickling, which does not transfer keys.

@@ -30,7 +30,6 @@ class SigningIdentity:
 
     @property
     def public_key(self) -> bytes:
-        """The public key."""
         key: bytes = self._key.public_key().public_bytes_raw()
         return key
 

@@ -24,7 +24,7 @@ class AutoscaledPool:
         self._plan = plan
         self._watch = watch
         self._heartbeat_folder = heartbeats
-        self.least, self.most = plan.pools[name].workers.min, plan.pools[name].workers.max
+        self.least, self.most = plan.pools[name].replica_range.min, plan.pools[name].replica_range.max
 
     def desired_worker_count(self, watcher: QueueWatcher, workers: Collection[str]) -> ScalingDecision | None:
         """Return how many workers the pool needs, or None if the broker is unavailable.
@@ -69,7 +69,7 @@ class PoolAutoscaler:
 
 def autoscaled_pools(plan: Plan) -> list[str]:
     """Return the names of the pools whose replicas are a range."""
-    return [name for name, pool in plan.pools.items() if pool.workers.min < pool.workers.max]
+    return [name for name, pool in plan.pools.items() if pool.replica_range.min < pool.replica_range.max]
 
 
 def create_autoscaler(plan: Plan, names: Iterable[str]) -> PoolAutoscaler | None:

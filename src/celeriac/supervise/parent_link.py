@@ -1,4 +1,4 @@
-"""The child's side of the lifeline, a socket that connects it to the supervisor.
+"""The child's end of the socket that connects it to the supervisor.
 
 The child writes "ready" to the socket once it has started. If the supervisor dies, even by SIGKILL, the kernel closes
 the other end. The child then sends itself SIGTERM, and kills its process group after the grace period.
@@ -23,7 +23,7 @@ _sleep = time.sleep
 
 
 def watch_supervisor() -> bool:
-    """Start watching the lifeline, if this process has one, and return whether it does."""
+    """Start a thread that stops this process if its supervisor dies. Return False if it has no supervisor."""
     setting = os.environ.pop(VARIABLE, None)  # removed, so that subprocesses of tasks do not inherit it
     if setting is None:
         return False

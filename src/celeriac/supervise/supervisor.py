@@ -272,7 +272,7 @@ class Supervisor:
         )
 
     async def _run_companion_command(self, companion: CompanionCommand) -> None:
-        """Run the companion once all processes are ready, and shut down when it exits."""
+        """Run the command of `celeriac up -- COMMAND` once all processes are ready, and shut down when it exits."""
         try:
             if await self._wait_until_all_ready():
                 await companion.run()

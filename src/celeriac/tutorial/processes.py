@@ -70,7 +70,7 @@ class TutorialProcess:
         return self._process.poll() is None
 
     def await_ready(self) -> None:
-        """Wait until the process reports readiness on its lifeline socket.
+        """Wait until the process reports on its socket that it is ready.
 
         Raises:
             TutorialError: If the process exits or is not ready in time (TUTOR-012).
@@ -147,7 +147,7 @@ class Processes:
         """
         parent_end, child_end = socket.socketpair()
         log = self._logs / f"{name}.log"
-        # The lifeline socket stops the child when this process exits, even after SIGKILL.
+        # The child stops when this socket closes, which also happens if this process is killed.
         environ = {
             **self._environ,
             VARIABLE: f"{child_end.fileno()}:{_STOPS_WITHIN_S:g}",

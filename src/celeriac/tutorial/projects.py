@@ -199,7 +199,7 @@ def existing_project(
 
 
 def _add_service_url(roles: TutorialTasks, service: FlakyService) -> TutorialTasks:
-    """Return the roles with the service's URL among the arguments of the flaky task."""
+    """Replace the placeholder in the flaky task's arguments with the test server's URL."""
     if roles.flaky is None or SERVICE not in roles.flaky.args:
         return roles
     args = tuple(service.url if arg == SERVICE else arg for arg in roles.flaky.args)

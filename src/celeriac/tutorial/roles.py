@@ -78,7 +78,7 @@ class TutorialTasks:
 
 
 def read_tutorial_tasks(values: Mapping[str, Any], app: Celery, *, at: str) -> TutorialTasks:
-    """Validate a project's role settings.
+    """Validate the settings that choose a project's tasks for the tutorial, and return those tasks.
 
     Args:
         values: Settings with the keys of `ROLES`. A task can be named by the last part of its name if that is

@@ -45,11 +45,9 @@ class Screen:
         return self._console.is_terminal and not self._console.is_dumb_terminal
 
     def print_title(self, title: str) -> None:
-        """Print the title."""
         self._console.print(Text(title, style="bold"))
 
     def print_step_heading(self, number: int, count: int, title: str) -> None:
-        """Print a step's heading."""
         self._console.print()
         self._console.rule(
             Text(f"{number}/{count}  {title}", style="bold"),
@@ -99,7 +97,6 @@ class Screen:
         self._print_indented(Text(sanitize(text), style="bold red"))
 
     def print_closing_message(self, text: str) -> None:
-        """Print the closing message."""
         self._console.print()
         self._console.print(Text.assemble(("All checks passed.", "bold green"), f" {text}"))
 

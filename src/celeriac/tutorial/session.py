@@ -8,7 +8,7 @@ from contextlib import closing
 from functools import cached_property
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from celery import Celery
 from celery.canvas import chain
@@ -22,6 +22,9 @@ from celeriac.tutorial.counts import QueueCount, TutorialCounts
 from celeriac.tutorial.processes import Processes, exit_if_signalled
 from celeriac.tutorial.roles import TaskCall, TutorialTasks
 from celeriac.tutorial.screen import NoPrompt, Prompt, Screen
+
+if TYPE_CHECKING:
+    from celeriac.records import Letter
 
 Value = TypeVar("Value")
 
@@ -104,7 +107,7 @@ class Session:
         """The dead letters of the project."""
         return DeadLetterService(self.plan, lambda: self.app)
 
-    def unresolved_session_letters(self) -> list[Any]:
+    def unresolved_session_letters(self) -> list[Letter]:
         """Return the unresolved dead letters of the tasks that this session sent."""
         waiting = self.letters.page(letter_filter(states=OPEN), limit=1000)
         return [letter for letter in waiting if letter.task_id in self.sent]
@@ -149,7 +152,7 @@ class Session:
         return True
 
     def report_check(self, claim: str, *, held: bool, found: str = "") -> None:
-        """Print a claim with the result of its check, `held`.
+        """Print `claim` as a passed check if `held` is true, and otherwise as a failed one.
 
         Raises:
             TutorialError: If the check failed. The message includes `found`.

@@ -85,7 +85,7 @@ class BrokerStore:
 
     @property
     def lists_deferred_tasks(self) -> bool:
-        """Whether the broker can tell tasks that a rate or a breaker has deferred from scheduled ones."""
+        """Whether the broker distinguishes tasks deferred by a rate limit or circuit breaker from ETA tasks."""
         return self._broker.withdraws
 
     def close(self) -> None:

@@ -75,7 +75,7 @@ class FallbackStore:
         ]
 
     def can_forward(self) -> bool:
-        """Return whether there are tasks that workers may move to the current broker without an operator.
+        """Return whether this broker has tasks that workers may move to the active broker automatically.
 
         Tasks only move to a broker that the plan prefers, so that two groups of workers cannot pass them back and
         forth. They stay while this broker has workers, and while its own result backend is counting a chord, whose

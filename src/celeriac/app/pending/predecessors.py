@@ -39,7 +39,7 @@ _OPAQUE_HEADERS = (wire.SEALED, "compression")
 
 
 class _SearchResult(NamedTuple):
-    """What one search has found.
+    """The pending tasks that one search of all stores found.
 
     Attributes:
         ids: The ids of the pending tasks.
@@ -54,7 +54,7 @@ class _SearchResult(NamedTuple):
 
 
 class AwaitedTaskSearch:
-    """Searches an app's stores, at most every `_SEARCH_EVERY_S`. Use it from one thread at a time."""
+    """Detects awaited tasks that are in none of an app's stores. Use it from one thread at a time."""
 
     def __init__(self, app: Celery) -> None:
         self._app: Any = app
@@ -62,7 +62,7 @@ class AwaitedTaskSearch:
         self._searches: deque[_SearchResult] = deque(maxlen=2)
 
     def is_task_lost(self, task_id: str, awaited_since: float, was_sent: bool) -> bool:
-        """Return whether two complete searches since the time `awaited_since` have not found a task.
+        """Return whether a task is lost: two complete searches since `awaited_since` have not found it.
 
         Where no search is complete, a task is gone if it cannot be found `OUTCOME_TTL` after that time. The same
         applies without `was_sent`, because the application may not have sent the task yet.
@@ -120,7 +120,7 @@ class AwaitedTaskSearch:
                 yield decode_stored_message(stored.message)
 
     def _any_task_acks_early(self) -> bool:
-        """Return whether any task leaves the broker before it runs."""
+        """Return whether any task is acknowledged before it runs, and so cannot be found while running."""
         tasks = [task for name, task in dict(self._app.tasks).items() if not name.startswith("celery.")]
         return not self._app.conf.task_acks_late or not all(task.acks_late for task in tasks)
 
@@ -130,7 +130,7 @@ def _as_bytes(body: bytes | str) -> bytes:
 
 
 class PredecessorStep(bootsteps.Step):
-    """The worker step that lets the sweeper search for predecessors."""
+    """The worker bootstep that lets the flow-control sweeper detect lost dependencies."""
 
     def __init__(self, worker: Any, **options: Any) -> None:
         super().__init__(worker, **options)

@@ -129,7 +129,7 @@ class PendingTasks:
         limit: int | None = None,
         states: Collection[PendingState] | None = None,
     ) -> ScanResult:
-        """List the selected tasks that no worker holds, each id once.
+        """List the unreserved tasks that match a filter, without duplicate ids.
 
         Args:
             selection: The filter by id, name and age.
@@ -186,7 +186,7 @@ class PendingTasks:
         return RemovalResult(tuple(removed), tuple(gaps.values()))
 
     def export(self, target: Celery, on_progress: Callable[[int], object] = _ignore_progress) -> ExportResult:
-        """Hand all tasks that no worker holds, and unrecorded dead letters, over to an app on another broker.
+        """Move all unreserved tasks and unrecorded dead letters to the broker of the app `target`.
 
         Args:
             target: The app that takes the tasks over.

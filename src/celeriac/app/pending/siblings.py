@@ -20,7 +20,7 @@ _CONNECTION_SETTINGS = ("broker_use_ssl", "broker_login_method", "broker_failove
 
 def plan_for_broker(plan: Plan, url: str) -> Plan:
     """Return a copy of the plan whose only broker is `url`."""
-    return replace(plan.on(url, "selected by a command"), brokers=())
+    return replace(plan.with_broker(url, "selected by a command"), brokers=())
 
 
 def app_for_other_broker(app: Celery, plan: Plan) -> Celery:

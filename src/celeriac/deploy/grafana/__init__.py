@@ -1,6 +1,6 @@
 """The Grafana renderer: four dashboards and their provisioning files.
 
-`overview_dashboard` defines the summary dashboard, and `details` defines those for queues, tasks and pools. `panels`
+`overview` defines the summary dashboard, and `details` defines those for queues, tasks and pools. `panels`
 builds the panels, and `dashboards` arranges them.
 """
 

@@ -43,7 +43,7 @@ class Placeholders:
 
 
 def conditional_key_template(test: str, key: str, expression: str) -> Block:
-    """Return a block that writes a key with a scalar value if `test` is true."""
+    """Return a template block that writes `key: expression` if the Helm condition `test` is true."""
 
     def render_block(indent: int) -> str:
         return f"{{{{- if {test} }}}}\n{' ' * indent}{key}: {{{{ {expression} }}}}\n{{{{- end }}}}"
@@ -52,7 +52,7 @@ def conditional_key_template(test: str, key: str, expression: str) -> Block:
 
 
 def optional_key_template(key: str, expression: str) -> Block:
-    """Return a block that writes a key with a mapping or a list, unless that is empty."""
+    """Return a template block that writes `key` with a mapping or list, unless the value is empty."""
 
     def render_block(indent: int) -> str:
         inside = f"{{{{ toYaml . | indent {indent + 2} }}}}"

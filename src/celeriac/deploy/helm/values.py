@@ -140,7 +140,7 @@ def values_schema(plan: Plan, values: list[dict[str, Any]], environments: tuple[
     Args:
         plan: The plan.
         values: The values of the base plan and of each environment.
-        environments: The names that `container_env` may have.
+        environments: The valid choices for the value "environment".
     """
     given = [strip_comments_and_anchors(item) for item in values]
     # Use the smallest grace period, because an environment may have shorter time limits.

@@ -75,7 +75,7 @@ def build_pool_triggers(plan: Plan, unit: DeploymentUnit) -> Triggers:
 
 
 def _add_scale_from_zero_trigger(broker: Triggers, metrics: Triggers) -> Triggers:
-    """Start a pod for work that the broker's queue lengths do not show, such as due batches and outbox rows."""
+    """Add a trigger that starts a pod for tasks outside the broker, such as due batches and outbox rows."""
     [wake_up] = metrics.triggers
     lengths = " + ".join(trigger["name"] for trigger in broker.triggers)
     return Triggers(

@@ -59,7 +59,7 @@ class Selector:
 
     @property
     def up_metric_selector(self) -> str:
-        """The selector for the job's `up_metric_selector` metric."""
+        """The selector for the job's `up` metric."""
         return f"up{{job{self._job}}}"
 
 

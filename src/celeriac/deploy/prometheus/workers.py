@@ -70,12 +70,12 @@ def _alerts(plan: Plan, select: Selector) -> Iterator[Alert]:
     )
     yield _hung_worker_alert(plan, select)
     for name, pool in plan.pools.items():
-        minimum = pool.workers.min
+        minimum = pool.replica_range.min
         if minimum >= 1:
             yield _pool_down_alert(plan, select, name)
         if minimum >= 2:
             yield _missing_workers_alert(plan, select, name, minimum)
-        if pool.workers.max >= 1:
+        if pool.replica_range.max >= 1:
             yield _saturation_alert(plan, select, name, pool.queues)
 
 

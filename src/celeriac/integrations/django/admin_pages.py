@@ -204,7 +204,7 @@ class TimeRangeFilter(ListFilter):
 
     @property
     def shown(self) -> dict[str, str]:
-        """The bounds, formatted as values for the form's fields."""
+        """The start and end of the time range, formatted for the form's input fields."""
         moments = {SINCE: None if self.span in _SPANS else self.after, UNTIL: self.before}
         return {name: "" if at is None else format_time_input(at) for name, at in moments.items()}
 
@@ -263,15 +263,15 @@ class RecordsAdmin(admin.ModelAdmin):
         css = {"all": ("celeriac/admin.css",)}  # noqa: RUF012 - Django's convention
 
     def has_add_permission(self, request: HttpRequest) -> bool:
-        """Only the recorder adds records."""
+        """Return False, because only the recorder adds records."""
         return False
 
     def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Runs are immutable. Dead letters are edited with `celeriac dead edit`, which keeps the original."""
+        """Return False. Runs are immutable, and dead letters are edited with `celeriac dead edit`."""
         return False
 
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """The recorder deletes records according to the plan's retention settings."""
+        """Return False, because the recorder deletes records according to the plan's retention settings."""
         return False
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:

@@ -63,7 +63,7 @@ class LetterRows:
         return LetterRows(self._letters, replace(self._wanted, ids=tuple(ids)))
 
     def counts(self) -> list[LetterCount]:
-        """Return the number of dead letters of each kind."""
+        """Count the matching dead letters by task, reason and queue."""
         return self._letters.counts(self._wanted)
 
     def __getitem__(self, page: slice) -> list[Letter]:

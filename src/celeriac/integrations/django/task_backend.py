@@ -84,11 +84,11 @@ class TaskMetadata(msgspec.Struct, kw_only=True):
         self.worker_ids.append(worker)
 
     def save(self, app: Celery) -> None:
-        """Store this entry in the result backend."""
+        """Store this metadata in the result backend."""
         app.backend.store_result(_metadata_key(self.id), msgspec.to_builtins(self), _STATE)
 
     def delete(self, app: Celery) -> None:
-        """Delete this entry after a failure to send the task."""
+        """Delete this metadata from the result backend, after sending the task has failed."""
         app.backend.forget(_metadata_key(self.id))
 
     def to_task_result(self, meta: dict[str, Any] | None = None) -> TaskResult:
@@ -132,7 +132,7 @@ class TaskMetadata(msgspec.Struct, kw_only=True):
 
 
 def read_task_metadata(app: Celery, task_id: str) -> TaskMetadata | None:
-    """Return a task's entry from the result backend, or None if it has none."""
+    """Return a Django task's metadata from the result backend, or None if it has none."""
     meta = app.backend.get_task_meta(_metadata_key(task_id), cache=False)
     return msgspec.convert(meta["result"], TaskMetadata) if meta["status"] == _STATE else None
 
@@ -311,7 +311,7 @@ def _register_celery_task(task: Task) -> None:
 
 
 def _metadata_from_request(request: Any, task: Task) -> TaskMetadata:
-    """Create an entry for a task that bypassed `enqueue`, such as one from a schedule or `celeriac send`."""
+    """Create the metadata of a task that bypassed `enqueue`, such as one from a schedule or `celeriac send`."""
     return TaskMetadata(
         id=request.id,
         task=task.module_path,

@@ -67,7 +67,7 @@ _HOST_AND_PORT = re.compile(r"(?:[\w.%-]+|\[[\w:.%]+\])(?::\d+)?")
 
 def has_shared_broker_but_local_coordination(plan: Plan) -> bool:
     """Return whether the broker can be shared between hosts, but the coordination store is local to one host."""
-    return is_host_local_store(plan.coordination) and not all(map(is_host_local_store, plan.candidates))
+    return is_host_local_store(plan.coordination) and not all(map(is_host_local_store, plan.broker_urls))
 
 
 def validate(plan: Plan, report: ProblemReport) -> None:
@@ -103,7 +103,7 @@ def validate(plan: Plan, report: ProblemReport) -> None:
         )
     _check_required_services(plan, report)
     for name, queue in plan.queues.items():
-        boundless = [scheme_of(url) for url in plan.candidates if not capabilities_of(url).bounded]
+        boundless = [scheme_of(url) for url in plan.broker_urls if not capabilities_of(url).bounded]
         if queue.max_length is not None and boundless:
             report.add(
                 ("queues", name, "max_length"),
@@ -116,7 +116,7 @@ def validate(plan: Plan, report: ProblemReport) -> None:
         if (
             name in queues_with_priorities(plan)
             and queue_type(plan, name) == "quorum"
-            and any(capabilities_of(url).declares_bounds for url in plan.candidates)
+            and any(capabilities_of(url).declares_bounds for url in plan.broker_urls)
         ):
             report.add(
                 ("queues", name, "type"),
@@ -141,7 +141,7 @@ def validate(plan: Plan, report: ProblemReport) -> None:
 def _check_url_passwords_escaped(plan: Plan, report: ProblemReport) -> None:
     """Reject unescaped passwords before a client library mistakes a piece of one for a host and prints it."""
     settings = {
-        "broker": ";".join(plan.candidates),
+        "broker": ";".join(plan.broker_urls),
         "results": plan.results,
         "state": plan.state,
         "coordination": plan.coordination,
@@ -163,7 +163,7 @@ def _check_url_passwords_escaped(plan: Plan, report: ProblemReport) -> None:
 def _check_redis_urls(plan: Plan, report: ProblemReport) -> None:
     """Reject a database that is not a number, and broker query parameters that kombu does not accept."""
     settings = {
-        "broker": ";".join(plan.candidates),
+        "broker": ";".join(plan.broker_urls),
         "results": plan.results,
         "coordination": plan.coordination,
     }
@@ -190,7 +190,7 @@ def _check_redis_urls(plan: Plan, report: ProblemReport) -> None:
 def _check_postgres_urls(plan: Plan, report: ProblemReport) -> None:
     """Reject malformed PostgreSQL URLs, and broker parameters that libpq does not accept."""
     stores = [(key, getattr(plan, key)) for key in ("results", "state", "coordination")]
-    for key, url in [*(("broker", url) for url in plan.candidates), *stores]:
+    for key, url in [*(("broker", url) for url in plan.broker_urls), *stores]:
         if not capabilities_of(url).is_postgres:
             continue
         # A placeholder may be filled in later, for example in a rendered deployment.
@@ -255,7 +255,7 @@ def _has_unescaped_password(url: str, *, is_list: bool) -> bool:
 
 
 def _check_broker_url(plan: Plan, report: ProblemReport) -> None:
-    for url, count in Counter(plan.candidates).items():
+    for url, count in Counter(plan.broker_urls).items():
         if count > 1:
             report.add(
                 ("broker",),
@@ -263,7 +263,7 @@ def _check_broker_url(plan: Plan, report: ProblemReport) -> None:
                 f"a {_format_scheme(scheme_of(url))} broker is named {count} times.",
                 fix="list each broker once, in order of preference",
             )
-    for url in split_failover_urls(";".join(plan.candidates)):
+    for url in split_failover_urls(";".join(plan.broker_urls)):
         scheme = scheme_of(url)
         if scheme not in BROKERS:
             report.add(
@@ -277,7 +277,7 @@ def _check_broker_url(plan: Plan, report: ProblemReport) -> None:
 
 def _check_broker_transport_setting(plan: Plan, report: ProblemReport) -> None:
     transport = plan.celery.get("broker_transport")
-    others = [scheme_of(url) for url in plan.candidates if not capabilities_of(url).is_redis]
+    others = [scheme_of(url) for url in plan.broker_urls if not capabilities_of(url).is_redis]
     if transport in STOCK_REDIS_TRANSPORTS and others:
         report.add(
             ("celery", "broker_transport"),
@@ -323,8 +323,8 @@ def _check_required_services(plan: Plan, report: ProblemReport) -> None:
 
 def _check_tls_certificate_verification(plan: Plan, report: ProblemReport) -> None:
     """Report TLS URLs that do not verify the server's certificate, which kombu skips by default."""
-    named = [(("broker",), url) for url in dict.fromkeys(plan.candidates)]
-    if plan.results not in plan.candidates:
+    named = [(("broker",), url) for url in dict.fromkeys(plan.broker_urls)]
+    if plan.results not in plan.broker_urls:
         named.append((("results",), plan.results))
     for path, url in named:
         if scheme_of(url) == "rediss" and "ssl_cert_reqs=" not in url.partition("?")[2]:
@@ -348,11 +348,11 @@ def _check_tls_certificate_verification(plan: Plan, report: ProblemReport) -> No
 
 
 def _check_sqlite_version(plan: Plan, report: ProblemReport) -> None:
-    """Report files that this Python's SQLite is too old for."""
+    """Report SQLite URLs if this Python's SQLite library is too old."""
     if sqlite3.sqlite_version_info >= _SQLITE_MIN:
         return
     urls_by_key = {
-        "broker": plan.candidates,
+        "broker": plan.broker_urls,
         "results": (plan.results,),
         "coordination": (plan.coordination,),
     }

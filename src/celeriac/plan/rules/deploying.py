@@ -150,7 +150,7 @@ def warn_of_container_problems(plan: Plan, report: ProblemReport) -> None:
             fix=f'rename the pool, or write "{truncate_text(process)}" = "NAME" in [deploy.names]',
             severity="warning",
         )
-    if not all(is_host_local_store(item) or is_on_this_machine(item) for item in plan.candidates):
+    if not all(is_host_local_store(item) or is_on_this_machine(item) for item in plan.broker_urls):
         _check_host_local_storage(plan, report)
 
 

@@ -29,7 +29,7 @@ _SQS_NAME_TRANSLATION = {
 
 
 def validate(plan: Plan, report: ProblemReport) -> None:
-    """Report limits that contradict each other or that nothing would enforce."""
+    """Report conflicting time limits, and pool settings that the executor or broker does not support."""
     readers: dict[str, list[tuple[str, Pool]]] = {}
     for name, pool in plan.pools.items():
         _check_pool_limits(report, name, pool)
@@ -72,7 +72,7 @@ def _check_pool_limits(report: ProblemReport, name: str, pool: Pool) -> None:
 def _check_ack_support(report: ProblemReport, plan: Plan, name: str, pool: Pool) -> None:
     if effective(pool).executor != "processes":
         return
-    urls = split_failover_urls(";".join(plan.candidates))
+    urls = split_failover_urls(";".join(plan.broker_urls))
     unsettled = next((scheme_of(url) for url in urls if not capabilities_of(url).settles_for_slots), None)
     if unsettled is not None:
         report.add(
@@ -180,7 +180,7 @@ def _check_ack_timeout(plan: Plan, report: ProblemReport) -> None:
     """Warn about time limits that exceed the broker's acknowledgement timeout."""
     limits = [
         (broker.max_in_hand, broker)
-        for broker in map(capabilities_of, plan.candidates)
+        for broker in map(capabilities_of, plan.broker_urls)
         if broker.max_in_hand is not None
     ]
     if not limits:
@@ -216,7 +216,7 @@ def _iter_time_limits(plan: Plan) -> list[tuple[PlanPath, timedelta, str]]:
 
 def _check_sqs(plan: Plan, report: ProblemReport) -> None:
     """Report settings that SQS does not support."""
-    if SQS not in map(capabilities_of, plan.candidates):
+    if SQS not in map(capabilities_of, plan.broker_urls):
         return
     _check_sqs_queues(plan, report)
     _check_sqs_pools(plan, report)

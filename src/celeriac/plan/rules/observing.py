@@ -169,7 +169,7 @@ def _check_flower_options(plan: Plan, report: ProblemReport, path: PlanPath, flo
 
 
 def _check_broker_api(plan: Plan, report: ProblemReport, path: PlanPath, api: str) -> None:
-    if api and not any(capabilities_of(url).has_management_api for url in plan.candidates):
+    if api and not any(capabilities_of(url).has_management_api for url in plan.broker_urls):
         report.add(
             path,
             "PLAN-078",

@@ -113,7 +113,9 @@ def _check_task_result_settings(plan: Plan, report: ProblemReport) -> None:
     # The default backend depends on the broker, so check it for every candidate.
     follows = "results" in plan.beside_broker
     stores = (
-        [plan.on(url, "").results for url in plan.candidates] if follows and plan.brokers else [plan.results]
+        [plan.with_broker(url, "").results for url in plan.broker_urls]
+        if follows and plan.brokers
+        else [plan.results]
     )
     others = [kind for kind in map(_backend_scheme, stores) if kind not in PER_TASK_BACKENDS]
     for glob, policy in plan.tasks.items():

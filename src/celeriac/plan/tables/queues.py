@@ -122,8 +122,11 @@ class Pool(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     queue_order: Literal["priority", "round_robin"] | None = None
 
     @property
-    def workers(self) -> Replicas:
+    def replica_range(self) -> Replicas:
         """`replicas` as a range. For a fixed number, the minimum and maximum are equal."""
         if isinstance(self.replicas, Replicas):
             return self.replicas
         return Replicas(min=self.replicas, max=self.replicas)
+
+    # The name of earlier releases.
+    workers = replica_range

@@ -5,13 +5,17 @@ from __future__ import annotations
 import json
 import time
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING
 
 from celeriac.control.letters import letter_filter
 from celeriac.deadletters import CallEdit
 from celeriac.errors import TutorialError
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.tutorial.session import Session
+
+if TYPE_CHECKING:
+    from celeriac.records import Letter, RunRecord
+    from celeriac.tutorial.roles import TaskCall
 
 _NO_RECORDS = "this step needs task history, and the plan has no [records] table."
 _HOW_TO_CHOOSE = 'set "{0}" and "{0}_args".'
@@ -174,13 +178,13 @@ def killed_worker_step(session: Session) -> None:
     )
 
 
-def _require_task_call(call: Any) -> Any:
+def _require_task_call(call: TaskCall | None) -> TaskCall:
     if call is None:
         raise TutorialError("TUTOR-023", "no task is configured for this step.", fix="skip the step")
     return call
 
 
-def _succeeded_run(session: Session, task_id: str) -> Any:
+def _succeeded_run(session: Session, task_id: str) -> RunRecord | None:
     seen = session.counts.find_recorded_run(task_id)
     return seen if seen is not None and seen.outcome.state == "succeeded" else None
 
@@ -195,7 +199,7 @@ def _worker_that_last_started_task(session: Session, task_id: str, names: list[s
     return next((name for name in names if worker and worker.startswith(f"{name}@")), None)
 
 
-def _dead_letters_for_task(session: Session, task_id: str) -> list[Any]:
+def _dead_letters_for_task(session: Session, task_id: str) -> list[Letter]:
     return [
         candidate
         for candidate in session.letters.page(letter_filter(), limit=1000)
@@ -203,7 +207,7 @@ def _dead_letters_for_task(session: Session, task_id: str) -> list[Any]:
     ]
 
 
-def _format_run_history(seen: Any) -> list[str]:
+def _format_run_history(seen: RunRecord) -> list[str]:
     first = seen.run.history[0].at
     return [
         f"{event.at - first:5.1f}s  {event.state:<10}{event.worker or ''}"

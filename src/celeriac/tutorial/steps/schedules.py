@@ -9,7 +9,7 @@ from datetime import datetime
 from celeriac.control.schedules import ScheduleService
 from celeriac.tutorial.session import Session
 
-#: The step waits for this many slots if they are due within _SOON_S. Otherwise it runs the schedule manually.
+#: The step waits for this many occurrences if they are due within _SOON_S. Otherwise it runs the schedule manually.
 _SLOTS = 3
 _SOON_S = 20.0
 
@@ -22,7 +22,7 @@ def schedule_skip_reason(session: Session) -> str | None:
 
 
 def schedule_step(session: Session) -> None:
-    """Show that each slot is sent once. If no slot is due soon, run the schedule manually."""
+    """Show that each occurrence is sent once. If no occurrence is due soon, run the schedule manually."""
     roles = session.roles
     ticking = (
         roles.ticking() if roles.schedule is None and roles.ticking else nullcontext(str(roles.schedule))
