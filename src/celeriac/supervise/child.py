@@ -19,6 +19,10 @@ from celeriac.stores.children import celeriac_command, detached_child_options, k
 from celeriac.supervise.parent_link import VARIABLE
 
 _LONGEST_LINE_BYTES = 1 << 20
+#: The usual capacity of a pipe.
+_PIPE_BYTES = 65536
+#: How long output may accumulate in the pipe between two reads.
+_OUTPUT_PAUSE_S = 0.01
 #: How long to keep reading after a process exits, if one of its descendants holds the pipe open.
 _FINAL_OUTPUT_TIMEOUT_S = 1.0
 
@@ -65,9 +69,9 @@ class ChildProcess:
         env: Mapping[str, str],
         folder: Path,
         grace: timedelta,
-        write: Callable[[str], None],
+        write: Callable[[list[str]], None],
     ) -> ChildProcess:
-        """Start `argv` in `folder`, and pass each line of its output to `write`.
+        """Start `argv` in `folder`, and pass the lines of its output to `write`.
 
         Raises:
             OSError: If the process cannot be started.
@@ -137,7 +141,7 @@ class ChildProcess:
             with contextlib.suppress(psutil.Error):
                 process.kill()
 
-    async def _monitor_until_exit(self, output: int, write: Callable[[str], None]) -> None:
+    async def _monitor_until_exit(self, output: int, write: Callable[[list[str]], None]) -> None:
         reading = asyncio.create_task(_forward_output_lines(output, write))
         waiting = asyncio.create_task(self._listen_for_ready_notification())
         try:
@@ -160,25 +164,38 @@ class ChildProcess:
                     self.ready.set()
 
 
-async def _forward_output_lines(output: int, write: Callable[[str], None]) -> None:
-    """Pass each line from a pipe to `write`, until the pipe is closed."""
-    reader = asyncio.StreamReader()
-    transport, _ = await asyncio.get_running_loop().connect_read_pipe(
-        lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(output, "rb", buffering=0)
-    )
+async def _forward_output_lines(output: int, write: Callable[[list[str]], None]) -> None:
+    """Pass the lines from a pipe to `write` in batches, until the pipe is closed."""
+    os.set_blocking(output, False)
     rest = b""
     try:
-        while received := await reader.read(65536):
+        while received := await _read_from_pipe(output):
             *lines, rest = (rest + received).split(b"\n")
             if len(rest) > _LONGEST_LINE_BYTES:
                 lines.append(rest)
                 rest = b""
-            for line in lines:
-                write(line.rstrip(b"\r").decode(errors="replace"))
+            write([line.rstrip(b"\r").decode(errors="replace") for line in lines])
+            # Waking up for each line would cost a fifth as much CPU time as a short task. A full pipe blocks the child,
+            # so do not pause while output is arriving quickly.
+            await asyncio.sleep(_OUTPUT_PAUSE_S if len(received) < _PIPE_BYTES // 4 else 0)
     finally:
         if rest:
-            write(rest.decode(errors="replace"))
-        transport.close()
+            write([rest.decode(errors="replace")])
+        os.close(output)
+
+
+async def _read_from_pipe(descriptor: int) -> bytes:
+    """Return the next data from a non-blocking pipe, or b"" if it is closed."""
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    while True:
+        with contextlib.suppress(BlockingIOError):
+            return os.read(descriptor, _PIPE_BYTES)
+        readable.clear()
+        loop.add_reader(descriptor, readable.set)
+        try:
+            await readable.wait()
+        finally:
+            loop.remove_reader(descriptor)
 
 
 class CompanionCommand:

@@ -35,15 +35,21 @@ class PrefixedOutput:
         self._width = max(self._width, *map(len, names), 0)
 
     def write(self, name: str, line: str) -> None:
-        """Write a line for the process `name`. Write errors are ignored, so a closed pipe does not stop workers."""
+        """Write one line for the process `name`."""
+        self.write_lines(name, [line])
+
+    def write_lines(self, name: str, lines: list[str]) -> None:
+        """Write lines for the process `name`. Write errors are ignored, so a closed pipe does not stop workers."""
         if self._closed:
             return
         prefix = f"{name:<{self._width}} |"
         if self._coloured:
             prefix = f"\x1b[{self._colours.get(name, 0)}m{prefix}\x1b[0m"
         try:
-            # The line may contain untrusted text from a task, so remove escape sequences.
-            self._stream.write(f"{prefix} {sanitize_line(_ESCAPES.sub('', line))}\n")
+            # A line may contain untrusted text from a task, so remove escape sequences.
+            self._stream.write(
+                "".join(f"{prefix} {sanitize_line(_ESCAPES.sub('', line))}\n" for line in lines)
+            )
             self._stream.flush()
         except (OSError, ValueError):
             self._closed = True

@@ -193,10 +193,10 @@ class SupervisedProcess:
             self.restarts += 1
 
     async def _start(self) -> ChildProcess | None:
-        def write_output_line(line: str) -> None:
-            if line:
-                self._recent_lines.append(line)
-                self._output.write(self.process.name, line)
+        def write_output_lines(lines: list[str]) -> None:
+            if lines := [line for line in lines if line]:
+                self._recent_lines.extend(lines)
+                self._output.write_lines(self.process.name, lines)
 
         try:
             return await ChildProcess.start(
@@ -204,7 +204,7 @@ class SupervisedProcess:
                 env=self._environ,
                 folder=self._folder,
                 grace=self.process.grace,
-                write=write_output_line,
+                write=write_output_lines,
             )
         except OSError as error:
             emit("supervise", "process.unstartable", name=self.process.name, error=error)
