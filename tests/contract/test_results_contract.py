@@ -869,36 +869,37 @@ def test_chord_note_lists_the_predecessors_of_header_tasks(app: Celery, backend:
         assert list(map(len, ids)) == [2, 1]
 
 
-def test_buffered_results_of_parts_are_stored_before_the_body_is_sent(
-    three: Any, backend: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    events: list[str] = []
-    write = backend.write
-
-    def write_and_record(outcomes: list[Any]) -> None:
-        write(outcomes)
-        events.extend(outcome.task_id for outcome in outcomes)
-
-    monkeypatch.setattr(backend, "write", write_and_record)
-    monkeypatch.setattr(backend, "_fire_chord", lambda *_: events.append("body"))
-    BUFFER.begin()
-    try:
-        for index in range(3):
-            three(index, index)
-    finally:
-        BUFFER.end()
-    assert events == ["part0", "part1", "body", "part2"]
-
-
-def test_result_of_a_part_is_not_left_in_the_buffer(
+def test_results_of_parts_are_stored_at_once_but_the_last_one_follows_the_body(
     three: Any, backend: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another process can complete the chord at any moment, and the body may read the results of the parts."""
-    written: list[str] = []
-    monkeypatch.setattr(backend, "write", lambda outcomes: written.extend(each.task_id for each in outcomes))
+
+    def stored_states() -> list[str]:
+        return [backend.get_task_meta(f"part{index}", cache=False)["status"] for index in range(3)]
+
+    seen_by_body: list[str] = []
+    monkeypatch.setattr(backend, "_fire_chord", lambda *_: seen_by_body.extend(stored_states()))
+    monkeypatch.setattr(BUFFER, "flush", lambda: None)
     BUFFER.begin()
     try:
         three(0, 0)
-        assert written == ["part0"]
+        assert stored_states() == ["SUCCESS", "PENDING", "PENDING"]
+        three(1, 1)
+        three(2, 2)
+        assert seen_by_body == ["SUCCESS", "SUCCESS", "PENDING"]
+        assert stored_states() == ["SUCCESS"] * 3
     finally:
         BUFFER.end()
+
+
+def test_part_result_goes_through_an_overridden_store_result(
+    three: Any, backend: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stored: list[str] = []
+    monkeypatch.setattr(backend, "store_result", lambda task_id, *_, **__: stored.append(task_id))
+    three(0, 0)
+    assert stored == ["part0"]
+
+
+def test_waiter_receives_the_result_of_a_part(app: Celery, three: Any) -> None:
+    assert app.AsyncResult("part0").get(timeout=60, on_interval=lambda: three(0, 7)) == 7

@@ -50,6 +50,8 @@ class ResultBackend(Backend):
 
     #: Identifies the store. Buffered outcomes for the same store are written together.
     place: str
+    #: Whether the chord store can write a part's result in the transaction that counts the part.
+    stores_result_with_part = False
 
     def write(self, outcomes: list[Outcome]) -> None:
         """Store outcomes atomically and in order, skipping those that the rules in `order` reject."""
@@ -154,15 +156,38 @@ class ResultBackend(Backend):
         The order matters if the worker dies in between. Celery skips a redelivered task whose SUCCESS is stored, so its
         chord part would be missing forever. In this order the task runs again, and its part is counted once.
         """
+        should_store = store_result and not (request and request.ignore_result)
         with SLOT:
             if request and request.chord:
-                self.on_chord_part_return(request, state, result)
-            if store_result and not (request and request.ignore_result):
+                outcome = self._build_part_result(task_id, result, state, request) if should_store else None
+                if self._add_success_to_chord(request, state, result, outcome):
+                    return
+            if should_store:
                 self._store_outcome_for_batch_calls(task_id, result, state, None, request)
                 self.store_result(task_id, result, state, request=request)
                 if request and request.chord and not request.chain:
                     # Another process may be about to start the chord's body, which can read this result.
                     BUFFER.try_write_task(task_id)
+
+    def _add_success_to_chord(self, request: Any, state: str, result: Any, outcome: Outcome | None) -> bool:
+        """Count a successful chord part, and return whether `outcome` was stored along with it."""
+        self.on_chord_part_return(request, state, result)
+        return False
+
+    def _build_part_result(self, task_id: str, result: Any, state: str, request: Any) -> Outcome | None:
+        """Return the result to store along with a chord part, or None if it must be stored separately."""
+        if not self.stores_result_with_part:
+            return None
+        is_batch = wire.CALLS in (getattr(request, "headers", None) or ())
+        if is_batch or request.chain or self._is_customized:
+            return None
+        return self._build_outcome(task_id, self.encode_result(result, state), state, None, request)
+
+    @cached_property
+    def _is_customized(self) -> bool:
+        """Whether an application's subclass overrides a method that storing a result with its part would bypass."""
+        methods = (self.store_result, self._store_result, self.on_chord_part_return)
+        return any(not getattr(method, "__module__", "").startswith("celeriac.") for method in methods)
 
     def mark_as_failure(
         self,
@@ -250,6 +275,12 @@ class ResultBackend(Backend):
         request: Any = None,
         **_: Any,
     ) -> Any:
+        BUFFER.put(self, self._build_outcome(task_id, result, state, traceback, request))
+        return result
+
+    def _build_outcome(
+        self, task_id: str, result: Any, state: str, traceback: str | None, request: Any
+    ) -> Outcome:
         if not task_id:
             # Celery raises the same error. In the buffer, an outcome that cannot be stored would block the others.
             raise ValueError(
@@ -261,8 +292,7 @@ class ResultBackend(Backend):
         payload, keep_s = self.encode_outcome(task_id, result, state, traceback, request)
         # `update_state` accepts any object as a state. The payload keeps the original value.
         state_name = state if isinstance(state, str) else repr(state)
-        BUFFER.put(self, Outcome(task_id, state_name, payload, attempt_of_request(task_id, request), keep_s))
-        return result
+        return Outcome(task_id, state_name, payload, attempt_of_request(task_id, request), keep_s)
 
     def encode_outcome(
         self, task_id: str, result: Any, state: str, traceback: str | None, request: Any

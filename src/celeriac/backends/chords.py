@@ -24,7 +24,7 @@ from celery.utils.functional import maybe_list
 from kombu.exceptions import OperationalError
 
 from celeriac.backends.base import Payload, ResultBackend
-from celeriac.backends.buffer import BUFFER
+from celeriac.backends.buffer import BUFFER, Outcome
 from celeriac.backends.order import Attempt, attempt_of_request
 from celeriac.backends.successors import Successor, final_tasks, read_successors_header
 from celeriac.backends.unfinished import PendingChords, decode_manifest
@@ -39,8 +39,14 @@ class ChordAction(Enum):
     """The action to take after a part has arrived."""
 
     WAIT = "wait"
+    STORED = "wait; the part's result has been stored with it"
     FIRE = "all parts are in: publish the body, or call the errbacks if one has failed"
     MEND = "no part of a chord that had failed is a failure any more: publish the body"
+
+    @property
+    def completes_chord(self) -> bool:
+        """Whether all parts have arrived and the caller must finish the chord."""
+        return self in (ChordAction.FIRE, ChordAction.MEND)
 
 
 class ChordPart(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,6 +56,8 @@ class ChordPart(msgspec.Struct, frozen=True, kw_only=True):
         position: The task's index in the header.
         payload: The outcome, encoded by the backend's `encode_part_outcome`.
         run: The attempt that produced it.
+        result: The task's own result. A store may write it in the same transaction and return `STORED`, but not if
+            the part completes the chord: the body must be published before that result is stored.
     """
 
     group_id: str
@@ -58,6 +66,7 @@ class ChordPart(msgspec.Struct, frozen=True, kw_only=True):
     failed: bool
     payload: Payload
     run: Attempt
+    result: Outcome | None = None
 
 
 class FinishedPart(msgspec.Struct, frozen=True):
@@ -200,23 +209,33 @@ class ChordBackend(ResultBackend):
             # Celery passes each remaining step of a failed chain as one task, even if the step is a group.
             self._fail_final_parts(vars(request), state, result)
             return
-        # The store compares the part with the task's result, so write that first.
+        self.record_part_and_finish_chord(self._build_part(request, state, result), request.chord)
+
+    def _add_success_to_chord(self, request: Any, state: str, result: Any, outcome: Outcome | None) -> bool:
+        if outcome is None or not request.group or request.id != outcome.task_id:
+            return super()._add_success_to_chord(request, state, result, outcome)
+        part = self._build_part(request, state, result, outcome)
+        return self.record_part_and_finish_chord(part, request.chord) is ChordAction.STORED
+
+    def _build_part(self, request: Any, state: str, result: Any, outcome: Outcome | None = None) -> ChordPart:
+        # The store compares the part with the task's stored result, so write any buffered one first.
         BUFFER.flush_task(request.id)
-        part = ChordPart(
+        return ChordPart(
             group_id=request.group,
             task_id=request.id,
             position=_LAST_POSITION if request.group_index is None else request.group_index,
             failed=state in states.PROPAGATE_STATES,
             payload=self.encode_part_outcome(request.id, state, self.encode_result(result, state)),
             run=attempt_of_request(request.id, request),
+            result=outcome,
         )
-        self.record_part_and_finish_chord(part, request.chord)
 
-    def record_part_and_finish_chord(self, part: ChordPart, body: Any) -> None:
+    def record_part_and_finish_chord(self, part: ChordPart, body: Any) -> ChordAction:
         """Count a part, and finish the chord if it was the last one. Raises the errors of `on_chord_part_return`."""
         step: ChordAction = self.call_with_retries(self.chords.record_part, part)
-        if step is not ChordAction.WAIT:
+        if step.completes_chord:
             self.end_chord(part.group_id, body, is_mended=step is ChordAction.MEND)
+        return step
 
     def end_chord(self, group_id: str, body: Any, *, is_mended: bool = False) -> None:
         """Publish the body of a complete chord, or fail it if a part has failed."""

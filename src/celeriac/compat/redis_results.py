@@ -109,6 +109,10 @@ class PlainResultConsumer(stock.ResultConsumer):
             self.drainer.reset()
         return pubsub
 
+    def is_only_pending(self, result: Any) -> bool:
+        """Return whether nothing is subscribed yet, and no other result needs this consumer to receive messages."""
+        return False
+
     def read_results(self, task_ids: Sequence[str], *, ready_only: bool = False) -> None:
         """Read stored results, and process them as if they had been published."""
         for batch in _split_into_batches(task_ids):
@@ -146,6 +150,11 @@ class ResultConsumer(PlainResultConsumer):
             self._deferred_ids[task_id] = None
         else:
             super().consume_from(task_id)
+
+    def is_only_pending(self, result: Any) -> bool:
+        if isinstance(result, ResultSet) or self.subscribed_to:
+            return False
+        return len(self._deferred_ids) == 1 and result.id in self._deferred_ids
 
     def cancel_for(self, task_id: str) -> None:
         # This must be atomic, because the garbage collector can call it at any point.

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import time
 import weakref
-from collections.abc import Iterator, Mapping
-from functools import cached_property, lru_cache
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing
+from functools import cached_property
 from types import MappingProxyType
 from typing import Any
 
 from celery import states
-from celery.result import GroupResult, ResultSet
+from celery.result import AsyncResult, GroupResult, ResultSet
 from kombu.utils.encoding import bytes_to_str, str_to_bytes
 from redis import Redis
 
@@ -19,7 +20,8 @@ from celeriac.backends.buffer import BUFFER, Outcome
 from celeriac.backends.chords import ChordBackend
 from celeriac.backends.order import Attempt, WriteDecision
 from celeriac.backends.redis.chords import RedisChords
-from celeriac.backends.redis.store import ScriptStore, translating_errors
+from celeriac.backends.redis.store import ScriptStore, translating_errors, write_script_arguments
+from celeriac.backends.redis.watcher import REREAD_S, ResultWatcher
 from celeriac.backends.waiting import predecessor_ids
 from celeriac.compat import redis_results
 from celeriac.errors import redacted
@@ -38,10 +40,8 @@ from celeriac.stores.redis_pools import load_credential_provider
 _TIMEOUT_S = 5.0
 #: The hash tag of all result keys on a cluster.
 _TAG = "results"
-#: The start of a JSON payload, from which the scripts can read the state.
-_JSON_PREFIX = b'{"status": "'
-#: How often a waiting caller reads pending results, in case a notification was lost. It grows with their number.
-_REREAD_S, _REREAD_PER_TASK_S = 1.0, 0.001
+#: How much each pending result lengthens the interval at which a waiting caller reads them again.
+_REREAD_PER_TASK_S = 0.001
 _CREDENTIALS = ("username", "password", "credential_provider")
 
 #: Under gevent and eventlet every greenlet has a backend. They share one client per app and URL.
@@ -58,6 +58,7 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
 
     #: Celery strips the scheme from a URL that contains a plus sign, such as redis+cluster://.
     scheme = "redis"
+    stores_result_with_part = True
     #: The broker's `DISCOVERY_OPTIONS`, if it uses the same servers.
     _discovery: Mapping[str, Any] = MappingProxyType({})
 
@@ -132,7 +133,11 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
         return str(super().as_uri(include_password))
 
     def _drop_inherited_subscription(self) -> None:
-        protect_inherited_from_gc(self.result_consumer.detach())
+        protect_inherited_from_gc(self.result_consumer.detach(), vars(self).pop("_watcher", None))
+
+    @cached_property
+    def _watcher(self) -> ResultWatcher:
+        return ResultWatcher(self.client.connection_pool)
 
     def add_pending_result(self, result: Any, weak: bool = False, start_drainer: bool = True) -> Any:
         reset_if_forked()
@@ -163,9 +168,9 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
         """Store outcomes atomically and in order, skipping those that the rules in `order` reject."""
         keys: list[str] = []
         arguments: list[Any] = []
-        for task_id, state, payload, run, keep_s in outcomes:
-            keys += self.keys_of_task(task_id)
-            arguments += payload, _encode_metadata(state, run, keep_s, payload.startswith(_JSON_PREFIX))
+        for outcome in outcomes:
+            keys += self.keys_of_task(outcome.task_id)
+            arguments += write_script_arguments(outcome)
         for place in self.store.run("write", keys, arguments):
             late = outcomes[place]
             emit("backends", "results.late_write_refused", task_id=late.task_id, state=late.state)
@@ -223,8 +228,14 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
     ) -> Iterator[None]:
         """Wait as Celery does, and fail the members of a group if a task that precedes it fails."""
         reset_if_forked()
+        if on_message is None and timeout != 0 and self.result_consumer.is_only_pending(result):
+            started = time.monotonic()
+            if self._wait_for_single_result(result, timeout, on_interval):
+                return iter(())
+            # Celery's subscription reports the timeout, or reconnects.
+            timeout = None if timeout is None else max(timeout - (time.monotonic() - started), 0.001)
         before = predecessor_ids(result) if isinstance(result, ResultSet) else []
-        reread_at = time.monotonic() + _REREAD_S
+        reread_at = time.monotonic() + REREAD_S
 
         def finish_if_resolved() -> list[str]:
             pending = redis_results.unresolved_ids(result)
@@ -244,13 +255,28 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
             if time.monotonic() >= reread_at:
                 pending = finish_if_resolved()
                 self.result_consumer.read_results(pending, ready_only=True)
-                reread_at = time.monotonic() + _REREAD_S + _REREAD_PER_TASK_S * len(pending)
+                reread_at = time.monotonic() + REREAD_S + _REREAD_PER_TASK_S * len(pending)
 
         finish_if_resolved()
         turns: Iterator[None] = super().wait_for_results(
             result, timeout=timeout, on_interval=on_poll, on_message=on_message, **kwargs
         )
         return turns
+
+    def _wait_for_single_result(
+        self, result: AsyncResult, timeout: float | None, on_interval: Callable[[], object] | None
+    ) -> bool:
+        """Return whether the task finished before the timeout and without a connection error."""
+        BUFFER.flush()
+        with closing(self._watcher.watch(self.get_key_for_task(result.id), timeout)) as payloads:
+            for payload in payloads:
+                if payload and not result.on_ready.ready:
+                    self.result_consumer.on_state_change(self.decode_result(payload), None)
+                if on_interval is not None:
+                    on_interval()
+                if result.on_ready.ready:
+                    return True
+        return False
 
     def _find_failed_tasks(self, task_ids: list[str]) -> list[tuple[str, dict[str, Any]]]:
         metas = [(task_id, self.get_task_meta(task_id)) for task_id in task_ids]
@@ -273,21 +299,6 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
     # The names of earlier releases.
     standing = check_write_allowed
     part_payload = encode_part_outcome
-
-
-@lru_cache(maxsize=256)
-def _encode_metadata(state: str, run: Attempt, keep_s: float | None, is_json: bool) -> bytes:
-    """Encode the metadata that `write.lua` needs for a result. Most results in a batch have the same."""
-    state_bytes, line = (item.encode("utf-8", "surrogateescape") for item in (state, run.line or ""))
-    numbers = run.generation or 0, run.retries or 0, run.deliveries or 0
-    return b"%d %d %d %d %d %d %b%b" % (
-        round((keep_s or 0) * 1000),
-        is_json,
-        *numbers,
-        len(state_bytes),
-        state_bytes,
-        line,
-    )
 
 
 class TlsRedisBackend(RedisBackend):

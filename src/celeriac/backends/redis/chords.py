@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from celeriac.backends.base import Payload
 from celeriac.backends.chords import ChordAction, ChordPart, ChordProgress, FinishedPart, next_chord_action
-from celeriac.backends.redis.store import ScriptStore, translating_errors
+from celeriac.backends.redis.store import ScriptStore, translating_errors, write_script_arguments
 
 _LAST = 2**31
 #: The expiry of keys that may never be deleted. Stock workers leave some behind, and so does a group at the end of a
@@ -28,7 +28,7 @@ _CLAIM_MS = 10_000
 #: How long the addition of a task to a chord is remembered.
 _ADDED_PART_TTL_MS = 3_600_000
 _IDS_PER_READ = 500
-_ACTIONS = {b"wait": ChordAction.WAIT, b"fire": ChordAction.FIRE, b"mend": ChordAction.MEND}
+_ACTIONS = {action.name.lower().encode(): action for action in ChordAction}
 
 
 class RedisChords:
@@ -83,7 +83,7 @@ class RedisChords:
                 replace(part, payload=outcome), self._backend.keys_of_task(part.task_id)
             )
         step = _ACTIONS[reply]
-        if step is not ChordAction.WAIT:
+        if step.completes_chord:
             self._finishing = part.group_id
         return ChordAction.WAIT if step is ChordAction.MEND and not self._try_claim_recovery(part) else step
 
@@ -101,7 +101,7 @@ class RedisChords:
         delimited_id = payload[start - 1 : start + len(task_id) + 1] if start > 0 else b""
         keys = [self._group_key(part.group_id, end) for end in (".j", ".t", ".s", ".d", ".c", "")]
         reply: bytes = self._store.run(
-            "arrive",
+            "arrive" if part.result is None else "arrive_and_write",
             [*keys, *self._backend.keys_of_task(part.task_id), self._legacy.chord_key(part.group_id)],
             [
                 *(
@@ -113,6 +113,7 @@ class RedisChords:
                 ),
                 *(self._keep_ms, _ORPHAN_TTL_MS, _CLAIM_MS, int(is_recorded), part.run.line or ""),
                 *(part.run.generation or 0, part.run.retries or 0, part.run.deliveries or 0, max(start, 1)),
+                *(() if part.result is None else write_script_arguments(part.result)),
             ],
         )
         return reply

@@ -4,18 +4,34 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
 from redis import exceptions
 
+from celeriac.backends.buffer import Outcome
+from celeriac.backends.order import Attempt
 from celeriac.errors import ResultsError, ResultsUnavailable
 from celeriac.stores.redis_errors import RedisErrorKind, classify_error, error_message
 from celeriac.stores.redis_scripts import ScriptRunner
-from celeriac.stores.scripts import read_script
+from celeriac.stores.scripts import Script, read_script
 
 #: The scripts by file name. Each one is atomic.
 _SCRIPTS = {path.stem: read_script(path) for path in (Path(__file__).parent / "scripts").glob("*.lua")}
+#: `arrive.lua`, followed by `write.lua` for the task's result unless the chord is complete. The arguments of the latter
+#: come last. It returns "stored" instead of "wait" if it accepted the result.
+_SCRIPTS["arrive_and_write"] = Script(f"""
+local function arrive(KEYS, ARGV) {_SCRIPTS["arrive"].text.decode()} end
+local function write(KEYS, ARGV) {_SCRIPTS["write"].text.decode()} end
+local action = arrive(KEYS, ARGV)
+if action == 'wait' and #write({{ KEYS[7], KEYS[8] }}, {{ unpack(ARGV, #ARGV - 1) }}) == 0 then
+  return 'stored'
+end
+return action
+""")
+#: The start of a JSON payload, from which the scripts can read the state.
+_JSON_PREFIX = b'{"status": "'
 
 
 class ScriptStore:
@@ -45,6 +61,27 @@ class ScriptStore:
             except (exceptions.ConnectionError, exceptions.TimeoutError):
                 # The connection may have been stale. The client applies its own retry policy.
                 return self.client.eval(script.text, len(keys), *keys, *arguments)
+
+
+def write_script_arguments(outcome: Outcome) -> tuple[bytes, bytes]:
+    """Return the two arguments that `write.lua` takes for one result."""
+    _, state, payload, run, keep_s = outcome
+    return payload, _encode_metadata(state, run, keep_s, payload.startswith(_JSON_PREFIX))
+
+
+@lru_cache(maxsize=256)
+def _encode_metadata(state: str, run: Attempt, keep_s: float | None, is_json: bool) -> bytes:
+    """Encode the metadata that `write.lua` needs for a result. Most results in a batch have the same."""
+    state_bytes, line = (item.encode("utf-8", "surrogateescape") for item in (state, run.line or ""))
+    numbers = run.generation or 0, run.retries or 0, run.deliveries or 0
+    return b"%d %d %d %d %d %d %b%b" % (
+        round((keep_s or 0) * 1000),
+        is_json,
+        *numbers,
+        len(state_bytes),
+        state_bytes,
+        line,
+    )
 
 
 @contextmanager
