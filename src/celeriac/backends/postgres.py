@@ -7,17 +7,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celeriac.backends.postgres_notifier import get_notifier
 from celeriac.backends.sql import SqlBackend
 from celeriac.backends.waiting import Subscription
 
+if TYPE_CHECKING:
+    from celery import Celery
+
 
 class PostgresBackend(SqlBackend):
     """Stores results, groups and chords in PostgreSQL. Expiry uses the server's clock."""
 
-    def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
+    def __init__(self, app: Celery, url: str | None = None, **kwargs: Any) -> None:
         # Celery creates a backend for each thread. All of them share the connections.
         self._notifier = get_notifier(url or "")
         database = self._notifier.database

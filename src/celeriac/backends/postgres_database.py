@@ -196,7 +196,7 @@ class PostgresDatabase:
         return False
 
     @contextmanager
-    def listen_connection(self) -> Iterator[Any]:
+    def listen_connection(self) -> Iterator[TimeoutConnection | None]:
         """Yield a dedicated autocommit connection for LISTEN, or None behind a pooler, where LISTEN does not work."""
         with self._translate_errors(), self._connect() as connection:
             connection.autocommit = True
@@ -207,7 +207,7 @@ class PostgresDatabase:
         reset_if_forked()
         self._engine.dispose()
 
-    def _connect(self) -> Any:
+    def _connect(self) -> TimeoutConnection:
         defaults: dict[str, Any] = {
             "connect_timeout": CONNECT_TIMEOUT_S,
             "application_name": "celeriac results",

@@ -24,7 +24,7 @@ _POOLED_POLL_S = 0.1
 
 
 class Subscriber:
-    """One waiter's `celeriac.backends.waiting.Subscription`."""
+    """Wakes one waiting caller when a result that it subscribed to may have been stored."""
 
     def __init__(self, callback: Callable[[], None] | None = None) -> None:
         self._callback = callback

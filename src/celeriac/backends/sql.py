@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celery import states
 from celery.result import GroupResult
@@ -27,6 +27,9 @@ from celeriac.backends.waiting import WaitingBackend
 from celeriac.errors import ResultsError
 from celeriac.events import emit
 
+if TYPE_CHECKING:
+    from celery import Celery
+
 _IDS_PER_READ = 1000
 #: How often, and for how long, a writing process deletes expired rows.
 _PRUNE_EVERY_S = 1.0
@@ -45,7 +48,7 @@ class SqlBackend(WaitingBackend, ChordBackend):
     supports_result_compression = True
     supports_failure_expires = True
 
-    def __init__(self, app: Any, url: str | None, database: Database, place: str, **kwargs: Any) -> None:
+    def __init__(self, app: Celery, url: str | None, database: Database, place: str, **kwargs: Any) -> None:
         super().__init__(app, url=url, **kwargs)
         self.apply_retry_defaults()
         self.database, self.place = database, place
@@ -78,7 +81,7 @@ class SqlBackend(WaitingBackend, ChordBackend):
                 emit("backends", "results.late_write_refused", task_id=outcome.task_id, state=outcome.state)
 
     def check_write_allowed(self, task_id: str, run: Attempt) -> WriteDecision:
-        """Return whether a write by this attempt would be accepted."""
+        """Return whether this attempt may store a result. A stored success or a later attempt prevents that."""
         BUFFER.flush()
         return self._read_write_decision(task_id, run)
 
@@ -182,7 +185,7 @@ class SqlBackend(WaitingBackend, ChordBackend):
         return self.database.reclaim_space(for_s)
 
     def _prune_if_due(self) -> None:
-        """Prune if it is due, using at most a fifth of this process's time."""
+        """Delete expired rows if that is due, using at most a fifth of this process's time."""
         if time.monotonic() < self._prune_at:
             return
         self._prune_at = time.monotonic() + _PRUNE_EVERY_S

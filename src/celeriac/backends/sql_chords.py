@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celeriac.backends.base import Payload
 from celeriac.backends.chords import ChordAction, ChordPart, ChordProgress, FinishedPart, next_chord_action
@@ -15,6 +15,9 @@ from celeriac.backends.sql_tables import (
     write_decision_parameters,
     write_decision_query,
 )
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 #: How long the marker of a task that was added to a chord is kept.
 _NOTED_S = 3600.0
@@ -33,7 +36,12 @@ class SqlChords:
     """
 
     def __init__(
-        self, database: Database, decode: Any, *, keep_s: float | None, keep_fired_s: float | None
+        self,
+        database: Database,
+        decode: Callable[[Payload], dict[str, Any]],
+        *,
+        keep_s: float | None,
+        keep_fired_s: float | None,
     ) -> None:
         self._database, self._decode = database, decode
         self._keep_s, self._keep_fired_s = keep_s, keep_fired_s
@@ -107,7 +115,7 @@ class SqlChords:
         return self._database.transaction()
 
     def _store_part(self, execute: Execute, part: ChordPart) -> tuple[int, int]:
-        """Store one part, and return the changes to the numbers of arrived and failed parts."""
+        """Store one header task's outcome, and return how the chord's finished and failed counts change."""
         failed, payload = part.failed, _to_bytes(part.payload)
         current = execute(self._standing, write_decision_parameters(part.task_id, part.run)).fetchone()
         if current is not None:
@@ -207,7 +215,7 @@ class SqlChords:
             execute(f"DELETE FROM {self._groups} WHERE group_id = :id", {"id": _manifest_id(group_id)})
 
     def delete_expired(self) -> bool:
-        """Delete one batch of expired chords and their parts, and return whether there may be more."""
+        """Delete one batch of expired chords with their header task outcomes, and return whether there may be more."""
         is_expired = f"expires_at <= {self._database.dialect.now}"
         with self._database.autocommit_executor() as execute:
             if execute(f"SELECT 1 FROM {self._chords} WHERE {is_expired} LIMIT 1", {}).fetchone() is None:

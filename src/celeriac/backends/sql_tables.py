@@ -124,7 +124,7 @@ CREATE TABLE {p}chord_parts (
 
 
 def unexpired_condition(sql: Dialect) -> str:
-    """Return the condition that row `r` has not expired."""
+    """Return the SQL condition that the row with the alias `r` has not expired."""
     return f"(r.expires_at IS NULL OR r.expires_at > {sql.now})"
 
 

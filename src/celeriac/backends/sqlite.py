@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celeriac.backends.chords import ChordPart
 from celeriac.backends.sql import SqlBackend
@@ -20,6 +20,9 @@ from celeriac.backends.sql_tables import Execute
 from celeriac.backends.sqlite_file import ResultsFile
 from celeriac.backends.waiting import Subscription
 from celeriac.errors import ResultsError
+
+if TYPE_CHECKING:
+    from celery import Celery
 
 __all__ = ["SQLiteBackend"]
 
@@ -30,7 +33,7 @@ _READ_ANYWAY_S = 1.0
 
 
 class SQLiteChords(SqlChords):
-    """Chord state in which the successful parts of a batch of tasks share one disk sync."""
+    """Chord storage in SQLite. Header tasks that succeed share one disk sync, which precedes their acknowledgements."""
 
     _database: ResultsFile
 
@@ -42,7 +45,7 @@ class SQLiteChords(SqlChords):
 class SQLiteBackend(SqlBackend):
     """Stores results, groups and chords in an SQLite file."""
 
-    def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
+    def __init__(self, app: Celery, url: str | None = None, **kwargs: Any) -> None:
         path = path_from_url(url or "")
         if url and url == app.conf.broker_url:
             # Projects that come from Redis often use one URL for both, but a file cannot hold both.

@@ -9,7 +9,7 @@ import base64
 import json
 import time
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from celery.canvas import Signature, maybe_signature
@@ -18,6 +18,9 @@ from kombu.utils import json as kombu_json
 
 from celeriac.security import ReceivedMessage, message_guard_of
 
+if TYPE_CHECKING:
+    from celery import Celery
+
 #: The maximum number of chords being sent. Older entries belong to sends that were abandoned.
 _SENDING_MAX = 1000
 #: The content type of the message in which a body is encrypted or signed.
@@ -25,7 +28,7 @@ _JSON = "application/json"
 
 
 class ChordManifest(msgspec.Struct, frozen=True, kw_only=True):
-    """The manifest of an open chord.
+    """The stored body and header task ids of an unfinished chord, from which it can be finished if messages are lost.
 
     Attributes:
         parts: For each part in header order, the ids of its task and of its predecessors. Empty if they are unknown.
@@ -41,7 +44,7 @@ class ChordManifest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PendingChords:
-    """The chords that this process is sending. Celery provides their body and parts before their size."""
+    """The body and header of each chord that this process is sending, kept until Celery reports its size."""
 
     def __init__(self) -> None:
         self._chords: dict[str, tuple[Any, Any]] = {}
@@ -52,8 +55,11 @@ class PendingChords:
             self._chords.pop(next(iter(self._chords)), None)
         self._chords[group_id] = (results, body)
 
-    def encode_manifest(self, app: Any, group_id: str) -> bytes:
-        """Encode a chord's manifest. It is empty if the chord is unknown or cannot be serialized as JSON."""
+    def encode_manifest(self, app: Celery, group_id: str) -> bytes:
+        """Encode a chord's body and header task ids for storage.
+
+        The result is empty if the chord is unknown or cannot be serialized as JSON.
+        """
         results, body = self._chords.pop(group_id, (None, None))
         if body is None:
             return b""
@@ -70,8 +76,8 @@ class PendingChords:
             return b""
 
 
-def decode_manifest(app: Any, group_id: str, note: bytes) -> ChordManifest:
-    """Decode a chord's manifest.
+def decode_manifest(app: Celery, group_id: str, note: bytes) -> ChordManifest:
+    """Decode a chord's stored body and header task ids.
 
     Raises:
         SecurityError: If its key is not available, or it has been tampered with.
@@ -106,7 +112,7 @@ def _ancestor_ids(result: Any) -> Iterator[str]:
         result = result.parent
 
 
-def _encrypt_or_sign_body(app: Any, group_id: str, body: dict[str, Any]) -> dict[str, Any]:
+def _encrypt_or_sign_body(app: Celery, group_id: str, body: dict[str, Any]) -> dict[str, Any]:
     """Return the manifest's body field, encrypted or signed if the app's messages are."""
     guard = message_guard_of(app)
     if guard is None:
@@ -118,7 +124,7 @@ def _encrypt_or_sign_body(app: Any, group_id: str, body: dict[str, Any]) -> dict
     return {"message": [base64.b64encode(closed.body).decode(), *closed[1:4]]}
 
 
-def _verify_and_decrypt_body(app: Any, group_id: str, manifest: dict[str, Any]) -> Any:
+def _verify_and_decrypt_body(app: Celery, group_id: str, manifest: dict[str, Any]) -> Any:
     guard = message_guard_of(app)
     if guard is None or "message" not in manifest:
         return manifest["body"]

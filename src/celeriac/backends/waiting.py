@@ -22,7 +22,7 @@ _SHORTEST_S = 0.001
 
 
 class Subscription(Protocol):
-    """Signals to one waiter that the store may have changed."""
+    """Tells one caller that is waiting for results when to read the store again."""
 
     def has_changes(self) -> bool:
         """Return whether the store should be read now. The first call returns True."""

@@ -1,4 +1,4 @@
-"""Answers that are combined from several stores, each with a list of the stores that could not answer."""
+"""Query results that are combined from all stores of pending tasks. Each lists the stores that were unavailable."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from celeriac.pending.store import PendingCount, PendingTask, UnsupportedOperati
 
 @dataclass(frozen=True)
 class UnavailableStore:
-    """A store that could not answer.
+    """A store of pending tasks that could not be queried, so its tasks are missing from a result.
 
     Attributes:
         store: The name of the store.
@@ -55,7 +55,7 @@ class PendingCounts:
 
     @property
     def queues(self) -> tuple[str, ...]:
-        """The names of all queues that a store mentioned, sorted."""
+        """The sorted names of all queues for which any store reported a count."""
         return tuple(sorted({count.queue for count in self._matching_counts()}))
 
     def total(
@@ -151,7 +151,7 @@ class RemovalResult:
 
 @dataclass(frozen=True)
 class ExportResult:
-    """The number of tasks that were handed over, by queue. The stores in `gaps` may still hold tasks."""
+    """The number of tasks that were moved to another broker, by queue. The stores in `gaps` may still hold tasks."""
 
     queues: Mapping[str, int]
     gaps: tuple[UnavailableStore, ...] = ()

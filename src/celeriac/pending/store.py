@@ -113,7 +113,7 @@ class UnsupportedOperation(BrokerError):
 
 
 class PendingStore(Protocol):
-    """A place that holds unfinished tasks.
+    """A store that holds unfinished tasks, such as the broker, the spool or the outbox.
 
     Every method raises `UnsupportedOperation` if the store cannot perform it, and another `CeleriacError` if
     the store is unavailable. `count`, `find` and `scan` never create or change anything.
@@ -121,7 +121,7 @@ class PendingStore(Protocol):
 
     @property
     def name(self) -> str:
-        """What messages call this store, such as "spool" or "coordination store"."""
+        """The store's name in output and error messages, such as "spool" or "coordination store"."""
 
     @property
     def states(self) -> Collection[PendingState]:
@@ -144,7 +144,7 @@ class PendingStore(Protocol):
         """
 
     def export(self, target: Celery) -> Iterator[Mapping[str, int]]:
-        """Hand all tasks over to an app that uses another broker. Yield each batch's size by queue.
+        """Move all tasks to an app that uses another broker. For each batch, yield the number of tasks by queue.
 
         Tasks are copied first and deleted second, so an interrupted export can be repeated. A store that
         `target` also uses keeps its tasks and yields nothing.

@@ -71,7 +71,7 @@ class _ForkBlockingThreads:
 
 
 class _OwningProcess:
-    """The process that the registered resources currently belong to."""
+    """The id of the process that owns the registered resources, and its state for detecting and delaying forks."""
 
     def __init__(self) -> None:
         self.pid = self.resetting_pid = os.getpid()

@@ -1,7 +1,7 @@
 """File locks, which the kernel releases when their holder exits or is killed.
 
-`lock` belongs to the open file, so children that inherit the descriptor hold it too. `lock_for_process` is not
-inherited, but closing any descriptor of the file releases it.
+A lock from `lock_file` belongs to the open file, so children that inherit the descriptor hold it too. A lock from
+`lock_for_process` is not inherited, but closing any descriptor of the file releases it.
 """
 
 from __future__ import annotations

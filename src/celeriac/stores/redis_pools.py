@@ -118,7 +118,7 @@ def _ignore_failed_address(_: Address | None) -> None:
 
 
 class _FailoverAddressList:
-    """Uses one address until it fails, and then the next."""
+    """A list of Redis addresses that stays on one address until it fails, and then moves to the next."""
 
     def __init__(self, addresses: Sequence[Address]) -> None:
         self._addresses = list(dict.fromkeys(addresses))

@@ -15,7 +15,10 @@ _STOPPING = 0
 
 
 class PoolProcessState:
-    """The current process's role in a worker pool. `is_ours` is true in a pool process."""
+    """Flags that a worker shares with its pool processes: whether it is stopping, and which are storing a result.
+
+    `is_ours` is true in a pool process.
+    """
 
     def __init__(self) -> None:
         self.is_ours = False

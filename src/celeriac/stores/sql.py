@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakSet, WeakValueDictionary
 
 from sqlalchemy import URL, Connection, Dialect, Engine, QueuePool, create_engine, event, make_url
@@ -31,6 +31,9 @@ from celeriac.stores.forks import (
     reset_if_forked,
 )
 from celeriac.stores.postgres import create_schema
+
+if TYPE_CHECKING:
+    from sqlite3 import Cursor
 
 CONNECT_TIMEOUT_S = 10
 #: How long a thread waits for a busy connection, or for the first one to open, before it opens another.
@@ -94,7 +97,7 @@ class ForkSafePool(QueuePool):
 
 
 class ElasticPool(ForkSafePool):
-    """A pool that opens a further connection only after waiting briefly for a busy one.
+    """An SQLAlchemy pool that waits briefly for a busy connection before it opens another one.
 
     A process has several background threads, and would otherwise keep a connection for each. `open_connection` closes
     the further connections when they are no longer needed.
@@ -216,7 +219,7 @@ def _prepare_sqlite(connection: sqlite.Connection, _record: object) -> None:
     connection.execute("PRAGMA foreign_keys = ON")
 
 
-def _execute_with_retry(cursor: Any, statement: str, parameters: Any, _context: object) -> bool:
+def _execute_with_retry(cursor: Cursor, statement: str, parameters: Any, _context: object) -> bool:
     sqlite.retry_while_locked(cursor.execute, sqlite.LOCK_WAIT_S, statement, parameters)
     return True
 

@@ -219,7 +219,7 @@ class AdaptiveBatchSize:
 
     Args:
         longest_s: How long one batch may block other writers.
-        most: The maximum number of rows in a batch.
+        max_rows: The maximum number of rows in a batch.
     """
 
     def __init__(self, longest_s: float, max_rows: int) -> None:

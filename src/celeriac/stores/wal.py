@@ -18,7 +18,9 @@ from celeriac.stores.space import SPARE_BYTES
 
 
 class WriteAheadLog:
-    """The log of one connection. Close it together with the connection.
+    """The write-ahead log of one SQLite connection, which can be synced to disk outside the write lock.
+
+    Close it together with the connection.
 
     If the file is not in write-ahead mode, SQLite syncs every commit itself, and the methods do nothing.
     """
@@ -52,7 +54,7 @@ class WriteAheadLog:
                 raise _to_sqlite_error(error, sqlite3.SQLITE_IOERR_FSYNC) from error
 
     def restart_if_long(self, connection: sqlite3.Connection) -> None:
-        """Let the log start again from its beginning if it has outgrown its limit. Call this after a commit.
+        """Checkpoint and restart the write-ahead log if it has outgrown its size limit. Call this after a commit.
 
         SQLite's automatic checkpoint cannot finish while other processes keep writing. The log would then grow, and
         every commit would run another checkpoint. This one briefly blocks writers, and gives up if the file is busy.

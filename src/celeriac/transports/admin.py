@@ -21,7 +21,7 @@ REPLY_SUFFIX = f".reply{MAILBOX_SUFFIX}"
 
 
 class Deferrals(msgspec.Struct, frozen=True):
-    """The delayed messages of one queue that workers have sent back to wait for one reason.
+    """The number of a queue's tasks that workers have postponed because of a rate limit or a circuit breaker.
 
     Attributes:
         first_sent_at: When the oldest was first sent, in epoch seconds, if that is known.
@@ -134,7 +134,7 @@ class BrokerAdmin(Protocol):
         """Return the consumers that hold a lease, including dead ones whose lease has not expired."""
 
     def workers_without_lease(self) -> list[str]:
-        """Return the names of workers that have a mailbox but no lease, such as stock Celery workers.
+        """Return the names of workers that have a remote control queue but no lease, such as stock Celery workers.
 
         A killed worker leaves its mailbox behind, so only a reply proves that one of these is alive.
         """
@@ -155,7 +155,10 @@ def is_internal(queue: str) -> bool:
 
 
 def with_worker_name(consumer: ConsumerState) -> ConsumerState:
-    """Name a consumer after the worker whose mailbox it reads, and omit its internal queues."""
+    """Return a copy of the consumer that has its Celery worker's name and lists only task queues.
+
+    The worker's name is taken from the remote control queue that the consumer reads.
+    """
     mailboxes = [queue for queue in consumer.queues if queue.endswith(MAILBOX_SUFFIX)]
     names = [queue.removesuffix(MAILBOX_SUFFIX) for queue in mailboxes if not queue.endswith(REPLY_SUFFIX)]
     return msgspec.structs.replace(

@@ -18,7 +18,9 @@ from celeriac.transports.unacked import UnackedMessages
 
 
 class LeasingChannel(ChannelFeatures, Channel):
-    """A channel mixin for drivers that fetch messages under a lease. It must precede kombu's virtual channel.
+    """A kombu channel mixin that holds fetched messages under a lease, so that they are requeued if the process dies.
+
+    It must precede kombu's virtual channel in the list of base classes.
 
     It extends AMQP with `mark_started` (see docs/architecture.md), and any thread may acknowledge or reject.
     """
@@ -59,7 +61,7 @@ class LeasingChannel(ChannelFeatures, Channel):
 
     @property
     def lease(self) -> Any:
-        """The process's lease, or None before anything is consumed."""
+        """This process's lease on its fetched messages, or None if it has not started consuming."""
         return self.connection.lease if self.connection is not None else None
 
     @cached_property
@@ -131,7 +133,7 @@ class LeasingChannel(ChannelFeatures, Channel):
         return self._delivery.deliver_available() if self.consumed_queue_names else 0
 
     def request_fetch(self) -> None:
-        """Fetch in the next iteration."""
+        """Make the next event loop iteration fetch messages from the broker."""
         self._delivery.request_fetch()
 
     def is_in_delivery_loop(self) -> bool:
@@ -142,7 +144,7 @@ class LeasingChannel(ChannelFeatures, Channel):
 
     @property
     def is_between_iterations(self) -> bool:
-        """Whether the loop's next fetch will carry the acknowledgements, which saves a round trip."""
+        """Whether pending acknowledgements will be sent with the event loop's next fetch, which saves a round trip."""
         return self.has_loop and bool(self.consumed_queue_names) and not self._delivery.is_running
 
     @property
@@ -173,25 +175,30 @@ class LeasingChannel(ChannelFeatures, Channel):
 
     @property
     def undelivered_count(self) -> int:
-        """The number of prefetched messages. They are the last ones of the latest batch."""
+        """The number of messages that have been fetched but not yet passed to a consumer.
+
+        They are the last messages of the latest batch.
+        """
         count: int = self._delivery.undelivered_count
         return count
 
     @property
     def is_batch_stalled(self) -> bool:
-        """Whether the prefetched messages have waited too long."""
+        """Whether prefetched messages have waited over 100 ms for a running task, and should be requeued."""
         is_stalled: bool = self._delivery.is_batch_stalled
         return is_stalled
 
     def set_batch_callback(self, callback: Callable[[Sequence[tuple[str, str]]], None]) -> None:
-        """Pass the queues and delivery tags of every batch of more than one message to `callback`.
+        """Register a callback that receives the queue and delivery tag of each message in a fetched batch.
+
+        It is not called for a batch of one message.
 
         The caller becomes responsible for requeuing the messages that are prefetched behind a slow task.
         """
         self._delivery.on_batch = callback
 
     def release_prefetched(self) -> None:
-        """Requeue the prefetched messages without counting a delivery, and fetch single messages again."""
+        """Requeue the prefetched messages without counting a crash against them, and reset the batch size to one."""
         try:
             self._delivery.requeue_and_reset_batch()
         except BrokerUnavailable as error:
@@ -204,7 +211,7 @@ class LeasingChannel(ChannelFeatures, Channel):
     # Acknowledging.
 
     def mark_started(self, delivery_tag: str) -> None:
-        """Record that a message's task has started, so that the delivery counts if this process dies."""
+        """Record that a message's task has started, so that a crash of this process counts towards its crash limit."""
         self.qos.mark_started(delivery_tag)
 
     def before_acks(self) -> None:

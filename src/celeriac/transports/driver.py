@@ -45,7 +45,7 @@ class ChannelFeatures:
 
     @property
     def has_loop(self) -> bool:
-        """Whether an event loop flushes this channel's acknowledgements when it is woken."""
+        """Whether this channel has an event loop, which sends its buffered acknowledgements when it is woken."""
         return False
 
     @property
@@ -54,10 +54,10 @@ class ChannelFeatures:
         return False
 
     def mark_started(self, delivery_tag: Any) -> None:
-        """Record that a message is running, so that a crash of this process counts against it."""
+        """Record that a message's task has started, so that a crash of this process counts towards its crash limit."""
 
     def length_for_max_length(self, queue: str) -> int | None:
-        """Return the length that `max_length` applies to, or None if that is the size that a declaration reports."""
+        """Return the queue length to compare with `max_length`, or None to use the size that a declaration reports."""
         return None
 
     def current_broker_tag(self, delivery_tag: Any) -> Any:
@@ -94,7 +94,9 @@ class EditableChannel(Protocol):
     def hide_and_revoke_matching(
         self, queues: Sequence[str], choice: MessageFilter, until: float | None
     ) -> Iterator[list[Any]]:
-        """Yield pages of matching unreserved messages, marked as revoked and hidden until the time `until`.
+        """Find matching messages that no worker has fetched, mark them as revoked, and yield them in pages.
+
+        Each message is hidden from workers until the time `until`.
 
         If `until` is None, the messages are only read.
         """
@@ -114,10 +116,10 @@ _PLAIN_TRANSPORT = TransportFeatures()
 
 
 def channel_features(channel: object) -> ChannelFeatures:
-    """Return the features of any channel, including one of kombu's own transports."""
+    """Return the channel if it has Celeriac's extra methods, or otherwise an object that has their defaults."""
     return channel if isinstance(channel, ChannelFeatures) else _PLAIN_CHANNEL
 
 
 def transport_features(transport: object) -> TransportFeatures:
-    """Return the features of any transport, including one of kombu's own."""
+    """Return the transport if it has Celeriac's extra methods, or otherwise an object that has their defaults."""
     return transport if isinstance(transport, TransportFeatures) else _PLAIN_TRANSPORT

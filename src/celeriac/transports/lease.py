@@ -21,7 +21,9 @@ logger = logging.getLogger(__name__)
 
 
 class Lease(ABC):
-    """Registers a process as a consumer. If the lease expires, the process registers again under a new id.
+    """A time-limited registration of this process as a consumer, which a background thread keeps renewing.
+
+    If the lease expires, its messages are requeued and the process registers again under a new id.
 
     Args:
         name: The consumer's display name. Defaults to the host and process id.
@@ -65,7 +67,7 @@ class Lease(ABC):
 
     @abstractmethod
     def _renew_if_due(self) -> None:
-        """Renew this lease and reap expired ones, if either is due."""
+        """Renew this lease, and requeue the messages of consumers whose lease has expired, if either is due."""
 
     @abstractmethod
     def _release(self) -> None:
@@ -92,7 +94,7 @@ class Lease(ABC):
         self._disconnect()
 
     def suspend_renewals(self) -> None:
-        """Leave renewals to the parent process, if they use transactions.
+        """Stop renewing the lease in this process if renewals use transactions. The parent process renews it instead.
 
         A task that holds the GIL could stop the lease thread inside a transaction, which would block other processes.
         """

@@ -44,7 +44,10 @@ class QueueOrder:
         return sorted(queues, key=lambda queue: self._last_turn.get(queue, 0))
 
     def record_delivery(self, queue: str) -> None:
-        """Record that a queue has had its turn. Fetched messages do not count, because they may be requeued."""
+        """Record that a message was delivered from a queue, which moves the queue to the end of the round-robin order.
+
+        Messages that were only fetched do not count, because they may be requeued.
+        """
         self._last_turn[queue] = next(self._turns)
 
     def fetch_limit_per_queue(self, capacity: int, queues: Sequence[str]) -> int:
@@ -56,7 +59,7 @@ class QueueOrder:
     def sort_into_delivery_order(
         self, items: list[Item], queue_of: Callable[[Item], str], priority_of: Callable[[Item], int]
     ) -> list[Item]:
-        """Put a batch that was fetched queue by queue into delivery order."""
+        """Sort a batch that was fetched queue by queue, so that it follows the round-robin and priority options."""
         takes_turns = self._strategy == "round_robin"
         if len(items) < 2 or not (takes_turns or self.lowest_first):
             return items

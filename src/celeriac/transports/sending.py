@@ -55,7 +55,7 @@ class OutgoingMessage(NamedTuple):
 
     @property
     def is_new_work(self) -> bool:
-        """Whether a full queue may refuse it. Retries, dead letters and other follow-ups are always accepted."""
+        """Whether a full queue may reject this message. Retries, dead letters and other follow-ups are accepted."""
         headers = self.message["headers"] or {}
         return not (
             headers.get("retries")
@@ -66,7 +66,7 @@ class OutgoingMessage(NamedTuple):
 
     @property
     def is_persistent(self) -> bool:
-        """Whether it must survive a power failure (AMQP delivery mode 2)."""
+        """Whether the message must survive a power failure (AMQP delivery mode 2)."""
         return self.message["properties"].get("delivery_mode") != 1
 
 
@@ -93,7 +93,7 @@ def match_bindings(
 
 
 class BlockingQueueFull(Exception):
-    """A blocking queue is full, and nothing was stored."""
+    """Raised when a queue with `when_full = "block"` is full. Nothing was stored, and the sender should retry."""
 
     def __init__(self, error: QueueFull) -> None:
         super().__init__(str(error))

@@ -72,7 +72,7 @@ class BrokerSettings:
 
     @property
     def capabilities(self) -> Capabilities:
-        """The features of the broker."""
+        """The features that this kind of broker supports."""
         return capabilities_of(self.url)
 
     @property

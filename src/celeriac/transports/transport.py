@@ -49,7 +49,7 @@ class DeliveringTransport(TransportFeatures, base.Transport):
 
     @abstractmethod
     def _request_immediate_iteration(self) -> None:
-        """Make the loop run another iteration without sleeping."""
+        """Make the event loop run another iteration without sleeping."""
 
     def _seconds_until_poll(self) -> float:
         """Return the seconds until the next poll."""
@@ -123,7 +123,7 @@ class DeliveringTransport(TransportFeatures, base.Transport):
             self._request_immediate_iteration()
 
     def _set_due_timer(self) -> bool:
-        """Set a timer for the next delayed message, and return whether it was changed."""
+        """Set an event loop timer for when the next delayed message is due, and return whether the timer changed."""
         return False
 
 
@@ -138,7 +138,7 @@ class LeasingTransport(DeliveringTransport):
     - `consumer_name`, `lease`, `clock`: The consumer's name, its lease in seconds, and the clock to use.
     - `before_acks`: The import path of a `PreAckBuffer`, which writes buffered results before acknowledgements.
     - `send_within`: How many seconds a send may wait for a full queue.
-    - `takes_early`: Deliver the delayed messages that `ripen` has released, with a unique id in `sent_as`.
+    - `takes_early`: Deliver the delayed messages that `promote_delayed` made ready, with a unique `sent_as`.
     """
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
@@ -194,7 +194,10 @@ class LeasingTransport(DeliveringTransport):
             channel.request_fetch()
 
     def _disconnect_if_failover_is_up(self) -> None:
-        """End the connection, so that its owner reconnects to the address at which senders are now publishing."""
+        """Raise `BrokerUnavailable` if the current address is down and another address in the failover list responds.
+
+        The worker then reconnects to that address, where publishers are already sending their tasks.
+        """
         client: Any = self.client
         if time.monotonic() < self._check_failover_at:
             return

@@ -30,7 +30,7 @@ class PreAckBuffer(Protocol):
     """A buffer that must be flushed before acks are sent. The transport option `before_acks` is its import path."""
 
     def begin(self) -> None:
-        """Note that a connection in this process has started consuming, and will call `flush` before it sends acks."""
+        """Start buffering, because a connection has begun to consume and will call `flush` before it sends acks."""
         ...
 
     def flush(self) -> None:
@@ -38,7 +38,7 @@ class PreAckBuffer(Protocol):
         ...
 
     def end(self) -> None:
-        """Note that the connection has stopped consuming."""
+        """Stop buffering, because the connection has stopped consuming."""
         ...
 
 
@@ -69,8 +69,8 @@ class UnackedMessages(QoS):
     """kombu's QoS for leased messages. It maps delivery tags to the channel's own references to held messages.
 
     The channel must provide `held_message(tag)`, `remove_acked(acked)`, `requeue_rejected(held)`,
-    `return_to_queue(held)`, `set_started_mark(held)`, `unmark(held)`, `before_acks()`, `is_in_delivery_loop()` and
-    `wake()`. `remove_acked` returns how many of the messages the consumer still held.
+    `return_to_queue(held)`, `set_started_mark(held)`, `clear_started_mark(held)`, `before_acks()`,
+    `is_in_delivery_loop()` and `wake()`. `remove_acked` returns how many of the messages the consumer still held.
     """
 
     def __init__(self, channel: Any, prefetch_count: int = 0) -> None:
@@ -238,9 +238,7 @@ class UnackedMessages(QoS):
                 self._leaving[threading.get_ident()] = [held for held in leaving if held not in acked]
 
     def request_ack_flush(self) -> None:
-        """Send the buffered acks now if this thread is the one that sends them, and otherwise wake the loop to do
-        it.
-        """
+        """Send the buffered acks now if called from the event loop. Otherwise, wake the loop so that it sends them."""
         if self.channel.is_in_delivery_loop():
             self.write_acks()
         else:
@@ -269,7 +267,10 @@ class UnackedMessages(QoS):
         self.report_late_acks(len(acked) - removed)
 
     def report_late_acks(self, count: int) -> None:
-        """Report acks that arrived too late, unless an earlier unconfirmed write may have already applied them."""
+        """Log `count` acks that the broker ignored because this consumer's lease on the messages had expired.
+
+        Nothing is logged after a request whose reply was lost, because that request may have applied the acks.
+        """
         self._leaving.pop(threading.get_ident(), None)
         if self.in_doubt:
             self.in_doubt = False

@@ -9,7 +9,10 @@ _NEWS, _NO_NEWS = b"!", b"."
 
 
 class Waker:
-    """A pipe that stays readable from `wake` until `clear`. It is created unless both non-blocking ends are given."""
+    """A pipe that wakes an event loop from another thread. It stays readable from `wake` until `clear`.
+
+    A new pipe is created unless the caller passes both ends of a non-blocking one.
+    """
 
     def __init__(self, reading: int | None = None, writing: int | None = None) -> None:
         if reading is None or writing is None:
@@ -24,7 +27,7 @@ class Waker:
         return self._reading
 
     def wake(self, *, is_news: bool = True) -> None:
-        """Wake the loop. With `is_news` it also fetches, and otherwise it only runs one iteration."""
+        """Wake the event loop. If `is_news` is true, the loop also fetches messages from the broker."""
         if self._is_signalled:
             # Skip redundant writes. Each one releases the GIL, which is costly when hundreds of tasks finish at once.
             return

@@ -73,7 +73,7 @@ class PostgresAdmin:
         self._database = database
 
     def queues(self, only: Collection[str] | None = None) -> list[QueueState]:
-        """Return all queues, including Celery's internal ones."""
+        """Return the state of all queues, including Celery's internal ones, or of those in `only`."""
         rows = self._database.read(_QUEUES, {"only": None if only is None else list(only)})
         deferred = self._database.read(_DEFERRED) if only is None and any(row[2] for row in rows) else []
         return [

@@ -40,7 +40,7 @@ SELECT {STORED}, m.old_claim FROM m LEFT JOIN {{schema}}.celeriac_payloads AS p 
 
 
 class Channel(LeasingChannel, EditingChannel):
-    """A channel. All channels of a connection share its lease.
+    """A kombu channel of the PostgreSQL broker. All channels of a connection share its lease.
 
     Attributes:
         started: The messages whose tasks are running.
@@ -128,7 +128,7 @@ class Channel(LeasingChannel, EditingChannel):
         self.requeue(messages, was_delivered=True)
 
     def requeue_rejected(self, held: HeldMessage) -> None:
-        """Requeue a rejected message. The delivery is counted if its task had started."""
+        """Requeue a rejected message. If its task had started, this counts as a crash towards the crash limit."""
         self.requeue([held], was_delivered=True, crashes=int(held in self.started))
 
     def dead_letter(self, item: FetchedMessage, why: str, reason: str = "malformed") -> None:
@@ -171,7 +171,7 @@ class Channel(LeasingChannel, EditingChannel):
         return str(self.lease.consumer) if self.lease is not None else ""
 
     def takeover_guard(self) -> None:
-        """Do nothing, because the lease already protects this consumer's messages until it expires."""
+        """Return no lock. The lease already keeps other consumers from taking these messages until it expires."""
 
     def renew_consumer(self, consumer: str) -> float:
         """Extend another consumer's lease if it still exists, and return the length of a lease in seconds."""
@@ -195,6 +195,6 @@ class Channel(LeasingChannel, EditingChannel):
         ]
 
     def end_dead_consumer(self, consumer: str) -> None:
-        """End a dead consumer's lease, and requeue its remaining messages without counting a delivery."""
+        """End a dead consumer's lease, and requeue its remaining messages without counting a crash against them."""
         requeued = self.database.write("SELECT * FROM {schema}.celeriac_release(%s, false)", (int(consumer),))
         self.connection.notify(queue for (queue,) in requeued)

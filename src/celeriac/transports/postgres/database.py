@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from queue import Empty, Queue
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakSet, WeakValueDictionary
 
 from celeriac.errors import BrokerError
@@ -30,6 +30,9 @@ from celeriac.stores.forks import (
 from celeriac.stores.postgres import create_schema
 from celeriac.stores.postgres_connection import TimeoutConnection
 from celeriac.transports.postgres.schema import VERSION, schema_sql
+
+if TYPE_CHECKING:
+    from psycopg.abc import Params
 
 #: The timeout of statements that read or delete a whole queue.
 SLOW_TIMEOUT_S = 60.0
@@ -112,7 +115,7 @@ def connect(url: PostgresUrl, options: Options) -> Session:
 
 
 class _ConnectionSlot:
-    """The right to hold one connection."""
+    """One place in the connection pool. It holds a connection once that has been opened."""
 
     session: Session | None = None
     returned_at = 0.0
@@ -218,7 +221,7 @@ class ConnectionPool:
                     self._close_oldest()
 
     def remove_user(self, user: object) -> None:
-        """Close the connections if `user` was the last one."""
+        """Unregister a user of the pool, and close the idle connections if no user remains."""
         reset_if_forked()
         with self._lock:
             self._users.discard(user)
@@ -255,13 +258,13 @@ class Database:
         self.url = pool.url
         self.options = options
 
-    def write(self, statement: str, values: Any = None, *, timeout_s: float = 0.0) -> list[Any]:
+    def write(self, statement: str, values: Params | None = None, *, timeout_s: float = 0.0) -> list[Any]:
         """Run and commit a statement, creating the tables first if necessary. Return its rows."""
         with self.session() as session:
             self._find_tables(session, create=True)
             return self._execute(session, statement, values, timeout_s)
 
-    def read(self, statement: str, values: Any = None, *, timeout_s: float = 0.0) -> list[Any]:
+    def read(self, statement: str, values: Params | None = None, *, timeout_s: float = 0.0) -> list[Any]:
         """Run a statement like `write`, but return no rows if the tables do not exist."""
         with self.session() as session:
             has_tables = self._find_tables(session, create=False)
@@ -286,7 +289,9 @@ class Database:
                 self.pool.has_tables = False
             raise errors.to_broker_error(error, self.url) from error
 
-    def _execute(self, session: Session, statement: str, values: Any, timeout_s: float) -> list[Any]:
+    def _execute(
+        self, session: Session, statement: str, values: Params | None, timeout_s: float
+    ) -> list[Any]:
         session.timeout_s = max(session.timeout_s, timeout_s)
         # Only function calls are prepared. The cached plan of any other statement could date from an empty table.
         is_call = statement.startswith("SELECT * FROM {schema}.") and not session.is_pooled

@@ -42,7 +42,7 @@ class _IndexRescanSchedule:
 
 
 class _FetchCursor:
-    """Where the next fetch from one set of queues resumes its searches."""
+    """The index positions at which the next fetch from a set of queues resumes, so that it skips deleted rows."""
 
     def __init__(self) -> None:
         self.position: object = None
@@ -98,7 +98,7 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         self._notified_at = time.monotonic()
 
     def allow_immediate_query(self) -> None:
-        """Let the next iteration query the server."""
+        """Reset the backoff after empty fetches, so that the next event loop iteration queries the server."""
         self._misses = 0
         self.request_fetch()
 

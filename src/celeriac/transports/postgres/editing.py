@@ -55,7 +55,7 @@ class EditingChannel(SendingChannel):
     def hide_and_revoke_matching(
         self, queues: Sequence[str], choice: MessageFilter, until: float | None
     ) -> Iterator[list[Any]]:
-        """Yield matching tasks in pages, each marked as revoked and delayed until `until`.
+        """Find matching queued messages, mark them as revoked, hide them until `until`, and yield them in batches.
 
         A worker revokes the tasks that have not been deleted with `delete_hidden_messages` by then. If `until` is None,
         nothing is changed.

@@ -124,11 +124,11 @@ class Lease(lease.Lease):
             self.waker.wake()
 
     def requeue_unconfirmed_claim(self, claim: int) -> None:
-        """Have the next renewals requeue the messages of a fetch that failed but may have been committed."""
+        """Remember a failed fetch that the server may have committed, so that later renewals requeue its messages."""
         self._lost_claims.append((self._renewals + _LOST_CLAIM_CHECKS, claim))
 
     def renew(self) -> None:
-        """Renew the lease, or register under a new id if it has been reaped."""
+        """Renew the lease, or register under a new consumer id if it has already expired and been removed."""
         with self._changing:
             requested_at = time.monotonic()
             running = [

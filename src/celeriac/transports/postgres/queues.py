@@ -42,7 +42,7 @@ class DeclaredQueue:
     def message_count(self) -> int:
         return self._count(self.queue)
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[str | int]:
         return iter((self.queue, self.message_count, self.consumer_count))
 
     def __getitem__(self, index: Any) -> Any:

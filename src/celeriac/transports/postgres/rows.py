@@ -44,7 +44,7 @@ class MessageColumns(msgspec.Struct, omit_defaults=True, kw_only=True):
 
 
 class HeldMessage(NamedTuple):
-    """A claimed message. `claim` identifies the fetch, and is 0 if the message needs no acknowledgement."""
+    """A reference to a fetched message. `claim` is the id of the fetch, or 0 if no acknowledgement is needed."""
 
     claim: int
     id: int

@@ -31,7 +31,7 @@ Route = dict[str, float | None]
 
 
 class _BoundedQueueCount(NamedTuple):
-    """A bounded queue's last count, and how many more messages may be sent without another."""
+    """The last measured length of a queue with `max_length`, and how many messages may be sent before recounting."""
 
     counted_at: float
     allowance: int
@@ -144,7 +144,7 @@ class MessageWriter:
         return limits
 
 
-def _unconfirmed_attempt(outgoing: Sequence[OutgoingMessage]) -> tuple[Any, ...] | None:
+def _unconfirmed_attempt(outgoing: Sequence[OutgoingMessage]) -> tuple[str, int, int] | None:
     """Return the id, number and size of the unconfirmed send of exactly these messages, if there was one."""
     attempt = outgoing[0].message["properties"].get(ATTEMPT)
     if not isinstance(attempt, tuple) or attempt[2:] != (len(outgoing),):

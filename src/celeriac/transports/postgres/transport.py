@@ -76,7 +76,7 @@ class Transport(LeasingTransport, virtual.Transport):
         self.notifier.notify(self.database, queues)
 
     def declare_and_remember(self, queue: str, binding: object, statement: str, values: Any) -> None:
-        """Declare a queue, or one of its bindings, and remember how."""
+        """Run the statement that declares a queue or a binding, and remember it so that it can be repeated."""
         self.database.write(statement, values)
         self.declarations.setdefault(queue, {})[binding] = statement, values
 

@@ -38,7 +38,7 @@ _PREFETCH_CHANGE_INTERVAL_S = 1.0
 
 @dataclass
 class _Subscription:
-    """A consumer as the application sees it. At the server it is a succession of consumers.
+    """One `basic_consume` call of the application. It outlives the RabbitMQ consumers that are started for it.
 
     Attributes:
         tag: The application's consumer tag.
@@ -349,7 +349,10 @@ class Channel(ChannelFeatures, RecoverableChannel):
                 subscription.needs_check = self.needs_maintenance = True
 
     def maintain_consumers(self) -> None:
-        """Restart stopped consumers and apply a changed prefetch count. Called by the thread that reads."""
+        """Restart stopped consumers and apply a changed prefetch count.
+
+        Only the thread that reads the socket may call this.
+        """
         self.needs_maintenance = False
         try:
             for subscription in list(self._subscriptions.values()):
@@ -362,7 +365,7 @@ class Channel(ChannelFeatures, RecoverableChannel):
             raise
 
     def _maintain_subscription(self, subscription: _Subscription) -> bool:
-        """Return True if the subscription needs no further attention."""
+        """Restart a subscription's consumer or update its prefetch count. Return False if this must be called again."""
         assert self.owner is not None
         topology, queue = self.owner.topology, subscription.queue
         try:
@@ -412,7 +415,7 @@ class Channel(ChannelFeatures, RecoverableChannel):
         return self._prefetch_count or sys.maxsize
 
     def _apply_prefetch(self, subscription: _Subscription, server_tag: str) -> bool:
-        """Replace a consumer whose prefetch count is outdated, once that makes a difference.
+        """Restart a consumer to apply a changed prefetch count, once the old count is too low or too high for its load.
 
         RabbitMQ fixes the count when a consumer starts, and does not count the messages of its predecessor. A
         replacement therefore starts only while fewer messages are held than the count allows, so that the total

@@ -60,11 +60,11 @@ class RabbitMQCrashCounter:
             self._run_on_channel(publish_marker)
 
     def undo_last(self, task_id: str) -> None:
-        """Remove the latest marker, because the worker was stopped and did not crash."""
+        """Undo the latest `add`, because the worker was stopped and did not crash."""
         self._run_on_channel(lambda channel: channel.basic_get(_MARKER_PREFIX + task_id, no_ack=True))
 
     def forget(self, task_id: str) -> None:
-        """Remove all markers of a finished task."""
+        """Delete the crash count of a task that has finished."""
         self._run_on_channel(lambda channel: channel.queue_delete(_MARKER_PREFIX + task_id))
 
     def _run_on_channel(self, action: Callable[[Any], Any]) -> Any:

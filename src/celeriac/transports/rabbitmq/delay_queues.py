@@ -58,7 +58,10 @@ _PLAIN_NAME = re.compile(r"[A-Za-z0-9_-]{1,150}")
 
 
 def exit_queue_name(queue: str) -> str:
-    """Return the name of a queue's exit queue. It is one word of a topic, so no other binding matches it."""
+    """Return the name of the queue that forwards due messages from the delay queues to `queue`.
+
+    The name contains no dots, so no other topic binding matches it.
+    """
     if not _PLAIN_NAME.fullmatch(queue):
         digest = hashlib.sha256(queue.encode()).hexdigest()[:12]
         queue = f"{re.sub(r'[^A-Za-z0-9_-]', '_', queue)[:130]}~{digest}"
@@ -66,12 +69,12 @@ def exit_queue_name(queue: str) -> str:
 
 
 def delayed_route(queue: str) -> tuple[str, str]:
-    """Return the exchange and the binding key through which a queue receives messages from the last level."""
+    """Return the exchange and the binding key through which a queue receives messages whose delay has ended."""
     return CELERY_DELAYED_DELIVERY_EXCHANGE, "*." * MAX_NUMBER_OF_BITS_TO_USE + queue
 
 
 def sample_delay_entity_names(queues: Iterable[str]) -> list[str]:
-    """Return one name of each kind that delaying the tasks of these queues uses."""
+    """Return examples of the queue and exchange names that delays use, for checking the user's permissions on them."""
     return [_LEVELS[-1], _LEVELS[0], CELERY_DELAYED_DELIVERY_EXCHANGE, *map(exit_queue_name, queues)]
 
 
@@ -95,7 +98,7 @@ def stated_expiry_s(transport_options: Mapping[str, Any]) -> float | None:
 
 
 def count_delayed(channel: Any) -> int:
-    """Return the number of messages in all delay levels."""
+    """Return the total number of messages in RabbitMQ's delay queues."""
     total = 0
     for name in _LEVELS:
         try:
@@ -145,7 +148,10 @@ class DelayQueues:
         self._exits: dict[str, str] = {}
 
     def route(self, queue: str, delay_s: int) -> tuple[str, str]:
-        """Return the exchange and routing key for the first stage of a delay, after checking that its path exists."""
+        """Return the exchange and routing key that delay a message, after making sure that the delay queues exist.
+
+        A long delay is shortened. The worker that receives the message early delays it again.
+        """
         if delay_s > (longest_s := self._longest_delay_stage_s(queue)):
             # A power of two passes through only one level.
             delay_s = 1 << longest_s.bit_length() - 1
@@ -196,7 +202,7 @@ class DelayQueues:
             self._exits.clear()
 
     def keep_alive(self, queues: Collection[str]) -> int | None:
-        """Mark the levels and the exit queues that may be needed as used, and recreate missing ones.
+        """Reset the expiry timers of the delay queues that may be needed, and recreate those that are missing.
 
         Returns:
             None if delays have never been used, 0 if no task is delayed, and otherwise the approximate number of
@@ -270,7 +276,7 @@ class DelayQueues:
         self._restart_queue_expiry(channel, name)
 
     def _bind_without_exit_queue(self, channel: Any, queue: str) -> None:
-        """Do without an exit queue, for a user whose permissions cover only the levels."""
+        """Bind a task queue directly to the delay exchange, because the user may not declare a forwarding queue."""
         channel.queue_bind(queue, *delayed_route(queue))
         self._exits[queue] = queue
         self._used_at[queue] = time.monotonic()

@@ -22,7 +22,10 @@ _CURRENT_TOKEN = re.compile(r"current is '(\w+)'")
 
 
 def establish_identity(channel: Any, queue: str) -> str | None:
-    """Return a queue's identity, after giving it one if necessary. Return None if RabbitMQ refuses that."""
+    """Return a random token that changes if the queue is recreated, assigning one if necessary.
+
+    Return None if RabbitMQ refuses the declaration.
+    """
     try:
         identity = _declare_exchange(channel, queue, os.urandom(8).hex())
         channel.queue_bind(queue, _exchange_name(queue))
@@ -41,7 +44,7 @@ def has_identity(channel: Any, queue: str, identity: str) -> bool:
 
 
 def _declare_exchange(channel: Any, queue: str, token: str) -> str | None:
-    """Declare the exchange with a token, and return the token that it has."""
+    """Declare the exchange that stores a queue's token. Return its token, which may be an earlier one."""
     try:
         # This is the only argument that RabbitMQ compares with that of an existing exchange.
         arguments = {"alternate-exchange": token}

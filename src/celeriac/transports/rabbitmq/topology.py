@@ -81,7 +81,7 @@ class _Outage(NamedTuple):
 
 
 class Topology:
-    """Makes the declarations of one connection.
+    """Declares one connection's queues, exchanges and bindings, and tracks which queues are unavailable.
 
     Each declaration uses a temporary channel. RabbitMQ closes a channel whose request it refuses, which would requeue
     the messages that the channel is holding.
@@ -272,7 +272,7 @@ class Topology:
         return not isinstance(probe.error, NotFound) if probe.error else probe.consumer_count > 0
 
     def identify_queue(self, queue: str) -> str | None:
-        """Return the identity of a queue that the server can replace without notice, and otherwise None."""
+        """Return a token that changes if the queue is recreated, or None if RabbitMQ reports such deletions itself."""
         options = self.declared_queue_options(queue)
         if options is None or "x-queue-type" in self.differing.get(queue, ""):
             return None
@@ -301,7 +301,7 @@ class Topology:
         return self._probes[queue]
 
     def _poll_probe(self, queue: str) -> bool:
-        """Start or check a passive declaration. Return True once it shows that a real one will not hang."""
+        """Check in the background whether a queue responds. Return True once declaring it is known not to hang."""
         probe = self._get_queue_probe(queue)
         is_slow = time.monotonic() - probe.started_at > _PROBE_TIMEOUT_S
         if not probe.is_done:

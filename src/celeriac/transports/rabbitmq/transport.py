@@ -250,7 +250,7 @@ class Transport(DeliveringTransport, RecoverableTransport):
         self._limit_reply_time()
 
     def keep_connected(self) -> None:
-        """Replace a lost or unresponsive connection in the background, although it does not consume."""
+        """Enable automatic reconnection in the background for a connection that does not consume."""
         self.reconnects = True
         self._limit_reply_time()
 
@@ -431,7 +431,7 @@ class Transport(DeliveringTransport, RecoverableTransport):
                 self.wake()
 
     def start_ack_flushing(self) -> None:
-        """Start flushing results before acknowledgements, and sending acknowledgements while the loop is busy."""
+        """Start buffering results, and start the thread that sends acks and heartbeats while the loop is busy."""
         # Tasks can start before the event loop does. Celery's own reconnection would run them a second time.
         self.reconnects = True
         if self._stop_settling is None:

@@ -93,10 +93,10 @@ class RedisAdmin:
         # The settings of a plan that declares no queues contain only the dead-letter queue.
         self._discovers_queues = len(settings.queues) <= 1
         self._discovered: tuple[float, set[str]] | None = None
-        self._opened: tuple[Client, Any] | None = None
+        self._opened: tuple[Client, Keys] | None = None
 
-    def _open(self) -> tuple[Client, Any]:
-        """Return the connected client and the key layout."""
+    def _open(self) -> tuple[Client, Keys]:
+        """Return the Redis client and the builder of key names, connecting first if necessary."""
         if self._opened is not None and self._connection.has_failover:
             try:
                 self._opened[0].call("TIME")
@@ -119,7 +119,10 @@ class RedisAdmin:
         return self._opened
 
     def queues(self, only: Collection[str] | None = None) -> list[QueueState]:
-        """Return all queues, including Celery's internal ones. Only a full listing counts stock workers' messages."""
+        """Return the state of all queues, including Celery's internal ones, or of those in `only`.
+
+        Messages that stock Celery workers have reserved are counted only if `only` is None.
+        """
         server, keys = self._open()
         names = self._known_queue_names() if only is None else sorted(only)
         now = time.time()
@@ -150,7 +153,10 @@ class RedisAdmin:
         return states if only is not None else list(map(self._add_deferral_counts, states))
 
     def _add_deferral_counts(self, state: QueueState) -> QueueState:
-        """Count a queue's deferred tasks. The search ends after `_DEFERRAL_GAP` delayed messages without any."""
+        """Return a queue's state with the number of tasks that are postponed by a rate limit or a circuit breaker.
+
+        The scan stops after `_DEFERRAL_GAP` consecutive delayed messages without such a task.
+        """
         server, keys = self._open()
         counts: Counter[str] = Counter()
         places: dict[str, int] = {}
@@ -272,7 +278,7 @@ class RedisAdmin:
                     return found
         return found
 
-    def _iter_raw_messages(self, server: Client, keys: Any, queue: str) -> Iterator[bytes]:
+    def _iter_raw_messages(self, server: Client, keys: Keys, queue: str) -> Iterator[bytes]:
         for key in keys.priority_list_keys(queue):
             start = 0
             while page := server.call("LRANGE", key, start, start + _PAGE - 1):
@@ -285,7 +291,7 @@ class RedisAdmin:
             )
 
     def _find_in_queue(
-        self, server: Client, keys: Any, queue: str, task_id: str
+        self, server: Client, keys: Keys, queue: str, task_id: str
     ) -> Iterator[MessageLocation]:
         wanted = task_id.encode()
         ahead = 0
@@ -486,7 +492,7 @@ def _parse_running_messages(reported: bytes | None) -> set[tuple[str, int]]:
 
 
 def _encoded_search_patterns(text: str) -> list[bytes]:
-    """Return the forms of a text in a message: plain, and base64-encoded at each of the three offsets."""
+    """Return the byte strings to search for: the text itself, and its base64 encoding at each of three offsets."""
     octets = text.encode()
     # The first and last base64 characters also depend on the neighbouring bytes.
     spelt = (b64encode(b"\0" * shift + octets).rstrip(b"=") for shift in range(3))

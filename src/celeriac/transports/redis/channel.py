@@ -194,7 +194,7 @@ class LeasingChannel(Leasing, SendingChannel):
         self._delivery.requeue_held(helds, "0")
 
     def requeue_rejected(self, held: HeldMessage) -> None:
-        """Requeue a rejected message. The delivery is counted if its task had started."""
+        """Requeue a rejected message. If its task had started, this counts as a crash towards the crash limit."""
         self._delivery.requeue_held([held], "1" if held in self.started else "0")
         self.started.discard(held)
         self._delivery.request_fetch()
@@ -259,7 +259,7 @@ class LeasingChannel(Leasing, SendingChannel):
         return self.lease.consumer if self.lease is not None else ""
 
     def takeover_guard(self) -> None:
-        """Do nothing, because the lease already protects this consumer's messages until it expires."""
+        """Return no lock. The lease already keeps other consumers from taking these messages until it expires."""
 
     def renew_consumer(self, consumer: str) -> float:
         lease_s: float = self.connection.lease_s
@@ -285,7 +285,7 @@ class LeasingChannel(Leasing, SendingChannel):
                 yield fetched.held.tag, fetched
 
     def end_dead_consumer(self, consumer: str) -> None:
-        """End a dead consumer's lease, and requeue its remaining messages without counting a delivery."""
+        """End a dead consumer's lease, and requeue its remaining messages without counting a crash against them."""
         self.connection.take_lease(self).end_dead_lease(consumer, self._queues_of_consumer(consumer))
 
     def _queues_of_consumer(self, consumer: str) -> list[str]:

@@ -21,7 +21,10 @@ _REPLICA_TIMEOUT_MS = 900
 
 
 class PushTemplate(NamedTuple):
-    """The pre-encoded parts of a push transaction: before the messages, before the sequence number, and after it."""
+    """The constant bytes of the Redis transaction that publishes messages to one list, encoded once for reuse.
+
+    They go before the messages, between the messages and the sequence number, and after that number.
+    """
 
     sender: str
     before: bytes
@@ -30,7 +33,10 @@ class PushTemplate(NamedTuple):
 
 
 class TrackingPrefix:
-    """Commands that precede a call in the same write if client tracking is on. Their replies are discarded."""
+    """Encoded commands that ask Redis to report changes to some keys. They are sent just before a script call.
+
+    They are skipped if client tracking is off, and their replies are discarded.
+    """
 
     def __init__(self, commands: Sequence[Sequence[Argument]]) -> None:
         self.count = len(commands)
@@ -59,12 +65,12 @@ class Client:
 
     @property
     def used_server_clients(self) -> Sequence[Client]:
-        """The clients of the individual servers that have been used."""
+        """The client of each Redis server that has been contacted so far. Outside a cluster, that is this client."""
         return (self,)
 
     @property
     def all_server_clients(self) -> Sequence[Client]:
-        """The clients of all servers."""
+        """The client of each Redis master. Outside a cluster, that is this client."""
         return self.used_server_clients
 
     @property
@@ -142,11 +148,11 @@ class Client:
         return replies
 
     def push(self, by: PushTemplate, number: int, raws: Sequence[bytes]) -> bool:
-        """Store messages without a script, under a new sequence number. Return False if nothing was stored."""
+        """Try to publish messages with a transaction instead of a Lua script. Return False if nothing was stored."""
         return False
 
     def invalidate_watch(self) -> None:
-        """Record that a script is about to write the sender's key."""
+        """Discard any WATCH on the sender's sequence number, because a script is about to write that key."""
 
     def disconnect(self) -> None:
         """Close the connection. The next call opens a new one."""
@@ -196,7 +202,7 @@ class Client:
         return self._connection
 
     def _initialize_connection(self, connection: Any) -> None:
-        """Initialize a new connection."""
+        """Run setup commands on a new connection. Subclasses override this."""
 
     def _drop_connection(self) -> None:
         connection, self._connection = self._connection, None

@@ -109,8 +109,9 @@ class ClusterClient(Client, Generic[MasterClient]):
             batch = [requests[index] for index in indexes]
             try:
                 replies = self._call_master_or_fail_fast(
-                    master, lambda client, batch=batch: call(client, batch)
-                )  # type: ignore[misc]
+                    master,
+                    lambda client, batch=batch: call(client, batch),  # type: ignore[misc]
+                )
             except BrokerError as error:
                 if not cluster_redirection(error.__cause__):
                     raise
@@ -135,7 +136,7 @@ class ClusterClient(Client, Generic[MasterClient]):
             time.sleep(_PAUSE_S)
 
     def _call_master_or_fail_fast(self, master: Address, call: Callable[[MasterClient], Reply]) -> Reply:
-        """Call one master, failing fast if it has just been unresponsive so that it does not delay other calls."""
+        """Call one master. If it was unreachable within the last second, raise that error again without waiting."""
         if master in self._unavailable:
             until, error = self._unavailable[master]
             if time.monotonic() < until:

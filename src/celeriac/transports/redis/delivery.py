@@ -8,7 +8,7 @@ from base64 import b64decode
 from collections.abc import Iterable, Sequence
 from itertools import groupby
 from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
@@ -23,6 +23,9 @@ from celeriac.transports.redis.envelope import expires_at
 from celeriac.transports.redis.lease import MARKS_KEPT_S
 from celeriac.transports.redis.notifier import LOOK_EVERY_S, tracking_commands
 from celeriac.transports.redis.scripts import FETCH, GIVE_BACK
+
+if TYPE_CHECKING:
+    from celeriac.transports.redis.client import Client
 
 #: The number of queue sequences whose packed keys are cached.
 _PACKED_MAX = 200
@@ -142,7 +145,7 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
     def fetch(
         self, acking: list[str], unacked_only: list[str], room: int, *, tracks: bool = False
     ) -> list[FetchedMessage]:
-        """Fetch up to `room` messages, and write pending acknowledgements.
+        """Fetch up to `room` messages, and send the pending acknowledgements in the same request.
 
         A consumer passes `tracks`. The server then reports changes, and queues that are consumed without
         acknowledgements are fetched in full batches.
@@ -250,7 +253,7 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         return packed
 
     def _write_acks_separately(self, apart: list[HeldMessage], carried: list[HeldMessage]) -> None:
-        """Write acknowledgements for other queues or an earlier consumer id, which the fetch cannot carry."""
+        """Send the acks that a fetch cannot include: those for other queues or for an earlier consumer id."""
         try:
             removed = self._channel.remove_acked(apart)
         except BrokerError:
@@ -262,7 +265,9 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
     def _recover_unconfirmed(
         self, consumer: str, queues: Iterable[str], capacity: int
     ) -> list[FetchedMessage]:
-        """Return up to `capacity` messages that a fetch without a reply has leased, and requeue the rest.
+        """Recover the messages that an earlier fetch reserved before its reply was lost.
+
+        Up to `capacity` of them are returned, and the rest are requeued.
 
         Requeueing all of them would loop forever on a message that is too large to arrive within the timeout.
         """
@@ -311,7 +316,7 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             return FetchedMessage(held, int(parked[:1]), None, raw)
         return FetchedMessage(held._replace(mark=mark), int(parked[:1]), int(count), raw)
 
-    def requeue_held(self, helds: Sequence[HeldMessage], mark: str, server: Any = None) -> int:
+    def requeue_held(self, helds: Sequence[HeldMessage], mark: str, server: Client | None = None) -> int:
         """Requeue messages at their original positions, and return how many the consumer still held.
 
         `mark` is "-" for undelivered messages, "0" to flag them as redelivered, and "1" to also count a crash.

@@ -24,11 +24,11 @@ class Keys:
         self.consumers = f"{prefix}celeriac:consumers"
 
     def ready_list_key(self, queue: str, priority: int) -> str:
-        """Return the list of ready messages for a priority. For priority 0 it has the queue's name."""
+        """Return the key of the list of ready messages with this priority. For priority 0, it is the queue's name."""
         return f"{self._prefix}{queue}{self._separator}{priority}" if priority else f"{self._prefix}{queue}"
 
     def priority_list_keys(self, queue: str) -> list[str]:
-        """Return a queue's lists for priorities 0 to 9."""
+        """Return the keys of a queue's ten lists, for priorities 0 to 9."""
         return [self.ready_list_key(queue, priority) for priority in PRIORITIES]
 
     def delayed_set_key(self, queue: str) -> str:

@@ -79,7 +79,7 @@ class Lease(lease.Lease):
         return time.monotonic() - moment < max(self._lease_s / 2, 2.0)
 
     def register_queue(self, queue: str) -> None:
-        """Take a lease on a queue, and reap its expired consumers."""
+        """Register as a consumer of a queue, and requeue the messages of its consumers whose lease has expired."""
         if queue in self._queues:
             return
         with self._changing:
@@ -105,7 +105,9 @@ class Lease(lease.Lease):
                 self._release_queue(queue)
 
     def on_expired(self, consumer: str) -> None:
-        """Register under a new id if `consumer` is the current one.
+        """Register this process under a new consumer id after its lease expired.
+
+        Nothing happens if `consumer` is not the current id.
 
         If this fails, nothing is fetched until a renewal has completed the registration.
         """
@@ -207,7 +209,10 @@ class Lease(lease.Lease):
             raise first_error
 
     def _renew_and_reap(self, queue: str) -> bool:
-        """Renew the lease on a queue and reap its expired consumers. Return False if this lease had expired."""
+        """Renew the lease on a queue, and requeue the messages of its expired consumers.
+
+        Return False if this consumer's own lease had expired.
+        """
         reply = self._renew_queue_lease(queue)
         if reply[0] != b"1":
             self.on_expired(self.consumer)

@@ -50,7 +50,7 @@ _EVENT_KEYS = (
 
 
 class TrackingNotifier:
-    """Receives the tracking notifications of a fetching connection on a second connection.
+    """A second Redis connection that receives client tracking notifications when a consumed queue's keys change.
 
     Attributes:
         works: False if the server refuses tracking, in which case the consumer must poll.
@@ -122,14 +122,17 @@ class TrackingNotifier:
         return False
 
     def close_detached(self) -> None:
-        """Close the detached connections. Only the thread that watches their descriptors may call this."""
+        """Close the notification connections that are no longer in use.
+
+        Only the thread that polls their file descriptors may call this.
+        """
         with self._changing:
             detached, self._detached = self._detached, []
         for connection in detached:
             connection.disconnect()
 
     def detach(self) -> None:
-        """Stop using the connection, and leave it for `close_detached`."""
+        """Stop using the notification connection. It stays open until `close_detached` is called."""
         with self._changing:
             attached, self._attached = self._attached, None
             if attached is not None:
@@ -137,7 +140,7 @@ class TrackingNotifier:
 
 
 class WatchingClient(Client):
-    """A client with tracking enabled. Its `notifier` receives the notifications."""
+    """A Redis client with CLIENT TRACKING enabled, so that its `notifier` learns when a queue's keys change."""
 
     def __init__(self, pool: Any, at: str) -> None:
         super().__init__(pool, at)

@@ -51,14 +51,17 @@ def _execute_raw_transaction(socket: Any, transaction: bytes) -> bytes:
 
 
 class PushingClient(Client):
-    """A client that uses the fast path for large messages, and for small ones from the second consecutive push."""
+    """A Redis client that publishes with a MULTI/EXEC transaction, which is faster than a Lua script.
+
+    It does so for large messages, and for small ones from a sender's second consecutive publish.
+    """
 
     _may_watch = True
     _last = ""
     _watching: tuple[Any, str] = None, ""
 
     def push(self, by: PushTemplate, number: int, raws: Sequence[bytes]) -> bool:
-        """Store messages under a new sequence number. Return False if nothing was stored and the script must be used.
+        """Publish messages with a transaction. Return False if nothing was stored, so that the caller uses the script.
 
         Raises:
             BrokerUnavailable: If the connection fails. The messages may have been stored.
@@ -94,7 +97,10 @@ class PushingClient(Client):
         self._last, self._watching = "", (None, "")
 
     def _watch_sender_key(self, connection: Any, sender: str, *, at_once: bool) -> bool:
-        """Watch the sender's key and return whether that worked. Without `at_once`, skip the sender's first push."""
+        """Send WATCH for the key that holds the sender's sequence number, and return whether it is now watched.
+
+        Unless `at_once` is true, nothing is sent for a sender's first publish.
+        """
         is_first, self._last = self._last != sender, sender
         if (is_first and not at_once) or not self._may_watch:
             return False

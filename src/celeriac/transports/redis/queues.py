@@ -238,7 +238,10 @@ class SendingChannel(QueuedMessagesMixin, stock.Channel):
 
 
 class ClusterSendingChannel(SendingChannel):
-    """The publishing side on a cluster. kombu's client follows the master of the slot that stores the bindings."""
+    """Declares queues and publishes messages on a Redis Cluster.
+
+    kombu's own client connects to the master of the hash slot that stores the bindings.
+    """
 
     connection_class = MasterConnection
     connection_class_ssl = MasterTlsConnection

@@ -36,7 +36,7 @@ _PUSHED_MAX = 4000
 
 
 class QueuedMessage(msgspec.Struct, frozen=True, gc=False):
-    """A message for one queue.
+    """An encoded message that is ready to be stored in one queue.
 
     Attributes:
         due: When a delayed message becomes ready, in seconds since the epoch.
@@ -54,7 +54,10 @@ class QueuedMessage(msgspec.Struct, frozen=True, gc=False):
     is_new: bool = True
 
     def is_unconditional_push_to(self, queue: str, priority: int) -> bool:
-        """Return whether the message goes to this list unconditionally."""
+        """Return whether the message can simply be appended to the list for this queue and priority.
+
+        That requires a new task without a delay, a deduplication key or a length limit.
+        """
         asks_nothing = self.due is None and self.once is None and self.max_length is None
         return asks_nothing and self.is_new and self.queue == queue and self.priority == priority
 
@@ -134,7 +137,7 @@ class _SendScriptCall:
     """The keys and arguments of one call of send.lua."""
 
     def __init__(self, keys: Keys, name: str, number: int, *, is_new: bool) -> None:
-        """Start a request. `name` is the sender's key."""
+        """Start an empty call. `name` is the key that holds the sender's sequence number."""
         self._names = keys
         self.keys = [name]
         self._indexes = {name: 1}
@@ -288,7 +291,7 @@ def _message_properties(outgoing: OutgoingMessage) -> dict[str, Any]:
 
 
 def _unconfirmed_attempt(outgoing: Sequence[OutgoingMessage]) -> SendAttempt | None:
-    """Return the unconfirmed attempt in which exactly these messages were sent before, if any."""
+    """Return the earlier attempt to send exactly these messages, if one failed without a reply from the server."""
     stored = _message_properties(outgoing[0]).get(ATTEMPT)
     if not isinstance(stored, tuple) or any(
         _message_properties(message).get(ATTEMPT) != stored for message in outgoing

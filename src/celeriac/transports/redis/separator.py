@@ -65,7 +65,7 @@ def require_separator(settings: BrokerSettings) -> None:
 
 
 def binding_separator(binding: str) -> str | None:
-    """Return the separator of a binding to a direct or fanout exchange, whose pattern is empty."""
+    """Infer the separator from a stored binding of a direct or fanout exchange, in which it appears twice in a row."""
     if Channel.sep in binding:
         return str(Channel.sep)
     for length in range(1, _MAX_LENGTH + 1):

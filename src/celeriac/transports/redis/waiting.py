@@ -28,7 +28,10 @@ class QueuedMessagesMixin:
     _server: Client
 
     def promote_delayed(self, queue: str, at_most: int) -> int:
-        """Make delayed messages ready early, for a connection with `takes_early`. Return their number."""
+        """Make up to `at_most` delayed messages ready before their ETA, and return how many there were.
+
+        The connection must have the transport option `takes_early`.
+        """
         keys = [*self.keys.priority_list_keys(queue), self.keys.delayed_set_key(queue)]
         return int(self._server.run(RIPEN, keys, (at_most,)))
 
@@ -39,7 +42,7 @@ class QueuedMessagesMixin:
     def hide_and_revoke_matching(
         self, queues: Sequence[str], choice: MessageFilter, until: float | None
     ) -> Iterator[list[Any]]:
-        """Yield matching tasks in batches, each marked as revoked and delayed until `until`.
+        """Find matching queued messages, mark them as revoked, hide them until `until`, and yield them in batches.
 
         A worker revokes the tasks that have not been deleted with `delete_hidden_messages` by then. If `until` is None,
         nothing is changed.

@@ -69,7 +69,7 @@ class SQLiteAdmin:
             yield self._connection
 
     def queues(self, only: Collection[str] | None = None) -> list[QueueState]:
-        """Return all queues, including Celery's internal ones."""
+        """Return the state of all queues, including Celery's internal ones, or of those in `only`."""
         with self._read_connection() as db:
             now = self._clock.wall()
             rows = db.execute(_QUEUES, (now,)).fetchall() if db else []

@@ -86,7 +86,7 @@ class SQLiteDeliverer(delivery.MessageDeliverer[Fetched]):
 
 
 class Channel(LeasingChannel, SendingChannel):
-    """A channel. All channels of a connection share its file connection and its lease."""
+    """A kombu channel of the SQLite broker. All channels of a connection share its file connection and its lease."""
 
     def __init__(self, connection: Any, **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
@@ -131,7 +131,7 @@ class Channel(LeasingChannel, SendingChannel):
             messages.requeue(db, held, redelivered=True)
 
     def requeue_rejected(self, held: tuple[int, int]) -> None:
-        """Requeue a rejected message. If its task had started, count the delivery, which may dead-letter it."""
+        """Requeue a rejected message. If its task had started, count a crash, which may dead-letter the message."""
         owner, number = held
         rule, lease = self.connection.dead_letter_policy, self.lease
         with self.store.write_transaction() as db:
@@ -162,7 +162,7 @@ class Channel(LeasingChannel, SendingChannel):
         return str(self.lease.number) if self.lease is not None else ""
 
     def takeover_guard(self) -> LivenessLock | None:
-        """Return a guard that reserves this consumer's messages for its holder if this process dies."""
+        """Return a lock that lets only its holder take over this consumer's messages if this process dies."""
         return LivenessLock(self.store.location.folder, self.lease.number) if self.lease is not None else None
 
     def renew_consumer(self, consumer: str) -> float:
@@ -200,14 +200,17 @@ class Channel(LeasingChannel, SendingChannel):
         return 0 if found is None else found.length
 
     def promote_delayed(self, queue: str, at_most: int) -> int:
-        """Make delayed messages ready early, for a connection with `takes_early`. Return their number."""
+        """Make up to `at_most` delayed messages ready before their ETA, and return how many there were.
+
+        The connection must have the transport option `takes_early`.
+        """
         with self.store.write_transaction() as db:
             return messages.promote_delayed_early(db, queue, at_most)
 
     def hide_and_revoke_matching(
         self, queues: Sequence[str], choice: MessageFilter, until: float | None
     ) -> Iterator[list[Any]]:
-        """Yield matching tasks in batches, each marked as revoked and delayed until `until`.
+        """Find matching queued messages, mark them as revoked, hide them until `until`, and yield them in batches.
 
         A worker revokes the tasks that have not been deleted with `delete_hidden_messages` by then. If `until` is None,
         nothing is changed.
@@ -332,5 +335,5 @@ class Channel(LeasingChannel, SendingChannel):
         return found
 
 
-def _sql_placeholders(values: Any) -> str:
+def _sql_placeholders(values: Collection[object]) -> str:
     return ",".join("?" * len(values))

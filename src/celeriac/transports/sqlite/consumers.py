@@ -39,7 +39,10 @@ _open: WeakValueDictionary[Path, StartedMessages] = WeakValueDictionary()
 
 
 class StartedMessages:
-    """A shared page with the ids of a consumer's running messages. It holds up to 8,192 at a time."""
+    """A memory-mapped file that lists the ids of a consumer's running messages, up to 8,192 at a time.
+
+    Other processes read it after a crash, to find out which tasks had started.
+    """
 
     def __init__(self, folder: Path, consumer: int) -> None:
         self._path = consumer_file_path(folder, consumer)
@@ -68,7 +71,7 @@ class StartedMessages:
             self._free.append(slot)
 
     def page_bytes(self) -> bytes:
-        """Return the page's bytes."""
+        """Return the contents of the file without opening it again, which would release its lock."""
         return self._map[:]
 
     def close(self) -> None:
@@ -105,7 +108,7 @@ def consumer_file_path(folder: Path, consumer: int) -> Path:
 
 
 def started_message_ids(folder: Path, consumer: int) -> set[int]:
-    """Return the ids of a consumer's running messages, or none if its page is missing."""
+    """Return the ids of a consumer's running messages, or an empty set if the file that lists them is missing."""
     path = consumer_file_path(folder, consumer)
     own = _open.get(path)
     try:
@@ -137,7 +140,7 @@ def has_consumer_process_exited(folder: Path, consumer: int) -> bool:
 
 
 class ReapResult(NamedTuple):
-    """The result of reaping one consumer."""
+    """What happened to a dead consumer's messages: how many were requeued, and which became dead letters."""
 
     consumer: int
     name: str
@@ -156,7 +159,7 @@ def register_consumer(db: sqlite3.Connection, *, name: str, host: str, lease_s: 
 
 
 def renew_lease(db: sqlite3.Connection, consumer: int, clock: Clock) -> bool:
-    """Extend a lease. Return False if the consumer has been reaped."""
+    """Extend a consumer's lease. Return False if the consumer has already been removed as dead."""
     return (
         db.execute("UPDATE consumers SET renewed = ? WHERE id = ?", (clock.steady(), consumer)).rowcount == 1
     )
@@ -173,7 +176,7 @@ def unregister_queue(db: sqlite3.Connection, consumer: int, queue: str, now: flo
 
 
 def oldest_consumer(db: sqlite3.Connection) -> int | None:
-    """Return the number of the oldest consumer, which does the maintenance that only one has to do."""
+    """Return the id of the oldest consumer. Maintenance that only one process needs to do is assigned to it."""
     number: int | None = db.execute("SELECT min(id) FROM consumers").fetchone()[0]
     return number
 
@@ -194,7 +197,10 @@ def find_dead_consumers(db: sqlite3.Connection, folder: Path, clock: Clock) -> l
 def reap_consumer(
     db: sqlite3.Connection, folder: Path, consumer: int, rule: DeadLetterRule, now: float
 ) -> ReapResult | None:
-    """Requeue a dead consumer's messages and count its running ones. Return None if it was already reaped."""
+    """Remove a dead consumer and requeue its messages, counting a crash against those that were running.
+
+    Return None if another process has already removed it.
+    """
     row = db.execute("DELETE FROM consumers WHERE id = ? RETURNING name", (consumer,)).fetchone()
     if row is None:
         return None
@@ -217,14 +223,14 @@ def reap_consumer(
 
 
 def take_over_messages(db: sqlite3.Connection, successor: int, dead: int, now: float) -> list[StoredRow]:
-    """Transfer a dead consumer's messages to `successor` without counting a delivery, and return them oldest first."""
+    """Transfer a dead consumer's messages to `successor` without counting a crash, and return them oldest first."""
     db.execute("DELETE FROM consumers WHERE id = ?", (dead,))
     _unregister_queues(db, dead, now)
     return messages.transfer_messages(db, dead, successor)
 
 
 def unregister_consumer(db: sqlite3.Connection, consumer: int, now: float) -> set[str]:
-    """End a lease and requeue its messages without counting a delivery. Return their queues."""
+    """Remove a consumer and requeue its messages without counting a crash. Return the names of their queues."""
     touched = {
         queue for (queue,) in db.execute("SELECT DISTINCT queue FROM messages WHERE owner = ?", (consumer,))
     }

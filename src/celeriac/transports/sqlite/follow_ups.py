@@ -21,7 +21,10 @@ _FLOW_CONTROL_HEADERS = frozenset({wire.KEY, wire.PLACE, wire.CLAIM, wire.TICKET
 
 
 def sync_now_or_with_outcome(outgoing: Sequence[OutgoingMessage], sync: Callable[[], None]) -> None:
-    """Call `sync`, or leave that to the running task's result backend if the messages only continue that task."""
+    """Sync the broker's file to disk now, or defer the sync if the message is the running task's retry or next step.
+
+    A deferred sync runs before the task's result is stored.
+    """
     task = current_task()
     if (
         task is not None

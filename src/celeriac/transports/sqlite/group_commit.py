@@ -33,7 +33,7 @@ class _PendingSend:
 
 
 class GroupCommit:
-    """The queue of this process's sends to one file."""
+    """Combines concurrent publishes from this process's threads into shared transactions on one broker file."""
 
     def __init__(self) -> None:
         self._waiting: deque[_PendingSend] = deque()
@@ -98,5 +98,5 @@ _gatherings: dict[Path, GroupCommit] = {}
 
 
 def group_commit_for(path: Path) -> GroupCommit:
-    """Return the send queue of a file."""
+    """Return this process's `GroupCommit` for a broker file, creating it if necessary."""
     return _gatherings.setdefault(path, GroupCommit())

@@ -22,7 +22,10 @@ _SWEEP_EVERY_S = 5.0
 
 
 class Lease(lease.Lease):
-    """The lease of one process. Messages that were fetched under an earlier `number` have been requeued."""
+    """One process's registration as a consumer, renewed in the background. `number` is its current consumer id.
+
+    Messages that were fetched under an earlier id have been requeued.
+    """
 
     renews_in_transactions = True
 
@@ -75,7 +78,10 @@ class Lease(lease.Lease):
                 consumers.unregister_queue(db, self.number, queue, self._clock.wall())
 
     def on_expired(self, number: int) -> None:
-        """Register under a new number if `number` is the current one."""
+        """Register this process under a new consumer id after its lease expired.
+
+        Nothing happens if `number` is not the current id.
+        """
         with self._changing:
             if number == self.number:
                 emit("broker", "broker.lease_lapsed", consumer=self._name, returned="all that it held")
@@ -113,7 +119,7 @@ class Lease(lease.Lease):
             self.on_expired(self.number)
 
     def _reap_dead_consumers(self) -> None:
-        """Requeue the messages of dead and silent consumers."""
+        """Requeue the messages of consumers whose process has exited or whose lease has expired."""
         with self._store.read_connection() as db:
             gone = consumers.find_dead_consumers(db, self._folder, self._clock)
         for number in gone:

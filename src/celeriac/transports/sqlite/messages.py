@@ -152,7 +152,7 @@ def ack(db: sqlite3.Connection, held: Iterable[tuple[int, int]]) -> int:
 
 
 def requeue(db: sqlite3.Connection, held: Iterable[tuple[int, int]], *, redelivered: bool) -> int:
-    """Requeue messages by (owner, id) at their original positions, without counting a delivery."""
+    """Requeue messages, given as (owner, id), at their original positions without counting a crash."""
     return sum(
         db.execute(
             "UPDATE messages SET owner = NULL, redelivered = redelivered OR ? WHERE id = ? AND owner = ?",

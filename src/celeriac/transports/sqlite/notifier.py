@@ -20,7 +20,7 @@ from celeriac.transports.waker import Waker
 
 
 class PipeNotifier(Waker):
-    """One consumer's named pipe."""
+    """The named pipe through which publishers wake one consumer when its queues have new messages."""
 
     def __init__(self, folder: Path, name: str) -> None:
         self._folder = folder

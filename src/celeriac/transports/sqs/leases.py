@@ -22,7 +22,7 @@ LEASE_S = 60
 
 
 class VisibilityLeases:
-    """The messages that a channel holds, with their queue URLs by receipt handle. Thread-safe.
+    """Keeps extending the visibility timeout of a channel's unacknowledged SQS messages. Thread-safe.
 
     Args:
         client: Returns the boto3 client for a queue URL.

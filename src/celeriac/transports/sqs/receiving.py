@@ -104,7 +104,7 @@ class Receiver:
     def _hold_or_requeue(
         self, leases: VisibilityLeases, url: str, messages: list[Message], capacity: int
     ) -> None:
-        """Hold up to `capacity` messages, and requeue the rest."""
+        """Pass up to `capacity` received messages to the channel, and make the rest visible in SQS again."""
         accepted = [] if self._stopping.is_set() else messages[:capacity]
         leases.start_renewing(url, (message["ReceiptHandle"] for message in accepted))
         for message in messages[len(accepted) :]:
