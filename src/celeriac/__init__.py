@@ -81,7 +81,7 @@ def _check_versions() -> None:
     ]
     if not wrong:
         return
-    from shlex import quote  # noqa: PLC0415 - only then
+    from shlex import quote  # noqa: PLC0415 - needed only for the error
 
     from celeriac.errors import WrongVersion  # noqa: PLC0415
 
@@ -110,8 +110,8 @@ except ImportError as error:
 
 from kombu.transport import TRANSPORT_ALIASES  # noqa: E402 - another kombu may not have it
 
-# kombu finds the transport of a URL by its scheme in this table alone (it reads no entry points), so a name is entered
-# here; the transport itself is imported by the first connection that uses it.
+# kombu looks up a URL's transport only in this table, and reads no entry points. Each transport is imported when the
+# first connection uses it.
 TRANSPORT_ALIASES.setdefault("sqlite", "celeriac.transports.sqlite.transport:Transport")
 for _scheme in ("postgresql", "postgres", "django"):
     TRANSPORT_ALIASES.setdefault(_scheme, "celeriac.transports.postgres.transport:Transport")
@@ -134,7 +134,7 @@ _EXPORT_MODULES = {
 
 
 def __getattr__(name: str) -> Any:
-    # `import celeriac` must stay quick: Celery and the plan's reader are imported by the first name that needs them.
+    # Import public names on first use, so that `import celeriac` stays fast.
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     value = getattr(import_module(_EXPORT_MODULES.get(name, "celeriac.plan")), name)

@@ -1,4 +1,4 @@
-"""What Celeriac attaches to a Celery app: its plan, flow control, hooks and the destination of dead letters."""
+"""The state that Celeriac attaches to a Celery app: its plan, flow control, hooks and dead-letter publisher."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ def runtime_of(app: Celery) -> Runtime:
     return runtime
 
 
-def release_waiting_tasks(app: Any, headers: Mapping[str, Any], how: Literal["failed", "revoked"]) -> None:
+def release_waiting_tasks(app: Celery, headers: Mapping[str, Any], how: Literal["failed", "revoked"]) -> None:
     """Release the tasks that are waiting for a task that will not run again."""
     flow = runtime_of(app).gate
     if flow is not None:
@@ -144,7 +144,7 @@ def plan_with_only_policies(plan: Plan) -> Plan:
     return Plan(name=plan.name, tasks=plan.tasks)
 
 
-def plan_with_app_policies(app: Any) -> Plan | None:
+def plan_with_app_policies(app: Celery) -> Plan | None:
     """Return a plan with the app's policies, or None if it has none. This also works for an unpickled app."""
     runtime = getattr(app, "celeriac", None)
     if isinstance(runtime, Runtime):
@@ -153,19 +153,19 @@ def plan_with_app_policies(app: Any) -> Plan | None:
     return plan if isinstance(plan, Plan) else None
 
 
-def policy_of(plan: Plan, app: Any, task: str | None) -> Policy:
+def policy_of(plan: Plan, app: Celery, task: str | None) -> Policy:
     """Return a task's policy, including the parts that are declared in code if the task is registered."""
     known = app.tasks.get(task) if task else None
     return getattr(known, "policy", None) or policy_for(plan, task or "")
 
 
-def sending_settings(app: Any) -> Sending:
+def sending_settings(app: Celery) -> Sending:
     """Return the plan's `[sending]` settings, or the defaults for an unpickled app in a pool process."""
     runtime = getattr(app, "celeriac", None)
     return runtime.plan.sending if isinstance(runtime, Runtime) else Sending()
 
 
-def overflow_actions_by_queue(app: Any) -> dict[str, str]:
+def overflow_actions_by_queue(app: Celery) -> dict[str, str]:
     """Return the `when_full` setting of each queue that has a `max_length`."""
     runtime = getattr(app, "celeriac", None)
     if not isinstance(runtime, Runtime):

@@ -157,7 +157,7 @@ def parse_tags_header(value: object) -> tuple[str, ...]:
 
 
 class Preview(NamedTuple):
-    """What a message's headers show of a task, without decoding its body.
+    """A task's arguments, expiry time and tags, read from the message headers without decoding the body.
 
     Attributes:
         args, kwargs: The arguments as the sender formatted them. They are not masked, unless the task is encrypted.

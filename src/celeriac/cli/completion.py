@@ -36,7 +36,7 @@ def completion_command(shell: str) -> None:
 
 
 def complete_pool_names(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
-    """Complete the pools of the plan."""
+    """Return the plan's pool names that start with the text typed so far, for shell completion."""
     return _matching_names(incomplete, ctx, lambda plan: plan.pools)
 
 
@@ -51,12 +51,12 @@ def complete_task_names(ctx: click.Context, param: click.Parameter, incomplete: 
 
 
 def complete_queue_names(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
-    """Complete the queues of the plan."""
+    """Return the plan's queue names that start with the text typed so far, for shell completion."""
     return _matching_names(incomplete, ctx, lambda plan: plan.queues)
 
 
 def complete_schedule_names(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
-    """Complete the names of the plan's schedules."""
+    """Return the plan's schedule names that start with the text typed so far, for shell completion."""
     return _matching_names(incomplete, ctx, lambda plan: plan.schedules)
 
 

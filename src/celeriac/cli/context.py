@@ -25,7 +25,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Project:
-    """The plan and the Celery app that `--plan`, `--env` and `-A` name."""
+    """The plan and the Celery app of a command, as selected by `--plan`, `--env` and `-A`."""
 
     def __init__(
         self, plan_path: Path | None = None, environment: str | None = None, app_path: str | None = None
@@ -82,7 +82,7 @@ class Project:
         return self._plan_with_broker(hold=False)
 
     def lock_broker_choice(self) -> Plan:
-        """Return the plan with its broker, which other processes of the project must use while this one lives."""
+        """Select the broker, make the project's other processes use it until this one exits, and return the plan."""
         self.held = self.__dict__["plan"] = self._plan_with_broker(hold=True)
         return self.held
 
@@ -99,7 +99,7 @@ class Project:
         return probe_broker_with_app_settings(self.declared_plan, url, self._option_environ)
 
     def plan_with_reachable_broker(self) -> Plan:
-        """Return the plan with its selected broker. If none is reachable, `because` has the reason."""
+        """Return the plan with its selected broker. If none is reachable, store the reason in `plan.because`."""
         from msgspec.structs import replace
 
         try:
@@ -324,7 +324,7 @@ def pass_observing_project(function: F) -> F:
     """Like `pass_project`, for a command that can also observe a broker without a plan or an app."""
 
     def call_with_broker_options(
-        project: Project, *args: Any, broker: str | None, broker_option: Any, **kwargs: Any
+        project: Project, *args: Any, broker: str | None, broker_option: tuple[str, ...], **kwargs: Any
     ) -> Any:
         project.can_observe, project.broker_url, project.broker_options = True, broker, broker_option
         return function(project, *args, **kwargs)

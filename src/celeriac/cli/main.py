@@ -166,7 +166,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
         echo(str(error), err=True, fg="red" if sys.stderr.isatty() else None)
         return exit_code_for_error(error)
     except BrokenPipeError:
-        # The reader of our output (head, less) has gone; whatever is still buffered has nowhere to go.
+        # The reading process, such as head or less, has exited. Discard the buffered output.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 0
     except Exception as error:  # Python's own traceback would not redact credentials

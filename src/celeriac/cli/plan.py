@@ -213,7 +213,7 @@ def check_command(project: Project, no_app: bool, as_json: bool) -> int:
     plan = project.declared_plan
     if plan.brokers:
         echo(f"broker: {describe_broker(project.plan_with_reachable_broker())}")
-    # The app's own schedules are sent too; those of the plan are among them once it is loaded.
+    # A loaded app's beat_schedule contains both its own schedules and those of the plan.
     schedules = plan.schedules if no_app else project.app().conf.beat_schedule
     counts = ((plan.queues, "queue"), (plan.pools, "pool"), (schedules, "schedule"))
     echo(
@@ -293,7 +293,7 @@ def find_deployment_warnings(project: Project) -> list[PlanError]:
 
 
 def complete_deploy_targets(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
-    """Complete the name of a render target."""
+    """Return the render targets that start with the text typed so far, for shell completion."""
     from celeriac.deploy.targets import TARGETS
 
     return [name for name in TARGETS if name.startswith(incomplete)]
@@ -362,7 +362,7 @@ def print_files(files: dict[str, str]) -> None:
 
 
 def read_plan_with_variable_defaults(project: Project) -> Plan:
-    """Read the plan, using a variable's default instead of the environment wherever it has one.
+    """Read the plan, ignoring the values of environment variables that have a default in the plan.
 
     Raises:
         CommandError: UP-013 if there is no plan file.

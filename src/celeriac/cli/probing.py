@@ -17,14 +17,14 @@ from celeriac.app.brokers import VARIABLE, probe_broker_with_settings
 from celeriac.plan import PLAN_VARIABLE, Plan, read_plan
 from celeriac.redaction import redacted
 
-#: Less than the time for which other processes wait for a selection.
+#: This must be shorter than the time that other processes wait for the broker selection.
 _TIMEOUT_S = 20.0
-#: Importing the application can exit with 0 too.
+#: The child's exit code on success. It is not 0, because the application could exit with 0 while it is imported.
 _REACHABLE = 64
 
 
 def probe_broker_with_app_settings(plan: Plan, url: str, environ: Mapping[str, str]) -> str | None:
-    """Return the reason why neither the plan's settings nor the application's reach a broker, or None.
+    """Try to connect to a broker with the plan's settings, then the app's. Return the error, or None on success.
 
     Args:
         plan: The plan.

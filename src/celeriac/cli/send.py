@@ -31,7 +31,7 @@ class SendCommand(click.Command):
     """A command that accepts negative numbers as arguments, and still refuses unknown options."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        # Click does not take a word that begins with a space for an option, and JSON ignores the space.
+        # A leading space stops Click from parsing the number as an option, and JSON ignores the space.
         return super().parse_args(ctx, [f" {word}" if _NEGATIVE.fullmatch(word) else word for word in args])
 
 
@@ -142,7 +142,7 @@ def send_task(
     *,
     unchecked: bool,
 ) -> Any:
-    """Send a task and return its result.
+    """Send a task and return its `AsyncResult`.
 
     Raises:
         CommandError: UP-021 if the task is not registered, or UP-022 if it does not accept the arguments.

@@ -108,13 +108,13 @@ def beat_command(project: Project) -> None:
 
     class GracefulBeat(Beat):
         def install_sync_handler(self, service: Any) -> None:
-            # Celery's own would end us between a publish and its mark; the loop ends within half a second by itself.
+            # Celery's handler could exit after publishing a task and before recording it. Let the loop finish instead.
             stop_service = make_stop_handler(service.stop)
 
             def stop(*received: Any) -> None:
                 stop_service(*received)
                 if "scheduler" not in vars(service):
-                    # It still reads the schedules, and has sent nothing.
+                    # Beat is still loading the schedules and has sent nothing, so it can exit immediately.
                     raise SystemExit
 
             platforms.signals.update(SIGTERM=stop, SIGINT=stop)

@@ -88,7 +88,7 @@ def status_command(project: Project, as_json: bool) -> None:
 
 
 def _call_or_return_error(read: Callable[[], T]) -> tuple[T | None, str | None]:
-    """Return a reading, or the error that prevented it."""
+    """Call `read`, and return `(result, None)`, or `(None, message)` if it raises a `CeleriacError`."""
     try:
         return read(), None
     except CeleriacError as error:
@@ -96,7 +96,7 @@ def _call_or_return_error(read: Callable[[], T]) -> tuple[T | None, str | None]:
 
 
 def _show_pending_by_store(census: PendingCounts) -> None:
-    """Summarize the stores that answered, for when the broker did not."""
+    """Print the number of pending tasks in each available store. This is used when the broker is unavailable."""
     for store, count in census.counts_by_store().items():
         echo(f"The {store} holds {format_count(count, 'task')}.")
 

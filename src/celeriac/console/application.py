@@ -132,7 +132,7 @@ def _sign_in_routes(console: Console) -> tuple[list[Route], list[Middleware]]:
 
 
 class RequestHandlers:
-    """Turns pages and actions into request handlers."""
+    """Creates the Starlette request handlers for the console's pages and actions."""
 
     def __init__(self, context: ConsoleContext) -> None:
         self.context = context
@@ -309,7 +309,7 @@ def _build_page_request(http: Request) -> PageRequest:
 def _reject_unknown_parameters(
     given: Mapping[str, str], accepted: Collection[str], fix: str = "remove or rename it"
 ) -> None:
-    """Ignoring a misspelled filter would widen a search or an action."""
+    """Raise `ConsoleError` for an unknown parameter, because ignoring a misspelled filter would match more tasks."""
     for name in given:
         if name not in accepted:
             raise ConsoleError(

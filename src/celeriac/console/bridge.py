@@ -14,7 +14,7 @@ _TIMEOUT_S = 60.0
 
 
 class BridgeResponse(NamedTuple):
-    """An HTTP response."""
+    """The HTTP response that the ASGI application produced for a WSGI request."""
 
     status: int
     headers: list[tuple[str, str]]
@@ -22,7 +22,7 @@ class BridgeResponse(NamedTuple):
 
 
 class WsgiBridge:
-    """Calls an ASGI application from any thread."""
+    """Lets synchronous code in any thread send requests to an ASGI application."""
 
     def __init__(self, app: Starlette) -> None:
         self._app = app

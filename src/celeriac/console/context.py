@@ -39,20 +39,20 @@ _is_prefetching: ContextVar[bool] = ContextVar("celeriac_is_prefetching", defaul
 
 
 class ReadResult(NamedTuple, Generic[T]):
-    """The result of a read: a value, or the reason that there is none."""
+    """The result of reading from a store: either a value or an error message."""
 
     value: T | None
     error: str | None = None
 
     def value_or_raise(self) -> T:
-        """Return the value of a read that a page cannot do without."""
+        """Return the value, or raise `ConsoleError` if the read failed."""
         if self.error is not None:
             raise ConsoleError("CONSOLE-042", f"The page could not be loaded. {self.error}")
         return cast("T", self.value)
 
 
 class _CacheEntry:
-    """A read in progress or finished, and the successful read that it replaces."""
+    """A cached read, which may still be running. The previous result is kept until this one is ready."""
 
     def __init__(self, retain_s: float, previous: _CacheEntry | None) -> None:
         self.future: Future[Any] = Future()
@@ -106,7 +106,7 @@ class ConsoleContext:
 
     @cached_property
     def letters(self) -> DeadLetterService:
-        """The dead letters."""
+        """The service that lists, edits and replays dead letters."""
         return DeadLetterService(self.plan, self.app)
 
     @cached_property
@@ -121,12 +121,12 @@ class ConsoleContext:
 
     @cached_property
     def search(self) -> TaskSearch:
-        """The search over tasks in all states."""
+        """The service that searches for tasks in all states."""
         return TaskSearch(self.plan, self.app, self.history, self.letters)
 
     @cached_property
     def operations(self) -> BulkOperationService:
-        """The bulk operations."""
+        """The service that runs bulk actions in the background."""
         return BulkOperationService(self.plan)
 
     def privacy_rules_for(self, actor: Actor) -> PrivacyRules:
@@ -218,7 +218,7 @@ class ConsoleContext:
 
 @contextmanager
 def page_deadline() -> Iterator[None]:
-    """Limit the total time that the `fetch` calls in this block wait."""
+    """Limit the total time that the `cached_read` calls in this block may wait."""
     token = _page_deadline.set(time.monotonic() + PAGE_TIMEOUT_S)
     try:
         yield

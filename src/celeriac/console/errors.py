@@ -1,4 +1,4 @@
-"""Error responses: JSON for API clients, and plain text for requests that may not see a page."""
+"""Error responses: JSON for API clients, and plain text for requests that are denied access."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _UNAVAILABLE = frozenset({"CONSOLE-033", "CONSOLE-034", "CONSOLE-042"})
 
 
 def not_found_error(subject: str, page: str) -> ConsoleError:
-    """Return the error for a URL that names nothing. `page` is where the user should go instead."""
+    """Return the error for a URL whose page or item does not exist. `page` is where the user should go instead."""
     return ConsoleError("CONSOLE-012", f"{subject} does not exist.", fix=f"go to the {page}")
 
 

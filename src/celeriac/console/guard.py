@@ -118,7 +118,7 @@ class AccessMiddleware:
         return None, actor
 
     def _accepts_host(self, host: str) -> bool:
-        """Without a login, only local names are accepted, which prevents DNS rebinding."""
+        """Return whether a Host header is allowed. Without a login, only local names are, to prevent DNS rebinding."""
         name = _hostname(f"//{host}") if len(host) < 256 and not set(host) & set("/?#@\\ ") else ""
         if self._hosts:
             return name in self._hosts or name in _LOCAL_NAMES

@@ -36,7 +36,7 @@ class MenuItem(NamedTuple):
 
 
 def menu_items(context: ConsoleContext, current: str) -> list[MenuItem]:
-    """Return the menu items."""
+    """Return the menu items, with badges that count unresolved dead letters and late or unconsumed queues."""
     dead = reads.count_unresolved_letters(context, _TIMEOUT_S, _STALE_S).value
     queues = reads.read_queue_reports(context, _TIMEOUT_S, _STALE_S).value
     badges = {

@@ -106,14 +106,14 @@ def format_number(value: float | None) -> str:
 
 
 def format_duration(seconds: float | None) -> str:
-    """Format a duration."""
+    """Format seconds, such as "250ms" or "3m 5s". An unknown duration is a dash."""
     if seconds is None:
         return "–"
     return f"{max(seconds, 0) * 1000:.0f}ms" if seconds < 1 else format_age(seconds)
 
 
 def format_size(size_bytes: int | None) -> str:
-    """Format an amount of memory."""
+    """Format bytes as MiB. An unknown size is a dash."""
     return "–" if size_bytes is None else f"{size_bytes / 2**20:,.0f} MiB"
 
 
@@ -159,7 +159,7 @@ def _time_element(at: float, text: str, style: str) -> Markup:
 
 
 def linkify_sentence(sentence: str, root: str) -> Markup:
-    """Show a sentence from `control` with its times in the user's zone and its task ids as links."""
+    """Convert a sentence to HTML, with its task ids as links and its times in the user's time zone."""
     text = clip_line(sentence, _PROSE_MAX_CHARS)
     parts: list[Markup | str] = []
     end = 0

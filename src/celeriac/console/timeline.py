@@ -1,4 +1,4 @@
-"""A task's events and the fate of its dead letters, in chronological order."""
+"""The timeline on a task's page: its events, and the edits, replays and discards of its dead letters."""
 
 from __future__ import annotations
 

@@ -141,7 +141,7 @@ class QueueOverview(msgspec.Struct, frozen=True):
 
 @contextmanager
 def open_searchable_admin(plan: Plan) -> Iterator[BrokerAdmin]:
-    """Provide the admin of a searchable broker.
+    """Open a `BrokerAdmin` for a broker whose messages can be listed, and close it after the block.
 
     Raises:
         BrokerError: If the broker is not searchable or is unreachable.
@@ -188,10 +188,9 @@ def read_queue_overview(
 def read_overview_of_available_queues(
     plan: Plan, load: LoadApp | None = None, letters: Mapping[str, int] | None = None
 ) -> QueueOverview:
-    """Return the same as `read_queue_overview`, but if only some queues are unavailable, report the plan's other
-    queues.
+    """Like `read_queue_overview`, but still report the plan's available queues if some others are unavailable.
 
-    Each unavailable queue is omitted from the reports, and becomes a gap in the census.
+    Each unavailable queue is omitted from the reports, and is listed in `census.gaps`.
     """
     complete = read_queue_overview(plan, load, letters)
     if not isinstance(complete.broker_error, QueueUnavailable):
@@ -253,7 +252,7 @@ def queue_reports_without_dead_letter_counts(plan: Plan, load: LoadApp | None = 
 def queue_states(
     plan: Plan, broker: BrokerStore, load: LoadApp | None, age_if_empty: float | None = None
 ) -> list[QueueState]:
-    """Return the queues of the broker's last count, with the plan's other queues and with live consumers only."""
+    """Return the state of each queue from the last `broker.count()`, adding empty queues and live consumer counts."""
     states = dict(broker.queue_states)
     if not broker.admin.is_searchable:
         return list(states.values())
@@ -328,7 +327,7 @@ def count_readers(view: BrokerAdmin) -> Counter[str]:
 
 
 def queue_consumer_count(plan: Plan, readers: Mapping[str, int], queue: str) -> int | None:
-    """Return the number of a queue's consumers, or None if none is seen but the plan's workers hold no leases."""
+    """Return the number of a queue's consumers, or None if none was found and the broker cannot list workers."""
     broker = capabilities_of(plan.broker, plan.celery.get("broker_transport"))
     return readers.get(queue) or (0 if broker.shows_workers else None)
 

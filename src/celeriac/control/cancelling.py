@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 from celery.states import READY_STATES, REVOKED
@@ -284,7 +284,7 @@ def purge_at_start(plan: Plan, load: Callable[[], Celery]) -> None:
             emit("app", "app.misconfigured", problem=problem)
 
 
-def unsupported_operation_error(app: Any, what: str, fix: str) -> BrokerError:
+def unsupported_operation_error(app: Celery, what: str, fix: str) -> BrokerError:
     """Build the error for an operation that the app's broker does not support."""
     broker = connection_capabilities(app.connection_for_write())
     return BrokerError("BROKER-016", f"{broker.name} provides no way to {what}.", fix=fix)

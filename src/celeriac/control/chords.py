@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -104,7 +104,7 @@ def explain_lost_chord(plan: Plan, app: Celery, name: str) -> Worded | None:
     )
 
 
-def _unfinished_chords(app: Any, name: str | None = None) -> Iterator[ChordManifest]:
+def _unfinished_chords(app: Celery, name: str | None = None) -> Iterator[ChordManifest]:
     """Yield the unfinished chords that this process can read, starting with the one whose group id is `name`."""
     if not isinstance(app.backend, ChordBackend):
         return
@@ -122,7 +122,7 @@ def _chord_contains(chord: ChordManifest, name: str) -> bool:
     return name in (chord.group_id, chord.body.id) or any(name in ids for ids in chord.parts)
 
 
-def _report_chord_if_parts_lost(app: Any, places: TaskLocator, chord: ChordManifest) -> LostChord | None:
+def _report_chord_if_parts_lost(app: Celery, places: TaskLocator, chord: ChordManifest) -> LostChord | None:
     missing = missing_header_tasks(app.backend, chord)
     if places.any_task_exists(chord, missing):
         return None

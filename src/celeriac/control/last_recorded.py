@@ -1,4 +1,4 @@
-"""The sentences of `celeriac why` for a task that only the history of runs knows about."""
+"""The explanations of `celeriac why` for a task that is found only in the recorded history."""
 
 from __future__ import annotations
 

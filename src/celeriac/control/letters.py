@@ -106,7 +106,7 @@ class DeadLetterService:
         self._clock = clock
 
     def catch_up(self, timeout_s: float = _CATCH_UP_S) -> int:
-        """Record queued letters, so that they are visible without a recorder, and return their number.
+        """Move dead letters from their queue to the database, as the recorder does, and return their number.
 
         Raises:
             BrokerError: If the broker is unavailable.
@@ -139,7 +139,7 @@ class DeadLetterService:
         return self._records.task_names()
 
     def count(self, wanted: LetterFilter) -> int:
-        """Count letters."""
+        """Count the dead letters that match a filter."""
         return self._records.count(wanted)
 
     def counts(self, wanted: LetterFilter) -> list[LetterCount]:
@@ -180,7 +180,7 @@ class DeadLetterService:
         return LetterView(letter=letter, call=call, unreadable=None, children=children)
 
     def find(self, letter_id: str) -> Letter:
-        """Return a letter.
+        """Return the dead letter with this id.
 
         Raises:
             LetterError: If there is no such letter.
@@ -233,8 +233,9 @@ class DeadLetterService:
         dry_run: bool = False,
         on_progress: Callable[[], object] = lambda: None,
     ) -> Outcome:
-        """Replay letters. One failure does not stop the others. See `DeadLetterReplayer.replay` for `queue` and
-        `force`.
+        """Send the tasks of these dead letters again, continuing after any failure.
+
+        See `DeadLetterReplayer.replay` for `queue` and `force`.
 
         Raises:
             LetterError: If the plan does not declare `queue`.
@@ -299,7 +300,7 @@ class DeadLetterService:
             page = self._records.find(wanted, _PAGE, page[-1])
 
     def to_json_document(self, letter: Letter) -> dict[str, Any]:
-        """Return a letter as JSON values, with the body in base64 and `decoded_call` as None if it is malformed."""
+        """Return a letter as JSON values, with the body in base64 and a `call` of None if it is malformed."""
         fields = msgspec.structs.asdict(letter)
         fields["body"] = base64.b64encode(letter.body).decode()
         try:

@@ -98,7 +98,7 @@ class OperationProgress:
         """Save the progress and check for a stop request. Call this only where it is safe to stop.
 
         Raises:
-            Stopped: If the operation has been asked to stop.
+            OperationStopped: If the operation has been asked to stop.
         """
         if time.monotonic() - self._noted_at > _NOTED_EVERY_S:
             self._noted_at = time.monotonic()
@@ -109,7 +109,7 @@ class OperationProgress:
 
 
 class BulkOperationService:
-    """The operations of one plan. Every method raises `CoordinationError` if the store is unavailable."""
+    """Starts, lists and stops bulk operations. Every method raises `CoordinationError` if the store is unavailable."""
 
     def __init__(self, plan: Plan) -> None:
         self._plan = plan

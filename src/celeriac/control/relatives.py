@@ -1,4 +1,4 @@
-"""Ids that have no message or result of their own: dead letters, groups, and later steps of a canvas."""
+"""Lookups for `celeriac why` when an id belongs to a dead letter, a group or an unsent step of a canvas."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ def describe_group(plan: Plan, app: Celery, members: dict[str, Letter | None]) -
     return verdict, f"It is a group. Of its {known}, {summary}.{gap}", next_step
 
 
-def _group_member_state(app: Any, task_id: str, letter: Letter | None) -> str:
+def _group_member_state(app: Celery, task_id: str, letter: Letter | None) -> str:
     if letter is not None:
         return "dead"
     state = read_backend_result(app, task_id).state

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from celery.backends.base import DisabledBackend
@@ -10,6 +10,9 @@ from celery.states import PENDING
 
 from celeriac.errors import CeleriacError
 from celeriac.transports.generic import summarize_error
+
+if TYPE_CHECKING:
+    from celery import Celery
 
 
 class BackendResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -28,7 +31,7 @@ class BackendResult(msgspec.Struct, frozen=True, kw_only=True):
     unseen: str | None = None
 
 
-def has_result_backend(app: Any) -> bool:
+def has_result_backend(app: Celery) -> bool:
     """Return whether the app has a result backend."""
     return not isinstance(app.backend, DisabledBackend)
 

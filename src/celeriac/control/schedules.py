@@ -82,7 +82,7 @@ class UpcomingRuns(msgspec.Struct, frozen=True, kw_only=True):
 
 @contextmanager
 def open_schedules(app: Celery, clock: Clock = SYSTEM) -> Iterator[ScheduleService]:
-    """Provide the schedules of an app. Its tasks must already be imported.
+    """Open a `ScheduleService` for an app whose tasks are already imported, and close it after the block.
 
     Raises:
         CoordinationError: If the coordination store cannot be opened.
@@ -95,7 +95,7 @@ def open_schedules(app: Celery, clock: Clock = SYSTEM) -> Iterator[ScheduleServi
 
 
 class ScheduleService:
-    """The schedules of one app, and their ledger."""
+    """Lists, runs, skips, pauses and resumes an app's schedules, whose state is in the coordination store."""
 
     def __init__(self, app: Celery, clock: Clock = SYSTEM) -> None:
         plan = plan_of(app)
@@ -112,7 +112,7 @@ class ScheduleService:
         self._store.close()
 
     def leader_lease(self) -> LeaseTerm | None:
-        """Return the term of the beat process that is the leader, or None if there is no leader."""
+        """Return the lease of the leading beat process, or None if there is no leader."""
         return self._store.current_lease(self._lease)
 
     def schedule_reports(self, names: Iterable[str] = ()) -> list[ScheduleReport]:

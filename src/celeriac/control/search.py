@@ -412,7 +412,7 @@ def _to_run_filter(query: TaskQuery, covered: Collection[str]) -> RunFilter:
 
 
 def _matches_query(match: TaskMatch, query: TaskQuery) -> bool:
-    """Apply a query to a task that did not come from the history's own search."""
+    """Return whether a task meets all conditions of a query. This is for tasks that SQL has not already filtered."""
     outcome = match.recorded.outcome if match.recorded else None
     source = match.pending or match.letter or outcome
     states = {match.state, outcome and outcome.state, match.state == "dead" and "failed"}

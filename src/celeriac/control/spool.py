@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from typing import Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -13,6 +13,9 @@ from celeriac.plan import Plan
 from celeriac.publish.amqp import open_spool
 from celeriac.publish.draining import BrokerOutage, drain_spool, make_stored_message_sender
 from celeriac.publish.spool import Spool
+
+if TYPE_CHECKING:
+    from celery import Celery
 
 
 class SpoolReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,7 +55,7 @@ def spool_report(plan: Plan) -> SpoolReport | None:
     )
 
 
-def flush_spool(plan: Plan, app: Any, *, aside: bool = False) -> int:
+def flush_spool(plan: Plan, app: Celery, *, aside: bool = False) -> int:
     """Publish the spooled tasks, and return their number. With `aside`, retry quarantined tasks too.
 
     Raises:

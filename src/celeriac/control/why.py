@@ -121,7 +121,7 @@ class _TaskExplainer:
         return self._search_workers_for_task(answer)
 
     def _explain_from_related_tasks(self, answer: Explanation) -> Explanation | None:
-        """Explain an id that has no message and no result of its own."""
+        """Explain an id that belongs to a lost chord, a dead letter, a group or an unsent step, or is an id prefix."""
         plan, app, name = self._plan, self._app, answer.task_id
         may_be_chord = answer.verdict != "failed" and "result backend" not in answer.facts
         if may_be_chord and (chord := explain_lost_chord(plan, app, name)) is not None:

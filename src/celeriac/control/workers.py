@@ -180,7 +180,7 @@ def _require_worker(plan: Plan, app: Celery, worker: str) -> WorkerDetails:
     return details
 
 
-def _send_command(app: Any, command: str, workers: Sequence[str], **arguments: Any) -> dict[str, Any]:
+def _send_command(app: Celery, command: str, workers: Sequence[str], **arguments: Any) -> dict[str, Any]:
     """Send a command to these workers, and return their replies by name."""
     if not workers:
         return {}

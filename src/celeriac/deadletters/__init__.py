@@ -1,9 +1,8 @@
 """Publishing, recording, editing and replaying dead letters.
 
 A worker publishes a failed task's message to the dead-letter queue (`LetterPublisher`). `DeadLetterRecorder` moves it
-to the
-database, and `DeadLetterReplayer` publishes it to a task queue again. Each step removes the letter from its source only
-after the destination has confirmed it, so a crash can repeat a step but cannot lose a letter.
+to the database, and `DeadLetterReplayer` publishes it to a task queue again. Each step removes the letter from its
+source only after the destination has confirmed it, so a crash can repeat a step but cannot lose a letter.
 """
 
 from celeriac.deadletters.call import DecodedCall, Unreadable, decode_call

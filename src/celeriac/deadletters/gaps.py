@@ -1,4 +1,4 @@
-"""Placeholders, called gaps, for the results of lost header tasks in a chord body's arguments."""
+"""Placeholders that stand in for the results of lost header tasks in the arguments of a chord's body."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def fill_placeholders(letter: Letter, app: Celery) -> Letter:
     return edit_letter_call(letter, change, app)
 
 
-def _successful_result(app: Any, task_id: str) -> dict[str, Any] | None:
+def _successful_result(app: Celery, task_id: str) -> dict[str, Any] | None:
     meta: dict[str, Any] = app.backend.get_task_meta(task_id)
     return meta if meta["status"] == states.SUCCESS else None
 

@@ -6,12 +6,15 @@ import hashlib
 import json
 import math
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID, uuid4, uuid5
 
 from celeriac import wire
 from celeriac.clock import SYSTEM, Clock
 from celeriac.records import Letter, escape_for_storage
+
+if TYPE_CHECKING:
+    from kombu.message import Message
 
 NAME_CHARS_MAX = 512
 ID_CHARS_MAX = 64
@@ -21,7 +24,7 @@ _JSON = "application/json"
 _ANONYMOUS_NAMESPACE = UUID("d1a0cf5c-20c6-5e0f-b1c5-5a9c6a3f7f52")
 
 
-def letter_from_message(message: Any, clock: Clock = SYSTEM) -> Letter:
+def letter_from_message(message: Message, clock: Clock = SYSTEM) -> Letter:
     """Convert a kombu message into a dead letter. This never raises, whatever the message contains.
 
     Unreadable fields are omitted, and the body is preserved exactly.
@@ -65,7 +68,7 @@ def letter_from_message(message: Any, clock: Clock = SYSTEM) -> Letter:
 _DELIVERY_PROPERTIES = frozenset({"delivery_info", "delivery_tag", "body_encoding", "application_headers"})
 
 
-def letter_id_of(message: Any, headers: Mapping[str, Any], info: TaskInfo) -> str:
+def letter_id_of(message: Message, headers: Mapping[str, Any], info: TaskInfo) -> str:
     """Derive a dead letter's id from the task id, or failing that, from the broker's message id."""
     if info.task_id:
         return wire.letter_id(info.task_id, wire.replay_generation_of(headers))

@@ -58,7 +58,7 @@ class MissingHeaderTask(NamedTuple):
 
 
 class _ChordProgress(NamedTuple):
-    """A chord's result count, when that last changed, and whether the previous check found no missing task."""
+    """A chord's result count, when it last changed, and whether its tasks already seemed lost in the last check."""
 
     arrived: int
     since: float
@@ -116,7 +116,7 @@ class LostChordMonitor:
                 ]:
                     self._check_chord(backend, places, group_id)
 
-    def _check_chord(self, backend: Any, places: TaskLocator, group_id: str) -> None:
+    def _check_chord(self, backend: ChordBackend, places: TaskLocator, group_id: str) -> None:
         chord = read_unfinished_chord(self._app, group_id)
         if chord is None:
             return
@@ -132,7 +132,9 @@ class LostChordMonitor:
         else:
             self._fail_lost_chord(backend, chord, missing)
 
-    def _fail_lost_chord(self, backend: Any, chord: ChordManifest, missing: list[MissingHeaderTask]) -> None:
+    def _fail_lost_chord(
+        self, backend: ChordBackend, chord: ChordManifest, missing: list[MissingHeaderTask]
+    ) -> None:
         summary = describe_lost_header_tasks(chord, missing)
         # Publish first. After a crash here, the chord is still open and the same letter is published again.
         self._dead_letter_chord_body(backend, chord, missing, summary)
@@ -145,7 +147,7 @@ class LostChordMonitor:
         backend.fail_chord(chord.group_id, chord.body, ChordError(summary))
 
     def _dead_letter_chord_body(
-        self, backend: Any, chord: ChordManifest, missing: list[MissingHeaderTask], summary: str
+        self, backend: ChordBackend, chord: ChordManifest, missing: list[MissingHeaderTask], summary: str
     ) -> None:
         """Publish the body as a dead letter, with a placeholder for each missing result."""
         app: Any = self._app
@@ -193,7 +195,7 @@ def read_unfinished_chord(app: Any, group_id: str) -> ChordManifest | None:
     return None if note is None else decode_manifest(app, group_id, note)
 
 
-def missing_header_tasks(backend: Any, chord: ChordManifest) -> list[MissingHeaderTask]:
+def missing_header_tasks(backend: ChordBackend, chord: ChordManifest) -> list[MissingHeaderTask]:
     """Return the header entries whose results have not arrived."""
     arrived = {part.task_id for part in backend.chords.finished_parts(chord.group_id)}
     return [MissingHeaderTask(place, ids) for place, ids in enumerate(chord.parts) if ids[0] not in arrived]
@@ -202,7 +204,7 @@ def missing_header_tasks(backend: Any, chord: ChordManifest) -> list[MissingHead
 class TaskLocator:
     """Searches for tasks in the broker, in flow control and on the workers. The workers are asked only once."""
 
-    def __init__(self, app: Any, view: BrokerAdmin) -> None:
+    def __init__(self, app: Celery, view: BrokerAdmin) -> None:
         self._app, self._view = app, view
 
     @cached_property
@@ -238,7 +240,7 @@ def describe_lost_header_tasks(chord: ChordManifest, missing: Sequence[MissingHe
 
 
 def _complete_chord_from_stored_results(
-    backend: Any, chord: ChordManifest, missing: list[MissingHeaderTask]
+    backend: ChordBackend, chord: ChordManifest, missing: list[MissingHeaderTask]
 ) -> bool:
     """Complete a chord from stored results. Return False if any are missing."""
     ended = {part: backend.get_task_meta(part.ids[0], cache=False) for part in missing}
@@ -261,6 +263,6 @@ def _complete_chord_from_stored_results(
     return bool(missing)
 
 
-def _has_all_results(backend: Any, chord: ChordManifest) -> bool:
+def _has_all_results(backend: ChordBackend, chord: ChordManifest) -> bool:
     count = backend.chords.list_open_chords().get(chord.group_id)
     return count is not None and count.arrived >= count.size

@@ -24,6 +24,7 @@ from celeriac.transports.rabbitmq.delays import DELIVERY_COUNT, republish
 
 if TYPE_CHECKING:
     from celery import Celery
+    from kombu.message import Message
 
     from celeriac.records import DeadLetterStore
 
@@ -116,7 +117,7 @@ class DeadLetterRecorder:
             connection.ensure_connection(max_retries=1, interval_start=0.1, timeout=timeout_s)
             channel = connection.channel()
             waiting = self._count_queued_letters(channel)
-            batch: list[Any] = []
+            batch: list[Message] = []
             with self._create_consumer(channel, batch):
                 # Count again, because on SQLite a new consumer requeues the messages of dead ones.
                 waiting = max(waiting, self._count_queued_letters(channel))
@@ -140,7 +141,7 @@ class DeadLetterRecorder:
         return counts[-1]
 
     def _consume(self, connection: Connection, on_ready: Callable[[], object]) -> None:
-        batch: list[Any] = []
+        batch: list[Message] = []
         with self._create_consumer(connection.channel(), batch):
             on_ready()
             while not self._stopping.is_set():
@@ -148,8 +149,8 @@ class DeadLetterRecorder:
                 self._fill_batch(connection, batch, _IDLE_S)
                 self._commit_and_ack_batch(batch)
 
-    def _create_consumer(self, channel: Any, batch: list[Any]) -> Consumer:
-        def on_message(message: Any, *_: Any) -> None:
+    def _create_consumer(self, channel: Any, batch: list[Message]) -> Consumer:
+        def on_message(message: Message, *_: Any) -> None:
             if not self._republish_if_redelivered(message):
                 batch.append(message)
 
@@ -161,7 +162,7 @@ class DeadLetterRecorder:
             prefetch_count=BATCH_MAX,
         )
 
-    def _republish_if_redelivered(self, message: Any) -> bool:
+    def _republish_if_redelivered(self, message: Message) -> bool:
         """Replace a letter that a quorum queue has redelivered with a fresh copy, and return whether it did.
 
         RabbitMQ drops a message at the queue's delivery limit. Each attempt to record a letter while the database is
@@ -180,7 +181,7 @@ class DeadLetterRecorder:
         message.ack()
         return True
 
-    def _fill_batch(self, connection: Connection, batch: list[Any], timeout_s: float) -> None:
+    def _fill_batch(self, connection: Connection, batch: list[Message], timeout_s: float) -> None:
         """Fill the batch until it is full or the queue is idle. `timeout_s` applies to the first letter."""
         while len(batch) < BATCH_MAX and not self._stopping.is_set():
             try:
@@ -190,7 +191,7 @@ class DeadLetterRecorder:
             if batch:
                 timeout_s = _GATHER_S
 
-    def _commit_and_ack_batch(self, batch: list[Any]) -> None:
+    def _commit_and_ack_batch(self, batch: list[Message]) -> None:
         """Commit the batch, waiting for the database if necessary, and then acknowledge it."""
         if not batch:
             return
@@ -208,7 +209,7 @@ class DeadLetterRecorder:
                 pause_s = min(pause_s * 2, _LONGEST_RETRY_S)
         events.emit("deadletters", "letter.recorded", count=self._ack(batch))
 
-    def _ack(self, batch: list[Any]) -> int:
+    def _ack(self, batch: list[Message]) -> int:
         count = len(batch)
         for message in batch:
             message.ack()

@@ -1,4 +1,4 @@
-"""Replaying dead letters, once each, however often and by whomever it is requested.
+"""Replaying dead letters. Each is replayed only once, even if several processes request it.
 
 A batch of letters is claimed ("replaying"), published with the deduplication key `replay:<letter id>`, and marked
 "replayed". A crash in between leaves the letters in the state "replaying". On SQLite and Redis, which deduplicate by

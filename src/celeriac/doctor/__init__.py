@@ -1,7 +1,7 @@
 """Diagnosis of a plan's system, whether or not it is running.
 
 `run_rules` takes the plan, a function that loads its app, and the problems found by checking the plan. It returns
-an `DoctorReport` whose findings each give a problem, its evidence and its fix.
+a `DoctorReport` whose findings each give a problem, its evidence and its fix.
 
 The rules in `rules/` share the readings of one `SystemSnapshot`. Each reading is read-only and runs in its own thread,
 and they share one deadline. If a reading fails, only the rules that need it are skipped.

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class SkippedRule(msgspec.Struct, frozen=True, kw_only=True):
-    """A rule that could not be evaluated, because the reading `look` failed for the reason `why`."""
+    """A rule that was skipped because its data was unavailable. `look` names that data, and `why` is the error."""
 
     code: str
     rule: str

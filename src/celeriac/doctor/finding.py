@@ -36,7 +36,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Rule(msgspec.Struct, frozen=True, kw_only=True):
-    """A check. Its code and name never change their meaning.
+    """One check of `celeriac doctor`. Its code and name are stable across releases.
 
     Attributes:
         reads: The names of the `SystemSnapshot` readings that it uses.

@@ -18,8 +18,7 @@ _WITH_A_VALUE = ("-A", "--app", "-b", "--broker", "--result-backend", "--loader"
 
 
 class DiskStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of a directory that the plan writes to. If it does not exist, its nearest existing parent is
-    checked.
+    """The free space and writability of a data directory, or of its nearest existing parent.
 
     Attributes:
         holds: The kinds of data stored there, such as "broker" or "spool".

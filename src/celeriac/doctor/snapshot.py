@@ -1,4 +1,4 @@
-"""The readings that the rules share. Each is taken once, in its own thread, with a deadline."""
+"""The data that the doctor's rules share. Each item, called a reading, is fetched once in its own thread."""
 
 from __future__ import annotations
 
@@ -32,11 +32,12 @@ from celeriac_probe import heartbeats
 if TYPE_CHECKING:
     from celery import Celery
 
+    from celeriac.transports.admin import ConsumerState
     from celeriac.transports.redis.admin import ClusterNode
     from celeriac.transports.redis.server import ServerState
 
 
-Seen = TypeVar("Seen")
+T = TypeVar("T")
 
 
 #: The deadline of each reading. They all start at the same time.
@@ -49,7 +50,7 @@ _SAMPLE_SIZE = 200
 
 
 class ReadingUnavailable(Exception):
-    """The reading named `look` failed for the reason `why`."""
+    """Data that a rule needs could not be read. `look` is the name of the reading, and `why` is the error."""
 
     def __init__(self, look: str, why: str) -> None:
         super().__init__(look, why)
@@ -57,20 +58,20 @@ class ReadingUnavailable(Exception):
         self.why = why
 
 
-class LazyReading(Generic[Seen]):
-    """A reading that calls `take` once, on first use.
+class LazyReading(Generic[T]):
+    """A value that is computed once, by calling `take` in a background thread on first use.
 
     After `within_s`, callers stop waiting. The thread is abandoned and ends with the process.
     """
 
-    def __init__(self, name: str, take: Callable[[], Seen], within_s: float) -> None:
+    def __init__(self, name: str, take: Callable[[], T], within_s: float) -> None:
         self.name = name
         self._take = take
         self._within_s = within_s
         self._lock = threading.Lock()
         self._done = threading.Event()
         self._deadline: float | None = None
-        self._seen: list[Seen] = []
+        self._seen: list[T] = []
         self._gap = ReadingUnavailable(name, "")
 
     def start_in_background(self) -> None:
@@ -81,7 +82,7 @@ class LazyReading(Generic[Seen]):
                 # A thread pool would join its threads at exit, and this one may hang forever.
                 threading.Thread(target=self._read, name=f"look {self.name}", daemon=True).start()
 
-    def result(self) -> Seen:
+    def result(self) -> T:
         """Return the reading, or raise `ReadingUnavailable` if it failed or missed the deadline."""
         self.start_in_background()
         assert self._deadline is not None
@@ -134,7 +135,7 @@ class SystemSnapshot:
         self.queues: LazyReading[list[broker.QueueReport]] = self._make_lazy_reading(
             "queues", self._if_broker_reachable(lambda: broker.queues(plan, load, letters={}))
         )
-        self.holders: LazyReading[list[Any]] = self._make_lazy_reading(
+        self.holders: LazyReading[list[ConsumerState]] = self._make_lazy_reading(
             "holders", self._if_broker_reachable(lambda: broker.all_consumers(plan, load))
         )
         self.server: LazyReading[ServerState | None] = self._make_lazy_reading(
@@ -222,7 +223,7 @@ class SystemSnapshot:
             look: LazyReading[Any] = getattr(self, name)
             look.start_in_background()
 
-    def live_consumers(self) -> list[Any]:
+    def live_consumers(self) -> list[ConsumerState]:
         """Return the broker's live consumers, or raise `ReadingUnavailable`."""
         return [consumer for consumer in self.holders.result() if broker.is_alive(consumer)]
 
@@ -234,13 +235,13 @@ class SystemSnapshot:
         """Return whether any process of the plan is running, or raise `ReadingUnavailable`."""
         return self.up.result() is not None or bool(self.live_consumers())
 
-    def _make_lazy_reading(self, name: str, take: Callable[[], Seen]) -> LazyReading[Seen]:
+    def _make_lazy_reading(self, name: str, take: Callable[[], T]) -> LazyReading[T]:
         return LazyReading(name, take, self._within_s)
 
-    def _if_broker_reachable(self, take: Callable[[], Seen]) -> Callable[[], Seen]:
+    def _if_broker_reachable(self, take: Callable[[], T]) -> Callable[[], T]:
         """Wrap a reading so that it is skipped if the broker is unreachable."""
 
-        def read_if_reachable() -> Seen:
+        def read_if_reachable() -> T:
             if self.broker.result() is not None:
                 raise ReadingUnavailable("broker", "the broker cannot be reached")
             return take()
@@ -289,7 +290,9 @@ class SystemSnapshot:
     def _find_stalled_queues(self) -> list[stalls.StalledQueue]:
         plan, load = self.plan, self.load
 
-        def build_queue_sample(queues: list[broker.QueueReport], consumers: list[Any]) -> stalls.QueueSample:
+        def build_queue_sample(
+            queues: list[broker.QueueReport], consumers: list[ConsumerState]
+        ) -> stalls.QueueSample:
             return stalls.QueueSample(
                 [queue for queue in queues if queue.name != plan.letters.queue], consumers
             )
@@ -341,7 +344,7 @@ class SystemSnapshot:
         backend.always_retry = False
         backend.get_task_meta(_NO_TASK)
 
-    def _has_result_backend(self, app: Any) -> bool:
+    def _has_result_backend(self, app: Celery) -> bool:
         """Return whether there is a result backend. A missing SQLite file is not read, which would create it."""
         url = str(app.conf.result_backend or "")
         if url.startswith("sqlite:"):

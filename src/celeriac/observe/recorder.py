@@ -22,6 +22,8 @@ from celeriac.transports.driver import channel_features
 
 if TYPE_CHECKING:
     from celery import Celery
+    from kombu.connection import Connection
+    from kombu.message import Message
 
     from celeriac.records import RunStore
 
@@ -114,7 +116,7 @@ class RunRecorder:
             queue.message_ttl = None
         return queue
 
-    def _fill_batch(self, connection: Any) -> None:
+    def _fill_batch(self, connection: Connection) -> None:
         """Read events until the batch is full or `GATHER_S` has passed."""
         timeout_s = _IDLE_S
         began = self._clock.steady()
@@ -128,7 +130,7 @@ class RunRecorder:
             if timeout_s <= 0:
                 return
 
-    def _on_message(self, message: Any) -> None:
+    def _on_message(self, message: Message) -> None:
         if message.content_type != "application/json":
             self._dropped["it is not JSON"] += 1
             return
@@ -147,7 +149,7 @@ class RunRecorder:
         if run is not None:
             self._waiting.append(run)
 
-    def _on_decode_error(self, _message: Any, _error: Exception) -> None:
+    def _on_decode_error(self, _message: Message, _error: Exception) -> None:
         self._dropped["its message cannot be unpacked"] += 1
 
     def _write_buffered_events(self, *, is_last: bool = False) -> None:

@@ -212,7 +212,7 @@ class TaskEventDispatcher(EventDispatcher):
         return records is not None and records.arguments == "full" and not task.get("encrypted")
 
     def _describe_received_task(self, request: Any) -> dict[str, Any]:
-        """Describe a task that was received, and remember the part that every event repeats."""
+        """Return the extra fields of a task-received event, and cache those that the task's later events also need."""
         headers = request.request_dict
         known = {
             "name": request.name,

@@ -30,7 +30,7 @@ _proc_files: dict[tuple[int, str], int] = {}
 
 
 class ResourceUsage(NamedTuple):
-    """What a task used.
+    """The CPU time and memory that one task attempt used.
 
     Attributes:
         cpu_s: Its CPU time.
@@ -44,7 +44,7 @@ class ResourceUsage(NamedTuple):
 
 
 class ResourceMeter:
-    """Measures from its creation until `read`, which must be called in the same thread.
+    """Measures CPU time and memory from its creation until `read`, which must be called in the same thread.
 
     Args:
         owns_process: Whether no other task runs in this process. Otherwise, only the current thread is measured.
@@ -72,7 +72,7 @@ class ResourceMeter:
 
 
 class _TaskUsageMeasurements:
-    """The measurements of one worker. Create it before the worker forks."""
+    """The resource usage of one worker's tasks, in shared memory. Create it before the worker forks."""
 
     def __init__(self, *, owns_process: bool) -> None:
         self._owns_process = owns_process
@@ -112,7 +112,7 @@ def start_measuring_task_usage(sender: Any, **_: Any) -> None:
 
 
 def pop_task_resource_usage(task_id: str) -> ResourceUsage | None:
-    """Return what the attempt that has just ended used, if it was measured."""
+    """Return the CPU time and memory of an attempt that has just ended, or None if it was not measured."""
     return None if _measurements is None else _measurements.pop_usage(task_id)
 
 

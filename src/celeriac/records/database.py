@@ -107,9 +107,7 @@ class Database:
             yield connection
 
     def _lock_schema_revision(self, connection: Connection) -> str | None:
-        """Return the schema's revision in a `_run_merge_lock_transaction` block, and delay any migration until the
-        block ends.
-        """
+        """Return the schema's revision, and block migrations until the caller's transaction ends."""
         if self._is_upgraded:
             return HEAD
         if self._dialect != "sqlite":
@@ -204,7 +202,7 @@ def substring_condition(texts: ColumnElement[str], part: str, dialect: str) -> C
 
 
 def prefix_condition(ids: ColumnElement[str], prefix: str, dialect: str) -> ColumnElement[bool]:
-    """Build a prefix condition."""
+    """Build an SQL condition that matches the ids that start with `prefix`."""
     starts = ids.startswith(prefix, autoescape=True)
     if dialect == "sqlite":
         # SQLite does not use an index for LIKE, so add a range condition.

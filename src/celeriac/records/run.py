@@ -267,7 +267,7 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     outcome: RunOutcome
 
     def detail(self, name: str) -> Any:
-        """Return the most recent value of a `EventDetail` field since the task was last sent, or None."""
+        """Return the most recent value of an `EventDetail` field since the task was last sent, or None."""
         values = (
             getattr(event.detail, name, None) for event in reversed(latest_generation(self.run.history))
         )
@@ -321,7 +321,7 @@ def compute_run_outcome(run: Run) -> RunOutcome:
 
 
 def without_blocked_starts(history: Sequence[RunEvent]) -> list[RunEvent]:
-    """Drop the starts after which a limit blocked the task. Celery reports a start before limits are checked."""
+    """Remove the start events of attempts that a limit blocked. Celery sends them before limits are checked."""
     events: list[RunEvent] = []
     for event in history:
         if event.blocked and events and events[-1].state == "running":

@@ -237,7 +237,7 @@ def _filter_uses_only_indexed_columns(wanted: RunFilter) -> bool:
     return not has_glob and all(getattr(wanted, name) is None for name in _SLOW)
 
 
-def _to_run_record(row: Any) -> RunRecord:
+def _to_run_record(row: Mapping[Any, Any]) -> RunRecord:
     run = run_from_row(row)
     return RunRecord(run=run, outcome=compute_run_outcome(run))
 

@@ -99,9 +99,7 @@ class StatsStore(Database):
     def totals_by_task(
         self, period: StatsPeriod, *, task: str | None = None, queue: str | None = None
     ) -> list[StatsRow]:
-        """Return rows that add up to those of `stats_by_task`. There are fewer, because most cover a longer
-        interval.
-        """
+        """Return the same totals as `stats_by_task` in fewer rows, by using longer intervals where possible."""
         longer = STORED_PERIODS[STORED_PERIODS.index(period) + 1]
         first_whole = (
             -(-period.interval_start_times(self._clock.wall())[0] // longer.interval_s) * longer.interval_s

@@ -112,7 +112,7 @@ class AttemptTotals(msgspec.Struct, omit_defaults=True):
         self.memory_bytes = max(self.memory_bytes, attempt.memory_bytes or 0)
 
     def merge(self, other: AttemptTotals) -> None:
-        """Add all attempts of another tally."""
+        """Add the attempts of another `AttemptTotals` to this one."""
         self.succeeded += other.succeeded
         self.failed += other.failed
         self.retried += other.retried

@@ -26,7 +26,7 @@ _CODES_WITHOUT_TASK_DATA = (
 
 
 class Findings(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of the health checks, or in `trouble` the reason that there is none."""
+    """The result of the health checks. If they could not run, `trouble` contains the error message."""
 
     examination: DoctorReport | None
     trouble: str | None

@@ -45,7 +45,7 @@ class Failures(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FailedTask(msgspec.Struct, frozen=True, kw_only=True):
-    """One task of a group. `letter` is None if it has no dead letter."""
+    """One task in a group of failures. `letter` is None if it has no dead letter."""
 
     letter: str | None
     task_id: str | None
@@ -81,7 +81,7 @@ class FaultView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def list_failure_groups(context: ConsoleContext, request: PageRequest) -> PageContent:
-    """List the groups."""
+    """List the failed tasks, grouped by error."""
     privacy = context.privacy_rules_for(request.actor)
     context.prefetch_reads(reads.failures_without_dead_letter)
     faults, recorded = reads.letters_by_error(context), reads.failures_without_dead_letter(context)
@@ -107,7 +107,7 @@ def redact_failure_groups(privacy: PrivacyRules, faults: Faults | None) -> Fault
 
 
 def show_failure_group(context: ConsoleContext, request: PageRequest) -> PageContent:
-    """Show one group."""
+    """Show the traceback and the tasks of one group of failures."""
     privacy, fault_id = context.privacy_rules_for(request.actor), request.path["fault"]
     wanted = LetterFilter(fault=fault_id, states=OPEN)
     examples = context.letters.page(wanted, 1)

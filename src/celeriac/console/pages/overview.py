@@ -45,7 +45,7 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
-    """Show the overview."""
+    """Show the start page, which summarizes problems, failures, queues, workers and schedules."""
     privacy = context.privacy_rules_for(request.actor)
     context.prefetch_reads(
         reads.letters_by_error,

@@ -29,7 +29,7 @@ class Queues(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def list_queues(context: ConsoleContext, _: PageRequest) -> PageContent:
-    """List the queues."""
+    """List the queues with their workers and the estimated time until each is empty."""
     reading, workers = reads.read_queue_reports(context), reads.read_worker_consumers(context).value or ()
     queues = reading.value or []
     estimates = {queue.name: context.trends.empty_in_s(queue) for queue in queues}

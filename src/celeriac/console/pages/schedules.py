@@ -49,7 +49,7 @@ class Schedules(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def list_schedules(context: ConsoleContext, _: PageRequest) -> PageContent:
-    """List the schedules."""
+    """List the schedules with their next run times and recent outcomes."""
     reading = reads.read_schedule_reports(context)
     reports = reading.value or []
 

@@ -20,12 +20,12 @@ class SendForm(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def show_send_form(context: ConsoleContext, _: PageRequest) -> PageContent:
-    """Show the form."""
+    """Show the form for sending a task, with the available task names and queues."""
     return PageContent(SendForm(tasks=tuple(task_names(context.app())), queues=tuple(context.plan.queues)))
 
 
 def send_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
-    """Send a task."""
+    """Send the task that the submitted form describes, and redirect to its page."""
     call = TaskCall(
         request.form.get("task", "").strip(),
         request.json_parameter("args", list) or [],

@@ -368,7 +368,7 @@ def _formatted_arguments(found: _TaskData) -> dict[str, str]:
 
 
 def _extra_task_details(context: ConsoleContext, found: _TaskData) -> dict[str, str]:
-    """Return the facts that `celeriac why` lacks. None of them contains task data."""
+    """Return who cancelled a task, its retry number or its estimated start, depending on its state."""
     verdict, pending, run = found.answer and found.answer.verdict, found.pending, found.run
     if verdict == "revoked":
 

@@ -255,7 +255,7 @@ def _count_tasks_by_state(context: ConsoleContext) -> dict[str, int | None]:
 def _match_count_from_totals(
     context: ConsoleContext, filters: Mapping[str, str], totals: Mapping[str, int | None]
 ) -> int | None:
-    """Return the number of matches of a search that stopped counting, if the totals provide it."""
+    """Get the exact match count of a large search from the totals by state, or None if its filters prevent that."""
     if filters.keys() == {"state"}:
         return totals.get(filters["state"])
     state = next((state for state in WAITING if state == filters.get("state")), None)

@@ -63,7 +63,7 @@ class WorkerPage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def list_workers(context: ConsoleContext, _: PageRequest) -> PageContent:
-    """List the workers."""
+    """List the running workers, and the pools that have fewer workers than the plan requires."""
     reading = reads.read_worker_consumers(context)
     workers = _merge_consumers_by_worker(reading.value or [])
     supervisor = context.cached_read("up", lambda: read_supervisor_state(context.plan)).value
@@ -83,7 +83,7 @@ def list_workers(context: ConsoleContext, _: PageRequest) -> PageContent:
 
 
 def show_worker(context: ConsoleContext, request: PageRequest) -> PageContent:
-    """Show one worker."""
+    """Query one worker, and show its slots, tasks, memory use and versions."""
     name = request.path["worker"]
     worker = next(
         (

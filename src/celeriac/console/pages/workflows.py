@@ -74,7 +74,7 @@ def list_workflows(context: ConsoleContext, _: PageRequest) -> PageContent:
 
 
 def show_workflow(context: ConsoleContext, request: PageRequest) -> PageContent:
-    """Show one workflow."""
+    """Show one chain, group or chord as a graph."""
     member_id = request.path["root"]
     recorded = build_workflow(context.history, member_id)
     current = context.cached_read(
@@ -102,7 +102,7 @@ def show_workflow(context: ConsoleContext, request: PageRequest) -> PageContent:
 
 
 def _position_nodes(nodes: tuple[Node, ...]) -> dict[int, NodePosition]:
-    """Place each step in the column for its depth."""
+    """Compute the pixel position of each workflow step, using one column for each depth in the graph."""
     rows: Counter[int] = Counter()
     boxes = {}
     for node in nodes:

@@ -22,7 +22,7 @@ class BrokerReading(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BrokerSource(Protocol):
-    """Reads a broker."""
+    """A callable that reads the state of the broker's queues for a metrics scrape."""
 
     def __call__(self) -> BrokerReading:
         """Read the queues. This may raise any exception if the broker is unavailable."""
@@ -84,7 +84,7 @@ class ScheduleReading(NamedTuple):
 
 
 class SchedulesSource(Protocol):
-    """Reads the schedule ledger."""
+    """A callable that reads when each schedule was last sent and whether it is overdue."""
 
     def __call__(self) -> dict[str, ScheduleReading]:
         """Return the state of each schedule by name. Raise `CoordinationError` on failure."""
