@@ -71,6 +71,7 @@ METHOD_ALIASES = [
     ("celeriac.compat.backends", "Backend", "written", "serialize_result_record"),
     ("celeriac.compat.backends", "Backend", "meta_of", "build_result_record"),
     ("celeriac.control.letters", "DeadLetterService", "span", "failure_time_range"),
+    ("celeriac.control.letters", "DeadLetterService", "resolve", "resolve_id_prefix"),
     ("celeriac.control.letters", "DeadLetterService", "editable", "editable_call"),
     ("celeriac.control.letters", "DeadLetterService", "document", "to_json_document"),
     ("celeriac.control.letters", "DeadLetterService", "open_of", "waiting_letter_ids_of_tasks"),

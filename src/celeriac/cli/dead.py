@@ -109,7 +109,7 @@ def count_dead_letters(project: Project, as_json: bool, **options: Any) -> None:
 def show_dead_letter(project: Project, letter_id: str, as_json: bool) -> None:
     """Show a dead letter's arguments, traceback and history."""
     with open_dead_letter_service(project) as letters:
-        view = letters.show(letters.resolve(letter_id))
+        view = letters.show(letters.resolve_id_prefix(letter_id))
         if as_json:
             extra = {"unreadable": view.unreadable, "children": list(view.children)}
             print_json(letters.to_json_document(view.letter) | extra)
@@ -273,7 +273,7 @@ def edit_dead_letter(
     """
     change = edit_from_options(args_json, kwargs_json, values, task)
     with open_dead_letter_service(project, with_tasks=True) as letters:
-        full_id = letters.resolve(letter_id)
+        full_id = letters.resolve_id_prefix(letter_id)
         if change is None:
             with edit_interactively(letters, full_id) as manual_change:
                 edited = None if manual_change is None else letters.edit(full_id, manual_change)

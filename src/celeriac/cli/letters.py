@@ -126,7 +126,7 @@ def select_letter_ids(
     if ids and (has_filter or everything):
         raise click.UsageError("give either letter IDs, or filters or --all, not both")
     if ids:
-        return list(dict.fromkeys(letters.resolve(prefix) for prefix in ids))
+        return list(dict.fromkeys(letters.resolve_id_prefix(prefix) for prefix in ids))
     if not (has_filter or everything):
         raise click.UsageError(
             "no letters selected: give their IDs, a filter such as --task, --queue or --reason, or --all"

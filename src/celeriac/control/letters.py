@@ -146,7 +146,7 @@ class DeadLetterService:
         """Count letters by state, reason, task and queue."""
         return self._records.counts(wanted)
 
-    def resolve(self, prefix: str) -> str:
+    def resolve_id_prefix(self, prefix: str) -> str:
         """Return the letter id that starts with `prefix`. A complete task id selects that task's newest letter.
 
         Raises:
@@ -349,6 +349,7 @@ class DeadLetterService:
 
     # The names of earlier releases.
     span = failure_time_range
+    resolve = resolve_id_prefix
     editable = editable_call
     document = to_json_document
     open_of = waiting_letter_ids_of_tasks

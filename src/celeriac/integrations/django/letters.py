@@ -109,7 +109,7 @@ def apply_search(letters: DeadLetterService, text: str, wanted: LetterFilter) ->
         return replace(named, task_id=text)
     if _ID.match(text):
         try:
-            return replace(named, ids=(letters.resolve(text.lower()),))
+            return replace(named, ids=(letters.resolve_id_prefix(text.lower()),))
         except LetterError:
             pass  # it may still be part of a task's name
     return replace(wanted, task=text if set(text) & {"*", "?"} else f"*{text}*")
