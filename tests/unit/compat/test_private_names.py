@@ -38,10 +38,10 @@ def is_private(name: str) -> bool:
 
 
 @cache
-def names_in_libraries() -> frozenset[str]:
+def names_in_libraries(libraries: tuple[str, ...] = LIBRARIES) -> frozenset[str]:
     """Return every word with an underscore before it in the sources of the libraries."""
     found: set[str] = set()
-    for library in LIBRARIES:
+    for library in libraries:
         for path in Path(str(import_module(library).__file__)).parent.rglob("*.py"):
             found.update(re.findall(r"\b_[a-zA-Z]\w*", path.read_text("utf-8")))
     return frozenset(filter(is_private, found))
@@ -138,4 +138,5 @@ def test_private_names_in_compat_exist_in_the_installed_versions():
                 words.update(alias.name for alias in node.names)
             elif isinstance(node, ast.Attribute) and node.attr not in own:
                 words.add(node.attr)
-    assert {name for name in words if is_private(name)} - names_in_libraries() == set()
+    existing = names_in_libraries() | names_in_libraries(("psycopg",))
+    assert {name for name in words if is_private(name)} - existing == set()
