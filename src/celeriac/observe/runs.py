@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 import re
 from collections.abc import Callable, Iterator, Mapping
 from datetime import UTC, datetime
@@ -24,7 +23,7 @@ from celeriac.records import (
     escape_for_storage,
 )
 from celeriac.redaction import sanitize
-from celeriac.wire import GENERATION, parse_tags_header, replay_generation_of
+from celeriac.wire import parse_tags_header
 
 ID_CHARS_MAX = 512
 NAME_CHARS_MAX = 512
@@ -96,25 +95,25 @@ def run_from_event(event: object, allowed: Arguments) -> Run | None:
     at = _as_timestamp(event.get("timestamp"))
     if at is None:
         raise UnreadableEvent("it has no time")
-    sent_at = _as_timestamp(event.get("sent_at"))
+    sent_at = _as_timestamp(event["sent_at"]) if "sent_at" in event else None
     if kind == "task-sent":
         # Celery emits this event after publishing. Celeriac's senders add the actual send time.
         at = sent_at = at if sent_at is None else min(at, sent_at)
     run_event = RunEvent(
         at,
-        state(event) if callable(state) else state,
+        state if isinstance(state, str) else state(event),
         None if kind == "task-sent" else _as_name(event.get("hostname")),
         _attempt_number(event.get("retries")),
-        min(replay_generation_of({GENERATION: _as_integer(event.get("generation"))}), _COUNT_MAX),
+        _replay_generation(event["generation"]) if "generation" in event else 0,
         sent_at,
-        _as_duration(event.get("runtime")),
-        _read_event_detail(event, allowed),
+        _as_duration(event["runtime"]) if "runtime" in event else None,
+        None if event.keys().isdisjoint(_DETAIL_FIELDS) else _read_event_detail(event, allowed),
     )
     return Run(
         task_id=escape_for_storage(task_id)[:ID_CHARS_MAX],
         history=(run_event,),
         description=_read_task_description(event, at, allowed, is_full=kind in _FULLY_DESCRIBED_EVENTS),
-        mishap=_read_error(event, at),
+        mishap=_read_error(event, at) if "exception" in event or "traceback" in event else None,
     )
 
 
@@ -143,39 +142,40 @@ def _read_task_description(
 
 
 def _read_event_detail(event: Mapping[str, Any], allowed: Arguments) -> EventDetail | None:
-    if _DETAIL_FIELDS.isdisjoint(event):
-        return None
     if event.get("encrypted"):
         allowed = "none"
     result = event.get("result")
     memory = _as_duration(event.get("memory_bytes"))
-    # A log line is a string that may quote any argument, so nothing useful would remain after masking it.
-    logs = (
-        _convert_list_or_empty(event.get("logs"), tuple[float, str, str], LOG_LINES_MAX)
-        if allowed == "full"
-        else ()
-    )
     detail = EventDetail(
         result=arguments_to_store(escape_for_storage(sanitize(result)), allowed)
         if isinstance(result, str)
         else None,
-        logs=tuple(
-            (at, escape_for_storage(level[:16]), escape_for_storage(sanitize(message)[:LOG_CHARS_MAX]))
-            for at, level, message in logs
-            if _as_timestamp(at)
-        ),
-        tags=tuple(map(Tag, parse_tags_header(event.get("tags")))),
+        # A log line is a string that may quote any argument, so nothing useful would remain after masking it.
+        logs=_read_log_lines(event["logs"]) if allowed == "full" and "logs" in event else (),
+        tags=tuple(map(Tag, parse_tags_header(event["tags"]))) if "tags" in event else (),
         blocked=_as_name(event.get("blocked")),
         merged_into=_as_name(event.get("merged_into")),
-        steps=tuple(
-            PlannedStep(step.stage, _as_name(step.task) or "?", _as_name(step.task_id), step.count)
-            for step in _convert_list_or_empty(event.get("steps"), PlannedStep, STEPS_MAX)
-        ),
+        steps=_read_planned_steps(event["steps"]) if "steps" in event else (),
         cpu_s=_as_duration(event.get("cpu_s")),
         cpu_wait_s=_as_duration(event.get("cpu_wait_s")) or None,
         memory_bytes=int(memory) if memory else None,
     )
     return None if detail == _NO_DETAIL else detail
+
+
+def _read_log_lines(value: object) -> tuple[tuple[float, str, str], ...]:
+    return tuple(
+        (at, escape_for_storage(level[:16]), escape_for_storage(sanitize(message)[:LOG_CHARS_MAX]))
+        for at, level, message in _convert_list_or_empty(value, tuple[float, str, str], LOG_LINES_MAX)
+        if _as_timestamp(at)
+    )
+
+
+def _read_planned_steps(value: object) -> tuple[PlannedStep, ...]:
+    return tuple(
+        PlannedStep(step.stage, _as_name(step.task) or "?", _as_name(step.task_id), step.count)
+        for step in _convert_list_or_empty(value, PlannedStep, STEPS_MAX)
+    )
 
 
 def _convert_list_or_empty(value: object, row_type: Any, limit: int) -> list[Any]:
@@ -201,36 +201,37 @@ def _read_error(event: Mapping[str, Any], at: float) -> RunError | None:
 
 
 def _as_name(value: object) -> str | None:
-    return (
-        (escape_for_storage(value[:NAME_CHARS_MAX])[:NAME_CHARS_MAX] or None)
-        if isinstance(value, str)
-        else None
-    )
+    if not isinstance(value, str):
+        return None
+    if value.isascii() and "\0" not in value:
+        return value[:NAME_CHARS_MAX] or None
+    return escape_for_storage(value[:NAME_CHARS_MAX])[:NAME_CHARS_MAX]
 
 
 def _as_text(value: object, chars_max: int) -> str | None:
     return escape_for_storage(value[:chars_max]) if isinstance(value, str) else None
 
 
-def _as_integer(value: object) -> int | None:
-    return value if isinstance(value, int) and not isinstance(value, bool) else None
+def _replay_generation(value: object) -> int:
+    return min(value, _COUNT_MAX) if type(value) is int and value > 0 else 0
 
 
 def _attempt_number(retries: object) -> int | None:
-    count = _as_integer(retries)
-    return None if count is None or count < 0 else min(count, _COUNT_MAX - 1) + 1
+    if type(retries) is not int or retries < 0:
+        return None
+    return retries + 1 if retries < _COUNT_MAX else _COUNT_MAX
 
 
 def _as_timestamp(value: object) -> float | None:
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        return None
-    return float(value) if 0 < value < _TIMESTAMP_MAX else None
+    if (type(value) is float or type(value) is int) and 0 < value < _TIMESTAMP_MAX:
+        return float(value)
+    return None
 
 
 def _as_duration(value: object) -> float | None:
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        return None
-    return float(value) if 0 <= value < _TIMESTAMP_MAX and math.isfinite(value) else None
+    if (type(value) is float or type(value) is int) and 0 <= value < _TIMESTAMP_MAX:
+        return float(value)
+    return None
 
 
 def _parse_iso_time(value: object) -> float | None:
@@ -247,20 +248,26 @@ def _parse_iso_time(value: object) -> float | None:
 CHARS_MAX = 2048
 #: Longer numbers are masked, because they may be card, telephone or account numbers.
 _DIGITS_MAX = 9
+_NUMBER = r"[-+]?\b[0-9][0-9_.]*(?:[eE][-+]?[0-9]+)?j?\b"
+_WORD = r"\b(?:None|True|False|nan|inf)\b"
+_MARK = r"[()\[\]{},:=\s]"
+_SENSITIVE_WORDS = r"pass|pwd|secret|token|key|auth|credential|cookie|session|pin\b|cvv|iban|card|ssn"
 _TOKEN = re.compile(
     r"""(?P<text>[bBuU]?(?:'(?:\\.|[^'\\])*(?:'|\Z)|"(?:\\.|[^"\\])*(?:"|\Z)))"""
-    r"|(?P<number>[-+]?\b[0-9][0-9_.]*(?:[eE][-+]?[0-9]+)?j?\b)"
-    r"|(?P<word>\b(?:None|True|False|nan|inf)\b)"
-    r"|(?P<mark>[()\[\]{},:=\s]|\.\.\.)"
+    rf"|(?P<number>{_NUMBER})|(?P<word>{_WORD})|(?P<mark>{_MARK}|\.\.\.)"
     r"|(?P<other>[^()\[\]{},:=\s'\"]+)",
+    re.DOTALL,
+)
+#: Matches consecutive tokens that need no masking in one step: marks, harmless keys, short numbers and words.
+_TOKEN_OR_HARMLESS = re.compile(
+    rf"(?P<harmless>(?:{_MARK}++|\.\.\.|'(?=[a-z_])(?:(?!{_SENSITIVE_WORDS})[a-z0-9_.-]){{1,64}}+'(?=:)"
+    rf"|(?![-+0-9_.eE]{{{_DIGITS_MAX + 1}}}){_NUMBER}|{_WORD})+)|{_TOKEN.pattern}",
     re.DOTALL,
 )
 #: An empty string, or one that is already masked. Masking twice must not change the length that is shown.
 _MASKED = re.compile(r"(?:…[0-9]{0,7})?")
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,63}\Z")
-_SECRET = re.compile(
-    r"pass|pwd|secret|token|key|auth|credential|cookie|session|pin\b|cvv|iban|card|ssn", re.IGNORECASE
-)
+_SECRET = re.compile(_SENSITIVE_WORDS, re.IGNORECASE)
 
 
 def arguments_to_store(written: str | None, allowed: Arguments) -> str | None:
@@ -280,29 +287,34 @@ def redacted_arguments(written: str) -> str:
     replaced by "…".
     """
     shown: list[str] = []
-    depth = 0
+    position = 0
+    # The nesting depth within the value of a secret key, or None outside such a value.
     secret_depth: int | None = None
-    for token in _TOKEN.finditer(written):
-        kind, literal = token.lastgroup, token[0]
-        if kind == "mark":
-            depth += (literal in "([{") - (literal in ")]}")
-            if secret_depth is not None and (
-                depth < secret_depth or (literal == "," and depth == secret_depth)
-            ):
+    while token := (_TOKEN_OR_HARMLESS if secret_depth is None else _TOKEN).search(written, position):
+        kind, literal, position = token.lastgroup, token[0], token.end()
+        if kind == "harmless":
+            shown.append(literal)
+        elif kind == "mark" and secret_depth is not None:
+            secret_depth += (literal in "([{") - (literal in ")]}")
+            if secret_depth < 0 or (literal == "," and secret_depth == 0):
                 secret_depth = None
             shown.append(literal)
-        elif kind == "text" and _is_dict_key(written, token.end()) and _NAME.match(_strip_quotes(literal)):
+        elif kind == "text" and _is_dict_key(written, position) and _NAME.match(_strip_quotes(literal)):
             if secret_depth is None and _SECRET.search(literal):
-                secret_depth = depth
+                secret_depth = 0
             shown.append(literal)
-        elif secret_depth is not None or kind == "other" or sum(map(str.isdigit, literal)) > _DIGITS_MAX:
+        elif secret_depth is not None or kind == "other" or _has_too_many_digits(literal):
             shown.append("'…'" if kind == "text" else "…")
         elif kind == "text":
-            is_masked = _MASKED.fullmatch(_strip_quotes(literal))
-            shown.append(literal if is_masked else f"'…{len(_strip_quotes(literal))}'")
+            content = _strip_quotes(literal)
+            shown.append(literal if _MASKED.fullmatch(content) else f"'…{len(content)}'")
         else:
             shown.append(literal)
     return "".join(shown)
+
+
+def _has_too_many_digits(literal: str) -> bool:
+    return len(literal) > _DIGITS_MAX and sum(map(str.isdigit, literal)) > _DIGITS_MAX
 
 
 def _strip_quotes(text: str) -> str:

@@ -8,6 +8,7 @@ matter.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Any, Literal, get_args
 
 import msgspec
@@ -26,9 +27,10 @@ SIGHTINGS_MAX = 40
 #: task.
 _TOLD_LATE_S = 1.0
 _RANK: dict[str, int] = {state: rank for rank, state in enumerate(RUN_STATES)}
+_event_time, _event_generation_and_time = attrgetter("at"), attrgetter("generation", "at")
 
 
-class PlannedStep(msgspec.Struct, frozen=True, array_like=True):
+class PlannedStep(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Tasks that a workflow will send later. Steps with the same `stage` run in parallel.
 
     Attributes:
@@ -50,7 +52,7 @@ class Tag(msgspec.Struct, frozen=True):
     tag: str
 
 
-class EventDetail(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class EventDetail(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """Optional data of one event.
 
     Attributes:
@@ -76,7 +78,7 @@ class EventDetail(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     memory_bytes: int | None = None
 
 
-class RunEvent(msgspec.Struct, frozen=True, array_like=True):
+class RunEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An event that reports a task in a certain state.
 
     Attributes:
@@ -138,7 +140,7 @@ class RunError(msgspec.Struct, frozen=True, array_like=True):
     traceback: str | None = None
 
 
-class Run(msgspec.Struct, frozen=True, kw_only=True):
+class Run(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The recorded data of one task. `history` is sorted, has no duplicates and is never empty."""
 
     task_id: str
@@ -147,29 +149,33 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     mishap: RunError | None = None
 
 
-def merge_runs(one: Run, other: Run) -> Run:
-    """Merge two records of the same task. The operation is commutative and idempotent."""
-    parents = [run.description.parent_id for run in (one, other) if run.description.parent_id is not None]
-    described = _more_complete_description(one.description, other.description)
-    mishaps = [run_error for run_error in (one.mishap, other.mishap) if run_error is not None]
-    return Run(
-        task_id=one.task_id,
-        history=sort_events((*one.history, *other.history)),
+def merge_runs(one: Run, other: Run, *more: Run) -> Run:
+    """Merge records of the same task. The operation is commutative and idempotent."""
+    history, described, error = one.history, one.description, one.mishap
+    parent_id = described.parent_id
+    for run in (other, *more):
+        history += run.history
+        described = _more_complete_description(described, run.description)
         # A retry names itself as its parent, which is not recorded. Keep the parent from whichever record has one.
-        description=msgspec.structs.replace(described, parent_id=max(parents, default=None)),
-        mishap=max(mishaps, key=lambda run: _none_first_key(msgspec.structs.astuple(run)))
-        if mishaps
-        else None,
-    )
+        if run.description.parent_id is not None:
+            parent_id = max(parent_id or "", run.description.parent_id)
+        if run.mishap is not None:
+            error = run.mishap if error is None else max(error, run.mishap, key=_error_sort_key)
+    if described.parent_id != parent_id:
+        described = msgspec.structs.replace(described, parent_id=parent_id)
+    return Run(task_id=one.task_id, history=sort_events(history), description=described, mishap=error)
 
 
 def sort_events(sightings: tuple[RunEvent, ...]) -> tuple[RunEvent, ...]:
     """Sort events chronologically, remove duplicates and keep the newest `SIGHTINGS_MAX`."""
-    by_time = {(event.generation, event.at): event for event in sightings}
-    if len(by_time) == len(sightings):
+    if len(set(map(_event_time, sightings))) == len(sightings):
         # No two events are simultaneous, so the expensive tiebreakers are not needed.
-        return tuple([by_time[key] for key in sorted(by_time)[-SIGHTINGS_MAX:]])
+        return tuple(sorted(sightings, key=_event_generation_and_time)[-SIGHTINGS_MAX:])
     return tuple(sorted(set(sightings), key=_event_sort_key)[-SIGHTINGS_MAX:])
+
+
+def _error_sort_key(error: RunError) -> tuple[object, ...]:
+    return _none_first_key(msgspec.structs.astuple(error))
 
 
 def _event_sort_key(event: RunEvent) -> tuple[object, ...]:
@@ -183,8 +189,10 @@ def _event_sort_key(event: RunEvent) -> tuple[object, ...]:
 
 
 def _more_complete_description(one: Description, other: Description) -> Description:
-    if (one.is_full, one.at) != (other.is_full, other.at):
-        return one if (one.is_full, one.at) > (other.is_full, other.at) else other
+    if one.is_full != other.is_full:
+        return one if one.is_full else other
+    if one.at != other.at:
+        return one if one.at > other.at else other
     return max(one, other, key=_description_tiebreaker)
 
 
@@ -260,7 +268,7 @@ class RunOutcome(msgspec.Struct, frozen=True, kw_only=True):
     run_s: float | None
 
 
-class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
+class RunRecord(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A recorded run with its current state."""
 
     run: Run
@@ -294,27 +302,44 @@ class SearchPage(msgspec.Struct, frozen=True, kw_only=True):
 def compute_run_outcome(run: Run) -> RunOutcome:
     """Compute a run's current state from its events."""
     events = without_blocked_starts(latest_generation(run.history))
-    finals = [event for event in events if event.state in FINAL]
-    deciding_event = (
-        max(finals, key=lambda event: (_RANK[event.state], event.at)) if finals else _latest_event(events)
-    )
-    started = _last_event_in_state(events, "running")
-    received = _last_event_in_state(events, "received")
-    sent_at = next((event.sent_at for event in reversed(events) if event.sent_at is not None), None)
-    workers = [
-        event.worker for event in (deciding_event, started, received) if event is not None and event.worker
-    ]
+    final = sent_at = None
+    starts: list[RunEvent] = []
+    receipts: list[RunEvent] = []
+    attempts = 0
+    for event in events:
+        state = event.state
+        if event.sent_at is not None:
+            sent_at = event.sent_at
+        if state == "received":
+            receipts.append(event)
+        elif state != "sent":
+            if state == "running":
+                starts.append(event)
+            elif state in FINAL and (
+                final is None or (_RANK[state], event.at) > (_RANK[final.state], final.at)
+            ):
+                final = event
+            has_not_run = state in ("revoked", "expired") or bool(event.detail and event.detail.blocked)
+            attempts = max(attempts, (event.attempt or 0) - has_not_run)
+    deciding_event = final or _latest_event(events)
+    started = _latest_event(starts) if starts else None
+    received = _latest_event(receipts) if receipts else None
     return RunOutcome(
         state=deciding_event.state,
-        worker=workers[0] if workers else None,
-        attempts=_count_attempts(events),
+        worker=deciding_event.worker
+        or (started and started.worker)
+        or (received and received.worker)
+        or None,
+        # Use the higher of two counts. A lost event hides a start, and a task restarts with the same attempt number
+        # after a worker crash.
+        attempts=max(len(starts), attempts),
         generation=deciding_event.generation,
-        began_at=min(event.at for event in events),
-        seen_at=max(event.at for event in run.history),
+        began_at=min(map(_event_time, events)),
+        seen_at=max(map(_event_time, run.history)),
         sent_at=sent_at,
         received_at=received.at if received else None,
         started_at=started.at if started else None,
-        ended_at=deciding_event.at if finals else None,
+        ended_at=final.at if final else None,
         wait_s=_queue_wait_s(started, sent_at, run.description.eta),
         run_s=_run_duration_s(events, started, deciding_event),
     )
@@ -324,7 +349,7 @@ def without_blocked_starts(history: Sequence[RunEvent]) -> list[RunEvent]:
     """Remove the start events of attempts that a limit blocked. Celery sends them before limits are checked."""
     events: list[RunEvent] = []
     for event in history:
-        if event.blocked and events and events[-1].state == "running":
+        if event.detail and event.blocked and events and events[-1].state == "running":
             events.pop()
         events.append(event)
     return events
@@ -364,23 +389,6 @@ def _latest_event(events: Sequence[RunEvent]) -> RunEvent:
             _RANK[event.state],
         ),
     )
-
-
-def _last_event_in_state(events: Sequence[RunEvent], state: RunState) -> RunEvent | None:
-    found = [event for event in events if event.state == state]
-    return _latest_event(found) if found else None
-
-
-def _count_attempts(events: Sequence[RunEvent]) -> int:
-    starts = [event for event in events if event.state == "running"]
-    # Use the higher of two counts. A lost event hides a start, and a task restarts with the same attempt number
-    # after a worker crash.
-    numbers = [
-        (event.attempt or 0) - (event.state in ("revoked", "expired") or bool(event.blocked))
-        for event in events
-        if event.state not in ("sent", "received")
-    ]
-    return max([len(starts), *numbers])
 
 
 def _queue_wait_s(started: RunEvent | None, sent_at: float | None, eta: float | None) -> float | None:

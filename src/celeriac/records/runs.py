@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
 
 import msgspec
-from msgspec.structs import asdict, replace
+from msgspec.structs import astuple, replace
 from sqlalchemy import (
     ARRAY,
     ColumnElement,
     Connection,
+    RowMapping,
     Select,
     String,
     and_,
@@ -66,8 +68,8 @@ _SEARCHED = (
     runs.c.traceback,
 )
 
-#: The number of ids in one statement. SQLite allows 32766 variables, and older versions allow 999.
-_CHUNK = 500
+#: The number of ids in one statement.
+_CHUNK = 2000
 #: A dead letter and the event for the same failure have nearly the same time. The dead letter's error is backdated
 #: by this much, so that the event's error text wins.
 _SAME_DEATH_S = 1.0
@@ -306,26 +308,21 @@ def merge_and_store_runs(connection: Connection, batch: Iterable[Run]) -> int:
     return len(merged)
 
 
-def _merge_with_stored(connection: Connection, batch: Iterable[Run]) -> tuple[list[Run], dict[str, Run]]:
+def _merge_with_stored(
+    connection: Connection, batch: Iterable[Run]
+) -> tuple[list[RunRecord], dict[str, Run]]:
     """Return the runs merged with their stored history and dead letters, and that stored history by task id."""
     stored: dict[str, Run] = {}
-    seen: dict[str, Run] = {}
+    parts: defaultdict[str, list[Run]] = defaultdict(list)
     for run in batch:
-        before = seen.get(run.task_id)
-        seen[run.task_id] = run if before is None else merge_runs(before, run)
-    ids = list(seen)
-    for start in range(0, len(ids), _CHUNK):
-        chunk = ids[start : start + _CHUNK]
-        for row in connection.execute(
-            select(*RUN_COLUMNS).where(_select_by_ids(connection, runs.c.task_id, chunk))
-        ).mappings():
-            previous = stored[row["task_id"]] = run_from_row(row)
-            seen[previous.task_id] = merge_runs(previous, seen[previous.task_id])
-        for row in connection.execute(
-            select(*_OF_DEATH).where(_select_by_ids(connection, letters.c.task_id, chunk))
-        ).mappings():
-            seen[row["task_id"]] = merge_runs(seen[row["task_id"]], _dead_letter_run(row))
-    return list(seen.values()), stored
+        parts[run.task_id].append(run)
+    for row in _select_by_task_ids(connection, RUN_COLUMNS, list(parts)):
+        previous = stored[row["task_id"]] = run_from_row(row)
+        parts[previous.task_id].append(previous)
+    for row in _select_by_task_ids(connection, _OF_DEATH, list(parts)):
+        parts[row["task_id"]].append(_dead_letter_run(row))
+    merged = (merge_runs(*same_task) if len(same_task) > 1 else same_task[0] for same_task in parts.values())
+    return [RunRecord(run=run, outcome=compute_run_outcome(run)) for run in merged], stored
 
 
 def mark_runs_dead(connection: Connection, dead: Sequence[Letter]) -> None:
@@ -334,13 +331,7 @@ def mark_runs_dead(connection: Connection, dead: Sequence[Letter]) -> None:
     A run that has not been recorded yet is merged with its dead letter when it arrives.
     """
     ids = list({letter.task_id for letter in dead if letter.task_id is not None})
-    ended: list[Run] = []
-    for start in range(0, len(ids), _CHUNK):
-        chunk = ids[start : start + _CHUNK]
-        known = connection.execute(
-            select(*RUN_COLUMNS).where(_select_by_ids(connection, runs.c.task_id, chunk))
-        ).mappings()
-        ended += [run_from_row(row) for row in known]
+    ended = [run_from_row(row) for row in _select_by_task_ids(connection, RUN_COLUMNS, ids)]
     if ended:
         merge_and_store_runs(connection, ended)
 
@@ -357,28 +348,44 @@ def _dead_letter_run(letter: Mapping[Any, Any]) -> Run:
     )
 
 
-def _select_by_ids(connection: Connection, column: ColumnElement[Any], ids: list[str]) -> ColumnElement[bool]:
-    if connection.dialect.name == "postgresql":
-        # With stale statistics, PostgreSQL scans the whole table for an IN list. For a subquery, it uses the index.
-        return column.in_(select(func.unnest(cast(ids, ARRAY(String)))))
-    return column.in_(ids)
+def _select_by_task_ids(
+    connection: Connection, columns: Sequence[ColumnElement[Any]], task_ids: list[str]
+) -> Iterator[RowMapping]:
+    """Yield the rows in which the first column is one of the ids."""
+    for start in range(0, len(task_ids), _CHUNK):
+        chunk = task_ids[start : start + _CHUNK]
+        if connection.dialect.name == "postgresql":
+            # With stale statistics, PostgreSQL scans the whole table for an IN list. For a subquery, it uses the index.
+            wanted = select(func.unnest(cast(chunk, ARRAY(String))))
+        else:
+            # SQLAlchemy takes longer to expand an IN list than SQLite takes to run the query.
+            wanted = select(func.json_each(_encode(chunk).decode()).table_valued("value"))
+        yield from connection.execute(select(*columns).where(columns[0].in_(wanted))).mappings()
 
 
-def _write_runs(connection: Connection, batch: list[Run]) -> None:
-    rows = [run_to_row(run) for run in batch]
+def _write_runs(connection: Connection, records: list[RunRecord]) -> None:
+    rows = [_to_column_values(record.run, record.outcome) for record in records]
     if not rows:
         return
     if connection.dialect.name == "postgresql":
-        connection.execute(_POSTGRES_WRITE, {"rows": msgspec.json.encode(rows).decode()})
+        named_rows = [dict(zip(_names, row, strict=True)) for row in rows]
+        connection.execute(_POSTGRES_WRITE, {"rows": _encode(named_rows).decode()})
     else:
         connection.exec_driver_sql(_SQLITE_WRITE, rows)
 
 
-_names = [column.name for column in runs.c]
+#: The columns in the order of `_to_column_values`.
+_names = (
+    "task_id",
+    "history",
+    *RunOutcome.__struct_fields__,
+    *("is_described", "described_at", *Description.__struct_fields__[2:]),
+    *("failed_at", "error", "traceback"),
+)
 _UPDATES = ", ".join(f"{name} = excluded.{name}" for name in _names[1:])
 #: Passed directly to the driver, because SQLAlchemy's processing of the parameters takes longer than the insert.
 _SQLITE_WRITE = (
-    f"INSERT INTO runs ({', '.join(_names)}) VALUES (:{', :'.join(_names)})"  # noqa: S608 - constant column names
+    f"INSERT INTO runs ({', '.join(_names)}) VALUES ({', '.join('?' * len(_names))})"  # noqa: S608 - constant column names
     f" ON CONFLICT (task_id) DO UPDATE SET {_UPDATES}"
 )
 #: Passes all rows as one JSON value. Inserting them one at a time takes 50% longer.
@@ -408,18 +415,17 @@ _encode = msgspec.json.Encoder().encode
 
 def run_to_row(run: Run) -> dict[str, Any]:
     """Convert a run to a row of `schema.runs`."""
-    outcome: RunOutcome = compute_run_outcome(run)
-    described = run.description
-    run_error = run.mishap
-    row = asdict(described) | asdict(outcome)
-    row["task_id"] = run.task_id
-    row["history"] = _encode(run.history).decode()
-    row["described_at"] = row.pop("at")
-    row["is_described"] = row.pop("is_full")
-    row["failed_at"] = run_error.at if run_error else None
-    row["error"] = run_error.error if run_error else None
-    row["traceback"] = run_error.traceback if run_error else None
-    return row
+    return dict(zip(_names, _to_column_values(run, compute_run_outcome(run)), strict=True))
+
+
+def _to_column_values(run: Run, outcome: RunOutcome) -> tuple[Any, ...]:
+    return (
+        run.task_id,
+        _encode(run.history).decode(),
+        *astuple(outcome),
+        *astuple(run.description),
+        *(astuple(run.mishap) if run.mishap else (None, None, None)),
+    )
 
 
 def run_from_row(row: Mapping[Any, Any]) -> Run:

@@ -30,7 +30,7 @@ from sqlalchemy import (
 from sqlalchemy.dialects import postgresql, sqlite
 
 from celeriac.records.database import Database
-from celeriac.records.run import EventDetail, Run, RunEvent, compute_run_outcome
+from celeriac.records.run import EventDetail, Run, RunEvent, RunRecord, compute_run_outcome
 from celeriac.records.tally import Attempt, AttemptTotals
 
 
@@ -184,7 +184,7 @@ def create_tables(connection: Connection) -> None:
 
 
 def add_attempts_to_stats(
-    connection: Connection, runs: Iterable[Run], before: Mapping[str, Run], now: float
+    connection: Connection, records: Iterable[RunRecord], before: Mapping[str, Run], now: float
 ) -> None:
     """Add the attempts that ended since the runs were last stored, in the transaction that stores them.
 
@@ -192,14 +192,15 @@ def add_attempts_to_stats(
 
     Args:
         connection: A transaction from `Database._run_merge_lock_transaction`.
-        runs: The updated runs.
+        records: The updated runs.
         before: The previously stored runs by task id.
         now: The current time. Attempts that are too old for a period are not added to it.
     """
     finest_s = min(period.interval_s for period in PERIODS.values())
     fresh: defaultdict[tuple[int, str, str], AttemptTotals] = defaultdict(AttemptTotals)
-    for run in runs:
-        for at, attempt in _new_attempts(run, before.get(run.task_id)):
+    for record in records:
+        run = record.run
+        for at, attempt in _new_attempts(record, before.get(run.task_id)):
             # A worker's clock may be ahead.
             start = int(min(at, now) // finest_s) * finest_s
             fresh[start, run.description.task or _UNKNOWN_TASK, run.description.queue or ""].add(attempt)
@@ -230,11 +231,16 @@ def add_attempts_to_stats(
         )
 
 
-def _new_attempts(run: Run, stored: Run | None) -> Iterator[tuple[float, Attempt]]:
-    known = {_run_event_identity(event) for event in stored.history} if stored else set()
-    for index, event in enumerate(run.history):
+def _new_attempts(record: RunRecord, stored: Run | None) -> Iterator[tuple[float, Attempt]]:
+    run = record.run
+    known = {_run_event_identity(event) for event in stored.history} if stored else ()
+    for count, event in enumerate(run.history, 1):
         if event.state in _ENDINGS and _run_event_identity(event) not in known:
-            outcome = compute_run_outcome(replace(run, history=run.history[: index + 1]))
+            outcome = (
+                record.outcome
+                if count == len(run.history)
+                else compute_run_outcome(replace(run, history=run.history[:count]))
+            )
             detail = event.detail or EventDetail()
             yield (
                 event.at,
