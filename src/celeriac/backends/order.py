@@ -65,7 +65,7 @@ def attempt_of_request(task_id: str, request: Any) -> Attempt:
     if getattr(request, "id", None) != task_id:
         return NO_RUN
     if type(request) is Context and not (
-        request.headers
+        (request.headers and _has_attempt_headers(request))
         or request.parent_id
         or request.retries
         or request.replaced_task_nesting
@@ -86,6 +86,11 @@ def attempt_of_request(task_id: str, request: Any) -> Attempt:
         retries=_clamp_count(getattr(request, "retries", request_dict.get("retries"))),
         deliveries=_clamp_count(_dict_or_empty(getattr(request, "delivery_info", None)).get("deliveries")),
     )
+
+
+def _has_attempt_headers(request: Context) -> bool:
+    headers = _dict_or_empty(request.headers)
+    return GENERATION in headers or EDITION in headers or hasattr(request, GENERATION)
 
 
 def _dict_or_empty(value: object) -> dict[str, Any]:

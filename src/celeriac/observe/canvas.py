@@ -13,7 +13,7 @@ _MAX_STEPS = 30
 
 def upcoming_canvas_tasks(body: object) -> list[Step]:
     """Return the tasks that will be sent after this one succeeds. A malformed canvas gives an empty list."""
-    canvas = body[2] if isinstance(body, list | tuple) and len(body) == 3 else None
+    canvas = body[2] if isinstance(body, (list, tuple)) and len(body) == 3 else None
     if not isinstance(canvas, dict) or not (canvas.get("chain") or canvas.get("chord")):
         return []
     steps: dict[tuple[int, str], Step] = {}

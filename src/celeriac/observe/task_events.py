@@ -51,6 +51,11 @@ def enable_task_events(app: Celery) -> None:
     app.events_cls = _EVENTS if app.events_cls == Celery.events_cls else app.events_cls
     app.steps["consumer"].add(_FLUSH_EVENTS)
     signals.worker_init.connect(usage.start_measuring_task_usage, dispatch_uid=_EVENTS)
+    enable_sent_time_header()
+
+
+def enable_sent_time_header() -> None:
+    """Add the send time to each task message, for measuring its queue latency. This is idempotent."""
     signals.before_task_publish.connect(_add_sent_time, dispatch_uid=_EVENTS)
 
 
@@ -186,22 +191,19 @@ class TaskEventDispatcher(EventDispatcher):
         if kind == "task-received":
             request, self._received = self._received, None
             if request is not None and request.id == fields.get("uuid"):
-                fields.update(self._describe_received_task(request))
+                self._describe_received_task(request, fields)
             return
         task_id = fields.get("uuid", "")
-        known = (
-            self._details_by_task_id.pop(task_id, None)
-            if kind in _FINAL_EVENTS
-            else self._details_by_task_id.get(task_id)
-        )
-        if known is not None:
-            fields.update(known)
-        if kind in ("task-failed", "task-retried") and known is not None and self._may_send_logs(known):
-            lines = task_lines.recent_task_log_lines(task_id)[-_LOG_LINES_MAX:]
-            if lines:
-                fields["logs"] = [(line.at, line.level, line.said[:_LOG_CHARS_MAX]) for line in lines]
-        if kind in _FINAL_EVENTS and (used := usage.pop_task_resource_usage(task_id)) is not None:
-            fields.update(used._asdict())
+        if kind in _FINAL_EVENTS:
+            known = self._details_by_task_id.pop(task_id, None)
+            fields.update(known or ())
+            if kind in ("task-failed", "task-retried") and known is not None and self._may_send_logs(known):
+                lines = task_lines.recent_task_log_lines(task_id)[-_LOG_LINES_MAX:]
+                if lines:
+                    fields["logs"] = [(line.at, line.level, line.said[:_LOG_CHARS_MAX]) for line in lines]
+            fields.update(usage.pop_task_resource_usage(task_id) or ())
+        else:
+            fields.update(self._details_by_task_id.get(task_id, ()))
         traceback = fields.get("traceback")
         if isinstance(traceback, str) and len(traceback) > TRACEBACK_CHARS_MAX:
             fields["traceback"] = "…" + traceback[-TRACEBACK_CHARS_MAX:]
@@ -211,34 +213,29 @@ class TaskEventDispatcher(EventDispatcher):
         records = getattr(getattr(getattr(self.app, "celeriac", None), "plan", None), "records", None)
         return records is not None and records.arguments == "full" and not task.get("encrypted")
 
-    def _describe_received_task(self, request: Any) -> dict[str, Any]:
-        """Return the extra fields of a task-received event, and cache those that the task's later events also need."""
+    def _describe_received_task(self, request: Any, fields: dict[str, Any]) -> None:
+        """Add a received task's details to its event, and cache those that its later events also need."""
         headers = request.request_dict
         known = {
             "name": request.name,
             "queue": _queue_of_request(request),
             "retries": headers.get("retries") or 0,
         }
-        generation = wire.replay_generation_of(headers)
-        if generation:
+        if wire.GENERATION in headers and (generation := wire.replay_generation_of(headers)):
             known["generation"] = generation
         if headers.get("argsrepr") == _ENCRYPTED_ARGUMENTS:
             known["encrypted"] = True
         if len(self._details_by_task_id) >= KNOWN_MAX:
             self._details_by_task_id.pop(next(iter(self._details_by_task_id)), None)
         self._details_by_task_id[request.id] = known
-        steps, tags = (
-            upcoming_canvas_tasks(request.message.payload),
-            wire.parse_tags_header(headers.get(wire.TAGS)),
-        )
-        return {
-            **known,
-            **({"steps": steps} if steps else {}),
-            **({"tags": tags} if tags else {}),
-            "sent_at": headers.get(wire.SENT),
-            "group_id": headers.get("group"),
-            "replay_of": headers.get(wire.LETTER),
-        }
+        fields.update(known)
+        if steps := upcoming_canvas_tasks(request.message.payload):
+            fields["steps"] = steps
+        if wire.TAGS in headers and (tags := wire.parse_tags_header(headers[wire.TAGS])):
+            fields["tags"] = tags
+        fields["sent_at"] = headers.get(wire.SENT)
+        fields["group_id"] = headers.get("group")
+        fields["replay_of"] = headers.get(wire.LETTER)
 
     def _on_received(self, sender: Any = None, request: Any = None, **_: Any) -> None:
         self._received = request

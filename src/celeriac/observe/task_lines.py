@@ -67,6 +67,6 @@ def recent_task_log_lines(task_id: str) -> list[LogLine]:
     """Return the most recent log lines of one of this worker's tasks, oldest first."""
     texts = [os.pread(file.fileno(), 2 * _BYTES_MAX, 0) for file in _files]
     ends = b'"task_id":' + msgspec.json.encode(task_id) + b"}"
-    found = [line for text in texts for line in text.splitlines() if line.endswith(ends)]
+    found = [line for text in texts if ends in text for line in text.splitlines() if line.endswith(ends)]
     lines = sorted((msgspec.json.decode(line, type=LogLine) for line in found), key=lambda entry: entry.at)
     return lines[-_LINES_MAX:]

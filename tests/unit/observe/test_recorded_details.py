@@ -2,6 +2,7 @@
 
 import os
 import sys
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -53,6 +54,19 @@ def test_worker_sends_logs_only_with_full_arguments(monkeypatch, arguments, is_e
 )
 def test_tags_are_normalized_and_bounded(header, tags):
     assert wire.preview_from_headers({wire.TAGS: header, "argsrepr": 5}) == wire.Preview(tags=tags)
+
+
+def test_cpu_wait_is_read_again_after_a_context_switch(monkeypatch):
+    total_wait_s = 1.0
+    monkeypatch.setattr(usage, "_thread_cpu_wait_s", lambda: total_wait_s)
+    measurements = usage._TaskUsageMeasurements(owns_process=True)
+    measurements.start_measuring("a")
+    total_wait_s = 3.5
+    time.sleep(0.01)
+    measurements.stop_measuring("a")
+    assert measurements.pop_usage("b") is None
+    assert measurements.pop_usage("a")["cpu_wait_s"] == 2.5
+    assert measurements.pop_usage("a") is None
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")

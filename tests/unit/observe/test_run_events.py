@@ -169,6 +169,13 @@ def test_non_json_message_is_rejected(body):
         ("('cut off in the mid", "('…18'"),
         ('{"it\'s": \'a "b"\'}', "{'…4': '…5'}"),
         ("('',)", "('',)"),
+        (
+            "[[{'n': 1, 'Token': {'a': 2, 'b': (3,)}, 'm': 4}]]",
+            "[[{'n': 1, 'Token': {'a': …, 'b': (…,)}, 'm': 4}]]",
+        ),
+        ("({'my_pin': 12}, 34, {'pins': 56})", "({'my_pin': …}, 34, {'pins': 56})"),
+        ("[123456789, 1234567890, -1.2345e+10]", "[123456789, …, -1.2345e+10]"),
+        ("['name', {...}, {'two words': 1}]", "['…4', {...}, {'…9': 1}]"),
     ],
 )
 def test_redacted_arguments_show_numbers_and_shape_and_no_texts(written, shown):

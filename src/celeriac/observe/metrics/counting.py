@@ -34,6 +34,7 @@ from celeriac.observe.metrics.names import (
     WAIT,
     Family,
 )
+from celeriac.observe.task_events import enable_sent_time_header
 from celeriac.stores.forks import reset_after_fork, reset_if_forked
 
 _OUTCOME_METRICS = {states.SUCCESS: COMPLETIONS, states.FAILURE: FAILURES, states.RETRY: RETRIES}
@@ -56,7 +57,6 @@ class TaskMetrics:
     def connect_signals(self) -> None:
         """Connect the handlers, replacing any earlier ones for the same directory."""
         for signal, receiver in (
-            (signals.before_task_publish, self.on_publish),
             (signals.after_task_publish, self.on_published),
             (signals.task_received, self.on_received),
             (signals.task_prerun, self.on_task_start),
@@ -66,12 +66,8 @@ class TaskMetrics:
             uid = f"celeriac.observe.metrics:{self._counts.folder}:{receiver.__name__}"
             signal.disconnect(dispatch_uid=uid)
             signal.connect(receiver, weak=False, dispatch_uid=uid)
+        enable_sent_time_header()
         events.listen(f"metrics:{self._counts.folder}", self.on_celeriac_event)
-
-    def on_publish(self, headers: Any = None, **_: Any) -> None:
-        """Add the publication time to a message, for measuring its queue latency."""
-        if isinstance(headers, dict):
-            headers[wire.SENT] = time.time()
 
     def on_published(
         self, sender: Any = None, headers: Any = None, routing_key: Any = None, **_: Any
@@ -79,14 +75,14 @@ class TaskMetrics:
         """Count a new task. A retry, a deferral and a call that was merged into another task are not new."""
         name = str(sender)
         if not (isinstance(headers, dict) and any(map(headers.get, _NOT_NEW))):
-            task = self._counts.task_label(name, is_defined=name in self._app.tasks)
+            task = self._counts.task_label(name, is_defined=name in self._tasks)
             self._counts.increment(SUBMISSIONS, task, self._queue_label(routing_key))
 
     def on_received(self, request: Any = None, **_: Any) -> None:
         """Record the size of the serialized message body."""
         # `request.body` may already be decoded, depending on the executor.
         body = request.message.body
-        size = len(body.encode(errors="replace")) if isinstance(body, str) else len(body)
+        size = len(body.encode(errors="replace") if isinstance(body, str) and not body.isascii() else body)
         self._counts.add_to_histogram(PAYLOAD, size, request.name)
 
     def on_task_start(self, task: Any, **_: Any) -> None:
@@ -145,6 +141,12 @@ class TaskMetrics:
         return self._queue_names_by_routing_key.get(str(routing_key), OTHER)
 
     @cached_property
+    def _tasks(self) -> Mapping[str, Any]:
+        """The task registry. It is cached because `app.tasks` checks for finalization on every access."""
+        tasks: Mapping[str, Any] = self._app.tasks
+        return tasks
+
+    @cached_property
     def _queue_names_by_routing_key(self) -> dict[str, str]:
         """The name of each of the app's queues, by routing key."""
         declared = self._app.amqp.queues
@@ -153,9 +155,11 @@ class TaskMetrics:
 
 def _task_ready_time(request: Any) -> float | None:
     """Return the later of a task's publication time and its ETA, or None if the publisher recorded no time."""
-    sent = request.get(wire.SENT)
-    if isinstance(sent, bool) or not isinstance(sent, int | float):
+    sent = getattr(request, wire.SENT, None)
+    if type(sent) is not float and type(sent) is not int:
         return None
+    if request.eta is None:
+        return sent
     try:
         eta = datetime.fromisoformat(request.eta) if isinstance(request.eta, str) else request.eta
         if not isinstance(eta, datetime):

@@ -85,14 +85,14 @@ class CountsFile:
     def increment(self, key: Key, amount: float = 1.0) -> None:
         """Increment a counter."""
         with self._lock:
-            offset = self._find_or_create_offset(key, 1)
+            offset = self._offsets.get(key) or self._find_or_create_offset(key, 1)
             if offset is not None:
                 self._values[offset] += amount
 
     def add_to_histogram(self, key: Key, value: float, bounds: Sequence[float]) -> None:
         """Add a value to a histogram, which is stored as one count per bucket followed by the sum."""
         with self._lock:
-            offset = self._find_or_create_offset(key, len(bounds) + 2)
+            offset = self._offsets.get(key) or self._find_or_create_offset(key, len(bounds) + 2)
             if offset is not None:
                 self._values[offset + bisect_left(bounds, value)] += 1.0
                 self._values[offset + len(bounds) + 1] += value
