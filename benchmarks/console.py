@@ -32,7 +32,7 @@ from celeriac.records import DeadLetterStore, Description, LetterFilter, Run, Ru
 from celeriac.records.schema import letters as letters_table
 from celeriac.records.schema import runs as runs_table
 from celeriac.records.stats import STORED_PERIODS, task_stats
-from celeriac.records.tally import Attempt, AttemptTotals
+from celeriac.records.tally import AttemptMeasurements, AttemptTotals
 from celeriac.stores.sql import open_engine
 
 RUNS, LETTERS, PENDING = 1_000_000, 100_000, 100_000
@@ -122,7 +122,9 @@ def fill_statistics(state: str) -> None:
         of_task, of_queue = AttemptTotals(), AttemptTotals()
         for _ in range(round(RUNS * period.interval_s / (7 * 86400) / _TASKS)):
             of_task.add(
-                Attempt("succeeded", generator.lognormvariate(-1, 0.7), generator.lognormvariate(-2, 1))
+                AttemptMeasurements(
+                    "succeeded", generator.lognormvariate(-1, 0.7), generator.lognormvariate(-2, 1)
+                )
             )
         for _ in range(_TASKS // 2):
             of_queue.merge(of_task)

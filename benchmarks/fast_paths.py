@@ -15,7 +15,7 @@ from contextlib import ExitStack
 
 from benchmarks.defaults.systems import SYSTEMS, running_system
 from benchmarks.defaults.workloads import WORKLOADS
-from celeriac.compat.sources import VARIABLE
+from celeriac.compat.source_digests import VARIABLE
 from celeriac.doctor.fast_paths import MODULES
 
 ROUNDS = 7

@@ -27,10 +27,10 @@ from tests.servers.redis_server import running_redis
 from tests.servers.waiting import eventually
 
 import celeriac
-from celeriac.coordination.permits import ParkRequest, PermitRequest
+from celeriac.coordination.permits import ConcurrencyPermitRequest, ParkTaskRequest
 from celeriac.flow import FlowControl, get_flow_control
-from celeriac.flow.legacy import classify_legacy_message
-from celeriac.flow.overrides import OverrideStore
+from celeriac.flow.legacy import group_and_position_of_legacy_message
+from celeriac.flow.overrides import PauseAndOverrideStore
 
 KEYS, IDLE_S, ROUNDS = 100_000, 20.0, 3
 #: Stands for the key in the entries that are copied.
@@ -87,10 +87,12 @@ def copy_entries(flow: FlowControl, keys: Sequence[str]) -> None:
     permits, names, soon = flow.context.permits, flow.context.names, timedelta(milliseconds=1)
     for stored in list(permits.iter_parked_messages(names.prefix)):
         kind = names.parse_permit_queue_name(stored.limit)[0]
-        group, place = classify_legacy_message(names, stored)
+        group, place = group_and_position_of_legacy_message(names, stored)
         capacity = int(kind == "task")
         applicants = [
-            PermitRequest(stored.limit.replace(_KEY, key), capacity, stored.ticket.replace(_KEY, key), place)
+            ConcurrencyPermitRequest(
+                stored.limit.replace(_KEY, key), capacity, stored.ticket.replace(_KEY, key), place
+            )
             for key in keys
         ]
         if capacity:
@@ -102,7 +104,7 @@ def copy_entries(flow: FlowControl, keys: Sequence[str]) -> None:
         messages = (stored.message.replace(_KEY.encode(), key.encode()) for key in keys)
         sweep_after = timedelta(days=30) if kind == "until" else soon
         permits.park_tasks(
-            [ParkRequest(applicant, group, next(messages), sweep_after) for applicant in applicants]
+            [ParkTaskRequest(applicant, group, next(messages), sweep_after) for applicant in applicants]
         )
 
 
@@ -158,7 +160,7 @@ def measure(store: str, keys: int) -> str:
         (directory / "bench_tasks.py").write_text(_CODE)
         app = stack.enter_context(celeriac.create_app(directory / "celeriac.toml"))
         flow = get_flow_control(app)
-        OverrideStore("bench", flow.store).pause("queue:paused")
+        PauseAndOverrideStore("bench", flow.store).pause("queue:paused")
         send_originals(app)
         few = time_queues(directory)
 

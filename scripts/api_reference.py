@@ -19,7 +19,7 @@ PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "api.md"
 MODULES: dict[str, tuple[str, ...] | None] = {
     "celeriac": None,
     "celeriac.console": ("asgi",),
-    "celeriac.integrations.asgi": ("lifespan", "sender_of", "Sender", "health"),
+    "celeriac.integrations.asgi": ("lifespan", "sender_from_scope", "Sender", "health_check_app"),
     "celeriac.integrations.fastapi": ("lifespan", "health_router"),
     "celeriac.integrations.flask": ("Celeriac", "serve_console"),
     "celeriac.testing": None,

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 from celeriac.doctor.rules import RULES
-from celeriac.doctor.snapshot import WITHIN_S
+from celeriac.doctor.snapshot import READING_TIMEOUT_S
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "doctor.md"
 
@@ -49,7 +49,7 @@ def page() -> str:
     parts = [
         f"\n## {rule.name}\n\n*{rule.code}, {rule.level}.* {first}\n{rest}\n" for rule, first, rest in told
     ]
-    return HEAD.format(within=WITHIN_S) + "".join(parts) + JSON
+    return HEAD.format(within=READING_TIMEOUT_S) + "".join(parts) + JSON
 
 
 def _words(about: str) -> tuple[str, str]:

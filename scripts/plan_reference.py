@@ -13,10 +13,16 @@ from typing import Any, get_args
 
 import msgspec
 
-from celeriac.plan.kinds import Field, FieldType, describe_type, parse_docstring, table_fields_by_name
-from celeriac.plan.locations import HEAD as HEAD_KEYS
+from celeriac.plan.kinds import (
+    Field,
+    FieldType,
+    describe_accepted_values,
+    parse_struct_docstring,
+    table_fields_by_name,
+)
+from celeriac.plan.locations import CELERIAC_TABLE_KEYS as HEAD_KEYS
 from celeriac.plan.model import Plan
-from celeriac.plan.schema import default_to_toml
+from celeriac.plan.schema import default_value_as_toml
 from celeriac.plan.tables.queues import ProfileName
 from celeriac.plan.workers import profile_pool_defaults
 from celeriac.units import format_size
@@ -213,13 +219,13 @@ def page() -> str:
     head = {name: field for name, field in table_fields_by_name(Plan).items() if name in HEAD_KEYS}
     parts = [
         HEAD.format(example=f"```toml\n{EXAMPLE}```"),
-        _section("[celeriac]", "", parse_docstring(Plan).fields, head),
+        _section("[celeriac]", "", parse_struct_docstring(Plan).fields, head),
     ]
     headings: dict[type[msgspec.Struct], list[str]] = {}
     for struct, heading in _tables(Plan):
         headings.setdefault(struct, []).append(f"[{heading}]")
     for struct, names in headings.items():
-        docs = parse_docstring(struct)
+        docs = parse_struct_docstring(struct)
         parts.append(_section(" and ".join(names), docs.summary, docs.fields, table_fields_by_name(struct)))
     parts.append(TAIL.format(profiles=_profiles()))
     return "\n".join(parts)
@@ -250,7 +256,7 @@ def _section(heading: str, summary: str, texts: dict[str, str], fields: dict[str
 
 
 def _type_label(kind: FieldType) -> str:
-    description = describe_type(kind)
+    description = describe_accepted_values(kind)
     for long, short in _TYPE_LABELS.items():
         description = description.replace(long, short)
     return _cell(description)
@@ -259,7 +265,7 @@ def _type_label(kind: FieldType) -> str:
 def _default(field: Field) -> str:
     if field.required:
         return "required"
-    default = default_to_toml(field.kind, field.default)
+    default = default_value_as_toml(field.kind, field.default)
     if default in (None, "", [], {}):
         return ""
     return f"`{_toml(default)}`"

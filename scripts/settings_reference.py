@@ -13,7 +13,7 @@ from typing import Any
 
 from celeriac.app.settings import SETTINGS
 from celeriac.tasks.policy import TIME_LIMIT_S
-from celeriac.worker.check import LIMIT_BYTES
+from celeriac.worker.validation import LIMIT_BYTES
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "settings.md"
 

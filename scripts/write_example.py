@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from celeriac.scaffold import read_answers
+from celeriac.scaffold import read_copier_answers_file
 from celeriac.scaffold.files import render_project_files
 
 FOLDER = Path(__file__).resolve().parents[1] / "examples" / "worker-celery-etl"
 
 if __name__ == "__main__":
-    answers, _ = read_answers(FOLDER)
+    answers, _ = read_copier_answers_file(FOLDER)
     for path, text in render_project_files(answers).items():
         target = FOLDER / path
         target.parent.mkdir(parents=True, exist_ok=True)

@@ -163,15 +163,15 @@ def reset_result_buffer() -> None:
     """Discard results that an earlier test buffered for a store that no longer exists."""
     buffer = sys.modules.get("celeriac.backends.buffer")
     if buffer is not None:
-        buffer.BUFFER.reset()
+        buffer.BUFFER.reset_after_fork()
 
 
 @pytest.fixture(autouse=True)
 def reset_worker_state() -> None:
     """Undo the flags that an in-process worker sets, which would forbid waiting for results."""
-    slots, state = sys.modules.get("celeriac.stores.slots"), sys.modules.get("celery._state")
+    slots, state = sys.modules.get("celeriac.stores.pool_process"), sys.modules.get("celery._state")
     if slots is not None:
-        slots.SLOT.is_ours = False
+        slots.SLOT.is_pool_process = False
     if state is not None:
         state._set_task_join_will_block(False)
 

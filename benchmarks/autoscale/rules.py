@@ -9,12 +9,12 @@ from typing import Protocol
 from benchmarks.autoscale.arrivals import Day
 from celeriac.pools.autoscale import (
     ArrivalRateAndDuration,
-    Backlog,
-    Demand,
-    RateEstimator,
+    ArrivalRateAndDurationEstimator,
+    QueueBacklog,
     ScalingBounds,
     ScalingState,
     ScalingTiming,
+    WorkloadDemand,
     decide_scaling,
 )
 
@@ -129,14 +129,16 @@ class Celeriac:
         self._day, self._is_blind = day, is_blind
         self._bounds = ScalingBounds(day.least // slots_each, day.most // slots_each)
         self._pace = ScalingTiming.from_max_waits([day.max_wait_s], least_s=5.0 if slots_each == 1 else 15.0)
-        self._memory, self._meter = ScalingState(), RateEstimator(self._pace.arrivals_s)
+        self._memory, self._meter = ScalingState(), ArrivalRateAndDurationEstimator(self._pace.arrivals_s)
 
     def units(self, sight: Sight) -> int:
         rates = self._meter.add_sample(
             sight.now, ended=sight.ended, running=sight.running, waiting=sight.ready
         )
-        line = Backlog(messages=sight.ready, oldest_age_s=sight.oldest_age_s, max_wait_s=self._day.max_wait_s)
-        demand = Demand(
+        line = QueueBacklog(
+            messages=sight.ready, oldest_age_s=sight.oldest_age_s, max_wait_s=self._day.max_wait_s
+        )
+        demand = WorkloadDemand(
             lines=(line,), running=sight.running, rates=ArrivalRateAndDuration() if self._is_blind else rates
         )
         decision = decide_scaling(

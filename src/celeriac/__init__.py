@@ -69,17 +69,17 @@ __all__ = [
 ]
 
 #: The supported versions as half-open ranges. Keep them in sync with pyproject.toml.
-_NEEDED = {celery: ((5, 5), (6,)), kombu: ((5, 5), (6,))}
+_SUPPORTED_VERSIONS = {celery: ((5, 5), (6,)), kombu: ((5, 5), (6,))}
 
 
-def _check_versions() -> None:
+def _require_supported_celery_and_kombu() -> None:
     """Raise WrongVersion at import time if the installed Celery or kombu is unsupported."""
-    wrong = [
+    unsupported = [
         f"{module.__name__} {module.__version__}"
-        for module, (first, end) in _NEEDED.items()
+        for module, (first, end) in _SUPPORTED_VERSIONS.items()
         if not first <= tuple(map(int, module.__version__.split(".")[:2])) < end
     ]
-    if not wrong:
+    if not unsupported:
         return
     from shlex import quote  # noqa: PLC0415 - needed only for the error
 
@@ -87,18 +87,18 @@ def _check_versions() -> None:
 
     needed = [
         f"{module.__name__}>={'.'.join(map(str, first))},<{'.'.join(map(str, end))}"
-        for module, (first, end) in _NEEDED.items()
+        for module, (first, end) in _SUPPORTED_VERSIONS.items()
     ]
     raise WrongVersion(
         "APP-035",
-        f"Celeriac {__version__} needs {' and '.join(needed)}, and {' and '.join(wrong)} is installed.",
+        f"Celeriac {__version__} needs {' and '.join(needed)}, and {' and '.join(unsupported)} is installed.",
         at=sys.prefix,
         fix=f"{quote(sys.executable)} -m pip install {' '.join(map(quote, needed))}",
     )
 
 
 try:
-    _check_versions()
+    _require_supported_celery_and_kombu()
 except ImportError as error:
     if sys.argv[0] != "-m":
         raise

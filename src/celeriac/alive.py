@@ -6,7 +6,7 @@ import os
 import socket
 
 
-def may_be_alive(host: str, pid: int) -> bool:
+def process_may_be_alive(host: str, pid: int) -> bool:
     """Return False if the process is known to have exited. A process on another host is assumed to be running."""
     if host != socket.gethostname():
         return True
@@ -21,7 +21,9 @@ def may_be_alive(host: str, pid: int) -> bool:
     return True
 
 
-def holder_may_be_alive(holder: str) -> bool:
-    """Apply `may_be_alive` to a holder id of the form "host:pid:…". An id without a pid is assumed to be running."""
+def lease_holder_may_be_alive(holder: str) -> bool:
+    """Apply `process_may_be_alive` to a holder id of the form "host:pid:…". An id without a pid is assumed to
+    be running.
+    """
     host, pid, *_ = (*holder.split(":"), "")
-    return not pid.isdigit() or may_be_alive(host, int(pid))
+    return not pid.isdigit() or process_may_be_alive(host, int(pid))

@@ -40,7 +40,7 @@ Severity = Literal["error", "warning"]
 #: The exit code for a configuration error that a restart cannot fix (EX_CONFIG in sysexits.h).
 CANNOT_START = 78
 #: The errors that exit with CANNOT_START, such as a missing package.
-LASTING = frozenset(
+PERMANENT_ERROR_CODES = frozenset(
     (
         *(
             "APP-012",

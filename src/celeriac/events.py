@@ -389,7 +389,7 @@ VOCABULARY: dict[str, tuple[int, str]] = {
 _listeners: dict[str, Listener] = {}
 
 
-def listen(name: str, listener: Listener) -> None:
+def add_listener(name: str, listener: Listener) -> None:
     """Call `listener` for every event in this process, regardless of the log level.
 
     Registering another listener with the same `name` replaces the first.
@@ -410,7 +410,7 @@ _THROTTLED_EVENTS = frozenset(
         "schedule.tables_unavailable",
     )
 )
-_LOGGED_EVERY_S = 60.0
+_THROTTLE_INTERVAL_S = 60.0
 _THROTTLE_STATE_MAX = 1000
 #: For each event and error: when it was last logged, and how many repeats have been suppressed since.
 _throttle_state: dict[tuple[str, str], tuple[float, int]] = {}
@@ -423,25 +423,25 @@ def emit(room: str, event: str, **fields: Any) -> None:
         listener(room, event, fields)
     logger = logging.getLogger(f"celeriac.{room}")
     if logger.isEnabledFor(level):
-        suffix = _repeat_count_suffix(event, fields) if event in _THROTTLED_EVENTS else ""
+        suffix = _throttle_and_describe_repeats(event, fields) if event in _THROTTLED_EVENTS else ""
         if suffix is not None:
             # Redact here, because the application's log handlers do not.
             text = sanitize(template.format(**fields) + suffix)
             logger.log(level, text, extra={"event": event, "fields": redacted_values(fields)})
 
 
-def _repeat_count_suffix(event: str, fields: Mapping[str, Any]) -> str | None:
+def _throttle_and_describe_repeats(event: str, fields: Mapping[str, Any]) -> str | None:
     """Return the repeat count to append to a throttled message, or None to suppress the message."""
     error, now = (event, str(fields.get("error"))), time.monotonic()
-    logged_at, since = _throttle_state.get(error, (now - _LOGGED_EVERY_S, 0))
-    if now - logged_at < _LOGGED_EVERY_S:
-        _throttle_state[error] = logged_at, since + 1
+    logged_at, suppressed = _throttle_state.get(error, (now - _THROTTLE_INTERVAL_S, 0))
+    if now - logged_at < _THROTTLE_INTERVAL_S:
+        _throttle_state[error] = logged_at, suppressed + 1
         return None
     if len(_throttle_state) >= _THROTTLE_STATE_MAX:
         _throttle_state.clear()
     _throttle_state[error] = now, 0
-    if not since:
+    if not suppressed:
         return ""
     minutes = round((now - logged_at) / 60)
     span = "minute" if minutes == 1 else f"{minutes} minutes"
-    return f" ({since} more {'time' if since == 1 else 'times'} in the last {span})"
+    return f" ({suppressed} more {'time' if suppressed == 1 else 'times'} in the last {span})"

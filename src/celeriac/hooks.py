@@ -107,26 +107,26 @@ def connect_hooks(app: Celery, hooks: HookList) -> None:
     def belongs_to_app(task: Any) -> bool:
         return getattr(task, "app", None) is app
 
-    def on_start(task: Any = None, **_: Any) -> None:
+    def call_start_hooks(task: Any = None, **_: Any) -> None:
         if belongs_to_app(task):
             hooks.call_each("on_start", run_from_request(task, task.request))
 
-    def on_success(sender: Any = None, result: Any = None, **_: Any) -> None:
+    def call_success_hooks(sender: Any = None, result: Any = None, **_: Any) -> None:
         if belongs_to_app(sender):
             hooks.call_each("on_success", run_from_request(sender, sender.request), result)
 
-    def on_retry(sender: Any = None, request: Any = None, reason: Any = None, **_: Any) -> None:
+    def call_retry_hooks(sender: Any = None, request: Any = None, reason: Any = None, **_: Any) -> None:
         if belongs_to_app(sender):
             hooks.call_each("on_retry", run_from_request(sender, request), getattr(reason, "exc", None))
 
-    def on_failure(sender: Any = None, exception: Any = None, **_: Any) -> None:
+    def call_failure_hooks(sender: Any = None, exception: Any = None, **_: Any) -> None:
         if belongs_to_app(sender):
             hooks.call_each("on_failure", run_from_request(sender, sender.request), exception)
 
     for signal, receiver in (
-        (signals.task_prerun, on_start),
-        (signals.task_success, on_success),
-        (signals.task_retry, on_retry),
-        (signals.task_failure, on_failure),
+        (signals.task_prerun, call_start_hooks),
+        (signals.task_success, call_success_hooks),
+        (signals.task_retry, call_retry_hooks),
+        (signals.task_failure, call_failure_hooks),
     ):
         signal.connect(receiver, weak=False)

@@ -38,8 +38,8 @@ class InstallSource(msgspec.Struct, frozen=True):
         `operator` constrains the version if the source is a package index.
         """
         names = ",".join(sorted(extras))
-        what = f"celeriac[{names}]" if names else "celeriac"
-        return f"{what} @ {self.url}" if self.url else f"{what}{operator}{self.version}"
+        package = f"celeriac[{names}]" if names else "celeriac"
+        return f"{package} @ {self.url}" if self.url else f"{package}{operator}{self.version}"
 
 
 def read_install_source() -> InstallSource:
@@ -55,13 +55,13 @@ def read_install_source() -> InstallSource:
 
 def install_command(extra: str) -> str:
     """Return the command that adds an extra to the installed Celeriac."""
-    found = read_install_source()
-    if found.kind == "index":
+    source = read_install_source()
+    if source.kind == "index":
         return f"pip install 'celeriac[{extra}]'"
-    if found.kind == "folder":
-        how = "--editable " if found.is_editable else ""
-        return f"pip install {how}{shlex.quote(f'{found.path}[{extra}]')}"
-    return f"pip install {shlex.quote(found.requirement([extra]))}"
+    if source.kind == "folder":
+        editable_flag = "--editable " if source.is_editable else ""
+        return f"pip install {editable_flag}{shlex.quote(f'{source.path}[{extra}]')}"
+    return f"pip install {shlex.quote(source.requirement([extra]))}"
 
 
 def parse_direct_url_json(document: dict[str, Any], version: str) -> InstallSource:
@@ -73,17 +73,17 @@ def parse_direct_url_json(document: dict[str, Any], version: str) -> InstallSour
         # Older versions of pip refuse a requirement whose repository URL has no host.
         url = url.replace("file:///", "file://localhost/", 1) if url.startswith("file:///") else url
         return InstallSource(
-            "url", version, f"{vcs['vcs']}+{url}@{vcs['commit_id']}{_url_fragment(fragments)}"
+            "url", version, f"{vcs['vcs']}+{url}@{vcs['commit_id']}{_join_url_fragment(fragments)}"
         )
     if "dir_info" in document:
         is_editable = bool(document["dir_info"].get("editable"))
-        return InstallSource("folder", version, f"{url}{_url_fragment(fragments)}", is_editable)
+        return InstallSource("folder", version, f"{url}{_join_url_fragment(fragments)}", is_editable)
     archive = document.get("archive_info", {})
     if digest := archive.get("hashes", {}).get("sha256"):
         fragments.append(f"sha256={digest}")
     kind: Literal["file", "url"] = "file" if url.startswith("file:") else "url"
-    return InstallSource(kind, version, f"{url}{_url_fragment(fragments)}")
+    return InstallSource(kind, version, f"{url}{_join_url_fragment(fragments)}")
 
 
-def _url_fragment(parts: list[str]) -> str:
+def _join_url_fragment(parts: list[str]) -> str:
     return f"#{'&'.join(parts)}" if parts else ""

@@ -24,13 +24,13 @@ def make_private_folder(path: Path) -> None:
     """
     for directory in (path, *path.parents):
         if directory.name == STATE_FOLDER and directory.is_dir():
-            _restrict_permissions(directory)
+            _revoke_other_users_access(directory)
     if not path.is_dir():
         make_private_folder(path.parent)
-        rights = _group_permissions(path.parent)
+        group_bits = _inherited_group_permissions(path.parent)
         path.mkdir(mode=0o700, exist_ok=True)
-        if rights:
-            path.chmod(stat.S_IMODE(path.stat().st_mode) | rights | 0o010)
+        if group_bits:
+            path.chmod(stat.S_IMODE(path.stat().st_mode) | group_bits | 0o010)
 
 
 def make_private_file(path: Path) -> None:
@@ -41,7 +41,7 @@ def make_private_file(path: Path) -> None:
     with suppress(OSError):
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
-            os.fchmod(descriptor, 0o600 | _group_permissions(path.parent))
+            os.fchmod(descriptor, 0o600 | _inherited_group_permissions(path.parent))
         finally:
             os.close(descriptor)
 
@@ -56,7 +56,7 @@ def open_private_file(path: Path, flags: int) -> int:
     return os.open(path, flags | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
 
-def replace_file(path: Path, content: bytes) -> None:
+def replace_file_atomically(path: Path, content: bytes) -> None:
     """Replace a file's content atomically, so that readers never see a partial write.
 
     Raises:
@@ -68,7 +68,7 @@ def replace_file(path: Path, content: bytes) -> None:
     draft.replace(path)
 
 
-def _restrict_permissions(folder: Path) -> None:
+def _revoke_other_users_access(folder: Path) -> None:
     """Revoke other users' access to a directory, and the group's access too unless it is setgid."""
     found = folder.stat()
     if found.st_uid == os.geteuid() and found.st_mode & stat.S_IRWXO:
@@ -77,7 +77,7 @@ def _restrict_permissions(folder: Path) -> None:
             folder.chmod(stat.S_IMODE(found.st_mode) & (stat.S_IRWXU | retained_bits))
 
 
-def _group_permissions(folder: Path) -> int:
+def _inherited_group_permissions(folder: Path) -> int:
     """Return the group permissions for new files in a directory, or 0 if it is not shared with a group."""
     mode = folder.stat().st_mode
     is_shared = mode & stat.S_ISGID or not mode & stat.S_IRWXO

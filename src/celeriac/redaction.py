@@ -4,8 +4,8 @@ Errors, log records, command output and console pages all use this module. Crede
 URL, or after a name such as "password") and by value (`register_secrets` registers the secrets of the plan and the
 environment).
 
-Redact data before encoding it, with `as_json`: redacting encoded JSON can break its syntax. Do not redact schemas,
-where a key such as "password" introduces a description and not a secret.
+Redact data before encoding it, with `to_redacted_json`: redacting encoded JSON can break its syntax. Do not redact
+schemas, where a key such as "password" introduces a description and not a secret.
 """
 
 from __future__ import annotations
@@ -26,14 +26,16 @@ _SECRETS = rf"secret|token|credentials?|basic[_.-]?auth|{_KEYS}"
 _REFERENCE = r"\$\$?\{[A-Za-z_][A-Za-z0-9_]*(?::?\?[^{}\n]*)?\}"
 #: A `name=value` pair. The value ends at its closing quote, or at the next space or `&`. Text directly after the quote
 #: is included, because passwords can contain quotes. Parser errors contain "token:", so that name must be quoted.
-_NAMED = re.compile(
+_NAMED_SECRET = re.compile(
     rf"""(?P<name>(?:(?:{_PASSWORDS})\d*[\\"']*[ \t]*[=:]|(?:{_SECRETS})\d*(?:[\\"']*[ \t]*=|[\\"']+[ \t]*:))[ \t]*)
     (?!\\*["']?{_REFERENCE}\\*["']?(?:[\s,;)\]}}]|\Z))
     (?:(?:basic|bearer)[ ]+)?
     (?:(?P<quote>\\*["'])[^\n]*?(?<!\\)(?P=quote)[^\s,;&)}}\]]*|(?:\\.|[^\s&])+)""",
     re.IGNORECASE | re.VERBOSE,
 )
-_NAMED_OR_REFERENCE = re.compile(rf"(?P<reference>{_REFERENCE})|{_NAMED.pattern}", _NAMED.flags)
+_NAMED_SECRET_OR_REFERENCE = re.compile(
+    rf"(?P<reference>{_REFERENCE})|{_NAMED_SECRET.pattern}", _NAMED_SECRET.flags
+)
 #: Searching for these substrings first is ten times as fast as running the pattern.
 _NAME_HINTS = ("pass", "pwd", "auth", "key", "secret", "token", "credential")
 _URL = re.compile(r"://\S+")
@@ -53,13 +55,13 @@ _MAX_DEPTH = 20
 _replacements: tuple[tuple[str, str], ...] = ()
 
 
-class _StructFields(dict[str, Any]):
-    """The fields of one of Celeriac's own structs. See `mark_struct_fields`."""
+class _DictOfStructFields(dict[str, Any]):
+    """The fields of one of Celeriac's own structs. See `mark_structs_for_per_field_redaction`."""
 
 
 def sanitize(text: str) -> str:
     """Return the text with credentials hidden and control characters escaped. Newlines are preserved."""
-    return escape_controls(redacted(text))
+    return escape_control_characters(redacted(text))
 
 
 def sanitize_line(text: object) -> str:
@@ -78,7 +80,7 @@ def redacted_values(value: Any, depth: int = _MAX_DEPTH) -> Any:
         return value
     if isinstance(value, Mapping):
         return {
-            key: _redact_nested_strings(item, depth - 1)
+            key: _mask_all_nested_strings(item, depth - 1)
             if _is_secret_name(key) or _is_secret_name(str(key).removesuffix("s"))
             else redacted_values(item, depth - 1)
             for key, item in value.items()
@@ -86,23 +88,23 @@ def redacted_values(value: Any, depth: int = _MAX_DEPTH) -> Any:
     return [redacted_values(item, depth - 1) for item in value] if isinstance(value, list | tuple) else value
 
 
-def _redact_nested_strings(value: Any, depth: int) -> Any:
+def _mask_all_nested_strings(value: Any, depth: int) -> Any:
     if isinstance(value, str):
         return HIDDEN if value else value
     if depth == 0:
         return value
-    if isinstance(value, _StructFields):
+    if isinstance(value, _DictOfStructFields):
         return redacted_values(value, depth)
     if isinstance(value, Mapping):
-        return {key: _redact_nested_strings(item, depth - 1) for key, item in value.items()}
+        return {key: _mask_all_nested_strings(item, depth - 1) for key, item in value.items()}
     return (
-        [_redact_nested_strings(item, depth - 1) for item in value]
+        [_mask_all_nested_strings(item, depth - 1) for item in value]
         if isinstance(value, list | tuple)
         else value
     )
 
 
-def mark_struct_fields(original: Any, plain: Any) -> Any:
+def mark_structs_for_per_field_redaction(original: Any, plain: Any) -> Any:
     """Mark the dicts that were converted from Celeriac's own structs, so that they are redacted field by field.
 
     Such structs are stored under names that users choose. The settings of a task named "reset_password" are not secret.
@@ -112,27 +114,32 @@ def mark_struct_fields(original: Any, plain: Any) -> Any:
         plain: The result of `msgspec.to_builtins(original)`.
     """
     if isinstance(original, list | tuple) and isinstance(plain, list | tuple):
-        return list(map(mark_struct_fields, original, plain))
+        return list(map(mark_structs_for_per_field_redaction, original, plain))
     if not isinstance(plain, dict):
         return plain
     if isinstance(original, dict):
-        return {key: mark_struct_fields(original.get(key), item) for key, item in plain.items()}
+        return {
+            key: mark_structs_for_per_field_redaction(original.get(key), item) for key, item in plain.items()
+        }
     if hasattr(original, "__struct_fields__") and type(original).__module__.startswith("celeriac."):
-        return _StructFields(
-            {key: mark_struct_fields(getattr(original, key, None), item) for key, item in plain.items()}
+        return _DictOfStructFields(
+            {
+                key: mark_structs_for_per_field_redaction(getattr(original, key, None), item)
+                for key, item in plain.items()
+            }
         )
     return plain
 
 
-def as_json(value: Any, *, indent: int | None = None) -> str:
+def to_redacted_json(value: Any, *, indent: int | None = None) -> str:
     """Encode data as JSON with credentials hidden. Values that JSON cannot represent are converted with `str`."""
     document = json.dumps(
         redacted_values(value), indent=indent, ensure_ascii=False, default=lambda item: redacted(str(item))
     )
-    return escape_json_controls(document)
+    return escape_json_control_characters(document)
 
 
-def escape_json_controls(document: str) -> str:
+def escape_json_control_characters(document: str) -> str:
     """Escape the control characters in a JSON document without changing its meaning."""
     return _CONTROLS.sub(lambda match: json.dumps(match[0])[1:-1], document)
 
@@ -150,11 +157,11 @@ def redacted(text: str) -> str:
     lowered = text.lower()
     for hint in _NAME_HINTS:
         if hint in lowered:
-            return _NAMED_OR_REFERENCE.sub(_hide_named_value, text)
+            return _NAMED_SECRET_OR_REFERENCE.sub(_mask_matched_secret, text)
     return text
 
 
-def _hide_named_value(match: re.Match[str]) -> str:
+def _mask_matched_secret(match: re.Match[str]) -> str:
     if match["reference"]:
         return match[0]
     quote_mark = match["quote"] or ""
@@ -169,9 +176,9 @@ def redacted_url(url: str) -> str:
     """
     scheme, separator, rest = url.partition("://")
     if _HOST_FIRST.match(rest):
-        rest = _NAMED_OR_REFERENCE.sub(_hide_named_value, rest)
+        rest = _NAMED_SECRET_OR_REFERENCE.sub(_mask_matched_secret, rest)
     elif (query_start := rest.find("?", rest.find("@") + 1)) >= 0 and "@" in rest[:query_start]:
-        rest = rest[:query_start] + _NAMED_OR_REFERENCE.sub(_hide_named_value, rest[query_start:])
+        rest = rest[:query_start] + _NAMED_SECRET_OR_REFERENCE.sub(_mask_matched_secret, rest[query_start:])
     credentials, at, host = rest.rpartition("@")
     user, colon, password = credentials.partition(":")
     if not at or re.search(r"[/?#]", user) or re.fullmatch(_REFERENCE, password):
@@ -179,7 +186,7 @@ def redacted_url(url: str) -> str:
     return f"{scheme}{separator}{user}:{HIDDEN}@{host}" if colon else f"{scheme}{separator}{HIDDEN}@{host}"
 
 
-def escape_controls(text: str) -> str:
+def escape_control_characters(text: str) -> str:
     """Escape control characters, as in `\\x1b`. Tabs and newlines are preserved."""
     if text.isprintable():
         return text
@@ -227,19 +234,21 @@ def register_secrets(
             values.update([password], _password_fragments_after_parsing(password), _secrets_in_url_query(url))
             if re.search(r"\s", password):
                 # In running text, a URL is assumed to end at whitespace.
-                replacements.update((f":{form}@", f":{HIDDEN}@") for form in _secret_encodings(password))
+                replacements.update(
+                    (f":{form}@", f":{HIDDEN}@") for form in _encoded_forms_of_secret(password)
+                )
     replacements.update(
         (form, HIDDEN)
         for value in values
         if _is_unlikely_in_ordinary_text(value)
-        for form in _secret_encodings(value)
+        for form in _encoded_forms_of_secret(value)
     )
     if len(replacements) > len(_replacements):
         _replacements = tuple(sorted(replacements, key=lambda pair: len(pair[0]), reverse=True))
 
 
 def _is_secret_name(name: object) -> bool:
-    return _NAMED.search(f"{name}=x") is not None
+    return _NAMED_SECRET.search(f"{name}=x") is not None
 
 
 def _url_password(url: str) -> str:
@@ -262,7 +271,9 @@ def _password_fragments_after_parsing(password: str) -> set[str]:
 
 
 def _secrets_in_url_query(url: str) -> set[str]:
-    return {match[0][len(match["name"]) :] for match in _NAMED.finditer(url.partition("?")[2].rstrip(";,"))}
+    return {
+        match[0][len(match["name"]) :] for match in _NAMED_SECRET.finditer(url.partition("?")[2].rstrip(";,"))
+    }
 
 
 def _is_unlikely_in_ordinary_text(secret: str) -> bool:
@@ -271,7 +282,7 @@ def _is_unlikely_in_ordinary_text(secret: str) -> bool:
     return len(secret) >= (12 if is_plain else 6)
 
 
-def _secret_encodings(secret: str) -> set[str]:
+def _encoded_forms_of_secret(secret: str) -> set[str]:
     """Return a secret as it is written in plain text, URLs, JSON and Python literals."""
     return {
         spelling

@@ -64,7 +64,7 @@ class DeadLetterSink(Protocol):
 class DelayScheduler(Protocol):
     """Delays tasks that are not yet due, on a broker that has no delays of its own."""
 
-    def delay_until_due(self, message: Message, queue: Queue) -> bool:
+    def republish_if_not_due(self, message: Message, queue: Queue) -> bool:
         """Republish a task with a delay and acknowledge it. Return False if it must run now instead."""
         ...
 
@@ -80,7 +80,7 @@ class CrashCounter(Protocol):
         """Record that a redelivered task is starting."""
         ...
 
-    def undo_last(self, task_id: str) -> None:
+    def remove_latest_start_marker(self, task_id: str) -> None:
         """Undo the latest `add`, because the worker was stopped and did not crash."""
         ...
 
@@ -132,11 +132,13 @@ def runtime_of(app: Celery) -> Runtime:
     return runtime
 
 
-def release_waiting_tasks(app: Celery, headers: Mapping[str, Any], how: Literal["failed", "revoked"]) -> None:
+def release_tasks_waiting_on_ended_task(
+    app: Celery, headers: Mapping[str, Any], how: Literal["failed", "revoked"]
+) -> None:
     """Release the tasks that are waiting for a task that will not run again."""
     flow = runtime_of(app).gate
     if flow is not None:
-        flow.release_tasks_waiting_for(headers, how)
+        flow.release_waiters_of_unsuccessful_task(headers, how)
 
 
 def plan_with_only_policies(plan: Plan) -> Plan:
@@ -153,10 +155,10 @@ def plan_with_app_policies(app: Celery) -> Plan | None:
     return plan if isinstance(plan, Plan) else None
 
 
-def policy_of(plan: Plan, app: Celery, task: str | None) -> Policy:
+def effective_task_policy(plan: Plan, app: Celery, task: str | None) -> Policy:
     """Return a task's policy, including the parts that are declared in code if the task is registered."""
-    known = app.tasks.get(task) if task else None
-    return getattr(known, "policy", None) or policy_for(plan, task or "")
+    registered_task = app.tasks.get(task) if task else None
+    return getattr(registered_task, "policy", None) or policy_for(plan, task or "")
 
 
 def sending_settings(app: Celery) -> Sending:
@@ -183,14 +185,14 @@ def add_hooks(app: Celery, hooks: Hooks) -> Hooks:
     Raises:
         AppError: If the app was neither created nor adopted by Celeriac.
     """
-    listed = runtime_of(app).hooks
-    if not listed:
-        connect_hooks(app, listed)
-    listed.add(hooks)
+    hook_list = runtime_of(app).hooks
+    if not hook_list:
+        connect_hooks(app, hook_list)
+    hook_list.add(hooks)
     return hooks
 
 
-def dead_letter_callback(app: Celery) -> Callable[[Letter], None] | None:
+def make_dead_letter_callback(app: Celery) -> Callable[[Letter], None] | None:
     """Return the function that the recorder calls for each new dead letter, or None if none is needed.
 
     It calls the hooks and sends the task that `[letters].handler` names. Nothing is retried, so each dead letter is
@@ -201,7 +203,7 @@ def dead_letter_callback(app: Celery) -> Callable[[Letter], None] | None:
     if handler is None and not runtime.hooks:
         return None
 
-    def report_dead_letter(letter: Letter) -> None:
+    def call_hooks_and_send_handler_task(letter: Letter) -> None:
         task_id = letter.task_id or ""
         runtime.hooks.call_each("handle_dead_letter", task_id, letter.reason)
         # Sending the handler for its own dead letters would loop forever.
@@ -212,4 +214,4 @@ def dead_letter_callback(app: Celery) -> Callable[[Letter], None] | None:
         except Exception as error:
             emit("app", "letter.untold", letter=letter.id, handler=handler, error=repr(error))
 
-    return report_dead_letter
+    return call_hooks_and_send_handler_task

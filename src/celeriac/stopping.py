@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from types import FrameType
 
 
-def make_stop_handler(stop: Callable[[], object]) -> Callable[[int, FrameType | None], None]:
+def make_stop_signal_handler(stop: Callable[[], object]) -> Callable[[int, FrameType | None], None]:
     """Return a signal handler that calls `stop` in a new thread.
 
     Calling it in the main thread could deadlock, because that thread may already hold a lock that `stop` needs. For
@@ -31,11 +31,12 @@ def stop_on_signals(stop: Callable[[], object]) -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    before = {
-        number: signal.signal(number, make_stop_handler(stop)) for number in (signal.SIGTERM, signal.SIGINT)
+    previous_handlers = {
+        number: signal.signal(number, make_stop_signal_handler(stop))
+        for number in (signal.SIGTERM, signal.SIGINT)
     }
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)

@@ -128,7 +128,7 @@ def format_duration(span: timedelta) -> str:
     return f"{milliseconds}ms" if milliseconds else "0s"
 
 
-def format_age(seconds: float | None) -> str:
+def format_elapsed_seconds(seconds: float | None) -> str:
     """Format seconds for display, as in "0.4s", "12s", "3m 5s", "2h 10m" or "4d 3h". None becomes "-"."""
     if seconds is None:
         return "-"

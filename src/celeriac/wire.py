@@ -77,7 +77,7 @@ SEALED = "celeriac-sealed"
 #: On a signed task: the sender's name and the signature.
 SIGNED = "celeriac-signed"
 
-_LETTERS = UUID("6f4b2b1e-3a51-5d0c-9a5e-5f0ad1ce7ea1")
+_LETTER_ID_NAMESPACE = UUID("6f4b2b1e-3a51-5d0c-9a5e-5f0ad1ce7ea1")
 #: The reasons for which a task can become a dead letter.
 REASONS = (
     "failed",
@@ -92,12 +92,12 @@ REASONS = (
     "unreadable",
 )
 #: A message that was dead-lettered for one of these reasons is untrusted, including its task id.
-UNPROVEN = ("forged", "forbidden", "unreadable")
+UNAUTHENTICATED_REASONS = ("forged", "forbidden", "unreadable")
 
 _MAX_TAGS, _TAG_MAX_CHARS = 10, 100
 
 
-def replay_generation_of(headers: Mapping[str, Any]) -> int:
+def replay_count_from_headers(headers: Mapping[str, Any]) -> int:
     """Return how often a message has been replayed, or 0 if the header is missing or invalid."""
     generation = headers.get(GENERATION, 0)
     return generation if isinstance(generation, int) and generation > 0 else 0
@@ -107,7 +107,7 @@ def crash_count_from_headers(headers: Mapping[str, Any]) -> int:
     """Return how many workers this attempt crashed before it was deferred, which published it as a new message."""
     match headers.get(DEATHS):
         case [generation, retries, int(deaths)] if (
-            generation == replay_generation_of(headers)
+            generation == replay_count_from_headers(headers)
             and retries == (headers.get("retries") or 0)
             and deaths > 0
         ):
@@ -117,7 +117,7 @@ def crash_count_from_headers(headers: Mapping[str, Any]) -> int:
 
 def letter_id(task_id: str, generation: int) -> str:
     """Return a dead letter's id. It is deterministic, so a failure that is captured twice produces one dead letter."""
-    return str(uuid5(_LETTERS, f"{task_id}:{generation}"))
+    return str(uuid5(_LETTER_ID_NAMESPACE, f"{task_id}:{generation}"))
 
 
 class MessageFilter(NamedTuple):
@@ -170,7 +170,7 @@ class Preview(NamedTuple):
     tags: tuple[str, ...] = ()
 
 
-def preview_from_headers(headers: Mapping[str, Any]) -> Preview:
+def task_preview_from_headers(headers: Mapping[str, Any]) -> Preview:
     """Read a task's preview from its headers. Invalid headers are treated as missing."""
     texts = map(headers.get, ("argsrepr", "kwargsrepr", "expires"))
     args, kwargs, expires = (text if isinstance(text, str) else None for text in texts)
@@ -201,7 +201,7 @@ def rewrite_envelope(envelope: bytes, new: RewrittenMessage) -> bytes:
     return json.dumps(payload).encode()
 
 
-def mark_revoked(envelope: bytes) -> bytes:
+def add_revoked_header(envelope: bytes) -> bytes:
     """Return a JSON envelope with the `REVOKED` header added and all other values unchanged."""
     payload = json.loads(envelope)
     payload["headers"][REVOKED] = True

@@ -48,13 +48,13 @@ default._default_context = default.get_context("spawn")
 GROW_METRICS = """\
 import os
 from pathlib import Path
-from celeriac.observe.metrics.counts import CountsFile, CountsFolder
+from celeriac.observe.metrics.counts import MappedCounterFile, CounterFileDirectory
 
-counts = CountsFile(Path("counts"))
+counts = MappedCounterFile(Path("counts"))
 for number in range(400):
     counts.add_to_histogram(("run", f"task-{number}"), 1.0, [0.1] * 20)
 if os.fork() == 0:
-    print(len(CountsFolder(Path("counts")).read_totals()), counts.path.exists(), flush=True)
+    print(len(CounterFileDirectory(Path("counts")).read_totals()), counts.path.exists(), flush=True)
     os._exit(0)
 os.wait()
 """

@@ -9,7 +9,7 @@ import pytest
 
 from celeriac.errors import SuperviseError
 from celeriac.stores.locks import hold_file_lock
-from celeriac.supervise.restart import RestartFiles, RestartRequest
+from celeriac.supervise.restart import RestartRequest, RestartRequestAndStatusFiles
 from servers.waiting import eventually
 
 PLAN = """\
@@ -125,4 +125,4 @@ def test_restart_without_workers_explains_why(project, arguments, code):
 def test_second_restart_is_refused_while_one_is_in_progress(tmp_path):
     request = RestartRequest(supervisor_pid=os.getpid(), pool=None, timeout_s=1, delay_s=0)
     with hold_file_lock(tmp_path / "restart.lock"), pytest.raises(SuperviseError, match="UP-074"):
-        RestartFiles(tmp_path).request_restart_and_wait(request, print)
+        RestartRequestAndStatusFiles(tmp_path).request_restart_and_wait(request, print)

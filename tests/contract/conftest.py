@@ -14,7 +14,7 @@ from redis import Redis
 from sqlalchemy import text
 
 from celeriac.coordination import Coordination, open_coordination, tables
-from celeriac.records.database import upgrade
+from celeriac.records.database import upgrade_schema
 from celeriac.stores.sql import open_engine
 from servers.loops import stopping_endless_loops
 
@@ -28,7 +28,7 @@ def stop_endless_loops() -> Iterator[None]:
 @pytest.fixture
 def keep_fetched_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a stall from looking like a slow task, which would requeue the fetched messages and reorder them."""
-    monkeypatch.setattr("celeriac.transports.delivery._LATE_S", 3600.0)
+    monkeypatch.setattr("celeriac.transports.delivery._STALLED_BATCH_S", 3600.0)
 
 
 @pytest.fixture(scope="session")
@@ -56,7 +56,7 @@ def records_url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]
     # Share one database, because creating one takes longer than most tests.
     url = request.getfixturevalue("postgres_records_url")
     engine = open_engine(url, tmp_path)
-    upgrade(engine)
+    upgrade_schema(engine)
     with engine.begin() as connection:
         connection.execute(text("TRUNCATE letters, runs"))
     engine.dispose()

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 
 from celeriac.coordination import Coordination
 from celeriac.coordination.permits import (
+    ConcurrencyPermitRequest,
     ParkedMessage,
     ParkedTaskTransfer,
-    ParkRequest,
-    PermitRequest,
+    ParkTaskRequest,
     PermitStore,
 )
 
@@ -38,15 +38,17 @@ def limit() -> str:
     return f"shop/batch/{uuid4()}"
 
 
-def call(limit: str, who: str, place: int = 0) -> ParkRequest:
-    return ParkRequest(PermitRequest(limit, 0, who, place), limit, f"message of {who}".encode())
+def call(limit: str, who: str, place: int = 0) -> ParkTaskRequest:
+    return ParkTaskRequest(
+        ConcurrencyPermitRequest(limit, 0, who, place), limit, f"message of {who}".encode()
+    )
 
 
 def batch(limit: str, who: str = "all") -> ParkedMessage:
     return ParkedMessage(f"{limit}/sent", who, f"batch {who}".encode())
 
 
-def gather(permits: PermitStore, calls: list[ParkRequest], wait: timedelta) -> int:
+def gather(permits: PermitStore, calls: list[ParkTaskRequest], wait: timedelta) -> int:
     """Park calls, and return how many are waiting for the same batch."""
     assert permits.park_tasks([each._replace(sweep_after=wait) for each in calls]) == ([], [])
     return permits.read_limit_usage([calls[0].applicant.limit])[0].parked
@@ -102,8 +104,8 @@ def test_batch_is_handed_off_until_it_is_confirmed(
     gather(permits, [call(limit, "a")], LONG)
     assert bundle(permits, limit, ["a"], batch(limit), LONG)
     assert eventually(lambda: due(permits, limit), within=60) == [batch(limit).limit]
-    assert permits.release_next_tasks(batch(limit).limit) == [batch(limit)]
-    permits.confirm_handoffs([(batch(limit), timedelta())])
+    assert permits.release_next_parked_tasks(batch(limit).limit) == [batch(limit)]
+    permits.confirm_released_tasks_published([(batch(limit), timedelta())])
     assert permits.active_limit_names(limit, 10) == []
 
 

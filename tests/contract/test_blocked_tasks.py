@@ -1,4 +1,4 @@
-"""`BlockedTasks` on each coordination store's real server, with tasks parked by this and by the previous release."""
+"""`BlockedTaskStore` on each coordination store's real server, with tasks parked by this and the previous release."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from celeriac import Batch, Plan, Policy, Unique, create_app, tell, wait_for
 from celeriac.coordination.redis import RedisCoordination
 from celeriac.coordination.tables import permits
 from celeriac.flow import get_flow_control
-from celeriac.flow.overrides import OverrideStore
-from celeriac.flow.pending import BlockedTasks
+from celeriac.flow.overrides import PauseAndOverrideStore
+from celeriac.flow.pending import BlockedTaskStore
 from celeriac.pending import TaskFilter
 from servers.messages import take_all
 from servers.waiting import eventually
@@ -45,7 +45,7 @@ def make_app(folder: Path, name: str, coordination: str = "") -> Any:
 def strip_groups(store: Any) -> None:
     """Leave the parked tasks as release e689fc88 stores them."""
     if isinstance(store, RedisCoordination):
-        store._client.delete(*(store._key("permits", name) for name in ("index", "indexed")))
+        store._client.delete(*(store._redis_key("permits", name) for name in ("index", "indexed")))
     else:
         with store._write_transaction() as connection:
             connection.execute(permits.update().values(task_group=None))
@@ -57,7 +57,7 @@ class Scene:
     def __init__(self, folder: Path, coordination: str) -> None:
         self.app = make_app(folder, f"shop-{uuid4().hex}", coordination)
         self.flow, self.plan, tasks = get_flow_control(self.app), self.app.celeriac.plan, self.app.tasks
-        OverrideStore(self.plan.name, self.flow.store).pause("task:paused")
+        PauseAndOverrideStore(self.plan.name, self.flow.store).pause("task:paused")
         self.imports = [tasks["import"].delay("north").id for _ in range(3)]
         self.syncs = [tasks["sync"].delay("north").id for _ in range(2)]
         for number in range(2):
@@ -65,10 +65,10 @@ class Scene:
         tasks["paused"].delay()
         wait_for("paid", key=7, then=tasks["plain"].s(), timeout="1h")
         tasks["plain"].apply_async(after=[self.imports[0]])
-        self.blocked = BlockedTasks(self.plan, lambda: self.app)
+        self.blocked = BlockedTaskStore(self.plan, lambda: self.app)
 
 
-def reasons(blocked: BlockedTasks) -> dict[str | None, int | None]:
+def reasons(blocked: BlockedTaskStore) -> dict[str | None, int | None]:
     return {count.reason: count.count for count in blocked.count() if count.count}
 
 
@@ -110,7 +110,7 @@ def test_tasks_are_counted_and_found_whichever_release_has_parked_them(scene: Sc
 
 def test_the_limits_in_use_are_counted(scene: Scene) -> None:
     permits = scene.flow.context.permits
-    assert permits.count_limits() == len(permits.active_limit_names("", 1_000_000)) > 0
+    assert permits.count_active_limits() == len(permits.active_limit_names("", 1_000_000)) > 0
 
 
 def test_a_timed_out_wait_is_due_without_a_worker(scene: Scene) -> None:
@@ -144,7 +144,7 @@ def test_export_moves_every_task_and_pause_to_another_store(scene: Scene, tmp_pa
     moved = sum(sum(batch.values()) for batch in scene.blocked.export(target))
     assert moved == sum(BLOCKED.values())
     assert reasons(scene.blocked) == {}
-    with closing(BlockedTasks(target.celeriac.plan, lambda: target)) as blocked:
+    with closing(BlockedTaskStore(target.celeriac.plan, lambda: target)) as blocked:
         assert reasons(blocked) == BLOCKED
         # The first call moves with the broker's queues, and keeps its turn.
         assert blocked.find(scene.imports[1]).holders == (scene.imports[0],)

@@ -140,7 +140,7 @@ def test_breaker_admits_no_call_while_the_store_is_unavailable(tmp_path: Path) -
     ran = []
     with (
         pytest.raises(BreakerOpen, match="FLOW-002"),
-        flow.guard_task_run(Policy(breaker=Breaker(name="smtp")), "mail", "1"),
+        flow.apply_limits_to_task_run(Policy(breaker=Breaker(name="smtp")), "mail", "1"),
     ):
         ran.append(1)
     assert not ran

@@ -14,14 +14,14 @@ from hypothesis import strategies as st
 from celeriac.clock import Clock
 from celeriac.coordination import Coordination
 from celeriac.flow.claims import (
-    DuplicateRule,
-    NewCall,
-    NewCallDecision,
-    PublishedMessage,
+    DuplicateCallDecision,
+    DuplicateCallRule,
+    NewUniqueCall,
+    PublishedMessageInfo,
     UniquenessClaimStore,
 )
 
-JOIN, DROP, REPLACE, AGAIN = (DuplicateRule(each) for each in ("join", "drop", "replace", "again"))
+JOIN, DROP, REPLACE, AGAIN = (DuplicateCallRule(each) for each in ("join", "drop", "replace", "again"))
 
 
 class Time:
@@ -37,7 +37,7 @@ class Time:
 class Tasks:
     """Equal tasks at a broker that is a list, of messages (id, edition, arguments)."""
 
-    def __init__(self, claims: UniquenessClaimStore, rule: DuplicateRule) -> None:
+    def __init__(self, claims: UniquenessClaimStore, rule: DuplicateCallRule) -> None:
         self.claims, self.rule, self.name = claims, rule, f"shop/{uuid4()}"
         self.broker: list[tuple[str, int, Any]] = []
         self.ran: list[tuple[str, Any]] = []
@@ -45,9 +45,9 @@ class Tasks:
         self.ended: set[str] = set()
         self.is_silent = False
 
-    def ask(self, task_id: str, timeout_s: float = 30.0, **call: Any) -> NewCallDecision:
+    def ask(self, task_id: str, timeout_s: float = 30.0, **call: Any) -> DuplicateCallDecision:
         return self.claims.request_claim(
-            self.name, self.rule, NewCall(task_id, **call), has_ended=lambda claim: claim.task_id in self.ended,
+            self.name, self.rule, NewUniqueCall(task_id, **call), has_ended=lambda claim: claim.task_id in self.ended,
             may_be_lost=lambda claim: self.is_silent, timeout_s=timeout_s,
         )  # fmt: skip
 
@@ -60,7 +60,7 @@ class Tasks:
             return self.call(arguments, task_id, **call)
         if action == "hold":
             text = f"{who} %d {arguments}"
-            to_send, _ = self.claims.store_newest_message(
+            to_send, _ = self.claims.store_newest_duplicate_message(
                 self.name, self.rule, who, lambda number: (text % number).encode()
             )
             if to_send is None:
@@ -72,7 +72,7 @@ class Tasks:
 
     def arrive(self, who: str, edition: int, arguments: Any) -> None:
         self.broker.append((who, edition, arguments))
-        self.claims.confirm_published(self.name, PublishedMessage(who, edition, "default", 0.0))
+        self.claims.confirm_published(self.name, PublishedMessageInfo(who, edition, "default", 0.0))
 
     def take(self, held: bytes) -> None:
         if held:
@@ -82,7 +82,7 @@ class Tasks:
     def begin(self) -> bool:
         """Deliver the next message; return whether it runs."""
         who, edition, arguments = self.broker.pop(0)
-        turn = self.claims.decide_run(self.name, self.rule, who, edition)
+        turn = self.claims.decide_whether_message_runs(self.name, self.rule, who, edition)
         self.take(turn.to_send)
         if turn.runs:
             self.running = who
@@ -109,11 +109,11 @@ def time() -> Time:
 
 
 @pytest.fixture
-def tasks(coordination: Coordination, time: Time) -> Callable[[DuplicateRule], Tasks]:
+def tasks(coordination: Coordination, time: Time) -> Callable[[DuplicateCallRule], Tasks]:
     return lambda rule: Tasks(UniquenessClaimStore(lambda: coordination, time.clock), rule)
 
 
-def test_duplicate_calls_join_the_task_until_it_ends(tasks: Callable[[DuplicateRule], Tasks]) -> None:
+def test_duplicate_calls_join_the_task_until_it_ends(tasks: Callable[[DuplicateCallRule], Tasks]) -> None:
     one = tasks(JOIN)
     first = one.call(1)
     assert one.call(2) == first
@@ -125,7 +125,7 @@ def test_duplicate_calls_join_the_task_until_it_ends(tasks: Callable[[DuplicateR
     assert [arguments for _, arguments in one.ran] == [1, 4]
 
 
-def test_duplicate_call_is_dropped(tasks: Callable[[DuplicateRule], Tasks]) -> None:
+def test_duplicate_call_is_dropped(tasks: Callable[[DuplicateCallRule], Tasks]) -> None:
     one = tasks(DROP)
     assert one.call(1)
     assert not one.call(2)
@@ -133,7 +133,7 @@ def test_duplicate_call_is_dropped(tasks: Callable[[DuplicateRule], Tasks]) -> N
     assert one.call(3)
 
 
-def test_a_waiting_task_takes_the_newest_arguments(tasks: Callable[[DuplicateRule], Tasks]) -> None:
+def test_a_waiting_task_takes_the_newest_arguments(tasks: Callable[[DuplicateCallRule], Tasks]) -> None:
     one = tasks(REPLACE)
     first = one.call(1)
     assert {one.call(2), one.call(3)} == {first}
@@ -142,7 +142,7 @@ def test_a_waiting_task_takes_the_newest_arguments(tasks: Callable[[DuplicateRul
 
 
 def test_a_task_that_has_begun_runs_again_with_the_newest_arguments(
-    tasks: Callable[[DuplicateRule], Tasks],
+    tasks: Callable[[DuplicateCallRule], Tasks],
 ) -> None:
     one = tasks(AGAIN)
     first = one.call(1)
@@ -156,7 +156,7 @@ def test_a_task_that_has_begun_runs_again_with_the_newest_arguments(
 
 @pytest.mark.parametrize("how", ["failed", "revoked"])
 def test_held_call_runs_after_a_failure_or_revocation(
-    tasks: Callable[[DuplicateRule], Tasks], how: str
+    tasks: Callable[[DuplicateCallRule], Tasks], how: str
 ) -> None:
     one = tasks(AGAIN)
     one.call(1)
@@ -168,7 +168,7 @@ def test_held_call_runs_after_a_failure_or_revocation(
 
 
 def test_lost_message_is_resent_and_only_one_copy_runs(
-    tasks: Callable[[DuplicateRule], Tasks],
+    tasks: Callable[[DuplicateCallRule], Tasks],
 ) -> None:
     one = tasks(JOIN)
     first = one.call(1)
@@ -184,9 +184,9 @@ def test_lost_message_is_resent_and_only_one_copy_runs(
     assert one.ran == [(first, 2)]
 
 
-@pytest.mark.parametrize("rule", [REPLACE, AGAIN, DuplicateRule("replace", ends_at_start=True)])
+@pytest.mark.parametrize("rule", [REPLACE, AGAIN, DuplicateCallRule("replace", ends_at_start=True)])
 def test_the_newest_call_runs_last_when_a_slow_message_is_taken_for_lost(
-    tasks: Callable[[DuplicateRule], Tasks], rule: DuplicateRule
+    tasks: Callable[[DuplicateCallRule], Tasks], rule: DuplicateCallRule
 ) -> None:
     one = tasks(rule)
     promised = {one.call(1), one.call(2)}
@@ -198,7 +198,7 @@ def test_the_newest_call_runs_last_when_a_slow_message_is_taken_for_lost(
 
 
 def test_a_replacement_that_is_never_published_leaves_the_original_valid(
-    tasks: Callable[[DuplicateRule], Tasks],
+    tasks: Callable[[DuplicateCallRule], Tasks],
 ) -> None:
     one = tasks(JOIN)
     first = one.call(1)
@@ -210,7 +210,7 @@ def test_a_replacement_that_is_never_published_leaves_the_original_valid(
 
 
 def test_a_task_that_sends_its_own_next_run_does_not_join_itself(
-    tasks: Callable[[DuplicateRule], Tasks],
+    tasks: Callable[[DuplicateCallRule], Tasks],
 ) -> None:
     one = tasks(JOIN)
     first = one.call(1)
@@ -221,7 +221,7 @@ def test_a_task_that_sends_its_own_next_run_does_not_join_itself(
 
 
 def test_a_call_with_successors_never_has_its_message_replaced(
-    tasks: Callable[[DuplicateRule], Tasks],
+    tasks: Callable[[DuplicateCallRule], Tasks],
 ) -> None:
     one = tasks(REPLACE)
     step = one.call(1, is_exclusive=True)
@@ -230,14 +230,14 @@ def test_a_call_with_successors_never_has_its_message_replaced(
     assert one.ran == [(step, 1), (later, 2)]
 
 
-def test_next_call_publishes_for_a_sender_that_died(tasks: Callable[[DuplicateRule], Tasks]) -> None:
+def test_next_call_publishes_for_a_sender_that_died(tasks: Callable[[DuplicateCallRule], Tasks]) -> None:
     one = tasks(JOIN)
     assert one.ask("dead")[:3] == ("send", "dead", 0)
     assert one.ask("other", timeout_s=0.2)[:3] == ("send", "dead", 1)
 
 
 def test_redelivery_publishes_the_held_call_of_a_dead_worker(
-    tasks: Callable[[DuplicateRule], Tasks],
+    tasks: Callable[[DuplicateCallRule], Tasks],
 ) -> None:
     one = tasks(AGAIN)
     first = one.call(1)
@@ -250,7 +250,7 @@ def test_redelivery_publishes_the_held_call_of_a_dead_worker(
     assert one.ran[-1] == (later, 2)
 
 
-def test_finished_task_is_not_joined(tasks: Callable[[DuplicateRule], Tasks]) -> None:
+def test_finished_task_is_not_joined(tasks: Callable[[DuplicateCallRule], Tasks]) -> None:
     one = tasks(JOIN)
     first = one.call(1)
     one.ended.add(first)
@@ -258,13 +258,13 @@ def test_finished_task_is_not_joined(tasks: Callable[[DuplicateRule], Tasks]) ->
 
 
 def test_success_blocks_duplicates_for_the_configured_time(
-    tasks: Callable[[DuplicateRule], Tasks], time: Time
+    tasks: Callable[[DuplicateCallRule], Tasks], time: Time
 ) -> None:
-    one = tasks(DuplicateRule("join", lasts_s=3600.0))
+    one = tasks(DuplicateCallRule("join", lasts_s=3600.0))
     first = one.call(1)
     one.finish()
     assert one.call(2) == first
-    failing = tasks(DuplicateRule("join", lasts_s=3600.0))
+    failing = tasks(DuplicateCallRule("join", lasts_s=3600.0))
     first = failing.call(1)
     failing.begin()
     failing.end("failed")
@@ -272,9 +272,9 @@ def test_success_blocks_duplicates_for_the_configured_time(
 
 
 def test_debounce_runs_the_last_call_after_the_quiet_period(
-    tasks: Callable[[DuplicateRule], Tasks], time: Time
+    tasks: Callable[[DuplicateCallRule], Tasks], time: Time
 ) -> None:
-    one = tasks(DuplicateRule("replace", ends_at_start=True, quiet_s=5.0, at_most_s=60.0))
+    one = tasks(DuplicateCallRule("replace", ends_at_start=True, quiet_s=5.0, at_most_s=60.0))
     first = one.call(0)
     for number in range(1, 4):
         time.now += 4
@@ -287,10 +287,10 @@ def test_debounce_runs_the_last_call_after_the_quiet_period(
 
 
 def test_call_is_not_lost_if_its_task_starts_while_the_call_is_stored(
-    tasks: Callable[[DuplicateRule], Tasks], time: Time
+    tasks: Callable[[DuplicateCallRule], Tasks], time: Time
 ) -> None:
     for others_come in (False, True):
-        one = tasks(DuplicateRule("replace", ends_at_start=True, quiet_s=5.0))
+        one = tasks(DuplicateCallRule("replace", ends_at_start=True, quiet_s=5.0))
         first = one.call(1)
         one.call(2)
         assert one.ask("late")[:2] == ("hold", first)
@@ -298,7 +298,9 @@ def test_call_is_not_lost_if_its_task_starts_while_the_call_is_stored(
         one.finish()
         if others_come:
             one.call(3)
-        edition, _ = one.claims.store_newest_message(one.name, one.rule, first, lambda number: b"never")
+        edition, _ = one.claims.store_newest_duplicate_message(
+            one.name, one.rule, first, lambda number: b"never"
+        )
         assert edition is not None
         one.arrive(first, edition, 4)
         one.finish()
@@ -306,9 +308,9 @@ def test_call_is_not_lost_if_its_task_starts_while_the_call_is_stored(
 
 
 def test_continuous_calls_cannot_postpone_a_debounced_run_forever(
-    tasks: Callable[[DuplicateRule], Tasks], time: Time
+    tasks: Callable[[DuplicateCallRule], Tasks], time: Time
 ) -> None:
-    one = tasks(DuplicateRule("replace", ends_at_start=True, quiet_s=5.0, at_most_s=60.0))
+    one = tasks(DuplicateCallRule("replace", ends_at_start=True, quiet_s=5.0, at_most_s=60.0))
     one.call(0)
     for number in range(1, 31):
         time.now += 2
@@ -319,7 +321,7 @@ def test_continuous_calls_cannot_postpone_a_debounced_run_forever(
     assert one.ran[0][1] == 30
 
 
-def test_concurrent_duplicate_calls_publish_one_message(tasks: Callable[[DuplicateRule], Tasks]) -> None:
+def test_concurrent_duplicate_calls_publish_one_message(tasks: Callable[[DuplicateCallRule], Tasks]) -> None:
     one = tasks(JOIN)
     who: list[str] = []
     threads = [threading.Thread(target=lambda: who.append(one.call(1))) for _ in range(8)]
@@ -339,11 +341,11 @@ def test_concurrent_duplicate_calls_publish_one_message(tasks: Callable[[Duplica
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(
-    rule=st.sampled_from([JOIN, REPLACE, AGAIN, DuplicateRule("replace", ends_at_start=True)]),
+    rule=st.sampled_from([JOIN, REPLACE, AGAIN, DuplicateCallRule("replace", ends_at_start=True)]),
     steps=st.lists(st.sampled_from(["call", "call", "begin", "end", "fail"]), max_size=20),
 )
 def test_one_task_exists_and_the_newest_call_wins_after_any_operations(
-    tasks: Callable[[DuplicateRule], Tasks], rule: DuplicateRule, steps: list[str]
+    tasks: Callable[[DuplicateCallRule], Tasks], rule: DuplicateCallRule, steps: list[str]
 ) -> None:
     one = tasks(rule)
     promised: set[str] = set()

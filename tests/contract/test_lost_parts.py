@@ -69,7 +69,7 @@ def look(app: Any, monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
 
     def looks() -> None:
         for _ in range(3):
-            lost.end_lost_chords()
+            lost.complete_or_fail_stalled_chords()
 
     return looks
 

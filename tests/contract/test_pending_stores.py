@@ -19,12 +19,12 @@ from sqlalchemy import MetaData, create_engine
 import celeriac
 from celeriac.app.pending import PendingTasks
 from celeriac.app.pending.revoking import make_revoke_callback
-from celeriac.app.pending.siblings import app_for_other_broker, plan_for_broker
+from celeriac.app.pending.siblings import copy_plan_with_single_broker, create_app_for_other_broker
 from celeriac.errors import ResultsUnavailable
 from celeriac.pending import PendingState, PendingStore, TaskFilter, UnsupportedOperation
 from celeriac.plan import Plan, read_plan
 from celeriac.publish.amqp import open_spool
-from celeriac.publish.outage import KEEPER
+from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
 from servers.sqs_server import REGION
 from servers.waiting import eventually
 
@@ -112,11 +112,11 @@ class SpoolKeeper:
 
 @contextmanager
 def spooling() -> Iterator[None]:
-    token = KEEPER.set(SpoolKeeper())
+    token = CURRENT_OUTBOX_BLOCK.set(SpoolKeeper())
     try:
         yield
     finally:
-        KEEPER.reset(token)
+        CURRENT_OUTBOX_BLOCK.reset(token)
 
 
 def broker_url(request: pytest.FixtureRequest, kind: str) -> str:
@@ -138,7 +138,7 @@ def subject(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Subject]:
     # The background threads would otherwise empty the spool and the outbox during the test.
-    monkeypatch.setattr("celeriac.publish.draining._EVERY_S", 3600)
+    monkeypatch.setattr("celeriac.publish.draining._POLL_INTERVAL_S", 3600)
     monkeypatch.setattr("celeriac.publish.outbox.relay.OutboxRelay.wake", lambda *_, **__: None)
     kind, sending, sender = request.param, nullcontext, None
     if kind == "spool":
@@ -159,7 +159,9 @@ def subject(
 
     elif kind == "fallback":
         app = make_app(tmp_path, ["sqlite:///broker.db", "sqlite:///fallback.db"])
-        sender = app_for_other_broker(app, plan_for_broker(plan_of(app), "sqlite:///fallback.db"))
+        sender = create_app_for_other_broker(
+            app, copy_plan_with_single_broker(plan_of(app), "sqlite:///fallback.db")
+        )
     elif kind.startswith("blocked"):
         url = "sqlite:///coordination.db"
         if kind == "blocked-redis":

@@ -13,12 +13,12 @@ from hypothesis import strategies as st
 
 from celeriac.coordination import Coordination
 from celeriac.coordination.permits import (
+    ConcurrencyPermitRequest,
     ParkedMessage,
-    ParkRequest,
+    ParkTaskRequest,
     Permit,
-    PermitRequest,
     PermitStore,
-    make_alias_ticket,
+    make_second_ticket_for_task,
 )
 
 Eventually = Callable[..., object]
@@ -39,16 +39,16 @@ class Queue:
     def ticket(self, task: str) -> str:
         return f"{self.name[5:13]}-{task}"
 
-    def applicant(self, task: str) -> PermitRequest:
-        return PermitRequest(self.name, self.capacity, self.ticket(task), 1000 + ord(task[0]))
+    def applicant(self, task: str) -> ConcurrencyPermitRequest:
+        return ConcurrencyPermitRequest(self.name, self.capacity, self.ticket(task), 1000 + ord(task[0]))
 
     def stored(self, task: str) -> ParkedMessage:
         return ParkedMessage(
             self.name, self.ticket(task), f"message of {task} at {self.applicant(task).place}".encode()
         )
 
-    def entry(self, task: str) -> ParkRequest:
-        return ParkRequest(self.applicant(task), self.group, self.stored(task).message)
+    def entry(self, task: str) -> ParkTaskRequest:
+        return ParkTaskRequest(self.applicant(task), self.group, self.stored(task).message)
 
     def reserve(self, tasks: str, ttl: timedelta = LONG) -> list[bool]:
         return self.permits.reserve_permits([self.applicant(task) for task in tasks], ttl)
@@ -91,7 +91,7 @@ def test_only_as_many_are_published_as_may_run(queue: Queue) -> None:
     assert queue.park("bc") == []
     assert queue.read_limit_usage() == (0, 1, 2)
     assert queue.acquire("a")
-    assert queue.permits.permit_holder_tickets(queue.name) == [queue.ticket("a")]
+    assert queue.permits.running_and_reserved_tickets(queue.name) == [queue.ticket("a")]
     assert queue.release("a") == [queue.stored("b")]
 
 
@@ -169,12 +169,12 @@ def test_a_task_behind_a_dead_holder_is_handed_off(queue: Queue, eventually: Eve
         return [
             each
             for due in queue.permits.limits_due_for_sweep([queue.name], 10)
-            for each in queue.permits.release_next_tasks(due.limit)
+            for each in queue.permits.release_next_parked_tasks(due.limit)
         ]
 
     assert (handoffs or eventually(sweep, within=60)) == [queue.stored("b")]
     assert queue.permits.handoffs(queue.name) == [queue.stored("b")]
-    assert queue.permits.confirm_handoffs([(queue.stored("b"), LONG)]) == []
+    assert queue.permits.confirm_released_tasks_published([(queue.stored("b"), LONG)]) == []
     assert queue.permits.handoffs(queue.name) == []
     assert queue.acquire("b")
 
@@ -190,10 +190,10 @@ def test_an_expired_reservation_stays_until_the_sweeper_gives_it_up(
         ],
         within=60,
     )
-    assert queue.permits.release_next_tasks(queue.name) == []
+    assert queue.permits.release_next_parked_tasks(queue.name) == []
     queue.permits.postpone_sweeps({queue.name: LONG})
     assert queue.permits.limits_due_for_sweep([queue.name], 10) == []
-    assert queue.permits.release_next_tasks(queue.name, expire=True) == [queue.stored("b")]
+    assert queue.permits.release_next_parked_tasks(queue.name, expire=True) == [queue.stored("b")]
 
 
 def test_a_late_confirmation_does_not_erase_a_task_that_was_parked_again(
@@ -201,13 +201,13 @@ def test_a_late_confirmation_does_not_erase_a_task_that_was_parked_again(
 ) -> None:
     assert queue.acquire("a")
     queue.park("b")
-    assert permits.release_next_tasks(queue.name, 2) == [queue.stored("b")]
+    assert permits.release_next_parked_tasks(queue.name, 2) == [queue.stored("b")]
     assert not queue.acquire("b")
     newer = queue.stored("b")._replace(message=b"deferred " + queue.stored("b").message)
     permits.park_tasks([queue.entry("b")._replace(message=newer.message)])
-    permits.confirm_handoffs([(queue.stored("b"), LONG)])
+    permits.confirm_released_tasks_published([(queue.stored("b"), LONG)])
     assert queue.release("a") == [newer]
-    permits.confirm_handoffs([(queue.stored("b"), LONG)])
+    permits.confirm_released_tasks_published([(queue.stored("b"), LONG)])
     assert permits.handoffs(queue.name) == [newer]
 
 
@@ -217,9 +217,9 @@ def test_a_second_message_with_the_same_id_does_not_overwrite_the_first(
     assert queue.acquire("a")
     queue.park("b")
     queue.park("b")
-    second = ParkRequest(queue.applicant("b")._replace(place=5000), queue.group, b"second")
+    second = ParkTaskRequest(queue.applicant("b")._replace(place=5000), queue.group, b"second")
     assert permits.park_tasks([second]).conflicts == [0]
-    alias = make_alias_ticket(queue.ticket("b"), "second")
+    alias = make_second_ticket_for_task(queue.ticket("b"), "second")
     assert (
         permits.park_tasks([second._replace(applicant=second.applicant._replace(ticket=alias))]).conflicts
         == []
@@ -238,7 +238,7 @@ def test_a_deferred_task_keeps_the_others_waiting(queue: Queue) -> None:
 def test_a_task_that_arrives_too_early_keeps_its_turn(queue: Queue, permits: PermitStore) -> None:
     assert queue.acquire("a")
     queue.park("bc")
-    assert permits.release_next_tasks(queue.name, 2) == [queue.stored("b")]
+    assert permits.release_next_parked_tasks(queue.name, 2) == [queue.stored("b")]
     assert not queue.acquire("b")
     assert queue.release("a") == []
     assert queue.reserve("b") == [True]
@@ -251,7 +251,7 @@ def test_a_task_that_arrives_too_early_is_parked_ahead_of_the_others(
 ) -> None:
     assert queue.acquire("a")
     queue.park("bc")
-    permits.release_next_tasks(queue.name, 2)
+    permits.release_next_parked_tasks(queue.name, 2)
     assert not queue.acquire("b")
     assert queue.reserve("b") == [False]
     assert queue.park("b") == []
@@ -383,7 +383,7 @@ def test_no_sequence_of_operations_loses_a_task_or_exceeds_the_limit(
             running.remove(task)
             publish(queue.release(task))
         elif action == "confirm":
-            publish(permits.confirm_handoffs([(queue.stored(task), LONG)]))
+            publish(permits.confirm_released_tasks_published([(queue.stored(task), LONG)]))
         assert len(running) <= capacity
         assert not parked or len(running) + len(at_broker) >= capacity
         assert {each.ticket[-1] for each in permits.first_parked_messages(queue.name, 100)} == parked

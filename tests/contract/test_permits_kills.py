@@ -13,7 +13,7 @@ from uuid import uuid4
 import pytest
 
 from celeriac.coordination import open_coordination
-from celeriac.coordination.permits import ParkRequest, PermitRequest, PermitStore
+from celeriac.coordination.permits import ConcurrencyPermitRequest, ParkTaskRequest, PermitStore
 from celeriac.errors import CoordinationUnavailable
 from servers.locks import Locked
 
@@ -42,14 +42,16 @@ def take_one(permits: PermitStore, folder: Path, lease: timedelta) -> None:
     """Offer a task, and run those whose turn it is."""
     number = random.randrange(LIMITS)
     limit, who = f"kills/{number}", str(uuid4())
-    applicant = PermitRequest(limit, MOST, who, time.time_ns() // 1000)
+    applicant = ConcurrencyPermitRequest(limit, MOST, who, time.time_ns() // 1000)
     tickets = [who]
     if permits.reserve_permits([applicant], LEASE) == [False]:
         tickets = [
-            it.ticket for it in permits.park_tasks([ParkRequest(applicant, limit, who.encode())]).handoffs
+            it.ticket for it in permits.park_tasks([ParkTaskRequest(applicant, limit, who.encode())]).handoffs
         ]
     for ticket in tickets:
-        if permit := permits.acquire(PermitRequest(limit, MOST, ticket, 0), str(uuid4()), lease).permit:
+        if permit := permits.acquire(
+            ConcurrencyPermitRequest(limit, MOST, ticket, 0), str(uuid4()), lease
+        ).permit:
             with Locked(folder, str(number), MOST):
                 pass
             permits.release(permit)

@@ -10,7 +10,7 @@ import pytest
 from kombu import Connection, Consumer, Exchange, Queue
 
 from celeriac.errors import BrokerError
-from celeriac.transports.location import resolve_url
+from celeriac.transports.location import to_kombu_url_and_transport
 from celeriac.transports.order import QueueOrder
 from servers.waiting import eventually
 
@@ -24,12 +24,12 @@ def location(request, tmp_path) -> tuple[str, str | None]:
     if request.param == "sqlite":
         return f"sqlite:///{tmp_path}/broker.db", None
     if request.param == "postgres":
-        return resolve_url(request.getfixturevalue("postgres_broker_url"))
+        return to_kombu_url_and_transport(request.getfixturevalue("postgres_broker_url"))
     if request.param == "cluster":
-        return resolve_url(request.getfixturevalue("redis_cluster").space())
+        return to_kombu_url_and_transport(request.getfixturevalue("redis_cluster").space())
     server = request.getfixturevalue("redis_server")
     server.flush()
-    return resolve_url(server.url)
+    return to_kombu_url_and_transport(server.url)
 
 
 def consume(
@@ -90,7 +90,11 @@ def test_lowest_first_serves_priorities_like_kombu(redis_server, steps, strategy
 
     stock = consume((redis_server.url, "redis"), messages, prefetch, **options)
     ours = consume(
-        resolve_url(redis_server.url), messages, prefetch, priority_order="lowest_first", **options
+        to_kombu_url_and_transport(redis_server.url),
+        messages,
+        prefetch,
+        priority_order="lowest_first",
+        **options,
     )
 
     def levels(received):

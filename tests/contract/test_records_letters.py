@@ -175,7 +175,7 @@ def test_filter_combines_all_its_conditions(records, wanted, ids):
 def test_counts_are_by_state_reason_task_and_queue(records):
     records.insert_letters([replace(LETTER, id=str(n), died_at=float(n)) for n in range(3)])
     records.insert_letters([replace(LETTER, id="low", queue="low")])
-    first, second = records.counts(EVERY)
+    first, second = records.grouped_counts(EVERY)
     assert (first.letters, first.queue, first.last_died_at) == (3, "default", 2.0)
     assert (second.letters, second.queue) == (1, "low")
 

@@ -19,9 +19,9 @@ from celery.exceptions import BackendStoreError, ChordError, TimeoutError  # noq
 
 from celeriac.backends import BACKENDS
 from celeriac.backends.buffer import BUFFER
+from celeriac.backends.chord_manifests import decode_manifest
 from celeriac.backends.postgres import PostgresBackend
 from celeriac.backends.sqlite import SQLiteBackend
-from celeriac.backends.unfinished import decode_manifest
 from celeriac.errors import ResultsError
 from servers.messages import take_all
 
@@ -555,15 +555,15 @@ def test_concurrent_replays_recover_a_chord_once(
     three(0, ValueError())
     three(1, ValueError())
     three(2, 2)
-    arrive = backend.chords.record_part
+    arrive = backend.chords.record_header_task_outcome
 
     def arrive_together(part: Any) -> Any:
-        monkeypatch.setattr(backend.chords, "record_part", arrive)
+        monkeypatch.setattr(backend.chords, "record_header_task_outcome", arrive)
         step = arrive(part)
         three(1, 1, headers={"celeriac-replay": 1})
         return step
 
-    monkeypatch.setattr(backend.chords, "record_part", arrive_together)
+    monkeypatch.setattr(backend.chords, "record_header_task_outcome", arrive_together)
     three(0, 0, headers={"celeriac-replay": 1})
     (body,) = sent()
     assert _argument(body) == [0, 1, 2]
@@ -574,15 +574,15 @@ def test_a_part_delivered_again_while_its_chord_fires_publishes_no_second_body(
 ) -> None:
     three(0, 0)
     three(1, 1)
-    arrive = backend.chords.record_part
+    arrive = backend.chords.record_header_task_outcome
 
     def arrive_again(part: Any) -> Any:
-        monkeypatch.setattr(backend.chords, "record_part", arrive)
+        monkeypatch.setattr(backend.chords, "record_header_task_outcome", arrive)
         step = arrive(part)
         three(2, 2, deliveries=1)
         return step
 
-    monkeypatch.setattr(backend.chords, "record_part", arrive_again)
+    monkeypatch.setattr(backend.chords, "record_header_task_outcome", arrive_again)
     three(2, 2)
     (body,) = sent()
     assert _argument(body) == [0, 1, 2]
@@ -833,7 +833,7 @@ def test_an_unfinished_chord_outlives_result_expires_and_a_fired_one_does_not(
     short.mark_as_done("p1", 1, request=a_run("p1", group="g", group_index=1, chord=body))
     (message,) = sent()
     assert _argument(message) == [0, 1]
-    assert short.chords.read_header_shape("g") is None
+    assert short.chords.read_nested_header_structure("g") is None
 
     def left() -> int:
         short.cleanup()
@@ -848,13 +848,18 @@ def test_unfinished_chord_has_a_manifest_until_it_ends(
     assert backend.chords.list_open_chords() == {three.group_id: (3, 0)}
     three(1, 1)
     assert backend.chords.list_open_chords() == {three.group_id: (3, 1)}
-    known = decode_manifest(app, three.group_id, backend.chords.read_manifest(three.group_id))
+    known = decode_manifest(
+        app, three.group_id, backend.chords.read_stored_body_and_header_ids(three.group_id)
+    )
     assert (known.body.task, known.body.id) == ("total", three.body_id)
     assert known.parts == (("part0",), ("part1",), ("part2",))
     three(0, 0)
     three(2, 2)
     assert len(sent()) == 1
-    assert (backend.chords.list_open_chords(), backend.chords.read_manifest(three.group_id)) == ({}, None)
+    assert (
+        backend.chords.list_open_chords(),
+        backend.chords.read_stored_body_and_header_ids(three.group_id),
+    ) == ({}, None)
 
 
 def test_chord_note_lists_the_predecessors_of_header_tasks(app: Celery, backend: Any, sent: Any) -> None:
@@ -864,7 +869,9 @@ def test_chord_note_lists_the_predecessors_of_header_tasks(app: Celery, backend:
     for header in ([first, add.clone()], made_as_it_is_sent):
         whole = chord(header, app.signature("total"), app=app)()
         ids = [(it.id, *([it.parent.id] if it.parent else [])) for it in whole.parent.results]
-        note = decode_manifest(app, whole.parent.id, backend.chords.read_manifest(whole.parent.id))
+        note = decode_manifest(
+            app, whole.parent.id, backend.chords.read_stored_body_and_header_ids(whole.parent.id)
+        )
         assert note.parts == tuple(ids)
         assert list(map(len, ids)) == [2, 1]
 

@@ -18,7 +18,7 @@ import celeriac  # noqa: F401 - registers the transports' names
 from celeriac.control.broker import open_searchable_admin
 from celeriac.errors import QueueFull
 from celeriac.plan import Plan
-from celeriac.transports.location import resolve_url
+from celeriac.transports.location import to_kombu_url_and_transport
 from celeriac.wire import MessageFilter
 from servers.sqs_server import REGION
 from servers.waiting import eventually
@@ -70,15 +70,15 @@ def broker(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Broker]:
         server.flush()
         broker = Broker(server.url, "celeriac.transports.redis.transport:Transport")
     elif request.param == "cluster":
-        broker = Broker(*resolve_url(request.getfixturevalue("redis_cluster").space()))
+        broker = Broker(*to_kombu_url_and_transport(request.getfixturevalue("redis_cluster").space()))
     elif request.param == "postgres":
-        broker = Broker(*resolve_url(request.getfixturevalue("postgres_broker_url")))
+        broker = Broker(*to_kombu_url_and_transport(request.getfixturevalue("postgres_broker_url")))
     elif request.param == "sqs":
-        location = resolve_url(request.getfixturevalue("sqs_server").url)
+        location = to_kombu_url_and_transport(request.getfixturevalue("sqs_server").url)
         broker = Broker(*location, region=REGION, queue_name_prefix=f"{uuid4().hex}-", wait_time_seconds=1)
     elif request.param.startswith("rabbitmq"):
         broker = Broker(
-            *resolve_url(request.getfixturevalue("rabbitmq_server").new_vhost()),
+            *to_kombu_url_and_transport(request.getfixturevalue("rabbitmq_server").new_vhost()),
             confirm_publish=True,
             quorum_queues=["jobs"] if request.param == "rabbitmq-quorum" else [],
         )
@@ -559,14 +559,14 @@ def test_messages_of_a_dead_consumer_can_be_inherited_and_settled(broker: Broker
     reader.messages[0].ack()
     dead_channel.qos.write_acks()
     channel = heir.default_channel
-    ran, others = channel.take_over_messages(dead_channel.consumer_id, running)
+    ran, others = channel.take_over_dead_consumer_messages(dead_channel.consumer_id, running)
     assert ran.payload == "running"
     assert [message.payload for message in others] == ["counted", "waiting"]
     ran.ack()
     channel.mark_started(others[0].delivery_tag)
     for message in others:
         message.reject(requeue=True)
-    channel.end_dead_consumer(dead_channel.consumer_id)
+    channel.end_dead_consumer_lease(dead_channel.consumer_id)
     heir.release()
     again = Reader(broker.connect())
     assert sorted(again.drain(2)) == ["counted", "waiting"]
@@ -577,4 +577,7 @@ def test_messages_of_a_dead_consumer_can_be_inherited_and_settled(broker: Broker
 @leasing_only
 def test_inheriting_from_a_reaped_consumer_returns_nothing(broker: Broker) -> None:
     connection = broker.connect()
-    assert connection.default_channel.take_over_messages("9999999", "1-9999999-jobs") == (None, [])
+    assert connection.default_channel.take_over_dead_consumer_messages("9999999", "1-9999999-jobs") == (
+        None,
+        [],
+    )

@@ -26,7 +26,7 @@ from kombu import Connection, Queue
 import celeriac  # noqa: F401 - registers the transports' names
 from celeriac import wire
 from celeriac.clock import Clock
-from celeriac.transports.location import resolve_url
+from celeriac.transports.location import to_kombu_url_and_transport
 from celeriac.transports.redis.scripts import REAP
 from celeriac.transports.sqlite import consumers
 from servers.redis_server import RedisServer
@@ -87,7 +87,9 @@ class SQLiteWorld(World):
         channel, number = survivor.default_channel, self.lease_of(connection).number
         with channel.store.write_transaction() as db:
             folder = Path(channel.store.location.folder)
-            consumers.reap_consumer(db, folder, number, channel.connection.dead_letter_policy, self.now)
+            consumers.remove_dead_consumer_and_requeue(
+                db, folder, number, channel.connection.dead_letter_policy, self.now
+            )
 
     def close(self) -> None:
         super().close()
@@ -158,7 +160,7 @@ class PostgresWorld(World):
             self._session.execute("UPDATE clock SET now = %s", (moment,))
 
     def connect(self) -> Connection:
-        return self._connect(*resolve_url(self._url))
+        return self._connect(*to_kombu_url_and_transport(self._url))
 
     def crash(self, connection: Connection, survivor: Connection) -> None:
         self.silence(connection)

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.scaffold import TEMPLATES, TemplateOptions, generate_project
-from celeriac.scaffold.answers import WORKERS
+from celeriac.scaffold import TEMPLATES, TemplateOptions, generate_project_from_template
+from celeriac.scaffold.answers import WORKER_TEMPLATES
 from servers.project import Project
 from servers.redis_server import free_port
 
@@ -141,9 +141,9 @@ def test_an_empty_environment_runs_every_command_that_the_pages_show(
 def test_a_new_project_installs_checks_tests_and_runs(
     template: str, project: Project, python: Path, sources: dict[str, str]
 ) -> None:
-    name = f"worker-celery-{template}" if template in WORKERS else "shop"
+    name = f"worker-celery-{template}" if template in WORKER_TEMPLATES else "shop"
     wheel = Path(sources["a wheel"]).as_uri()
-    generate_project(
+    generate_project_from_template(
         project.folder, TemplateOptions(name=name, template=template, celeriac=f"celeriac @ {wheel}")
     )
     install = (str(python), "-m", "pip", "install", "--quiet", "-r", "requirements-dev.txt")

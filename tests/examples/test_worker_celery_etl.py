@@ -16,7 +16,7 @@ import psutil
 import psycopg
 import pytest
 
-from celeriac.scaffold import TemplateOptions, generate_project
+from celeriac.scaffold import TemplateOptions, generate_project_from_template
 from servers.example import Example
 from servers.project import SOURCE, Project, Running
 from servers.redis_server import free_port
@@ -293,7 +293,7 @@ def test_the_demo_of_a_project_for_sqs_runs(tmp_path: Path, sqs_server: SqsServe
     environ = {"CELERY_BROKER_URL": sqs_server.url, "METRICS_ADDRESS": f"127.0.0.1:{free_port()}"}
     project = Project(tmp_path / "worker-celery-sales", environ=environ)
     project.environ["PYTHONPATH"] = str(SOURCE)
-    generate_project(
+    generate_project_from_template(
         project.folder, TemplateOptions(name="worker-celery-sales", template="etl", broker="sqs")
     )
     try:

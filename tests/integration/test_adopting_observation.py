@@ -13,7 +13,7 @@ from redis import Redis
 
 import celeriac
 from celeriac.tasks.typed import waiting
-from celeriac.transports.redis.separator import binding_separator
+from celeriac.transports.redis.separator import infer_separator_from_binding
 from servers.waiting import eventually
 
 APP = """\
@@ -38,7 +38,7 @@ app.conf.update(accept_content=["shop"], task_serializer="shop", broker_transpor
     ],
 )
 def test_separator_is_read_from_a_binding(binding, separator):
-    assert binding_separator(binding) == separator
+    assert infer_separator_from_binding(binding) == separator
 
 
 def test_stock_worker_with_its_own_separator_and_content_type_is_found(project, redis_server, tmp_path):

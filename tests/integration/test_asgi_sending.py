@@ -15,7 +15,7 @@ from starlette.routing import Mount
 
 from celeriac import create_app
 from celeriac.errors import IntegrationError
-from celeriac.integrations.asgi import Sender, health, lifespan
+from celeriac.integrations.asgi import Sender, health_check_app, lifespan
 from celeriac.integrations.fastapi import SendsTasks, health_router
 from servers.waiting import eventually
 
@@ -43,7 +43,7 @@ def shop(project):
 @pytest.fixture
 def patient_health_checks(monkeypatch):
     """Keep a slow machine from being reported as an unreachable broker."""
-    monkeypatch.setattr("celeriac.integrations.asgi._BROKER_WITHIN_S", 60.0)
+    monkeypatch.setattr("celeriac.integrations.asgi._BROKER_TIMEOUT_S", 60.0)
 
 
 def started(made):
@@ -142,7 +142,7 @@ def test_context_variables_travel_with_a_send(shop):
 def test_plain_asgi_app_reports_an_unreachable_broker(shop):
     _, celery = shop
     celery.conf.broker_url = "redis://127.0.0.1:1/0"
-    app = Starlette(routes=[Mount("/status", health(celery))])
+    app = Starlette(routes=[Mount("/status", health_check_app(celery))])
     client = TestClient(app)
     assert client.get("/status/live").status_code == 200
     unready = client.get("/status/ready")
@@ -195,7 +195,7 @@ print("got", results, asyncio.run(send()))
 @pytest.mark.usefixtures("patient_health_checks")
 def test_readiness_reports_a_corrupt_broker_without_revealing_its_path(shop, caplog):
     made, celery = shop
-    client = TestClient(Starlette(routes=[Mount("/status", health(celery))]))
+    client = TestClient(Starlette(routes=[Mount("/status", health_check_app(celery))]))
     assert client.get("/status/ready").json() == {"ready": True, "reasons": []}
     broker = made.folder / ".celeriac" / "broker.db"
     for part in broker.parent.glob("broker.db*"):
@@ -213,7 +213,7 @@ def test_readiness_reports_a_corrupt_broker_without_revealing_its_path(shop, cap
 def test_readiness_fails_when_redis_is_full(redis_server, project):
     made = project(tasks=TASKS, plan=f'[celeriac]\nbroker = "{redis_server.url}"\n')
     celery = create_app(made.folder / "celeriac.toml")
-    client = TestClient(Starlette(routes=[Mount("/status", health(celery))]))
+    client = TestClient(Starlette(routes=[Mount("/status", health_check_app(celery))]))
     assert client.get("/status/ready").status_code == 200
     redis = Redis.from_url(redis_server.url)
     redis.config_set("maxmemory", "1")

@@ -14,7 +14,7 @@ from celery import Celery
 from redis import Redis
 
 from celeriac.plan import Schedule
-from celeriac.schedule.planned import times_from_plan
+from celeriac.schedule.planned import times_from_plan_schedule
 from celeriac.schedule.sending import SchedulePublisher
 from celeriac.schedule.slots import DeclaredSchedule
 from servers.messages import take_all
@@ -46,7 +46,7 @@ def sender(app: Celery) -> Iterator[SchedulePublisher]:
 
 
 def declared(**options: Any) -> DeclaredSchedule:
-    slots = times_from_plan(Schedule(task="add", every=timedelta(seconds=1)))
+    slots = times_from_plan_schedule(Schedule(task="add", every=timedelta(seconds=1)))
     return DeclaredSchedule(name="sum", task="add", slots=slots, args=(1, 2), options=options)
 
 

@@ -112,11 +112,13 @@ def test_revoked_pending_tasks_stay_revoked_for_later_workers(shop, app):
 
 @pytest.mark.full(except_for=["sqlite"])
 def test_next_worker_completes_an_interrupted_revocation(shop, app, monkeypatch):
-    monkeypatch.setattr(revoking, "_HELD_BACK_S", 0.5)
+    monkeypatch.setattr(revoking, "_HIDE_FOR_S", 0.5)
     lost = send(app, "lost", countdown=60)
     revokes = revoking.revoke_queued_tasks(app, MessageFilter(ids=frozenset([lost.id])))
     with monkeypatch.context() as dying:
-        dying.setattr(revoking, "record_revoked", lambda *_: (_ for _ in ()).throw(KeyboardInterrupt))
+        dying.setattr(
+            revoking, "record_messages_as_revoked", lambda *_: (_ for _ in ()).throw(KeyboardInterrupt)
+        )
         with pytest.raises(KeyboardInterrupt):
             next(revokes)
     assert lost.state == "PENDING"

@@ -12,7 +12,7 @@ import pytest
 from jsonschema import Draft202012Validator
 from ruamel.yaml import YAML
 
-from celeriac.deploy.targets import read_plan_as_written, render
+from celeriac.deploy.targets import read_plan_with_variable_defaults, render
 from servers.custom_resources import complaints
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -70,13 +70,13 @@ def rendered(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     for scaler, broker in SCALERS.items():
         folder = tmp_path_factory.mktemp(scaler)
         (folder / "celeriac.toml").write_text(SCALED.format(scaler=scaler, broker=broker))
-        for path, text in render(read_plan_as_written(folder / "celeriac.toml"), "keda").items():
+        for path, text in render(read_plan_with_variable_defaults(folder / "celeriac.toml"), "keda").items():
             keep(f"{scaler} {path}", text)
     folder = tmp_path_factory.mktemp("assistant")
     shutil.copy(ASSISTANT, folder / "celeriac.toml")
     with pytest.MonkeyPatch.context() as environment:
         environment.setenv("SENTRY_DSN", "https://key@sentry.example/1")
-        plan = read_plan_as_written(folder / "celeriac.toml")
+        plan = read_plan_with_variable_defaults(folder / "celeriac.toml")
         for target in ("keda", "prometheus"):
             for path, text in render(plan, target).items():
                 keep(f"assistant {path}", text)

@@ -13,7 +13,7 @@ import pytest
 from ruamel.yaml import YAML
 
 from celeriac.deploy import grafana, prometheus
-from celeriac.deploy.targets import read_plan_as_written
+from celeriac.deploy.targets import read_plan_with_variable_defaults
 from celeriac.observe.metrics import names
 from servers.project import Project
 from servers.prometheus_server import PrometheusServer
@@ -144,7 +144,7 @@ def test_every_query_of_dashboards_and_rules_gives_data(
 ) -> None:
     port = free_port()
     shop = project(plan=PLAN.format(port=port), tasks=TASKS)
-    plan = read_plan_as_written(shop.folder / "celeriac.toml")
+    plan = read_plan_with_variable_defaults(shop.folder / "celeriac.toml")
     rules = prometheus.render(plan)
     server = prometheus_server(shop, rules["scrape.yaml"])
     up = shop.start_celeriac("up")

@@ -12,9 +12,9 @@ import pytest
 from ruamel.yaml import YAML
 
 from celeriac.deploy.folder import RenderedFolder
-from celeriac.deploy.keda import objects_by_file as keda_objects
-from celeriac.deploy.kubernetes import objects_by_file
-from celeriac.deploy.targets import read_plan_as_written, render
+from celeriac.deploy.keda import keda_objects_by_file_name as keda_objects
+from celeriac.deploy.kubernetes import manifests_by_file_name
+from celeriac.deploy.targets import read_plan_with_variable_defaults, render
 from celeriac.deploy.yaml import strip_comments_and_anchors
 from celeriac.errors import DeployError
 from celeriac.plan import Plan
@@ -61,13 +61,13 @@ queues = ["a"]
 def plan(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Plan:
     monkeypatch.setenv("SENTRY_DSN", "https://key@sentry.example/1")
     shutil.copy(ASSISTANT, tmp_path / "celeriac.toml")
-    return read_plan_as_written(tmp_path / "celeriac.toml")
+    return read_plan_with_variable_defaults(tmp_path / "celeriac.toml")
 
 
 @pytest.fixture
 def four_kinds(tmp_path: Path) -> Plan:
     (tmp_path / "celeriac.toml").write_text(FOUR_KINDS)
-    return read_plan_as_written(tmp_path / "celeriac.toml")
+    return read_plan_with_variable_defaults(tmp_path / "celeriac.toml")
 
 
 def chart_of(plan: Plan) -> Path:
@@ -96,7 +96,7 @@ def templated(chart: Path, plan: Plan, *options: str | Path) -> dict[tuple[str, 
 
 def rendered(plan: Plan) -> dict[tuple[str, str], Any]:
     """What `celeriac render kubernetes` and `keda` give for the same plan."""
-    every = [each for objects in objects_by_file(plan).values() for each in objects]
+    every = [each for objects in manifests_by_file_name(plan).values() for each in objects]
     try:
         every += [each for objects in keda_objects(plan).values() for each in objects]
     except DeployError as error:
@@ -118,7 +118,7 @@ def test_chart_matches_render_kubernetes(plan: Plan) -> None:
 def test_environment_values_match_the_plan_with_that_environment(plan: Plan, environment: str) -> None:
     assert plan.source is not None
     chart = chart_of(plan)
-    laid = read_plan_as_written(plan.source, environment)
+    laid = read_plan_with_variable_defaults(plan.source, environment)
     assert templated(chart, plan, "--values", chart / f"values-{environment}.yaml") == rendered(laid)
 
 
@@ -126,7 +126,7 @@ def test_each_profile_has_its_own_template(four_kinds: Plan) -> None:
     assert four_kinds.source is not None
     chart = chart_of(four_kinds)
     assert templated(chart, four_kinds) == rendered(four_kinds)
-    laid = read_plan_as_written(four_kinds.source, "production")
+    laid = read_plan_with_variable_defaults(four_kinds.source, "production")
     assert templated(chart, four_kinds, "--values", chart / "values-production.yaml") == rendered(laid)
     for kind, pool in (("io", "calls"), ("cpu", "crunch"), ("ram", "train"), ("custom", "other")):
         only = templated(chart, four_kinds, "--show-only", f"templates/workload-{kind}.yaml")
@@ -202,9 +202,9 @@ def test_an_environment_that_changes_more_than_values_gets_a_chart_of_its_own(tm
     file = tmp_path / "celeriac.toml"
     file.write_text(FOUR_KINDS + "[environments.production.metrics]\naddress = '127.0.0.1:9999'\n")
     with pytest.raises(DeployError, match="DEPLOY-026") as refused:
-        render(read_plan_as_written(file), "helm")
+        render(read_plan_with_variable_defaults(file), "helm")
     assert "celeriac --env production render helm" in str(refused.value)
-    plan = read_plan_as_written(file, "production")
+    plan = read_plan_with_variable_defaults(file, "production")
     assert templated(chart_of(plan), plan) == rendered(plan)
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from celeriac.deploy.dockerfile import render
-from celeriac.deploy.targets import read_plan_as_written
+from celeriac.deploy.targets import read_plan_with_variable_defaults
 from celeriac.origin import InstallSource
 from servers.programs import needed
 
@@ -57,7 +57,7 @@ def shop(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
     files = {"celeriac.toml": PLAN, **PROJECTS[project]}
     for name, text in files.items():
         (tmp_path / name).write_text(text)
-    for name, text in render(read_plan_as_written(tmp_path / "celeriac.toml")).items():
+    for name, text in render(read_plan_with_variable_defaults(tmp_path / "celeriac.toml")).items():
         (tmp_path / name).write_text(text)
     assert ORIGINS[installed][1] in (tmp_path / "Dockerfile").read_text().splitlines()
     return tmp_path

@@ -13,8 +13,8 @@ import pytest
 from ruamel.yaml import YAML
 
 from celeriac.deploy.folder import RenderedFolder
-from celeriac.deploy.kubernetes import objects_by_file
-from celeriac.deploy.targets import read_plan_as_written, render
+from celeriac.deploy.kubernetes import manifests_by_file_name
+from celeriac.deploy.targets import read_plan_with_variable_defaults, render
 from celeriac.deploy.yaml import strip_comments_and_anchors
 from celeriac.errors import DeployError
 from celeriac.plan import Plan
@@ -28,7 +28,7 @@ VERSIONS = [f"1.{minor}" for minor in range(30, 38)]
 def plan(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Plan:
     monkeypatch.setenv("SENTRY_DSN", "https://key@sentry.example/1")
     shutil.copy(PLAN, tmp_path / "celeriac.toml")
-    return read_plan_as_written(tmp_path / "celeriac.toml")
+    return read_plan_with_variable_defaults(tmp_path / "celeriac.toml")
 
 
 @pytest.fixture
@@ -75,9 +75,11 @@ def test_every_object_matches_the_kubernetes_schema(project: Path, version: str)
 @pytest.mark.parametrize("environment", ["production", "staging"])
 def test_overlay_matches_the_plan_with_that_environment(plan: Plan, project: Path, environment: str) -> None:
     assert plan.source is not None
-    laid = read_plan_as_written(plan.source, environment)
+    laid = read_plan_with_variable_defaults(plan.source, environment)
     expected = [
-        strip_comments_and_anchors(each) for objects in objects_by_file(laid).values() for each in objects
+        strip_comments_and_anchors(each)
+        for objects in manifests_by_file_name(laid).values()
+        for each in objects
     ]
     assert by_key(kustomize(project / "overlays" / environment)) == by_key(expected)
 
@@ -133,7 +135,7 @@ def test_a_changed_plan_rolls_the_pods(plan: Plan) -> None:
     assert plan.source is not None
     before = checksum(plan)
     plan.source.write_text(plan.source.read_text().replace("concurrency = 4", "concurrency = 5"))
-    assert checksum(read_plan_as_written(plan.source)) != before
+    assert checksum(read_plan_with_variable_defaults(plan.source)) != before
 
 
 @pytest.mark.parametrize(
@@ -150,5 +152,5 @@ def test_a_changed_plan_rolls_the_pods(plan: Plan) -> None:
 def test_local_stores_are_rejected(tmp_path: Path, key: str, written: str) -> None:
     (tmp_path / "celeriac.toml").write_text(f'[celeriac]\n{written}\n[queues.a]\n[pools.p]\nqueues = ["a"]\n')
     with pytest.raises(DeployError, match=rf"\[celeriac\]\.{key} ") as refused:
-        render(read_plan_as_written(tmp_path / "celeriac.toml"), "kubernetes")
+        render(read_plan_with_variable_defaults(tmp_path / "celeriac.toml"), "kubernetes")
     assert refused.value.code == "DEPLOY-010"

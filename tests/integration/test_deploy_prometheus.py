@@ -10,7 +10,7 @@ import pytest
 from ruamel.yaml import YAML
 
 from celeriac.deploy.prometheus import render
-from celeriac.deploy.targets import read_plan_as_written
+from celeriac.deploy.targets import read_plan_with_variable_defaults
 from celeriac.errors import DeployError
 from servers.programs import needed
 
@@ -71,7 +71,7 @@ def rendered(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest
 
 def written(plan: str, folder: Path) -> Path:
     (folder / "celeriac.toml").write_text(plan)
-    for path, text in render(read_plan_as_written(folder / "celeriac.toml")).items():
+    for path, text in render(read_plan_with_variable_defaults(folder / "celeriac.toml")).items():
         (folder / path).write_text(text)
     return folder
 

@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from ruamel.yaml import YAML
 
-from celeriac.deploy.targets import TARGETS, read_plan_as_written, render
+from celeriac.deploy.targets import TARGETS, read_plan_with_variable_defaults, render
 from celeriac.errors import DeployError, PlanError
 from celeriac.plan import Alerts, Plan
 from servers.programs import needed
@@ -71,7 +71,7 @@ def planned(folder: Path, text: str) -> Plan:
             team=json.dumps(text.replace("${", "$${"), ensure_ascii=False),
         )
     )
-    return read_plan_as_written(file)
+    return read_plan_with_variable_defaults(file)
 
 
 def read(text: str, version: str) -> list[Any]:
@@ -143,7 +143,7 @@ def test_environment_name_that_is_unsafe_in_file_names_is_rejected(target: str, 
             PLAN.format(state='""', variable='""', team='"a"')
             + f"[environments.{json.dumps(name)}.metrics]\n"
         )
-        plan = read_plan_as_written(tmp_path / "celeriac.toml")
+        plan = read_plan_with_variable_defaults(tmp_path / "celeriac.toml")
         with pytest.raises((DeployError, PlanError), match="cannot be used in file names and systemd units"):
             render(plan, target)
 
@@ -154,4 +154,4 @@ def test_log_directory_that_cannot_be_mounted_is_rejected(target: str, tmp_path:
     with (tmp_path / "celeriac.toml").open("a") as file:
         file.write('[logs.files.all]\npath = "logs; id/a.log"\n')
     with pytest.raises(DeployError, match="not a valid directory name"):
-        render(read_plan_as_written(tmp_path / "celeriac.toml"), target)
+        render(read_plan_with_variable_defaults(tmp_path / "celeriac.toml"), target)

@@ -177,9 +177,9 @@ def test_unsupported_queues_and_priorities_are_rejected(project):
 
 
 def test_priorities_keep_their_order():
-    from celeriac.integrations.django.task_backend import celery_priority
+    from celeriac.integrations.django.task_backend import django_to_celery_priority
 
-    ranked = [celery_priority(each) for each in range(-100, 101)]
+    ranked = [django_to_celery_priority(each) for each in range(-100, 101)]
     assert ranked == sorted(ranked)
     assert (ranked[0], ranked[100], ranked[-1]) == (0, 4, 9)
-    assert celery_priority(50) > celery_priority(0) > celery_priority(-50)
+    assert django_to_celery_priority(50) > django_to_celery_priority(0) > django_to_celery_priority(-50)

@@ -279,7 +279,7 @@ def test_an_import_that_fails_is_found_with_its_line(project) -> None:
 def test_hanging_import_times_out_and_names_its_line(project) -> None:
     shop = project(plan=plan_text(), tasks="import time\ntime.sleep(3600)\n")
     imports = "import celeriac.app, celeriac.cli.doctor as doctor"
-    shop.write("sitecustomize.py", f"{imports}\ndoctor.IMPORTS_WITHIN_S = 3.0\n")
+    shop.write("sitecustomize.py", f"{imports}\ndoctor.IMPORT_TIMEOUT_S = 3.0\n")
     # On a slow machine, the timeout can expire before the import reaches that line.
     found = eventually(
         lambda: (it := finding(shop, "app-import", anew=True))["at"].endswith("shop_tasks.py:2") and it

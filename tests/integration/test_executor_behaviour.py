@@ -9,7 +9,7 @@ import pytest
 from celery import Celery
 
 import celeriac
-from celeriac.observe.metrics.counts import CountsFolder
+from celeriac.observe.metrics.counts import CounterFileDirectory
 from celeriac.observe.metrics.names import PAYLOAD
 from celeriac_probe import probe
 from servers.waiting import eventually
@@ -116,7 +116,7 @@ def test_async_tasks_share_a_module_level_client(start, redis_server, executor):
     results = [app.send_task("shop.visit", ["x" * 50_000]) for _ in range(6)]
     assert [result.get(60) for result in results] == [result.id for result in results]
 
-    counts = CountsFolder(shop.folder / ".celeriac" / "metrics").read_totals()
+    counts = CounterFileDirectory(shop.folder / ".celeriac" / "metrics").read_totals()
     assert counts[PAYLOAD.name, "shop.visit"][-1] > 6 * 50_000
 
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from celeriac.deploy.keda import autoscaled_pools, scaled_object
-from celeriac.deploy.targets import read_plan_as_written
+from celeriac.deploy.keda import autoscaled_pools, scaled_object_manifest
+from celeriac.deploy.targets import read_plan_with_variable_defaults
 from celeriac.deploy.yaml import strip_comments_and_anchors
 from servers.redis_server import free_port
 from servers.waiting import eventually
@@ -77,9 +77,9 @@ def shop(project, monkeypatch):
 
 
 def spec_of(folder: Path) -> dict[str, Any]:
-    plan = read_plan_as_written(folder / "celeriac.toml")
+    plan = read_plan_with_variable_defaults(folder / "celeriac.toml")
     [unit] = autoscaled_pools(plan)
-    spec: dict[str, Any] = strip_comments_and_anchors(scaled_object(plan, unit))["spec"]
+    spec: dict[str, Any] = strip_comments_and_anchors(scaled_object_manifest(plan, unit))["spec"]
     return spec
 
 

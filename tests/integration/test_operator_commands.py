@@ -15,16 +15,16 @@ from kombu.transport.native_delayed_delivery import MAX_LEVEL, level_name
 
 import celeriac
 from celeriac.app.pending import PendingTasks
-from celeriac.app.pending.forwarding import forward_fallback_tasks
+from celeriac.app.pending.forwarding import move_tasks_from_fallback_brokers
 from celeriac.app.pending.monitor import PendingTaskCounter
-from celeriac.app.pending.siblings import app_for_other_broker, plan_for_broker
+from celeriac.app.pending.siblings import copy_plan_with_single_broker, create_app_for_other_broker
 from celeriac.control import broker, cancelling, pausing
 from celeriac.control.moving import move_between_brokers
 from celeriac.control.why import explain
-from celeriac.control.work import WorkloadReader
+from celeriac.control.work import RunnableAndRunningTaskCounter
 from celeriac.errors import BrokerError, CommandError
 from celeriac.observe.metrics import names
-from celeriac.observe.metrics.exposition import ScrapeSources
+from celeriac.observe.metrics.exposition import LiveMetricSources
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan, read_plan
 from servers.waiting import eventually
@@ -99,7 +99,9 @@ def test_move_keeps_a_task_in_its_queue_when_the_routing_key_differs(make_app, r
     assert move_between_brokers(plan, source, SECOND).queues == {"default": 1}
     assert [
         (queue.name, queue.ready)
-        for queue in broker.queue_reports_without_dead_letter_counts(plan_for_broker(plan, SECOND))
+        for queue in broker.queue_reports_without_dead_letter_counts(
+            copy_plan_with_single_broker(plan, SECOND)
+        )
         if queue.ready
     ] == [("default", 1)]
 
@@ -119,23 +121,25 @@ def test_purge_and_move_report_the_scheduled_tasks_that_rabbitmq_keeps(make_app,
 
 def test_task_in_a_fallback_broker_is_shown_and_forwarded(make_app):
     plan, app = make_app(f"broker = {[FIRST, SECOND]}")
-    task_id = app_for_other_broker(app, plan_for_broker(plan, SECOND)).send_task("shop.add").id
+    task_id = (
+        create_app_for_other_broker(app, copy_plan_with_single_broker(plan, SECOND)).send_task("shop.add").id
+    )
     assert broker.queue_reports_without_dead_letter_counts(plan)[0].staged == 1
     assert SECOND in explain(plan, app, task_id).sentence
-    assert WorkloadReader(plan, lambda: app)().ready["default"] == 1
+    assert RunnableAndRunningTaskCounter(plan, lambda: app)().ready["default"] == 1
     with PendingTasks.of(app) as pending:
-        forward_fallback_tasks(pending, app)
+        move_tasks_from_fallback_brokers(pending, app)
         assert [(task.id, task.state) for task in pending.scan(TaskFilter()).tasks] == [(task_id, "ready")]
 
 
 def test_chord_is_not_forwarded_away_from_its_result_backend(make_app):
     plan, app = make_app(f"broker = {[FIRST, SECOND]}")
-    with closing(app_for_other_broker(app, plan_for_broker(plan, SECOND))) as sender:
+    with closing(create_app_for_other_broker(app, copy_plan_with_single_broker(plan, SECOND))) as sender:
         chord([sender.signature("shop.add"), sender.signature("shop.add")], app=sender)(
             sender.signature("shop.sum")
         )
     with PendingTasks.of(app) as pending:
-        forward_fallback_tasks(pending, app)
+        move_tasks_from_fallback_brokers(pending, app)
         assert pending.count().total(state="staged") == 2
     assert move_between_brokers(plan, SECOND, FIRST).chords == 1
 
@@ -145,7 +149,9 @@ def test_tasks_are_not_forwarded_to_a_less_preferred_broker(make_app):
     app.send_task("shop.add")
     on_second = plan.on(SECOND, "selected by the test")
     with PendingTasks(on_second, lambda: app) as pending:
-        forward_fallback_tasks(pending, app_for_other_broker(app, plan_for_broker(plan, SECOND)))
+        move_tasks_from_fallback_brokers(
+            pending, create_app_for_other_broker(app, copy_plan_with_single_broker(plan, SECOND))
+        )
         assert pending.count().total(state="staged") == 1
 
 
@@ -153,7 +159,7 @@ def test_autoscaling_counts_due_tasks_and_ignores_paused_queues(make_app):
     plan, app = make_app("")
     for countdown in (None, 0.05, 600):
         app.send_task("shop.add", countdown=countdown)
-    read = WorkloadReader(plan, lambda: app)
+    read = RunnableAndRunningTaskCounter(plan, lambda: app)
     eventually(lambda: read().ready["default"] == 2)
     pausing.pause(plan, lambda: app, ["queue:default"])
     assert read().ready["default"] == 0
@@ -163,7 +169,7 @@ def test_metrics_mark_an_unavailable_store_instead_of_counting_zero(make_app, tm
     plan, app = make_app("", '[sending.spool]\npath = "spool.db"')
     app.send_task("shop.add")
     (tmp_path / "spool.db").write_text("This is not a database. " * 100)
-    readings = ScrapeSources(
+    readings = LiveMetricSources(
         plan, pending=PendingTaskCounter(plan, lambda: app, timeout_s=60).count
     ).read_all_sources()
     assert (readings[names.STORE_UP]["spool",], readings[names.STORE_UP]["broker",]) == ((0.0,), (1.0,))

@@ -24,7 +24,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import celeriac
 from celeriac import Plan, Queue, create_app, send_many
-from celeriac.control.outbox import flush_outbox, outbox_report
+from celeriac.control.outbox import flush_outbox, read_outbox_report
 from celeriac.control.why import explain
 from celeriac.errors import SendingError
 from celeriac.integrations.asgi import Sender
@@ -71,7 +71,7 @@ def _engine(url: str, **said: Any) -> Engine:
 @pytest.fixture
 def by_hand(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable the relay thread, so that the test decides when rows are sent."""
-    monkeypatch.setattr(OutboxRelay, "_start", lambda _: None)
+    monkeypatch.setattr(OutboxRelay, "_start_and_wake_thread", lambda _: None)
     monkeypatch.setattr(OutboxRelay, "_wait_until_idle", lambda _: None)
 
 
@@ -375,7 +375,7 @@ def test_tasks_stay_in_the_outbox_during_a_broker_outage(
             session.commit()
         relay = get_relay(app)
         eventually(lambda: relay._has_failed)
-        found = outbox_report(app.celeriac.plan, lambda: app)
+        found = read_outbox_report(app.celeriac.plan, lambda: app)
         assert found is not None
         assert (found.tasks, found.aside) == (1, 0)
         server.start()
@@ -395,7 +395,7 @@ def test_unreadable_row_is_quarantined(by_hand: None, database: str, engine: Eng
     with engine.begin() as connection:
         connection.execute(text("UPDATE celeriac_outbox SET payload = :x WHERE id = 1"), {"x": b"{"})
     assert flush_outbox(app.celeriac.plan, app) == 1
-    found = outbox_report(app.celeriac.plan, lambda: app)
+    found = read_outbox_report(app.celeriac.plan, lambda: app)
     assert found is not None
     assert (found.tasks, found.aside) == (0, 1)
     assert "cannot be read" in found.troubles[0]

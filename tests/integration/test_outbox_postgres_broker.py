@@ -22,7 +22,7 @@ import celeriac
 from celeriac import Plan, create_app
 from celeriac.app.pending import PendingTasks
 from celeriac.control.moving import move_between_brokers
-from celeriac.control.outbox import flush_outbox, outbox_report
+from celeriac.control.outbox import flush_outbox, read_outbox_report
 from celeriac.errors import CommandError, SendingError
 from celeriac.pending import TaskFilter
 from celeriac.plan.reading import plan_from_mapping
@@ -40,7 +40,7 @@ def patient_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def without_relay(monkeypatch: pytest.MonkeyPatch) -> None:
     """Imitate a process that is killed straight after its commit."""
-    monkeypatch.setattr(OutboxRelay, "_start", lambda _: None)
+    monkeypatch.setattr(OutboxRelay, "_start_and_wake_thread", lambda _: None)
     monkeypatch.setattr(OutboxRelay, "_wait_until_idle", lambda _: None)
 
 
@@ -308,14 +308,14 @@ def app_with_added_outbox(without_relay, make_app, engine, postgres_server) -> C
 def test_workers_publish_staged_tasks_after_an_outbox_is_added(app_with_added_outbox):
     relay = OutboxRelay(app_with_added_outbox)
     relay.publish_leftovers_periodically()
-    relay._relay_once()
+    relay._run_relay_iteration()
     assert _pending(app_with_added_outbox) == {"ready": 2}
 
 
 def test_commands_see_staged_tasks_after_an_outbox_is_added(app_with_added_outbox):
     app = app_with_added_outbox
     assert _pending(app) == {"staged": 2}
-    assert outbox_report(app.celeriac.plan, lambda: app).tasks == 2
+    assert read_outbox_report(app.celeriac.plan, lambda: app).tasks == 2
     with PendingTasks.of(app) as pending:
         assert [pending.find(name).task.store for name in ("old", "new")] == ["outbox", "outbox"]
         assert pending.remove(TaskFilter(ids=frozenset(["old"]))).ids == ("old",)
@@ -365,7 +365,7 @@ def test_move_to_another_url_of_the_same_broker_is_refused(make_app, postgres_ur
 
 
 def test_reading_the_outbox_creates_nothing(postgres_url, engine, tmp_path):
-    report = outbox_report(Plan(broker=postgres_url, folder=tmp_path), Celery)
+    report = read_outbox_report(Plan(broker=postgres_url, folder=tmp_path), Celery)
     assert (report.tasks, report.aside) == (0, 0)
     with engine.connect() as connection:
         assert not connection.scalar(text("SELECT count(*) FROM pg_namespace WHERE nspname = 'celeriac'"))

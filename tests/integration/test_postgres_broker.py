@@ -25,7 +25,11 @@ from celeriac.errors import BrokerError, BrokerUnavailable, QueueFull
 from celeriac.plan.postgres import parse_broker_url
 from celeriac.transports import registry
 from celeriac.transports.postgres.rows import to_json
-from celeriac.transports.postgres.schema import backlog_query, insert_statement, schema_sql
+from celeriac.transports.postgres.schema import (
+    build_backlog_count_query,
+    build_message_insert_statement,
+    schema_sql,
+)
 from celeriac.transports.settings import BrokerSettings
 from servers.pgbouncer_server import running_pgbouncer
 from servers.redis_faults import Proxy
@@ -274,8 +278,12 @@ def test_message_that_commits_out_of_order_is_found_by_the_next_fetch(broker: Br
     connection = broker.connect()
     connection.default_channel.ensure_tables()
     with broker.open_session() as application, broker.open_session() as abandoned:
-        application.execute(*insert_statement(broker.schema, "jobs", payload(connection, "slow")))
-        abandoned.execute(*insert_statement(broker.schema, "jobs", payload(connection, "rolled back")))
+        application.execute(
+            *build_message_insert_statement(broker.schema, "jobs", payload(connection, "slow"))
+        )
+        abandoned.execute(
+            *build_message_insert_statement(broker.schema, "jobs", payload(connection, "rolled back"))
+        )
         send(connection, "a", "b", "c")
         assert [get(connection).payload, get(connection).payload] == ["a", "b"]
         application.commit()
@@ -286,7 +294,7 @@ def test_message_that_commits_out_of_order_is_found_by_the_next_fetch(broker: Br
 def test_positions_miss_nothing_among_concurrent_transactions(broker: Broker, monkeypatch: Any) -> None:
     # Without the periodic search from the start, a missed message would stay in the queue.
     monkeypatch.setattr(
-        "celeriac.transports.postgres.delivery._IndexRescanSchedule.record",
+        "celeriac.transports.postgres.delivery._IndexRescanSchedule.schedule_next_rescan",
         lambda self, _: setattr(self, "next_at", math.inf),
     )
     readers = [broker.connect(f"{broker.url}{number}") for number in range(2)]
@@ -298,7 +306,7 @@ def test_positions_miss_nothing_among_concurrent_transactions(broker: Broker, mo
         with broker.open_session() as application:
             for number, body in enumerate(bodies):
                 message = payload(readers[0], body, priority=number % 2)
-                application.execute(*insert_statement(broker.schema, "jobs", message))
+                application.execute(*build_message_insert_statement(broker.schema, "jobs", message))
                 if random.random() < 0.3:
                     application.commit()
         return bodies
@@ -328,7 +336,7 @@ def test_delayed_message_that_commits_after_its_time_is_delivered(broker: Broker
     messages = consume(connection, Queue("jobs"))
     send(connection, "first", "second")
     receive(connection, messages, 2)
-    statement, values = insert_statement(broker.schema, "jobs", payload(connection, "overdue"))
+    statement, values = build_message_insert_statement(broker.schema, "jobs", payload(connection, "overdue"))
     broker.session.execute(statement, values | {"due": time.time() - 3600})
     assert receive(connection, messages, 3)[2] == "overdue"
 
@@ -363,7 +371,9 @@ def test_fetch_beside_an_old_snapshot_does_not_read_the_finished_messages(broker
 def test_serializable_default_does_not_apply(broker: Broker) -> None:
     url = f"{broker.url}&options=-cdefault_transaction_isolation%3Dserializable"
     database = broker.connect(url).transport.database
-    assert database.write("SELECT current_setting('transaction_isolation')") == [("read committed",)]
+    assert database.execute_creating_tables("SELECT current_setting('transaction_isolation')") == [
+        ("read committed",)
+    ]
 
 
 def test_pooler_in_transaction_mode_is_polled(postgres_server: Any, tmp_path: Any) -> None:
@@ -379,7 +389,9 @@ def test_pooler_in_transaction_mode_is_polled(postgres_server: Any, tmp_path: An
                 assert receive(reader, messages, number + 1)[-1] == str(number)
                 messages[-1].ack()
             assert not reader.transport.notifier.is_listening
-            isolation = reader.transport.database.read("SELECT current_setting('transaction_isolation')")
+            isolation = reader.transport.database.execute_if_tables_exist(
+                "SELECT current_setting('transaction_isolation')"
+            )
             assert (isolation, broker.count("messages")) == ([("read committed",)], 0)
 
 
@@ -539,17 +551,19 @@ def test_locked_table_does_not_collect_waiting_sessions(broker: Broker) -> None:
 def test_forked_child_uses_its_own_session(broker: Broker) -> None:
     connection = broker.connect()
     send(connection, "before")
-    session = connection.transport.database.read("SELECT pg_backend_pid()")
+    session = connection.transport.database.execute_if_tables_exist("SELECT pg_backend_pid()")
     if (child := os.fork()) == 0:
         try:
             send(connection, "child")
-            is_separate = connection.transport.database.read("SELECT pg_backend_pid()") != session
+            is_separate = (
+                connection.transport.database.execute_if_tables_exist("SELECT pg_backend_pid()") != session
+            )
             connection.release()
             os._exit(0 if is_separate else 1)
         finally:
             os._exit(2)
     assert os.waitpid(child, 0)[1] == 0
-    assert connection.transport.database.read("SELECT pg_backend_pid()") == session
+    assert connection.transport.database.execute_if_tables_exist("SELECT pg_backend_pid()") == session
     assert drain(connection) == ["before", "child"]
 
 
@@ -595,7 +609,9 @@ def test_notification_follows_the_commit(broker: Broker) -> None:
     connection.default_channel.ensure_tables()
     with broker.open_session(autocommit=True) as listener:
         listener.execute(f"LISTEN {connection.transport.notifier._channel}")
-        broker.session.execute(*insert_statement(broker.schema, "silent", payload(connection, "x")))
+        broker.session.execute(
+            *build_message_insert_statement(broker.schema, "silent", payload(connection, "x"))
+        )
         send(connection, "x")
         assert [notice.payload for notice in listener.notifies(timeout=60, stop_after=1)] == ["jobs"]
 
@@ -626,21 +642,23 @@ def test_admin_describes_every_state(broker: Broker) -> None:
         assert (found[0].consumer, found[2].ahead, found[3].deferred_by) == (consumer, 1, "rate")
         assert admin.find("first", "other") is None
         assert [match.task_id for match in admin.search_messages("of sec")] == ["second"]
-    assert broker.value(backlog_query(broker.schema, ["jobs", "it's \\ odd"])) == 4
+    assert broker.value(build_backlog_count_query(broker.schema, ["jobs", "it's \\ odd"])) == 4
 
 
 def test_delayed_message_is_rewritten_only_if_unchanged(broker: Broker) -> None:
     connection = broker.connect()
     channel = connection.default_channel
     send(connection, "old", id="1", task="t", eta=in_seconds(3600))
-    message = channel.find_delayed(["jobs"], "1")
+    message = channel.find_delayed_task_message(["jobs"], "1")
     headers = {"id": "1", "task": "t"}
     assert channel.rewrite(
         message, wire.RewrittenMessage(headers, time.time() + 60, b"new", "text/plain", "utf-8")
     )
     assert not channel.rewrite(message, wire.RewrittenMessage(headers, 0.0))
     assert get(connection) is None
-    assert channel.rewrite(channel.find_delayed(["jobs"], "1"), wire.RewrittenMessage(headers, 0.0))
+    assert channel.rewrite(
+        channel.find_delayed_task_message(["jobs"], "1"), wire.RewrittenMessage(headers, 0.0)
+    )
     assert drain(connection) == ["new"]
 
 
@@ -648,7 +666,7 @@ def test_revoked_reserved_task_keeps_its_mark_when_requeued(broker: Broker) -> N
     connection = broker.connect()
     send(connection, "x", id="1", task="t")
     message = get(connection)
-    connection.default_channel.revoke_reserved(["jobs"], ["1"])
+    connection.default_channel.mark_reserved_tasks_revoked(["jobs"], ["1"])
     message.requeue()
     assert wire.REVOKED in get(connection).headers
 

@@ -12,7 +12,7 @@ import pytest
 from celeriac.backends.postgres_database import PostgresDatabase
 from celeriac.coordination import open_coordination
 from celeriac.plan import Plan
-from celeriac.records.database import has_current_schema, upgrade
+from celeriac.records.database import has_current_schema, upgrade_schema
 from celeriac.stores import sql
 from celeriac.stores.sql import open_engine
 from servers.pgbouncer_server import running_pgbouncer
@@ -35,7 +35,7 @@ def test_stores_leave_the_tables_of_the_application_alone(postgres_server, tmp_p
 
         engine = open_engine(plan.state, tmp_path)
         stack.callback(engine.dispose)
-        upgrade(engine)
+        upgrade_schema(engine)
         with closing(open_coordination(plan.coordination)) as coordination:
             assert coordination.acquire("beat", "me", timedelta(minutes=5))
         with closing(PostgresDatabase(plan.results)) as results, results.autocommit_executor() as execute:

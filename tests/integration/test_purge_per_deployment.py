@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from celeriac.control.deployments import deployment_id, once_per_deployment
-from celeriac.deploy.targets import read_plan_as_written, render
+from celeriac.control.deployments import compute_deployment_id, run_once_per_deployment
+from celeriac.deploy.targets import read_plan_with_variable_defaults, render
 from celeriac.plan import read_plan
 
 PLAN = """\
@@ -46,7 +46,7 @@ def test_concurrent_workers_wait_for_a_single_purge(project):
 
     def start_worker(_):
         barrier.wait(60)
-        once_per_deployment(plan, lambda: purges.append(1))
+        run_once_per_deployment(plan, lambda: purges.append(1))
         return len(purges)
 
     with ThreadPoolExecutor(4) as pool:
@@ -57,8 +57,8 @@ def test_failed_purge_is_left_to_the_next_worker(project):
     plan = read_plan(project(plan=PLAN).folder / "celeriac.toml")
     purges = []
     with pytest.raises(ZeroDivisionError):
-        once_per_deployment(plan, lambda: 1 / 0)
-    once_per_deployment(plan, lambda: purges.append(1))
+        run_once_per_deployment(plan, lambda: 1 / 0)
+    run_once_per_deployment(plan, lambda: purges.append(1))
     assert purges == [1]
 
 
@@ -66,7 +66,7 @@ def test_deployment_changes_with_the_code_the_plan_and_the_variable(project, mon
     shop, other_host = project(plan=PLAN), project(plan=PLAN)
 
     def identify(host):
-        return deployment_id(read_plan(host.folder / "celeriac.toml"))
+        return compute_deployment_id(read_plan(host.folder / "celeriac.toml"))
 
     for name in ("env/pyvenv.cfg", "env/lib/module.py", ".cache/module.py", "report.csv"):
         other_host.write(name, "")
@@ -88,7 +88,7 @@ def test_rendered_commands_purge_once_and_protect_flower(project, target):
 
     def rendered(text):
         path = project(plan=text).folder / "celeriac.toml"
-        return "".join(render(read_plan_as_written(path), target).values())
+        return "".join(render(read_plan_with_variable_defaults(path), target).values())
 
     with_both = rendered(plan + "[flower]\n")
     assert "--purge-once" in with_both

@@ -24,7 +24,10 @@ def test_admin_discovers_task_queues_and_counts_unacked_messages(
 ) -> None:
     url = rabbitmq_server.new_vhost()
     settings = BrokerSettings(url, queues=("jobs", "missing"), management_url=rabbitmq_server.api)
-    with settings.connection(10) as connection, closing(RabbitMQDriver().open_admin(settings)) as admin:
+    with (
+        settings.create_connection(10) as connection,
+        closing(RabbitMQDriver().open_admin(settings)) as admin,
+    ):
         for name, count in (("jobs", 3), ("undeclared", 2), ("celeriac.started.one", 1)):
             fill(connection, Queue(name), count)
         fill(connection, Queue("replies", exclusive=True), 1)
@@ -39,7 +42,10 @@ def test_admin_counts_ready_messages_when_the_management_api_is_down(
 ) -> None:
     api = f"http://127.0.0.1:{free_port()}"
     settings = BrokerSettings(rabbitmq_server.new_vhost(), queues=("jobs",), management_url=api)
-    with settings.connection(10) as connection, closing(RabbitMQDriver().open_admin(settings)) as admin:
+    with (
+        settings.create_connection(10) as connection,
+        closing(RabbitMQDriver().open_admin(settings)) as admin,
+    ):
         fill(connection, Queue("jobs"), 2)
         eventually(lambda: [(state.ready, state.unacked) for state in admin.queues()] == [(2, None)])
 
@@ -48,7 +54,7 @@ def test_delivery_names_its_queue_when_routed_by_a_topic(
     rabbitmq_server: RabbitMQServer, eventually: Callable[..., Any]
 ) -> None:
     queue = Queue("orders", Exchange("shop", type="topic"), "order.#")
-    with BrokerSettings(rabbitmq_server.new_vhost()).connection(10) as connection:
+    with BrokerSettings(rabbitmq_server.new_vhost()).create_connection(10) as connection:
         for _ in range(2):
             connection.Producer().publish({}, exchange="shop", routing_key="order.paid", declare=[queue])
         messages = [eventually(queue(connection.default_channel).get)]

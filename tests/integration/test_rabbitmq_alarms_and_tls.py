@@ -92,7 +92,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 
 def connect(server: Server, host: str, **tls: Any) -> None:
     url = f"amqps://guest:guest@{host}:{server.tls_port}//"
-    with BrokerSettings(url, celery={"broker_use_ssl": tls}).connection(30) as connection:
+    with BrokerSettings(url, celery={"broker_use_ssl": tls}).create_connection(30) as connection:
         connection.ensure_connection(max_retries=0)
         # A reconnection uses a clone, which must check the same name.
         with connection.clone() as clone:

@@ -15,7 +15,7 @@ from kombu import Exchange, Queue
 from kombu.transport import pyamqp
 
 from celeriac.transports.connection import Connection
-from celeriac.transports.location import resolve_url
+from celeriac.transports.location import to_kombu_url_and_transport
 from servers.rabbitmq_server import RabbitMQServer
 from servers.redis_faults import Proxy
 
@@ -36,7 +36,7 @@ class Reader:
     """A consumer and sender for one queue. It collects messages in `got` without acknowledging them."""
 
     def __init__(self, url: str, queue: Queue, prefetch: int = 10) -> None:
-        located = resolve_url(url)
+        located = to_kombu_url_and_transport(url)
         assert located is not None
         self.connection = Connection(url, transport=located.transport)
         self.got: list[Any] = []
@@ -126,7 +126,9 @@ def test_different_message_with_the_same_task_id_is_not_a_duplicate(
     host, _, vhost = url.rpartition("/")
     reader = Reader(f"{host.rpartition(':')[0]}:{proxy.port}/{vhost}", Queue("jobs"))
     headers = {"id": "one", "task": "a"}
-    with Connection(url, transport=resolve_url(url).transport if is_ours else pyamqp.Transport) as sender:
+    with Connection(
+        url, transport=to_kombu_url_and_transport(url).transport if is_ours else pyamqp.Transport
+    ) as sender:
         sender.Producer().publish({"n": 0}, routing_key="jobs", headers=headers)
         sender.Producer().publish({"n": 1}, routing_key="jobs", headers=headers | differs)
     eventually(reader.reads(2))

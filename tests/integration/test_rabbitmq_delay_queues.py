@@ -37,7 +37,7 @@ class Broker:
     def delay(self, queue: Queue, eventually: Eventually, delay_s: int) -> None:
         message = self.receive(queue, eventually, 3600)
         message.headers["eta"] = (datetime.now(UTC) + timedelta(seconds=delay_s + 0.9)).isoformat()
-        assert self.delays.delay_until_due(message, queue)
+        assert self.delays.republish_if_not_due(message, queue)
 
     def count(self, queue: str) -> int | None:
         with suppress(NotFound), self.connection.channel() as channel:
@@ -61,7 +61,7 @@ def test_deleted_queue_does_not_block_the_delayed_tasks_of_others(
     broker.connection.default_channel.queue_delete(doomed.name)
     for message in messages:
         message.headers["eta"] = (datetime.now(UTC) + timedelta(seconds=1.9)).isoformat()
-        assert broker.delays.delay_until_due(message, doomed)
+        assert broker.delays.republish_if_not_due(message, doomed)
     broker.delay(idle, eventually, 1)
     due = eventually(idle(broker.connection.default_channel).get)
     assert (due.delivery_info["exchange"], due.delivery_info["routing_key"]) == ("", "idle")
@@ -71,7 +71,7 @@ def test_deleted_queue_does_not_block_the_delayed_tasks_of_others(
 def test_deleted_delay_queue_is_recreated_before_use(
     deleted: str, broker: Broker, eventually: Eventually, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(delay_queues, "_FRESH_S", 0)
+    monkeypatch.setattr(delay_queues, "_RECENT_USE_S", 0)
     jobs = Queue("jobs")
     broker.delay(jobs, eventually, 3600)
     broker.connection.default_channel.queue_delete(deleted)
@@ -82,7 +82,7 @@ def test_deleted_delay_queue_is_recreated_before_use(
 def test_level_deleted_just_after_it_was_checked_is_recreated(
     broker: Broker, eventually: Eventually, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(delay_queues, "_FRESH_S", 3600)
+    monkeypatch.setattr(delay_queues, "_RECENT_USE_S", 3600)
     jobs = Queue("checked")
     broker.delay(jobs, eventually, 2**20)
     broker.connection.default_channel.queue_delete("celery_delayed_16")
@@ -119,24 +119,24 @@ def test_invalid_expiry_option_is_a_coded_error(value: object) -> None:
 
 def test_delayed_broadcast_stays_in_the_worker(broker: Broker, eventually: Eventually) -> None:
     queue = Broadcast("everyone")
-    assert not broker.delays.delay_until_due(broker.receive(queue, eventually, 3600), queue)
+    assert not broker.delays.republish_if_not_due(broker.receive(queue, eventually, 3600), queue)
 
 
 @pytest.mark.full
 def test_upkeep_protects_a_waiting_task_from_an_expiry_policy(
     broker: Broker, rabbitmq_server: RabbitMQServer, eventually: Eventually, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(delay_queues, "_FRESH_S", 0)
+    monkeypatch.setattr(delay_queues, "_RECENT_USE_S", 0)
     monkeypatch.setattr("celeriac.transports.rabbitmq.delays._UPKEEP_S", 1)
     jobs = Queue("patient")
     broker.delay(jobs, eventually, 33)
     sent_at = time.monotonic()
-    broker.delays.start_keep_alive(lambda: [jobs])
+    broker.delays.start_preventing_queue_expiry(lambda: [jobs])
     policy = {"pattern": "^celery_delayed_", "definition": {"expires": 12_000}, "apply-to": "queues"}
     rabbitmq_server.ask("PUT", f"policies/{broker.virtual_host}/expiry", policy)
     try:
         eventually(jobs(broker.connection.default_channel).get, within=90)
     finally:
-        broker.delays.stop_keep_alive()
+        broker.delays.stop_preventing_queue_expiry()
     assert time.monotonic() - sent_at > 24
     assert broker.count("celery_delayed_27") is None

@@ -89,7 +89,7 @@ def test_often_requeued_task_is_republished_before_the_delivery_limit(
         jobs.declare()
         connection.Producer().publish({"n": 1}, routing_key="jobs")
         returns = 0
-        while not delays.delay_until_due(message := eventually(jobs.get), queue):
+        while not delays.republish_if_not_due(message := eventually(jobs.get), queue):
             message.reject(requeue=True)
             returns += 1
         assert returns == 10

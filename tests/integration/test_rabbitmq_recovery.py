@@ -38,7 +38,7 @@ class Host:
     def connect(self, port: int | None = None, **options: Any) -> Any:
         url = self.url.replace(f":{self.server.port}/", f":{port or self.server.port}/")
         settings = BrokerSettings(url, celery={"broker_transport_options": options})
-        return self._stack.enter_context(settings.connection(30))
+        return self._stack.enter_context(settings.create_connection(30))
 
     def publish(self, routing_key: str, *task_ids: str, exchange: str = "") -> None:
         for task_id in task_ids:
@@ -237,7 +237,7 @@ def test_consumer_that_vanishes_without_notice_is_restarted(host: Host, eventual
     (server_tag,) = worker.channel.callbacks
     amqp.Channel.basic_cancel(worker.channel, server_tag)
     host.publish("jobs", "task")
-    eventually(lambda: worker.channel.request_consumer_check() or worker.received() == ["task"])
+    eventually(lambda: worker.channel.request_dropped_consumer_check() or worker.received() == ["task"])
 
 
 def test_event_producer_survives_a_failed_publish_with_failover_urls(
@@ -248,7 +248,7 @@ def test_event_producer_survives_a_failed_publish_with_failover_urls(
         first = host.url.replace(f":{host.server.port}/", f":{proxy.port}/")
         with celeriac.create_app(celeriac.Plan(broker=f"{first};{host.url}")) as app:
             connection: Any = app.connection_for_write().ensure_connection()
-            connection.transport.keep_connected()
+            connection.transport.enable_background_reconnection()
             producer = connection.Producer()
             producer.publish({}, "events")
             eventually(lambda: host.count("events") == 1)
@@ -265,7 +265,7 @@ def test_event_producer_survives_a_failed_publish_with_failover_urls(
 
 def test_channel_opened_during_a_failover_can_publish(host: Host, eventually: Eventually) -> None:
     settings = BrokerSettings(f"amqp://127.0.0.1:1//;{host.url}")
-    with settings.connection(30) as connection, connection.channel() as channel:
+    with settings.create_connection(30) as connection, connection.channel() as channel:
         Queue("jobs")(channel).declare()
         connection.Producer(channel).publish({}, "jobs")
         eventually(lambda: host.count("jobs") == 1)

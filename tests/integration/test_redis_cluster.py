@@ -19,7 +19,7 @@ from redis import Redis
 from redis.crc import key_slot
 
 from celeriac.errors import BrokerUnavailable
-from celeriac.transports.location import resolve_url
+from celeriac.transports.location import to_kombu_url_and_transport
 from servers.kills import keys, lines
 from servers.project import Project
 from servers.redis_cluster import RedisCluster, running_cluster
@@ -89,7 +89,7 @@ def cluster(tmp_path: Path) -> Iterator[RedisCluster]:
 
 
 def connect(cluster: RedisCluster, **options: Any) -> Connection:
-    url, transport = resolve_url(cluster.url) or ("", "")
+    url, transport = to_kombu_url_and_transport(cluster.url) or ("", "")
     return Connection(url, transport=transport, transport_options=options)
 
 

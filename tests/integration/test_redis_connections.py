@@ -27,8 +27,8 @@ from celeriac.errors import BrokerError, BrokerUnavailable
 from celeriac.stores.redis import open_redis
 from celeriac.stores.redis_scripts import ScriptRunner
 from celeriac.stores.scripts import Script
-from celeriac.transports.location import resolve_redis_url
-from celeriac.transports.redis.keys import Keys
+from celeriac.transports.location import to_kombu_url_and_transport_if_redis
+from celeriac.transports.redis.keys import KeyNames
 from servers.redis_faults import FaultyRedis
 from servers.redis_server import free_port
 from servers.waiting import eventually
@@ -54,7 +54,7 @@ def started(folder: Path, *options: str) -> Iterator[FaultyRedis]:
 
 
 def connect(url: str, **options: Any) -> Connection:
-    located = resolve_redis_url(url)
+    located = to_kombu_url_and_transport_if_redis(url)
     assert located is not None
     return Connection(located.url, transport=located.transport, transport_options=options)
 
@@ -401,7 +401,7 @@ def _follows(server: FaultyRedis) -> bool:
 
 def _is_empty(watched: Watched) -> bool:
     with Redis.from_url(watched.master.url) as client:
-        return not any(client.llen(key) for key in Keys().priority_list_keys("jobs"))
+        return not any(client.llen(key) for key in KeyNames().priority_list_keys("jobs"))
 
 
 def test_script_runs_after_the_server_closes_the_connection(tmp_path: Path) -> None:

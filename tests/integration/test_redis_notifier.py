@@ -11,7 +11,7 @@ import pytest
 from kombu import Connection, Queue
 from kombu.asynchronous import Hub
 
-from celeriac.transports.location import resolve_redis_url
+from celeriac.transports.location import to_kombu_url_and_transport_if_redis
 from celeriac.transports.redis.scripts import FETCH
 from servers.redis_server import RedisServer
 
@@ -21,7 +21,7 @@ JOBS = Queue("jobs", routing_key="jobs")
 @pytest.fixture
 def connection(redis_server: RedisServer) -> Iterator[Connection]:
     redis_server.flush()
-    located = resolve_redis_url(redis_server.url)
+    located = to_kombu_url_and_transport_if_redis(redis_server.url)
     assert located is not None
     with Connection(located.url, transport=located.transport) as connection:
         yield connection
@@ -49,7 +49,7 @@ def test_a_consumer_is_notified_of_its_queue_and_not_of_the_leases_of_others(con
         assert lease._renewed_at > renewed
         connection.clone().Producer().publish("hello", routing_key="jobs", declare=[JOBS])
         assert select.select([notifier.fileno()], [], [], 60.0)[0]
-        said = notifier._attached._sock.recv(65536)
+        said = notifier._connection._sock.recv(65536)
         assert said.count(b"invalidate") == 1
         assert said.endswith(b"$4\r\njobs\r\n")
 
@@ -67,14 +67,14 @@ def test_single_message_costs_at_most_two_fetches(connection: Connection) -> Non
             connection.register_with_event_loop(hub)
             lease = connection.default_channel.connection.lease
             looks: list[float] = []
-            run = lease.server.run
+            run = lease.server.run_script
 
             def counted(script: Any, *arguments: Any, **options: Any) -> Any:
                 if script is FETCH:
                     looks.append(time.monotonic())
                 return run(script, *arguments, **options)
 
-            lease.server.run = counted
+            lease.server.run_script = counted
             started = time.monotonic()
             for number in range(20):
                 sending.Producer().publish(number, routing_key="jobs", declare=[JOBS])
@@ -105,7 +105,7 @@ def test_event_loop_can_stop_between_a_notification_and_the_delivery(connection:
                 hub.timer.call_after(0.02, lambda: None)
                 hub.run_once()
             # Disable polling, so that only a notification can trigger the fetch.
-            connection.default_channel._delivery._looked_at = time.monotonic() + 3600
+            connection.default_channel._delivery._polled_at = time.monotonic() + 3600
             sending.Producer().publish("hello", routing_key="jobs", declare=[JOBS])
             assert select.select([connection.transport.lease.server.notifier.fileno()], [], [], 60.0)[0]
             hub.run_once()

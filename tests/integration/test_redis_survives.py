@@ -18,7 +18,7 @@ from redis import Redis
 
 from celeriac.errors import BrokerUnavailable
 from celeriac.transports.admin import QueueState
-from celeriac.transports.location import resolve_redis_url
+from celeriac.transports.location import to_kombu_url_and_transport_if_redis
 from celeriac.transports.redis.admin import RedisAdmin
 from celeriac.transports.redis.scripts import FETCH
 from celeriac.transports.settings import BrokerSettings
@@ -131,7 +131,7 @@ def send(project: Project, key: str, seconds: float = 0.0) -> None:
 
 
 def state(url: str, queue: str = "celery") -> QueueState:
-    located = resolve_redis_url(url)
+    located = to_kombu_url_and_transport_if_redis(url)
     assert located is not None
     view = RedisAdmin(BrokerSettings(located.url, queues=(queue,)))
     try:
@@ -470,7 +470,11 @@ def test_fetch_stops_at_the_message_that_exceeds_its_size_limit(server: FaultyRe
         channel = connection.default_channel
         channel.connection.take_lease(channel).register_queue("jobs")
         taken = [
-            [len(each.raw) > 1000 for each in channel._delivery.fetch(["jobs"], [], 256)] for _ in range(4)
+            [
+                len(each.raw) > 1000
+                for each in channel._delivery.fetch_messages_and_send_acks(["jobs"], [], 256)
+            ]
+            for _ in range(4)
         ]
         assert taken == [[False, False, True], [True], [True], []]
 

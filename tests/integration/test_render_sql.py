@@ -17,7 +17,7 @@ from celeriac.deploy.targets import render
 from celeriac.errors import DeployError
 from celeriac.publish.outbox.store import Outbox
 from celeriac.records import stats
-from celeriac.records.database import upgrade
+from celeriac.records.database import upgrade_schema
 from celeriac.stores.sql import open_engine
 
 _LAYOUT = """
@@ -39,9 +39,9 @@ def use_every_store(plan: Plan) -> None:
     with closing(Outbox(plan)) as outbox:
         assert outbox.create_managed_table().forbidden == frozenset()
     engine = open_engine(plan.state, plan.folder)
-    upgrade(engine)
+    upgrade_schema(engine)
     with engine.begin() as connection:
-        stats.create_tables(connection)
+        stats.create_stats_tables(connection)
     engine.dispose()
 
 

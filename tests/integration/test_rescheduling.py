@@ -99,7 +99,7 @@ def test_invalid_change_leaves_the_task_unchanged(shop, app):
     done = reschedule(app.celeriac.plan, app, sent.id, due_at=time.time() + 60)
     assert not done.is_edited
     with app.connection_for_write() as connection:
-        message = connection.default_channel.find_delayed(["default"], sent.id)
+        message = connection.default_channel.find_delayed_task_message(["default"], sent.id)
         assert message.payload[0] == ["kept"]
         assert message.headers["expires"]
 
@@ -118,7 +118,9 @@ def test_concurrent_changes_all_apply_without_duplicating_the_task(shop, app):
         each.join(60)
     with app.connection_for_write() as connection:
         channel = connection.default_channel
-        assert channel.find_delayed(["default"], sent.id).payload[1] == {f"by{it}": it for it in range(8)}
+        assert channel.find_delayed_task_message(["default"], sent.id).payload[1] == {
+            f"by{it}": it for it in range(8)
+        }
         assert channel.queue_purge("default") == 1
 
 

@@ -132,7 +132,7 @@ def test_results_are_announced_after_their_commit_and_only_to_listeners(app: Cel
         connection.execute(f"SELECT pg_advisory_lock_shared({postgres_database.LISTENER_LOCK})")
         app.backend.store_result("heard", 1, "SUCCESS")
         (notification,) = connection.notifies(timeout=60, stop_after=1)
-        assert notification.payload == postgres_database.notification_key("heard")
+        assert notification.payload == postgres_database.hash_task_id_for_notification("heard")
         (statement,) = connection.execute(
             "SELECT query FROM pg_stat_activity WHERE pid = %s", [notification.pid]
         ).fetchone()

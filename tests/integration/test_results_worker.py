@@ -192,10 +192,13 @@ from pathlib import Path
 
 from celery import shared_task
 
-from celeriac.backends.sql_chords import SqlChords
+from celeriac.backends.sql_chords import SqlChordStore
 from celeriac.backends.sqlite import SQLiteBackend
 
-POINTS = {{"before the body is sent": (SQLiteBackend, "_fire_chord"), "after it is sent": (SqlChords, "mark_fired")}}
+POINTS = {{
+    "before the body is sent": (SQLiteBackend, "_fire_chord"),
+    "after it is sent": (SqlChordStore, "mark_fired"),
+}}
 
 
 def die_once_at(owner, name):

@@ -15,7 +15,7 @@ from celery import Celery, chain, chord, group, signals
 from redis import Redis
 
 from celeriac import Plan, Queue, create_app, send_many
-from celeriac.compat import redis_results, sources
+from celeriac.compat import redis_results, source_digests
 from celeriac.errors import QueueFull
 from celeriac.plan import Sending
 from celeriac.publish.publisher import Publisher
@@ -163,7 +163,7 @@ def test_a_group_keeps_few_objects_for_each_of_its_tasks(
     add = redis_app.tasks["many.add"]
     group(add.s(i) for i in range(10)).apply_async()
     counted: list[int] = []
-    deliver = Publisher.deliver_batches
+    deliver = Publisher.publish_batches_with_retries
 
     def count(producer: Publisher, *step: Any) -> None:
         gc.collect()
@@ -175,7 +175,7 @@ def test_a_group_keeps_few_objects_for_each_of_its_tasks(
         counted.clear()
         gc.collect()
         before = len(gc.get_objects())
-        with mock.patch.object(Publisher, "deliver_batches", count):
+        with mock.patch.object(Publisher, "publish_batches_with_retries", count):
             result = group(add.s(i) for i in range(1000)).apply_async()
         assert len(result) == 1000
         gc.collect()
@@ -188,7 +188,7 @@ def test_a_group_keeps_few_objects_for_each_of_its_tasks(
 
 
 @pytest.mark.skipif(
-    bool(sources.changed_functions(redis_results.COPIED)),
+    bool(source_digests.functions_with_changed_source(redis_results.COPIED)),
     reason="the fast path is off with this version of Celery",
 )
 def test_results_are_not_subscribed_to_until_they_are_awaited(redis_app: Celery, redis: Redis) -> None:

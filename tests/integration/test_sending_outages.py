@@ -50,7 +50,7 @@ def _app(broker: str, folder: Path, *, spool: Spool | None = None, **plan: Any) 
 @pytest.fixture
 def by_hand(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable the drain thread, so that the test decides when the spool is drained."""
-    monkeypatch.setattr("celeriac.publish.draining._EVERY_S", 3600.0)
+    monkeypatch.setattr("celeriac.publish.draining._POLL_INTERVAL_S", 3600.0)
 
 
 @pytest.fixture
@@ -250,7 +250,7 @@ def test_one_process_drains_at_a_time(by_hand: None, server: FaultyRedis, tmp_pa
     _cut_off(app, 3)
     spool = open_spool(app.celeriac.plan)  # type: ignore[attr-defined]
     assert spool is not None
-    with spool.try_drain_lock() as is_mine:
+    with spool.try_acquire_drain_lock() as is_mine:
         assert is_mine
         assert drain_spool(spool, make_stored_message_sender(app)) == 0
     assert drain_spool(spool, make_stored_message_sender(app)) == 3

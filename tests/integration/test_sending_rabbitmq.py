@@ -25,7 +25,7 @@ from servers.refusing import AWAY
 @pytest.fixture
 def by_hand(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable the drain thread, so that the test decides when the spool is drained."""
-    monkeypatch.setattr("celeriac.publish.draining._EVERY_S", 3600.0)
+    monkeypatch.setattr("celeriac.publish.draining._POLL_INTERVAL_S", 3600.0)
 
 
 @pytest.fixture

@@ -253,8 +253,8 @@ def test_a_delayed_task_waits_at_sqs_and_comes_when_it_is_due(broker: Broker) ->
 
 def test_delay_beyond_the_sqs_limit_is_split(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queues, "LONGEST_DELAY_S", 1)
-    monkeypatch.setattr(queues, "LONGEST_HIDING_S", 2)
-    monkeypatch.setattr(queues, "SOON_S", 1.0)
+    monkeypatch.setattr(queues, "MAX_VISIBILITY_TIMEOUT_S", 2)
+    monkeypatch.setattr(queues, "DUE_SOON_S", 1.0)
     due = datetime.now(UTC) + timedelta(seconds=7)
     send(broker.connect(), "later", headers={"eta": due.isoformat()})
     reader = Reader(broker.connect())

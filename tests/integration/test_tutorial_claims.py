@@ -7,7 +7,14 @@ from rich.console import Console
 
 from celeriac import create_app
 from celeriac.errors import TutorialError
-from celeriac.tutorial import Screen, Session, TaskCall, TutorialTasks, run_steps, select_steps
+from celeriac.tutorial import (
+    TaskCall,
+    TutorialScreen,
+    TutorialSession,
+    TutorialTasks,
+    run_steps,
+    select_steps,
+)
 
 
 @pytest.fixture
@@ -15,15 +22,15 @@ def stage_on(project):
     """Make a session in a project; what it shows is in `session.paper`."""
     made = []
 
-    def make(**options) -> Session:
+    def make(**options) -> TutorialSession:
         place = project(**options)
         app = create_app(place.folder / "celeriac.toml")
         paper = io.StringIO()
         part = TaskCall("shop.add", (1, 2))
-        session = Session(
+        session = TutorialSession(
             app,
             TutorialTasks(light=part, heavy=part),
-            Screen(Console(file=paper, width=80)),
+            TutorialScreen(Console(file=paper, width=80)),
             environ=place.environ,
             logs=place.folder,
         )
@@ -39,9 +46,9 @@ def stage_on(project):
 
 def test_false_claim_stops_the_tutorial_with_the_actual_value(stage_on):
     session = stage_on()
-    session.report_check("one is one", held=True)
+    session.print_check_and_raise_if_failed("one is one", held=True)
     with pytest.raises(TutorialError) as caught:
-        session.report_check("two are one", held=1 == 2, found="they are 2")
+        session.print_check_and_raise_if_failed("two are one", held=1 == 2, found="they are 2")
     assert caught.value.code == "TUTOR-010"
     assert "two are one; they are 2" in caught.value.message
     assert "✓ one is one" in session.paper.getvalue()
@@ -49,7 +56,7 @@ def test_false_claim_stops_the_tutorial_with_the_actual_value(stage_on):
 
 
 def test_timeout_reports_the_queue_counts(stage_on, monkeypatch):
-    monkeypatch.setattr("celeriac.tutorial.session.PATIENCE_S", 0.3)
+    monkeypatch.setattr("celeriac.tutorial.session.STEP_TIMEOUT_S", 0.3)
     session = stage_on()
     session.send_task(session.roles.light)
     with pytest.raises(TutorialError) as caught:

@@ -12,15 +12,15 @@ import pytest
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 
 import celeriac
-from celeriac.compat.celery import current_apps, restore_apps
+from celeriac.compat.celery import default_and_current_apps, set_default_and_current_apps
 from celeriac.tasks.typed import waiting
 
 
 @pytest.fixture(autouse=True)
 def restore_current_app() -> Iterator[None]:
-    apps = current_apps()
+    apps = default_and_current_apps()
     yield
-    restore_apps(*apps)
+    set_default_and_current_apps(*apps)
 
 
 def make_task(tmp_path, results: str = "", **options):

@@ -76,7 +76,7 @@ def test_why_explains_ids_of_chains_chords_groups_and_dead_letters(shop):
     letters = DeadLetterService(plan, lambda: app)
 
     def died_so_far():
-        letters.catch_up()
+        letters.record_queued_letters()
         return letters.count(letter_filter())
 
     shop.start_celeriac("worker", "web")

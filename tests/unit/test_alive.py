@@ -9,20 +9,20 @@ import sys
 
 import pytest
 
-from celeriac.alive import holder_may_be_alive, may_be_alive
+from celeriac.alive import lease_holder_may_be_alive, process_may_be_alive
 
 
 def test_a_process_of_this_host_is_known_to_have_ended():
     host = socket.gethostname()
     ended = subprocess.Popen([sys.executable, "-c", ""])
     ended.wait()
-    assert may_be_alive(host, os.getpid())
-    assert not may_be_alive(host, ended.pid)
-    assert not may_be_alive(host, 0)
-    assert not may_be_alive(host, 2**80)
-    assert may_be_alive("another-host", ended.pid)
+    assert process_may_be_alive(host, os.getpid())
+    assert not process_may_be_alive(host, ended.pid)
+    assert not process_may_be_alive(host, 0)
+    assert not process_may_be_alive(host, 2**80)
+    assert process_may_be_alive("another-host", ended.pid)
 
 
 @pytest.mark.parametrize("holder", ["", "a host alone", f"{socket.gethostname()}:no number"])
 def test_a_holder_that_names_no_process_is_believed_to_live(holder):
-    assert holder_may_be_alive(holder)
+    assert lease_holder_may_be_alive(holder)

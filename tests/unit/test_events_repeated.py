@@ -9,7 +9,7 @@ from celeriac import events
 
 def test_repeated_error_is_logged_once_a_minute_with_a_count(caplog, monkeypatch):
     told = []
-    events.listen("here", lambda *event: told.append(event))
+    events.add_listener("here", lambda *event: told.append(event))
     for _ in range(5):
         events.emit("broker", "broker.trouble", error="the disk is full")
     events.emit("broker", "broker.trouble", error="the file is locked")
@@ -24,4 +24,4 @@ def test_repeated_error_is_logged_once_a_minute_with_a_count(caplog, monkeypatch
     monkeypatch.setattr(time, "monotonic", lambda: later + 300)
     events.emit("broker", "broker.trouble", error="the disk is full")
     assert caplog.messages[-1].endswith("the disk is full (1 more time in the last 5 minutes)")
-    events.listen("here", lambda *_: None)
+    events.add_listener("here", lambda *_: None)

@@ -16,9 +16,20 @@ import celeriac
 THEIRS = ("amqp", "billiard", "botocore", "celery", "django", "flower", "kombu", "logging", "redis")
 #: their constructors are called by us alone, or only by keywords
 BUILT_BY_US = {
-    "Consumer", "DeliveringProducer", "OutputHandler", "PlannedSchedule", "PostgresBackend", "Producers",
-    "Publisher", "QueueProbe", "SharedLogFile", "SharedTokenBucket", "SlotPool", "SQLiteBackend", "SqlBackend",
-}  # fmt: skip
+    "Consumer",
+    "DeliveringProducer",
+    "SupervisorLogHandler",
+    "PlannedSchedule",
+    "PostgresBackend",
+    "Producers",
+    "Publisher",
+    "NonBlockingPassiveDeclare",
+    "MultiprocessRotatingFileHandler",
+    "SharedTokenBucket",
+    "InlineSlotPool",
+    "SQLiteBackend",
+    "SqlBackend",
+}
 BY_PLACE = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
 

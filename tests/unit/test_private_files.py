@@ -28,7 +28,7 @@ def umask(request: pytest.FixtureRequest) -> object:
 def test_created_files_are_private_to_their_owner(tmp_path: Path) -> None:
     folder = tmp_path / ".celeriac" / "a" / "b"
     private_files.make_private_folder(folder)
-    private_files.replace_file(folder / "state.json", b"{}")
+    private_files.replace_file_atomically(folder / "state.json", b"{}")
     os.close(private_files.open_private_file(folder / "lock", os.O_RDWR))
     made = [folder.parent.parent, folder.parent, folder]
     assert [_mode(each) for each in made] == [0o700] * 3

@@ -15,7 +15,7 @@ from celeriac.cli.output import print_json
 from celeriac.errors import CeleriacError
 from celeriac.plan import Metrics, Plan, Pool
 from celeriac.redaction import (
-    escape_controls,
+    escape_control_characters,
     redacted,
     redacted_values,
     sanitize,
@@ -102,9 +102,10 @@ def test_long_repetitive_text_does_not_cause_quadratic_matching() -> None:
 
 def test_control_characters_are_written_out() -> None:
     assert (
-        escape_controls("\x1b]0;x\x07\r\x9b2J \u202eevil \udce9") == r"\x1b]0;x\x07\r\x9b2J \u202eevil \udce9"
+        escape_control_characters("\x1b]0;x\x07\r\x9b2J \u202eevil \udce9")
+        == r"\x1b]0;x\x07\r\x9b2J \u202eevil \udce9"
     )
-    assert escape_controls("tab\tline\né, 👩\u200d💻") == "tab\tline\né, 👩\u200d💻"
+    assert escape_control_characters("tab\tline\né, 👩\u200d💻") == "tab\tline\né, 👩\u200d💻"
     assert sanitize_line("x\n2026-01-01 ERROR") == r"x\n2026-01-01 ERROR"
 
 
@@ -189,7 +190,7 @@ def test_json_keeps_settings_stored_under_a_name_that_looks_secret(
 
 
 def test_json_hides_credentials_in_values_converted_to_text() -> None:
-    assert json.loads(redaction.as_json([OSError("redis://:secret@h")])) == ["redis://:***@h"]
+    assert json.loads(redaction.to_redacted_json([OSError("redis://:secret@h")])) == ["redis://:***@h"]
 
 
 @pytest.mark.parametrize("user", ["shop", "shop:first"])

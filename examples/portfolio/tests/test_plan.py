@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from celeriac import Plan, read_plan
-from celeriac.plan import policy_for, topology
+from celeriac.plan import list_plan_processes, policy_for
 from celeriac.tasks.retry import next_delay
 from django.conf import settings
 
@@ -25,7 +25,13 @@ def test_each_queue_has_its_workers_and_limits(plan: Plan) -> None:
         limits = (pool.soft_time_limit, pool.time_limit, pool.prefetch, pool.max_tasks_per_child)
         assert limits == (timedelta(seconds=60), timedelta(seconds=120), 1, 1000)
     assert plan.brokers == ("redis://cache:6379/0", "sqlite:///.celeriac/broker.db")
-    assert {process.kind for process in topology(plan)} == {"worker", "recorder", "beat", "metrics", "flower"}
+    assert {process.kind for process in list_plan_processes(plan)} == {
+        "worker",
+        "recorder",
+        "beat",
+        "metrics",
+        "flower",
+    }
 
 
 @pytest.mark.parametrize("task", QUEUES)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from celeriac import read_plan
-from celeriac.plan import effective
+from celeriac.plan import pool_with_profile_defaults
 from celeriac.tasks.hooks import Run
 
 from gallery.heavy import heavy_task
@@ -56,7 +56,10 @@ def test_heavy_tasks_are_tried_three_times_more_and_light_ones_without_end() -> 
 
 
 def test_heavy_workers_hold_one_task_for_each_process_and_light_ones_four() -> None:
-    pools = {name: effective(pool) for name, pool in read_plan(FOLDER / "celeriac.toml").pools.items()}
+    pools = {
+        name: pool_with_profile_defaults(pool)
+        for name, pool in read_plan(FOLDER / "celeriac.toml").pools.items()
+    }
     assert {name: (it.executor, it.prefetch) for name, it in pools.items()} == {
         "heavy": ("prefork", 1),
         "light": ("prefork", 4),

@@ -15,19 +15,28 @@ from typing import IO, Any
 import msgspec
 
 from celeriac.adopting.advice import Advice, collect_advice
-from celeriac.adopting.comparison import Difference, settings_to_pin, snapshot_differences
+from celeriac.adopting.comparison import (
+    ConfigDifference,
+    compare_app_snapshots,
+    settings_needed_to_preserve_behaviour,
+)
 from celeriac.adopting.discovery import (
     AppLocation,
-    CommandLine,
+    CeleryCommandLine,
     find_app_location,
     find_celery_command_lines,
     find_task_modules,
 )
 from celeriac.adopting.snapshot import AppSnapshot, IncludeError, SnapshotFailure, SnapshotRequest
-from celeriac.adopting.writing import PoolDraft, comma_separated_values, draft_pools, render_plan_toml
+from celeriac.adopting.writing import (
+    PoolDraft,
+    draft_pools_from_worker_commands,
+    render_plan_toml,
+    split_comma_separated_option,
+)
 from celeriac.errors import AdoptError
 from celeriac.plan.brokers import BROKERS, scheme_of
-from celeriac.stores.children import detached_child_options, kill_process_group
+from celeriac.stores.children import kill_process_group, popen_options_for_detached_child
 
 #: The default timeout for importing a project.
 DEADLINE_S = 60.0
@@ -61,17 +70,17 @@ def snapshot_app_in_subprocess(
     command = [sys.executable, "-c", _PROGRAM, str(write_end), msgspec.json.encode(request).decode()]
     process = subprocess.Popen(  # noqa: S603 - our own program
         command,
-        **detached_child_options(
+        **popen_options_for_detached_child(
             folder, {**os.environ, "PYTHONUNBUFFERED": "1", **(environ or {})}, subprocess.PIPE, write_end
         ),
     )
     os.close(write_end)
-    words: deque[str] = deque(maxlen=_LAST_LINES)
-    answer: list[bytes] = []
+    output_lines: deque[str] = deque(maxlen=_LAST_LINES)
+    reply: list[bytes] = []
     assert process.stdout is not None
     readers = [
-        threading.Thread(target=_capture_output_tail, args=(process.stdout, words), daemon=True),
-        threading.Thread(target=_read_pipe_to_end, args=(read_end, answer), daemon=True),
+        threading.Thread(target=_capture_output_tail, args=(process.stdout, output_lines), daemon=True),
+        threading.Thread(target=_read_pipe_to_end, args=(read_end, reply), daemon=True),
     ]
     for reader in readers:
         reader.start()
@@ -81,7 +90,7 @@ def snapshot_app_in_subprocess(
         raise AdoptError(
             "ADOPT-006",
             f'importing the app "{app_path}" took longer than {deadline_s:g} s. '
-            f"Its last output:\n{_format_output_tail(words)}",
+            f"Its last output:\n{_format_output_tail(output_lines)}",
             at=str(folder),
             fix="allow more time with --timeout SECONDS, or find out what the import is waiting for",
         ) from None
@@ -90,29 +99,33 @@ def snapshot_app_in_subprocess(
         process.wait()
         for reader in readers:
             reader.join(2.0)
-    if not answer or not answer[0]:
+    if not reply or not reply[0]:
         raise AdoptError(
             "ADOPT-005",
             f'importing the app "{app_path}" ended its process with '
-            f"{process.returncode}:\n{_format_output_tail(words)}",
+            f"{process.returncode}:\n{_format_output_tail(output_lines)}",
             at=str(folder),
             fix="fix the cause, because a worker would also exit when it imports the app",
         )
-    return _decode_snapshot(answer[0], folder, request)
+    return _decode_snapshot_or_raise_import_error(reply[0], folder, request)
 
 
-def _decode_snapshot(answer: bytes, folder: Path, request: SnapshotRequest) -> AppSnapshot:
+def _decode_snapshot_or_raise_import_error(
+    reply: bytes, folder: Path, request: SnapshotRequest
+) -> AppSnapshot:
     app_path = request.app
-    read = msgspec.json.decode(answer)
-    if "snapshot" in read:
-        return msgspec.convert(read["snapshot"], AppSnapshot)
-    failure = msgspec.convert(read["failure"], SnapshotFailure)
+    decoded = msgspec.json.decode(reply)
+    if "snapshot" in decoded:
+        return msgspec.convert(decoded["snapshot"], AppSnapshot)
+    failure = msgspec.convert(decoded["failure"], SnapshotFailure)
     message = failure.message.rstrip(".")
-    refused = f" (it tried to connect to {', '.join(failure.connected[:3])})" if failure.connected else ""
+    connection_note = (
+        f" (it tried to connect to {', '.join(failure.connected[:3])})" if failure.connected else ""
+    )
     if failure.kind == IncludeError.__qualname__:
         raise AdoptError(
             "ADOPT-106",
-            f"the included module {message}{refused}.",
+            f"the included module {message}{connection_note}.",
             at=failure.at or str(folder),
             fix="fix the module, or remove it from --include",
         )
@@ -125,7 +138,7 @@ def _decode_snapshot(answer: bytes, folder: Path, request: SnapshotRequest) -> A
         )
     raise AdoptError(
         "ADOPT-003",
-        f'the app "{app_path}" cannot be imported: {failure.kind}: {message}{refused}.',
+        f'the app "{app_path}" cannot be imported: {failure.kind}: {message}{connection_note}.',
         at=failure.at or str(folder),
         fix="pass --allow-connections if the app needs these servers during its import"
         if failure.connected and not request.allow_connections
@@ -133,18 +146,18 @@ def _decode_snapshot(answer: bytes, folder: Path, request: SnapshotRequest) -> A
     )
 
 
-def _capture_output_tail(stream: IO[bytes], words: deque[str]) -> None:
+def _capture_output_tail(stream: IO[bytes], output_lines: deque[str]) -> None:
     while line := stream.readline(_LONGEST_LINE):
-        words.append(line.decode(errors="replace").rstrip())
+        output_lines.append(line.decode(errors="replace").rstrip())
 
 
-def _read_pipe_to_end(descriptor: int, answer: list[bytes]) -> None:
+def _read_pipe_to_end(descriptor: int, reply: list[bytes]) -> None:
     with os.fdopen(descriptor, "rb") as stream:
-        answer.append(stream.read())
+        reply.append(stream.read())
 
 
-def _format_output_tail(words: deque[str]) -> str:
-    return "\n".join(f"    {line}" for line in words) or "    nothing"
+def _format_output_tail(output_lines: deque[str]) -> str:
+    return "\n".join(f"    {line}" for line in output_lines) or "    nothing"
 
 
 class AdoptionResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -172,7 +185,7 @@ class AdoptionResult(msgspec.Struct, frozen=True, kw_only=True):
     settings: int
     tasks: int
     schedules: int
-    differences: list[Difference]
+    differences: list[ConfigDifference]
     advice: list[Advice]
     connected: list[str]
     sender_line: str | None = None
@@ -203,59 +216,61 @@ def adopt_project(
         PlanError: If its configuration cannot be expressed as a plan.
     """
     all_lines = find_celery_command_lines(folder)
-    place = find_app_location(folder, app_path, all_lines)
-    on_found(place.root)
+    location = find_app_location(folder, app_path, all_lines)
+    on_found(location.root)
     lines = [
         line
         for line in all_lines
         if line.app is None
-        or line.app.partition(":")[0] in place.path
+        or line.app.partition(":")[0] in location.path
         # The module that replaces a launcher has another name than the app that it imports.
         or (line.launcher is not None and app_path is not None)
     ]
     request = SnapshotRequest(
-        app=place.path,
-        includes=tuple(dict.fromkeys([*includes, *_collect_option_values(lines, "include")])),
-        suspected=tuple(find_task_modules(place.root)),
-        queues=_collect_option_values(lines, "queues"),
+        app=location.path,
+        includes=tuple(dict.fromkeys([*includes, *_collect_cli_option_values(lines, "include")])),
+        suspected=tuple(find_task_modules(location.root)),
+        queues=_collect_cli_option_values(lines, "queues"),
         allow_connections=allow_connections,
     )
-    before = snapshot_app_in_subprocess(place.root, request, deadline_s=timeout_s)
-    _require_known_broker(before, place)
-    pools = draft_pools(before, lines)
-    variables = _find_url_env_variables(before, place.root, request, timeout_s)
+    before = snapshot_app_in_subprocess(location.root, request, deadline_s=timeout_s)
+    _require_supported_broker(before, location)
+    pools = draft_pools_from_worker_commands(before, lines)
+    variables = _find_env_variables_supplying_urls(before, location.root, request, timeout_s)
     launched = [line for line in lines if line.launcher]
 
-    def draft_and_snapshot(pins: Mapping[str, Any]) -> tuple[str, AppSnapshot]:
+    def draft_plan_and_snapshot_app(pins: Mapping[str, Any]) -> tuple[str, AppSnapshot]:
         beats = int(_project_uses_beat(before, lines))
         text = render_plan_toml(
-            before, place.path, pools, pins, beats=beats, imports=request.includes, environ=variables
+            before, location.path, pools, pins, beats=beats, imports=request.includes, environ=variables
         )
-        return text, _take_snapshot_with_plan(text, place.root, request, before, timeout_s)
+        return text, _snapshot_app_with_draft_plan(text, location.root, request, before, timeout_s)
 
-    _, unpinned = draft_and_snapshot({})
-    pins = settings_to_pin(
+    _, unpinned = draft_plan_and_snapshot_app({})
+    pins = settings_needed_to_preserve_behaviour(
         before, unpinned, has_pool_limits=any("time_limit" in pool.values for pool in pools)
     )
     from_options = {
-        name: value for name, value in _settings_from_options(lines).items() if name not in before.own
+        name: value
+        for name, value in _celery_settings_from_cli_options(lines).items()
+        if name not in before.own
     }
-    text, after = draft_and_snapshot(pins | from_options)
-    sender_line, sender_file = _plan_setup_code_for_senders(before, is_launched=bool(launched))
+    text, after = draft_plan_and_snapshot_app(pins | from_options)
+    sender_line, sender_file = _adopt_statement_for_senders(before, is_launched=bool(launched))
     return AdoptionResult(
         text=text,
-        folder=place.root,
-        app=place.path,
-        found_at=place.at,
+        folder=location.root,
+        app=location.path,
+        found_at=location.at,
         pools=pools,
         settings=len(before.settings),
         tasks=len(before.tasks),
         schedules=len(before.schedules),
         differences=[
-            *_find_launcher_differences(before, launched, app_path),
+            *_report_skipped_launcher_setup(before, launched, app_path),
             *(
                 difference
-                for difference in snapshot_differences(before, after, place.root)
+                for difference in compare_app_snapshots(before, after, location.root)
                 if difference.what not in from_options
             ),
         ],
@@ -266,7 +281,7 @@ def adopt_project(
     )
 
 
-def _find_url_env_variables(
+def _find_env_variables_supplying_urls(
     before: AppSnapshot, root: Path, request: SnapshotRequest, timeout_s: float
 ) -> dict[str, str]:
     """Return the environment variables from which the app takes its broker URL and its result backend URL.
@@ -274,22 +289,22 @@ def _find_url_env_variables(
     An unrelated variable may hold the same URL. To tell them apart, the app is imported again with the name of each
     candidate appended to its value as a URL fragment, which does not change the server's address.
     """
-    settled = {
+    confirmed = {
         variable: url for variable, url in _broker_and_result_urls(before) if os.environ.get(variable) == url
     }
     urls = {
-        url for variable, url in _broker_and_result_urls(before) if variable not in settled and "://" in url
+        url for variable, url in _broker_and_result_urls(before) if variable not in confirmed and "://" in url
     }
     candidates = {name: value for name, value in os.environ.items() if value in urls}
     if not candidates:
-        return settled
+        return confirmed
     marked = {name: f"{value}#{name}" for name, value in candidates.items()}
     try:
         probed = snapshot_app_in_subprocess(root, request, environ=marked, deadline_s=timeout_s)
     except AdoptError:
         # The app rejected one of the values, so it reads that variable.
-        return settled | candidates if len(candidates) == 1 else settled
-    return settled | {
+        return confirmed | candidates if len(candidates) == 1 else confirmed
+    return confirmed | {
         name: candidates[name] for name in marked if marked[name] in (probed.broker, probed.results)
     }
 
@@ -299,22 +314,24 @@ def _broker_and_result_urls(snapshot: AppSnapshot) -> list[tuple[str, str]]:
     return [("CELERY_BROKER_URL", snapshot.broker), ("CELERY_RESULT_BACKEND", snapshot.results)]
 
 
-def _find_launcher_differences(
-    snapshot: AppSnapshot, launched: Sequence[CommandLine], app_path: str | None
-) -> list[Difference]:
+def _report_skipped_launcher_setup(
+    snapshot: AppSnapshot, launched: Sequence[CeleryCommandLine], app_path: str | None
+) -> list[ConfigDifference]:
     """Report that the setup of each program that wraps Celery is skipped, unless the `-A` module replaces it."""
     is_new = app_path is not None and all(line.app != app_path for line in launched)
-    if is_new and not _is_in_site_packages(snapshot):
+    if is_new and not _is_app_defined_in_site_packages(snapshot):
         return []
     names = dict.fromkeys(line.launcher for line in launched)
-    return [Difference(what=f"the setup of {name}", before="runs", after="does not run") for name in names]
+    return [
+        ConfigDifference(what=f"the setup of {name}", before="runs", after="does not run") for name in names
+    ]
 
 
-def _is_in_site_packages(snapshot: AppSnapshot) -> bool:
+def _is_app_defined_in_site_packages(snapshot: AppSnapshot) -> bool:
     return snapshot.file is not None and "site-packages" in Path(snapshot.file).parts
 
 
-def _plan_setup_code_for_senders(
+def _adopt_statement_for_senders(
     snapshot: AppSnapshot, *, is_launched: bool
 ) -> tuple[str | None, str | None]:
     """Return the statement that applies the plan in senders, and the project's file to add it to."""
@@ -322,16 +339,16 @@ def _plan_setup_code_for_senders(
         return None, None
     line = f"import celeriac; celeriac.adopt({snapshot.variable})"
     # Senders do not import the module that replaces a launcher.
-    if is_launched or _is_in_site_packages(snapshot):
+    if is_launched or _is_app_defined_in_site_packages(snapshot):
         return f"from {snapshot.module} import {snapshot.variable}; {line}", None
     return line, snapshot.file
 
 
-def _collect_option_values(lines: Sequence[CommandLine], option: str) -> tuple[str, ...]:
-    return tuple(dict.fromkeys(item for line in lines for item in comma_separated_values(line, option)))
+def _collect_cli_option_values(lines: Sequence[CeleryCommandLine], option: str) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(item for line in lines for item in split_comma_separated_option(line, option)))
 
 
-def _settings_from_options(lines: Sequence[CommandLine]) -> dict[str, Any]:
+def _celery_settings_from_cli_options(lines: Sequence[CeleryCommandLine]) -> dict[str, Any]:
     """Return the settings that are equivalent to command-line options for which a pool has no key."""
     settings: dict[str, Any] = {}
     for line in reversed(lines):
@@ -342,7 +359,7 @@ def _settings_from_options(lines: Sequence[CommandLine]) -> dict[str, Any]:
     return settings
 
 
-def _require_known_broker(snapshot: AppSnapshot, place: AppLocation) -> None:
+def _require_supported_broker(snapshot: AppSnapshot, location: AppLocation) -> None:
     """Raise ADOPT-007 for a broker that plans do not support, such as a table in the project's database."""
     scheme = scheme_of(snapshot.broker)
     if scheme in BROKERS:
@@ -351,14 +368,14 @@ def _require_known_broker(snapshot: AppSnapshot, place: AppLocation) -> None:
     raise AdoptError(
         "ADOPT-007",
         f'the broker type "{scheme}" is not supported, because Celeriac cannot keep its guarantees on it.',
-        at=f"{place.path}, {setting}",
+        at=f"{location.path}, {setting}",
         known=BROKERS,
         fix='set it to "sqlite:///.celeriac/broker.db", which also needs no server, to a postgresql:// URL '
         "or to Redis; then adopt again",
     )
 
 
-def _take_snapshot_with_plan(
+def _snapshot_app_with_draft_plan(
     text: str, root: Path, request: SnapshotRequest, before: AppSnapshot, timeout_s: float
 ) -> AppSnapshot:
     # Plans never contain passwords. If the project's code has one in a URL, pass that URL in the environment.
@@ -374,6 +391,6 @@ def _take_snapshot_with_plan(
         return snapshot_app_in_subprocess(root, with_plan, environ=environ, deadline_s=timeout_s)
 
 
-def _project_uses_beat(snapshot: AppSnapshot, lines: list[CommandLine]) -> bool:
+def _project_uses_beat(snapshot: AppSnapshot, lines: list[CeleryCommandLine]) -> bool:
     is_started = any(line.kind == "beat" or "beat" in line.options for line in lines)
     return is_started or bool(snapshot.schedules) or snapshot.has_database_schedules

@@ -7,14 +7,14 @@ from typing import Any
 
 import msgspec
 
-from celeriac.adopting.comparison import has_priorities, uses_redis_broker
-from celeriac.adopting.discovery import CommandLine
+from celeriac.adopting.comparison import uses_redis_broker, uses_task_priorities
+from celeriac.adopting.discovery import CeleryCommandLine
 from celeriac.adopting.snapshot import AppSnapshot
-from celeriac.adopting.writing import PoolDraft, unsupported_options
+from celeriac.adopting.writing import PoolDraft, worker_options_without_plan_equivalent
 from celeriac.app.settings import SETTINGS
 
 #: Settings that projects often define but Celery never reads, each with the plan key that has the intended effect.
-_DEAD = {
+_FIX_BY_INEFFECTIVE_SETTING = {
     "task_max_retries": 'retry = { limit = … } under [tasks."*"]',
     "task_default_retry_delay": 'retry = { backoff = … } under [tasks."*"]',
     "task_autoretry_for": 'retry = { on = [ … ] } under [tasks."*"]',
@@ -24,7 +24,7 @@ _DEAD = {
     "worker_autoscale": "autoscale = { min = …, max = … } of a pool",
     "worker_max_tasks_per_child_soft": "max_tasks_per_child of a pool",
 }
-_NAMED_MAX = 5
+_MAX_NAMES_SHOWN = 5
 _VISIBILITY_S = 3600.0
 
 
@@ -42,7 +42,10 @@ def make_advice(code: str, message: str, *, at: str, fix: str) -> Advice:
 
 
 def collect_advice(
-    snapshot: AppSnapshot, lines: Sequence[CommandLine], pools: Sequence[PoolDraft], pins: Mapping[str, Any]
+    snapshot: AppSnapshot,
+    lines: Sequence[CeleryCommandLine],
+    pools: Sequence[PoolDraft],
+    pins: Mapping[str, Any],
 ) -> list[Advice]:
     """Return the suggested improvements, most important first."""
     return [
@@ -53,13 +56,15 @@ def collect_advice(
         *_advice_on_time_limits(snapshot, pools),
         *_advice_on_redis_broker(snapshot, pins),
         *_advice_on_worker_options(lines, pools),
-        *_advice_on_pinned_settings(
+        *_advice_on_settings_kept_at_celery_defaults(
             pins, has_beat=bool(snapshot.schedules) or any(line.kind == "beat" for line in lines)
         ),
     ]
 
 
-def _advice_on_launcher_programs(snapshot: AppSnapshot, lines: Sequence[CommandLine]) -> Iterator[Advice]:
+def _advice_on_launcher_programs(
+    snapshot: AppSnapshot, lines: Sequence[CeleryCommandLine]
+) -> Iterator[Advice]:
     launchers = {line.launcher: line.at for line in reversed(lines) if line.launcher}
     if snapshot.has_celery_command and not launchers:
         launchers["the `celery` management command"] = "INSTALLED_APPS"
@@ -78,7 +83,7 @@ def _advice_on_import_problems(snapshot: AppSnapshot) -> Iterator[Advice]:
             "ADOPT-105",
             "these modules appear to define tasks, but the app does not import them, so workers reject those tasks. "
             "adopt has not imported them either.",
-            at=_format_names(snapshot.unimported),
+            at=_format_truncated_name_list(snapshot.unimported),
             fix="if their tasks are in use, add them to imports under [celeriac], or adopt again with --include MODULE",
         )
     if not snapshot.tasks:
@@ -96,14 +101,16 @@ def _advice_on_ineffective_settings(snapshot: AppSnapshot) -> Iterator[Advice]:
             "ADOPT-101",
             f"{name} is not a Celery setting, so it has no effect unless your own code reads it.",
             at="the app's configuration",
-            fix=f"write {_DEAD[name]}, and remove it" if name in _DEAD else "fix the name, or remove it",
+            fix=f"write {_FIX_BY_INEFFECTIVE_SETTING[name]}, and remove it"
+            if name in _FIX_BY_INEFFECTIVE_SETTING
+            else "fix the name, or remove it",
         )
     task_names = [name for name, task in snapshot.tasks.items() if task.get("result_expires") is not None]
     if task_names:
         yield make_advice(
             "ADOPT-102",
             "some tasks set result_expires, which Celery ignores on individual tasks.",
-            at=_format_names(task_names),
+            at=_format_truncated_name_list(task_names),
             fix="set result_expires for the whole app, or call forget() on a result after reading it",
         )
     for name, entry in snapshot.schedules.items():
@@ -143,24 +150,25 @@ def _advice_on_unsafe_settings(snapshot: AppSnapshot) -> Iterator[Advice]:
             at="the app's configuration",
             fix="set it in tests only; celeriac's pytest plugin runs tasks inline",
         )
-    early = [name for name, task in snapshot.tasks.items() if not task.get("acks_late")]
-    if early:
+    early_ack_tasks = [name for name, task in snapshot.tasks.items() if not task.get("acks_late")]
+    if early_ack_tasks:
         yield make_advice(
             "ADOPT-112",
-            f"{len(early)} of {len(snapshot.tasks)} tasks are acked before they run: a worker that dies loses them.",
-            at=_format_names(early),
+            f"{len(early_ack_tasks)} of {len(snapshot.tasks)} tasks are acked before they run: "
+            "a worker that dies loses them.",
+            at=_format_truncated_name_list(early_ack_tasks),
             fix="make sure that they are safe to run twice, then remove task_acks_late from [celery]",
         )
-    endless = [
+    unlimited_retry_tasks = [
         name
         for name, task in snapshot.tasks.items()
         if task.get("autoretry_for") and task["max_retries"] is None
     ]
-    if endless:
+    if unlimited_retry_tasks:
         yield make_advice(
             "ADOPT-113",
             "these tasks are retried indefinitely, so a permanent failure is never reported.",
-            at=_format_names(endless),
+            at=_format_truncated_name_list(unlimited_retry_tasks),
             fix="give them a limit: max_retries, or retry = { limit = … } in the plan",
         )
 
@@ -173,7 +181,7 @@ def _advice_on_time_limits(snapshot: AppSnapshot, pools: Sequence[PoolDraft]) ->
         yield make_advice(
             "ADOPT-120",
             f"{len(unlimited)} of {len(snapshot.tasks)} tasks have no time limit, so they can hold a slot forever.",
-            at=_format_names(unlimited),
+            at=_format_truncated_name_list(unlimited),
             fix='set time_limit = "10m" or similar for the pool, and remove task_time_limit from [celery]',
         )
 
@@ -203,7 +211,7 @@ def _advice_on_redis_broker(snapshot: AppSnapshot, pins: Mapping[str, Any]) -> I
             at="broker_transport_options",
             fix="keep limits and delays below it, or raise visibility_timeout",
         )
-    if has_priorities(snapshot):
+    if uses_task_priorities(snapshot):
         yield make_advice(
             "ADOPT-131",
             "some tasks set a priority. With this app's Redis settings, 0 is the highest priority and 9 the lowest.",
@@ -212,7 +220,9 @@ def _advice_on_redis_broker(snapshot: AppSnapshot, pins: Mapping[str, Any]) -> I
         )
 
 
-def _advice_on_worker_options(lines: Sequence[CommandLine], pools: Sequence[PoolDraft]) -> Iterator[Advice]:
+def _advice_on_worker_options(
+    lines: Sequence[CeleryCommandLine], pools: Sequence[PoolDraft]
+) -> Iterator[Advice]:
     for pool in pools:
         if pool.values.get("replicas") == "0":
             yield make_advice(
@@ -222,10 +232,11 @@ def _advice_on_worker_options(lines: Sequence[CommandLine], pools: Sequence[Pool
                 fix="add the queues to a pool that has workers, and remove this pool",
             )
     for line in lines:
-        if line.kind == "worker" and (untold := unsupported_options(line)):
+        if line.kind == "worker" and (unsupported := worker_options_without_plan_equivalent(line)):
             yield make_advice(
                 "ADOPT-144",
-                f"omitted, because pools have no such key or the value is a variable: {_format_options(untold)}.",
+                "omitted, because pools have no such key or the value is a variable: "
+                f"{_format_cli_options(unsupported)}.",
                 at=line.at,
                 fix="set the ones that you need in the pool; docs/reference/plan.md lists its keys",
             )
@@ -252,8 +263,10 @@ def _advice_on_worker_options(lines: Sequence[CommandLine], pools: Sequence[Pool
             )
 
 
-def _advice_on_pinned_settings(pins: Mapping[str, Any], *, has_beat: bool) -> Iterator[Advice]:
-    why = {setting.name: setting.why for setting in SETTINGS}
+def _advice_on_settings_kept_at_celery_defaults(
+    pins: Mapping[str, Any], *, has_beat: bool
+) -> Iterator[Advice]:
+    reasons = {setting.name: setting.why for setting in SETTINGS}
     if "broker_transport" in pins:
         yield make_advice(
             "ADOPT-151",
@@ -272,19 +285,19 @@ def _advice_on_pinned_settings(pins: Mapping[str, Any], *, has_beat: bool) -> It
                     at="[beat]",
                     fix="stop `celery beat` before `celeriac up`, or each schedule is sent twice",
                 )
-        elif name in why and name != "task_acks_late":
+        elif name in reasons and name != "task_acks_late":
             yield make_advice(
                 "ADOPT-150",
-                f"kept at {value!r}, as it was. {why[name]}",
+                f"kept at {value!r}, as it was. {reasons[name]}",
                 at=f"[celery].{name}",
                 fix="remove the line",
             )
 
 
-def _format_options(options: Mapping[str, str]) -> str:
+def _format_cli_options(options: Mapping[str, str]) -> str:
     return ", ".join(f"{flag}={value}" if value else flag for flag, value in options.items())
 
 
-def _format_names(names: Sequence[str]) -> str:
-    shown = ", ".join(sorted(names)[:_NAMED_MAX])
-    return f"{shown}, and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else shown
+def _format_truncated_name_list(names: Sequence[str]) -> str:
+    shown = ", ".join(sorted(names)[:_MAX_NAMES_SHOWN])
+    return f"{shown}, and {len(names) - _MAX_NAMES_SHOWN} more" if len(names) > _MAX_NAMES_SHOWN else shown

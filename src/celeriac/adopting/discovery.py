@@ -17,12 +17,12 @@ from celery.bin.worker import worker
 from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
-from celeriac.adopting.launchers import find_launcher
+from celeriac.adopting.launchers import find_program_that_wraps_celery
 from celeriac.adopting.shell import find_celery_commands
 from celeriac.errors import AdoptError
 
-_NAMES = ("Procfile", "Makefile", "Dockerfile", "start", "run", "justfile", "entrypoint")
-_ENDINGS = (".sh", ".yml", ".yaml", ".conf", ".service", ".ini", ".toml", ".json", ".mk", ".bash")
+_SCRIPT_NAME_PREFIXES = ("Procfile", "Makefile", "Dockerfile", "start", "run", "justfile", "entrypoint")
+_SCRIPT_SUFFIXES = (".sh", ".yml", ".yaml", ".conf", ".service", ".ini", ".toml", ".json", ".mk", ".bash")
 _SKIPPED = {"node_modules", "venv", "env", "site-packages", "__pycache__", "docs", "tests", "build", "dist"}
 #: A directory that contains one of these is a virtual environment, whatever its name.
 _ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")
@@ -35,7 +35,7 @@ _VARIABLE = re.compile(r"\$(?!\{[A-Za-z_]\w*:?-[^}]*\})[{(A-Za-z_]|`")
 _DEFAULT = re.compile(r"\$\{([A-Za-z_]\w*):?-([^}]*)\}")
 
 
-class CommandLine(msgspec.Struct, frozen=True, kw_only=True):
+class CeleryCommandLine(msgspec.Struct, frozen=True, kw_only=True):
     """A `celery worker` or `celery beat` command found in the project.
 
     Attributes:
@@ -58,15 +58,17 @@ class CommandLine(msgspec.Struct, frozen=True, kw_only=True):
     launcher: str | None = None
 
 
-def find_celery_command_lines(folder: Path) -> list[CommandLine]:
+def find_celery_command_lines(folder: Path) -> list[CeleryCommandLine]:
     """Return the distinct worker and beat commands in a project's files."""
-    found: dict[tuple[object, ...], CommandLine] = {}
-    for path, text in _read_files(_find_scripts(folder)):
+    found: dict[tuple[object, ...], CeleryCommandLine] = {}
+    for path, text in _read_small_text_files(_find_script_and_config_files(folder)):
         if "celery" not in text:
             continue
-        services = _read_compose_services(text) if path.suffix in (".yml", ".yaml") else []
+        services = _read_compose_service_commands(text) if path.suffix in (".yml", ".yaml") else []
         for number, line, replicas in services or _join_continued_lines(text):
-            for command in _parse_commands(line, f"{path.relative_to(folder)}:{number}", replicas):
+            for command in _parse_celery_commands_in_line(
+                line, f"{path.relative_to(folder)}:{number}", replicas
+            ):
                 options = (*command.options.items(), *command.unknown.items())
                 found.setdefault(
                     (command.kind, command.app, command.launcher, tuple(sorted(options))), command
@@ -76,19 +78,19 @@ def find_celery_command_lines(folder: Path) -> list[CommandLine]:
 
 def _join_continued_lines(text: str) -> Iterator[tuple[int, str, None]]:
     """Yield each line with its number, joining lines that are continued with a backslash."""
-    begun = 0
+    first_line_number = 0
     parts: list[str] = []
     for number, line in enumerate(text.splitlines(), start=1):
-        begun = begun if parts else number
+        first_line_number = first_line_number if parts else number
         parts.append(line.removesuffix("\\"))
         if not line.endswith("\\"):
-            yield begun, "  ".join(parts), None
+            yield first_line_number, "  ".join(parts), None
             parts = []
     if parts:
-        yield begun, "  ".join(parts), None
+        yield first_line_number, "  ".join(parts), None
 
 
-def _read_compose_services(text: str) -> list[tuple[int, str, str | None]]:
+def _read_compose_service_commands(text: str) -> list[tuple[int, str, str | None]]:
     """Return the line number, command and replicas of each service in a Compose file, or [] for other YAML."""
     found: list[tuple[int, str, str | None]] = []
     try:
@@ -101,15 +103,17 @@ def _read_compose_services(text: str) -> list[tuple[int, str, str | None]]:
                 line = (
                     shlex.join(map(str, words)) if isinstance(words, list) else " ".join(str(words).split())
                 )
-                copies = (service.get("deploy") or {}).get("replicas", service.get("scale"))
+                replicas = (service.get("deploy") or {}).get("replicas", service.get("scale"))
                 number = service.lc.data[key][0] + 1 if key in service.lc.data else services.lc.line + 1
-                found.append((number, line, None if copies is None else str(copies)))
+                found.append((number, line, None if replicas is None else str(replicas)))
     except (YAMLError, ValueError, KeyError, TypeError, AttributeError):
         return []
     return found
 
 
-def _walk_project(folder: Path, skipped: Collection[str] = ()) -> Iterator[tuple[Path, list[str]]]:
+def _walk_project_directories(
+    folder: Path, skipped: Collection[str] = ()
+) -> Iterator[tuple[Path, list[str]]]:
     """Yield the project's own directories with their file names, without entering virtual environments."""
     for parent, directories, files in os.walk(folder):
         directories[:] = sorted(
@@ -121,7 +125,7 @@ def _walk_project(folder: Path, skipped: Collection[str] = ()) -> Iterator[tuple
         yield Path(parent), sorted(files)
 
 
-def _read_files(paths: Iterator[Path]) -> Iterator[tuple[Path, str]]:
+def _read_small_text_files(paths: Iterator[Path]) -> Iterator[tuple[Path, str]]:
     for path in sorted(islice(paths, _MAX_FILES)):
         try:
             if path.is_file() and path.stat().st_size <= _MAX_FILE_BYTES:
@@ -130,26 +134,28 @@ def _read_files(paths: Iterator[Path]) -> Iterator[tuple[Path, str]]:
             continue
 
 
-def _find_scripts(folder: Path) -> Iterator[Path]:
-    for parent, names in _walk_project(folder, skipped=("test",)):
+def _find_script_and_config_files(folder: Path) -> Iterator[Path]:
+    for parent, names in _walk_project_directories(folder, skipped=("test",)):
         for name in names:
-            if (name.startswith(_NAMES) or name.endswith(_ENDINGS)) and not name.endswith(".py"):
+            if (
+                name.startswith(_SCRIPT_NAME_PREFIXES) or name.endswith(_SCRIPT_SUFFIXES)
+            ) and not name.endswith(".py"):
                 yield parent / name
 
 
-def _parse_commands(line: str, at: str, replicas: str | None) -> Iterator[CommandLine]:
+def _parse_celery_commands_in_line(line: str, at: str, replicas: str | None) -> Iterator[CeleryCommandLine]:
     for prefix, words in find_celery_commands(line):
         position = _find_celery_subcommand_index(words)
         if position is None:
             continue
         kind, before, after = words[position], words[:position], words[position + 1 :]
-        options = _parse_options(after, kind)
+        options = _parse_celery_cli_options(after, kind)
         unknown = {name: value for name, value in options.items() if _VARIABLE.search(value or name)}
         known = {name: value for name, value in options.items() if name not in unknown}
         app = _find_cli_option_value(before, "-A", "--app") or _find_cli_option_value(after, "-A", "--app")
         app = None if app is None or _VARIABLE.search(app) else expand_variable_defaults(app)
-        launcher = find_launcher(prefix)
-        yield CommandLine(
+        launcher = find_program_that_wraps_celery(prefix)
+        yield CeleryCommandLine(
             kind=kind, app=app, options=known, unknown=unknown, replicas=replicas, launcher=launcher, at=at
         )
 
@@ -163,13 +169,13 @@ def _find_celery_subcommand_index(words: list[str]) -> int | None:
     return None
 
 
-def _parse_options(words: list[str], kind: str) -> dict[str, str]:
+def _parse_celery_cli_options(words: list[str], kind: str) -> dict[str, str]:
     """Parse the options that Celery's command declares. Unknown options are ignored."""
     declared: dict[str, tuple[str, bool]] = {}
     for option in (worker if kind == "worker" else beat).params:
         is_flag = bool(getattr(option, "is_flag", False) or getattr(option, "count", False))
         declared.update(dict.fromkeys(option.opts, (str(option.name), is_flag)))
-    read: dict[str, str] = {}
+    parsed: dict[str, str] = {}
     following = iter(words)
     for word in following:
         flag, equals, value = word.partition("=")
@@ -177,11 +183,11 @@ def _parse_options(words: list[str], kind: str) -> dict[str, str]:
             flag, equals, value = word[:2], "=", word[2:].removeprefix("=")
         if flag not in declared:
             if word.startswith("$") and _VARIABLE.match(word):
-                read[word] = ""
+                parsed[word] = ""
             continue
         name, is_flag = declared[flag]
-        read[name] = "" if is_flag else value if equals else next(following, "")
-    return {name: _DEFAULT.sub(r"${\1:-\2}", value) for name, value in read.items()}
+        parsed[name] = "" if is_flag else value if equals else next(following, "")
+    return {name: _DEFAULT.sub(r"${\1:-\2}", value) for name, value in parsed.items()}
 
 
 def expand_variable_defaults(text: str) -> str:
@@ -214,7 +220,7 @@ class AppLocation(msgspec.Struct, frozen=True, kw_only=True):
     at: str
 
 
-def find_app_location(folder: Path, named: str | None, lines: Sequence[CommandLine]) -> AppLocation:
+def find_app_location(folder: Path, named: str | None, lines: Sequence[CeleryCommandLine]) -> AppLocation:
     """Locate the app from `-A`, or else from the project's commands, or else from the module that creates it.
 
     Raises:
@@ -229,7 +235,7 @@ def find_app_location(folder: Path, named: str | None, lines: Sequence[CommandLi
         root = _find_import_root(folder, line.app) or (folder if _is_package_installed(line.app) else None)
         if root is not None:
             by_lines.setdefault(line.app, AppLocation(root=root, path=line.app, at=line.at))
-    found = list(by_lines.values()) or list(find_created_apps(folder))
+    found = list(by_lines.values()) or list(find_module_level_celery_apps(folder))
     if len(found) == 1:
         return found[0]
     launched = next((line for line in lines if line.launcher), None)
@@ -270,7 +276,9 @@ def _find_import_root(folder: Path, app_path: str) -> Path | None:
     if not all(module):
         return None
     tails = [Path(*module[:length]) for length in range(len(module), 0, -1)]
-    candidates = sorted((parent for parent, _ in _walk_project(folder)), key=lambda parent: len(parent.parts))
+    candidates = sorted(
+        (parent for parent, _ in _walk_project_directories(folder)), key=lambda parent: len(parent.parts)
+    )
     for tail in tails:
         for candidate in candidates:
             is_near = len(candidate.parts) - len(folder.parts) <= 3
@@ -280,38 +288,39 @@ def _find_import_root(folder: Path, app_path: str) -> Path | None:
     return None
 
 
-def find_created_apps(folder: Path) -> Iterator[AppLocation]:
+def find_module_level_celery_apps(folder: Path) -> Iterator[AppLocation]:
     """Yield the apps created at module level, by `app = Celery(…)` or by a factory function of the project."""
-    for path, tree in _parse_modules(folder, containing="celery"):
+    for path, tree in _parse_python_modules_containing(folder, containing="celery"):
         for node in tree.body:
             if (
                 isinstance(node, ast.Assign)
-                and _creates_celery_app(node.value)
+                and _is_call_that_creates_celery_app(node.value)
                 and isinstance(node.targets[0], ast.Name)
             ):
                 root = path.parent
                 while (root / "__init__.py").exists() and root != folder:
                     root = root.parent
-                where = f"{path.relative_to(folder)}:{node.lineno}"
+                location = f"{path.relative_to(folder)}:{node.lineno}"
                 yield AppLocation(
-                    root=root, path=f"{_module_name(path, root)}:{node.targets[0].id}", at=where
+                    root=root, path=f"{_module_name_from_path(path, root)}:{node.targets[0].id}", at=location
                 )
 
 
 def find_task_modules(root: Path, *, containing: str = "task") -> list[str]:
     """Return the modules below `root` that appear to define Celery tasks, and whose source contains a given word."""
     return [
-        _module_name(path, root)
-        for path, tree in _parse_modules(root, containing=containing)
-        if _defines_tasks(tree) and all(part.isidentifier() for part in _module_name(path, root).split("."))
+        _module_name_from_path(path, root)
+        for path, tree in _parse_python_modules_containing(root, containing=containing)
+        if _module_defines_celery_tasks(tree)
+        and all(part.isidentifier() for part in _module_name_from_path(path, root).split("."))
     ]
 
 
-def _parse_modules(folder: Path, *, containing: str) -> Iterator[tuple[Path, ast.Module]]:
+def _parse_python_modules_containing(folder: Path, *, containing: str) -> Iterator[tuple[Path, ast.Module]]:
     """Yield the parsed source of the project's own modules that contain a lowercase word, in any case."""
-    directories = _walk_project(folder, skipped=("migrations",))
+    directories = _walk_project_directories(folder, skipped=("migrations",))
     paths = (parent / name for parent, names in directories for name in names if name.endswith(".py"))
-    for path, text in _read_files(paths):
+    for path, text in _read_small_text_files(paths):
         if containing in text.lower():
             try:
                 yield path, ast.parse(text.removeprefix("\ufeff"))
@@ -319,11 +328,11 @@ def _parse_modules(folder: Path, *, containing: str) -> Iterator[tuple[Path, ast
                 continue
 
 
-def _module_name(path: Path, root: Path) -> str:
+def _module_name_from_path(path: Path, root: Path) -> str:
     return ".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
 
 
-def _defines_tasks(module: ast.Module) -> bool:
+def _module_defines_celery_tasks(module: ast.Module) -> bool:
     decorators = {
         ast.unparse(decorator.func if isinstance(decorator, ast.Call) else decorator)
         for node in module.body
@@ -331,13 +340,15 @@ def _defines_tasks(module: ast.Module) -> bool:
         for decorator in node.decorator_list
     }
     # Unless it is Celeriac's, a bare `@task` belongs to a library such as Invoke, Locust or Airflow.
-    imports_ours = any(isinstance(node, ast.ImportFrom) and node.module == "celeriac" for node in module.body)
-    return (imports_ours and "task" in decorators) or any(
+    imports_celeriac = any(
+        isinstance(node, ast.ImportFrom) and node.module == "celeriac" for node in module.body
+    )
+    return (imports_celeriac and "task" in decorators) or any(
         decorator.endswith((".task", "shared_task", "periodic_task")) for decorator in decorators
     )
 
 
-def _creates_celery_app(value: ast.expr) -> bool:
+def _is_call_that_creates_celery_app(value: ast.expr) -> bool:
     if not isinstance(value, ast.Call):
         return False
     name = value.func.attr if isinstance(value.func, ast.Attribute) else getattr(value.func, "id", "")

@@ -16,7 +16,7 @@ _PYTHON = re.compile(r"python[0-9.]*")
 _BEFORE_NAME = re.compile(r"(?:ExecStart=|command=)?[@+-]?(?:\S*/)?")
 
 
-def find_launcher(words: Sequence[str]) -> str | None:
+def find_program_that_wraps_celery(words: Sequence[str]) -> str | None:
     """Return the Python program that wraps `celery` in a command, given the preceding words, or None."""
     names = [_BEFORE_NAME.sub("", word, count=1) for word in words]
     for index, name in enumerate(names):
@@ -26,11 +26,11 @@ def find_launcher(words: Sequence[str]) -> str | None:
         is_script = name.endswith(".py") and not {"*", "="} & set(words[index])
         # The value of an option, as in `uv run --with flask`, is not a program.
         is_value = index > 0 and words[index - 1].startswith("-") and words[index - 1] != "--"
-        if is_module or is_script or (not is_value and name in _installed_programs()):
+        if is_module or is_script or (not is_value and name in _installed_console_script_names()):
             return name
     return None
 
 
 @cache
-def _installed_programs() -> frozenset[str]:
+def _installed_console_script_names() -> frozenset[str]:
     return frozenset(entry_points(group="console_scripts").names)

@@ -13,7 +13,7 @@ _BATCH_SIZE = 200
 _TIMEOUT_S = 5.0
 
 
-def requeue_delayed_tasks(plan: Plan) -> dict[str, int]:
+def move_delayed_tasks_to_stock_redis_queues(plan: Plan) -> dict[str, int]:
     """Move delayed tasks from Celeriac's sorted sets on Redis to the lists that stock workers consume.
 
     The messages keep their ETA, so a stock worker still runs them at the right time. Other brokers deliver delayed
@@ -41,9 +41,9 @@ def requeue_delayed_tasks(plan: Plan) -> dict[str, int]:
             fix="stop them with SIGTERM. If one was killed, start and stop its pool once to requeue its tasks",
         )
     moved: dict[str, int] = {}
-    with settings.connection(_TIMEOUT_S) as connection:
+    with settings.create_connection(_TIMEOUT_S) as connection:
         channel = connection.default_channel
         for queue in queues:
-            while count := channel.promote_delayed(queue, _BATCH_SIZE):
+            while count := channel.make_delayed_messages_ready(queue, _BATCH_SIZE):
                 moved[queue] = moved.get(queue, 0) + count
     return moved

@@ -24,7 +24,7 @@ def find_celery_commands(line: str, nesting: int = 0) -> Iterator[tuple[list[str
     """Yield the words before and after each `celery` in a line, including those inside `sh -c "..."`."""
     if "celery" not in line or nesting > _MAX_NESTING or line.lstrip().startswith(("#", ";")):
         return
-    for words in _split_commands(line):
+    for words in _split_line_into_shell_commands(line):
         for index, word in enumerate(words):
             following = words[index + 1 :]
             if _PROGRAM.fullmatch(word):
@@ -35,20 +35,22 @@ def find_celery_commands(line: str, nesting: int = 0) -> Iterator[tuple[list[str
                 yield from find_celery_commands(word, nesting + 1)
 
 
-def _split_commands(line: str) -> Iterator[list[str]]:
-    if (listed := _parse_list_literal(line)) is not None:
+def _split_line_into_shell_commands(line: str) -> Iterator[list[str]]:
+    if (listed := _parse_exec_form_command(line)) is not None:
         yield listed
         return
     expansions: list[str] = []
 
-    def replace_with_placeholder(match: re.Match[str]) -> str:
+    def replace_shell_expansion_with_placeholder(match: re.Match[str]) -> str:
         expansions.append(match[0])
         return f"\ue000{len(expansions) - 1}\ue001"
 
     words: list[str] = []
     # A trailing comma belongs to the surrounding JSON.
-    for token in _tokenize(
-        _EXPANSION.sub(replace_with_placeholder, line.replace("\ue000", "").rstrip().removesuffix(","))
+    for token in _tokenize_shell_line(
+        _EXPANSION.sub(
+            replace_shell_expansion_with_placeholder, line.replace("\ue000", "").rstrip().removesuffix(",")
+        )
     ):
         if token.startswith("#"):
             break
@@ -60,7 +62,7 @@ def _split_commands(line: str) -> Iterator[list[str]]:
     yield words
 
 
-def _parse_list_literal(line: str) -> list[str] | None:
+def _parse_exec_form_command(line: str) -> list[str] | None:
     match = _STRING_LIST.search(line)
     if match is None or "celery" not in match[0]:
         return None
@@ -71,7 +73,7 @@ def _parse_list_literal(line: str) -> list[str] | None:
     return [str(value) for value in values] if isinstance(values, list) else None
 
 
-def _tokenize(line: str) -> list[str]:
+def _tokenize_shell_line(line: str) -> list[str]:
     # A quoted string may begin or end on another line.
     for missing_quote in ("", '"', "'"):
         lexer = shlex.shlex(line + missing_quote, posix=True, punctuation_chars=_OPERATORS)

@@ -20,7 +20,7 @@ import msgspec
 _NETWORK_EVENTS = ("socket.connect", "socket.getaddrinfo")
 
 #: The task attributes that affect how it runs.
-_OF_A_TASK = (
+_TASK_ATTRIBUTES = (
     "acks_late", "acks_on_failure_or_timeout", "reject_on_worker_lost", "serializer", "time_limit",
     "soft_time_limit", "rate_limit", "max_retries", "default_retry_delay", "ignore_result", "track_started",
     "store_errors_even_if_ignored", "expires", "priority", "send_events", "autoretry_for", "retry_backoff",
@@ -103,7 +103,7 @@ class SnapshotFailure(msgspec.Struct, kw_only=True):
     connected: list[str]
 
 
-Taken = AppSnapshot | SnapshotFailure
+SnapshotOutcome = AppSnapshot | SnapshotFailure
 
 
 class IncludeError(Exception):
@@ -114,7 +114,7 @@ def intercept_network_connections(*, allow: bool) -> list[str]:
     """Return a list to which each attempted connection is added. Unless `allow` is set, the attempts fail."""
     attempts: list[str] = []
 
-    def on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
+    def record_or_block_connection_attempt(event: str, arguments: tuple[Any, ...]) -> None:
         if event in _NETWORK_EVENTS:
             address = str(arguments[1] if event == "socket.connect" else arguments[:2])
             if address not in attempts:
@@ -122,13 +122,13 @@ def intercept_network_connections(*, allow: bool) -> list[str]:
             if not allow:
                 raise ConnectionRefusedError(111, "celeriac adopt blocks connections during the import")
 
-    sys.addaudithook(on_audit_event)
+    sys.addaudithook(record_or_block_connection_attempt)
     return attempts
 
 
-def take_snapshot(request: SnapshotRequest, connected: list[str]) -> AppSnapshot:
+def import_app_and_take_snapshot(request: SnapshotRequest, connected: list[str]) -> AppSnapshot:
     """Import the app and its tasks as a worker would, and return its configuration."""
-    app = _load_app(request.app, request.plan)
+    app = _import_app_with_optional_plan(request.app, request.plan)
     app.loader.import_default_modules()
     for module in request.includes:
         try:
@@ -140,38 +140,41 @@ def take_snapshot(request: SnapshotRequest, connected: list[str]) -> AppSnapshot
     from celery.app.defaults import SETTING_KEYS  # noqa: PLC0415 - the project must import Celery first
 
     names = sorted(SETTING_KEYS - {"deprecated_settings"})
-    own = [name for name in names if conf.value_set_for(name)]
+    explicit_settings = [name for name in names if conf.value_set_for(name)]
     # `as_uri` only formats the URL. It does not connect.
     with app.connection_for_write() as connection:
         broker = connection.as_uri(include_password=True)
-    module_name, variable = _find_app_definition(app, request.app)
+    module_name, variable = _find_app_module_and_variable_name(app, request.app)
     # Routing a task adds its queue to the app, so read the default queues first.
-    default_queues = {name: _describe_queue(queue) for name, queue in app.amqp.queues.items()}
+    default_queues = {name: _snapshot_queue_declaration(queue) for name, queue in app.amqp.queues.items()}
     tasks = {
-        name: _describe_task(app, task) for name, task in app.tasks.items() if not name.startswith("celery.")
+        name: _snapshot_task_options_and_route(app, task)
+        for name, task in app.tasks.items()
+        if not name.startswith("celery.")
     }
     return AppSnapshot(
         name=app.main or request.app.partition(".")[0].partition(":")[0],
         settings={name: to_json_value(conf[name]) for name in names},
-        own=own,
-        unknown=sorted(_unknown_settings(app)),
+        own=explicit_settings,
+        unknown=sorted(_find_settings_unknown_to_celery(app)),
         # A list of URLs names the nodes of one cluster. Plans join them with semicolons, as kombu does.
         broker=";".join(conf.broker_url)
         if isinstance(conf.broker_url, list)
         else str(conf.broker_url or broker),
         results=str(conf.result_backend or ""),
-        backend=_describe_backend(app),
+        backend=_result_backend_class_name(app),
         queues=default_queues,
         declarations=_queue_declarations(app, request.queues),
         tasks=tasks,
         schedules={
-            name: to_json_value(dict(entry)) for name, entry in _describe_schedules(conf.beat_schedule)
+            name: to_json_value(dict(entry))
+            for name, entry in _iter_beat_schedule_entries(conf.beat_schedule)
         },
         is_django="django" in sys.modules and bool(os.environ.get("DJANGO_SETTINGS_MODULE")),
         has_database_schedules="django_celery_beat" in sys.modules,
         connected=connected,
         unimported=[module for module in request.suspected if module not in sys.modules],
-        has_celery_command=_has_celery_command(),
+        has_celery_command=_has_django_celery_management_command(),
         has_plan=hasattr(app, "celeriac"),
         module=module_name,
         file=getattr(sys.modules.get(module_name or ""), "__file__", None),
@@ -179,7 +182,7 @@ def take_snapshot(request: SnapshotRequest, connected: list[str]) -> AppSnapshot
     )
 
 
-def _has_celery_command() -> bool:
+def _has_django_celery_management_command() -> bool:
     registry = sys.modules.get("django.apps")
     if registry is None or not registry.apps.ready:
         return False
@@ -189,7 +192,7 @@ def _has_celery_command() -> bool:
     )
 
 
-def _find_app_definition(app: Any, app_path: str) -> tuple[str | None, str]:
+def _find_app_module_and_variable_name(app: Any, app_path: str) -> tuple[str | None, str]:
     """Return the module that `app_path` refers to, and the app's name in it."""
     module_name, _, attribute = app_path.partition(":")
     # Like Celery, accept "proj" for proj/celery.py, and "proj.app" for the variable `app` in `proj`.
@@ -207,14 +210,14 @@ def _queue_declarations(app: Any, consumed: tuple[str, ...]) -> dict[str, dict[s
     declarations = {}
     for name in dict.fromkeys([*queues, *consumed]):
         if name in queues or queues.create_missing:
-            declaration = _describe_queue(queues[name])
+            declaration = _snapshot_queue_declaration(queues[name])
             default_type = "quorum" if name in quorum else "classic"
             queue_type = (declaration["arguments"] or {}).get("x-queue-type", default_type)
             declarations[name] = {**declaration, "queue type": queue_type}
     return declarations
 
 
-def _load_app(app_path: str, plan: str | None) -> Any:
+def _import_app_with_optional_plan(app_path: str, plan: str | None) -> Any:
     if plan is not None:
         from celeriac.app import load_app  # noqa: PLC0415 - only with a plan
         from celeriac.plan import read_plan  # noqa: PLC0415
@@ -226,34 +229,36 @@ def _load_app(app_path: str, plan: str | None) -> Any:
     return find_app(app_path)
 
 
-def _describe_schedules(schedule: Any) -> Iterator[tuple[str, Any]]:
+def _iter_beat_schedule_entries(schedule: Any) -> Iterator[tuple[str, Any]]:
     for name, entry in (schedule or {}).items():
         yield str(name), entry if isinstance(entry, dict) else {"entry": entry}
 
 
-def _describe_backend(app: Any) -> str:
+def _result_backend_class_name(app: Any) -> str:
     try:
         return type(app.backend).__qualname__
     except Exception as error:  # A missing client library must not prevent the rest of the snapshot.
         return f"{type(error).__name__}: {error}"
 
 
-def _describe_task(app: Any, task: Any) -> dict[str, Any]:
+def _snapshot_task_options_and_route(app: Any, task: Any) -> dict[str, Any]:
     from celery.app.task import extract_exec_options  # noqa: PLC0415
 
     options = {name: value for name, value in extract_exec_options(task).items() if value is not None}
     route = app.amqp.router.route(options, task.name, task_type=task)
     queue = route.pop("queue", None)
-    attributes = {name: to_json_value(getattr(task, name)) for name in _OF_A_TASK if hasattr(task, name)}
+    attributes = {
+        name: to_json_value(getattr(task, name)) for name in _TASK_ATTRIBUTES if hasattr(task, name)
+    }
     return {
         **attributes,
         "module": task.__module__,
-        "queue": _describe_queue(queue) if hasattr(queue, "name") else to_json_value(queue),
+        "queue": _snapshot_queue_declaration(queue) if hasattr(queue, "name") else to_json_value(queue),
         "route": to_json_value(route),
     }
 
 
-def _describe_queue(queue: Any) -> dict[str, Any]:
+def _snapshot_queue_declaration(queue: Any) -> dict[str, Any]:
     exchange = queue.exchange
     return {
         "name": queue.name,
@@ -264,7 +269,7 @@ def _describe_queue(queue: Any) -> dict[str, Any]:
     }
 
 
-def _unknown_settings(app: Any) -> Iterator[str]:
+def _find_settings_unknown_to_celery(app: Any) -> Iterator[str]:
     """Yield the settings of the project that Celery does not know."""
     from celery.app.defaults import SETTING_KEYS  # noqa: PLC0415
 
@@ -273,14 +278,14 @@ def _unknown_settings(app: Any) -> Iterator[str]:
     conf = app.conf
     prefix = (conf.prefix or "").upper()
     for layer in conf.maps[:-1]:
-        for key in _setting_keys(layer):
+        for key in _keys_of_config_layer(layer):
             name = str(key)
             if prefix and name.upper().startswith(prefix):
                 name = name[len(prefix) :]
             elif prefix or name.startswith("_"):
                 continue
             known = SETTING_KEYS | OLD_SETTINGS
-            if name.lower() in known or name.upper() in known or not _is_setting_like(name):
+            if name.lower() in known or name.upper() in known or not _looks_like_celery_setting_name(name):
                 continue
             # Skip a framework's own key if the code has copied its value to the real setting.
             selected = name.lower().removeprefix("celery_")
@@ -288,14 +293,14 @@ def _unknown_settings(app: Any) -> Iterator[str]:
                 yield name.lower()
 
 
-def _setting_keys(layer: Any) -> list[Any]:
+def _keys_of_config_layer(layer: Any) -> list[Any]:
     try:
         return list(layer)
     except (TypeError, RuntimeError):
         return []
 
 
-def _is_setting_like(name: str) -> bool:
+def _looks_like_celery_setting_name(name: str) -> bool:
     return name.lower().startswith(
         ("task_", "worker_", "broker_", "result_", "beat_", "celery", "event_", "control_")
     )
@@ -310,8 +315,8 @@ def to_json_value(value: Any) -> Any:
     if isinstance(value, dict):
         return {str(key): to_json_value(item) for key, item in value.items()}
     if isinstance(value, list | tuple | set | frozenset):
-        written = [to_json_value(item) for item in value]
-        return sorted(written, key=str) if isinstance(value, set | frozenset) else written
+        items = [to_json_value(item) for item in value]
+        return sorted(items, key=str) if isinstance(value, set | frozenset) else items
     if isinstance(value, type) or callable(value):
         return (
             f"{getattr(value, '__module__', '')}.{getattr(value, '__qualname__', type(value).__qualname__)}"
@@ -320,21 +325,23 @@ def to_json_value(value: Any) -> Any:
     return type(value).__qualname__ if " at 0x" in text else text
 
 
-def _error_location(error: BaseException) -> str | None:
+def _error_file_and_line(error: BaseException) -> str | None:
     """Return the innermost traceback location in the project's own code, or else the innermost one overall."""
     frames = [
         frame
         for frame in traceback.extract_tb(error.__traceback__)
         if not frame.filename.startswith("<") and frame.filename != __file__
     ]
-    here = str(Path.cwd())
-    own = [
-        frame for frame in frames if frame.filename.startswith(here) and "site-packages" not in frame.filename
+    project_folder = str(Path.cwd())
+    project_frames = [
+        frame
+        for frame in frames
+        if frame.filename.startswith(project_folder) and "site-packages" not in frame.filename
     ]
     # Celery's `find_app` wraps the original error, so the location is in its cause.
-    if not own and error.__cause__ is not None:
-        return _error_location(error.__cause__)
-    last = (own or frames)[-1:]
+    if not project_frames and error.__cause__ is not None:
+        return _error_file_and_line(error.__cause__)
+    last = (project_frames or frames)[-1:]
     return f"{last[0].filename}:{last[0].lineno}" if last else None
 
 
@@ -344,20 +351,20 @@ def main(arguments: list[str]) -> None:
     request = msgspec.json.decode(encoded, type=SnapshotRequest)
     sys.path.insert(0, str(Path.cwd()))
     connected = intercept_network_connections(allow=request.allow_connections)
-    taken: Taken
+    outcome: SnapshotOutcome
     try:
-        taken = take_snapshot(request, connected)
+        outcome = import_app_and_take_snapshot(request, connected)
     except Exception as error:  # Any error from the project is reported to the parent.
-        taken = SnapshotFailure(
+        outcome = SnapshotFailure(
             kind=type(error).__qualname__,
             message=str(error),
-            at=_error_location(error),
+            at=_error_file_and_line(error),
             missing=error.name if isinstance(error, ModuleNotFoundError) else None,
             connected=connected,
         )
-    kind = "snapshot" if isinstance(taken, AppSnapshot) else "failure"
+    kind = "snapshot" if isinstance(outcome, AppSnapshot) else "failure"
     with os.fdopen(int(descriptor), "wb") as out:
-        out.write(msgspec.json.encode({kind: msgspec.structs.asdict(taken)}, enc_hook=str))
+        out.write(msgspec.json.encode({kind: msgspec.structs.asdict(outcome)}, enc_hook=str))
     # Exit without waiting for threads or anything else that the project started.
     sys.stdout.flush()
     os._exit(0)

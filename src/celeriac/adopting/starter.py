@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from celeriac.adopting.discovery import find_created_apps, find_task_modules
+from celeriac.adopting.discovery import find_module_level_celery_apps, find_task_modules
 from celeriac.adopting.writing import to_valid_plan_name
 from celeriac.errors import AdoptError
 
@@ -31,13 +31,13 @@ def add(x: int, y: int) -> int:
 """
 
 
-def starter_files(folder: Path) -> dict[str, str]:
+def starter_plan_and_task_files(folder: Path) -> dict[str, str]:
     """Return the files to create, by name: a plan, and an example `tasks.py` if the directory has no tasks.
 
     Raises:
         AdoptError: If the directory has its own Celery app, whose settings a minimal plan would ignore.
     """
-    if apps := list(find_created_apps(folder)):
+    if apps := list(find_module_level_celery_apps(folder)):
         raise AdoptError(
             "ADOPT-155",
             "this directory already has a Celery app, and a minimal plan would not use its broker or queues.",

@@ -10,11 +10,11 @@ from typing import Any
 from celery.worker import state
 from celery.worker.autoscale import Autoscaler as CeleryAutoscaler
 
-from celeriac.app.queues import LOOK_EVERY_S, QueueWatcher, max_waits_s
-from celeriac.compat.worker import adjust_prefetch, is_submitted_to_pool
+from celeriac.app.queues import POLL_INTERVAL_S, QueueBacklogPoller, max_wait_seconds_by_queue
+from celeriac.compat.worker import adjust_prefetch_after_pool_resize, is_submitted_to_pool
 from celeriac.events import emit
 from celeriac.pools.autoscale import QueueSample, ScalingBounds, ScalingController
-from celeriac.pools.request_sets import copy_requests
+from celeriac.pools.request_sets import snapshot_request_set
 from celeriac.runtime import runtime_of
 
 
@@ -31,16 +31,18 @@ class Autoscaler(CeleryAutoscaler):
         max_concurrency: int,
         min_concurrency: int = 0,
         worker: Any = None,
-        keepalive: float = LOOK_EVERY_S,
+        keepalive: float = POLL_INTERVAL_S,
         mutex: Any = None,
     ) -> None:
         super().__init__(pool, max_concurrency, min_concurrency, worker, keepalive, mutex)
         queues = tuple(worker.app.amqp.queues.consume_from)
-        self._watcher = QueueWatcher(worker.app, queues)
-        self._watch = ScalingController(max_waits_s(runtime_of(worker.app).plan, queues), is_shared=True)
-        self._acted_on = 0.0
-        self._granted = max_concurrency
-        self._because = ""
+        self._watcher = QueueBacklogPoller(worker.app, queues)
+        self._controller = ScalingController(
+            max_wait_seconds_by_queue(runtime_of(worker.app).plan, queues), is_shared=True
+        )
+        self._last_snapshot_at = 0.0
+        self._prefetch_slots = max_concurrency
+        self._scaling_reason = ""
 
     def maybe_scale(self, req: Any = None) -> None:
         """Scale according to the latest sample. Calls for an incoming message (`req`) are ignored."""
@@ -62,33 +64,33 @@ class Autoscaler(CeleryAutoscaler):
 
     def info(self) -> dict[str, Any]:
         """Return Celery's fields for `celery inspect stats`, plus the reason for the current pool size."""
-        return {**super().info(), "because": self._because}
+        return {**super().info(), "because": self._scaling_reason}
 
     def stop(self) -> None:
         self._watcher.stop()
         super().stop()
 
     def _apply_scaling_decision(self) -> None:
-        seen = self._watcher.latest_snapshot()
-        if seen is None or seen.at == self._acted_on:
+        snapshot = self._watcher.latest_snapshot()
+        if snapshot is None or snapshot.at == self._last_snapshot_at:
             return
-        self._acted_on = seen.at
+        self._last_snapshot_at = snapshot.at
         before, running = self.processes, len(state.active_requests)
-        least = max(self.min_concurrency, 1)
-        decision = self._watch.decide_size(
-            ScalingBounds(least, max(self.max_concurrency, least)),
-            _consumers_to_worker_counts(seen.sights, getattr(self.pool, "consumers", 1)),
+        min_slots = max(self.min_concurrency, 1)
+        decision = self._controller.decide_size(
+            ScalingBounds(min_slots, max(self.max_concurrency, min_slots)),
+            _consumers_to_worker_counts(snapshot.sights, getattr(self.pool, "consumers", 1)),
             units=before,
             running=running,
             ended=sum(state.total_count.values()) - running,
-            held=len(_reserved_requests()),
+            held=len(_requests_waiting_for_free_slot()),
             now=time.monotonic(),
         )
-        self._because = decision.because
+        self._scaling_reason = decision.because
         if decision.units > before:
             self.pool.grow(decision.units - before)
-        elif decision.units < before and not _is_dispatching_to_child():
-            self._resize_pool(min(before - decision.units, before - running))
+        elif decision.units < before and not _is_task_being_sent_to_pool_process():
+            self._shrink_pool(min(before - decision.units, before - running))
         if self.processes != before:
             self.pool.maintain_pool()
             emit(
@@ -100,7 +102,7 @@ class Autoscaler(CeleryAutoscaler):
                 because=decision.because,
             )
 
-    def _resize_pool(self, slots: int) -> None:
+    def _shrink_pool(self, slots: int) -> None:
         if slots < 1:
             return
         try:
@@ -114,10 +116,10 @@ class Autoscaler(CeleryAutoscaler):
         Excess messages then stay in the queue, where other workers can take them and their age is measured.
         """
         consumer, slots = self.worker.consumer, self.processes
-        if slots == self._granted or getattr(consumer, "qos", None) is None:
+        if slots == self._prefetch_slots or getattr(consumer, "qos", None) is None:
             return
-        adjust_prefetch(consumer, slots - self._granted)
-        self._granted = slots
+        adjust_prefetch_after_pool_resize(consumer, slots - self._prefetch_slots)
+        self._prefetch_slots = slots
 
 
 def _consumers_to_worker_counts(samples: Sequence[QueueSample], consumers_each: int) -> list[QueueSample]:
@@ -130,16 +132,16 @@ def _consumers_to_worker_counts(samples: Sequence[QueueSample], consumers_each: 
     ]
 
 
-def _reserved_requests() -> list[Any]:
+def _requests_waiting_for_free_slot() -> list[Any]:
     """Return the reserved requests that are waiting for a free slot."""
-    active = set(copy_requests(state.active_requests))
+    active = set(snapshot_request_set(state.active_requests))
     return [
         request
-        for request in copy_requests(state.reserved_requests)
+        for request in snapshot_request_set(state.reserved_requests)
         if request not in active and not request.eta
     ]
 
 
-def _is_dispatching_to_child() -> bool:
+def _is_task_being_sent_to_pool_process() -> bool:
     """Return whether a request is being sent to a child process, which still appears idle."""
-    return any(map(is_submitted_to_pool, _reserved_requests()))
+    return any(map(is_submitted_to_pool, _requests_waiting_for_free_slot()))

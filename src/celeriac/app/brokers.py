@@ -28,9 +28,9 @@ _OPTIONS = "broker_transport_options"
 Probe = Callable[[str], str | None]
 
 #: A process never changes its selection once it has used the broker.
-_made: dict[tuple[Path, tuple[str, ...]], BrokerSelection] = {}
+_selections: dict[tuple[Path, tuple[str, ...]], BrokerSelection] = {}
 #: The selections that this process made by testing connections, and that bind no other process.
-_probed: set[BrokerSelection] = set()
+_probed_selections: set[BrokerSelection] = set()
 
 
 def select_broker(
@@ -48,22 +48,22 @@ def select_broker(
     if not plan.brokers or plan.because is not None:
         return plan
     key = (plan.state_folder.absolute(), plan.brokers)
-    if key not in _made:
+    if key not in _selections:
         override = (os.environ if environ is None else environ).get(VARIABLE)
         if hold:
-            _made[key] = _select_and_lock_broker(plan, key[0], override, try_url)
+            _selections[key] = _select_and_lock_broker(plan, key[0], override, try_url)
         elif override:
-            _made[key] = _explicit_broker_choice(override)
+            _selections[key] = _broker_selection_from_env_variable(override)
         else:
-            active = choices.active_broker_selection(key[0])
-            _made[key] = active or _select_first_reachable(plan, None, try_url)
+            active = choices.read_active_broker_selection(key[0])
+            _selections[key] = active or _select_first_reachable_broker(plan, None, try_url)
             if active is None:
-                _probed.add(_made[key])
-            _warn_if_running_processes_use_other_broker(plan, _made[key])
-    selection = _made[key]
-    broker = selection.find_selected_broker(plan.brokers)
+                _probed_selections.add(_selections[key])
+            _install_broker_mismatch_warning(plan, _selections[key])
+    selection = _selections[key]
+    broker = selection.find_matching_broker_url(plan.brokers)
     if broker is None:
-        _made.pop(key)
+        _selections.pop(key)
         raise AppError(
             "APP-031",
             f'"{selection.broker}" is in use ({selection.because}), which the plan does not name.',
@@ -74,7 +74,7 @@ def select_broker(
     return plan.with_broker(broker, selection.because)
 
 
-def _explicit_broker_choice(broker: str) -> BrokerSelection:
+def _broker_selection_from_env_variable(broker: str) -> BrokerSelection:
     return new_broker_selection(broker, f"{VARIABLE} says so")
 
 
@@ -82,12 +82,12 @@ def _select_and_lock_broker(
     plan: Plan, folder: Path, override: str | None, try_url: Probe | None
 ) -> BrokerSelection:
     try:
-        held = choices.lock_broker_selection(
+        locked_selection = choices.lock_broker_selection(
             folder,
             lambda: (
-                _explicit_broker_choice(override)
+                _broker_selection_from_env_variable(override)
                 if override
-                else _select_first_reachable(plan, choices.last_broker_selection(folder), try_url)
+                else _select_first_reachable_broker(plan, choices.read_last_broker_selection(folder), try_url)
             ),
         )
     except OSError as error:
@@ -96,14 +96,15 @@ def _select_and_lock_broker(
             f"the broker in use cannot be recorded in {folder}: {error.strerror}",
             fix="make the folder writable, so that other processes find the same broker",
         ) from error
-    if override and held.broker != redacted(override):
+    if override and locked_selection.broker != redacted(override):
         raise AppError(
             "APP-034",
-            f'{VARIABLE} names "{override}", but "{held.broker}" is in use, chosen by process {held.pid}.',
+            f'{VARIABLE} names "{override}", but "{locked_selection.broker}" is in use, '
+            f"chosen by process {locked_selection.pid}.",
             at="the environment",
             fix="stop the project's processes first, or unset the variable",
         )
-    return held
+    return locked_selection
 
 
 def probe_broker_with_settings(plan: Plan, url: str, conf: Any = None) -> str | None:
@@ -114,7 +115,7 @@ def probe_broker_with_settings(plan: Plan, url: str, conf: Any = None) -> str | 
     return probe_broker(BrokerSettings(url, plan.folder, settings))
 
 
-def select_broker_or_first(plan: Plan, conf: Any = None) -> Plan:
+def select_reachable_broker_or_first_listed(plan: Plan, conf: Any = None) -> Plan:
     """Select the broker of an app's plan. If none is reachable, use the first, so that sending reports the error."""
     try:
         return select_broker(plan, try_url=lambda url: probe_broker_with_settings(plan, url, conf))
@@ -123,65 +124,68 @@ def select_broker_or_first(plan: Plan, conf: Any = None) -> Plan:
         return plan
 
 
-def forget_fallback_selection(plan: Plan) -> bool:
+def discard_fallback_broker_selection(plan: Plan) -> bool:
     """Discard this process's selection of a fallback broker, so that it selects again. Return whether it did."""
     key = (plan.state_folder.absolute(), plan.brokers)
-    if _made.get(key) not in _probed or _made[key].find_selected_broker(plan.brokers) == plan.brokers[0]:
+    if (
+        _selections.get(key) not in _probed_selections
+        or _selections[key].find_matching_broker_url(plan.brokers) == plan.brokers[0]
+    ):
         return False
-    _probed.remove(_made.pop(key))
+    _probed_selections.remove(_selections.pop(key))
     return True
 
 
-def _select_first_reachable(
+def _select_first_reachable_broker(
     plan: Plan, before: BrokerSelection | None, try_url: Probe | None
 ) -> BrokerSelection:
     """Select the first broker that accepts a connection, and report if it differs from the previous selection."""
-    refused: list[str] = []
+    failures: list[str] = []
     for number, url in enumerate(plan.brokers, start=1):
         reason = try_url(url) if try_url else probe_broker_with_settings(plan, url)
         if reason is None:
-            place = f"{number} of {len(plan.brokers)}"
-            because = f"{place}; {'; '.join(refused)}" if refused else f"{place}, it answers"
+            position = f"{number} of {len(plan.brokers)}"
+            because = f"{position}; {'; '.join(failures)}" if failures else f"{position}, it answers"
             selection = new_broker_selection(url, because)
             emit(
                 "app",
-                "broker.fell_back" if refused else "broker.chosen",
+                "broker.fell_back" if failures else "broker.chosen",
                 broker=selection.broker,
                 because=because,
             )
             if before is not None and before.broker != selection.broker:
                 emit("app", "broker.changed", broker=selection.broker, before=before.broker)
             return selection
-        refused.append(f"{url} cannot be reached: {reason}")
+        failures.append(f"{url} cannot be reached: {reason}")
     raise AppError(
         "APP-030",
-        f"none of the {len(plan.brokers)} brokers can be used: {'; '.join(refused)}.",
+        f"none of the {len(plan.brokers)} brokers can be used: {'; '.join(failures)}.",
         at=str(plan.source) if plan.source else None,
         known=plan.brokers,
         fix="start one of them, or add one that needs no server: sqlite:///.celeriac/broker.db",
     )
 
 
-def _warn_if_running_processes_use_other_broker(plan: Plan, selection: BrokerSelection) -> None:
+def _install_broker_mismatch_warning(plan: Plan, selection: BrokerSelection) -> None:
     """Warn before a task is sent if the project's running processes use another broker."""
     folder = plan.state_folder.absolute()
     checked_at = time.monotonic()
     reported: set[str] = set()
 
-    def compare_broker_selections(**_: object) -> None:
+    def warn_if_workers_use_other_broker(**_: object) -> None:
         nonlocal checked_at
         if (
             time.monotonic() - checked_at < _CHECK_INTERVAL_S
-            or _made.get((folder, plan.brokers)) is not selection
+            or _selections.get((folder, plan.brokers)) is not selection
         ):
             return
         checked_at = time.monotonic()
-        theirs = choices.active_broker_selection(folder)
-        if theirs is not None and theirs.broker not in (selection.broker, *reported):
-            reported.add(theirs.broker)
-            emit("app", "broker.differs", broker=selection.broker, theirs=theirs.broker, pid=theirs.pid)
+        active = choices.read_active_broker_selection(folder)
+        if active is not None and active.broker not in (selection.broker, *reported):
+            reported.add(active.broker)
+            emit("app", "broker.differs", broker=selection.broker, theirs=active.broker, pid=active.pid)
 
-    signals.before_task_publish.connect(compare_broker_selections, weak=False)
+    signals.before_task_publish.connect(warn_if_workers_use_other_broker, weak=False)
 
 
 def broker_unreachable_reason(

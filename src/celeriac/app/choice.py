@@ -43,7 +43,7 @@ class BrokerSelection(msgspec.Struct, frozen=True, kw_only=True):
     since: float
     pid: int
 
-    def find_selected_broker(self, brokers: tuple[str, ...]) -> str | None:
+    def find_matching_broker_url(self, brokers: tuple[str, ...]) -> str | None:
         """Return the URL in `brokers` that was selected, or None if there is none."""
         return next((url for url in brokers if redacted(url) == self.broker), None)
 
@@ -57,7 +57,7 @@ def new_broker_selection(broker: str, because: str) -> BrokerSelection:
 _lock_descriptors: dict[Path, int] = {}
 
 
-def active_broker_selection(folder: Path) -> BrokerSelection | None:
+def read_active_broker_selection(folder: Path) -> BrokerSelection | None:
     """Return the selection that the project's running processes use, or None if none is running.
 
     `folder` is the project's `.celeriac/`. If another process is selecting a broker, this waits for it.
@@ -71,10 +71,10 @@ def active_broker_selection(folder: Path) -> BrokerSelection | None:
         deadline = time.monotonic() + _SELECTION_TIMEOUT_S
         while not lock_file(descriptor, shared=True) and time.monotonic() < deadline:
             time.sleep(_LOCK_RETRY_S)
-        return last_broker_selection(folder)
+        return read_last_broker_selection(folder)
 
 
-def last_broker_selection(folder: Path) -> BrokerSelection | None:
+def read_last_broker_selection(folder: Path) -> BrokerSelection | None:
     """Return the most recent selection, even if no process is using it any more."""
     try:
         return msgspec.json.decode((folder / FILE).read_bytes(), type=BrokerSelection)
@@ -102,20 +102,20 @@ def lock_broker_selection(folder: Path, choose: Callable[[], BrokerSelection]) -
             time.sleep(_LOCK_RETRY_S)
         # Another process may have selected a broker between the two locks, so read the file again.
         lock_file(descriptor, shared=True, waits=True)
-        choice = last_broker_selection(folder)
-        if choice is None:  # The file has been deleted in the meantime.
-            choice = choose()
-            _write_selection_file(folder, choice)
+        selection = read_last_broker_selection(folder)
+        if selection is None:  # The file has been deleted in the meantime.
+            selection = choose()
+            _write_selection_file(folder, selection)
     except BaseException:
         os.close(descriptor)
         _lock_descriptors.pop(folder, None)
         raise
     _lock_descriptors[folder] = descriptor
-    return choice
+    return selection
 
 
-def _write_selection_file(folder: Path, choice: BrokerSelection) -> None:
-    private_files.replace_file(folder / FILE, msgspec.json.encode(choice))
+def _write_selection_file(folder: Path, selection: BrokerSelection) -> None:
+    private_files.replace_file_atomically(folder / FILE, msgspec.json.encode(selection))
 
 
 @contextmanager

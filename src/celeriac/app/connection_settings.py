@@ -12,16 +12,20 @@ from typing import Any
 
 from kombu.connection import Connection as KombuConnection
 
-from celeriac.app.brokers import forget_fallback_selection, select_broker_or_first
-from celeriac.app.settings import absolute_url, task_queues, transport_options
-from celeriac.compat.celery import forget_connections, has_used_broker
-from celeriac.compat.settings import WatchedDict, watch_assignments
+from celeriac.app.brokers import discard_fallback_broker_selection, select_reachable_broker_or_first_listed
+from celeriac.app.settings import (
+    broker_transport_options_from_plan,
+    build_kombu_queues,
+    make_sqlite_url_absolute,
+)
+from celeriac.compat.celery import clear_cached_pool_and_backend, has_used_broker
+from celeriac.compat.settings import ChangeNotifyingDict, call_on_setting_change
 from celeriac.flow import FlowControl
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.runtime import attach_runtime, runtime_of
 from celeriac.transports.connection import Connection
-from celeriac.transports.location import resolve_url
+from celeriac.transports.location import to_kombu_url_and_transport
 from celeriac.transports.settings import CONNECTION_SETTINGS
 
 _WATCHED = ("broker_url", *CONNECTION_SETTINGS)
@@ -30,15 +34,15 @@ _WATCHED = ("broker_url", *CONNECTION_SETTINGS)
 def broker_dependent_settings(plan: Plan) -> dict[str, Any]:
     """Return the default settings that differ between the brokers of a plan."""
     settings: dict[str, Any] = {
-        "broker_url": absolute_url(plan.broker, plan.folder),
-        "result_backend": absolute_url(plan.results, plan.folder),
+        "broker_url": make_sqlite_url_absolute(plan.broker, plan.folder),
+        "result_backend": make_sqlite_url_absolute(plan.results, plan.folder),
     }
     if plan.queues:
-        settings["task_queues"] = task_queues(plan)
+        settings["task_queues"] = build_kombu_queues(plan)
     return settings
 
 
-class ConnectionSettings:
+class BrokerSettingsDeriver:
     """Selects an app's broker and transport, and completes its transport options.
 
     Args:
@@ -55,39 +59,39 @@ class ConnectionSettings:
         self._derived_transport: str | None = None
         self._derived_options: dict[str, Any] = {}
         self._applied: list[Any] | None = None
-        self._options = WatchedDict({}, self._on_assignment)
+        self._options = ChangeNotifyingDict({}, self._rederive_settings_on_change)
         if self._selects_broker:
             # `config_from_object` replaces the settings with which the broker was selected.
             if runtime_of(app).plan is not declared and not has_used_broker(app):
-                forget_fallback_selection(declared)
-                forget_connections(app)
+                discard_fallback_broker_selection(declared)
+                clear_cached_pool_and_backend(app)
             self._select_broker()
 
-    def apply_and_watch(self) -> None:
+    def derive_settings_and_watch_for_changes(self) -> None:
         """Set the transport and its options now, and again whenever a connection setting changes."""
-        self._apply_transport()
-        watch_assignments(self._app.conf, self._on_assignment)
+        self._set_broker_transport_and_options()
+        call_on_setting_change(self._app.conf, self._rederive_settings_on_change)
 
     def _select_broker(self) -> None:
         app = self._app
-        self.plan = select_broker_or_first(self._declared, app.conf)
+        self.plan = select_reachable_broker_or_first_listed(self._declared, app.conf)
         attach_runtime(app, replace(runtime_of(app), plan=self.plan, gate=FlowControl(self.plan, app=app)))
 
-    def _read_watched_settings(self) -> list[Any]:
+    def _snapshot_connection_settings(self) -> list[Any]:
         values = (self._app.conf.get(name) for name in _WATCHED)
         return [copy(value) if isinstance(value, dict) else value for value in values]
 
-    def _on_assignment(self) -> None:
-        if self._applied is None or self._applied == self._read_watched_settings():
+    def _rederive_settings_on_change(self) -> None:
+        if self._applied is None or self._applied == self._snapshot_connection_settings():
             return
         self._applied = None  # Ignore this method's own assignments.
         try:
-            self._remove_derived_settings()
+            self._remove_derived_transport_settings()
             self._reselect_broker_after_fallback()
         finally:
-            self._apply_transport()
+            self._set_broker_transport_and_options()
 
-    def _remove_derived_settings(self) -> None:
+    def _remove_derived_transport_settings(self) -> None:
         conf = self._app.conf
         if self._derived_transport is not None and conf.broker_transport == self._derived_transport:
             conf.pop("broker_transport", None)
@@ -103,34 +107,36 @@ class ConnectionSettings:
         app, before = self._app, broker_dependent_settings(self.plan)
         if not self._selects_broker or app.conf.broker_url != before["broker_url"] or has_used_broker(app):
             return
-        if self.plan.because is None or forget_fallback_selection(self._declared):
+        if self.plan.because is None or discard_fallback_broker_selection(self._declared):
             self._select_broker()
             for name, value in broker_dependent_settings(self.plan).items():
                 if app.conf.get(name) == before[name]:
                     app.conf[name] = value
-            forget_connections(app)
+            clear_cached_pool_and_backend(app)
 
-    def _apply_transport(self) -> None:
+    def _set_broker_transport_and_options(self) -> None:
         app, conf = self._app, self._app.conf
         if isinstance(conf.broker_url, list | tuple):
             conf.broker_url = ";".join(conf.broker_url)
-        located = resolve_url(conf.broker_url or "")
+        resolved = to_kombu_url_and_transport(conf.broker_url or "")
         self._derived_transport = None
-        if located is not None and not conf.value_set_for("broker_transport"):
-            conf.broker_transport = self._derived_transport = located.transport
+        if resolved is not None and not conf.value_set_for("broker_transport"):
+            conf.broker_transport = self._derived_transport = resolved.transport
         # The app or its plan may name another transport for that broker, such as kombu's own.
-        is_ours = located is not None and conf.broker_transport == located.transport
-        if is_ours and app.amqp.Connection is KombuConnection:
+        uses_celeriac_transport = resolved is not None and conf.broker_transport == resolved.transport
+        if uses_celeriac_transport and app.amqp.Connection is KombuConnection:
             app.amqp.Connection = Connection
-        uses_plan_options = is_ours or capabilities_of(conf.broker_url or "").is_file
-        defaults = transport_options(self.plan) if uses_plan_options else {}
-        own = {
+        uses_plan_options = uses_celeriac_transport or capabilities_of(conf.broker_url or "").is_file
+        defaults = broker_transport_options_from_plan(self.plan) if uses_plan_options else {}
+        explicit_options = {
             **self.plan.celery.get("broker_transport_options", {}),
             **(conf.broker_transport_options or {}),
         }
-        self._derived_options = {name: value for name, value in defaults.items() if name not in own}
+        self._derived_options = {
+            name: value for name, value in defaults.items() if name not in explicit_options
+        }
         # The application may hold a reference to this dict.
         self._options.clear()
-        self._options.update(defaults | own)
+        self._options.update(defaults | explicit_options)
         conf.broker_transport_options = self._options
-        self._applied = self._read_watched_settings()
+        self._applied = self._snapshot_connection_settings()

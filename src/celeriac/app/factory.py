@@ -15,16 +15,20 @@ from celery.app.amqp import AMQP as CeleryAMQP  # noqa: N811 - a class, not a co
 from celery.app.defaults import SETTING_KEYS
 from kombu.utils.imports import symbol_by_name
 
-from celeriac.app.connection_settings import ConnectionSettings, broker_dependent_settings
-from celeriac.app.misrouting import warn_of_ignored_dotenv
+from celeriac.app.connection_settings import BrokerSettingsDeriver, broker_dependent_settings
+from celeriac.app.misrouting import warn_if_unloaded_dotenv_sets_other_broker
 from celeriac.app.settings import (
     SOFT_SHUTDOWN,
-    absolute_url,
-    beat_schedule,
+    build_beat_schedule,
     default_celery_settings,
+    make_sqlite_url_absolute,
 )
 from celeriac.backends import BACKENDS
-from celeriac.compat.celery import copy_customizations, current_apps, forget_connections
+from celeriac.compat.celery import (
+    clear_cached_pool_and_backend,
+    copy_amqp_options_and_queues,
+    default_and_current_apps,
+)
 from celeriac.deadletters import LetterPublisher
 from celeriac.errors import AppError, SecurityError
 from celeriac.events import emit
@@ -43,8 +47,8 @@ from celeriac.plan import (
     uses_message_security,
     verify,
 )
-from celeriac.plan.effective import register_settings
-from celeriac.publish.amqp import AMQP, drain_spool_in_workers
+from celeriac.plan.effective import register_celery_settings_source
+from celeriac.publish.amqp import AMQP, drain_spool_when_worker_is_ready
 from celeriac.publish.shared import SharedPublisher
 from celeriac.runtime import POLICIES_SETTING, Runtime, attach_runtime, plan_with_only_policies
 from celeriac.security import install_message_guard
@@ -52,11 +56,11 @@ from celeriac.tasks.policy import (
     apply_policies,
     apply_policy_to_bound_tasks,
     apply_policy_to_new_tasks,
-    merge_policy,
+    merge_declared_policy_with_plan,
 )
 from celeriac.transports.rabbitmq.crashes import RabbitMQCrashCounter
-from celeriac.transports.rabbitmq.delays import RabbitMQDelays
-from celeriac.worker.check import limit_decompression
+from celeriac.transports.rabbitmq.delays import RabbitMQTaskDelayer
+from celeriac.worker.validation import install_size_limited_decompressors
 
 #: Celeriac's replacement for each of Celery's default task classes, which depend on the web framework.
 _TASKS = {
@@ -83,12 +87,12 @@ def create_app(plan: Plan | Path | str | None = None, **conf: Any) -> Celery:
         PlanError: If the plan is invalid.
         AppError: If Celery has no setting with one of the given names.
     """
-    plan = _resolve_plan(plan)
-    _require_settings(conf, "create_app()")
+    plan = _load_or_validate_plan(plan)
+    _reject_unknown_celery_settings(conf, "create_app()")
     app = Celery(plan.name)
     app.task_cls = _TASKS.get(app.task_cls, app.task_cls)
     app.conf.update(conf)
-    return _install_runtime(app, plan)
+    return _install_celeriac_on_app(app, plan)
 
 
 def adopt(app: Celery, plan: Plan | Path | str | None = None) -> Celery:
@@ -123,21 +127,21 @@ def adopt(app: Celery, plan: Plan | Path | str | None = None) -> Celery:
             fix="call celeriac.adopt() only once for each app",
         )
     app.task_cls = _TASKS.get(app.task_cls, app.task_cls)
-    resolved = _resolve_plan(plan)
-    # If messages must be protected, `enable_security` refuses an app that may already have sent some without
-    # protection.
-    stock_amqp = None if uses_message_security(resolved) else _remove_stock_amqp(app)
-    _install_runtime(app, resolved)
+    resolved = _load_or_validate_plan(plan)
+    # If messages must be protected, `enable_message_encryption_and_signing` refuses an app that may already have sent
+    # some without protection.
+    stock_amqp = None if uses_message_security(resolved) else _pop_cached_celery_amqp_instance(app)
+    _install_celeriac_on_app(app, resolved)
     if app.configured:
         apply_policy_to_bound_tasks(app)
     if stock_amqp is not None:
-        copy_customizations(stock_amqp, app.amqp)
+        copy_amqp_options_and_queues(stock_amqp, app.amqp)
         if app.configured:
-            forget_connections(app)
+            clear_cached_pool_and_backend(app)
     return app
 
 
-def _remove_stock_amqp(app: Celery) -> CeleryAMQP | None:
+def _pop_cached_celery_amqp_instance(app: Celery) -> CeleryAMQP | None:
     """Remove and return Celery's own `app.amqp`, if the app has created it. It would send without the plan."""
     cached = vars(app)
     if type(cached.get("amqp")) is not CeleryAMQP:
@@ -147,7 +151,7 @@ def _remove_stock_amqp(app: Celery) -> CeleryAMQP | None:
     return cached.pop("amqp")
 
 
-def _require_settings(names: Iterable[str], at: str) -> None:
+def _reject_unknown_celery_settings(names: Iterable[str], at: str) -> None:
     for name in names:
         if name not in SETTING_KEYS:
             close = get_close_matches(name, sorted(SETTING_KEYS), n=1)
@@ -160,50 +164,50 @@ def _require_settings(names: Iterable[str], at: str) -> None:
             )
 
 
-def _resolve_plan(plan: Plan | Path | str | None) -> Plan:
+def _load_or_validate_plan(plan: Plan | Path | str | None) -> Plan:
     if isinstance(plan, Plan):
         return verify(plan)
     path = plan if plan is not None else os.environ.get(PLAN_VARIABLE) or find_plan(Path.cwd())
     if path is None:
         return Plan(folder=Path.cwd())
     resolved = read_plan(path)
-    warn_of_ignored_dotenv(resolved)
+    warn_if_unloaded_dotenv_sets_other_broker(resolved)
     return resolved
 
 
-def _prepare_flow_control(sender: Any, **_: Any) -> None:
-    gate = getattr(getattr(sender.app, "celeriac", None), "gate", None)
-    if isinstance(gate, FlowControl):
-        gate.preload_store_driver()
+def _preload_flow_control_store_driver(sender: Any, **_: Any) -> None:
+    flow_control = getattr(getattr(sender.app, "celeriac", None), "gate", None)
+    if isinstance(flow_control, FlowControl):
+        flow_control.preload_store_driver()
 
 
-def _enable_transactional_sending(app: Celery) -> None:
+def _install_outbox_relay_in_workers(app: Celery) -> None:
     # Import SQLAlchemy only if the plan has an outbox.
-    symbol_by_name("celeriac.publish.outbox.relay:relay_outbox_in_workers")(app)
+    symbol_by_name("celeriac.publish.outbox.relay:start_relay_when_worker_is_ready")(app)
 
 
-def _prepare_worker_on_init(**kwargs: Any) -> None:
+def _prepare_executor_on_worker_init(**kwargs: Any) -> None:
     # Only workers import the executors.
-    symbol_by_name("celeriac.pools.startup:prepare_worker")(**kwargs)
+    symbol_by_name("celeriac.pools.startup:on_worker_init")(**kwargs)
 
 
-def _prepare_live_inspection(**_: Any) -> None:
+def _enable_task_stack_and_log_inspection(**_: Any) -> None:
     # Only workers need these control commands and their imports.
-    symbol_by_name("celeriac.app.live:prepare_live_inspection")()
+    symbol_by_name("celeriac.app.live:enable_stack_dumps_and_log_buffering")()
 
 
-def _install_runtime(app: Celery, plan: Plan) -> Celery:
+def _install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
     """Install Celeriac's runtime on the app, and apply the settings once Celery has loaded its configuration."""
-    _require_settings(plan.celery, f"{plan.source}, [celery]" if plan.source else "Plan.celery")
+    _reject_unknown_celery_settings(plan.celery, f"{plan.source}, [celery]" if plan.source else "Plan.celery")
     _set_default_app_if_unset(app)
-    register_settings(plan, app, attrgetter("conf"))
-    delays = RabbitMQDelays(
+    register_celery_settings_source(plan, app, attrgetter("conf"))
+    delays = RabbitMQTaskDelayer(
         app.connection_for_write,
         SharedPublisher(app).publish,
         lambda: app.conf.broker_native_delayed_delivery_queue_type,
         plan.broker_api or (plan.flower.broker_api if plan.flower else None),
     )
-    deaths = RabbitMQCrashCounter(app.connection_for_write)
+    crash_counter = RabbitMQCrashCounter(app.connection_for_write)
     attach_runtime(
         app,
         Runtime(
@@ -211,7 +215,7 @@ def _install_runtime(app: Celery, plan: Plan) -> Celery:
             LetterPublisher(app, plan.letters.queue),
             FlowControl(plan, app=app),
             delays=delays,
-            deaths=deaths,
+            deaths=crash_counter,
         ),
     )
     if app.amqp_cls == Celery.amqp_cls and "amqp" not in vars(app):
@@ -219,20 +223,28 @@ def _install_runtime(app: Celery, plan: Plan) -> Celery:
     if app.control_cls == Celery.control_cls and "control" not in vars(app):
         app.control_cls = _CONTROL
     if plan.sending.spool is not None:
-        drain_spool_in_workers(app)
+        drain_spool_when_worker_is_ready(app)
     if plan.outbox_url is not None:
-        _enable_transactional_sending(app)
+        _install_outbox_relay_in_workers(app)
     if len(plan.brokers) > 1:
         app.steps["worker"].add(symbol_by_name("celeriac.app.pending.forwarding:ForwardingStep"))
-    enable_security(app, plan)
+    enable_message_encryption_and_signing(app, plan)
     app.conf[POLICIES_SETTING] = plan_with_only_policies(plan)
     # This applies to every process, because the recorder reads the messages that workers could not decompress.
-    limit_decompression()
+    install_size_limited_decompressors()
     observe(app, plan)
-    signals.worker_init.connect(select_consumer_class, weak=False, dispatch_uid="celeriac.app.factory")
-    signals.worker_init.connect(_prepare_live_inspection, weak=False, dispatch_uid="celeriac.app.live")
-    signals.worker_init.connect(_prepare_flow_control, weak=False, dispatch_uid="celeriac.app.flow")
-    signals.worker_init.connect(_prepare_worker_on_init, weak=False, dispatch_uid="celeriac.app.startup")
+    signals.worker_init.connect(
+        select_pool_and_consumer_classes, weak=False, dispatch_uid="celeriac.app.factory"
+    )
+    signals.worker_init.connect(
+        _enable_task_stack_and_log_inspection, weak=False, dispatch_uid="celeriac.app.live"
+    )
+    signals.worker_init.connect(
+        _preload_flow_control_store_driver, weak=False, dispatch_uid="celeriac.app.flow"
+    )
+    signals.worker_init.connect(
+        _prepare_executor_on_worker_init, weak=False, dispatch_uid="celeriac.app.startup"
+    )
     install_pause_watcher(app)
     install_sweeper(app)
     app.steps["worker"].add("celeriac.app.pending.predecessors:PredecessorStep")
@@ -240,20 +252,20 @@ def _install_runtime(app: Celery, plan: Plan) -> Celery:
         enable_task_events(app)
 
     # Celery loads the app's own configuration on first use, which may be much later.
-    def complete_configuration(**_: Any) -> None:
-        _finish_configuration(app, plan)
+    def apply_plan_after_app_configured(**_: Any) -> None:
+        _apply_plan_settings_to_app(app, plan)
         apply_policy_to_new_tasks(app)
 
-    def on_app_finalized(**_: Any) -> None:
+    def apply_task_policies_on_finalize(**_: Any) -> None:
         apply_policies(app)
 
     events: Any = app
-    events.on_after_configure.connect(complete_configuration, weak=False)
-    events.on_after_finalize.connect(on_app_finalized, weak=False)
+    events.on_after_configure.connect(apply_plan_after_app_configured, weak=False)
+    events.on_after_finalize.connect(apply_task_policies_on_finalize, weak=False)
     if app.configured:
-        complete_configuration()
+        apply_plan_after_app_configured()
     if app.finalized:
-        on_app_finalized()
+        apply_task_policies_on_finalize()
         _warn_of_tasks_bound_before_adoption(app)
     return app
 
@@ -263,26 +275,26 @@ def _set_default_app_if_unset(app: Celery) -> None:
 
     Celery's implicit fallback app does not count, because it would publish to amqp://localhost.
     """
-    default, _ = current_apps()
-    is_stopgap = default is None or (
+    default, _ = default_and_current_apps()
+    is_implicit_default = default is None or (
         (default.main, default.set_as_current) == ("default", False) and not default.conf.broker_url
     )
-    if app.set_as_current and is_stopgap:
+    if app.set_as_current and is_implicit_default:
         app.set_default()
 
 
 def _warn_of_tasks_bound_before_adoption(app: Celery) -> None:
     """Warn about tasks that were bound before adoption, and therefore do not use `acks_late`."""
-    early = [
+    early_ack_tasks = [
         name for name, task in app.tasks.items() if not task.acks_late and not name.startswith("celery.")
     ]
-    if early and app.conf.task_acks_late:
-        emit("app", "app.early_tasks", tasks=", ".join(sorted(early)))
+    if early_ack_tasks and app.conf.task_acks_late:
+        emit("app", "app.early_tasks", tasks=", ".join(sorted(early_ack_tasks)))
 
 
-def _finish_configuration(app: Celery, plan: Plan) -> None:
+def _apply_plan_settings_to_app(app: Celery, plan: Plan) -> None:
     conf = app.conf
-    connection_settings = ConnectionSettings(app, plan)
+    connection_settings = BrokerSettingsDeriver(app, plan)
     plan = connection_settings.plan
     settings: dict[str, Any] = {
         **default_celery_settings(plan),
@@ -292,18 +304,21 @@ def _finish_configuration(app: Celery, plan: Plan) -> None:
     }
     if not conf.value_set_for(SOFT_SHUTDOWN):
         limit_shutdown_to_one_grace_period(app)
-    _apply_defaults(conf, settings, plan)
+    _apply_settings_not_set_by_app(conf, settings, plan)
     if plan == Plan(folder=plan.folder) and conf.broker_url == settings["broker_url"]:
         emit("app", "app.no_plan", folder=plan.folder.absolute(), broker=conf.broker_url)
     conf.include = [*conf.include, *(name for name in plan.imports if name not in conf.include)]
-    conf.task_routes = [*_normalize_routes(conf.task_routes), Router(plan_with_only_policies(plan))]
-    conf.beat_schedule = {**beat_schedule(plan), **conf.beat_schedule}
+    conf.task_routes = [
+        *_task_routes_as_list(conf.task_routes),
+        TaskPolicyRouter(plan_with_only_policies(plan)),
+    ]
+    conf.beat_schedule = {**build_beat_schedule(plan), **conf.beat_schedule}
     # Celery checks the loader before its global table of backends, so other apps in this process are not affected.
     app.loader.override_backends = {**BACKENDS, **app.loader.override_backends}
-    connection_settings.apply_and_watch()
+    connection_settings.derive_settings_and_watch_for_changes()
 
 
-def _apply_defaults(conf: Any, settings: dict[str, Any], plan: Plan) -> None:
+def _apply_settings_not_set_by_app(conf: Any, settings: dict[str, Any], plan: Plan) -> None:
     """Apply the settings that the app has not set. Warn if it overrides the plan's broker or result backend."""
     if isinstance(conf.broker_url, list | tuple):
         # The addresses belong to one cluster. Other code expects them as one string, in kombu's format.
@@ -313,32 +328,32 @@ def _apply_defaults(conf: Any, settings: dict[str, Any], plan: Plan) -> None:
             conf[name] = value
         elif name not in ("broker_url", "result_backend") or not plan.source:
             continue
-        elif absolute_url(conf[name] or "", plan.folder) == value:
+        elif make_sqlite_url_absolute(conf[name] or "", plan.folder) == value:
             conf[name] = value
         else:
             emit("app", "app.overrules_plan", setting=name, plan=str(plan.source))
 
 
-def _normalize_routes(configured: Any) -> list[Any]:
+def _task_routes_as_list(configured: Any) -> list[Any]:
     """Normalize the `task_routes` setting to a list."""
     if not configured:
         return []
     return list(configured) if isinstance(configured, list | tuple) else [configured]
 
 
-def select_consumer_class(sender: Any, **_: Any) -> None:
+def select_pool_and_consumer_classes(sender: Any, **_: Any) -> None:
     """Select the consumer class that the worker's executor requires. Connected to `worker_init`."""
     pool = concurrency.get_implementation(sender.pool_cls)
     if pool.__module__ == "celery.concurrency.prefork":
         sender.pool_cls = symbol_by_name("celeriac.pools.prefork:TaskPool")
     # Use an attribute of the class, because importing the executors would slow down every sender.
-    casting = getattr(pool, "casting", None)
-    if casting is not None:
-        sender.consumer_cls = symbol_by_name(casting)(symbol_by_name(sender.consumer_cls))
+    consumer_factory = getattr(pool, "casting", None)
+    if consumer_factory is not None:
+        sender.consumer_cls = symbol_by_name(consumer_factory)(symbol_by_name(sender.consumer_cls))
 
 
 #: A weak collection, so that the signal does not keep an unused app and its connections alive.
-_granted: weakref.WeakSet[Celery] = weakref.WeakSet()
+_apps_with_soft_shutdown: weakref.WeakSet[Celery] = weakref.WeakSet()
 
 
 def limit_shutdown_to_one_grace_period(app: Celery) -> None:
@@ -347,17 +362,19 @@ def limit_shutdown_to_one_grace_period(app: Celery) -> None:
     SIGQUIT alone gives tasks the pool's grace period. SIGQUIT after SIGTERM stops them immediately.
     """
 
-    _granted.add(app)
-    signals.worker_shutting_down.connect(_mark_grace_period_used, dispatch_uid=SOFT_SHUTDOWN)
+    _apps_with_soft_shutdown.add(app)
+    signals.worker_shutting_down.connect(
+        _disable_soft_shutdown_after_warm_shutdown, dispatch_uid=SOFT_SHUTDOWN
+    )
 
 
-def _mark_grace_period_used(how: str, **_: Any) -> None:
+def _disable_soft_shutdown_after_warm_shutdown(how: str, **_: Any) -> None:
     if how == "Warm":
-        for app in list(_granted):
+        for app in list(_apps_with_soft_shutdown):
             app.conf[SOFT_SHUTDOWN] = 0.0
 
 
-def enable_security(app: Any, plan: Plan) -> None:
+def enable_message_encryption_and_signing(app: Any, plan: Plan) -> None:
     """Enable the plan's encryption and signing on the app.
 
     Raises:
@@ -375,14 +392,14 @@ def enable_security(app: Any, plan: Plan) -> None:
             fix="call celeriac.adopt(app) before anything is sent, and do not replace the app's amqp class",
         )
 
-    def policy_of(name: str) -> Policy:
-        own = getattr(app.tasks.get(name), "policy", None)
-        return own if isinstance(own, Policy) else policy_for(plan, name)
+    def policy_for_task_name(name: str) -> Policy:
+        declared_policy = getattr(app.tasks.get(name), "policy", None)
+        return declared_policy if isinstance(declared_policy, Policy) else policy_for(plan, name)
 
-    install_message_guard(app, plan, policy_of)
+    install_message_guard(app, plan, policy_for_task_name)
 
 
-class Router:
+class TaskPolicyRouter:
     """A Celery router that applies task policies. Options passed to `apply_async` take precedence."""
 
     def __init__(self, plan: Plan) -> None:
@@ -397,6 +414,8 @@ class Router:
     def route_from_policy(self, name: str, task: Any) -> dict[str, Any] | None:
         """Return the route for a task. It depends only on the task's name and policy, not on its arguments."""
         declared = getattr(task, "policy", None)
-        policy = merge_policy(self._plan, name, declared if isinstance(declared, Policy) else None)
+        policy = merge_declared_policy_with_plan(
+            self._plan, name, declared if isinstance(declared, Policy) else None
+        )
         route = {"queue": policy.queue, "priority": policy.priority}
         return {field: value for field, value in route.items() if value is not None} or None

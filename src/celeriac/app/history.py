@@ -20,7 +20,7 @@ _TIMEOUT_S = 8.0
 
 
 @contextmanager
-def recording_history(plan: Plan, app: Celery) -> Iterator[Callable[[], object]]:
+def record_task_history_in_background(plan: Plan, app: Celery) -> Iterator[Callable[[], object]]:
     """Record task history and queue depths during the block, if the plan has `[records]`.
 
     Yields:
@@ -61,9 +61,9 @@ def _record_queue_depths_periodically(
     while not is_stopping.is_set():
         try:
             with PendingTasks(plan, lambda: app) as pending:
-                census = pending.count(["ready"])
+                counts = pending.count(["ready"])
             # An unknown depth is left out, so that the chart has a gap instead of a zero.
-            depths = {queue: census.total(queue, "ready") for queue in {*plan.queues, *census.queues}}
+            depths = {queue: counts.total(queue, "ready") for queue in {*plan.queues, *counts.queues}}
             stats.record_queue_depths({queue: depth for queue, depth in depths.items() if depth is not None})
         except Exception as error:  # whatever fails, the next sample may succeed
             emit("observe", "recorder.waiting", pause_s=_SAMPLE_EVERY_S, error=error)

@@ -15,19 +15,19 @@ from celeriac.observe import task_lines
 from celeriac.pools import stacks
 
 
-def prepare_live_inspection(**_: Any) -> None:
+def enable_stack_dumps_and_log_buffering(**_: Any) -> None:
     """Enable stack dumps and log buffering for this worker's tasks. Call this before the pool forks."""
     stacks.install_stack_dump_handler()
-    task_lines.start_buffering()
+    task_lines.start_buffering_log_lines()
 
 
-def describe_running_task(panel: Any, task_id: str, **_: Any) -> dict[str, Any]:
+def report_task_stack_and_log_lines(panel: Any, task_id: str, **_: Any) -> dict[str, Any]:
     """Report the current stack and the latest log lines of one of this worker's tasks."""
     lines = msgspec.to_builtins(task_lines.recent_task_log_lines(task_id))
     return {"stack": stacks.running_task_stack(panel.consumer.pool, task_id), "lines": lines}
 
 
-def describe_worker(_panel: Any, **_: Any) -> dict[str, Any]:
+def report_worker_versions_and_memory(_panel: Any, **_: Any) -> dict[str, Any]:
     """Report this worker's versions, and the resident memory of it and its child processes."""
     import psutil  # noqa: PLC0415 - most workers are never asked
 
@@ -39,5 +39,7 @@ def describe_worker(_panel: Any, **_: Any) -> dict[str, Any]:
     return {"versions": versions, "memory_bytes": memory_bytes}
 
 
-inspect_command(name="celeriac_worker")(describe_worker)
-inspect_command(name="celeriac_live", args=[("task_id", str)], signature="<task_id>")(describe_running_task)
+inspect_command(name="celeriac_worker")(report_worker_versions_and_memory)
+inspect_command(name="celeriac_live", args=[("task_id", str)], signature="<task_id>")(
+    report_task_stack_and_log_lines
+)

@@ -14,8 +14,8 @@ from celery import Celery, signals
 from celery.app.utils import find_app
 
 from celeriac.app.factory import adopt, create_app
-from celeriac.app.misrouting import find_foreign_apps, warn_of_ignored_dotenv
-from celeriac.compat.celery import has_own_app
+from celeriac.app.misrouting import check_tasks_owned_by_other_apps, warn_if_unloaded_dotenv_sets_other_broker
+from celeriac.compat.celery import has_user_created_app
 from celeriac.errors import AppError
 from celeriac.events import emit
 from celeriac.plan import PLAN_VARIABLE, Plan, find_plan, read_plan
@@ -39,7 +39,7 @@ def load_app(plan: Plan, app_path: str | None = None) -> Celery:
         sys.path.insert(0, folder)
     if path is None:
         return create_app(plan)
-    app = _find_app(path, plan)
+    app = _import_celery_app(path, plan)
     if isinstance(getattr(app, "celeriac", None), Runtime):
         return app
     return adopt(app, plan)
@@ -51,18 +51,18 @@ _loading_default = threading.RLock()
 def load_default_app() -> None:
     """Load the app of the nearest plan and make it the default app, unless the program already has an app."""
     with _loading_default:
-        if has_own_app():
+        if has_user_created_app():
             return
         path = os.environ.get(PLAN_VARIABLE) or find_plan(Path.cwd())
         if path is None:
             create_app()
             return
         plan = read_plan(path)
-        warn_of_ignored_dotenv(plan)
+        warn_if_unloaded_dotenv_sets_other_broker(plan)
         load_app(plan)
 
 
-def prepare_for_pool(app: Celery, plan: Plan, pool: str) -> None:
+def configure_app_for_worker_pool(app: Celery, plan: Plan, pool: str) -> None:
     """Apply the pool's settings that have no `celery worker` option, and report misrouted tasks at startup."""
     if (order := plan.pools[pool].queue_order) is not None:
         app.conf.broker_transport_options = {
@@ -70,23 +70,23 @@ def prepare_for_pool(app: Celery, plan: Plan, pool: str) -> None:
             "queue_order_strategy": order,
         }
 
-    def report_foreign_apps(**_: Any) -> None:
-        for problem in find_foreign_apps(app, plan):
+    def warn_of_other_apps_that_own_tasks(**_: Any) -> None:
+        for problem in check_tasks_owned_by_other_apps(app, plan):
             emit("app", "app.misconfigured", problem=f"{problem.code} {problem.message} Fix: {problem.fix}")
 
     if plan.pools[pool].app is None:
-        signals.worker_ready.connect(report_foreign_apps, weak=False)
+        signals.worker_ready.connect(warn_of_other_apps_that_own_tasks, weak=False)
 
 
-def _find_app(path: str, plan: Plan) -> Celery:
-    at = _app_location_in_plan(path, plan) or f'"{path}"'
+def _import_celery_app(path: str, plan: Plan) -> Celery:
+    at = _plan_key_that_names_app(path, plan) or f'"{path}"'
     try:
         found = find_app(path)
     except ModuleNotFoundError as error:
         if error.name == path and ":" in path:  # Celery's last guess, after the module had no such variable
-            raise _no_app_error(path, at) from error
-        looked_for = path.partition(":")[0]
-        if error.name is None or not f"{looked_for}.".startswith(f"{error.name}."):
+            raise _app_not_found_error(path, at) from error
+        module_name = path.partition(":")[0]
+        if error.name is None or not f"{module_name}.".startswith(f"{error.name}."):
             raise AppError(
                 "APP-004",
                 f'importing the app "{path}" failed: {error}',
@@ -97,11 +97,11 @@ def _find_app(path: str, plan: Plan) -> Celery:
             "APP-003",
             f'the app "{path}" cannot be loaded: there is no module "{error.name}"',
             at=at,
-            known=importable_modules(plan.folder),
+            known=list_top_level_project_modules(plan.folder),
             fix="write it as for `celery -A`: proj, proj.celery or proj.celery:app",
         ) from error
     except AttributeError as error:
-        raise _no_app_error(path, at) from error
+        raise _app_not_found_error(path, at) from error
     except ImportError as error:
         raise AppError(
             "APP-004",
@@ -119,7 +119,7 @@ def _find_app(path: str, plan: Plan) -> Celery:
     return found
 
 
-def _app_location_in_plan(path: str, plan: Plan) -> str | None:
+def _plan_key_that_names_app(path: str, plan: Plan) -> str | None:
     """Return the location at which the plan names this app, or None if it does not."""
     keys = {pool.app: f"[pools.{name}].app" for name, pool in plan.pools.items()} | {
         plan.app: "[celeriac].app"
@@ -127,7 +127,7 @@ def _app_location_in_plan(path: str, plan: Plan) -> str | None:
     return f"{plan.source}, {keys[path]}" if plan.source and path in keys else None
 
 
-def _no_app_error(path: str, at: str) -> AppError:
+def _app_not_found_error(path: str, at: str) -> AppError:
     return AppError(
         "APP-005",
         f'no Celery app was found at "{path}"',
@@ -136,7 +136,7 @@ def _no_app_error(path: str, at: str) -> AppError:
     )
 
 
-def importable_modules(folder: Path) -> list[str]:
+def list_top_level_project_modules(folder: Path) -> list[str]:
     """Return the names of the modules and packages in the project's directory."""
     if not folder.is_dir():
         return []
@@ -146,7 +146,7 @@ def importable_modules(folder: Path) -> list[str]:
 
 
 @contextmanager
-def hide_optional_package(package: str) -> Iterator[None]:
+def block_package_import_temporarily(package: str) -> Iterator[None]:
     """Make imports of an optional package fail during the block, unless it is already imported."""
     if package in sys.modules:
         yield
@@ -169,7 +169,7 @@ def run_worker(app: Any, options: Sequence[str]) -> int:
     """
     # Imported here to save memory in processes that only need the app. Pygments (1.6 MB) is used only by other
     # commands.
-    with hide_optional_package("pygments"):
+    with block_package_import_temporarily("pygments"):
         from celery.bin.base import CLIContext  # noqa: PLC0415
         from celery.bin.worker import worker  # noqa: PLC0415
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from celery import Celery, Task
 from celery.local import Proxy
 
-from celeriac.app.settings import absolute_url
+from celeriac.app.settings import make_sqlite_url_absolute
 from celeriac.errors import PlanError
 from celeriac.events import emit
 from celeriac.plan import Plan, read_plan
@@ -20,7 +20,7 @@ from celeriac_probe import dotenv
 _reported_files: set[Path] = set()
 
 
-def warn_of_ignored_dotenv(plan: Plan) -> None:
+def warn_if_unloaded_dotenv_sets_other_broker(plan: Plan) -> None:
     """Log a warning, once per process, if an unloaded `.env` beside the plan selects a different broker."""
     path = plan.folder.absolute() / ".env"
     if plan.source is None or path in _reported_files or not os.path.isfile(path):  # noqa: PTH113 - never raises
@@ -31,16 +31,16 @@ def warn_of_ignored_dotenv(plan: Plan) -> None:
     except PlanError:
         # Other tools have their own syntax for this file, and nobody asked Celeriac to load it.
         return
-    if _broker_urls(intended) != _broker_urls(plan):
+    if _absolute_broker_urls(intended) != _absolute_broker_urls(plan):
         _reported_files.add(path)
         emit("app", "app.dotenv_ignored", path=path, theirs=intended.broker, broker=plan.broker)
 
 
-def _broker_urls(plan: Plan) -> list[str]:
-    return [absolute_url(url, plan.folder) for url in plan.broker_urls]
+def _absolute_broker_urls(plan: Plan) -> list[str]:
+    return [make_sqlite_url_absolute(url, plan.folder) for url in plan.broker_urls]
 
 
-def find_foreign_apps(app: Celery, plan: Plan) -> list[PlanError]:
+def check_tasks_owned_by_other_apps(app: Celery, plan: Plan) -> list[PlanError]:
     """Return a warning for each other Celery app that owns tasks in the modules that the plan imports.
 
     Workers run such tasks, but `delay()` publishes them with the other app's broker and routes. The task modules
@@ -70,7 +70,7 @@ def _other_apps_with_tasks(app: Celery, plan: Plan) -> dict[Celery, str]:
             owner = task.app
             if owner is not app and not isinstance(getattr(owner, "celeriac", None), Runtime):
                 owners.setdefault(owner, name)
-    return {owner: _import_path(owner, name) for owner, name in owners.items()}
+    return {owner: _find_import_path_of_app(owner, name) for owner, name in owners.items()}
 
 
 def _tasks_in_module(module_name: str) -> Iterator[Task]:
@@ -83,7 +83,7 @@ def _tasks_in_module(module_name: str) -> Iterator[Task]:
             yield value
 
 
-def _import_path(app: Celery, task_module: str) -> str:
+def _find_import_path_of_app(app: Celery, task_module: str) -> str:
     for name in (task_module, *list(sys.modules)):
         for variable, value in list(getattr(sys.modules.get(name), "__dict__", {}).items()):
             if value is app and name.partition(".")[0] != "celery":

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from celery import Celery
 
 from celeriac.app.pending import PendingTasks
-from celeriac.app.pending.demand import zero_paused_queues
+from celeriac.app.pending.demand import zero_counts_of_paused_queues
 from celeriac.events import emit
 from celeriac.pending import PendingCounts
 from celeriac.plan import Plan
@@ -20,7 +20,7 @@ from celeriac.transports.admin import BrokerAdmin, QueueState
 from celeriac.transports.registry import open_admin
 from celeriac.transports.settings import BrokerSettings
 
-LOOK_EVERY_S = 1.0
+POLL_INTERVAL_S = 1.0
 #: An older snapshot is not used for scaling decisions.
 STALE_S = 10.0
 
@@ -32,13 +32,13 @@ class QueueSnapshot(NamedTuple):
     sights: Sequence[QueueSample]
 
 
-def max_waits_s(plan: Plan, queues: Sequence[str]) -> dict[str, float | None]:
+def max_wait_seconds_by_queue(plan: Plan, queues: Sequence[str]) -> dict[str, float | None]:
     """Return each queue's `max_wait` in seconds, or None if it has none."""
     waits = {name: plan.queues[name].max_wait for name in queues if name in plan.queues}
     return {name: wait.total_seconds() if (wait := waits.get(name)) else None for name in queues}
 
 
-class QueueWatcher:
+class QueueBacklogPoller:
     """Polls the broker in a background thread and keeps the latest result.
 
     Args:
@@ -55,8 +55,8 @@ class QueueWatcher:
         self._loop = BackgroundLoop(
             "queue watcher",
             self._poll_queues,
-            LOOK_EVERY_S,
-            first_delay_s=LOOK_EVERY_S,
+            POLL_INTERVAL_S,
+            first_delay_s=POLL_INTERVAL_S,
             on_error=lambda error: emit(
                 room, "scale.blind", error=str(error).strip() or type(error).__name__
             ),
@@ -83,15 +83,16 @@ class QueueWatcher:
         states = {state.name: state for state in self._admin.queues(self._queues)}
         queues = [states.get(name) or QueueState(name=name, ready=0, consumers=0) for name in self._queues]
         # Workers release due work from the other stores, so those only matter for a queue that has no worker.
-        elsewhere = PendingCounts()
+        other_store_counts = PendingCounts()
         if not all(queue.consumers for queue in queues):
             self._pending = self._pending or PendingTasks(plan, lambda: self._app)
-            elsewhere = self._pending.count(["blocked", "staged"], with_broker=False)
+            other_store_counts = self._pending.count(["blocked", "staged"], with_broker=False)
         runnable = {
-            queue.name: queue.ready + queue.due + elsewhere.runnable_count(queue.name) for queue in queues
+            queue.name: queue.ready + queue.due + other_store_counts.runnable_count(queue.name)
+            for queue in queues
         }
-        runnable = zero_paused_queues(plan, runnable)
-        sights = [
+        runnable = zero_counts_of_paused_queues(plan, runnable)
+        samples = [
             QueueSample(
                 name=queue.name,
                 messages=runnable[queue.name],
@@ -100,4 +101,4 @@ class QueueWatcher:
             )
             for queue in queues
         ]
-        self._latest = QueueSnapshot(time.monotonic(), sights)
+        self._latest = QueueSnapshot(time.monotonic(), samples)

@@ -11,7 +11,7 @@ from kombu.entity import Exchange, Queue
 
 from celeriac.plan import Plan, Schedule
 from celeriac.plan.brokers import capabilities_of
-from celeriac.plan.model import queue_type, queues_with_priorities
+from celeriac.plan.model import queues_receiving_prioritized_tasks, rabbitmq_queue_type
 from celeriac.schedule import PlannedSchedule
 
 SOFT_SHUTDOWN = "worker_soft_shutdown_timeout"
@@ -128,7 +128,7 @@ def default_celery_settings(plan: Plan) -> dict[str, Any]:
         setting.name: setting.value for setting in SETTINGS if setting.name in SETTING_KEYS
     }
     settings["task_default_queue"] = plan.default_queue
-    settings[SOFT_SHUTDOWN] = _shortest_grace_s(plan)
+    settings[SOFT_SHUTDOWN] = _shortest_pool_grace_period_s(plan)
     if plan.sending.spool is None:
         # Celery's three tries are over in half a second; a failover takes longer, and the deadline allows for it.
         settings["task_publish_retry_policy"] = {
@@ -143,26 +143,30 @@ def default_celery_settings(plan: Plan) -> dict[str, Any]:
     return settings
 
 
-def _shortest_grace_s(plan: Plan) -> float:
+def _shortest_pool_grace_period_s(plan: Plan) -> float:
     # The app does not know which pool its worker belongs to, so use a grace period that fits every pool.
     graces = [pool.grace for pool in plan.pools.values()]
     return min(graces).total_seconds() if graces else 60.0
 
 
-_GREATEST_PRIORITY = 9
+_MAX_PRIORITY = 9
 
 
-def task_queues(plan: Plan) -> list[Queue]:
+def build_kombu_queues(plan: Plan) -> list[Queue]:
     """Return a kombu `Queue` for each queue in the plan, bound to an exchange with the same name."""
     has_arguments = capabilities_of(plan.broker).declares_bounds
     # A quorum queue with this argument is refused.
-    ordered = [name for name in queues_with_priorities(plan) if queue_type(plan, name) == "classic"]
+    priority_queues = [
+        name
+        for name in queues_receiving_prioritized_tasks(plan)
+        if rabbitmq_queue_type(plan, name) == "classic"
+    ]
     return [
         Queue(
             name,
             Exchange(name, type="direct"),
             routing_key=name,
-            max_priority=_GREATEST_PRIORITY if has_arguments and name in ordered else None,
+            max_priority=_MAX_PRIORITY if has_arguments and name in priority_queues else None,
             # Other brokers take the limit from a transport option. RabbitMQ drops the oldest message by default.
             queue_arguments={"x-max-length": queue.max_length, "x-overflow": "reject-publish"}
             if has_arguments and queue.max_length is not None
@@ -172,12 +176,12 @@ def task_queues(plan: Plan) -> list[Queue]:
     ]
 
 
-def beat_schedule(plan: Plan) -> dict[str, dict[str, Any]]:
+def build_beat_schedule(plan: Plan) -> dict[str, dict[str, Any]]:
     """Convert the plan's schedules to Celery's `beat_schedule` format."""
-    return {name: _beat_entry(entry) for name, entry in plan.schedules.items()}
+    return {name: _to_beat_schedule_entry(entry) for name, entry in plan.schedules.items()}
 
 
-def _beat_entry(entry: Schedule) -> dict[str, Any]:
+def _to_beat_schedule_entry(entry: Schedule) -> dict[str, Any]:
     return {
         "task": entry.task,
         "schedule": PlannedSchedule(entry),
@@ -187,25 +191,25 @@ def _beat_entry(entry: Schedule) -> dict[str, Any]:
     }
 
 
-def _queues_of_type(plan: Plan, kind: str) -> list[str]:
+def _rabbitmq_queue_names_of_type(plan: Plan, kind: str) -> list[str]:
     """Return the names of the queues to declare on RabbitMQ with the given type.
 
     Only the transport receives the types, because Celery warns about every delayed task sent to a quorum queue.
     """
     names = dict.fromkeys([*plan.queues, plan.letters.queue]) if plan.queues else ()
-    return [name for name in names if queue_type(plan, name) == kind]
+    return [name for name in names if rabbitmq_queue_type(plan, name) == kind]
 
 
 #: The result buffer, which must be flushed before messages are acknowledged.
-GATHERED = "celeriac.backends.buffer:BUFFER"
+RESULT_BUFFER_PATH = "celeriac.backends.buffer:BUFFER"
 
 
-def transport_options(plan: Plan) -> dict[str, Any]:
+def broker_transport_options_from_plan(plan: Plan) -> dict[str, Any]:
     """Return the options that Celeriac's transports derive from the plan."""
     broker = capabilities_of(plan.broker)
     options: dict[str, Any] = {
         # By name: Celery answers `inspect stats` with these options, which must therefore be plain values.
-        "before_acks": GATHERED,
+        "before_acks": RESULT_BUFFER_PATH,
         "letters_queue": plan.letters.queue,
         # Celeriac's workers dead-letter a task after `letters.after` crashes and store its failure. The transport
         # cannot store results, so its higher threshold is only a fallback for other consumers.
@@ -217,10 +221,12 @@ def transport_options(plan: Plan) -> dict[str, Any]:
         },
     }
     if broker.declares_bounds:
-        options["quorum_queues"] = _queues_of_type(plan, "quorum")
+        options["quorum_queues"] = _rabbitmq_queue_names_of_type(plan, "quorum")
         # An existing app's stock senders declare queues without a type, and would be rejected if ours named one.
         options["classic_queues"] = [
-            name for name in _queues_of_type(plan, "classic") if not plan.app or name in options["queues"]
+            name
+            for name in _rabbitmq_queue_names_of_type(plan, "classic")
+            if not plan.app or name in options["queues"]
         ]
     if not broker.broadcasts:
         # SQS has no topics.
@@ -228,12 +234,12 @@ def transport_options(plan: Plan) -> dict[str, Any]:
     return options
 
 
-_PREFIX = "sqlite:///"
+_SQLITE_PREFIX = "sqlite:///"
 
 
-def absolute_url(url: str, folder: Path) -> str:
+def make_sqlite_url_absolute(url: str, folder: Path) -> str:
     """Resolve a relative SQLite URL against `folder`. Other URLs are returned unchanged."""
-    if not url.startswith(_PREFIX):
+    if not url.startswith(_SQLITE_PREFIX):
         return url
-    path, query, options = url.removeprefix(_PREFIX).partition("?")
-    return f"{_PREFIX}{folder.absolute() / path}{query}{options}"
+    path, query, options = url.removeprefix(_SQLITE_PREFIX).partition("?")
+    return f"{_SQLITE_PREFIX}{folder.absolute() / path}{query}{options}"

@@ -15,24 +15,24 @@ from celery.exceptions import BackendStoreError, TaskRevokedError
 from kombu.utils.encoding import bytes_to_str, str_to_bytes
 
 from celeriac import wire
-from celeriac.backends.buffer import BUFFER, Outcome, write_batch
-from celeriac.backends.order import Attempt, WriteDecision, attempt_of_request
+from celeriac.backends.buffer import BUFFER, PendingResultWrite, write_batch
+from celeriac.backends.order import ResultWriteDecision, TaskAttempt, attempt_of_request
 from celeriac.compat.backends import Backend, compress_result
 from celeriac.errors import ResultsUnavailable
 from celeriac.events import emit
-from celeriac.stores.slots import SLOT
+from celeriac.stores.pool_process import SLOT
 
 Payload = bytes | str
 
 #: The value of a task's `result_compression` that overrides the app's compression.
-UNPACKED = "none"
+NO_COMPRESSION = "none"
 #: How often a pool process retries a write while the store is unavailable.
 _RETRY_EVERY_S = 0.25
 #: How long it keeps retrying after the worker has begun to shut down.
 _RETRY_STOPPING_S = 5.0
 
 
-class StoredResult(NamedTuple):
+class EncodedResult(NamedTuple):
     """An encoded result, and its lifetime in seconds (None for no expiry)."""
 
     payload: bytes
@@ -53,17 +53,17 @@ class ResultBackend(Backend):
     #: Whether the chord store can write a part's result in the transaction that counts the part.
     stores_result_with_part = False
 
-    def write(self, outcomes: list[Outcome]) -> None:
+    def write(self, outcomes: list[PendingResultWrite]) -> None:
         """Store outcomes atomically and in order, skipping those that the rules in `order` reject."""
         raise NotImplementedError
 
-    def check_write_allowed(self, task_id: str, run: Attempt) -> WriteDecision:
+    def check_write_allowed(self, task_id: str, run: TaskAttempt) -> ResultWriteDecision:
         """Return whether a write by this attempt would be accepted."""
         raise NotImplementedError
 
     def sync_before_outcome(self, sync: Callable[[], None]) -> None:
         """Call `sync` before the running task's outcome is stored and its message is acknowledged."""
-        BUFFER.sync_before_flush(sync)
+        BUFFER.register_disk_sync_before_flush(sync)
 
     def apply_retry_defaults(self) -> None:
         """Apply Celeriac's retry and expiry defaults. Subclasses call this from their constructor."""
@@ -88,7 +88,7 @@ class ResultBackend(Backend):
         reported as failed only because its result could not be stored.
         """
         is_bounded = kwargs.get("max_retries") is not None
-        if not SLOT.is_ours or is_bounded or not self._should_retry_forever(call):
+        if not SLOT.is_pool_process or is_bounded or not self._should_retry_forever(call):
             return super().call_with_retries(call, *args, **kwargs)
         for policy in ("fallback_exc", "fallback_msg", "max_retries"):
             kwargs.pop(policy, None)
@@ -101,7 +101,7 @@ class ResultBackend(Backend):
                 # The signal arrived late. The task's function returned within the limit.
                 continue
             except Exception as error:
-                if SLOT.is_stopping:
+                if SLOT.is_worker_stopping:
                     ends_at = min(ends_at, time.monotonic() + _RETRY_STOPPING_S)
                 if not self.exception_safe_to_retry(error) or time.monotonic() >= ends_at:
                     raise
@@ -127,7 +127,7 @@ class ResultBackend(Backend):
 
     def _should_retry_forever(self, func: Callable[..., Any]) -> bool:
         """Return whether `func` writes an outcome and the app does not limit retries."""
-        is_outcome = func in (self._store_result, self._write_batch, self.check_write_allowed)
+        is_outcome = func in (self._store_result, self._write_results_in_one_batch, self.check_write_allowed)
         is_of_chord = getattr(func, "__self__", self) is getattr(self, "chords", None)
         return (is_outcome or is_of_chord) and not self._has_retry_limit
 
@@ -137,7 +137,7 @@ class ResultBackend(Backend):
         return not self.always_retry or bool(self.app.conf.value_set_for("result_backend_max_retries"))
 
     @cached_property
-    def _tasks(self) -> Any:
+    def _task_registry(self) -> Any:
         """The task registry. It is cached because `app.tasks` checks for finalization on every access."""
         return self.app.tasks
 
@@ -163,18 +163,22 @@ class ResultBackend(Backend):
                 if self._add_success_to_chord(request, state, result, outcome):
                     return
             if should_store:
-                self._store_outcome_for_batch_calls(task_id, result, state, None, request)
+                self._store_result_for_each_batched_call(task_id, result, state, None, request)
                 self.store_result(task_id, result, state, request=request)
                 if request and request.chord and not request.chain:
                     # Another process may be about to start the chord's body, which can read this result.
-                    BUFFER.try_write_task(task_id)
+                    BUFFER.try_flush_results_of_task(task_id)
 
-    def _add_success_to_chord(self, request: Any, state: str, result: Any, outcome: Outcome | None) -> bool:
+    def _add_success_to_chord(
+        self, request: Any, state: str, result: Any, outcome: PendingResultWrite | None
+    ) -> bool:
         """Count a successful chord part, and return whether `outcome` was stored along with it."""
         self.on_chord_part_return(request, state, result)
         return False
 
-    def _build_part_result(self, task_id: str, result: Any, state: str, request: Any) -> Outcome | None:
+    def _build_part_result(
+        self, task_id: str, result: Any, state: str, request: Any
+    ) -> PendingResultWrite | None:
         """Return the result to store along with a chord part, or None if it must be stored separately."""
         if not self.stores_result_with_part:
             return None
@@ -208,11 +212,11 @@ class ResultBackend(Backend):
             decision = self.call_with_retries(
                 self.check_write_allowed, task_id, attempt_of_request(task_id, request)
             )
-            if decision is WriteDecision.OPEN:
+            if decision is ResultWriteDecision.OPEN:
                 if store_result:
-                    self._store_outcome_for_batch_calls(task_id, exc, state, traceback, request)
+                    self._store_result_for_each_batched_call(task_id, exc, state, traceback, request)
                 super().mark_as_failure(task_id, exc, traceback, request, store_result, call_errbacks, state)
-            elif decision is WriteDecision.SUCCEEDED:
+            elif decision is ResultWriteDecision.SUCCEEDED:
                 # An earlier release may have stored the result without adding the chord part.
                 if request and request.chord:
                     self.on_chord_part_return(request, state, exc)
@@ -247,7 +251,7 @@ class ResultBackend(Backend):
 
     # Encoding and storage.
 
-    def _store_outcome_for_batch_calls(
+    def _store_result_for_each_batched_call(
         self, task_id: str, result: Any, state: str, traceback: str | None, request: Any
     ) -> None:
         """Store a batch's outcome for each of its calls. This must precede the batch's own outcome, which ends it."""
@@ -260,10 +264,10 @@ class ResultBackend(Backend):
         outcomes = []
         for call_id in calls:
             payload, keep_s = self.encode_outcome(call_id, value, state, traceback, request)
-            outcomes.append(Outcome(call_id, state, payload, run, keep_s))
-        self.call_with_retries(self._write_batch, outcomes)
+            outcomes.append(PendingResultWrite(call_id, state, payload, run, keep_s))
+        self.call_with_retries(self._write_results_in_one_batch, outcomes)
 
-    def _write_batch(self, outcomes: list[Outcome]) -> None:
+    def _write_results_in_one_batch(self, outcomes: list[PendingResultWrite]) -> None:
         write_batch(self, outcomes)
 
     def _store_result(
@@ -280,7 +284,7 @@ class ResultBackend(Backend):
 
     def _build_outcome(
         self, task_id: str, result: Any, state: str, traceback: str | None, request: Any
-    ) -> Outcome:
+    ) -> PendingResultWrite:
         if not task_id:
             # Celery raises the same error. In the buffer, an outcome that cannot be stored would block the others.
             raise ValueError(
@@ -292,15 +296,15 @@ class ResultBackend(Backend):
         payload, keep_s = self.encode_outcome(task_id, result, state, traceback, request)
         # `update_state` accepts any object as a state. The payload keeps the original value.
         state_name = state if isinstance(state, str) else repr(state)
-        return Outcome(task_id, state_name, payload, attempt_of_request(task_id, request), keep_s)
+        return PendingResultWrite(task_id, state_name, payload, attempt_of_request(task_id, request), keep_s)
 
     def encode_outcome(
         self, task_id: str, result: Any, state: str, traceback: str | None, request: Any
-    ) -> StoredResult:
+    ) -> EncodedResult:
         """Encode a task's state and value, and determine their lifetime."""
         # The requests of celery-batches call this attribute `name`.
         name = getattr(request, "task", None) or getattr(request, "name", None)
-        task = self._tasks.get(name) if isinstance(name, str) else name
+        task = self._task_registry.get(name) if isinstance(name, str) else name
         expires = getattr(task, "result_expires", None)
         if expires is None:
             keep_s = self.failure_expires if state == states.FAILURE else self.expires
@@ -308,11 +312,13 @@ class ResultBackend(Backend):
             keep_s = _to_seconds(expires)
         compression = getattr(task, "result_compression", None) or self.compression
         payload = self.serialize_result_record(task_id, result, state, traceback, request)
-        if compression and compression != UNPACKED:
+        if compression and compression != NO_COMPRESSION:
             payload = compress_result(payload, compression)
-        return StoredResult(str_to_bytes(payload), keep_s or None)
+        return EncodedResult(str_to_bytes(payload), keep_s or None)
 
-    def substitute_for_unstorable(self, outcome: Outcome, refusal: Exception) -> Outcome:
+    def substitute_for_unstorable(
+        self, outcome: PendingResultWrite, refusal: Exception
+    ) -> PendingResultWrite:
         """Return a substitute for an outcome that can never be stored, so that waiting callers get an error."""
         state, value = outcome.state, None
         if state in states.READY_STATES:

@@ -16,7 +16,7 @@ from typing import NamedTuple, Protocol
 
 from celery import states
 
-from celeriac.backends.order import Attempt
+from celeriac.backends.order import TaskAttempt
 from celeriac.errors import ResultsUnavailable
 from celeriac.events import emit
 from celeriac.stores.forks import delay_forks, reset_after_fork, reset_if_forked
@@ -27,20 +27,20 @@ _LINGER_S = 0.002
 #: The age of the oldest buffered result at which the next `put` flushes.
 _MAX_AGE_S = 0.020
 #: The buffer's capacity. During an outage, a caller that exceeds it blocks on the store.
-_MOST = 1000
+_MAX_BUFFERED_RESULTS = 1000
 #: Transient errors, after which the same write is retried.
 _TRANSIENT_ERRORS = (ResultsUnavailable, OSError)
 #: The delay after a failed background flush.
 _PAUSE_S = 0.2
 
 
-class Outcome(NamedTuple):
+class PendingResultWrite(NamedTuple):
     """A task state to be stored, with its lifetime in seconds (None for no expiry)."""
 
     task_id: str
     state: str
     payload: bytes
-    run: Attempt
+    run: TaskAttempt
     keep_s: float | None
 
     @property
@@ -54,10 +54,12 @@ class ResultStore(Protocol):
 
     place: str
 
-    def write(self, outcomes: list[Outcome]) -> None:
+    def write(self, outcomes: list[PendingResultWrite]) -> None:
         """Store outcomes in order. Repeating a write changes nothing."""
 
-    def substitute_for_unstorable(self, outcome: Outcome, refusal: Exception) -> Outcome:
+    def substitute_for_unstorable(
+        self, outcome: PendingResultWrite, refusal: Exception
+    ) -> PendingResultWrite:
         """Return a substitute for an outcome that the store rejects permanently."""
 
 
@@ -66,18 +68,18 @@ class ResultBuffer:
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._begun = 0
-        self._waiting: list[tuple[ResultStore, Outcome]] = []
+        self._buffering_depth = 0
+        self._buffered: list[tuple[ResultStore, PendingResultWrite]] = []
         #: The disk syncs that must precede the next write and the next acknowledgement.
         self._syncs: set[Callable[[], None]] = set()
         #: When the oldest buffered result was added.
-        self._since = 0.0
+        self._oldest_added_at = 0.0
         #: When the newest was added.
-        self._latest = 0.0
+        self._newest_added_at = 0.0
         #: After a failed write only the background thread retries, because a retry can block.
         self._has_failed = False
         self._lock = threading.Lock()
-        self._writing = threading.RLock()
+        self._write_lock = threading.RLock()
         self._not_empty = threading.Event()
         self._flusher: threading.Thread | None = None
 
@@ -88,7 +90,7 @@ class ResultBuffer:
         """Start buffering. The caller must flush before it acknowledges. Calls can be nested."""
         reset_if_forked()
         with self._lock:
-            self._begun += 1
+            self._buffering_depth += 1
             if self._flusher is None:
                 self._flusher = threading.Thread(
                     target=self._flush_forever, name="celeriac-results", daemon=True
@@ -102,7 +104,7 @@ class ResultBuffer:
         run again.
         """
         with self._lock:
-            self._begun = max(self._begun - 1, 0)
+            self._buffering_depth = max(self._buffering_depth - 1, 0)
         try:
             self.flush()
         except Exception as error:
@@ -111,50 +113,50 @@ class ResultBuffer:
     @property
     def has_room(self) -> bool:
         """Whether the next `put` will buffer without raising an error, even if other threads add results first."""
-        return self._begun > 0 and len(self._waiting) < _MOST // 2
+        return self._buffering_depth > 0 and len(self._buffered) < _MAX_BUFFERED_RESULTS // 2
 
-    def put(self, store: ResultStore, outcome: Outcome) -> None:
+    def put(self, store: ResultStore, outcome: PendingResultWrite) -> None:
         """Buffer a result, or write it if buffering is off. Errors of the store are propagated."""
         reset_if_forked()
-        if not self._begun:
+        if not self._buffering_depth:
             store.write([outcome])
             return
         now = self._clock()
         with self._lock:
-            self._waiting.append((store, outcome))
-            waiting = len(self._waiting)
+            self._buffered.append((store, outcome))
+            waiting = len(self._buffered)
             if waiting == 1:
-                self._since = now
-            self._latest = now
-        if waiting >= _MOST:
+                self._oldest_added_at = now
+            self._newest_added_at = now
+        if waiting >= _MAX_BUFFERED_RESULTS:
             self.flush()
         elif outcome.state not in _FINAL_STATES:
             # The task is still running. A delayed write could overwrite a later one by another process, such as an
             # abort.
             self._try_flush(waits=True)
-        elif waiting > 1 and now - self._since >= _MAX_AGE_S and not self._has_failed:
+        elif waiting > 1 and now - self._oldest_added_at >= _MAX_AGE_S and not self._has_failed:
             self._try_flush()
         if not self._not_empty.is_set():
             self._not_empty.set()
 
-    def sync_before_flush(self, sync: Callable[[], None]) -> None:
+    def register_disk_sync_before_flush(self, sync: Callable[[], None]) -> None:
         """Call `sync` once before the next results are written and acknowledged, or now if buffering is off."""
         reset_if_forked()
         with self._lock:
-            if self._begun:
+            if self._buffering_depth:
                 self._syncs.add(sync)
                 return
         sync()
 
     def flush(self) -> None:
         """Write all results that were added before this call. If the store fails, they stay buffered."""
-        if not self._begun and not self._waiting and not self._syncs:
+        if not self._buffering_depth and not self._buffered and not self._syncs:
             return
         reset_if_forked()
-        with self._writing:
-            while self._waiting or self._syncs:
+        with self._write_lock:
+            while self._buffered or self._syncs:
                 with self._lock:
-                    waiting, self._waiting = self._waiting, []
+                    waiting, self._buffered = self._buffered, []
                     syncs, self._syncs = self._syncs, set()
                 try:
                     for sync in syncs:
@@ -163,28 +165,28 @@ class ResultBuffer:
                 except BaseException:
                     with self._lock:
                         # Writes are idempotent, so the whole batch can be repeated.
-                        self._waiting = waiting + self._waiting
+                        self._buffered = waiting + self._buffered
                         self._syncs |= syncs
                     raise
 
-    def flush_task(self, task_id: str) -> None:
+    def flush_if_task_is_buffered(self, task_id: str) -> None:
         """Flush the buffer if it contains a result of this task."""
         reset_if_forked()
         # Wait for a write that is in progress, because it may contain the task's result.
-        with self._writing:
-            if any(outcome.task_id == task_id for _, outcome in tuple(self._waiting)):
+        with self._write_lock:
+            if any(outcome.task_id == task_id for _, outcome in tuple(self._buffered)):
                 self.flush()
 
-    def try_write_task(self, task_id: str) -> None:
+    def try_flush_results_of_task(self, task_id: str) -> None:
         """Write one task's results ahead of the others, without waiting for the disk syncs.
 
         If the store fails, the results stay buffered and the next flush reports the error.
         """
-        if not self._waiting or self._has_failed:
+        if not self._buffered or self._has_failed:
             return
-        with self._writing:
+        with self._write_lock:
             with self._lock:
-                own = [entry for entry in self._waiting if entry[1].task_id == task_id]
+                own = [entry for entry in self._buffered if entry[1].task_id == task_id]
             try:
                 _write_grouped_by_store(own)
             except Exception as error:
@@ -192,17 +194,17 @@ class ResultBuffer:
                 return
             written = {id(entry) for entry in own}
             with self._lock:
-                self._waiting = [entry for entry in self._waiting if id(entry) not in written]
+                self._buffered = [entry for entry in self._buffered if id(entry) not in written]
 
     def _try_flush(self, *, waits: bool = False) -> None:
         """Flush unless another thread is flushing, or with `waits` after it. The background thread retries errors."""
-        if self._writing.acquire(blocking=waits):
+        if self._write_lock.acquire(blocking=waits):
             try:
                 self.flush()
             except Exception as error:
                 self._report_write_error(error)
             finally:
-                self._writing.release()
+                self._write_lock.release()
 
     def _report_write_error(self, error: Exception) -> None:
         # Report the first failure only. Acknowledgements wait for the retry.
@@ -214,18 +216,18 @@ class ResultBuffer:
         while True:
             self._not_empty.wait()
             # Keep polling while results arrive. Waking this thread for each one would delay the task that adds it.
-            latest = self._latest
+            latest = self._newest_added_at
             time.sleep(_LINGER_S)
-            if not self._waiting:
-                if self._latest != latest:
+            if not self._buffered:
+                if self._newest_added_at != latest:
                     continue
                 # Clear before checking again, so that a concurrent `put` is not missed.
                 self._not_empty.clear()
-                if not self._waiting:
+                if not self._buffered:
                     continue
                 self._not_empty.set()
             # Wait longer than `put` does, so that the two rarely compete.
-            while self._waiting and (left_s := self._next_flush_time() - self._clock()) > 0:
+            while self._buffered and (left_s := self._next_flush_time() - self._clock()) > 0:
                 time.sleep(left_s)
             try:
                 with delay_forks():
@@ -236,25 +238,25 @@ class ResultBuffer:
                 time.sleep(_PAUSE_S)
 
     def _next_flush_time(self) -> float:
-        return min(self._latest + _LINGER_S, self._since + 2 * _MAX_AGE_S)
+        return min(self._newest_added_at + _LINGER_S, self._oldest_added_at + 2 * _MAX_AGE_S)
 
-    def reset(self) -> None:
+    def reset_after_fork(self) -> None:
         """Discard all state after a fork. The parent writes the results that were buffered."""
         self.__dict__.update(ResultBuffer().__dict__)
 
 
-def _write_grouped_by_store(waiting: list[tuple[ResultStore, Outcome]]) -> None:
+def _write_grouped_by_store(waiting: list[tuple[ResultStore, PendingResultWrite]]) -> None:
     stores: dict[str, ResultStore] = {}
-    places: dict[str, list[Outcome]] = {}
+    outcomes_by_store: dict[str, list[PendingResultWrite]] = {}
     for store, outcome in waiting:
-        if store.place not in places:
-            stores[store.place], places[store.place] = store, []
-        places[store.place].append(outcome)
-    for place, outcomes in places.items():
+        if store.place not in outcomes_by_store:
+            stores[store.place], outcomes_by_store[store.place] = store, []
+        outcomes_by_store[store.place].append(outcome)
+    for place, outcomes in outcomes_by_store.items():
         write_batch(stores[place], outcomes)
 
 
-def write_batch(store: ResultStore, outcomes: list[Outcome]) -> None:
+def write_batch(store: ResultStore, outcomes: list[PendingResultWrite]) -> None:
     """Write results in one call, replacing any that the store rejects permanently.
 
     Raises:
@@ -269,7 +271,7 @@ def write_batch(store: ResultStore, outcomes: list[Outcome]) -> None:
         _write_individually(store, outcomes)
 
 
-def _write_individually(store: ResultStore, outcomes: list[Outcome]) -> None:
+def _write_individually(store: ResultStore, outcomes: list[PendingResultWrite]) -> None:
     """Write a rejected batch one by one, so that a single bad result does not block the others.
 
     A rejected result is replaced by an error for its caller. If the store rejects that too, the store itself is
@@ -280,16 +282,16 @@ def _write_individually(store: ResultStore, outcomes: list[Outcome]) -> None:
             store.write([outcome])
         except _TRANSIENT_ERRORS:
             raise
-        except Exception as refusal:
-            store.write([store.substitute_for_unstorable(outcome, refusal)])
+        except Exception as rejection:
+            store.write([store.substitute_for_unstorable(outcome, rejection)])
             emit(
                 "backends",
                 "results.refused",
                 task_id=outcome.task_id,
                 state=outcome.state,
-                error=str(refusal),
+                error=str(rejection),
             )
 
 
 BUFFER = ResultBuffer()
-reset_after_fork(BUFFER, ResultBuffer.reset)
+reset_after_fork(BUFFER, ResultBuffer.reset_after_fork)

@@ -24,10 +24,10 @@ from celery.utils.functional import maybe_list
 from kombu.exceptions import OperationalError
 
 from celeriac.backends.base import Payload, ResultBackend
-from celeriac.backends.buffer import BUFFER, Outcome
-from celeriac.backends.order import Attempt, attempt_of_request
-from celeriac.backends.successors import Successor, final_tasks, read_successors_header
-from celeriac.backends.unfinished import PendingChords, decode_manifest
+from celeriac.backends.buffer import BUFFER, PendingResultWrite
+from celeriac.backends.chord_manifests import ChordsBeingSent, decode_manifest
+from celeriac.backends.order import TaskAttempt, attempt_of_request
+from celeriac.backends.successors import DownstreamTask, last_tasks_of_canvas, read_downstream_tasks_header
 from celeriac.compat.celery import CHAIN, CHORD
 from celeriac.events import emit
 from celeriac.wire import ONCE
@@ -49,7 +49,7 @@ class ChordAction(Enum):
         return self in (ChordAction.FIRE, ChordAction.MEND)
 
 
-class ChordPart(msgspec.Struct, frozen=True, kw_only=True):
+class HeaderTaskOutcome(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome of one task in a chord's header.
 
     Attributes:
@@ -65,11 +65,11 @@ class ChordPart(msgspec.Struct, frozen=True, kw_only=True):
     position: int
     failed: bool
     payload: Payload
-    run: Attempt
-    result: Outcome | None = None
+    run: TaskAttempt
+    result: PendingResultWrite | None = None
 
 
-class FinishedPart(msgspec.Struct, frozen=True):
+class FinishedHeaderTask(msgspec.Struct, frozen=True):
     """A finished part, with the value that its task returned or raised."""
 
     task_id: str
@@ -93,31 +93,31 @@ class ChordStore(Protocol):
     """
 
     def set_expected_size(self, group_id: str, size: int, note: bytes = b"") -> None:
-        """Store the chord's size, and its manifest from `celeriac.backends.unfinished`."""
+        """Store the chord's size, and its manifest from `celeriac.backends.chord_manifests`."""
 
-    def add_expected_part(self, group_id: str, task_id: str) -> None:
+    def count_task_added_to_chord(self, group_id: str, task_id: str) -> None:
         """Count a task that was added to the chord. Repeating the call has no effect."""
 
-    def store_header(self, group_id: str, payload: Payload) -> None:
+    def store_nested_header_structure(self, group_id: str, payload: Payload) -> None:
         """Store the structure of a header that contains nested groups."""
 
-    def record_part(self, part: ChordPart) -> ChordAction:
+    def record_header_task_outcome(self, part: HeaderTaskOutcome) -> ChordAction:
         """Store a part's outcome and return the action to take.
 
         The task's stored result takes precedence. A superseded attempt is not counted, and a failure after a stored
         success counts as that success.
         """
 
-    def finished_parts(self, group_id: str) -> list[FinishedPart]:
+    def read_finished_header_tasks(self, group_id: str) -> list[FinishedHeaderTask]:
         """Return the finished parts in header order, or none if the chord has fired."""
 
-    def read_header_shape(self, group_id: str) -> Payload | None:
+    def read_nested_header_structure(self, group_id: str) -> Payload | None:
         """Return the header's structure, if it was stored."""
 
     def list_open_chords(self) -> dict[str, ChordProgress]:
         """Return the open chords that have a manifest."""
 
-    def read_manifest(self, group_id: str) -> bytes | None:
+    def read_stored_body_and_header_ids(self, group_id: str) -> bytes | None:
         """Return the manifest of an open chord."""
 
     def mark_fired(self, group_id: str) -> None:
@@ -127,7 +127,7 @@ class ChordStore(Protocol):
         """Record that the errbacks were called. The parts are kept, because a replay can mend the chord."""
 
 
-def next_chord_action(size: int | None, arrived: int, failed: int, state: str) -> ChordAction:
+def decide_chord_action(size: int | None, arrived: int, failed: int, state: str) -> ChordAction:
     """Return the action for a chord's counts and state. `size` is None until all parts have been sent."""
     if state == "fired" or size is None or arrived < size:
         return ChordAction.WAIT
@@ -136,17 +136,17 @@ def next_chord_action(size: int | None, arrived: int, failed: int, state: str) -
     return ChordAction.WAIT if failed else ChordAction.MEND
 
 
-class _ReplayableGroupResult(GroupResult):
+class _UnrevokableGroupResult(GroupResult):
     def revoke(self, *_: Any, **__: Any) -> None:
         """Do nothing, because the tasks have not been sent."""
 
 
-class _ReplayableGroup(group):
+class _UnrevokableGroup(group):
     """The body of a failed chord. Celery would revoke its members, after which mending could not run them."""
 
     def freeze(self, *args: Any, **kwargs: Any) -> Any:
         result: Any = super().freeze(*args, **kwargs)
-        return _ReplayableGroupResult(result.id, result.results, app=result.app)
+        return _UnrevokableGroupResult(result.id, result.results, app=result.app)
 
 
 class ChordBackend(ResultBackend):
@@ -157,7 +157,7 @@ class ChordBackend(ResultBackend):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._sending = PendingChords()
+        self._chords_being_sent = ChordsBeingSent()
 
     @property
     def keep_chords_s(self) -> float | None:
@@ -176,23 +176,23 @@ class ChordBackend(ResultBackend):
             self.chords.set_expected_size,
             group_id,
             chord_size,
-            self._sending.encode_manifest(self.app, group_id),
+            self._chords_being_sent.encode_manifest(self.app, group_id),
         )
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         """Count the task that `Task.add_to_chord` has added."""
-        self.call_with_retries(self.chords.add_expected_part, chord_id, result.id)
+        self.call_with_retries(self.chords.count_task_added_to_chord, chord_id, result.id)
 
     def apply_chord(self, header_result_args: tuple[Any, ...], body: Any, **_: Any) -> None:
         """Remember the chord for its manifest, and store the header's structure if it is nested."""
-        self._sending.remember_chord(header_result_args[0], header_result_args[1], body)
+        self._chords_being_sent.remember_chord(header_result_args[0], header_result_args[1], body)
         if not isinstance(header_result_args[1], list | tuple):
             # A generator header is flat, and reading it here would exhaust it.
             return
         header = self.app.GroupResult(*header_result_args)
         if any(isinstance(member, GroupResult) for member in header.results):
             payload = self.encode({"result": header.as_tuple()})
-            self.call_with_retries(self.chords.store_header, header.id, payload)
+            self.call_with_retries(self.chords.store_nested_header_structure, header.id, payload)
 
     def on_chord_part_return(
         self, request: Any, state: str, result: Any, propagate: Any = None, **_: Any
@@ -207,20 +207,24 @@ class ChordBackend(ResultBackend):
             return
         if getattr(request, "subtask_type", None) in ("group", "chain", "chord"):
             # Celery passes each remaining step of a failed chain as one task, even if the step is a group.
-            self._fail_final_parts(vars(request), state, result)
+            self._fail_skipped_header_tasks(vars(request), state, result)
             return
         self.record_part_and_finish_chord(self._build_part(request, state, result), request.chord)
 
-    def _add_success_to_chord(self, request: Any, state: str, result: Any, outcome: Outcome | None) -> bool:
+    def _add_success_to_chord(
+        self, request: Any, state: str, result: Any, outcome: PendingResultWrite | None
+    ) -> bool:
         if outcome is None or not request.group or request.id != outcome.task_id:
             return super()._add_success_to_chord(request, state, result, outcome)
         part = self._build_part(request, state, result, outcome)
         return self.record_part_and_finish_chord(part, request.chord) is ChordAction.STORED
 
-    def _build_part(self, request: Any, state: str, result: Any, outcome: Outcome | None = None) -> ChordPart:
+    def _build_part(
+        self, request: Any, state: str, result: Any, outcome: PendingResultWrite | None = None
+    ) -> HeaderTaskOutcome:
         # The store compares the part with the task's stored result, so write any buffered one first.
-        BUFFER.flush_task(request.id)
-        return ChordPart(
+        BUFFER.flush_if_task_is_buffered(request.id)
+        return HeaderTaskOutcome(
             group_id=request.group,
             task_id=request.id,
             position=_LAST_POSITION if request.group_index is None else request.group_index,
@@ -230,9 +234,9 @@ class ChordBackend(ResultBackend):
             result=outcome,
         )
 
-    def record_part_and_finish_chord(self, part: ChordPart, body: Any) -> ChordAction:
+    def record_part_and_finish_chord(self, part: HeaderTaskOutcome, body: Any) -> ChordAction:
         """Count a part, and finish the chord if it was the last one. Raises the errors of `on_chord_part_return`."""
-        step: ChordAction = self.call_with_retries(self.chords.record_part, part)
+        step: ChordAction = self.call_with_retries(self.chords.record_header_task_outcome, part)
         if step.completes_chord:
             self.end_chord(part.group_id, body, is_mended=step is ChordAction.MEND)
         return step
@@ -242,7 +246,9 @@ class ChordBackend(ResultBackend):
         # The body and the errbacks may read the results of the parts.
         BUFFER.flush()
         body = maybe_signature(body, app=self.app)
-        parts: list[FinishedPart] = self.call_with_retries(self.chords.finished_parts, group_id)
+        parts: list[FinishedHeaderTask] = self.call_with_retries(
+            self.chords.read_finished_header_tasks, group_id
+        )
         if not parts:
             # A duplicate of this part has already fired the chord.
             return
@@ -261,9 +267,9 @@ class ChordBackend(ResultBackend):
         payload: Payload = self.encode({"status": state, "result": value})
         return payload
 
-    def _fire_chord(self, group_id: str, body: Signature, parts: list[FinishedPart]) -> None:
+    def _fire_chord(self, group_id: str, body: Signature, parts: list[FinishedHeaderTask]) -> None:
         try:
-            with_dedup_keys(body, group_id).delay(self.join_part_values(group_id, parts))
+            add_dedup_headers_to_body(body, group_id).delay(self.join_part_values(group_id, parts))
         except OperationalError:
             raise
         except Exception as error:
@@ -281,19 +287,21 @@ class ChordBackend(ResultBackend):
             _remove_errbacks_of_enclosing_chord(body)
         callback: Any = body
         if isinstance(body, group):
-            callback = _ReplayableGroup(list(body.tasks), app=self.app, **body.options)
+            callback = _UnrevokableGroup(list(body.tasks), app=self.app, **body.options)
         try:
             # Celery reads the traceback of the exception that is being handled.
             raise failure
         except ChordError:
             self.chord_error_from_stack(callback, failure)
         # Celery does not tell an enclosing chord that this body, which is among its parts, will not run.
-        self._fail_final_parts(body, states.FAILURE, failure)
+        self._fail_skipped_header_tasks(body, states.FAILURE, failure)
         self.call_with_retries(self.chords.mark_failed, group_id)
 
-    def _fail_final_parts(self, signature: Mapping[str, Any], state: str, error: BaseException) -> None:
+    def _fail_skipped_header_tasks(
+        self, signature: Mapping[str, Any], state: str, error: BaseException
+    ) -> None:
         """Count the last tasks of a canvas that will not run as failed parts of their chord, if they have one."""
-        for task in final_tasks(signature):
+        for task in last_tasks_of_canvas(signature):
             options = task["options"]
             if options.get("chord") and options.get("task_id") and options.get("group_index") is not None:
                 request = Context(options, id=options["task_id"], group=options.get("group_id"))
@@ -301,11 +309,16 @@ class ChordBackend(ResultBackend):
 
     def fail_canvas_from_headers(self, headers: Mapping[str, Any], error: Exception) -> None:
         """Fail the chain and the chord of a task whose body, which describes them, cannot be deserialized."""
-        successors = read_successors_header(headers)
+        successors = read_downstream_tasks_header(headers)
         for task in successors:
             self.mark_as_failure(task.task_id, error)
-        for task in (Successor(headers["id"], headers.get("group"), headers.get("group_index")), *successors):
-            manifest = task.group_id and self.call_with_retries(self.chords.read_manifest, task.group_id)
+        for task in (
+            DownstreamTask(headers["id"], headers.get("group"), headers.get("group_index")),
+            *successors,
+        ):
+            manifest = task.group_id and self.call_with_retries(
+                self.chords.read_stored_body_and_header_ids, task.group_id
+            )
             if task.group_id and manifest:
                 body = decode_manifest(self.app, task.group_id, manifest).body
                 request = Context(
@@ -313,9 +326,9 @@ class ChordBackend(ResultBackend):
                 )
                 self.on_chord_part_return(request, states.FAILURE, error)
 
-    def join_part_values(self, group_id: str, parts: list[FinishedPart]) -> list[Any]:
+    def join_part_values(self, group_id: str, parts: list[FinishedHeaderTask]) -> list[Any]:
         """Return the parts' values, nested like the header."""
-        header = self.call_with_retries(self.chords.read_header_shape, group_id)
+        header = self.call_with_retries(self.chords.read_nested_header_structure, group_id)
         if header is None:
             return [part.value for part in parts]
         by_id = {part.task_id: part.value for part in parts}
@@ -340,15 +353,15 @@ class ChordBackend(ResultBackend):
     part_payload = encode_part_outcome
 
 
-def with_dedup_keys(body: Signature, group_id: str) -> Signature:
+def add_dedup_headers_to_body(body: Signature, group_id: str) -> Signature:
     """Return a copy of the body whose first tasks have deduplication keys, so that the broker stores each once."""
-    marked, first = assign_dedup_keys(body, group_id)
+    marked, first = compute_dedup_keys_for_body(body, group_id)
     for key, task in first:
         task.set(headers={**(task.options.get("headers") or {}), ONCE: key})
     return marked
 
 
-def assign_dedup_keys(body: Signature, group_id: str) -> tuple[Signature, list[tuple[str, Any]]]:
+def compute_dedup_keys_for_body(body: Signature, group_id: str) -> tuple[Signature, list[tuple[str, Any]]]:
     """Return a copy of a chord's body, and the tasks that it sends first with their deduplication keys.
 
     The key is `chord:<group id>` if the body starts with one task, and otherwise `chord:<group id>:<index>`.
@@ -375,11 +388,13 @@ def _first_tasks_of_signature(signature: Any) -> list[Any]:
 
 def _remove_errbacks_of_enclosing_chord(body: Signature) -> None:
     """Keep errbacks from running twice. Celery copies a chord's errbacks to the chords in its header."""
-    tasks = list(final_tasks(body))
+    tasks = list(last_tasks_of_canvas(body))
     enclosing = tasks[0]["options"].get("chord") if tasks else None
     if not enclosing:
         return
-    inherited = [errback for task in (enclosing, *final_tasks(enclosing)) for errback in _errbacks(task)]
+    inherited = [
+        errback for task in (enclosing, *last_tasks_of_canvas(enclosing)) for errback in _errbacks(task)
+    ]
     for task in (body, *tasks):
         if errbacks := _errbacks(task):
             task["options"]["link_error"] = [errback for errback in errbacks if errback not in inherited]

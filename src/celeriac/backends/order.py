@@ -1,6 +1,6 @@
 """The rules that decide which of two writes for one task is kept.
 
-Attempts in the same lineage (`Attempt.line`) are ordered by generation, retries and deliveries.
+Attempts in the same lineage (`TaskAttempt.line`) are ordered by generation, retries and deliveries.
 
 1. A stored SUCCESS is never overwritten.
 2. A write by an earlier attempt in the same lineage is rejected. Its worker stalled, and the task was redelivered.
@@ -27,7 +27,7 @@ from celeriac.wire import EDITION, GENERATION
 _MAX_COUNT = 2**31
 
 
-class WriteDecision(Enum):
+class ResultWriteDecision(Enum):
     """Whether an attempt may write a task's result."""
 
     OPEN = "open"
@@ -35,7 +35,7 @@ class WriteDecision(Enum):
     SUCCEEDED = "success is on record"
 
 
-class Attempt(NamedTuple):
+class TaskAttempt(NamedTuple):
     """One execution of a task.
 
     Attributes:
@@ -52,18 +52,18 @@ class Attempt(NamedTuple):
 
 
 #: Marks a write from outside the task.
-NO_RUN = Attempt(None, None, None, None)
+NO_ATTEMPT = TaskAttempt(None, None, None, None)
 #: The first attempt of a task that has no parent.
-_FIRST_RUN = Attempt(":0", 0, 0, 0)
+_FIRST_ATTEMPT = TaskAttempt(":0", 0, 0, 0)
 
 
-def attempt_of_request(task_id: str, request: Any) -> Attempt:
-    """Return the attempt that a request belongs to, or `NO_RUN` if it is not a request of this task.
+def attempt_of_request(task_id: str, request: Any) -> TaskAttempt:
+    """Return the attempt that a request belongs to, or `NO_ATTEMPT` if it is not a request of this task.
 
     `request` is Celery's `Context` or any object with an `id`. Missing fields are read from its `request_dict`.
     """
     if getattr(request, "id", None) != task_id:
-        return NO_RUN
+        return NO_ATTEMPT
     if type(request) is Context and not (
         (request.headers and _has_attempt_headers(request))
         or request.parent_id
@@ -71,7 +71,7 @@ def attempt_of_request(task_id: str, request: Any) -> Attempt:
         or request.replaced_task_nesting
         or _dict_or_empty(request.delivery_info).get("deliveries")
     ):
-        return _FIRST_RUN
+        return _FIRST_ATTEMPT
     request_dict = _dict_or_empty(getattr(request, "request_dict", None))
     headers = _dict_or_empty(getattr(request, "headers", None))
     generation = getattr(request, GENERATION, headers.get(GENERATION, request_dict.get(GENERATION)))
@@ -80,7 +80,7 @@ def attempt_of_request(task_id: str, request: Any) -> Attempt:
     line = "" if parent in (None, task_id) else parent
     nesting = getattr(request, "replaced_task_nesting", request_dict.get("replaced_task_nesting"))
     edition = _clamp_count(headers.get(EDITION, request_dict.get(EDITION)))
-    return Attempt(
+    return TaskAttempt(
         line=f"{line}:{_clamp_count(nesting)}{f':{edition}' if edition else ''}",
         generation=_clamp_count(generation),
         retries=_clamp_count(getattr(request, "retries", request_dict.get("retries"))),

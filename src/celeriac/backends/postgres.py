@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from celeriac.backends.postgres_notifier import get_notifier
 from celeriac.backends.sql import SqlBackend
-from celeriac.backends.waiting import Subscription
+from celeriac.backends.waiting import ResultChangeSubscription
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -30,13 +30,15 @@ class PostgresBackend(SqlBackend):
         """Return the URL for a worker's banner. Celery's own method cannot parse one with several hosts."""
         return str(self.url) if include_password else self._notifier.database.at
 
-    def subscribe_to_results(self, task_ids: Iterable[str]) -> AbstractContextManager[Subscription]:
+    def subscribe_to_results(
+        self, task_ids: Iterable[str]
+    ) -> AbstractContextManager[ResultChangeSubscription]:
         """Subscribe to notifications for these tasks."""
         return self._notifier.subscribe_to_tasks(task_ids)
 
     def notify_on_change(
         self, task_id: str, callback: Callable[[], None]
-    ) -> AbstractContextManager[Subscription]:
+    ) -> AbstractContextManager[ResultChangeSubscription]:
         """Call `callback` from the listening thread whenever the task's result may have changed."""
         return self._notifier.subscribe_to_tasks([task_id], callback)
 

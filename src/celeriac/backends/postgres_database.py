@@ -14,13 +14,13 @@ from sqlalchemy import Connection, Engine, TextClause, create_engine, inspect, t
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 
-from celeriac.backends.buffer import Outcome
+from celeriac.backends.buffer import PendingResultWrite
 from celeriac.backends.sql_tables import (
     VERSION,
     Dialect,
     Execute,
+    escape_id_for_database,
     schema_statements,
-    storable_id,
     upsert_results_statement,
 )
 from celeriac.errors import ResultsError, ResultsUnavailable
@@ -28,7 +28,12 @@ from celeriac.origin import install_command
 from celeriac.plan.postgres import PostgresUrl, parse_url
 from celeriac.stores.forks import reset_after_fork, reset_if_forked
 from celeriac.stores.postgres import create_schema
-from celeriac.stores.sql import ForkSafePool, adapt_to_pooler, is_transient, reset_pool_after_fork
+from celeriac.stores.sql import (
+    ForkSafePool,
+    disable_prepared_statements_if_pooled,
+    is_transient_database_error,
+    reset_pool_after_fork,
+)
 from celeriac.stores.sqlite import AdaptiveBatchSize
 
 if importlib.util.find_spec("psycopg") is None:
@@ -46,18 +51,18 @@ CONNECT_TIMEOUT_S = 5
 ANSWER_TIMEOUT_S = 10.0
 #: Finished tasks are announced on this channel. A notification is limited to 8000 bytes.
 CHANNEL = "celeriac_results"
-_MARKS_PER_NOTIFICATION = 400
+_KEYS_PER_NOTIFICATION = 400
 #: The advisory lock that is held while the tables are created ("CelR" in ASCII).
 _SCHEMA_LOCK = 0x43656C52
 #: The target duration and maximum size of one batch of deletions. It blocks only writers of the same rows.
-_STEP_S, _MOST_ROWS = 0.2, 1000
+_DELETE_BATCH_S, _MAX_DELETE_ROWS = 0.2, 1000
 
 #: Each listening connection holds this advisory lock in shared mode ("CelL" in ASCII).
 LISTENER_LOCK = 0x43656C4C
 _NOTIFY = text(f"SELECT pg_notify('{CHANNEL}', marks) FROM unnest(CAST(:marks AS text[])) AS marks")
 
 
-def _make_dialect(url: PostgresUrl) -> Dialect:
+def _build_postgres_dialect(url: PostgresUrl) -> Dialect:
     prefix = url.qualified_table_name("celeriac_")
     return Dialect(
         prefix=prefix,
@@ -79,7 +84,7 @@ def _make_dialect(url: PostgresUrl) -> Dialect:
     )
 
 
-def _write_statement(dialect: Dialect) -> TextClause:
+def _build_result_upsert_statement(dialect: Dialect) -> TextClause:
     """Return the statement that stores results, and returns each stored id and whether a process may be listening.
 
     A single statement is atomic. Rows are written in key order, so that two writers cannot deadlock. A writer that
@@ -106,19 +111,19 @@ def schema_sql(url: PostgresUrl) -> str:
     """Return the statements that create the result tables in an existing schema."""
     table = url.qualified_table_name("celeriac_results_format")
     return (
-        f"{schema_statements(_make_dialect(url))}\n"
+        f"{schema_statements(_build_postgres_dialect(url))}\n"
         f"CREATE TABLE {table} (version integer NOT NULL);\n"
         f"INSERT INTO {table} VALUES ({VERSION});\n"
     )
 
 
-def notification_key(task_id: str) -> str:
+def hash_task_id_for_notification(task_id: str) -> str:
     """Return a 16-character hash that identifies a task in notifications."""
-    return hashlib.blake2s(storable_id(task_id).encode(), digest_size=8).hexdigest()
+    return hashlib.blake2s(escape_id_for_database(task_id).encode(), digest_size=8).hexdigest()
 
 
 class PostgresDatabase:
-    """A thread-safe and fork-safe `Database` on PostgreSQL."""
+    """A thread-safe and fork-safe `ResultsDatabase` on PostgreSQL."""
 
     def __init__(self, url: str) -> None:
         """Prepare to connect on first use.
@@ -136,9 +141,9 @@ class PostgresDatabase:
                 fix="fix [celeriac].results",
             ) from error
         self.at = self._url.at
-        self.dialect = _make_dialect(self._url)
-        self.step = AdaptiveBatchSize(_STEP_S, _MOST_ROWS)
-        self._write_statement = _write_statement(self.dialect)
+        self.dialect = _build_postgres_dialect(self._url)
+        self.step = AdaptiveBatchSize(_DELETE_BATCH_S, _MAX_DELETE_ROWS)
+        self._write_statement = _build_result_upsert_statement(self.dialect)
         self._engine: Engine = create_engine(
             "postgresql+psycopg://",
             creator=self._connect,
@@ -163,15 +168,15 @@ class PostgresDatabase:
             with self._begin_transaction() as connection:
                 yield _make_statement_executor(connection)
 
-    def write(self, outcomes: Sequence[Outcome]) -> list[Outcome]:
-        refused: list[Outcome] = []
-        for batch in _split_into_batches(outcomes):
+    def write(self, outcomes: Sequence[PendingResultWrite]) -> list[PendingResultWrite]:
+        refused: list[PendingResultWrite] = []
+        for batch in _split_into_batches_of_distinct_tasks(outcomes):
             values = {
-                "task_ids": [storable_id(outcome.task_id) for outcome in batch],
-                "states": [storable_id(outcome.state) for outcome in batch],
+                "task_ids": [escape_id_for_database(outcome.task_id) for outcome in batch],
+                "states": [escape_id_for_database(outcome.state) for outcome in batch],
                 "readies": [outcome.is_ready for outcome in batch],
                 "payloads": [outcome.payload for outcome in batch],
-                "lines": [outcome.run.line and storable_id(outcome.run.line) for outcome in batch],
+                "lines": [outcome.run.line and escape_id_for_database(outcome.run.line) for outcome in batch],
                 "generations": [outcome.run.generation for outcome in batch],
                 "retries": [outcome.run.retries for outcome in batch],
                 "deliveries": [outcome.run.deliveries for outcome in batch],
@@ -185,10 +190,10 @@ class PostgresDatabase:
                         _notify_finished_tasks(
                             connection, [outcome.task_id for outcome in batch if outcome.is_ready]
                         )
-            refused += [outcome for outcome in batch if storable_id(outcome.task_id) not in stored]
+            refused += [outcome for outcome in batch if escape_id_for_database(outcome.task_id) not in stored]
         return refused
 
-    def to_ids_parameter(self, task_ids: Sequence[str]) -> Sequence[str]:
+    def task_ids_to_query_parameter(self, task_ids: Sequence[str]) -> Sequence[str]:
         return task_ids
 
     def reclaim_space(self, for_s: float) -> bool:
@@ -196,7 +201,7 @@ class PostgresDatabase:
         return False
 
     @contextmanager
-    def listen_connection(self) -> Iterator[TimeoutConnection | None]:
+    def open_listen_connection(self) -> Iterator[TimeoutConnection | None]:
         """Yield a dedicated autocommit connection for LISTEN, or None behind a pooler, where LISTEN does not work."""
         with self._translate_errors(), self._connect() as connection:
             connection.autocommit = True
@@ -214,7 +219,7 @@ class PostgresDatabase:
         }
         connection = TimeoutConnection.connect(**defaults | self._url.connect_arguments())
         connection.timeout_s = ANSWER_TIMEOUT_S
-        adapt_to_pooler(connection)
+        disable_prepared_statements_if_pooled(connection)
         return connection
 
     @contextmanager
@@ -244,7 +249,7 @@ class PostgresDatabase:
         try:
             yield
         except DBAPIError as error:
-            if is_transient(error, self._engine):
+            if is_transient_database_error(error, self._engine):
                 raise self._unavailable_error(error) from error
             raise ResultsError(
                 "RESULT-034",
@@ -270,9 +275,9 @@ def _notify_finished_tasks(connection: Connection, task_ids: Sequence[str]) -> N
     NOTIFY holds a server-wide lock until its commit ends. A transaction that writes no rows commits without waiting
     for the disk or a replica.
     """
-    keys = [notification_key(task_id) for task_id in task_ids]
-    starts = range(0, len(keys), _MARKS_PER_NOTIFICATION)
-    if marks := [" ".join(keys[start : start + _MARKS_PER_NOTIFICATION]) for start in starts]:
+    keys = [hash_task_id_for_notification(task_id) for task_id in task_ids]
+    starts = range(0, len(keys), _KEYS_PER_NOTIFICATION)
+    if marks := [" ".join(keys[start : start + _KEYS_PER_NOTIFICATION]) for start in starts]:
         # The results are already stored, and waiters also poll.
         with suppress(DBAPIError):
             connection.execute(_NOTIFY, {"marks": marks})
@@ -290,9 +295,11 @@ def _make_statement_executor(connection: Connection) -> Execute:
     return execute
 
 
-def _split_into_batches(outcomes: Sequence[Outcome]) -> list[list[Outcome]]:
+def _split_into_batches_of_distinct_tasks(
+    outcomes: Sequence[PendingResultWrite],
+) -> list[list[PendingResultWrite]]:
     """Split outcomes into batches that contain each task at most once, preserving each task's order."""
-    rounds: list[list[Outcome]] = []
+    rounds: list[list[PendingResultWrite]] = []
     written: dict[str, int] = {}
     for outcome in outcomes:
         place = written.get(outcome.task_id, 0)

@@ -8,7 +8,12 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 
-from celeriac.backends.postgres_database import CHANNEL, LISTENER_LOCK, PostgresDatabase, notification_key
+from celeriac.backends.postgres_database import (
+    CHANNEL,
+    LISTENER_LOCK,
+    PostgresDatabase,
+    hash_task_id_for_notification,
+)
 from celeriac.errors import ResultsError
 from celeriac.stores.forks import ProcessLocal, delay_forks, reset_after_fork, reset_if_forked
 
@@ -23,7 +28,7 @@ _RECONNECT_INTERVAL_S = 0.5
 _POOLED_POLL_S = 0.1
 
 
-class Subscriber:
+class ResultSubscription:
     """Wakes one waiting caller when a result that it subscribed to may have been stored."""
 
     def __init__(self, callback: Callable[[], None] | None = None) -> None:
@@ -60,23 +65,26 @@ class ResultNotifier:
 
     def _reset(self) -> None:
         self._lock = threading.Lock()
-        self._subscribers: dict[str, set[Subscriber]] = {}
+        self._subscribers: dict[str, set[ResultSubscription]] = {}
         self._last_wait_at = 0.0
         self._listener: threading.Thread | None = None
 
     @contextmanager
     def subscribe_to_tasks(
         self, task_ids: Iterable[str], callback: Callable[[], None] | None = None
-    ) -> Iterator[Subscriber]:
+    ) -> Iterator[ResultSubscription]:
         """Subscribe to tasks until the block ends. The listening thread calls `callback` for each notification."""
         reset_if_forked()
-        subscriber, marks = Subscriber(callback), [notification_key(task_id) for task_id in task_ids]
+        subscriber, keys = (
+            ResultSubscription(callback),
+            [hash_task_id_for_notification(task_id) for task_id in task_ids],
+        )
         with self._lock:
-            for mark in marks:
-                self._subscribers.setdefault(mark, set()).add(subscriber)
+            for key in keys:
+                self._subscribers.setdefault(key, set()).add(subscriber)
             if self._listener is None:
                 self._listener = threading.Thread(
-                    target=self._listen, name="celeriac-results-notifier", daemon=True
+                    target=self._listen_for_results_until_idle, name="celeriac-results-notifier", daemon=True
                 )
                 self._listener.start()
         try:
@@ -84,19 +92,19 @@ class ResultNotifier:
         finally:
             with self._lock:
                 self._last_wait_at = time.monotonic()
-                for mark in marks:
-                    others = self._subscribers.get(mark, set())
+                for key in keys:
+                    others = self._subscribers.get(key, set())
                     others.discard(subscriber)
                     if not others:
-                        self._subscribers.pop(mark, None)
+                        self._subscribers.pop(key, None)
 
-    def _listen(self) -> None:
+    def _listen_for_results_until_idle(self) -> None:
         while not self._stop_if_idle():
             try:
                 with ExitStack() as stack:
                     # Name resolution and TLS setup take process-wide locks, which a fork must not inherit.
                     with delay_forks():
-                        connection = stack.enter_context(self.database.listen_connection())
+                        connection = stack.enter_context(self.database.open_listen_connection())
                     if connection is not None:
                         # Writers notify only while a listener holds this lock.
                         connection.execute(
@@ -122,9 +130,9 @@ class ResultNotifier:
             self._listener = None
             return True
 
-    def _notify_subscribers(self, marks: Iterable[str]) -> None:
+    def _notify_subscribers(self, keys: Iterable[str]) -> None:
         with self._lock:
-            subscribers = {subscriber for mark in marks for subscriber in self._subscribers.get(mark, ())}
+            subscribers = {subscriber for key in keys for subscriber in self._subscribers.get(key, ())}
         for subscriber in subscribers:
             subscriber.notify()
 

@@ -11,17 +11,17 @@ from celery import states
 from celery.result import GroupResult
 
 from celeriac.backends.base import Payload
-from celeriac.backends.buffer import BUFFER, Outcome
+from celeriac.backends.buffer import BUFFER, PendingResultWrite
 from celeriac.backends.chords import ChordBackend
-from celeriac.backends.order import Attempt, WriteDecision
-from celeriac.backends.sql_chords import SqlChords
+from celeriac.backends.order import ResultWriteDecision, TaskAttempt
+from celeriac.backends.sql_chords import SqlChordStore
 from celeriac.backends.sql_tables import (
-    Database,
-    delete_batch,
-    storable_id,
+    ResultsDatabase,
+    delete_batch_of_rows,
+    escape_id_for_database,
+    stored_result_and_superseded_query,
     unexpired_condition,
     write_decision_parameters,
-    write_decision_query,
 )
 from celeriac.backends.waiting import WaitingBackend
 from celeriac.errors import ResultsError
@@ -48,59 +48,61 @@ class SqlBackend(WaitingBackend, ChordBackend):
     supports_result_compression = True
     supports_failure_expires = True
 
-    def __init__(self, app: Celery, url: str | None, database: Database, place: str, **kwargs: Any) -> None:
+    def __init__(
+        self, app: Celery, url: str | None, database: ResultsDatabase, place: str, **kwargs: Any
+    ) -> None:
         super().__init__(app, url=url, **kwargs)
         self.apply_retry_defaults()
         self.database, self.place = database, place
         sql = database.dialect
         results = f"FROM {sql.prefix}results AS r WHERE"
-        self._standing = write_decision_query(sql)
-        self._read = f"SELECT r.payload {results} r.task_id = :id AND {unexpired_condition(sql)}"
-        self._read_ready = (
+        self._write_decision_query = stored_result_and_superseded_query(sql)
+        self._read_result_query = f"SELECT r.payload {results} r.task_id = :id AND {unexpired_condition(sql)}"
+        self._read_finished_query = (
             f"SELECT r.task_id, r.payload {results} r.task_id {sql.one_of} AND r.ready AND "
             f"{unexpired_condition(sql)}"
         )
         self._prune_at = time.monotonic() + _PRUNE_EVERY_S
 
     @cached_property
-    def chords(self) -> SqlChords:
+    def chords(self) -> SqlChordStore:
         """The chord store."""
-        return SqlChords(
+        return SqlChordStore(
             self.database, self.decode_result, keep_s=self.keep_chords_s, keep_fired_s=self.keep_fired_s
         )
 
     # Single results.
 
-    def write(self, outcomes: list[Outcome]) -> None:
+    def write(self, outcomes: list[PendingResultWrite]) -> None:
         """Store outcomes atomically and in order, skipping those that the rules in `order` reject."""
         refused = self.database.write(outcomes)
-        self._prune_if_due()
+        self._delete_expired_rows_if_due()
         for outcome in refused:
             # A write after a stored success is an ordinary redelivery, and is not reported.
-            if self._read_write_decision(outcome.task_id, outcome.run) is WriteDecision.OVERTAKEN:
+            if self._read_write_decision(outcome.task_id, outcome.run) is ResultWriteDecision.OVERTAKEN:
                 emit("backends", "results.late_write_refused", task_id=outcome.task_id, state=outcome.state)
 
-    def check_write_allowed(self, task_id: str, run: Attempt) -> WriteDecision:
+    def check_write_allowed(self, task_id: str, run: TaskAttempt) -> ResultWriteDecision:
         """Return whether this attempt may store a result. A stored success or a later attempt prevents that."""
         BUFFER.flush()
         return self._read_write_decision(task_id, run)
 
-    def _read_write_decision(self, task_id: str, run: Attempt) -> WriteDecision:
+    def _read_write_decision(self, task_id: str, run: TaskAttempt) -> ResultWriteDecision:
         with self.database.autocommit_executor() as execute:
-            row = execute(self._standing, write_decision_parameters(task_id, run)).fetchone()
+            row = execute(self._write_decision_query, write_decision_parameters(task_id, run)).fetchone()
         if row is None:
-            return WriteDecision.OPEN
+            return ResultWriteDecision.OPEN
         if row[0] == states.SUCCESS:
-            return WriteDecision.SUCCEEDED
-        return WriteDecision.OVERTAKEN if row[2] else WriteDecision.OPEN
+            return ResultWriteDecision.SUCCEEDED
+        return ResultWriteDecision.OVERTAKEN if row[2] else ResultWriteDecision.OPEN
 
     def _read_result_payload(self, task_id: str) -> Payload | None:
         BUFFER.flush()
-        return self._fetch_payload(self._read, task_id)
+        return self._query_payload_by_id(self._read_result_query, task_id)
 
-    def _fetch_payload(self, query: str, name: str) -> Payload | None:
+    def _query_payload_by_id(self, query: str, name: str) -> Payload | None:
         with self.database.autocommit_executor() as execute:
-            row = execute(query, {"id": storable_id(name)}).fetchone()
+            row = execute(query, {"id": escape_id_for_database(name)}).fetchone()
         return row and row[0]
 
     def _get_task_meta_for(self, task_id: str) -> dict[str, Any]:
@@ -117,23 +119,26 @@ class SqlBackend(WaitingBackend, ChordBackend):
         """Yield the id and payload of each of these tasks that has finished."""
         BUFFER.flush()
         for start in range(0, len(task_ids), _IDS_PER_READ):
-            named = {storable_id(task_id): task_id for task_id in task_ids[start : start + _IDS_PER_READ]}
+            named = {
+                escape_id_for_database(task_id): task_id
+                for task_id in task_ids[start : start + _IDS_PER_READ]
+            }
             with self.database.autocommit_executor() as execute:
                 found = execute(
-                    self._read_ready, {"ids": self.database.to_ids_parameter(list(named))}
+                    self._read_finished_query, {"ids": self.database.task_ids_to_query_parameter(list(named))}
                 ).fetchall()
             for name, payload in found:
                 yield named[name], payload
 
     def _forget(self, task_id: str) -> None:
         BUFFER.flush()
-        self._delete("results", "task_id", str(task_id))
+        self._delete_row_by_id("results", "task_id", str(task_id))
 
-    def _delete(self, table: str, key: str, name: str) -> None:
+    def _delete_row_by_id(self, table: str, key: str, name: str) -> None:
         with self.database.autocommit_executor() as execute:
             execute(
                 f"DELETE FROM {self.database.dialect.prefix}{table} WHERE {key} = :id",
-                {"id": storable_id(name)},
+                {"id": escape_id_for_database(name)},
             )
 
     # Groups.
@@ -141,7 +146,7 @@ class SqlBackend(WaitingBackend, ChordBackend):
     def _save_group(self, group_id: str, result: GroupResult) -> GroupResult:
         sql = self.database.dialect
         values = {
-            "id": storable_id(group_id),
+            "id": escape_id_for_database(group_id),
             "payload": self.serialize_result({"result": result.as_tuple()}),
             "keep_s": self.expires or None,
         }
@@ -156,11 +161,11 @@ class SqlBackend(WaitingBackend, ChordBackend):
     def _restore_group(self, group_id: str) -> dict[str, Any] | None:
         sql = self.database.dialect
         query = f"SELECT r.payload FROM {sql.prefix}groups AS r WHERE r.group_id = :id AND {unexpired_condition(sql)}"
-        payload = self._fetch_payload(query, group_id)
+        payload = self._query_payload_by_id(query, group_id)
         return None if payload is None else {"result": self._decode_group_result(payload)}
 
     def _delete_group(self, group_id: str) -> None:
-        self._delete("groups", "group_id", group_id)
+        self._delete_row_by_id("groups", "group_id", group_id)
 
     # Expiry.
 
@@ -175,8 +180,8 @@ class SqlBackend(WaitingBackend, ChordBackend):
         is_expired = f"expires_at <= {self.database.dialect.now}"
         while any(
             [
-                delete_batch(self.database, "results", is_expired),
-                delete_batch(self.database, "groups", is_expired),
+                delete_batch_of_rows(self.database, "results", is_expired),
+                delete_batch_of_rows(self.database, "groups", is_expired),
                 self.chords.delete_expired(),
             ]
         ):
@@ -184,7 +189,7 @@ class SqlBackend(WaitingBackend, ChordBackend):
                 return True
         return self.database.reclaim_space(for_s)
 
-    def _prune_if_due(self) -> None:
+    def _delete_expired_rows_if_due(self) -> None:
         """Delete expired rows if that is due, using at most a fifth of this process's time."""
         if time.monotonic() < self._prune_at:
             return

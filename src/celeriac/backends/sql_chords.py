@@ -6,26 +6,32 @@ from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
 from celeriac.backends.base import Payload
-from celeriac.backends.chords import ChordAction, ChordPart, ChordProgress, FinishedPart, next_chord_action
+from celeriac.backends.chords import (
+    ChordAction,
+    ChordProgress,
+    FinishedHeaderTask,
+    HeaderTaskOutcome,
+    decide_chord_action,
+)
 from celeriac.backends.sql_tables import (
-    Database,
     Execute,
-    delete_batch,
-    storable_id,
+    ResultsDatabase,
+    delete_batch_of_rows,
+    escape_id_for_database,
+    stored_result_and_superseded_query,
     write_decision_parameters,
-    write_decision_query,
 )
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 #: How long the marker of a task that was added to a chord is kept.
-_NOTED_S = 3600.0
+_ADDED_MARKER_TTL_S = 3600.0
 #: The id prefix of manifests, which are stored in the groups table. A new table would lock out earlier releases.
-_NOTE = "celeriac-chord:"
+_MANIFEST_PREFIX = "celeriac-chord:"
 
 
-class SqlChords:
+class SqlChordStore:
     """The `celeriac.backends.chords.ChordStore` of an SQL database.
 
     Args:
@@ -37,7 +43,7 @@ class SqlChords:
 
     def __init__(
         self,
-        database: Database,
+        database: ResultsDatabase,
         decode: Callable[[Payload], dict[str, Any]],
         *,
         keep_s: float | None,
@@ -46,10 +52,10 @@ class SqlChords:
         self._database, self._decode = database, decode
         self._keep_s, self._keep_fired_s = keep_s, keep_fired_s
         sql = database.dialect
-        self._later = sql.later
+        self._expiry_expression = sql.later
         self._chords, self._parts = f"{sql.prefix}chords", f"{sql.prefix}chord_parts"
         self._groups = f"{sql.prefix}groups"
-        self._standing = write_decision_query(sql)
+        self._write_decision_query = stored_result_and_superseded_query(sql)
 
     def set_expected_size(self, group_id: str, size: int, note: bytes = b"") -> None:
         with self._database.transaction() as execute:
@@ -57,23 +63,28 @@ class SqlChords:
             if note:
                 execute(
                     f"INSERT INTO {self._groups} (group_id, payload, expires_at) "
-                    f"VALUES (:id, :payload, {self._later}) ON CONFLICT DO NOTHING",
-                    {"id": _manifest_id(group_id), "payload": note, "keep_s": self._keep_s},
+                    f"VALUES (:id, :payload, {self._expiry_expression}) ON CONFLICT DO NOTHING",
+                    {"id": _manifest_row_id(group_id), "payload": note, "keep_s": self._keep_s},
                 )
 
-    def add_expected_part(self, group_id: str, task_id: str) -> None:
+    def count_task_added_to_chord(self, group_id: str, task_id: str) -> None:
         with self._database.transaction() as execute:
             # The marker makes the call idempotent, in case its reply is lost and it is retried.
-            note = {"id": storable_id(f"added:{task_id}"), "payload": b"", "keep_s": _NOTED_S}
+            note = {
+                "id": escape_id_for_database(f"added:{task_id}"),
+                "payload": b"",
+                "keep_s": _ADDED_MARKER_TTL_S,
+            }
             is_new = execute(
-                f"INSERT INTO {self._groups} (group_id, payload, expires_at) VALUES (:id, :payload, {self._later}) "
+                f"INSERT INTO {self._groups} (group_id, payload, expires_at) VALUES (:id, :payload, "
+                f"{self._expiry_expression}) "
                 "ON CONFLICT DO NOTHING",
                 note,
             ).rowcount
             if is_new:
                 self._upsert_chord_column(execute, group_id, "added", 1, "c.added + 1")
 
-    def store_header(self, group_id: str, payload: Payload) -> None:
+    def store_nested_header_structure(self, group_id: str, payload: Payload) -> None:
         with self._database.transaction() as execute:
             self._upsert_chord_column(execute, group_id, "header", _to_bytes(payload), "excluded.header")
 
@@ -81,17 +92,19 @@ class SqlChords:
         self, execute: Execute, group_id: str, column: str, value: Any, update: str
     ) -> None:
         execute(
-            f"INSERT INTO {self._chords} AS c (group_id, {column}, expires_at) VALUES (:id, :value, {self._later}) "
+            f"INSERT INTO {self._chords} AS c (group_id, {column}, expires_at) VALUES (:id, :value, "
+            f"{self._expiry_expression}) "
             f"ON CONFLICT (group_id) DO UPDATE SET {column} = {update}, expires_at = excluded.expires_at "
             "WHERE c.state <> 'fired'",
-            {"id": storable_id(group_id), "value": value, "keep_s": self._keep_s},
+            {"id": escape_id_for_database(group_id), "value": value, "keep_s": self._keep_s},
         )
 
-    def record_part(self, part: ChordPart) -> ChordAction:
-        chord: dict[str, Any] = {"id": storable_id(part.group_id), "keep_s": self._keep_s}
-        with self._part_transaction(part) as execute:
+    def record_header_task_outcome(self, part: HeaderTaskOutcome) -> ChordAction:
+        chord: dict[str, Any] = {"id": escape_id_for_database(part.group_id), "keep_s": self._keep_s}
+        with self._begin_header_task_transaction(part) as execute:
             execute(
-                f"INSERT INTO {self._chords} (group_id, expires_at) VALUES (:id, {self._later}) ON CONFLICT DO NOTHING",
+                f"INSERT INTO {self._chords} (group_id, expires_at) VALUES (:id, "
+                f"{self._expiry_expression}) ON CONFLICT DO NOTHING",
                 chord,
             )
             # Lock the row, so that concurrent parts are counted one after the other.
@@ -102,30 +115,33 @@ class SqlChords:
             ).fetchone()
             if state == "fired":
                 return ChordAction.WAIT
-            new_arrivals, new_failures = self._store_part(execute, part)
+            new_arrivals, new_failures = self._store_header_task_outcome(execute, part)
             arrived, failed = arrived + new_arrivals, failed + new_failures
             execute(
-                f"UPDATE {self._chords} SET arrived = :arrived, failed = :failed, expires_at = {self._later} "
+                f"UPDATE {self._chords} SET arrived = :arrived, failed = :failed, "
+                f"expires_at = {self._expiry_expression} "
                 "WHERE group_id = :id",
                 {**chord, "arrived": arrived, "failed": failed},
             )
-        return next_chord_action(None if size is None else size + added, arrived, failed, state)
+        return decide_chord_action(None if size is None else size + added, arrived, failed, state)
 
-    def _part_transaction(self, part: ChordPart) -> AbstractContextManager[Execute]:
+    def _begin_header_task_transaction(self, part: HeaderTaskOutcome) -> AbstractContextManager[Execute]:
         return self._database.transaction()
 
-    def _store_part(self, execute: Execute, part: ChordPart) -> tuple[int, int]:
+    def _store_header_task_outcome(self, execute: Execute, part: HeaderTaskOutcome) -> tuple[int, int]:
         """Store one header task's outcome, and return how the chord's finished and failed counts change."""
         failed, payload = part.failed, _to_bytes(part.payload)
-        current = execute(self._standing, write_decision_parameters(part.task_id, part.run)).fetchone()
+        current = execute(
+            self._write_decision_query, write_decision_parameters(part.task_id, part.run)
+        ).fetchone()
         if current is not None:
             if current[0] == "SUCCESS":
                 failed, payload = False, current[1]
             elif current[2]:
                 return 0, 0
         values = {
-            "id": storable_id(part.group_id),
-            "task": storable_id(part.task_id),
+            "id": escape_id_for_database(part.group_id),
+            "task": escape_id_for_database(part.task_id),
             "position": part.position,
             "failed": failed,
             "payload": payload,
@@ -144,24 +160,25 @@ class SqlChords:
         execute(f"UPDATE {self._parts} SET failed = :failed, payload = :payload WHERE {this_part}", values)
         return 0, int(failed) - 1
 
-    def finished_parts(self, group_id: str) -> list[FinishedPart]:
+    def read_finished_header_tasks(self, group_id: str) -> list[FinishedHeaderTask]:
         sql = self._database.dialect
         with self._database.autocommit_executor() as execute:
             found = execute(
                 f"SELECT p.task_id, p.failed, p.payload FROM {self._parts} AS p JOIN {self._chords} AS c "
                 f"ON c.group_id = p.group_id WHERE p.group_id = :id AND c.state <> 'fired' "
                 f"ORDER BY p.position, p.{sql.arrival}",
-                {"id": storable_id(group_id)},
+                {"id": escape_id_for_database(group_id)},
             ).fetchall()
         return [
-            FinishedPart(task_id, bool(failed), self._decode(payload)["result"])
+            FinishedHeaderTask(task_id, bool(failed), self._decode(payload)["result"])
             for task_id, failed, payload in found
         ]
 
-    def read_header_shape(self, group_id: str) -> Payload | None:
+    def read_nested_header_structure(self, group_id: str) -> Payload | None:
         with self._database.autocommit_executor() as execute:
             row = execute(
-                f"SELECT header FROM {self._chords} WHERE group_id = :id", {"id": storable_id(group_id)}
+                f"SELECT header FROM {self._chords} WHERE group_id = :id",
+                {"id": escape_id_for_database(group_id)},
             ).fetchone()
         return row and row[0]
 
@@ -169,24 +186,24 @@ class SqlChords:
         with self._database.autocommit_executor() as execute:
             found = execute(
                 f"SELECT n.group_id, c.size + c.added, c.arrived, c.state FROM {self._groups} AS n "
-                f"LEFT JOIN {self._chords} AS c ON c.group_id = substr(n.group_id, {len(_NOTE) + 1}) "
-                f"WHERE substr(n.group_id, 1, {len(_NOTE)}) = :prefix",
-                {"prefix": _NOTE},
+                f"LEFT JOIN {self._chords} AS c ON c.group_id = substr(n.group_id, {len(_MANIFEST_PREFIX) + 1}) "
+                f"WHERE substr(n.group_id, 1, {len(_MANIFEST_PREFIX)}) = :prefix",
+                {"prefix": _MANIFEST_PREFIX},
             ).fetchall()
         for name, _, _, state in found:
             # A process of an earlier release has finished the chord.
             if state != "open":
                 self._delete_manifest(name)
         return {
-            name.removeprefix(_NOTE): ChordProgress(size, arrived)
+            name.removeprefix(_MANIFEST_PREFIX): ChordProgress(size, arrived)
             for name, size, arrived, state in found
             if state == "open" and size is not None
         }
 
-    def read_manifest(self, group_id: str) -> bytes | None:
+    def read_stored_body_and_header_ids(self, group_id: str) -> bytes | None:
         with self._database.autocommit_executor() as execute:
             row = execute(
-                f"SELECT payload FROM {self._groups} WHERE group_id = :id", {"id": _manifest_id(group_id)}
+                f"SELECT payload FROM {self._groups} WHERE group_id = :id", {"id": _manifest_row_id(group_id)}
             ).fetchone()
         return row and row[0]
 
@@ -196,23 +213,25 @@ class SqlChords:
 
     def mark_fired(self, group_id: str) -> None:
         with self._database.transaction() as execute:
-            execute(f"DELETE FROM {self._groups} WHERE group_id = :id", {"id": _manifest_id(group_id)})
+            execute(f"DELETE FROM {self._groups} WHERE group_id = :id", {"id": _manifest_row_id(group_id)})
             execute(
-                f"UPDATE {self._chords} SET state = 'fired', header = NULL, expires_at = {self._later} "
+                f"UPDATE {self._chords} SET state = 'fired', header = NULL, expires_at = {self._expiry_expression} "
                 "WHERE group_id = :id",
-                {"id": storable_id(group_id), "keep_s": self._keep_fired_s},
+                {"id": escape_id_for_database(group_id), "keep_s": self._keep_fired_s},
             )
         # Delete in batches, so that a large chord does not block other writers.
-        while delete_batch(self._database, "chord_parts", "group_id = :id", id=storable_id(group_id)):
+        while delete_batch_of_rows(
+            self._database, "chord_parts", "group_id = :id", id=escape_id_for_database(group_id)
+        ):
             pass
 
     def mark_failed(self, group_id: str) -> None:
         with self._database.transaction() as execute:
             execute(
                 f"UPDATE {self._chords} SET state = 'failed' WHERE group_id = :id AND state = 'open'",
-                {"id": storable_id(group_id)},
+                {"id": escape_id_for_database(group_id)},
             )
-            execute(f"DELETE FROM {self._groups} WHERE group_id = :id", {"id": _manifest_id(group_id)})
+            execute(f"DELETE FROM {self._groups} WHERE group_id = :id", {"id": _manifest_row_id(group_id)})
 
     def delete_expired(self) -> bool:
         """Delete one batch of expired chords with their header task outcomes, and return whether there may be more."""
@@ -229,14 +248,16 @@ class SqlChords:
         has_none = f"NOT EXISTS (SELECT 1 FROM {self._parts} AS p WHERE p.group_id = {self._chords}.group_id)"
         return any(
             [
-                delete_batch(self._database, "chord_parts", f"group_id IN ({expired})"),
-                delete_batch(self._database, "chords", f"{is_expired} AND state = 'fired' AND {has_none}"),
+                delete_batch_of_rows(self._database, "chord_parts", f"group_id IN ({expired})"),
+                delete_batch_of_rows(
+                    self._database, "chords", f"{is_expired} AND state = 'fired' AND {has_none}"
+                ),
             ]
         )
 
 
-def _manifest_id(group_id: str) -> str:
-    return f"{_NOTE}{storable_id(group_id)}"
+def _manifest_row_id(group_id: str) -> str:
+    return f"{_MANIFEST_PREFIX}{escape_id_for_database(group_id)}"
 
 
 def _to_bytes(payload: Payload) -> bytes:

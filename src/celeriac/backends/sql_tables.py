@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, Protocol
 
-from celeriac.backends.buffer import Outcome
-from celeriac.backends.order import Attempt
+from celeriac.backends.buffer import PendingResultWrite
+from celeriac.backends.order import TaskAttempt
 from celeriac.stores.sqlite import AdaptiveBatchSize
 
 #: The schema version.
@@ -47,7 +47,7 @@ class Dialect(NamedTuple):
         return self.some.format(table=f"{self.prefix}{table}", which=which)
 
 
-class Database(Protocol):
+class ResultsDatabase(Protocol):
     """A database that stores results. Transient failures raise `ResultsUnavailable`, and others `ResultsError`.
 
     Attributes:
@@ -64,10 +64,10 @@ class Database(Protocol):
     def transaction(self) -> AbstractContextManager[Execute]:
         """Yield a function that executes statements in one transaction, which is synced to disk on commit."""
 
-    def write(self, outcomes: Sequence[Outcome]) -> list[Outcome]:
+    def write(self, outcomes: Sequence[PendingResultWrite]) -> list[PendingResultWrite]:
         """Store outcomes in order with `upsert_results_statement`, and return those that were rejected."""
 
-    def to_ids_parameter(self, task_ids: Sequence[str]) -> Any:
+    def task_ids_to_query_parameter(self, task_ids: Sequence[str]) -> Any:
         """Convert ids to the parameter that `Dialect.one_of` expects."""
 
     def reclaim_space(self, for_s: float) -> bool:
@@ -128,7 +128,9 @@ def unexpired_condition(sql: Dialect) -> str:
     return f"(r.expires_at IS NULL OR r.expires_at > {sql.now})"
 
 
-def superseded_condition(sql: Dialect, line: str, generation: str, retries: str, deliveries: str) -> str:
+def written_by_later_attempt_condition(
+    sql: Dialect, line: str, generation: str, retries: str, deliveries: str
+) -> str:
     """Return the condition that result `r` was written by a later attempt than the given one."""
     return (
         f"(r.line IS NOT NULL AND r.line {sql.same} {line} "
@@ -142,7 +144,7 @@ def upsert_results_statement(sql: Dialect, source: str) -> str:
     `source` is a VALUES or SELECT clause that provides all columns in table order.
     """
     by_run = ("line", "generation", "retries", "deliveries")
-    is_late = superseded_condition(sql, *(f"excluded.{name}" for name in by_run))
+    is_late = written_by_later_attempt_condition(sql, *(f"excluded.{name}" for name in by_run))
     columns = ("state", "ready", "payload", "expires_at")
     return (
         f"INSERT INTO {sql.prefix}results AS r "
@@ -153,9 +155,9 @@ def upsert_results_statement(sql: Dialect, source: str) -> str:
     )
 
 
-def write_decision_query(sql: Dialect) -> str:
+def stored_result_and_superseded_query(sql: Dialect) -> str:
     """Return a query for the state and payload of `:task_id`, and whether a later attempt wrote them."""
-    is_late = superseded_condition(
+    is_late = written_by_later_attempt_condition(
         sql,
         "CAST(:line AS text)",
         *(f"CAST(:{name} AS bigint)" for name in ("generation", "retries", "deliveries")),
@@ -164,7 +166,7 @@ def write_decision_query(sql: Dialect) -> str:
     return f"SELECT r.state, r.payload, {is_late} FROM {sql.prefix}results AS r {where}"
 
 
-def storable_id(text: str) -> str:
+def escape_id_for_database(text: str) -> str:
     """Return an id in a form that databases accept. One that contains NUL or a lone surrogate is hex-encoded."""
     if text.isascii() and "\x00" not in text:
         return text
@@ -173,12 +175,16 @@ def storable_id(text: str) -> str:
     return text if is_text else f"celeriac-hex:{raw.hex()}"
 
 
-def write_decision_parameters(task_id: str, run: Attempt) -> dict[str, Any]:
-    """Return the parameters of `write_decision_query`."""
-    return {"task_id": storable_id(task_id), **run._asdict(), "line": run.line and storable_id(run.line)}
+def write_decision_parameters(task_id: str, run: TaskAttempt) -> dict[str, Any]:
+    """Return the parameters of `stored_result_and_superseded_query`."""
+    return {
+        "task_id": escape_id_for_database(task_id),
+        **run._asdict(),
+        "line": run.line and escape_id_for_database(run.line),
+    }
 
 
-def delete_batch(database: Database, table: str, which: str, **values: Any) -> bool:
+def delete_batch_of_rows(database: ResultsDatabase, table: str, which: str, **values: Any) -> bool:
     """Delete one batch of the rows that satisfy `which`, and return whether there may be more."""
     sql, rows = database.dialect, database.step.rows
     statement = f"DELETE FROM {sql.prefix}{table} WHERE {sql.row_limit_condition(table, which)}"

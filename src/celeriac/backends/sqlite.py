@@ -13,12 +13,12 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from celeriac.backends.chords import ChordPart
+from celeriac.backends.chords import HeaderTaskOutcome
 from celeriac.backends.sql import SqlBackend
-from celeriac.backends.sql_chords import SqlChords
+from celeriac.backends.sql_chords import SqlChordStore
 from celeriac.backends.sql_tables import Execute
-from celeriac.backends.sqlite_file import ResultsFile
-from celeriac.backends.waiting import Subscription
+from celeriac.backends.sqlite_file import SQLiteResultsDatabase
+from celeriac.backends.waiting import ResultChangeSubscription
 from celeriac.errors import ResultsError
 
 if TYPE_CHECKING:
@@ -27,17 +27,17 @@ if TYPE_CHECKING:
 __all__ = ["SQLiteBackend"]
 
 _SCHEME = "sqlite:///"
-SHORTEST_S = 0.0001
-LONGEST_S = 0.05
+MIN_POLL_INTERVAL_S = 0.0001
+MAX_POLL_INTERVAL_S = 0.05
 _READ_ANYWAY_S = 1.0
 
 
-class SQLiteChords(SqlChords):
+class SQLiteChordStore(SqlChordStore):
     """Chord storage in SQLite. Header tasks that succeed share one disk sync, which precedes their acknowledgements."""
 
-    _database: ResultsFile
+    _database: SQLiteResultsDatabase
 
-    def _part_transaction(self, part: ChordPart) -> AbstractContextManager[Execute]:
+    def _begin_header_task_transaction(self, part: HeaderTaskOutcome) -> AbstractContextManager[Execute]:
         # Until its task is acknowledged, a part that a power failure undoes is counted again after the redelivery.
         return self._database.transaction(syncs_before_ack=not part.failed)
 
@@ -50,18 +50,18 @@ class SQLiteBackend(SqlBackend):
         if url and url == app.conf.broker_url:
             # Projects that come from Redis often use one URL for both, but a file cannot hold both.
             path = path.with_name(f"{path.stem}-results{path.suffix}")
-        self.file = ResultsFile(path)
+        self.file = SQLiteResultsDatabase(path)
         super().__init__(app, url, self.file, str(path), **kwargs)
 
     @cached_property
-    def chords(self) -> SqlChords:
+    def chords(self) -> SqlChordStore:
         """The chord store."""
-        return SQLiteChords(
+        return SQLiteChordStore(
             self.file, self.decode_result, keep_s=self.keep_chords_s, keep_fired_s=self.keep_fired_s
         )
 
     @contextmanager
-    def subscribe_to_results(self, task_ids: Iterable[str]) -> Iterator[Subscription]:
+    def subscribe_to_results(self, task_ids: Iterable[str]) -> Iterator[ResultChangeSubscription]:
         """Poll the file for changes."""
         yield PollingSubscription(lambda: self.call_with_retries(self.file.data_version))
 
@@ -115,4 +115,4 @@ def poll_interval_s(waited_s: float, read_s: float) -> float:
     It is at least twice the duration of the last read, so that waiting for a large group leaves CPU time for the
     workers.
     """
-    return max(min(max(waited_s / 20, SHORTEST_S), LONGEST_S), read_s * 2)
+    return max(min(max(waited_s / 20, MIN_POLL_INTERVAL_S), MAX_POLL_INTERVAL_S), read_s * 2)

@@ -15,13 +15,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from celeriac.backends.buffer import BUFFER, Outcome
+from celeriac.backends.buffer import BUFFER, PendingResultWrite
 from celeriac.backends.sql_tables import (
     VERSION,
     Dialect,
     Execute,
+    escape_id_for_database,
     schema_statements,
-    storable_id,
     upsert_results_statement,
 )
 from celeriac.errors import ResultsCorrupt, ResultsError, ResultsUnavailable
@@ -50,24 +50,24 @@ SQLITE = Dialect(
     lock="",
     arrival="rowid",
 )
-_KIND = sqlite.FileFormat(APPLICATION_ID, VERSION, schema_statements(SQLITE).split(";\n"))
+_FILE_FORMAT = sqlite.FileFormat(APPLICATION_ID, VERSION, schema_statements(SQLITE).split(";\n"))
 _WRITE = upsert_results_statement(
     SQLITE,
     f"VALUES (:task_id, :state, :ready, :payload, :line, :generation, :retries, :deliveries, {SQLITE.later})",
 )
 #: How long one batch of deletions may block other writers.
-_STEP_S = 0.01
-_MOST_ROWS = 500
+_DELETE_BATCH_S = 0.01
+_MAX_DELETE_ROWS = 500
 
 
-class ResultsFile:
-    """A `Database` in one file, which is created on first use."""
+class SQLiteResultsDatabase:
+    """A `ResultsDatabase` in one file, which is created on first use."""
 
     dialect = SQLITE
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.step = sqlite.AdaptiveBatchSize(_STEP_S, _MOST_ROWS)
+        self.step = sqlite.AdaptiveBatchSize(_DELETE_BATCH_S, _MAX_DELETE_ROWS)
         self._threads = ProcessLocal(threading.local)
 
     def connection(self) -> sqlite.Connection:
@@ -91,9 +91,9 @@ class ResultsFile:
             connection = self.connection()
             with sqlite.write_transaction(connection):
                 yield connection.execute
-            self._write_ahead_log().restart_if_long(connection)
+            self._write_ahead_log().checkpoint_if_too_large(connection)
         if syncs_before_ack:
-            BUFFER.sync_before_flush(self.sync)
+            BUFFER.register_disk_sync_before_flush(self.sync)
         else:
             self.sync()
 
@@ -107,19 +107,23 @@ class ResultsFile:
         log: WriteAheadLog = self._threads.get().log
         return log
 
-    def write(self, outcomes: Sequence[Outcome]) -> list[Outcome]:
+    def write(self, outcomes: Sequence[PendingResultWrite]) -> list[PendingResultWrite]:
         with no_fork, _translate_errors(self.path):
             connection = self.connection()
             if len(outcomes) == 1:
                 # A single statement is atomic, and cheaper than an explicit transaction.
-                rejected = [] if write_if_accepted(connection, outcomes[0]) else list(outcomes)
+                rejected = [] if write_result_unless_superseded(connection, outcomes[0]) else list(outcomes)
             else:
                 with sqlite.write_transaction(connection):
-                    rejected = [outcome for outcome in outcomes if not write_if_accepted(connection, outcome)]
-            self._write_ahead_log().restart_if_long(connection)
+                    rejected = [
+                        outcome
+                        for outcome in outcomes
+                        if not write_result_unless_superseded(connection, outcome)
+                    ]
+            self._write_ahead_log().checkpoint_if_too_large(connection)
             return rejected
 
-    def to_ids_parameter(self, task_ids: Sequence[str]) -> str:
+    def task_ids_to_query_parameter(self, task_ids: Sequence[str]) -> str:
         return json.dumps(task_ids)
 
     def data_version(self) -> int:
@@ -141,7 +145,7 @@ class ResultsFile:
 
     def _open(self) -> sqlite.Connection:
         try:
-            return sqlite.open_sqlite(self.path, _KIND, sqlite_waits_s=0)
+            return sqlite.open_sqlite(self.path, _FILE_FORMAT, sqlite_waits_s=0)
         except OSError as error:
             raise _UNUSABLE.to_error(error.strerror or str(error), self.path) from error
         except sqlite.NewerFileError as newer:
@@ -161,16 +165,16 @@ class ResultsFile:
             ) from foreign
 
 
-def write_if_accepted(connection: sqlite.Connection, outcome: Outcome) -> bool:
+def write_result_unless_superseded(connection: sqlite.Connection, outcome: PendingResultWrite) -> bool:
     """Write an outcome, and return whether the ordering rules accepted it."""
     task_id, state, payload, run, keep_s = outcome
     line, generation, retries, deliveries = run
     values: dict[str, Any] = {
-        "task_id": storable_id(task_id),
-        "state": storable_id(state),
+        "task_id": escape_id_for_database(task_id),
+        "state": escape_id_for_database(state),
         "ready": outcome.is_ready,
         "payload": payload,
-        "line": line and storable_id(line),
+        "line": line and escape_id_for_database(line),
         "generation": generation,
         "retries": retries,
         "deliveries": deliveries,

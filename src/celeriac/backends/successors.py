@@ -12,7 +12,7 @@ from celeriac import wire
 _MAX_LISTED = 200
 
 
-class Successor(NamedTuple):
+class DownstreamTask(NamedTuple):
     """A task whose result depends on another one, with its position in a chord or group if it has one."""
 
     task_id: str
@@ -20,39 +20,39 @@ class Successor(NamedTuple):
     group_index: int | None = None
 
 
-def final_tasks(signature: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
+def last_tasks_of_canvas(signature: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
     """Yield the tasks whose results make up the result of a signature, which may be a plain dict."""
     kind, parts = signature.get("subtask_type"), signature.get("kwargs") or {}
     if kind == "group":
         for member in parts["tasks"]:
-            yield from final_tasks(member)
+            yield from last_tasks_of_canvas(member)
     elif kind == "chain" and parts["tasks"]:
-        yield from final_tasks(parts["tasks"][-1])
+        yield from last_tasks_of_canvas(parts["tasks"][-1])
     elif kind == "chord" and parts.get("body") is not None:
-        yield from final_tasks(parts["body"])
+        yield from last_tasks_of_canvas(parts["body"])
     else:
         yield signature
 
 
-def add_successors_header(headers: dict[str, Any], body: Any) -> None:
+def add_downstream_tasks_header(headers: dict[str, Any], body: Any) -> None:
     """List the rest of a task's chain in a header, for a worker that refuses to deserialize the body."""
     chain = body[2].get("chain") if isinstance(body, tuple) else None
     if not chain:
         return
     # Celery stores a chain in reverse, so the tasks that callers wait for come first.
-    options = (task["options"] for step in chain for task in final_tasks(step))
+    options = (task["options"] for step in chain for task in last_tasks_of_canvas(step))
     successors = [
-        Successor(str(option["task_id"]), option.get("group_id"), option.get("group_index"))
+        DownstreamTask(str(option["task_id"]), option.get("group_id"), option.get("group_index"))
         for option in options
         if option.get("task_id")
     ]
     headers[wire.SUCCESSORS] = json.dumps([headers["id"], successors[:_MAX_LISTED]], default=str)
 
 
-def read_successors_header(headers: Mapping[str, Any]) -> list[Successor]:
-    """Return the tasks that `add_successors_header` listed. A malformed or inherited header lists none."""
+def read_downstream_tasks_header(headers: Mapping[str, Any]) -> list[DownstreamTask]:
+    """Return the tasks that `add_downstream_tasks_header` listed. A malformed or inherited header lists none."""
     try:
         task_id, rows = json.loads(headers[wire.SUCCESSORS])
-        return [Successor(*row) for row in rows[:_MAX_LISTED]] if task_id == headers["id"] else []
+        return [DownstreamTask(*row) for row in rows[:_MAX_LISTED]] if task_id == headers["id"] else []
     except (KeyError, TypeError, ValueError, RecursionError):
         return []

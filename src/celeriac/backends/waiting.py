@@ -17,11 +17,11 @@ from celeriac.backends.base import Payload
 from celeriac.compat.backends import Backend
 
 #: A task id and its result metadata.
-Found = tuple[str, Any]
+FinishedResult = tuple[str, Any]
 _SHORTEST_S = 0.001
 
 
-class Subscription(Protocol):
+class ResultChangeSubscription(Protocol):
     """Tells one caller that is waiting for results when to read the store again."""
 
     def has_changes(self) -> bool:
@@ -42,7 +42,9 @@ class WaitingBackend(Backend, SyncBackendMixin):
     `read_finished_results`.
     """
 
-    def subscribe_to_results(self, task_ids: Iterable[str]) -> AbstractContextManager[Subscription]:
+    def subscribe_to_results(
+        self, task_ids: Iterable[str]
+    ) -> AbstractContextManager[ResultChangeSubscription]:
         """Subscribe to changes of these tasks."""
         raise NotImplementedError
 
@@ -79,7 +81,7 @@ class WaitingBackend(Backend, SyncBackendMixin):
         no_ack: bool = True,
         on_message: Callable[[dict[str, Any]], Any] | None = None,
         on_interval: Callable[[], Any] | None = None,
-    ) -> Iterator[Found]:
+    ) -> Iterator[FinishedResult]:
         """Yield each group member's id and metadata as it finishes. For a nested group, yield its members instead.
 
         If a member's predecessor has failed, the member was never sent, so the predecessor's failure is yielded for it.
@@ -90,11 +92,11 @@ class WaitingBackend(Backend, SyncBackendMixin):
         singles = [member for member in members if not isinstance(member, GroupResult)]
         for group in groups:
             yield str(group.id), group.results
-        before_all = predecessor_ids(result)
-        before: dict[str, list[str]] = {
-            member.id: [*predecessor_ids(member), *before_all] for member in singles
+        group_predecessors = predecessor_ids(result)
+        predecessors: dict[str, list[str]] = {
+            member.id: [*predecessor_ids(member), *group_predecessors] for member in singles
         }
-        yield from self._wait_for_outcomes(before, timeout, interval, on_message, on_interval)
+        yield from self._wait_for_outcomes(predecessors, timeout, interval, on_message, on_interval)
 
     def get_many(
         self,
@@ -105,29 +107,31 @@ class WaitingBackend(Backend, SyncBackendMixin):
         on_message: Callable[[dict[str, Any]], Any] | None = None,
         on_interval: Callable[[], Any] | None = None,
         max_iterations: int | None = None,
-    ) -> Iterator[Found]:
+    ) -> Iterator[FinishedResult]:
         """Yield each task's id and metadata as it finishes, pausing at most `max_iterations` times."""
-        before: dict[str, Sequence[str]] = {bytes_to_str(task_id): () for task_id in task_ids}
-        yield from self._wait_for_outcomes(before, timeout, interval, on_message, on_interval, max_iterations)
+        predecessors: dict[str, Sequence[str]] = {bytes_to_str(task_id): () for task_id in task_ids}
+        yield from self._wait_for_outcomes(
+            predecessors, timeout, interval, on_message, on_interval, max_iterations
+        )
 
     def _wait_for_outcomes(
         self,
-        before: Mapping[str, Sequence[str]],
+        predecessors: Mapping[str, Sequence[str]],
         timeout: float | None,
         interval: float | None,
         on_message: Callable[[dict[str, Any]], Any] | None,
         on_interval: Callable[[], Any] | None,
         max_pauses: int | None = None,
-    ) -> Iterator[Found]:
-        """Wait for the tasks in `before`, which maps each task id to the ids of its predecessors."""
-        missing = set(before)
+    ) -> Iterator[FinishedResult]:
+        """Wait for the tasks in `predecessors`, which maps each task id to the ids of its predecessors."""
+        missing = set(predecessors)
         started_at = time.monotonic()
         pauses = 0
-        with self.subscribe_to_results(missing.union(*before.values())) as subscription:
+        with self.subscribe_to_results(missing.union(*predecessors.values())) as subscription:
             while missing:
                 read_at = time.monotonic()
                 found = (
-                    self.call_with_retries(self._read_finished, missing, before)
+                    self.call_with_retries(self._read_finished_or_upstream_failed, missing, predecessors)
                     if subscription.has_changes()
                     else ()
                 )
@@ -143,30 +147,32 @@ class WaitingBackend(Backend, SyncBackendMixin):
                 if not missing:
                     return
                 now = time.monotonic()
-                left = float("inf") if timeout is None else started_at + timeout - now
-                if left <= 0:
+                left_s = float("inf") if timeout is None else started_at + timeout - now
+                if left_s <= 0:
                     raise TimeoutError("The operation timed out.")
                 subscription.wait_for_change(
-                    now - started_at, now - read_at, max_poll_pause_s(left, interval)
+                    now - started_at, now - read_at, max_poll_pause_s(left_s, interval)
                 )
                 pauses += 1
                 if max_pauses and pauses >= max_pauses:
                     return
 
-    def _read_finished(self, missing: Iterable[str], before: Mapping[str, Sequence[str]]) -> list[Found]:
+    def _read_finished_or_upstream_failed(
+        self, missing: Iterable[str], predecessors: Mapping[str, Sequence[str]]
+    ) -> list[FinishedResult]:
         waiting = set(missing)
-        found: list[Found] = []
+        found: list[FinishedResult] = []
         for task_id, meta in self._find_finished_tasks(sorted(waiting)):
             waiting.discard(task_id)
             found.append((task_id, meta))
-        earlier = sorted({task_id for other_id in waiting for task_id in before[other_id]})
+        earlier = sorted({task_id for other_id in waiting for task_id in predecessors[other_id]})
         failed = {
             task_id: meta
             for task_id, meta in self._find_finished_tasks(earlier)
             if meta["status"] in states.PROPAGATE_STATES
         }
         for task_id in sorted(waiting) if failed else ():
-            cause = next((other_id for other_id in before[task_id] if other_id in failed), None)
+            cause = next((other_id for other_id in predecessors[task_id] if other_id in failed), None)
             if cause is not None:
                 found.append((task_id, failed[cause]))
         return found

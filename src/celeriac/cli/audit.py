@@ -7,7 +7,7 @@ import time
 import click
 
 from celeriac.cli.context import Project, pass_project
-from celeriac.cli.output import echo, format_age, json_option, print_json, print_table
+from celeriac.cli.output import echo, format_elapsed_seconds, json_option, print_json, print_table
 
 
 @click.command()
@@ -41,7 +41,7 @@ def audit_command(project: Project, who: str | None, limit: int, as_json: bool) 
         ["when", "user", "via", "action", "target", "outcome"],
         [
             (
-                f"{format_age(now - entry.at)} ago",
+                f"{format_elapsed_seconds(now - entry.at)} ago",
                 entry.who,
                 entry.via,
                 entry.verb,

@@ -31,13 +31,13 @@ _OPTIONS = (
 
 
 def add_call_edit_options(command: F) -> F:
-    """Add the options that `edit_from_options` reads to a command."""
+    """Add the options that `call_edit_from_options` reads to a command."""
     for option in reversed(_OPTIONS):
         command = option(command)
     return command
 
 
-def edit_from_options(
+def call_edit_from_options(
     args_json: str | None, kwargs_json: str | None, values: Sequence[str], task: str | None = None
 ) -> CallEdit | None:
     """Return the edit that the options specify, or None if no option was given.
@@ -46,7 +46,7 @@ def edit_from_options(
         BadParameter: If `--args` or `--kwargs` is not JSON of the right type.
         LetterError: If a `--set` value is invalid.
     """
-    from celeriac.deadletters import CallEdit, parse_assignments
+    from celeriac.deadletters import CallEdit, parse_path_value_pairs
 
     if args_json is None and kwargs_json is None and not values and task is None:
         return None
@@ -54,7 +54,7 @@ def edit_from_options(
         task=task,
         args=_parse_json_option("--args", args_json, list),
         kwargs=_parse_json_option("--kwargs", kwargs_json, dict),
-        values=parse_assignments(values),
+        values=parse_path_value_pairs(values),
     )
 
 

@@ -11,7 +11,7 @@ import click
 
 from celeriac.cli.completion import complete_queue_names, complete_task_names
 from celeriac.cli.context import Project, pass_observing_project
-from celeriac.cli.letters import AgeParam
+from celeriac.cli.letters import DurationParam
 from celeriac.cli.output import (
     confirm_bulk_action,
     echo,
@@ -40,10 +40,14 @@ _UUID_PREFIX = re.compile(r"[0-9a-f]{6,8}|(?=.{9,35}$)[0-9a-f]{8}-[0-9a-f-]*")
     "--queue", metavar="QUEUE", help="Select the tasks of this queue.", shell_complete=complete_queue_names
 )
 @click.option(
-    "--older-than", type=AgeParam(), help="Select tasks that were sent more than this long ago, such as 2h."
+    "--older-than",
+    type=DurationParam(),
+    help="Select tasks that were sent more than this long ago, such as 2h.",
 )
 @click.option(
-    "--newer-than", type=AgeParam(), help="Select tasks that were sent less than this long ago, such as 5m."
+    "--newer-than",
+    type=DurationParam(),
+    help="Select tasks that were sent less than this long ago, such as 5m.",
 )
 @click.option("--running", is_flag=True, help="With a filter, also cancel tasks that workers are holding.")
 @click.option("--dry-run", is_flag=True, help="Print how many tasks would be cancelled, and change nothing.")
@@ -80,8 +84,8 @@ def cancel_command(
     if task_ids:
         if dry_run:
             raise click.UsageError("--dry-run applies only to filters. Use `celeriac why` to locate one task")
-        cancelled = cancelling.cancel(project.plan, app, _expand_id_prefixes(project, task_ids))
-        _print_cancelled(cancelled, as_json=as_json)
+        cancelled = cancelling.cancel(project.plan, app, _expand_task_id_prefixes(project, task_ids))
+        _print_cancel_result(cancelled, as_json=as_json)
         return 1 if cancelled.ended or cancelled.unknown else 0
     choice = cancelling.task_filter(task=task, older_than=older_than, newer_than=newer_than)
     if dry_run or not yes:
@@ -97,24 +101,24 @@ def cancel_command(
         cancelled = cancelling.cancel_matching(
             project.plan, app, choice, queue, running=running, on_progress=advance
         )
-    _print_cancelled(cancelled, as_json=as_json)
+    _print_cancel_result(cancelled, as_json=as_json)
     return 1 if cancelled.ended or cancelled.unknown or not cancelled.is_complete else 0
 
 
-def _expand_id_prefixes(project: Project, task_ids: Sequence[str]) -> list[str]:
+def _expand_task_id_prefixes(project: Project, task_ids: Sequence[str]) -> list[str]:
     """Replace each prefix of a UUID with the id of the one task that it matches, and remove duplicates."""
     from celeriac.control.why import explain
 
-    completed = (
+    full_ids = (
         explain(project.plan, project.app(), task_id).facts.get("task id", task_id)
         if _UUID_PREFIX.fullmatch(task_id)
         else task_id
         for task_id in task_ids
     )
-    return list(dict.fromkeys(completed))
+    return list(dict.fromkeys(full_ids))
 
 
-def _print_cancelled(cancelled: CancelResult, *, as_json: bool) -> None:
+def _print_cancel_result(cancelled: CancelResult, *, as_json: bool) -> None:
     if as_json:
         print_json(cancelled)
         return
@@ -155,7 +159,7 @@ def purge_command(project: Project, queue: str, *, dry_run: bool, yes: bool, as_
     from celeriac.control import cancelling
 
     plan, app = project.plan, project.app(with_tasks=True)
-    report = cancelling.require_purgeable(plan, app, queue)
+    report = cancelling.get_purgeable_queue_report(plan, app, queue)
     waiting = report.waiting
     if dry_run:
         if as_json:

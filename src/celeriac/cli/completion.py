@@ -30,14 +30,14 @@ def completion_command(shell: str) -> None:
 
     from celeriac.cli.main import cli
 
-    writer = get_completion_class(shell)
-    assert writer is not None
-    echo_unredacted(writer(cli, {}, "celeriac", "_CELERIAC_COMPLETE").source())
+    completion_class = get_completion_class(shell)
+    assert completion_class is not None
+    echo_unredacted(completion_class(cli, {}, "celeriac", "_CELERIAC_COMPLETE").source())
 
 
 def complete_pool_names(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
     """Return the plan's pool names that start with the text typed so far, for shell completion."""
-    return _matching_names(incomplete, ctx, lambda plan: plan.pools)
+    return _plan_names_with_prefix(incomplete, ctx, lambda plan: plan.pools)
 
 
 def complete_task_names(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
@@ -47,20 +47,22 @@ def complete_task_names(ctx: click.Context, param: click.Parameter, incomplete: 
         exact = (name for name in plan.tasks if "*" not in name and "?" not in name and "[" not in name)
         return {*exact, *(schedule.task for schedule in plan.schedules.values())}
 
-    return _matching_names(incomplete, ctx, task_names_in_plan)
+    return _plan_names_with_prefix(incomplete, ctx, task_names_in_plan)
 
 
 def complete_queue_names(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
     """Return the plan's queue names that start with the text typed so far, for shell completion."""
-    return _matching_names(incomplete, ctx, lambda plan: plan.queues)
+    return _plan_names_with_prefix(incomplete, ctx, lambda plan: plan.queues)
 
 
 def complete_schedule_names(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
     """Return the plan's schedule names that start with the text typed so far, for shell completion."""
-    return _matching_names(incomplete, ctx, lambda plan: plan.schedules)
+    return _plan_names_with_prefix(incomplete, ctx, lambda plan: plan.schedules)
 
 
-def _matching_names(incomplete: str, ctx: click.Context, names: Callable[[Plan], Iterable[str]]) -> list[str]:
+def _plan_names_with_prefix(
+    incomplete: str, ctx: click.Context, names: Callable[[Plan], Iterable[str]]
+) -> list[str]:
     project = ctx.find_root().ensure_object(Project)
     # Offer no names if the plan is missing or invalid.
     with contextlib.suppress(CeleriacError):

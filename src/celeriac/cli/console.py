@@ -25,16 +25,16 @@ def console_command(project: Project, address: str | None) -> None:
     only local connections unless the plan configures authentication. If no address is given and the default port is in
     use, it takes the next free one.
     """
-    from celeriac.app.history import recording_history
+    from celeriac.app.history import record_task_history_in_background
     from celeriac.console import asgi
     from celeriac.console.serving import open_listening_socket, serve
     from celeriac.plan import Console
-    from celeriac.plan.topology import host_and_port
+    from celeriac.plan.topology import parse_host_and_port
     from celeriac.supervise.parent_link import notify_ready
 
     plan = project.lock_broker_choice()
     console = plan.console or Console()
-    parts = host_and_port(address or console.address)
+    parts = parse_host_and_port(address or console.address)
     if parts is None:
         raise CommandError(
             "UP-018",
@@ -45,7 +45,7 @@ def console_command(project: Project, address: str | None) -> None:
     listener = open_listening_socket(*parts, is_asked_for=address is not None or plan.console is not None)
     host, port = f"[{parts[0]}]" if ":" in parts[0] else parts[0], listener.getsockname()[1]
 
-    def on_ready() -> None:
+    def print_url_and_notify_ready() -> None:
         taken = f" ({parts[1]} is in use)" if port != parts[1] else ""
         echo(f"console: http://{host}:{port}{taken}")
         notify_ready()
@@ -53,6 +53,6 @@ def console_command(project: Project, address: str | None) -> None:
     with ExitStack() as stack:
         if plan.observing:
             # Without a plan there is no recorder process.
-            wait_until_listening = stack.enter_context(recording_history(plan, project.app()))
+            wait_until_listening = stack.enter_context(record_task_history_in_background(plan, project.app()))
             wait_until_listening()
-        serve(asgi(plan, project.app), listener, on_ready)
+        serve(asgi(plan, project.app), listener, print_url_and_notify_ready)

@@ -46,17 +46,17 @@ class Project:
     @cached_property
     def declared_plan(self) -> Plan:
         """The plan before a broker is selected. It is read once, with `read_plan`."""
-        from celeriac.plan.effective import register_settings
+        from celeriac.plan.effective import register_celery_settings_source
 
         plan = self.read_plan()
-        register_settings(plan, self, Project._app_settings)
+        register_celery_settings_source(plan, self, Project._read_celery_app_settings)
         if plan.source is not None and os.path.isfile(plan.folder / ".env"):  # noqa: PTH113 - never raises
-            from celeriac.app.misrouting import warn_of_ignored_dotenv
+            from celeriac.app.misrouting import warn_if_unloaded_dotenv_sets_other_broker
 
-            warn_of_ignored_dotenv(plan)
+            warn_if_unloaded_dotenv_sets_other_broker(plan)
         return plan
 
-    def _app_settings(self) -> Mapping[str, Any] | None:
+    def _read_celery_app_settings(self) -> Mapping[str, Any] | None:
         """Return the app's settings, which may contain connection options that the plan lacks."""
         from celeriac.events import emit
 
@@ -79,14 +79,14 @@ class Project:
         Raises:
             AppError: If the plan lists several brokers and none is reachable.
         """
-        return self._plan_with_broker(hold=False)
+        return self._plan_with_selected_broker(hold=False)
 
     def lock_broker_choice(self) -> Plan:
         """Select the broker, make the project's other processes use it until this one exits, and return the plan."""
-        self.held = self.__dict__["plan"] = self._plan_with_broker(hold=True)
+        self.held = self.__dict__["plan"] = self._plan_with_selected_broker(hold=True)
         return self.held
 
-    def _plan_with_broker(self, *, hold: bool) -> Plan:
+    def _plan_with_selected_broker(self, *, hold: bool) -> Plan:
         if not self.declared_plan.brokers:
             return self.declared_plan
         from celeriac.app.brokers import select_broker
@@ -96,7 +96,7 @@ class Project:
     def _probe_broker(self, url: str) -> str | None:
         from celeriac.cli.probing import probe_broker_with_app_settings
 
-        return probe_broker_with_app_settings(self.declared_plan, url, self._option_environ)
+        return probe_broker_with_app_settings(self.declared_plan, url, self._cli_options_as_environ)
 
     def plan_with_reachable_broker(self) -> Plan:
         """Return the plan with its selected broker. If none is reachable, store the reason in `plan.because`."""
@@ -125,7 +125,7 @@ class Project:
 
         from celeriac.plan import read_plan
 
-        if (observing := self._observe_only_plan()) is not None:
+        if (observing := self._build_plan_if_observing_broker()) is not None:
             return observing
         path = self.plan_file
         if path is None:
@@ -138,11 +138,11 @@ class Project:
                     fix="run `celeriac init` to write a plan, or name an app with -A"
                     + (", or observe a broker with --broker URL" if self.can_observe else ""),
                 )
-            return plan_for_app(self.app_path, Path.cwd())
+            return default_plan_for_app(self.app_path, Path.cwd())
         plan = read_plan(path, env=self.environment)
         return replace(plan, app=self.app_path) if self.app_path else plan
 
-    def _observe_only_plan(self) -> Plan | None:
+    def _build_plan_if_observing_broker(self) -> Plan | None:
         """Return the plan for `--broker`, or for CELERY_BROKER_URL if there is no project. Otherwise return None."""
         if not self.can_observe:
             return None
@@ -175,7 +175,7 @@ class Project:
         Raises:
             AppError: If the app cannot be found or imported.
         """
-        with _reporting_import_errors(self.declared_plan):
+        with _convert_import_errors(self.declared_plan):
             app = self._app
             if with_tasks:
                 app.loader.import_default_modules()
@@ -188,12 +188,12 @@ class Project:
         Raises:
             AppError: If the app cannot be found or imported.
         """
-        from celeriac.app.loading import load_app, prepare_for_pool
+        from celeriac.app.loading import configure_app_for_worker_pool, load_app
 
-        own = self.declared_plan.pools[pool].app
-        with _reporting_import_errors(self.declared_plan):
-            app = self.app() if own is None else load_app(self.declared_plan, own)
-            prepare_for_pool(app, self.declared_plan, pool)
+        pool_app_path = self.declared_plan.pools[pool].app
+        with _convert_import_errors(self.declared_plan):
+            app = self.app() if pool_app_path is None else load_app(self.declared_plan, pool_app_path)
+            configure_app_for_worker_pool(app, self.declared_plan, pool)
         return app
 
     @cached_property
@@ -213,15 +213,15 @@ class Project:
         return app
 
     @property
-    def child_environ(self) -> dict[str, str]:
+    def child_process_environ(self) -> dict[str, str]:
         """The environment variables that make a child process use the same project and broker."""
-        variables = self._option_environ
+        variables = self._cli_options_as_environ
         if self.plan.brokers:
             variables["CELERIAC_BROKER"] = redacted(self.plan.broker)
         return variables
 
     @property
-    def _option_environ(self) -> dict[str, str]:
+    def _cli_options_as_environ(self) -> dict[str, str]:
         variables: dict[str, str] = {}
         if self.plan_path:
             variables["CELERIAC_PLAN"] = str(self.plan_path.absolute())
@@ -232,7 +232,7 @@ class Project:
         return variables
 
 
-def _make_option_callback(field: str) -> Callable[[click.Context, click.Parameter, Any], None]:
+def _make_project_option_setter(field: str) -> Callable[[click.Context, click.Parameter, Any], None]:
     def store_option_value(ctx: click.Context, _param: click.Parameter, value: Any) -> None:
         project = ctx.find_root().ensure_object(Project)
         if value is not None:
@@ -249,7 +249,7 @@ def _load_env_file(_ctx: click.Context, _param: click.Parameter, path: Path | No
             os.environ.setdefault(name, value)
 
 
-def project_options(*, environment: bool = False) -> Callable[[F], F]:
+def with_project_options(*, environment: bool = False) -> Callable[[F], F]:
     """Add `--plan`, `--env`, `--env-file` and `-A` to a command. They override those given before the command.
 
     Args:
@@ -302,7 +302,7 @@ def project_options(*, environment: bool = False) -> Callable[[F], F]:
                 show_envvar=environment,
                 expose_value=False,
                 is_eager=True,
-                callback=_make_option_callback(field),
+                callback=_make_project_option_setter(field),
             )(function)
         return function
 
@@ -310,14 +310,14 @@ def project_options(*, environment: bool = False) -> Callable[[F], F]:
 
 
 def pass_project(function: F) -> F:
-    """Add the options of `project_options` to a command, and pass it the Project as its first argument."""
+    """Add the options of `with_project_options` to a command, and pass it the Project as its first argument."""
 
     def call_with_project(*args: Any, **kwargs: Any) -> Any:
         ctx = click.get_current_context()
         return ctx.invoke(function, ctx.find_root().ensure_object(Project), *args, **kwargs)
 
     wrapped: Any = update_wrapper(call_with_project, function)
-    return project_options()(wrapped)
+    return with_project_options()(wrapped)
 
 
 def pass_observing_project(function: F) -> F:
@@ -345,22 +345,22 @@ def pass_observing_project(function: F) -> F:
 
 
 @contextmanager
-def _reporting_import_errors(plan: Plan) -> Iterator[None]:
+def _convert_import_errors(plan: Plan) -> Iterator[None]:
     """Convert any exception from importing the project's code into an `AppError` with its location."""
     try:
         yield
     except CeleriacError:
         raise
     except Exception as error:
-        raise project_import_error(error, plan) from error
+        raise app_error_from_import_exception(error, plan) from error
 
 
-def project_import_error(error: Exception, plan: Plan) -> AppError:
+def app_error_from_import_exception(error: Exception, plan: Plan) -> AppError:
     """Convert an exception from importing the project's code into an `AppError` with its file and line."""
     frames = traceback.extract_tb(error.__traceback__)
-    own = [frame for frame in frames if not frame.filename.startswith("<frozen")]
-    at = f"{own[-1].filename}:{own[-1].lineno}" if own else None
-    if own and own[-1].filename == importlib.__file__:
+    source_frames = [frame for frame in frames if not frame.filename.startswith("<frozen")]
+    at = f"{source_frames[-1].filename}:{source_frames[-1].lineno}" if source_frames else None
+    if source_frames and source_frames[-1].filename == importlib.__file__:
         # The module is named in the settings, and not imported by a line of code.
         if isinstance(error, ModuleNotFoundError) and error.name:
             return _missing_module_error(error.name, plan)
@@ -376,10 +376,10 @@ def project_import_error(error: Exception, plan: Plan) -> AppError:
 
 
 def _missing_module_error(name: str, plan: Plan) -> AppError:
-    from celeriac.app.loading import importable_modules
+    from celeriac.app.loading import list_top_level_project_modules
     from celeriac.cli.output import closest_match
 
-    known = importable_modules(plan.folder)
+    known = list_top_level_project_modules(plan.folder)
     close = None if "." in name else closest_match(name, known)
     is_in_plan_imports = any(f"{module}.".startswith(f"{name}.") for module in plan.imports)
     return AppError(
@@ -395,7 +395,7 @@ def _missing_module_error(name: str, plan: Plan) -> AppError:
 DEFAULT_POOL = "default"
 
 
-def plan_for_app(app_path: str, folder: Path) -> Plan:
+def default_plan_for_app(app_path: str, folder: Path) -> Plan:
     """Return a default plan for an existing app, or the app's own plan if it was created with one in Python.
 
     Args:
@@ -411,17 +411,17 @@ def plan_for_app(app_path: str, folder: Path) -> Plan:
     from celeriac.plan import Beat, Plan, Pool, Queue
     from celeriac.runtime import Runtime
 
-    bare = Plan(app=app_path, folder=folder)
-    app = load_app(bare, app_path)
+    minimal_plan = Plan(app=app_path, folder=folder)
+    app = load_app(minimal_plan, app_path)
     runtime = getattr(app, "celeriac", None)
     if isinstance(runtime, Runtime) and runtime.plan.pools:
         return replace(runtime.plan, app=app_path)
     names = tuple(dict.fromkeys(_queues_used_by_app(app)))
     return replace(
-        bare,
+        minimal_plan,
         name=app.main or app_path.partition(".")[0].partition(":")[0],
-        broker=app.conf.broker_url or bare.broker,
-        results=app.conf.result_backend or bare.results,
+        broker=app.conf.broker_url or minimal_plan.broker,
+        results=app.conf.result_backend or minimal_plan.results,
         queues={name: Queue() for name in names},
         pools={DEFAULT_POOL: Pool(queues=names)},
         beat=Beat(replicas=1 if app.conf.beat_schedule else 0),

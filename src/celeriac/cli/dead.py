@@ -10,25 +10,25 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from celeriac import redaction
-from celeriac.cli.calls import add_call_edit_options, edit_from_options
+from celeriac.cli.calls import add_call_edit_options, call_edit_from_options
 from celeriac.cli.completion import complete_queue_names, complete_task_names
 from celeriac.cli.context import Project, pass_project
 from celeriac.cli.letters import (
     add_filter_options,
     add_state_option,
-    edit_interactively,
-    filter_from_options,
+    edit_call_in_editor,
+    letter_filter_from_options,
     open_dead_letter_service,
-    print_letter,
-    print_letters,
+    print_letter_details,
+    print_letter_table,
     select_letter_ids,
 )
 from celeriac.cli.output import (
     confirm_bulk_action,
     echo,
     echo_unredacted,
-    format_age,
     format_count,
+    format_elapsed_seconds,
     json_option,
     print_json,
     print_table,
@@ -53,16 +53,16 @@ if TYPE_CHECKING:
 @pass_project
 def list_dead_letters(project: Project, limit: int, as_json: bool, **options: Any) -> None:
     """List dead letters, newest first."""
-    criteria = filter_from_options(**options)
+    criteria = letter_filter_from_options(**options)
     with open_dead_letter_service(project) as letters:
         page = letters.page(criteria, limit)
         if as_json:
             print_json([letters.to_json_document(letter) for letter in page])
             return
         if not page:
-            echo("No dead letters." if _has_no_filter(options) else "No dead letters match.")
+            echo("No dead letters." if _has_no_filter_options(options) else "No dead letters match.")
             return
-        print_letters(page)
+        print_letter_table(page)
         total = letters.count(criteria)
         if total > len(page):
             echo(f"\n{len(page)} of {total}; use --limit to see more, or `celeriac dead count` for a summary")
@@ -78,12 +78,12 @@ def count_dead_letters(project: Project, as_json: bool, **options: Any) -> None:
     import time
 
     with open_dead_letter_service(project) as letters:
-        counts = letters.counts(filter_from_options(**options))
+        counts = letters.grouped_counts(letter_filter_from_options(**options))
     if as_json:
         print_json(counts)
         return
     if not counts:
-        echo("No dead letters." if _has_no_filter(options) else "No dead letters match.")
+        echo("No dead letters." if _has_no_filter_options(options) else "No dead letters match.")
         return
     now = time.time()
     print_table(
@@ -95,7 +95,7 @@ def count_dead_letters(project: Project, as_json: bool, **options: Any) -> None:
                 row.reason,
                 row.task,
                 row.queue,
-                f"{format_age(now - row.last_died_at)} ago",
+                f"{format_elapsed_seconds(now - row.last_died_at)} ago",
             )
             for row in counts
         ],
@@ -114,7 +114,7 @@ def show_dead_letter(project: Project, letter_id: str, as_json: bool) -> None:
             extra = {"unreadable": view.unreadable, "children": list(view.children)}
             print_json(letters.to_json_document(view.letter) | extra)
         else:
-            print_letter(view)
+            print_letter_details(view)
 
 
 @click.command("export")
@@ -134,7 +134,10 @@ def export_dead_letters(project: Project, output: Path | None, **options: Any) -
     possible.
     """
     with open_dead_letter_service(project) as letters:
-        lines = (redaction.as_json(document) for document in letters.export(filter_from_options(**options)))
+        lines = (
+            redaction.to_redacted_json(document)
+            for document in letters.export(letter_filter_from_options(**options))
+        )
         if output is None:
             for line in lines:
                 echo_unredacted(line)
@@ -154,21 +157,23 @@ def export_dead_letters(project: Project, output: Path | None, **options: Any) -
     )
 
 
-def _has_no_filter(options: dict[str, Any]) -> bool:
+def _has_no_filter_options(options: dict[str, Any]) -> bool:
     return all(value is None for value in options.values())
 
 
-_ALL = click.option("--all", "everything", is_flag=True, help="Select all unresolved letters.")
-_YES = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
-_DRY_RUN = click.option("--dry-run", is_flag=True, help="Show what would happen, without changing anything.")
-_IDS = click.argument("ids", nargs=-1, metavar="[ID]…")
+_ALL_OPTION = click.option("--all", "everything", is_flag=True, help="Select all unresolved letters.")
+_YES_OPTION = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+_DRY_RUN_OPTION = click.option(
+    "--dry-run", is_flag=True, help="Show what would happen, without changing anything."
+)
+_IDS_ARGUMENT = click.argument("ids", nargs=-1, metavar="[ID]…")
 _MAX_PRINTED_FAILURES = 20
 
 
 @click.command("replay")
-@_IDS
+@_IDS_ARGUMENT
 @add_filter_options
-@_ALL
+@_ALL_OPTION
 @click.option(
     "--to",
     metavar="QUEUE",
@@ -178,8 +183,8 @@ _MAX_PRINTED_FAILURES = 20
 @click.option(
     "--force", is_flag=True, help="Repeat interrupted replays, even if their tasks may have been sent."
 )
-@_DRY_RUN
-@_YES
+@_DRY_RUN_OPTION
+@_YES_OPTION
 @json_option
 @pass_project
 def replay_dead_letters(
@@ -211,15 +216,15 @@ def replay_dead_letters(
             return 0
         with progress_reporter("checking" if dry_run else "replaying", len(selected)) as advance:
             outcome = letters.replay(selected, queue=to, force=force, dry_run=dry_run, on_progress=advance)
-    return _print_outcome("replay", "replayed", outcome, dry_run=dry_run, as_json=as_json)
+    return _print_replay_or_discard_outcome("replay", "replayed", outcome, dry_run=dry_run, as_json=as_json)
 
 
 @click.command("discard")
-@_IDS
+@_IDS_ARGUMENT
 @add_filter_options
-@_ALL
-@_DRY_RUN
-@_YES
+@_ALL_OPTION
+@_DRY_RUN_OPTION
+@_YES_OPTION
 @json_option
 @pass_project
 def discard_dead_letters(
@@ -247,7 +252,7 @@ def discard_dead_letters(
             return 0
         with progress_reporter("checking" if dry_run else "discarding", len(selected)) as advance:
             outcome = letters.discard(selected, dry_run=dry_run, on_progress=advance)
-    return _print_outcome("discard", "discarded", outcome, dry_run=dry_run, as_json=as_json)
+    return _print_replay_or_discard_outcome("discard", "discarded", outcome, dry_run=dry_run, as_json=as_json)
 
 
 @click.command("edit")
@@ -271,11 +276,11 @@ def edit_dead_letter(
     Without options, this opens $EDITOR. The task ID, chain, chord and callbacks are unchanged, and the original message
     is preserved.
     """
-    change = edit_from_options(args_json, kwargs_json, values, task)
+    change = call_edit_from_options(args_json, kwargs_json, values, task)
     with open_dead_letter_service(project, with_tasks=True) as letters:
         full_id = letters.resolve_id_prefix(letter_id)
         if change is None:
-            with edit_interactively(letters, full_id) as manual_change:
+            with edit_call_in_editor(letters, full_id) as manual_change:
                 edited = None if manual_change is None else letters.edit(full_id, manual_change)
         else:
             edited = letters.edit(full_id, change)
@@ -299,16 +304,18 @@ def edit_dead_letter(
 
 def _predict_replay_failure(app: Celery, view: LetterView) -> str | None:
     """Return the reason why a replay would fail immediately, or None if none is apparent."""
-    from celeriac.compat.sending import argument_mismatch
+    from celeriac.compat.sending import describe_argument_mismatch
 
     name, call = view.letter.task or "", view.call
     if name not in app.tasks:
         return f'task "{name}" is not registered in this app'
-    reason = None if call is None else argument_mismatch(app.tasks[name], call.args, call.kwargs)
+    reason = None if call is None else describe_argument_mismatch(app.tasks[name], call.args, call.kwargs)
     return reason and f"{name} does not take these arguments: {reason}"
 
 
-def _print_outcome(verb: str, done: str, outcome: Outcome, *, dry_run: bool, as_json: bool) -> int:
+def _print_replay_or_discard_outcome(
+    verb: str, done: str, outcome: Outcome, *, dry_run: bool, as_json: bool
+) -> int:
     """Print an operation's outcome and return the exit code."""
     if as_json:
         print_json({"dry_run": dry_run, done: outcome.done, "failed": outcome.failed})

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from celeriac.doctor import DoctorReport
 
 
-IMPORTS_WITHIN_S = 30.0
+IMPORT_TIMEOUT_S = 30.0
 
 
 def _complete_rule_names(
@@ -42,7 +42,7 @@ def _complete_rule_names(
     "import_timeout_s",
     type=click.FloatRange(0, 86_400, min_open=True),
     metavar="SECONDS",
-    help=f"How long importing the app may take. Default: {IMPORTS_WITHIN_S:g}.",
+    help=f"How long importing the app may take. Default: {IMPORT_TIMEOUT_S:g}.",
 )
 @json_option
 @pass_observing_project
@@ -58,46 +58,46 @@ def doctor_command(
     The exit code is 1 if there is a finding of level "trouble", and 0 if there is only advice.
     """
     from celeriac.doctor import run_rules, select_rules
-    from celeriac.doctor.fast_paths import fast_path_states
+    from celeriac.doctor.fast_paths import inactive_reason_by_fast_path
 
     if as_checklist:
-        return _run_checklist(project, rules, as_json)
-    wanted = select_rules(rules)
+        return _print_production_checklist(project, rules, as_json)
+    selected_rules = select_rules(rules)
     problems = (
         []
         if project.declared_plan.observing
-        else _find_plan_problems(project, import_timeout_s or IMPORTS_WITHIN_S)
+        else _find_plan_problems(project, import_timeout_s or IMPORT_TIMEOUT_S)
     )
-    broken = [problem for problem in problems if isinstance(problem, AppError)]
+    import_errors = [problem for problem in problems if isinstance(problem, AppError)]
 
-    def load_app_with_timeout() -> Celery:
-        if broken:
-            raise broken[0]
+    def load_app_or_raise_import_error() -> Celery:
+        if import_errors:
+            raise import_errors[0]
         return project.app(with_tasks=True)
 
     plan = project.plan_with_reachable_broker()
-    found = run_rules(plan, load_app_with_timeout, problems, wanted)
+    report = run_rules(plan, load_app_or_raise_import_error, problems, selected_rules)
     # The fast paths of this process are irrelevant for an application that is only observed.
-    fast_paths = {} if rules or plan.observing else fast_path_states()
+    fast_paths = {} if rules or plan.observing else inactive_reason_by_fast_path()
     active = [name for name, reason in fast_paths.items() if reason is None]
     if as_json:
         print_json(
             {
-                "ok": found.is_healthy,
-                **_to_json_document(found),
+                "ok": report.is_healthy,
+                **_report_to_json_document(report),
                 **({"fast_paths": active} if fast_paths else {}),
             }
         )
     else:
-        if len(wanted) > 1:
+        if len(selected_rules) > 1:
             echo(f"plan {plan.name}, broker {describe_broker(plan)}")
         if fast_paths:
             echo(f"active fast paths: {', '.join(active) or 'none'}")
-        print_findings(found)
-    return 0 if found.is_healthy else 1
+        print_findings(report)
+    return 0 if report.is_healthy else 1
 
 
-def _run_checklist(project: Project, rules: Sequence[str], as_json: bool) -> int:
+def _print_production_checklist(project: Project, rules: Sequence[str], as_json: bool) -> int:
     from celeriac.doctor.checklist import evaluate_checklist
 
     if rules:
@@ -116,38 +116,38 @@ def _run_checklist(project: Project, rules: Sequence[str], as_json: bool) -> int
 
 def _find_plan_problems(project: Project, timeout_s: float) -> list[CeleriacError]:
     """Return the errors of the plan and its app. Raise `PlanError` if the plan cannot be read at all."""
-    from celeriac.cli.plan import find_problems
+    from celeriac.cli.plan import find_plan_and_app_problems
     from celeriac.plan import check
-    from celeriac.plan.effective import register_settings
+    from celeriac.plan.effective import register_celery_settings_source
 
     plan = project.declared_plan
     try:
         with _interrupt_after_timeout(timeout_s):
-            return find_problems(project, no_app=False)
-    except _ImportTimeout as overdue:
+            return find_plan_and_app_problems(project, no_app=False)
+    except _ImportTimeout as timeout:
         # Connect with the plan's settings, instead of importing the app again for its own.
-        register_settings(plan, project, lambda _: None)
-        at = f"{overdue.file}:{overdue.line}"
-        slow = AppError(
+        register_celery_settings_source(plan, project, lambda _: None)
+        at = f"{timeout.file}:{timeout.line}"
+        timeout_error = AppError(
             "APP-015",
             f"importing the app timed out after {timeout_s:g}s",
             at=at,
             fix="check what the code there is waiting for, or raise --import-timeout",
         )
-        return [slow, *check(plan, installed=True)]
+        return [timeout_error, *check(plan, installed=True)]
 
 
-def print_findings(found: DoctorReport) -> None:
+def print_findings(report: DoctorReport) -> None:
     """Print the findings as a table, followed by the evidence and the fix for each."""
-    if found.findings:
+    if report.findings:
         print_table(
             ["", "rule", "where", "what is wrong"],
             [
                 (finding.level, f"{finding.code} {finding.rule}", finding.at, finding.message)
-                for finding in found.findings
+                for finding in report.findings
             ],
         )
-        for finding in found.findings:
+        for finding in report.findings:
             echo(f"\n{finding.code} {finding.at}")
             if finding.facts:
                 counts_text = ", ".join(
@@ -156,29 +156,29 @@ def print_findings(found: DoctorReport) -> None:
                 echo(f"  seen: {counts_text}")
             echo(f"  fix: {finding.fix}")
         echo()
-    for why, rules in _group_skipped_by_reason(found).items():
+    for why, rules in _group_skipped_rules_by_reason(report).items():
         echo(f"not checked: {', '.join(rules)}: {why}", fg="yellow")
-    problems = sum(finding.level == "trouble" for finding in found.findings)
-    advice = len(found.findings) - problems
+    problems = sum(finding.level == "trouble" for finding in report.findings)
+    advice = len(report.findings) - problems
     summary = f"{problems or 'no'} {'problem' if problems == 1 else 'problems'}" + (
         f", {advice} to improve" if advice else ""
     )
-    echo(f"{summary} ({found.judged} rules checked in {found.took_s:.1f}s)")
+    echo(f"{summary} ({report.judged} rules checked in {report.took_s:.1f}s)")
 
 
-def _group_skipped_by_reason(found: DoctorReport) -> dict[str, list[str]]:
+def _group_skipped_rules_by_reason(report: DoctorReport) -> dict[str, list[str]]:
     reasons: dict[str, list[str]] = {}
-    for skipped in found.unjudged:
+    for skipped in report.unjudged:
         reasons.setdefault(skipped.why, []).append(skipped.rule)
     return reasons
 
 
-def _to_json_document(found: DoctorReport) -> dict[str, object]:
+def _report_to_json_document(report: DoctorReport) -> dict[str, object]:
     return {
-        "findings": found.findings,
-        "unjudged": found.unjudged,
-        "judged": found.judged,
-        "took_s": found.took_s,
+        "findings": report.findings,
+        "unjudged": report.unjudged,
+        "judged": report.judged,
+        "took_s": report.took_s,
     }
 
 
@@ -198,14 +198,14 @@ def _interrupt_after_timeout(seconds: float) -> Iterator[None]:
         yield
         return
 
-    def on_timeout(_number: int, frame: FrameType | None) -> None:
+    def raise_import_timeout(_number: int, frame: FrameType | None) -> None:
         code = frame.f_code.co_filename if frame else "?"
         raise _ImportTimeout(code, frame.f_lineno if frame else 0)
 
-    before = signal.signal(signal.SIGALRM, on_timeout)
+    previous_handler = signal.signal(signal.SIGALRM, raise_import_timeout)
     signal.setitimer(signal.ITIMER_REAL, seconds)
     try:
         yield
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, before)
+        signal.signal(signal.SIGALRM, previous_handler)

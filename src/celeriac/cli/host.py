@@ -34,22 +34,24 @@ def drain_command(project: Project, worker: str | None, within: str | None, fold
     """
     from celeriac.control.drain import drain_local_workers
 
-    span = None
+    timeout = None
     if within is not None:
         try:
-            span = parse_duration(within)
+            timeout = parse_duration(within)
         except ValueError as error:
             raise CommandError(
                 "UP-051", str(error), at="--within", fix='use a duration such as "60s"'
             ) from error
-    home = folder or _find_project_folder(project)
-    _require_no_supervisor(home)
-    left = drain_local_workers(home, worker, span, lambda name: echo(f"{name}: asked to finish"))
-    for name in left:
+    project_folder = folder or _find_project_folder(project)
+    _require_no_supervisor(project_folder)
+    still_running = drain_local_workers(
+        project_folder, worker, timeout, lambda name: echo(f"{name}: asked to finish")
+    )
+    for name in still_running:
         echo(f"{name}: still runs", err=True)
-    if not left:
+    if not still_running:
         echo("drained")
-    return 1 if left else 0
+    return 1 if still_running else 0
 
 
 def _find_project_folder(project: Project) -> Path:

@@ -18,9 +18,9 @@ import click
 
 from celeriac.cli.completion import complete_queue_names, complete_task_names
 from celeriac.cli.context import Project
-from celeriac.cli.output import echo, format_age, print_fields, print_table
+from celeriac.cli.output import echo, format_elapsed_seconds, print_name_value_pairs, print_table
 from celeriac.errors import BrokerError
-from celeriac.redaction import as_json, sanitize, sanitize_line
+from celeriac.redaction import sanitize, sanitize_line, to_redacted_json
 from celeriac.units import parse_duration
 from celeriac.wire import REASONS
 
@@ -35,7 +35,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 STATES = ("waiting", "replaying", "replayed", "discarded")
 
 
-class AgeParam(click.ParamType):
+class DurationParam(click.ParamType):
     """A duration like "30s", "5m", "2h" or "7d"."""
 
     name = "age"
@@ -60,13 +60,13 @@ _OPTIONS = (
         "--queue", metavar="QUEUE", help="Filter by original queue.", shell_complete=complete_queue_names
     ),
     click.option("--reason", type=click.Choice(REASONS), help="Filter by reason."),
-    click.option("--older-than", type=AgeParam(), help="Only failures older than this, such as 2h."),
-    click.option("--newer-than", type=AgeParam(), help="Only failures newer than this, such as 7d."),
+    click.option("--older-than", type=DurationParam(), help="Only failures older than this, such as 2h."),
+    click.option("--newer-than", type=DurationParam(), help="Only failures newer than this, such as 7d."),
 )
 
 
 def add_filter_options(function: F) -> F:
-    """Add the filter options to a command, which must pass their values to `filter_from_options`."""
+    """Add the filter options to a command, which must pass their values to `letter_filter_from_options`."""
     for option in reversed(_OPTIONS):
         function = option(function)
     return function
@@ -81,7 +81,7 @@ def add_state_option(function: F) -> F:
     )(function)
 
 
-def filter_from_options(state: str | None = None, **options: Any) -> LetterFilter:
+def letter_filter_from_options(state: str | None = None, **options: Any) -> LetterFilter:
     """Build a filter from command-line options."""
     from celeriac.control.letters import OPEN, letter_filter
 
@@ -97,7 +97,7 @@ def open_dead_letter_service(project: Project, *, with_tasks: bool = False) -> I
     letters = DeadLetterService(project.plan, lambda: project.app(with_tasks=with_tasks))
     try:
         try:
-            letters.catch_up()
+            letters.record_queued_letters()
         except BrokerError as error:
             # Letters that are already in the database can still be read.
             echo(f"warning: {error}", err=True, fg="yellow")
@@ -145,7 +145,7 @@ _BYTE_ORDER_MARKS = (
 
 
 @contextmanager
-def edit_interactively(letters: DeadLetterService, letter_id: str) -> Iterator[CallEdit | None]:
+def edit_call_in_editor(letters: DeadLetterService, letter_id: str) -> Iterator[CallEdit | None]:
     """Open the call in the user's editor, and yield the change, or None if nothing was changed.
 
     If the block fails, a modified file is kept and its path is printed.
@@ -158,7 +158,7 @@ def edit_interactively(letters: DeadLetterService, letter_id: str) -> Iterator[C
     path = Path(name)
     untouched = path.read_bytes()
     try:
-        yield _edit_until_valid(path, before)
+        yield _open_editor_until_call_is_valid(path, before)
     except BaseException:
         if path.exists() and path.read_bytes() == untouched:
             path.unlink()
@@ -168,13 +168,13 @@ def edit_interactively(letters: DeadLetterService, letter_id: str) -> Iterator[C
     path.unlink(missing_ok=True)
 
 
-def _edit_until_valid(path: Path, before: dict[str, Any]) -> CallEdit | None:
+def _open_editor_until_call_is_valid(path: Path, before: dict[str, Any]) -> CallEdit | None:
     from celeriac.deadletters import CallEdit
 
     while True:
         click.edit(filename=str(path))
         try:
-            document = json.loads(read_edited_file(path.read_bytes()))
+            document = json.loads(decode_edited_file(path.read_bytes()))
             if document == before:
                 return None
             return CallEdit(
@@ -190,7 +190,7 @@ def _edit_until_valid(path: Path, before: dict[str, Any]) -> CallEdit | None:
             )
 
 
-def read_edited_file(saved: bytes) -> str:
+def decode_edited_file(saved: bytes) -> str:
     """Decode a file as UTF-8, UTF-16 or UTF-32, with or without a byte order mark, or failing that, as cp1252.
 
     Raises:
@@ -217,20 +217,20 @@ _VALUE_CHARS = 4000
 _NAME_CHARS = 14
 
 
-def _first_line(text: str, chars: int) -> str:
+def _truncate_to_first_line(text: str, chars: int) -> str:
     """Shorten text to its first line, and that to `chars` characters."""
     # Redact before truncating, because the password in a truncated URL cannot be recognized.
     line = sanitize_line(text.partition("\n")[0])
     return line if len(line) <= chars else line[: chars - 1] + "…"
 
 
-def summarize_error(letter: Letter) -> str:
+def summarize_letter_error(letter: Letter) -> str:
     """Summarize a dead letter's error in one line."""
     name = (letter.exception or "").rpartition(".")[2]
-    return _first_line(": ".join(part for part in (name, letter.message) if part), _ERROR_CHARS)
+    return _truncate_to_first_line(": ".join(part for part in (name, letter.message) if part), _ERROR_CHARS)
 
 
-def print_letters(letters: Iterable[Letter]) -> None:
+def print_letter_table(letters: Iterable[Letter]) -> None:
     """Print a table of letters."""
     now = time.time()
     print_table(
@@ -238,21 +238,21 @@ def print_letters(letters: Iterable[Letter]) -> None:
         [
             (
                 letter.id[:8],
-                f"{format_age(now - letter.died_at)} ago",
+                f"{format_elapsed_seconds(now - letter.died_at)} ago",
                 letter.state,
                 letter.reason,
                 letter.task,
                 letter.task_id,
                 letter.queue,
                 letter.runs,
-                summarize_error(letter),
+                summarize_letter_error(letter),
             )
             for letter in letters
         ],
     )
 
 
-def print_letter(view: LetterView) -> None:
+def print_letter_details(view: LetterView) -> None:
     """Print the details of one dead letter."""
     letter = view.letter
     facts: dict[str, object] = {
@@ -262,13 +262,13 @@ def print_letter(view: LetterView) -> None:
         "task": letter.task,
         "task id": letter.task_id,
         "queue": letter.queue,
-        "died": f"{_format_time(letter.died_at)} ({format_age(time.time() - letter.died_at)} ago)",
+        "died": f"{_format_local_time(letter.died_at)} ({format_elapsed_seconds(time.time() - letter.died_at)} ago)",
         "runs": letter.runs,
         "worker deaths": letter.deliveries or None,
         "on": " ".join(part for part in (letter.worker, letter.host and f"({letter.host})") if part) or None,
-        "edited": letter.edited_at and _format_time(letter.edited_at),
-        "replayed": letter.replayed_at and _format_time(letter.replayed_at),
-        "discarded": letter.discarded_at and _format_time(letter.discarded_at),
+        "edited": letter.edited_at and _format_local_time(letter.edited_at),
+        "replayed": letter.replayed_at and _format_local_time(letter.replayed_at),
+        "discarded": letter.discarded_at and _format_local_time(letter.discarded_at),
         "replay of": letter.replay_of,
         "died again as": ", ".join(view.children) or None,
         "group": letter.group_id,
@@ -277,27 +277,29 @@ def print_letter(view: LetterView) -> None:
     }
     if view.call is None:
         facts["message"] = f"cannot be read: {view.unreadable}"
-        facts["body"] = _truncate(sanitize(repr(letter.body)))
+        facts["body"] = _truncate_long_value(sanitize(repr(letter.body)))
     else:
-        facts |= {f"args.{index}": _format_json(value) for index, value in enumerate(view.call.args)}
-        facts |= {f"kwargs.{name}": _format_json(value) for name, value in view.call.kwargs.items()}
-        facts |= {name: _format_json(value) for name, value in view.call.embed.items() if value}
-    print_fields(facts, _NAME_CHARS)
+        facts |= {
+            f"args.{index}": _format_truncated_json(value) for index, value in enumerate(view.call.args)
+        }
+        facts |= {f"kwargs.{name}": _format_truncated_json(value) for name, value in view.call.kwargs.items()}
+        facts |= {name: _format_truncated_json(value) for name, value in view.call.embed.items() if value}
+    print_name_value_pairs(facts, _NAME_CHARS)
     error = ": ".join(part for part in (letter.exception, letter.message) if part)
     if letter.traceback or error:
         echo()
         echo((letter.traceback or error).rstrip())
 
 
-def _format_time(at: float) -> str:
+def _format_local_time(at: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(at))
 
 
-def _format_json(value: Any) -> str:
-    return _truncate(as_json(value))
+def _format_truncated_json(value: Any) -> str:
+    return _truncate_long_value(to_redacted_json(value))
 
 
-def _truncate(text: str) -> str:
+def _truncate_long_value(text: str) -> str:
     return (
         text
         if len(text) <= _VALUE_CHARS

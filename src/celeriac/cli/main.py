@@ -17,12 +17,12 @@ from typing import Any, NoReturn
 import click
 
 from celeriac import __version__
-from celeriac.cli.context import project_options
+from celeriac.cli.context import with_project_options
 from celeriac.cli.output import echo
-from celeriac.control.acting import Actor, acting_as, system_user
+from celeriac.control.acting import Actor, acting_as, operating_system_user
 from celeriac.errors import (
     CANNOT_START,
-    LASTING,
+    PERMANENT_ERROR_CODES,
     AlreadyRunning,
     CeleriacError,
     CommandError,
@@ -101,10 +101,10 @@ _MODULES = {
 }
 _MODULE_OF = {name: module for module, names in _MODULES.items() for name in names}
 
-FAILED, USAGE, ALREADY_RUNNING, INTERRUPTED = 1, 2, 3, 130
+EXIT_FAILED, EXIT_USAGE, EXIT_ALREADY_RUNNING, EXIT_INTERRUPTED = 1, 2, 3, 130
 
 
-class LazyGroup(click.Group):
+class LazyCommandGroup(click.Group):
     """A group that imports a command's module only when that command is called."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -138,9 +138,9 @@ class LazyGroup(click.Group):
             raise
 
 
-@click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(cls=LazyCommandGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="celeriac")
-@project_options(environment=True)
+@with_project_options(environment=True)
 def cli() -> None:
     """Run, inspect and deploy Celery applications from one configuration file, the plan (celeriac.toml)."""
 
@@ -148,7 +148,7 @@ def cli() -> None:
 def run(arguments: Sequence[str] | None = None) -> int:
     """Run a command line and return its exit code. Errors are printed to standard error."""
     try:
-        with acting_as(Actor(system_user(), "cli")):
+        with acting_as(Actor(operating_system_user(), "cli")):
             outcome: Any = cli.main(
                 args=None if arguments is None else list(arguments),
                 prog_name="celeriac",
@@ -161,7 +161,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
         return error.exit_code
     except click.Abort:
         echo("interrupted", err=True)
-        return INTERRUPTED
+        return EXIT_INTERRUPTED
     except CeleriacError as error:
         echo(str(error), err=True, fg="red" if sys.stderr.isatty() else None)
         return exit_code_for_error(error)
@@ -174,7 +174,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
             echo(str(_to_coded_file_error(error)), err=True, fg="red" if sys.stderr.isatty() else None)
         else:
             echo(traceback.format_exc(), err=True, nl=False)
-        return FAILED
+        return EXIT_FAILED
     return outcome if isinstance(outcome, int) else 0
 
 
@@ -191,16 +191,16 @@ def _to_coded_file_error(error: OSError) -> CommandError:
 def exit_code_for_error(error: CeleriacError) -> int:
     """Return the process exit code for an error."""
     if isinstance(error, AlreadyRunning):
-        return ALREADY_RUNNING
-    if error.code in LASTING:
+        return EXIT_ALREADY_RUNNING
+    if error.code in PERMANENT_ERROR_CODES:
         return CANNOT_START
-    return USAGE if isinstance(error, PlanError | CommandError | ScaffoldError) else FAILED
+    return EXIT_USAGE if isinstance(error, PlanError | CommandError | ScaffoldError) else EXIT_FAILED
 
 
 def main() -> NoReturn:
     """Run `celeriac` as a program."""
     if os.environ.get("CELERIAC_LIFELINE"):
-        from celeriac.supervise.parent_link import watch_supervisor
+        from celeriac.supervise.parent_link import start_supervisor_death_watcher
 
-        watch_supervisor()
+        start_supervisor_death_watcher()
     sys.exit(run())

@@ -38,14 +38,14 @@ def metrics_command(project: Project, address: str | None, counts_only: bool) ->
     import threading
 
     from celeriac.app.pending.monitor import PendingTaskCounter
-    from celeriac.control.broker import count_dead_letters, paused_queues
-    from celeriac.control.work import BrokerReader, WorkloadReader
+    from celeriac.control.broker import count_dead_letters, read_paused_queues
+    from celeriac.control.work import BrokerQueueStateReader, RunnableAndRunningTaskCounter
     from celeriac.events import emit
     from celeriac.observe.logs import set_up_logs
-    from celeriac.observe.metrics.counts import CountsFolder, counter_files_folder
-    from celeriac.observe.metrics.exposition import MetricsCollector, ScrapeSources
+    from celeriac.observe.metrics.counts import CounterFileDirectory, counter_files_folder
+    from celeriac.observe.metrics.exposition import LiveMetricSources, MetricsCollector
     from celeriac.observe.metrics.scaling import PoolSizeCalculator
-    from celeriac.observe.metrics.server import Endpoints, MetricsServer
+    from celeriac.observe.metrics.server import MetricsAndHealthEndpoints, MetricsServer
     from celeriac.plan.tables.observing import Metrics
     from celeriac.stopping import stop_on_signals
     from celeriac.supervise.parent_link import notify_ready
@@ -53,25 +53,27 @@ def metrics_command(project: Project, address: str | None, counts_only: bool) ->
     plan = project.plan
     set_up_logs(plan, (os.environ.get("CELERY_LOGLEVEL") or "").upper() or None)
     spool = make_spool_reader(plan)
-    sources, scaling = ScrapeSources(plan, spool=spool), None
+    sources, scaling = LiveMetricSources(plan, spool=spool), None
     if not counts_only:
-        sources = ScrapeSources(
+        sources = LiveMetricSources(
             plan,
-            broker=BrokerReader(plan, project.app),
+            broker=BrokerQueueStateReader(plan, project.app),
             pending=PendingTaskCounter(plan, project.app).count,
             letters=lambda: count_dead_letters(plan),
-            schedules=(lambda: read_schedules(project)) if plan.schedules or plan.beat.replicas else None,
+            schedules=(lambda: read_schedule_states(project))
+            if plan.schedules or plan.beat.replicas
+            else None,
             spool=spool,
             outbox=make_outbox_reader(project, plan),
-            paused=lambda: paused_queues(plan) or (),
+            paused=lambda: read_paused_queues(plan) or (),
         )
-        scaling = PoolSizeCalculator(plan, WorkloadReader(plan, project.app))
-    exposition = MetricsCollector(
-        CountsFolder(counter_files_folder(plan)).read_totals, sources.read_all_sources
+        scaling = PoolSizeCalculator(plan, RunnableAndRunningTaskCounter(plan, project.app))
+    collector = MetricsCollector(
+        CounterFileDirectory(counter_files_folder(plan)).read_totals, sources.read_all_sources
     )
     metrics = plan.metrics or Metrics()
-    pages = Endpoints(exposition.registry(), sources, metrics.auth, scaling)
-    server = MetricsServer(address or metrics.address, pages)
+    endpoints = MetricsAndHealthEndpoints(collector.registry(), sources, metrics.auth, scaling)
+    server = MetricsServer(address or metrics.address, endpoints)
     stopping = threading.Event()
     with stop_on_signals(stopping.set):
         server.start()
@@ -85,26 +87,26 @@ def make_spool_reader(plan: Plan) -> SpoolSource | None:
     """Return the reader for this host's spool, or None if the plan has no spool."""
     if plan.sending.spool is None:
         return None
-    from celeriac.control.spool import spool_report
+    from celeriac.control.spool import read_spool_report
 
-    return lambda: spool_report(plan)
+    return lambda: read_spool_report(plan)
 
 
 def make_outbox_reader(project: Project, plan: Plan) -> OutboxSource | None:
     """Return the reader for the outbox, or None if the plan has no outbox."""
     if plan.outbox_url is None:
         return None
-    from celeriac.control.outbox import outbox_report
+    from celeriac.control.outbox import read_outbox_report
 
-    return lambda: outbox_report(plan, project.app)
+    return lambda: read_outbox_report(plan, project.app)
 
 
-def read_schedules(project: Project) -> dict[str, ScheduleReading]:
+def read_schedule_states(project: Project) -> dict[str, ScheduleReading]:
     """Read the state of each schedule from the ledger."""
-    from celeriac.control.schedules import open_schedules
+    from celeriac.control.schedules import open_schedule_service
     from celeriac.observe.metrics.sources import ScheduleReading
 
-    with open_schedules(project.app(with_tasks=True)) as schedules:
+    with open_schedule_service(project.app(with_tasks=True)) as schedules:
         return {
             report.name: ScheduleReading(report.last_slot, report.sent_at, report.due_slot)
             for report in schedules.schedule_reports()

@@ -33,11 +33,11 @@ def build_observe_only_plan(broker: str, transport_options: Mapping[str, Any], *
         if problem.severity == "error":
             raise CommandError(problem.code, problem.message, at=source, known=problem.known, fix=problem.fix)
     if capabilities_of(broker).is_file:
-        from celeriac.app.settings import absolute_url
+        from celeriac.app.settings import make_sqlite_url_absolute
 
-        broker = absolute_url(broker, Path.cwd())
-    folder = _state_folder(broker, transport_options)
-    transport_options = {**_detect_transport_options(broker, transport_options), **transport_options}
+        broker = make_sqlite_url_absolute(broker, Path.cwd())
+    folder = _state_folder_for_observed_broker(broker, transport_options)
+    transport_options = {**_detect_redis_separator_option(broker, transport_options), **transport_options}
     # With `result_expires`, Celery would add a cleanup schedule that is not the application's.
     settings: dict[str, Any] = {"result_expires": 0, **_settings_for_custom_json_content_type()}
     if transport_options:
@@ -55,15 +55,17 @@ def build_observe_only_plan(broker: str, transport_options: Mapping[str, Any], *
     )
 
 
-def _detect_transport_options(broker: str, given: Mapping[str, Any]) -> dict[str, str]:
+def _detect_redis_separator_option(broker: str, given: Mapping[str, Any]) -> dict[str, str]:
     """Return the transport options that can be read from the application's keys in Redis."""
     if "sep" in given or not capabilities_of(broker).is_redis or "cluster" in scheme_of(broker):
         return {}
     try:
-        from celeriac.transports.redis.separator import detect_separator
+        from celeriac.transports.redis.separator import detect_binding_separator
         from celeriac.transports.settings import BrokerSettings
 
-        separator = detect_separator(BrokerSettings(broker, celery={"broker_transport_options": given}))
+        separator = detect_binding_separator(
+            BrokerSettings(broker, celery={"broker_transport_options": given})
+        )
     except Exception:  # The command itself reports an unavailable broker or a missing client library.
         return {}
     return {"sep": separator} if separator else {}
@@ -82,7 +84,7 @@ def _settings_for_custom_json_content_type() -> dict[str, Any]:
     return {"task_serializer": "observed", "accept_content": ["json", content_type]}
 
 
-def _state_folder(broker: str, transport_options: Mapping[str, Any]) -> Path:
+def _state_folder_for_observed_broker(broker: str, transport_options: Mapping[str, Any]) -> Path:
     """Return one directory per broker, so that all commands share its history wherever they are run."""
     identity = f"{redacted(broker)} {transport_options.get('global_keyprefix', '')}"
     home = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state")

@@ -15,8 +15,14 @@ from typing import TYPE_CHECKING, Any, TextIO, TypeVar
 
 import click
 
-from celeriac.redaction import as_json, mark_struct_fields, redacted_url, sanitize, sanitize_line
-from celeriac.units import format_age, format_duration
+from celeriac.redaction import (
+    mark_structs_for_per_field_redaction,
+    redacted_url,
+    sanitize,
+    sanitize_line,
+    to_redacted_json,
+)
+from celeriac.units import format_duration, format_elapsed_seconds
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -28,11 +34,11 @@ __all__ = [
     "describe_broker",
     "echo",
     "echo_unredacted",
-    "format_age",
+    "format_elapsed_seconds",
     "json_option",
-    "print_fields",
     "print_json",
-    "print_schema",
+    "print_json_schema",
+    "print_name_value_pairs",
     "print_table",
 ]
 
@@ -57,16 +63,16 @@ _reserved_stdout: TextIO | None = None
 
 def _reserve_stdout_for_json(ctx: click.Context, _param: click.Parameter, as_json: bool) -> bool:
     if as_json and not ctx.resilient_parsing and _reserved_stdout is None:
-        ctx.find_root().with_resource(_reserve_stdout())
+        ctx.find_root().with_resource(_redirect_app_stdout_to_stderr())
     return as_json
 
 
 @contextmanager
-def _reserve_stdout() -> Iterator[None]:
+def _redirect_app_stdout_to_stderr() -> Iterator[None]:
     """Redirect everything that application code writes to standard output to standard error."""
     global _reserved_stdout
     original = sys.stdout
-    with _redirect_stdout_descriptor(original) as _reserved_stdout:
+    with _redirect_stdout_descriptor_to_stderr(original) as _reserved_stdout:
         sys.stdout = sys.stderr
         try:
             yield
@@ -75,7 +81,7 @@ def _reserve_stdout() -> Iterator[None]:
 
 
 @contextmanager
-def _redirect_stdout_descriptor(stdout: TextIO) -> Iterator[TextIO]:
+def _redirect_stdout_descriptor_to_stderr(stdout: TextIO) -> Iterator[TextIO]:
     """Point file descriptor 1, which subprocesses and C extensions use, at standard error. Yield the original."""
     if stdout is None or stdout is not sys.__stdout__ or sys.stderr is None:
         yield stdout
@@ -89,10 +95,10 @@ def _redirect_stdout_descriptor(stdout: TextIO) -> Iterator[TextIO]:
             stdout.flush()
             os.dup2(reserved.fileno(), 1)
             # Exit handlers run in reverse order, so this one precedes those of the application.
-            atexit.register(_redirect_stdout_at_exit)
+            atexit.register(_redirect_stdout_to_stderr_at_exit)
 
 
-def _redirect_stdout_at_exit() -> None:
+def _redirect_stdout_to_stderr_at_exit() -> None:
     with suppress(OSError, ValueError):
         sys.stdout.flush()
         os.dup2(2, 1)
@@ -117,24 +123,24 @@ def print_json(document: Any) -> None:
     """Print structs and plain values as one redacted JSON document. Durations are formatted like "5m"."""
     import msgspec
 
-    plain = _format_durations(msgspec.to_builtins(document, builtin_types=(timedelta,), enc_hook=str))
-    echo_unredacted(as_json(mark_struct_fields(document, plain), indent=2))
+    plain = _format_nested_timedeltas(msgspec.to_builtins(document, builtin_types=(timedelta,), enc_hook=str))
+    echo_unredacted(to_redacted_json(mark_structs_for_per_field_redaction(document, plain), indent=2))
 
 
-def print_schema(schema: Mapping[str, Any]) -> None:
+def print_json_schema(schema: Mapping[str, Any]) -> None:
     """Print a JSON Schema. It is not redacted, because it describes secret fields but contains no values."""
     echo_unredacted(json.dumps(schema, indent=2, ensure_ascii=False))
 
 
-def _format_durations(value: Any) -> Any:
+def _format_nested_timedeltas(value: Any) -> Any:
     if isinstance(value, timedelta):
         return format_duration(value)
     if isinstance(value, dict):
-        return {key: _format_durations(item) for key, item in value.items()}
-    return [_format_durations(item) for item in value] if isinstance(value, list | tuple) else value
+        return {key: _format_nested_timedeltas(item) for key, item in value.items()}
+    return [_format_nested_timedeltas(item) for item in value] if isinstance(value, list | tuple) else value
 
 
-def print_fields(facts: Mapping[str, object], width: int = 0) -> None:
+def print_name_value_pairs(facts: Mapping[str, object], width: int = 0) -> None:
     """Print names and values in two aligned columns, omitting values that are None."""
     known = {name: value for name, value in facts.items() if value is not None}
     width = max([width, *map(len, known)])

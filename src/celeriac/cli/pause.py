@@ -16,7 +16,7 @@ def _complete_pause_targets(ctx: click.Context, param: click.Parameter, incomple
     return [f"queue:{name}" for name in complete_queue_names(ctx, param, incomplete.removeprefix("queue:"))]
 
 
-_WHAT = click.argument(
+_TARGETS_ARGUMENT = click.argument(
     "what",
     nargs=-1,
     required=True,
@@ -26,7 +26,7 @@ _WHAT = click.argument(
 
 
 @click.command()
-@_WHAT
+@_TARGETS_ARGUMENT
 @click.option(
     "--until",
     type=FutureTimeParam(),
@@ -48,7 +48,7 @@ def pause_command(project: Project, what: Sequence[str], until: float | None, as
 
 
 @click.command()
-@_WHAT
+@_TARGETS_ARGUMENT
 @json_option
 @pass_project
 def resume_command(project: Project, what: Sequence[str], as_json: bool) -> None:
@@ -60,12 +60,12 @@ def resume_command(project: Project, what: Sequence[str], as_json: bool) -> None
 
 
 def _print_pause_changes(
-    done: str, before: str, targets: Sequence[str], changed: Sequence[str], *, as_json: bool
+    done: str, unchanged_text: str, targets: Sequence[str], changed: Sequence[str], *, as_json: bool
 ) -> None:
     targets = list(dict.fromkeys(targets))
     if as_json:
         print_json({done: changed, "unchanged": [target for target in targets if target not in changed]})
         return
     for target in targets:
-        named = target.replace(":", " ", 1)
-        echo(f"{done} {named}" if target in changed else f"{named} was {before}")
+        label = target.replace(":", " ", 1)
+        echo(f"{done} {label}" if target in changed else f"{label} was {unchanged_text}")

@@ -20,7 +20,7 @@ from celeriac.cli.output import (
     format_count_with_noun,
     json_option,
     print_json,
-    print_schema,
+    print_json_schema,
 )
 from celeriac.errors import CeleriacError, CommandError, PlanError
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from celery import Celery
 
     from celeriac.plan import Plan, Process
-    from celeriac.pools.choice import ExecutorChoice
+    from celeriac.pools.executor_choice import ExecutorChoice
 
 
 @click.command()
@@ -41,13 +41,13 @@ def plan_command(project: Project, schema: bool, as_json: bool) -> None:
     For each worker, this also shows its executor, the reason for that choice, and the equivalent plain Celery command.
     If a pool does not name its executor, the app is imported to determine it.
     """
-    from celeriac.plan import json_schema, topology
+    from celeriac.plan import json_schema, list_plan_processes
 
     if schema:
-        print_schema(json_schema())
+        print_json_schema(json_schema())
         return
     plan = project.plan_with_reachable_broker()
-    processes = topology(plan)
+    processes = list_plan_processes(plan)
     choices = {pool: predict_executor(project, plan, pool) for pool in plan.pools}
     if as_json:
         print_json(
@@ -80,19 +80,19 @@ def plan_command(project: Project, schema: bool, as_json: bool) -> None:
                         "grace": process.grace,
                         "argv": process.argv,
                         "env": process.env,
-                        "celery": celery_command_line(plan, process, choices),
+                        "celery": equivalent_celery_command(plan, process, choices),
                     }
                     for process in processes
                 ],
             }
         )
         return
-    show_plan(plan, processes, choices)
+    print_plan(plan, processes, choices)
 
 
 def predict_executor(project: Project, plan: Plan, pool: str) -> ExecutorChoice:
     """Return the executor that a pool's workers will choose, or "auto" if the app cannot be imported here."""
-    from celeriac.pools.choice import ExecutorChoice, choose_executor
+    from celeriac.pools.executor_choice import ExecutorChoice, choose_executor
 
     try:
         # The app's own output must not become part of the JSON.
@@ -117,7 +117,9 @@ def _load_app_with_tasks(project: Project, pool: str) -> Celery:
     return app
 
 
-def celery_command_line(plan: Plan, process: Process, choices: Mapping[str, ExecutorChoice]) -> str | None:
+def equivalent_celery_command(
+    plan: Plan, process: Process, choices: Mapping[str, ExecutorChoice]
+) -> str | None:
     """Return the equivalent plain Celery command for a worker, or None for any other process."""
     from msgspec.structs import replace
 
@@ -129,12 +131,14 @@ def celery_command_line(plan: Plan, process: Process, choices: Mapping[str, Exec
     if choice.is_automatic and choice.executor == "processes":
         plan = replace(plan, pools={process.pool: replace(plan.pools[process.pool], executor="processes")})
     app = plan.pools[process.pool].app or plan.app
-    named = ("-A", app) if app else ()
-    set_before = [f"{name}={value}" for name, value in celery_environ(plan, process.pool).items()]
-    return shlex.join([*set_before, "celery", *named, *celery_arguments(plan, process.pool, process.replica)])
+    app_option = ("-A", app) if app else ()
+    variable_assignments = [f"{name}={value}" for name, value in celery_environ(plan, process.pool).items()]
+    return shlex.join(
+        [*variable_assignments, "celery", *app_option, *celery_arguments(plan, process.pool, process.replica)]
+    )
 
 
-def show_plan(plan: Plan, processes: tuple[Process, ...], choices: Mapping[str, ExecutorChoice]) -> None:
+def print_plan(plan: Plan, processes: tuple[Process, ...], choices: Mapping[str, ExecutorChoice]) -> None:
     """Print the plan as text."""
     from celeriac.cli.output import describe_broker, print_table
     from celeriac.units import format_duration
@@ -146,7 +150,7 @@ def show_plan(plan: Plan, processes: tuple[Process, ...], choices: Mapping[str, 
     echo(f"results: {plan.results}")
     echo(f"state:   {plan.state}")
     if plan.queues:
-        readers = {
+        pools_by_queue = {
             name: ", ".join(pool for pool, settings in plan.pools.items() if name in settings.queues)
             for name in plan.queues
         }
@@ -158,7 +162,7 @@ def show_plan(plan: Plan, processes: tuple[Process, ...], choices: Mapping[str, 
                     name,
                     format_duration(settings.max_wait) if settings.max_wait else None,
                     settings.max_length,
-                    readers[name],
+                    pools_by_queue[name],
                 )
                 for name, settings in plan.queues.items()
             ],
@@ -171,7 +175,7 @@ def show_plan(plan: Plan, processes: tuple[Process, ...], choices: Mapping[str, 
     for process in processes:
         echo(process.name, bold=True)
         echo(f"  {shlex.join(process.argv)}")
-        line = celery_command_line(plan, process, choices)
+        line = equivalent_celery_command(plan, process, choices)
         if line:
             echo(f"  = {line}")
 
@@ -185,7 +189,7 @@ def check_command(project: Project, no_app: bool, as_json: bool) -> int:
 
     Exits with 1 if the plan has errors. Warnings do not affect the exit code.
     """
-    problems = [*find_problems(project, no_app), *find_deployment_warnings(project)]
+    problems = [*find_plan_and_app_problems(project, no_app), *find_deployment_warnings(project)]
     errors = [problem for problem in problems if problem_severity(problem) == "error"]
     if as_json:
         print_json(
@@ -228,12 +232,12 @@ def problem_severity(problem: CeleriacError) -> str:
     return problem.severity if isinstance(problem, PlanError) else "error"
 
 
-def find_problems(project: Project, no_app: bool) -> list[CeleriacError]:
+def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacError]:
     """Return the problems of the plan and, unless `no_app` is set, of its app."""
-    from celeriac.app.misrouting import find_foreign_apps
-    from celeriac.compat.sending import argument_mismatch
+    from celeriac.app.misrouting import check_tasks_owned_by_other_apps
+    from celeriac.compat.sending import describe_argument_mismatch
     from celeriac.plan import check, check_schedule_arguments
-    from celeriac.pools.time_limits import check_time_limits
+    from celeriac.pools.time_limits import find_time_limits_ignored_by_pools
 
     try:
         plan = project.declared_plan
@@ -246,22 +250,22 @@ def find_problems(project: Project, no_app: bool) -> list[CeleriacError]:
     except CeleriacError as error:
         return [error, *check(plan, installed=True)]
     tasks = app.tasks
-    refused = {
+    argument_errors = {
         name: why
         for name, schedule in plan.schedules.items()
         if schedule.task in tasks
-        and (why := argument_mismatch(tasks[schedule.task], schedule.args, schedule.kwargs))
+        and (why := describe_argument_mismatch(tasks[schedule.task], schedule.args, schedule.kwargs))
     }
     return [
         *check(plan, set(tasks), installed=True),
-        *check_schedule_arguments(plan, refused),
-        *check_time_limits(plan, app),
-        *find_foreign_apps(app, plan),
-        *_find_unusable_plan_warnings(plan, tasks),
+        *check_schedule_arguments(plan, argument_errors),
+        *find_time_limits_ignored_by_pools(plan, app),
+        *check_tasks_owned_by_other_apps(app, plan),
+        *_warnings_for_missing_pools_or_tasks(plan, tasks),
     ]
 
 
-def _find_unusable_plan_warnings(plan: Plan, task_names: Iterable[str]) -> Iterator[PlanError]:
+def _warnings_for_missing_pools_or_tasks(plan: Plan, task_names: Iterable[str]) -> Iterator[PlanError]:
     """Yield warnings for a plan that is valid but cannot run any task."""
     at = str(plan.source or plan.app)
     if not plan.pools:
@@ -285,10 +289,14 @@ def _find_unusable_plan_warnings(plan: Plan, task_names: Iterable[str]) -> Itera
 
 def find_deployment_warnings(project: Project) -> list[PlanError]:
     """Return the deployment warnings if the plan has a `[deploy]` table. Otherwise only `render` shows them."""
-    from celeriac.plan import Deploy, check_targets
+    from celeriac.plan import Deploy, check_container_readiness
 
-    with suppress(PlanError):  # `find_problems` reports it.
-        return check_targets(project.declared_plan) if project.declared_plan.deploy != Deploy() else []
+    with suppress(PlanError):  # `find_plan_and_app_problems` reports it.
+        return (
+            check_container_readiness(project.declared_plan)
+            if project.declared_plan.deploy != Deploy()
+            else []
+        )
     return []
 
 
@@ -325,20 +333,20 @@ def render_command(project: Project, target: str, output: Path | None, compare: 
     """
     from celeriac.deploy.folder import RenderedFolder
     from celeriac.deploy.targets import render
-    from celeriac.plan import check_targets
+    from celeriac.plan import check_container_readiness
 
     plan = read_plan_with_variable_defaults(project)
     files = render(plan, target)
-    if target in _IN_CONTAINERS:
-        for warning in check_targets(plan):
+    if target in _CONTAINER_TARGETS:
+        for warning in check_container_readiness(plan):
             echo(f"warning: {warning}", fg="yellow", err=True)
     if compare:
         lines = list(RenderedFolder(output or plan.folder, target).diff_lines(files))
         for line in lines:
-            echo(line, fg=_COLOURS.get(line[:1]))
+            echo(line, fg=_DIFF_COLOURS.get(line[:1]))
         return 1 if lines else 0
     if output is None:
-        print_files(files)
+        print_rendered_files(files)
         return 0
     written = RenderedFolder(output, target).write(files, force=force)
     for word in ("new", "changed", "removed"):
@@ -349,11 +357,11 @@ def render_command(project: Project, target: str, output: Path | None, compare: 
     return 0
 
 
-_IN_CONTAINERS = ("compose", "kubernetes", "helm")
-_COLOURS = {"+": "green", "-": "red", "@": "cyan"}
+_CONTAINER_TARGETS = ("compose", "kubernetes", "helm")
+_DIFF_COLOURS = {"+": "green", "-": "red", "@": "cyan"}
 
 
-def print_files(files: dict[str, str]) -> None:
+def print_rendered_files(files: dict[str, str]) -> None:
     """Print rendered files. If there are several, each is preceded by its path."""
     for path, text in files.items():
         if len(files) > 1:
@@ -368,7 +376,7 @@ def read_plan_with_variable_defaults(project: Project) -> Plan:
         CommandError: UP-013 if there is no plan file.
         PlanError: If the plan is invalid.
     """
-    from celeriac.deploy.targets import read_plan_as_written
+    from celeriac.deploy.targets import read_plan_with_variable_defaults
 
     path = project.plan_file
     if path is None:
@@ -379,4 +387,4 @@ def read_plan_with_variable_defaults(project: Project) -> Plan:
             known=["celeriac.toml", "[tool.celeriac] in pyproject.toml"],
             fix="write a celeriac.toml; `celeriac adopt` generates one for an existing app",
         )
-    return read_plan_as_written(path, project.environment)
+    return read_plan_with_variable_defaults(path, project.environment)

@@ -20,7 +20,7 @@ from celeriac.redaction import redacted
 #: This must be shorter than the time that other processes wait for the broker selection.
 _TIMEOUT_S = 20.0
 #: The child's exit code on success. It is not 0, because the application could exit with 0 while it is imported.
-_REACHABLE = 64
+_EXIT_REACHABLE = 64
 
 
 def probe_broker_with_app_settings(plan: Plan, url: str, environ: Mapping[str, str]) -> str | None:
@@ -49,16 +49,16 @@ def probe_broker_with_app_settings(plan: Plan, url: str, environ: Mapping[str, s
             timeout=_TIMEOUT_S,
             check=False,
         )
-        if child.returncode == _REACHABLE:
+        if child.returncode == _EXIT_REACHABLE:
             return None
     return reason
 
 
-def _probe_in_subprocess(app_path: str, index: str) -> int:
+def _probe_broker_in_child_process(app_path: str, index: str) -> int:
     plan = read_plan(os.environ[PLAN_VARIABLE], env=os.environ.get("CELERIAC_ENV"))
     reason = probe_broker_with_settings(plan, plan.brokers[int(index)], load_app(plan, app_path).conf)
-    return _REACHABLE if reason is None else 1
+    return _EXIT_REACHABLE if reason is None else 1
 
 
 if __name__ == "__main__":
-    sys.exit(_probe_in_subprocess(*sys.argv[1:]))
+    sys.exit(_probe_broker_in_child_process(*sys.argv[1:]))

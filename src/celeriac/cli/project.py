@@ -27,7 +27,7 @@ def init_command() -> None:
     The plan has one queue and one pool, and imports the modules that define tasks. If there are none, an example
     tasks.py is written too. No file is overwritten. For a project that already has a Celery app, use `celeriac adopt`.
     """
-    from celeriac.adopting.starter import starter_files
+    from celeriac.adopting.starter import starter_plan_and_task_files
     from celeriac.plan import find_plan
 
     folder = Path.cwd()
@@ -39,7 +39,7 @@ def init_command() -> None:
             at=str(existing),
             fix="edit that plan, and validate it with `celeriac check`",
         )
-    files = starter_files(folder)
+    files = starter_plan_and_task_files(folder)
     for name, text in files.items():
         (folder / name).write_text(text, encoding="utf-8")
     echo(f"Wrote {' and '.join(files)}. Next:\n\n  celeriac up")
@@ -73,13 +73,13 @@ def new_command(
     from celeriac.scaffold import (
         TEMPLATES,
         TemplateOptions,
-        default_requirement,
-        generate_project,
-        update_project,
+        default_celeriac_requirement,
+        generate_project_from_template,
+        update_project_from_template,
     )
 
     if updating:
-        _print_file_changes(update_project(name, requirement))
+        _print_file_changes(update_project_from_template(name, requirement))
         return
     if template is None:
         raise CommandError(
@@ -89,13 +89,13 @@ def new_command(
             known=[f"{template_name} ({what})" for template_name, what in TEMPLATES.items()],
             fix=f"choose one, such as celeriac new {shell_quote(name)} --template {next(iter(TEMPLATES))}",
         )
-    answers = TemplateOptions(
+    options = TemplateOptions(
         name=name.absolute().name,
         template=template,
         broker=broker,
-        celeriac=requirement or default_requirement(),
+        celeriac=requirement or default_celeriac_requirement(),
     )
-    files = generate_project(name, answers)
+    files = generate_project_from_template(name, options)
     echo(
         f"{name}: {len(files)} files. Next:\n\n  cd {shell_quote(name)}\n  make demo\n\nREADME.md "
         "describes the project."
@@ -103,7 +103,7 @@ def new_command(
 
 
 def _print_file_changes(changes: list[FileChange]) -> None:
-    words = {
+    descriptions = {
         "added": "new",
         "replaced": "replaced",
         "merged": "merged with your changes",
@@ -111,13 +111,13 @@ def _print_file_changes(changes: list[FileChange]) -> None:
         "left": "no longer part of the template; left unchanged",
     }
     for change in changes:
-        echo(f"{change.path}: {words[change.outcome].format(path=change.path)}")
+        echo(f"{change.path}: {descriptions[change.outcome].format(path=change.path)}")
     echo(f"{len(changes)} files changed" if changes else "nothing has changed")
 
 
 _STDOUT = Path("-")
 #: These are reported together, because they have the same fix.
-_KEPT = "ADOPT-150"
+_KEPT_DEFAULTS_CODE = "ADOPT-150"
 
 
 @click.command()
@@ -183,14 +183,14 @@ def adopt_command(
     from celeriac.adopting import adopt_project
 
     if revert:
-        _revert_adoption(folder, app_path, as_json=as_json)
+        _requeue_delayed_tasks_for_stock_workers(folder, app_path, as_json=as_json)
         return 0
     if output is not None and output != _STDOUT:
-        _refuse_overwriting(output)
+        _raise_if_file_exists(output)
 
-    def check_default_output(app_folder: Path) -> None:
+    def raise_if_default_plan_file_exists(app_folder: Path) -> None:
         if output is None:
-            _refuse_overwriting(app_folder / "celeriac.toml")
+            _raise_if_file_exists(app_folder / "celeriac.toml")
 
     adoption = adopt_project(
         folder.absolute(),
@@ -198,14 +198,14 @@ def adopt_command(
         includes=includes,
         allow_connections=allow_connections,
         timeout_s=timeout_s,
-        on_found=check_default_output,
+        on_found=raise_if_default_plan_file_exists,
     )
     path = output or adoption.folder / "celeriac.toml"
     if path != _STDOUT:
-        _refuse_overwriting(path)
+        _raise_if_file_exists(path)
         _write_plan(path, adoption.text)
     if as_json:
-        print_json({"plan": None if path == _STDOUT else str(path), **_to_json_document(adoption)})
+        print_json({"plan": None if path == _STDOUT else str(path), **_adoption_to_json_document(adoption)})
     elif path == _STDOUT:
         echo_unredacted(adoption.text, nl=False)
         _print_adoption_result(adoption, "the plan", err=True)
@@ -214,13 +214,13 @@ def adopt_command(
     return 1 if adoption.differences else 0
 
 
-def _revert_adoption(folder: Path, app_path: str | None, *, as_json: bool) -> None:
-    from celeriac.adopting.reverting import requeue_delayed_tasks
+def _requeue_delayed_tasks_for_stock_workers(folder: Path, app_path: str | None, *, as_json: bool) -> None:
+    from celeriac.adopting.reverting import move_delayed_tasks_to_stock_redis_queues
 
     project = click.get_current_context().find_root().ensure_object(Project)
     project.plan_path = project.plan_path or folder
     project.app_path = app_path or project.app_path
-    moved = requeue_delayed_tasks(project.plan)
+    moved = move_delayed_tasks_to_stock_redis_queues(project.plan)
     if as_json:
         print_json({"requeued": moved})
         return
@@ -231,7 +231,7 @@ def _revert_adoption(folder: Path, app_path: str | None, *, as_json: bool) -> No
     )
 
 
-def _refuse_overwriting(path: Path) -> None:
+def _raise_if_file_exists(path: Path) -> None:
     if path.exists():
         raise AdoptError(
             "ADOPT-010",
@@ -253,7 +253,7 @@ def _write_plan(path: Path, text: str) -> None:
         ) from error
 
 
-def _to_json_document(adoption: AdoptionResult) -> dict[str, object]:
+def _adoption_to_json_document(adoption: AdoptionResult) -> dict[str, object]:
     import msgspec
 
     document = msgspec.to_builtins(adoption, enc_hook=str)
@@ -280,13 +280,16 @@ def _print_adoption_result(adoption: AdoptionResult, path: str, *, err: bool = F
         echo(f"While it was imported, the app tried to connect to {place}.", err=err)
     if adoption.advice:
         echo(f"\nWorth changing, one at a time ({len(adoption.advice)}):", err=err)
-    shown_advice = [advice for advice in adoption.advice if advice.code == _KEPT]
+    kept_defaults = [advice for advice in adoption.advice if advice.code == _KEPT_DEFAULTS_CODE]
     for advice in adoption.advice:
-        if advice not in shown_advice:
+        if advice not in kept_defaults:
             echo(f"\n{advice.code} {advice.message}\n  at: {advice.at}\n  fix: {advice.fix}", err=err)
-    if shown_advice:
-        echo(f"\n{_KEPT} Celery's defaults are kept. Remove a line to use Celeriac's default:", err=err)
-        for advice in shown_advice:
+    if kept_defaults:
+        echo(
+            f"\n{_KEPT_DEFAULTS_CODE} Celery's defaults are kept. Remove a line to use Celeriac's default:",
+            err=err,
+        )
+        for advice in kept_defaults:
             echo(f"  {advice.at}: {advice.message}", err=err)
     if adoption.sender_line is not None:
         file = os.path.relpath(adoption.sender_file) if adoption.sender_file else "its WSGI or ASGI module"
@@ -295,9 +298,9 @@ def _print_adoption_result(adoption: AdoptionResult, path: str, *, err: bool = F
             f"process.\nAdd this line at the end of {file}:\n\n  {adoption.sender_line}",
             err=err,
         )
-    there = os.path.relpath(adoption.folder)
-    first = "" if there == "." else f"cd {quote(there)}, then "
-    echo(f"\nNext: {first}celeriac check, then celeriac up in place of the commands above.", err=err)
+    relative_folder = os.path.relpath(adoption.folder)
+    cd_hint = "" if relative_folder == "." else f"cd {quote(relative_folder)}, then "
+    echo(f"\nNext: {cd_hint}celeriac check, then celeriac up in place of the commands above.", err=err)
 
 
 @click.command()
@@ -323,11 +326,11 @@ def tutorial_command(*, names: Sequence[str], list_: bool, no_input: bool, folde
     from celeriac.tutorial import (
         STEPS,
         EnterPrompt,
-        NoPrompt,
-        Screen,
-        exit_on_signals,
+        NonInteractivePrompt,
+        TutorialScreen,
+        install_exit_signal_handlers,
         run_steps,
-        sample_project,
+        sample_project_session,
         select_steps,
     )
 
@@ -336,10 +339,10 @@ def tutorial_command(*, names: Sequence[str], list_: bool, no_input: bool, folde
             echo(f"{step.name:<10} {step.title}")
         return
     steps = select_steps(names)
-    screen = Screen()
-    prompt = NoPrompt() if no_input else EnterPrompt(screen)
-    exit_on_signals()
-    with sample_project(screen, folder) as session:
+    screen = TutorialScreen()
+    prompt = NonInteractivePrompt() if no_input else EnterPrompt(screen)
+    install_exit_signal_handlers()
+    with sample_project_session(screen, folder) as session:
         session.prompt = prompt
         screen.print_title("Celeriac in ten minutes")
         screen.print_text(

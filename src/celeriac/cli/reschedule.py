@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import click
 
-from celeriac.cli.calls import add_call_edit_options, edit_from_options
+from celeriac.cli.calls import add_call_edit_options, call_edit_from_options
 from celeriac.cli.context import Project, pass_project
 from celeriac.cli.output import echo, json_option, print_json
 from celeriac.cli.schedule import FutureTimeParam
@@ -36,7 +36,7 @@ def reschedule_command(
     from celeriac.control.rescheduling import reschedule
     from celeriac.control.verdict import format_local_time
 
-    change = edit_from_options(args_json, kwargs_json, values)
+    change = call_edit_from_options(args_json, kwargs_json, values)
     if eta is None and change is None:
         raise click.UsageError("pass a new time with --eta, or new arguments with --args, --kwargs or --set")
     done = reschedule(project.plan, project.app(with_tasks=True), task_id, due_at=eta, change=change)

@@ -14,14 +14,14 @@ import msgspec
 from celeriac import redaction
 from celeriac.cli.completion import complete_queue_names, complete_task_names
 from celeriac.cli.context import Project, pass_observing_project, pass_project
-from celeriac.cli.letters import AgeParam
+from celeriac.cli.letters import DurationParam
 from celeriac.cli.output import (
     echo,
     echo_unredacted,
-    format_age,
+    format_elapsed_seconds,
     json_option,
-    print_fields,
     print_json,
+    print_name_value_pairs,
     print_table,
 )
 from celeriac.units import parse_duration
@@ -85,7 +85,7 @@ class PastTimeParam(click.ParamType):
 )
 @click.option("--until", type=PastTimeParam(), help="Only runs last active before this age or time.")
 @click.option(
-    "--slow", type=AgeParam(), metavar="SPAN", help="Only runs that took at least this long, such as 5s."
+    "--slow", type=DurationParam(), metavar="SPAN", help="Only runs that took at least this long, such as 5s."
 )
 @click.option("--text", help="Only runs with this text in the task name, arguments, error or traceback.")
 @click.option(
@@ -119,23 +119,24 @@ def runs_command(
 
     if failed and states:
         raise click.UsageError("--failed cannot be combined with --state")
-    chosen: Any = FAILED if failed else states or None
-    wanted = run_filter(states=chosen, **options)
+    selected_states: Any = FAILED if failed else states or None
+    criteria = run_filter(states=selected_states, **options)
     with open_history(project) as history:
         if follow:
-            _follow_runs(history.follow(wanted), as_json=as_json)
+            _print_run_updates(history.follow_run_updates(criteria), as_json=as_json)
             return
-        page = history.page(wanted, limit)
+        page = history.page(criteria, limit)
         if as_json:
-            print_json([run_to_json(seen) for seen in page])
+            print_json([run_to_json(record) for record in page])
             return
         if not page:
-            _print_no_runs(
-                history, is_filtered=chosen is not None or any(v is not None for v in options.values())
+            _print_no_runs_message(
+                history,
+                is_filtered=selected_states is not None or any(v is not None for v in options.values()),
             )
             return
-        print_runs(page)
-        total = history.count(wanted)
+        print_run_table(page)
+        total = history.count(criteria)
         if total > len(page):
             echo(f"\n{len(page)} of {total}; --limit shows more")
 
@@ -165,12 +166,12 @@ def show_run(project: Project, task_id: str, as_json: bool) -> None:
             }
         )
         return
-    print_run(view.seen)
+    print_run_details(view.seen)
     for letter in view.letters:
         echo(f"{'letter':<12} {letter.id} ({letter.reason}, {letter.state})")
     if view.family:
         echo(f"\nRuns with the same root task: {view.family_count}")
-        print_runs(view.family)
+        print_run_table(view.family)
     if view.seen.run.mishap and view.seen.run.mishap.traceback:
         echo(f"\n{view.seen.run.mishap.traceback.rstrip()}")
 
@@ -187,93 +188,95 @@ def open_history(project: Project) -> Iterator[History]:
         history.close()
 
 
-def _follow_runs(runs: Iterator[RunRecord], *, as_json: bool) -> None:
+def _print_run_updates(runs: Iterator[RunRecord], *, as_json: bool) -> None:
     from celeriac.control.runs import run_to_json
 
-    for seen in runs:
+    for record in runs:
         if as_json:
-            echo_unredacted(redaction.as_json(run_to_json(seen)))
+            echo_unredacted(redaction.to_redacted_json(run_to_json(record)))
         else:
-            echo(redaction.sanitize_line(_format_run(seen)))
+            echo(redaction.sanitize_line(_format_run_line(record)))
 
 
-def _format_run(seen: RunRecord) -> str:
-    at = time.strftime("%H:%M:%S", time.localtime(seen.outcome.seen_at))
-    parts = [at, f"{seen.outcome.state:<9}", seen.run.description.task or "?", seen.run.task_id]
-    if seen.outcome.run_s is not None:
-        parts.append(format_age(seen.outcome.run_s))
-    return "  ".join([*parts, _format_error(seen) or ""]).rstrip()
+def _format_run_line(record: RunRecord) -> str:
+    at = time.strftime("%H:%M:%S", time.localtime(record.outcome.seen_at))
+    parts = [at, f"{record.outcome.state:<9}", record.run.description.task or "?", record.run.task_id]
+    if record.outcome.run_s is not None:
+        parts.append(format_elapsed_seconds(record.outcome.run_s))
+    return "  ".join([*parts, _format_short_run_error(record) or ""]).rstrip()
 
 
-def _print_no_runs(history: History, *, is_filtered: bool) -> None:
-    if not history.is_kept:
+def _print_no_runs_message(history: History, *, is_filtered: bool) -> None:
+    if not history.is_recording_enabled:
         echo("No runs: the plan has no table [records], so none are kept.")
     else:
         echo("No runs match." if is_filtered else "No runs yet.")
 
 
-def print_runs(runs: Iterable[RunRecord]) -> None:
+def print_run_table(runs: Iterable[RunRecord]) -> None:
     """Print runs as a table."""
     now = time.time()
     print_table(
         ["task id", "state", "task", "queue", "attempts", "waited", "ran", "seen", "error"],
         [
             (
-                seen.run.task_id,
-                seen.outcome.state,
-                seen.run.description.task,
-                seen.run.description.queue,
-                seen.outcome.attempts,
-                format_age(seen.outcome.wait_s),
-                format_age(seen.outcome.run_s),
-                f"{format_age(now - seen.outcome.seen_at)} ago",
-                _format_error(seen),
+                record.run.task_id,
+                record.outcome.state,
+                record.run.description.task,
+                record.run.description.queue,
+                record.outcome.attempts,
+                format_elapsed_seconds(record.outcome.wait_s),
+                format_elapsed_seconds(record.outcome.run_s),
+                f"{format_elapsed_seconds(now - record.outcome.seen_at)} ago",
+                _format_short_run_error(record),
             )
-            for seen in runs
+            for record in runs
         ],
     )
 
 
-def print_run(seen: RunRecord) -> None:
+def print_run_details(record: RunRecord) -> None:
     """Print one run with all its states."""
-    described, outcome = seen.run.description, seen.outcome
+    description, outcome = record.run.description, record.outcome
     facts: dict[str, Any] = {
-        "task": described.task,
-        "task id": seen.run.task_id,
+        "task": description.task,
+        "task id": record.run.task_id,
         "state": outcome.state,
-        "queue": described.queue,
+        "queue": description.queue,
         "worker": outcome.worker,
         "attempts": outcome.attempts,
-        "waited": None if outcome.wait_s is None else format_age(outcome.wait_s),
-        "ran": None if outcome.run_s is None else format_age(outcome.run_s),
-        "args": described.args,
-        "kwargs": described.kwargs,
-        "error": seen.run.mishap.error if seen.run.mishap else None,
-        "root": described.root_id if described.root_id != seen.run.task_id else None,
-        "parent": described.parent_id,
-        "group": described.group_id,
-        "replay of": described.replay_of,
-        "eta": None if described.eta is None else _format_time(described.eta),
-        "expires": None if described.expires_at is None else _format_time(described.expires_at),
+        "waited": None if outcome.wait_s is None else format_elapsed_seconds(outcome.wait_s),
+        "ran": None if outcome.run_s is None else format_elapsed_seconds(outcome.run_s),
+        "args": description.args,
+        "kwargs": description.kwargs,
+        "error": record.run.mishap.error if record.run.mishap else None,
+        "root": description.root_id if description.root_id != record.run.task_id else None,
+        "parent": description.parent_id,
+        "group": description.group_id,
+        "replay of": description.replay_of,
+        "eta": None if description.eta is None else _format_local_time_with_ms(description.eta),
+        "expires": None
+        if description.expires_at is None
+        else _format_local_time_with_ms(description.expires_at),
     }
-    print_fields(facts, 12)
-    for event in seen.run.history:
+    print_name_value_pairs(facts, 12)
+    for event in record.run.history:
         where = f" on {event.worker}" if event.worker else ""
         attempt = f" (attempt {event.attempt})" if event.attempt and event.attempt > 1 else ""
-        echo(f"{_format_time(event.at):<30} {event.state}{where}{attempt}")
+        echo(f"{_format_local_time_with_ms(event.at):<30} {event.state}{where}{attempt}")
 
 
-def _format_error(seen: RunRecord) -> str | None:
+def _format_short_run_error(record: RunRecord) -> str | None:
     from celeriac.control.runs import FAILED
 
-    run_error = seen.run.mishap
-    if run_error is None or run_error.error is None or seen.outcome.state not in (*FAILED, "retrying"):
+    run_error = record.run.mishap
+    if run_error is None or run_error.error is None or record.outcome.state not in (*FAILED, "retrying"):
         return None
     error = redaction.sanitize_line(run_error.error)
     return error if len(error) <= _ERROR_CHARS else f"{error[: _ERROR_CHARS - 1]}…"
 
 
-def _format_time(at: float) -> str:
+def _format_local_time_with_ms(at: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at)) + f".{int(at % 1 * 1000):03d}"
 
 
@@ -292,25 +295,25 @@ def why_command(project: Project, task_id: str, *, live: bool, as_json: bool) ->
     from celeriac.control.why import explain
 
     app = project.app()
-    answer = explain(project.plan, app, task_id)
-    now = (
-        inspect_running_task(app, answer.task_id, answer.worker)
-        if live and answer.verdict == "running"
+    explanation = explain(project.plan, app, task_id)
+    live_info = (
+        inspect_running_task(app, explanation.task_id, explanation.worker)
+        if live and explanation.verdict == "running"
         else None
     )
     if as_json:
-        print_json({**msgspec.structs.asdict(answer), **({"live": now} if live else {})})
+        print_json({**msgspec.structs.asdict(explanation), **({"live": live_info} if live else {})})
     else:
-        echo(answer.sentence, bold=True)
-        print_fields({f"  {name} ": value for name, value in answer.facts.items()})
-        if answer.next_step:
-            echo(f"  {answer.next_step}")
+        echo(explanation.sentence, bold=True)
+        print_name_value_pairs({f"  {name} ": value for name, value in explanation.facts.items()})
+        if explanation.next_step:
+            echo(f"  {explanation.next_step}")
         if live:
-            for line in now.lines if now else ():
-                echo(f"{_format_time(line.at)} {line.level} {line.said}")
+            for line in live_info.lines if live_info else ():
+                echo(f"{_format_local_time_with_ms(line.at)} {line.level} {line.said}")
             echo(
-                now.stack
-                if now and now.stack
+                live_info.stack
+                if live_info and live_info.stack
                 else "The task is not running, or its worker cannot report its stack."
             )
-    return 1 if answer.verdict == "unknown" else 0
+    return 1 if explanation.verdict == "unknown" else 0

@@ -12,15 +12,15 @@ import click
 
 from celeriac.cli.completion import complete_schedule_names
 from celeriac.cli.context import Project, pass_project
-from celeriac.cli.output import echo, format_age, json_option, print_json, print_table
+from celeriac.cli.output import echo, format_elapsed_seconds, json_option, print_json, print_table
 from celeriac.units import parse_future_time
 
 if TYPE_CHECKING:
     from celeriac.control.schedules import ScheduleService
 
 
-_NAMES = click.argument("names", nargs=-1, metavar="[NAME]…", shell_complete=complete_schedule_names)
-_REQUIRED_NAMES = click.argument(
+_NAMES_ARGUMENT = click.argument("names", nargs=-1, metavar="[NAME]…", shell_complete=complete_schedule_names)
+_REQUIRED_NAMES_ARGUMENT = click.argument(
     "names", nargs=-1, required=True, metavar="NAME…", shell_complete=complete_schedule_names
 )
 #: How to describe a schedule that an action did not change.
@@ -50,13 +50,13 @@ def schedule_command() -> None:
 
 
 @schedule_command.command("list")
-@_NAMES
+@_NAMES_ARGUMENT
 @json_option
 @pass_project
 def list_schedules(project: Project, names: Sequence[str], as_json: bool) -> None:
     """List schedules with their next run time and their counts of sent, missed and skipped runs."""
-    with _open_schedules(project) as schedules:
-        reports, leader = schedules.schedule_reports(names), schedules.leader_lease()
+    with _open_schedule_service(project) as schedules:
+        reports, leader = schedules.schedule_reports(names), schedules.beat_leader_lease()
     if as_json:
         print_json({"leader": leader._asdict() if leader else None, "schedules": reports})
         return
@@ -73,8 +73,8 @@ def list_schedules(project: Project, names: Sequence[str], as_json: bool) -> Non
                 report.task,
                 report.source,
                 report.state,
-                f"in {format_age(report.next_slot - now)}" if report.next_slot else None,
-                f"{format_age(now - report.sent_at)} ago" if report.sent_at else None,
+                f"in {format_elapsed_seconds(report.next_slot - now)}" if report.next_slot else None,
+                f"{format_elapsed_seconds(now - report.sent_at)} ago" if report.sent_at else None,
                 report.sent,
                 report.missed,
                 report.skipped,
@@ -99,7 +99,7 @@ def list_schedules(project: Project, names: Sequence[str], as_json: bool) -> Non
 
 
 @schedule_command.command("next")
-@_NAMES
+@_NAMES_ARGUMENT
 @click.option(
     "-n",
     "--count",
@@ -112,7 +112,7 @@ def list_schedules(project: Project, names: Sequence[str], as_json: bool) -> Non
 @pass_project
 def show_next_runs(project: Project, names: Sequence[str], count: int, as_json: bool) -> None:
     """Show the next run times of schedules, each in its own time zone."""
-    with _open_schedules(project) as schedules:
+    with _open_schedule_service(project) as schedules:
         found = schedules.upcoming_runs(names, count)
     if as_json:
         print_json(
@@ -131,7 +131,7 @@ def show_next_runs(project: Project, names: Sequence[str], count: int, as_json: 
     print_table(
         ["schedule", "slot", "in"],
         [
-            (upcoming.name, _format_local_time(slot, upcoming.zone), format_age(slot - now))
+            (upcoming.name, _format_time_in_zone(slot, upcoming.zone), format_elapsed_seconds(slot - now))
             for upcoming in found
             for slot in upcoming.slots
         ]
@@ -146,7 +146,7 @@ def show_next_runs(project: Project, names: Sequence[str], count: int, as_json: 
 @pass_project
 def run_schedule_now(project: Project, name: str, force: bool, as_json: bool) -> None:
     """Send the task of the schedule NAME now, in addition to its scheduled runs."""
-    with _open_schedules(project) as schedules:
+    with _open_schedule_service(project) as schedules:
         task_id = schedules.run_now(name, force=force)
     if as_json:
         print_json({"schedule": name, "task_id": task_id})
@@ -160,17 +160,17 @@ def run_schedule_now(project: Project, name: str, force: bool, as_json: bool) ->
 @pass_project
 def skip_next_run(project: Project, name: str, as_json: bool) -> None:
     """Skip the next run of the schedule NAME. Repeat the command to skip more runs."""
-    with _open_schedules(project) as schedules:
+    with _open_schedule_service(project) as schedules:
         slot = schedules.skip_next_run(name)
         (following,) = schedules.schedule_reports([name])
     if as_json:
         print_json({"schedule": name, "skipped": slot, "next_slot": following.next_slot})
     else:
-        echo(f"skipped {_format_local_time(slot, following.zone)}")
+        echo(f"skipped {_format_time_in_zone(slot, following.zone)}")
 
 
 @schedule_command.command("pause")
-@_REQUIRED_NAMES
+@_REQUIRED_NAMES_ARGUMENT
 @click.option(
     "--until",
     type=FutureTimeParam(),
@@ -183,13 +183,13 @@ def pause_schedules(project: Project, names: Sequence[str], until: float | None,
 
     The pause applies to every beat and survives restarts. Tasks that were already sent still run.
     """
-    with _open_schedules(project) as schedules:
+    with _open_schedule_service(project) as schedules:
         paused = schedules.pause(names, until)
     _print_schedule_changes("paused", names, paused, as_json=as_json)
 
 
 @schedule_command.command("resume")
-@_REQUIRED_NAMES
+@_REQUIRED_NAMES_ARGUMENT
 @json_option
 @pass_project
 def resume_schedules(project: Project, names: Sequence[str], as_json: bool) -> None:
@@ -197,15 +197,15 @@ def resume_schedules(project: Project, names: Sequence[str], as_json: bool) -> N
 
     Runs that were due during the pause are not sent.
     """
-    with _open_schedules(project) as schedules:
+    with _open_schedule_service(project) as schedules:
         resumed = schedules.resume(names)
     _print_schedule_changes("resumed", names, resumed, as_json=as_json)
 
 
-def _open_schedules(project: Project) -> AbstractContextManager[ScheduleService]:
-    from celeriac.control.schedules import open_schedules
+def _open_schedule_service(project: Project) -> AbstractContextManager[ScheduleService]:
+    from celeriac.control.schedules import open_schedule_service
 
-    return open_schedules(project.app(with_tasks=True))
+    return open_schedule_service(project.app(with_tasks=True))
 
 
 def _print_schedule_changes(
@@ -218,7 +218,7 @@ def _print_schedule_changes(
         echo(f"{done} {name}" if name in changed else f"{name} was {_UNCHANGED[done]}")
 
 
-def _format_local_time(slot: float, zone: str) -> str:
+def _format_time_in_zone(slot: float, zone: str) -> str:
     from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
     try:

@@ -22,20 +22,22 @@ if TYPE_CHECKING:
 
 
 _FOREVER = float("inf")
-_NEGATIVE = re.compile(r"-(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?")
+_NEGATIVE_NUMBER = re.compile(r"-(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?")
 #: How long to wait for a dead letter after the task's failure has been stored.
-_LETTER_WITHIN_S = 2.0
+_DEAD_LETTER_TIMEOUT_S = 2.0
 
 
-class SendCommand(click.Command):
+class CommandAcceptingNegativeNumbers(click.Command):
     """A command that accepts negative numbers as arguments, and still refuses unknown options."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         # A leading space stops Click from parsing the number as an option, and JSON ignores the space.
-        return super().parse_args(ctx, [f" {word}" if _NEGATIVE.fullmatch(word) else word for word in args])
+        return super().parse_args(
+            ctx, [f" {word}" if _NEGATIVE_NUMBER.fullmatch(word) else word for word in args]
+        )
 
 
-@click.command(cls=SendCommand)
+@click.command(cls=CommandAcceptingNegativeNumbers)
 @click.argument("task", shell_complete=complete_task_names)
 @click.argument("args", nargs=-1)
 @click.option(
@@ -83,7 +85,7 @@ def send_command(
     """
     app = project.app(with_tasks=True)
     options = {"queue": queue, "countdown": countdown, "priority": priority}
-    given = {name: value for name, value in options.items() if value is not None}
+    send_options = {name: value for name, value in options.items() if value is not None}
     if wait is not None:
         require_result_storage(app, task)
     try:
@@ -92,7 +94,7 @@ def send_command(
             task,
             [parse_json_or_text(text) for text in args],
             parse_kwargs(kwargs),
-            given,
+            send_options,
             unchecked=unchecked,
         )
     except CommandError as error:
@@ -105,7 +107,7 @@ def send_command(
     if wait is None:
         print_json({"task_id": sent.id, "task": task}) if as_json else echo(sent.id)
         return 0
-    return await_result(project, sent, None if wait == _FOREVER else wait, as_json=as_json)
+    return wait_for_and_print_result(project, sent, None if wait == _FOREVER else wait, as_json=as_json)
 
 
 def parse_json_or_text(text: str) -> Any:
@@ -148,14 +150,14 @@ def send_task(
         CommandError: UP-021 if the task is not registered, or UP-022 if it does not accept the arguments.
         SuperviseError: If the broker or the result backend is unreachable.
     """
-    known = app.tasks.get(task)
-    if known is None and not unchecked:
-        own = sorted(name for name in app.tasks if not name.startswith("celery."))
-        close = closest_match(task, own)
+    registered_task = app.tasks.get(task)
+    if registered_task is None and not unchecked:
+        task_names = sorted(name for name in app.tasks if not name.startswith("celery."))
+        close = closest_match(task, task_names)
         raise CommandError(
             "UP-021",
             f'there is no task "{task}"',
-            known=own,
+            known=task_names,
             fix=f'send "{close}", or add --unchecked'
             if close
             else "import its module in the plan, or add --unchecked",
@@ -163,9 +165,9 @@ def send_task(
     from kombu.exceptions import OperationalError
 
     try:
-        if known is None:
+        if registered_task is None:
             return app.send_task(task, args, kwargs, **options)
-        return known.apply_async(args, kwargs, **options)
+        return registered_task.apply_async(args, kwargs, **options)
     except CeleriacError:
         raise
     except (OperationalError, OSError, RuntimeError) as error:
@@ -193,8 +195,8 @@ def require_result_storage(app: Celery, task: str) -> None:
             f"the app has no result backend, so there is no result of {task} to wait for",
             fix="omit --wait, or set results under [celeriac] in the plan",
         )
-    known = app.tasks.get(task)
-    if known is not None and known.ignore_result:
+    registered_task = app.tasks.get(task)
+    if registered_task is not None and registered_task.ignore_result:
         raise CommandError(
             "UP-023",
             f"{task} keeps no result to wait for",
@@ -202,7 +204,7 @@ def require_result_storage(app: Celery, task: str) -> None:
         )
 
 
-def await_result(project: Project, sent: Any, timeout_s: float | None, *, as_json: bool) -> int:
+def wait_for_and_print_result(project: Project, sent: Any, timeout_s: float | None, *, as_json: bool) -> int:
     """Wait for a task to finish, print its result or error, and return the exit code."""
     from celery.exceptions import NotRegistered
     from celery.exceptions import TimeoutError as ResultTimeout
@@ -214,7 +216,7 @@ def await_result(project: Project, sent: Any, timeout_s: float | None, *, as_jso
     except ResultTimeout:
         return print_timeout_explanation(project, sent.id, as_json=as_json)
     succeeded = sent.state == "SUCCESS"
-    letter = None if succeeded or sent.state != "FAILURE" else find_dead_letter(project, sent.id)
+    letter = None if succeeded or sent.state != "FAILURE" else wait_for_dead_letter_id(project, sent.id)
     if as_json:
         error = None if succeeded else f"{type(outcome).__name__}: {outcome}"
         print_json(
@@ -229,7 +231,7 @@ def await_result(project: Project, sent: Any, timeout_s: float | None, *, as_jso
     elif succeeded and isinstance(outcome, str):
         echo(outcome)
     elif succeeded:
-        echo_unredacted(redaction.as_json(outcome))
+        echo_unredacted(redaction.to_redacted_json(outcome))
     else:
         echo(sent.traceback or f"{type(outcome).__name__}: {outcome}", err=True)
         if isinstance(outcome, NotRegistered):
@@ -245,17 +247,17 @@ def await_result(project: Project, sent: Any, timeout_s: float | None, *, as_jso
     return 0 if succeeded else 1
 
 
-def find_dead_letter(project: Project, task_id: str) -> str | None:
+def wait_for_dead_letter_id(project: Project, task_id: str) -> str | None:
     """Return the id of the dead letter of a task that has just failed, or None if none appears in time."""
     from celeriac.control.letters import DeadLetterService
     from celeriac.records import LetterFilter
 
     letters = DeadLetterService(project.plan, project.app)
-    deadline = time.monotonic() + _LETTER_WITHIN_S
+    deadline = time.monotonic() + _DEAD_LETTER_TIMEOUT_S
     try:
         while True:
             # The letter is written after the result.
-            letters.catch_up()
+            letters.record_queued_letters()
             found = letters.page(LetterFilter(task_id=task_id), 1)
             if found or time.monotonic() > deadline:
                 return found[0].id if found else None
@@ -270,10 +272,12 @@ def print_timeout_explanation(project: Project, task_id: str, *, as_json: bool) 
     """Print where a task is after waiting for it has timed out, and return the exit code."""
     from celeriac.control.why import explain
 
-    answer = explain(project.plan, project.app(), task_id)
+    explanation = explain(project.plan, project.app(), task_id)
     if as_json:
-        print_json({"task_id": task_id, "state": answer.verdict, "result": None, "error": answer.sentence})
+        print_json(
+            {"task_id": task_id, "state": explanation.verdict, "result": None, "error": explanation.sentence}
+        )
     else:
         echo(task_id)
-        echo(f"did not end in time: {answer.sentence}", err=True)
+        echo(f"did not end in time: {explanation.sentence}", err=True)
     return 1

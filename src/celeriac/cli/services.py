@@ -31,45 +31,45 @@ def recorder_command(project: Project) -> None:
     """
     import os
 
-    from celeriac.app.history import recording_history
+    from celeriac.app.history import record_task_history_in_background
     from celeriac.deadletters import DeadLetterRecorder, LostChordMonitor
     from celeriac.observe.logs import set_up_logs
     from celeriac.plan.brokers import connection_capabilities
     from celeriac.records import DeadLetterStore
-    from celeriac.runtime import dead_letter_callback, runtime_of
+    from celeriac.runtime import make_dead_letter_callback, runtime_of
     from celeriac.supervise.parent_link import notify_ready
-    from celeriac.transports.rabbitmq.delays import RabbitMQDelays
+    from celeriac.transports.rabbitmq.delays import RabbitMQTaskDelayer
 
     set_up_logs(project.declared_plan, (os.environ.get("CELERY_LOGLEVEL") or "").upper() or None)
     plan = project.lock_broker_choice()
     letters = plan.letters
     with (
         closing(DeadLetterStore(plan.state, plan.folder)) as records,
-        recording_history(plan, project.app()) as await_runs,
+        record_task_history_in_background(plan, project.app()) as wait_for_run_recorder,
     ):
 
-        def on_ready() -> None:
-            await_runs()
+        def notify_ready_once_recording() -> None:
+            wait_for_run_recorder()
             notify_ready()
 
         app = project.app()
         recorder = DeadLetterRecorder(
-            app, records, queue=letters.queue, keep=letters.keep, on_new=dead_letter_callback(app)
+            app, records, queue=letters.queue, keep=letters.keep, on_new=make_dead_letter_callback(app)
         )
-        lost_parts = LostChordMonitor(app, plan)
-        looking = threading.Thread(target=lost_parts.run, name="lost parts", daemon=True)
-        looking.start()
+        chord_monitor = LostChordMonitor(app, plan)
+        monitor_thread = threading.Thread(target=chord_monitor.run, name="lost parts", daemon=True)
+        monitor_thread.start()
         # With workers that scale to zero, the recorder is the only process that can keep delayed tasks from expiring.
         delays = runtime_of(app).delays
         if (
-            isinstance(delays, RabbitMQDelays)
+            isinstance(delays, RabbitMQTaskDelayer)
             and connection_capabilities(app.connection_for_write()).delays == "queues"
         ):
             queues: Any = app.amqp.queues
-            delays.start_keep_alive(lambda: list(queues.values()))
-        recorder.run(on_ready=on_ready)
-        lost_parts.stop()
-        looking.join(_TIMEOUT_S)
+            delays.start_preventing_queue_expiry(lambda: list(queues.values()))
+        recorder.run(on_ready=notify_ready_once_recording)
+        chord_monitor.stop()
+        monitor_thread.join(_TIMEOUT_S)
 
 
 @click.command()
@@ -89,10 +89,10 @@ def beat_command(project: Project) -> None:
     from celeriac.cli.worker import use_compact_log_format
     from celeriac.schedule.scheduler import (
         is_celeriac_scheduler,
-        remove_unsupported_schedules,
+        remove_schedules_unsupported_by_scheduler,
         scheduler_class,
     )
-    from celeriac.stopping import make_stop_handler
+    from celeriac.stopping import make_stop_signal_handler
     from celeriac.supervise.parent_link import notify_ready
 
     logs = project.lock_broker_choice().logs
@@ -101,26 +101,26 @@ def beat_command(project: Project) -> None:
 
     scheduler = scheduler_class(app)
     if not is_celeriac_scheduler(scheduler):
-        remove_unsupported_schedules(app, scheduler)
+        remove_schedules_unsupported_by_scheduler(app, scheduler)
 
-    def on_ready(**_: Any) -> None:
+    def notify_supervisor_ready(**_: Any) -> None:
         notify_ready()
 
-    class GracefulBeat(Beat):
+    class GracefullyStoppingBeat(Beat):
         def install_sync_handler(self, service: Any) -> None:
             # Celery's handler could exit after publishing a task and before recording it. Let the loop finish instead.
-            stop_service = make_stop_handler(service.stop)
+            stop_service = make_stop_signal_handler(service.stop)
 
-            def stop(*received: Any) -> None:
+            def stop_beat_on_signal(*received: Any) -> None:
                 stop_service(*received)
                 if "scheduler" not in vars(service):
                     # Beat is still loading the schedules and has sent nothing, so it can exit immediately.
                     raise SystemExit
 
-            platforms.signals.update(SIGTERM=stop, SIGINT=stop)
+            platforms.signals.update(SIGTERM=stop_beat_on_signal, SIGINT=stop_beat_on_signal)
 
-    signals.beat_init.connect(on_ready, weak=False)
-    GracefulBeat(
+    signals.beat_init.connect(notify_supervisor_ready, weak=False)
+    GracefullyStoppingBeat(
         app=app,
         scheduler=scheduler,
         schedule=os.environ.get("CELERY_BEAT_SCHEDULE"),
@@ -156,13 +156,13 @@ def flower_command(project: Project, name: str | None, address: str | None, requ
         format="%(asctime)s %(levelname)-7s %(message)s",
     )
     plan = project.lock_broker_choice()
-    flower = select_flower(plan, name)
+    flower = select_flower_settings(plan, name)
     if address is not None:
-        flower = with_listen_address(flower, address)
-    shown = f"http://{flower.address}/{flower.url_prefix.strip('/')}"
+        flower = flower_settings_with_address(flower, address)
+    url = f"http://{flower.address}/{flower.url_prefix.strip('/')}"
 
-    def on_ready() -> None:
-        echo(f"Flower listens at {shown}")
+    def print_url_and_notify_ready() -> None:
+        echo(f"Flower listens at {url}")
         notify_ready()
 
     app = project.app()
@@ -179,10 +179,17 @@ def flower_command(project: Project, name: str | None, address: str | None, requ
             for queue in queue_reports_without_dead_letter_counts(plan, lambda: app)
         ]
 
-    return run_flower(app, plan, flower, on_ready, require_auth=require_auth, read_queues=read_queue_lengths)
+    return run_flower(
+        app,
+        plan,
+        flower,
+        print_url_and_notify_ready,
+        require_auth=require_auth,
+        read_queues=read_queue_lengths,
+    )
 
 
-def with_listen_address(flower: Flower, address: str) -> Flower:
+def flower_settings_with_address(flower: Flower, address: str) -> Flower:
     """Return the Flower settings with another listen address.
 
     Raises:
@@ -190,9 +197,9 @@ def with_listen_address(flower: Flower, address: str) -> Flower:
     """
     from msgspec.structs import replace
 
-    from celeriac.plan.topology import host_and_port
+    from celeriac.plan.topology import parse_host_and_port
 
-    if host_and_port(address) is None:
+    if parse_host_and_port(address) is None:
         raise CommandError(
             "UP-018",
             f'"{address}" is not a valid listen address',
@@ -202,7 +209,7 @@ def with_listen_address(flower: Flower, address: str) -> Flower:
     return replace(flower, address=address)
 
 
-def select_flower(plan: Plan, name: str | None) -> Flower:
+def select_flower_settings(plan: Plan, name: str | None) -> Flower:
     """Return the settings of the named Flower instance, or of the default one.
 
     Raises:

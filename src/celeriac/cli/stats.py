@@ -35,13 +35,13 @@ def stats_command(
     The statistics come from the task history, which needs a [records] table in the plan and a running recorder.
     Recommendations are based on all tasks of a pool, whatever the filters.
     """
-    from celeriac.observe.sizing import MIB, pool_advice, task_statistics
+    from celeriac.observe.sizing import MIB, compute_task_statistics, recommend_settings_for_all_pools
     from celeriac.records.stats import PERIODS, StatsStore
 
     plan = project.declared_plan
     with closing(StatsStore(plan.state, plan.folder)) as stats:
-        tasks = task_statistics(stats.totals_by_task(PERIODS[period], task=task, queue=queue))
-        pools = pool_advice(plan, PERIODS[period], stats.stats_by_queue(PERIODS[period]))
+        tasks = compute_task_statistics(stats.totals_by_task(PERIODS[period], task=task, queue=queue))
+        pools = recommend_settings_for_all_pools(plan, PERIODS[period], stats.stats_by_queue(PERIODS[period]))
     if as_json:
         print_json({"period": period, "tasks": tasks, "pools": pools})
         return

@@ -12,8 +12,8 @@ from celeriac.cli.context import Project, pass_observing_project, pass_project
 from celeriac.cli.output import (
     describe_broker,
     echo,
-    format_age,
     format_count,
+    format_elapsed_seconds,
     json_option,
     print_json,
     print_table,
@@ -42,18 +42,18 @@ def status_command(project: Project, as_json: bool) -> None:
     from celeriac.control import broker, outbox, processes, spool
 
     plan = project.plan
-    up = processes.read_supervisor_state(plan)
+    supervisor = processes.read_supervisor_state(plan)
     letters, records_error = _call_or_return_error(lambda: broker.count_dead_letters(plan))
     overview = broker.read_overview_of_available_queues(plan, project.app, letters)
     consumers, broker_error = None, None if overview.broker_error is None else str(overview.broker_error)
     if broker_error is None:
-        consumers, broker_error = _call_or_return_error(lambda: broker.consumers(plan, project.app))
-    spool_report, spool_error = _call_or_return_error(lambda: spool.spool_report(plan))
-    outbox_report, outbox_error = _call_or_return_error(lambda: outbox.outbox_report(plan, project.app))
+        consumers, broker_error = _call_or_return_error(lambda: broker.list_live_consumers(plan, project.app))
+    spool_report, spool_error = _call_or_return_error(lambda: spool.read_spool_report(plan))
+    outbox_report, outbox_error = _call_or_return_error(lambda: outbox.read_outbox_report(plan, project.app))
     if as_json:
         print_json(
             {
-                "up": up,
+                "up": supervisor,
                 "spool": spool_report,
                 "spool_error": spool_error,
                 "outbox": outbox_report,
@@ -76,13 +76,13 @@ def status_command(project: Project, as_json: bool) -> None:
     for error in filter(None, (spool_error, outbox_error)):
         echo(error, fg="red")
     if not plan.observing:
-        _show_processes(up)
+        _print_supervised_processes(supervisor)
     if consumers is not None:
-        _show_consumers(consumers, up)
+        _print_consumer_table(consumers, supervisor)
     if overview.broker_error is None:
-        show_queues(overview.queues)
+        print_queue_table(overview.queues)
     else:
-        _show_pending_by_store(overview.census)
+        _print_pending_counts_by_store(overview.census)
     for error in filter(None, (broker_error, records_error)):
         echo(f"\n{error}", err=True)
 
@@ -95,18 +95,18 @@ def _call_or_return_error(read: Callable[[], T]) -> tuple[T | None, str | None]:
         return None, str(error)
 
 
-def _show_pending_by_store(census: PendingCounts) -> None:
+def _print_pending_counts_by_store(counts: PendingCounts) -> None:
     """Print the number of pending tasks in each available store. This is used when the broker is unavailable."""
-    for store, count in census.counts_by_store().items():
+    for store, count in counts.counts_by_store().items():
         echo(f"The {store} holds {format_count(count, 'task')}.")
 
 
-def _show_processes(up: SupervisorState | None) -> None:
-    if up is None:
+def _print_supervised_processes(supervisor: SupervisorState | None) -> None:
+    if supervisor is None:
         echo("`celeriac up` is not running in this project")
         return
     now = time.time()
-    echo(f"up for {format_age(now - up.since)}, process {up.pid}\n")
+    echo(f"up for {format_elapsed_seconds(now - supervisor.since)}, process {supervisor.pid}\n")
     print_table(
         ["process", "state", "pid", "for", "restarts"],
         [
@@ -114,18 +114,20 @@ def _show_processes(up: SupervisorState | None) -> None:
                 process.name,
                 process.state,
                 process.pid,
-                format_age(now - process.since if process.since else None),
+                format_elapsed_seconds(now - process.since if process.since else None),
                 process.restarts,
             )
-            for process in up.processes
+            for process in supervisor.processes
         ],
     )
 
 
-def _show_consumers(consumers: Sequence[ConsumerState], up: SupervisorState | None) -> None:
+def _print_consumer_table(consumers: Sequence[ConsumerState], supervisor: SupervisorState | None) -> None:
     # The recorder has no mailbox, so only `up` knows its name.
     names = (
-        {process.pid: process.name for process in up.processes if process.kind == "recorder"} if up else {}
+        {process.pid: process.name for process in supervisor.processes if process.kind == "recorder"}
+        if supervisor
+        else {}
     )
     echo()
     print_table(
@@ -165,12 +167,12 @@ def queues_command(project: Project, as_json: bool) -> None:
     if as_json:
         print_json({"queues": overview.queues})
     else:
-        show_queues(overview.queues)
+        print_queue_table(overview.queues)
     if records_error is not None:
         echo(f"\n{records_error}", err=True)
 
 
-def show_queues(reports: Sequence[QueueReport]) -> None:
+def print_queue_table(reports: Sequence[QueueReport]) -> None:
     """Print the queues as a table, followed by notes on those that need attention."""
     has_staged = any(report.staged != 0 for report in reports)
     headings = ["queue", "ready", "delayed", "unacked", "blocked", *["staged"] * has_staged]
@@ -184,8 +186,8 @@ def show_queues(reports: Sequence[QueueReport]) -> None:
                 report.unacked,
                 "?" if report.blocked is None else report.blocked,
                 *["?" if report.staged is None else report.staged] * has_staged,
-                format_age(report.oldest_age_s),
-                format_age(report.max_wait_s),
+                format_elapsed_seconds(report.oldest_age_s),
+                format_elapsed_seconds(report.max_wait_s),
                 report.consumers,
                 report.letters,
             )
@@ -193,12 +195,12 @@ def show_queues(reports: Sequence[QueueReport]) -> None:
         ],
     )
     for report in reports:
-        _show_queue_notes(report)
+        _print_queue_warnings(report)
     for problem in dict.fromkeys(problem for report in reports for problem in report.unseen):
         echo(problem, fg="red")
 
 
-def _show_queue_notes(report: QueueReport) -> None:
+def _print_queue_warnings(report: QueueReport) -> None:
     from celeriac.control.verdict import format_local_time
 
     name = report.name
@@ -208,14 +210,14 @@ def _show_queue_notes(report: QueueReport) -> None:
     elif report.is_unread:
         echo(f"{name} has {format_count(report.waiting, 'pending task')} and no worker", fg="red")
     elif report.is_late:
-        waited, limit = format_age(report.oldest_age_s), format_age(report.max_wait_s)
+        waited, limit = format_elapsed_seconds(report.oldest_age_s), format_elapsed_seconds(report.max_wait_s)
         echo(f"{name} is late: its oldest task has waited {waited}, and max_wait is {limit}", fg="yellow")
     if report.blocked_by:
         reasons = ", ".join(f"{reason} {count}" for reason, count in report.blocked_by.items())
         age = (
             ""
             if report.oldest_blocked_s is None
-            else f"; the oldest has waited {format_age(report.oldest_blocked_s)}"
+            else f"; the oldest has waited {format_elapsed_seconds(report.oldest_blocked_s)}"
         )
         echo(f"{name} has {format_count(sum(report.blocked_by.values()), 'blocked task')} ({reasons}){age}")
     for store, count in report.staged_in.items():
@@ -249,9 +251,9 @@ def limits_command(
         raise click.UsageError("--reset cannot be combined with --concurrency or --rate")
     if name is not None and is_changing:
         limits.override_limit(plan, project.app, name, concurrency, rate)
-    reports = [report for report in limits.limit_reports(plan) if name in (None, report.name)]
+    reports = [report for report in limits.read_limit_usage_reports(plan) if name in (None, report.name)]
     if name is not None and not reports:
-        limits.limit_settings(plan, name)
+        limits.get_declared_limit(plan, name)
     if as_json:
         print_json({"limits": reports})
         return
@@ -286,7 +288,7 @@ def breakers_command(project: Project, name: str | None, as_json: bool) -> None:
     plan = project.plan
     if name is not None:
         breakers.reset_breaker(plan, name)
-    reports = breakers.breaker_reports(plan)
+    reports = breakers.list_breaker_reports(plan)
     if as_json:
         print_json({"breakers": reports})
         return
@@ -297,9 +299,9 @@ def breakers_command(project: Project, name: str | None, as_json: bool) -> None:
             (
                 report.name,
                 report.state,
-                format_age(now - report.since if report.since else None),
+                format_elapsed_seconds(now - report.since if report.since else None),
                 f"{report.failures} of {report.of}",
-                format_age(report.cool_down_s),
+                format_elapsed_seconds(report.cool_down_s),
                 ", ".join(report.tasks),
             )
             for report in reports
@@ -322,7 +324,7 @@ def spool_command(project: Project, send: bool, aside: bool, as_json: bool) -> N
 
     plan = project.plan
     sent = spool.flush_spool(plan, project.app(), aside=aside) if send else None
-    report = spool.spool_report(plan)
+    report = spool.read_spool_report(plan)
     if as_json:
         print_json({"spool": report, "sent": sent})
         return
@@ -341,7 +343,7 @@ def describe_spool(report: SpoolReport) -> str:
     if not report.tasks and not report.aside:
         return f"spool: empty ({report.path})"
     waits = f"{report.tasks} waiting for the broker"
-    age = f", the oldest for {format_age(report.oldest_age_s)}" if report.tasks else ""
+    age = f", the oldest for {format_elapsed_seconds(report.oldest_age_s)}" if report.tasks else ""
     aside = f", {report.aside} quarantined" if report.aside else ""
     full = f"{100 * report.size_bytes // report.max_size_bytes}% full"
     return f"spool: {waits}{age}{aside}, {full} ({report.path})"
@@ -360,7 +362,7 @@ def outbox_command(project: Project, send: bool, aside: bool, as_json: bool) -> 
 
     plan = project.plan
     sent = outbox.flush_outbox(plan, project.app(), aside=aside) if send else None
-    report = outbox.outbox_report(plan, project.app)
+    report = outbox.read_outbox_report(plan, project.app)
     if as_json:
         print_json({"outbox": report, "sent": sent})
         return
@@ -378,6 +380,6 @@ def describe_outbox(report: OutboxReport) -> str:
     """Summarize an outbox in one line."""
     if not report.tasks and not report.aside:
         return f"outbox: empty ({report.database})"
-    age = f", the oldest for {format_age(report.oldest_age_s)}" if report.tasks else ""
+    age = f", the oldest for {format_elapsed_seconds(report.oldest_age_s)}" if report.tasks else ""
     aside = f", {report.aside} quarantined" if report.aside else ""
     return f"outbox: {report.tasks} waiting to be sent{age}{aside} ({report.database})"

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 #: The file in the state directory that receives the processes' output while COMMAND uses the terminal.
-LOG = "up.log"
+LOG_FILE = "up.log"
 _MAX_SECONDS = 86_400
 
 
@@ -63,69 +63,69 @@ def up_command(
 
     from msgspec.structs import replace
 
-    from celeriac.plan import console_process, verify, worker_process
-    from celeriac.supervise.autoscale import PoolAutoscaler, create_autoscaler
-    from celeriac.supervise.child import CompanionCommand
+    from celeriac.plan import build_console_process_spec, verify, worker_process
+    from celeriac.supervise.autoscale import AutoscaledPoolGroup, set_up_pool_autoscaling
+    from celeriac.supervise.child import ForegroundUserCommand
     from celeriac.supervise.instance import SupervisorLock
     from celeriac.supervise.needs import wait_for_services
-    from celeriac.supervise.output import OutputHandler, PrefixedOutput
+    from celeriac.supervise.output import PrefixedOutput, SupervisorLogHandler
     from celeriac.supervise.supervisor import ReloadSettings, Supervisor
 
-    current: list[Plan] = []
+    latest_plan: list[Plan] = []
 
     def list_processes_to_run() -> tuple[Process, ...]:
         plan = apply_scale_options(project.read_plan(), scale)
         verify(plan)
-        check_broker_unchanged(plan, project)
+        require_broker_in_use_still_listed(plan, project)
         found = select_processes(plan, only)
-        current[:] = [plan]
+        latest_plan[:] = [plan]
         if plan.console is None and not only and not argv and sys.stdout.isatty():
-            found += (console_process(plan),)
+            found += (build_console_process_spec(plan),)
         return found
 
-    def build_autoscaler() -> PoolAutoscaler | None:
-        read = current[-1]
+    def build_autoscaler() -> AutoscaledPoolGroup | None:
+        edited_plan = latest_plan[-1]
         # Keep the selected broker, even if the edited plan would select another.
-        return create_autoscaler(
-            replace(read, broker=plan.broker, brokers=()), select_autoscaled_pools(read, only)
+        return set_up_pool_autoscaling(
+            replace(edited_plan, broker=plan.broker, brokers=()), select_autoscaled_pools(edited_plan, only)
         )
 
-    wanted = list_processes_to_run()
+    initial_processes = list_processes_to_run()
     wait_for_services(project.declared_plan)
     plan = project.lock_broker_choice()
-    environ = {**os.environ, **project.child_environ}
+    environ = {**os.environ, **project.child_process_environ}
 
     async def run_supervisor(instance: SupervisorLock, output: PrefixedOutput) -> int:
         return await Supervisor(
-            wanted,
+            initial_processes,
             folder=plan.folder,
             instance=instance,
             output=output,
             broker=plan.broker,
             environ={**environ, "PYTHONUNBUFFERED": "1"},
             reload=ReloadSettings(plan=plan.source, processes=list_processes_to_run) if reload else None,
-            companion=CompanionCommand(argv, environ) if argv else None,
+            companion=ForegroundUserCommand(argv, environ) if argv else None,
             elastic=build_autoscaler,
-            worker=lambda pool, replica: worker_process(current[-1], pool, replica),
+            worker=lambda pool, replica: worker_process(latest_plan[-1], pool, replica),
         ).run()
 
     with SupervisorLock(plan.state_folder) as instance:
-        log = plan.state_folder / LOG
+        log = plan.state_folder / LOG_FILE
         if argv:
             make_private_file(log)
         output = PrefixedOutput(log.open("w") if argv else sys.stdout)
         for name in ("celeriac.supervise", "celeriac.control"):
             logger = logging.getLogger(name)
-            logger.addHandler(OutputHandler(output))
+            logger.addHandler(SupervisorLogHandler(output))
             logger.setLevel(logging.INFO)
             logger.propagate = False
         if not argv:
-            show_processes(plan, wanted, select_autoscaled_pools(current[-1], only))
+            print_startup_summary(plan, initial_processes, select_autoscaled_pools(latest_plan[-1], only))
         # Purge while holding the lock, so that a second `up` cannot empty the queues of the first.
         if any(queue.purge_at_start for queue in plan.queues.values()):
-            from celeriac.control.cancelling import purge_at_start
+            from celeriac.control.cancelling import purge_queues_at_start
 
-            purge_at_start(plan, project.app)
+            purge_queues_at_start(plan, project.app)
         return asyncio.run(run_supervisor(instance, output))
 
 
@@ -160,7 +160,7 @@ def restart_command(project: Project, pool: str | None, timeout: float, delay: f
     import math
 
     from celeriac.control.processes import read_supervisor_state
-    from celeriac.supervise.restart import RestartFiles, RestartRequest
+    from celeriac.supervise.restart import RestartRequest, RestartRequestAndStatusFiles
 
     if math.isnan(timeout + delay):
         raise click.BadParameter("--timeout and --delay must be numbers.")
@@ -179,10 +179,10 @@ def restart_command(project: Project, pool: str | None, timeout: float, delay: f
             fix="start them with `celeriac up`; under systemd, Compose or Kubernetes, restart them with that tool",
         )
     request = RestartRequest(supervisor_pid=state.pid, pool=pool, timeout_s=timeout, delay_s=delay)
-    RestartFiles(plan.state_folder).request_restart_and_wait(request, echo)
+    RestartRequestAndStatusFiles(plan.state_folder).request_restart_and_wait(request, echo)
 
 
-def check_broker_unchanged(edited: Plan, project: Project) -> None:
+def require_broker_in_use_still_listed(edited: Plan, project: Project) -> None:
     """Check that an edited plan still lists the broker that the running processes use.
 
     Raises:
@@ -228,10 +228,10 @@ def select_processes(plan: Plan, only: Sequence[str]) -> tuple[Process, ...]:
     Raises:
         CommandError: If `only` has an unknown name (UP-011), or if there is nothing to run (UP-012).
     """
-    from celeriac.plan import topology
+    from celeriac.plan import list_plan_processes
 
-    processes = topology(plan)
-    elastic = select_autoscaled_pools(plan, only)
+    processes = list_plan_processes(plan)
+    autoscaled = select_autoscaled_pools(plan, only)
     if only:
         names = {process.pool or process.kind for process in processes} | set(
             select_autoscaled_pools(plan, ())
@@ -240,16 +240,16 @@ def select_processes(plan: Plan, only: Sequence[str]) -> tuple[Process, ...]:
             if name not in names:
                 raise unknown_pool_error(name, plan, "--only", others=sorted(names - set(plan.pools)))
         processes = tuple(process for process in processes if (process.pool or process.kind) in only)
-    if not processes and not elastic:
+    if not processes and not autoscaled:
         raise CommandError("UP-012", "there is nothing to run", fix="declare a pool, or scale one above 0")
     return processes
 
 
 def select_autoscaled_pools(plan: Plan, only: Sequence[str]) -> list[str]:
     """Return the names of the autoscaled pools, filtered by `--only`."""
-    from celeriac.supervise.autoscale import autoscaled_pools
+    from celeriac.supervise.autoscale import autoscaled_pool_names
 
-    return [name for name in autoscaled_pools(plan) if not only or name in only]
+    return [name for name in autoscaled_pool_names(plan) if not only or name in only]
 
 
 def unknown_pool_error(name: str, plan: Plan, at: str, others: Sequence[str] = ()) -> CommandError:
@@ -267,22 +267,22 @@ def unknown_pool_error(name: str, plan: Plan, at: str, others: Sequence[str] = (
     )
 
 
-def show_processes(plan: Plan, processes: Sequence[Process], elastic: Sequence[str] = ()) -> None:
+def print_startup_summary(plan: Plan, processes: Sequence[Process], elastic: Sequence[str] = ()) -> None:
     """Print the broker, the processes that are about to start, and the plan's warnings."""
     from celeriac.cli.output import describe_broker, print_table
-    from celeriac.plan import check, effective
-    from celeriac.plan.workers import named_executor
+    from celeriac.plan import check, pool_with_profile_defaults
+    from celeriac.plan.workers import explicitly_configured_executor
 
     rows: list[tuple[object, ...]] = []
     for process in processes:
-        pool = effective(plan.pools[process.pool]) if process.pool else None
+        pool = pool_with_profile_defaults(plan.pools[process.pool]) if process.pool else None
         if pool is None:
             reads = {"recorder": plan.letters.queue, "beat": ", ".join(plan.schedules)}.get(process.kind, "")
             rows.append((process.name, process.kind, "", reads))
             continue
         slots = f"{pool.autoscale.min}-{pool.autoscale.max}" if pool.autoscale else pool.concurrency
         # The supervisor does not import the app, on which the default depends. Each worker logs its choice.
-        executor = named_executor(plan.pools[str(process.pool)]) or "auto"
+        executor = explicitly_configured_executor(plan.pools[str(process.pool)]) or "auto"
         rows.append((process.name, executor, slots or "per CPU", ", ".join(pool.queues)))
     echo(f"{plan.name}: {plan.source or plan.app}")
     echo(f"broker: {describe_broker(plan)}")

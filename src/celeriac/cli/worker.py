@@ -14,9 +14,9 @@ import click
 
 from celeriac import private_files
 from celeriac.cli.completion import complete_pool_names
-from celeriac.cli.context import Project, pass_project, project_import_error
+from celeriac.cli.context import Project, app_error_from_import_exception, pass_project
 from celeriac.errors import AppError, CeleriacError
-from celeriac.stores.locks import lock_for_process
+from celeriac.stores.locks import lock_file_for_this_process
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -78,9 +78,9 @@ def worker_command(project: Project, pool: str, replica: int | None, purge_once:
         wait_for_services(plan)
     app = project.load_pool_app(pool)
     from celeriac.app.loading import run_worker
-    from celeriac.pools.choice import install_executor_choice
+    from celeriac.pools.executor_choice import install_executor_selection_bootstep
 
-    install_executor_choice(app, plan, pool)
+    install_executor_selection_bootstep(app, plan, pool)
     use_compact_log_format(app)
     warn_if_root()
     if pool in plan.pools:
@@ -88,7 +88,7 @@ def worker_command(project: Project, pool: str, replica: int | None, purge_once:
     warn_if_no_recorder(plan, app)
     refuse_root_with_pickle(app)
     if purge_once:
-        purge_for_deployment(plan, app)
+        purge_queues_once_per_deployment(plan, app)
     workers = install_lifecycle_handlers(app)
     try:
         code = run_worker(app, arguments[1:])
@@ -98,16 +98,18 @@ def worker_command(project: Project, pool: str, replica: int | None, purge_once:
         if workers:
             raise
         # Celery imports the task modules before it creates the worker, so this is an application error.
-        raise project_import_error(error, plan) from error
+        raise app_error_from_import_exception(error, plan) from error
     return code
 
 
-def purge_for_deployment(plan: Plan, app: Celery) -> None:
-    """Empty the `purge_at_start` queues once per deployment. A failure is logged, and the worker starts anyway."""
+def purge_queues_once_per_deployment(plan: Plan, app: Celery) -> None:
+    """Empty the `purge_at_start` queues once per deployment. A failure is logged, and the worker
+    starts anyway.
+    """
     import logging
 
-    from celeriac.control.cancelling import purge_at_start
-    from celeriac.control.deployments import once_per_deployment
+    from celeriac.control.cancelling import purge_queues_at_start
+    from celeriac.control.deployments import run_once_per_deployment
     from celeriac.events import emit
     from celeriac.observe.logs import HumanFormatter, JsonFormatter
 
@@ -118,7 +120,7 @@ def purge_for_deployment(plan: Plan, app: Celery) -> None:
     logger.addHandler(handler)
     logger.setLevel(logging.INFO)
     try:
-        once_per_deployment(plan, lambda: purge_at_start(plan, lambda: app))
+        run_once_per_deployment(plan, lambda: purge_queues_at_start(plan, lambda: app))
     except Exception as error:  # Each broker's client library has its own exception classes.
         emit("control", "queue.not_purged", error=error)
     finally:
@@ -128,9 +130,12 @@ def purge_for_deployment(plan: Plan, app: Celery) -> None:
 
 def use_compact_log_format(app: Celery) -> None:
     """Use a compact log format, unless the app sets its own."""
-    for setting, form in (("worker_log_format", _LOG_FORMAT), ("worker_task_log_format", _TASK_LOG_FORMAT)):
+    for setting, log_format in (
+        ("worker_log_format", _LOG_FORMAT),
+        ("worker_task_log_format", _TASK_LOG_FORMAT),
+    ):
         if not app.conf.value_set_for(setting):
-            app.conf[setting] = form
+            app.conf[setting] = log_format
 
 
 def warn_if_root() -> None:
@@ -176,18 +181,18 @@ def warn_if_no_recorder(plan: Plan, app: Celery) -> None:
     from celeriac.events import emit
     from celeriac.supervise.parent_link import is_supervised
 
-    def check_recorder(**_: Any) -> None:
+    def warn_if_letter_queue_has_no_consumer(**_: Any) -> None:
         # Broker errors are reported elsewhere.
         with suppress(CeleriacError, OSError):
-            reading = {
+            consumer_counts = {
                 queue.name: queue.consumers
                 for queue in queue_reports_without_dead_letter_counts(plan, lambda: app)
             }
-            if reading.get(plan.letters.queue) == 0:
+            if consumer_counts.get(plan.letters.queue) == 0:
                 emit("worker", "worker.unrecorded")
 
     if plan.records is not None and not is_supervised():
-        signals.worker_ready.connect(check_recorder, weak=False)
+        signals.worker_ready.connect(warn_if_letter_queue_has_no_consumer, weak=False)
 
 
 def refuse_root_with_pickle(app: Celery) -> None:
@@ -224,27 +229,27 @@ def install_lifecycle_handlers(app: Celery) -> list[Any]:
     def remember_worker(sender: Any, **_: Any) -> None:
         workers.append(sender)
 
-    def on_worker_ready(**_: Any) -> None:
+    def notify_supervisor_ready(**_: Any) -> None:
         notify_ready()
 
-    def on_worker_shutting_down(**_: Any) -> None:
+    def start_logging_tasks_on_shutdown(**_: Any) -> None:
         # The grace period has started, so a later SIGQUIT must cancel tasks without waiting again.
         app.conf.worker_soft_shutdown_timeout = 0
         # `Thread.start` blocks until the thread runs, which gevent forbids in a signal handler.
-        start_new_thread(log_running_tasks, ())
+        start_new_thread(log_running_tasks_until_exit, ())
 
     signals.worker_init.connect(remember_worker, weak=False)
-    signals.worker_ready.connect(on_worker_ready, weak=False)
-    signals.worker_shutting_down.connect(on_worker_shutting_down, weak=False)
+    signals.worker_ready.connect(notify_supervisor_ready, weak=False)
+    signals.worker_shutting_down.connect(start_logging_tasks_on_shutdown, weak=False)
     return workers
 
 
-def log_running_tasks() -> None:
+def log_running_tasks_until_exit() -> None:
     """Log the running tasks periodically, until the process exits."""
     from celery.worker import state
 
     from celeriac.events import emit
-    from celeriac.pools.request_sets import copy_requests
+    from celeriac.pools.request_sets import snapshot_request_set
 
     pause_s = _FIRST_REPORT_S
     while True:
@@ -253,7 +258,7 @@ def log_running_tasks() -> None:
         now = time.time()
         running = [
             f"{request.name}[{request.id}]" + (f" for {now - began:.0f}s" if began else "")
-            for request in copy_requests(state.active_requests)
+            for request in snapshot_request_set(state.active_requests)
             for began in [getattr(request, "time_start", None)]
         ]
         if running:
@@ -261,7 +266,7 @@ def log_running_tasks() -> None:
 
 
 #: The lock files of this worker's number. Closing one would release the number.
-_held_numbers: list[int] = []
+_replica_lock_descriptors: list[int] = []
 
 
 def claim_replica_number(folder: Path, pool: str, wanted: int | None = None) -> int:
@@ -276,18 +281,20 @@ def claim_replica_number(folder: Path, pool: str, wanted: int | None = None) -> 
         private_files.make_private_folder(folder)
         numbers = count(1) if wanted is None else (wanted,)
         host = socket.gethostname()
-        free = (number for number in numbers if _try_lock(folder / f"{pool}-{number}@{host}.number"))
+        free = (
+            number for number in numbers if _try_lock_replica_file(folder / f"{pool}-{number}@{host}.number")
+        )
         return next(free, wanted or 1)
     except OSError:
         # A read-only directory suggests a container, which has a unique host name and one worker.
         return wanted or 1
 
 
-def _try_lock(lock_file: Path) -> bool:
+def _try_lock_replica_file(lock_file: Path) -> bool:
     descriptor = private_files.open_private_file(lock_file, os.O_RDWR)
     # Use a per-process lock, which forked children do not inherit.
-    if not lock_for_process(descriptor):
+    if not lock_file_for_this_process(descriptor):
         os.close(descriptor)
         return False
-    _held_numbers.append(descriptor)
+    _replica_lock_descriptors.append(descriptor)
     return True

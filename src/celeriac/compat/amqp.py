@@ -15,35 +15,41 @@ from amqp.exceptions import ChannelError, error_for_code  # type: ignore[import-
 from amqp.transport import TCPTransport  # type: ignore[import-untyped]
 from kombu.transport import pyamqp
 
-from celeriac.compat.amqp_messages import COPIED, Delivery, decode_delivery, encode_ack, encode_publish
-from celeriac.compat.json import FastJsonMixin
-from celeriac.compat.sources import may_be_fast
+from celeriac.compat.amqp_messages import (
+    COPIED,
+    DecodedDelivery,
+    decode_delivery,
+    encode_ack_frame,
+    encode_publish_frames,
+)
+from celeriac.compat.json import FastJsonDecodeMixin
+from celeriac.compat.source_digests import is_fast_path_enabled
 
 #: The size of one socket read. py-amqp itself makes nine reads per message.
 _READ_BYTES = 65_536
 #: Buffered messages are written to the socket once they reach this size.
-_WRITTEN_BYTES = 65_536
+_FLUSH_BYTES = 65_536
 #: How long a read waits once a reply is overdue. The reply may have arrived while a callback was running.
 _OVERDUE_READ_S = 0.05
 
 
-class BufferedSocket(TCPTransport):
+class BufferedTcpTransport(TCPTransport):
     """py-amqp's TCP transport with a read buffer, which receives all available data in one call."""
 
     _read_buffer: bytes
-    _ahead = b""
-    _at = 0
+    _received = b""
+    _offset = 0
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._writing = threading.Lock()
+        self._write_lock = threading.Lock()
 
     def write(self, s: Any) -> None:
-        # py-amqp has a lock for its own frames, which messages that `_WriteBuffer` writes bypass.
-        with self._writing:
+        # py-amqp has a lock for its own frames, which messages that `_FrameWriteBuffer` writes bypass.
+        with self._write_lock:
             super().write(s)
 
-    def next_delivery(self) -> Delivery | None:
+    def read_next_delivery(self) -> DecodedDelivery | None:
         """Return the next complete delivery without blocking, or None if py-amqp must read the next frame.
 
         Raises:
@@ -51,22 +57,22 @@ class BufferedSocket(TCPTransport):
             OSError: If the connection is lost.
         """
         self._take_back_partial_frame()
-        found = decode_delivery(self._ahead, self._at)
-        if found is None and self._can_peek():
+        delivery = decode_delivery(self._received, self._offset)
+        if delivery is None and self._supports_nonblocking_reads():
             if self._receive_nonblocking():
-                found = decode_delivery(self._ahead, self._at)
-            elif self._at == len(self._ahead):
+                delivery = decode_delivery(self._received, self._offset)
+            elif self._offset == len(self._received):
                 raise socket.timeout  # noqa: UP041 - as py-amqp raises it
-        if found is not None:
-            self._at = found.end
-        return found
+        if delivery is not None:
+            self._offset = delivery.end
+        return delivery
 
     def may_have_data(self) -> bool:
         """Return whether data is available. Also return True if that cannot be checked without blocking."""
-        is_ahead = bool(self._read_buffer) or self._at < len(self._ahead)
-        return is_ahead or not self._can_peek() or self._receive_nonblocking()
+        is_buffered = bool(self._read_buffer) or self._offset < len(self._received)
+        return is_buffered or not self._supports_nonblocking_reads() or self._receive_nonblocking()
 
-    def _can_peek(self) -> bool:
+    def _supports_nonblocking_reads(self) -> bool:
         """Return whether the socket supports non-blocking reads. Greenlet sockets block regardless of the flags."""
         return isinstance(self.sock, _socket.socket) and not self.sock.gettimeout()
 
@@ -82,18 +88,18 @@ class BufferedSocket(TCPTransport):
         if not received:
             self.connected = False
             raise OSError("Server unexpectedly closed connection")
-        self._ahead, self._at = self._ahead[self._at :] + received, 0
+        self._received, self._offset = self._received[self._offset :] + received, 0
         return True
 
     def _take_back_partial_frame(self) -> None:
         if self._read_buffer:  # py-amqp stores a partial frame here after a timeout.
-            self._ahead, self._at = self._read_buffer + self._ahead[self._at :], 0
+            self._received, self._offset = self._read_buffer + self._received[self._offset :], 0
             self._read_buffer = b""
 
     def _read(self, n: int, initial: bool = False, *_: Any, **__: Any) -> bytes:
         self._take_back_partial_frame()
-        end = self._at + n
-        while len(self._ahead) < end:
+        end = self._offset + n
+        while len(self._received) < end:
             try:
                 received = self.sock.recv(_READ_BYTES)
             except (BlockingIOError, InterruptedError):
@@ -102,9 +108,9 @@ class BufferedSocket(TCPTransport):
                 continue
             if not received:
                 raise OSError("Server unexpectedly closed connection")
-            self._ahead, self._at = self._ahead[self._at :] + received, 0
+            self._received, self._offset = self._received[self._offset :] + received, 0
             end = n
-        read, self._at = self._ahead[self._at : end], end
+        read, self._offset = self._received[self._offset : end], end
         return read
 
 
@@ -121,7 +127,7 @@ class Connection(pyamqp.Connection):
     _reply_deadline: float | None = None
 
     @contextmanager
-    def awaiting_reply(self) -> Iterator[None]:
+    def apply_reply_timeout(self) -> Iterator[None]:
         """Apply `reply_timeout_s` to a block. A timeout ends the connection, whose late reply would be misread."""
         if self.reply_timeout_s is None:
             yield
@@ -140,7 +146,7 @@ class Connection(pyamqp.Connection):
             self._reply_deadline = outer_deadline
 
     def wait(self, *args: Any, **kwargs: Any) -> Any:
-        with self.awaiting_reply():
+        with self.apply_reply_timeout():
             return super().wait(*args, **kwargs)
 
     def drain_events(self, timeout: float | None = None) -> None:
@@ -163,7 +169,7 @@ class Connection(pyamqp.Connection):
             self._transport.sock.settimeout(0.1)
         self.collect()
 
-    def deliver_next(self) -> bool:
+    def dispatch_next_delivery(self) -> bool:
         """Pass the next delivery to its consumer, or return False if the caller must use `blocking_read` instead.
 
         Exceptions from the consumer propagate.
@@ -171,36 +177,36 @@ class Connection(pyamqp.Connection):
         Raises:
             socket.timeout: If no data is available.
         """
-        if type(self._transport) is not BufferedSocket or not may_be_fast("amqp", COPIED):
+        if type(self._transport) is not BufferedTcpTransport or not is_fast_path_enabled("amqp", COPIED):
             return False
-        found = self._transport.next_delivery()
-        if found is None:
+        delivery = self._transport.read_next_delivery()
+        if delivery is None:
             return False
         self.bytes_recv += 3  # The heartbeat check counts frames here, not bytes.
-        channel = self.channels[found.channel]
+        channel = self.channels[delivery.channel]
         if channel.is_closing:
             # Let py-amqp log that it is ignoring the message.
-            message = found.message
+            message = delivery.message
             channel.dispatch_method(message.frame_method, message.frame_args, message)
         else:
-            channel._on_basic_deliver(*found[1:7])
+            channel._on_basic_deliver(*delivery[1:7])
         return True
 
-    def read_available(self) -> None:
+    def process_available_frames(self) -> None:
         """Process the frames that have already arrived, without waiting for more."""
         transport = self.transport
-        if type(transport) is BufferedSocket and not transport.may_have_data():
+        if type(transport) is BufferedTcpTransport and not transport.may_have_data():
             return
         with suppress(socket.timeout):
             while True:
                 self.drain_events(timeout=0)
 
 
-class Message(FastJsonMixin, pyamqp.Message):
+class Message(FastJsonDecodeMixin, pyamqp.Message):
     """kombu's AMQP message, with faster JSON decoding."""
 
 
-class RecoverableChannel(pyamqp.Channel):
+class ReopenableChannel(pyamqp.Channel):
     """A kombu channel that can be reopened, with hooks for when the broker closes it or cancels a consumer."""
 
     Message = Message
@@ -208,21 +214,21 @@ class RecoverableChannel(pyamqp.Channel):
     def wait(self, *args: Any, **kwargs: Any) -> Any:
         if not isinstance(self.connection, Connection):
             return super().wait(*args, **kwargs)
-        with self.connection.awaiting_reply():
+        with self.connection.apply_reply_timeout():
             return super().wait(*args, **kwargs)
 
-    def write_messages(self, messages: Iterable[tuple[Any, Mapping[str, Any]]]) -> None:
+    def publish_messages_buffered(self, messages: Iterable[tuple[Any, Mapping[str, Any]]]) -> None:
         """Publish messages, each with its `basic_publish` arguments, in few writes and without waiting for replies.
 
         Incoming frames, such as confirmations and notices that the connection is blocked, are processed between
         writes.
         """
-        connection, buffer = self.connection, _WriteBuffer(self.connection)
-        is_fast = type(connection.transport) is BufferedSocket and may_be_fast("amqp", COPIED)
+        connection, buffer = self.connection, _FrameWriteBuffer(self.connection)
+        is_fast = type(connection.transport) is BufferedTcpTransport and is_fast_path_enabled("amqp", COPIED)
         for message, arguments in messages:
             bits = arguments.get("mandatory", False) + 2 * arguments.get("immediate", False)
             frames = (
-                encode_publish(
+                encode_publish_frames(
                     self.channel_id,
                     message,
                     arguments["exchange"],
@@ -234,18 +240,18 @@ class RecoverableChannel(pyamqp.Channel):
                 else None
             )
             if frames is None:
-                buffer.write()
+                buffer.flush_to_socket()
                 pyamqp.Channel.basic_publish(self, message, **arguments)
             else:
                 buffer.add(frames)
-        buffer.write()
+        buffer.flush_to_socket()
 
     def write_acks(self, tags: Sequence[int]) -> None:
         """Acknowledge deliveries individually, in a single write where possible."""
         connection = self.connection
         socket_ = connection and connection._transport
-        if type(socket_) is BufferedSocket and len(tags) > 1:
-            socket_.write(b"".join(encode_ack(self.channel_id, tag) for tag in tags))
+        if type(socket_) is BufferedTcpTransport and len(tags) > 1:
+            socket_.write(b"".join(encode_ack_frame(self.channel_id, tag) for tag in tags))
             connection.bytes_sent += len(tags)
             return
         for tag in tags:
@@ -296,7 +302,7 @@ class RecoverableChannel(pyamqp.Channel):
             self.requeue_for_cancelled_consumer(consumer_tag, delivery_tag)
 
 
-class QueueProbe(pyamqp.Channel):
+class NonBlockingPassiveDeclare(pyamqp.Channel):
     """A passive queue declaration that runs on its own channel, without waiting for the reply.
 
     A request for a queue whose node is down can take a long time. The reply is processed whenever the connection is
@@ -333,7 +339,7 @@ class QueueProbe(pyamqp.Channel):
         self._on_done()
 
 
-class RecoverableTransport(pyamqp.Transport):
+class ReconnectableTransport(pyamqp.Transport):
     """A kombu transport that can replace its client's connection."""
 
     def replace_connection(self, connection: Any) -> None:
@@ -351,7 +357,7 @@ class RecoverableTransport(pyamqp.Transport):
         self.drop_connection(connection)
 
 
-class _WriteBuffer:
+class _FrameWriteBuffer:
     """Frames that are written to the socket in one call."""
 
     def __init__(self, connection: Any) -> None:
@@ -362,13 +368,13 @@ class _WriteBuffer:
     def add(self, frames: bytes) -> None:
         self._frames.append(frames)
         self._bytes += len(frames)
-        if self._bytes >= _WRITTEN_BYTES:
-            self.write()
+        if self._bytes >= _FLUSH_BYTES:
+            self.flush_to_socket()
 
-    def write(self) -> None:
+    def flush_to_socket(self) -> None:
         if not self._frames:
             return
         frames, self._frames, self._bytes = self._frames, [], 0
-        self._connection.read_available()
+        self._connection.process_available_frames()
         self._connection.transport.write(b"".join(frames))
         self._connection.bytes_sent += len(frames)

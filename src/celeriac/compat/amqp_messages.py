@@ -15,7 +15,12 @@ from typing import Any, NamedTuple
 
 from amqp.basic_message import Message  # type: ignore[import-untyped]
 
-from celeriac.compat.amqp_tables import UnsupportedTableValue, encode_short_string, encode_table, read_table
+from celeriac.compat.amqp_tables import (
+    UnsupportedTableValue,
+    decode_table_with_cached_layout,
+    encode_short_string,
+    encode_table,
+)
 
 #: py-amqp 5.3 and 5.4 differ in field types that this module leaves to py-amqp.
 COPIED = {
@@ -41,16 +46,16 @@ _ACK_FRAME = Struct(">BHIHHQBB")
 _IS_METHOD, _IS_HEADER, _IS_BODY, _END = 1, 2, 3, 0xCE
 _BASIC, _DELIVER, _PUBLISH, _ACK = 60, 60, 40, 80
 #: The overhead of a frame in bytes: its header and its end marker.
-_AROUND = 8
+_FRAME_OVERHEAD = 8
 _TYPE, _ENCODING, _HEADERS, _MODE, _PRIORITY = 0x8000, 0x4000, 0x2000, 0x1000, 0x0800
 #: The short-string properties that follow the priority, in wire order.
 _TEXTS = (("correlation_id", 0x0400), ("reply_to", 0x0200), ("expiration", 0x0100), ("message_id", 0x0080))
-_KNOWN = 0xFF80
+_SUPPORTED_FLAGS = 0xFF80
 #: Content encodings whose bodies kombu's decoders accept as bytes. py-amqp decodes the others to text.
-_AS_IT_IS = frozenset({"utf-8", "binary"})
+_UNDECODED_ENCODINGS = frozenset({"utf-8", "binary"})
 
 
-class Delivery(NamedTuple):
+class DecodedDelivery(NamedTuple):
     """A decoded delivery. `channel` is the channel number, and `end` is the offset of the next frame."""
 
     channel: int
@@ -63,34 +68,34 @@ class Delivery(NamedTuple):
     end: int
 
 
-def decode_delivery(data: bytes, at: int) -> Delivery | None:
+def decode_delivery(data: bytes, at: int) -> DecodedDelivery | None:
     """Decode the delivery at offset `at`. Return None if it is incomplete, unusual or another kind of frame."""
     try:
-        kind, number, size, in_class, method = _METHOD.unpack_from(data, at)
-        if kind != _IS_METHOD or in_class != _BASIC or method != _DELIVER:
+        kind, number, size, class_id, method = _METHOD.unpack_from(data, at)
+        if kind != _IS_METHOD or class_id != _BASIC or method != _DELIVER:
             return None
-        header = at + size + _AROUND
-        kind, same, size, _, _, length, flags = _HEADER.unpack_from(data, header)
-        body = header + size + _AROUND
-        end = body + length + _AROUND if length else body
-        if end > len(data) or kind != _IS_HEADER or same != number or flags & ~_KNOWN:
+        header = at + size + _FRAME_OVERHEAD
+        kind, header_channel, size, _, _, length, flags = _HEADER.unpack_from(data, header)
+        body = header + size + _FRAME_OVERHEAD
+        end = body + length + _FRAME_OVERHEAD if length else body
+        if end > len(data) or kind != _IS_HEADER or header_channel != number or flags & ~_SUPPORTED_FLAGS:
             return None
         if length and _BODY.unpack_from(data, body) != (_IS_BODY, number, length):
             return None
         if not data[header - 1] == data[body - 1] == data[end - 1] == _END:
             return None
-        tag, place = _read_short_string(data, at + _METHOD.size)
-        delivery_tag, bits = _DELIVERY.unpack_from(data, place)
-        exchange, routing_key = _read_route(data[place + _DELIVERY.size : header - 1])
+        tag, offset = _read_short_string(data, at + _METHOD.size)
+        delivery_tag, bits = _DELIVERY.unpack_from(data, offset)
+        exchange, routing_key = _read_exchange_and_routing_key(data[offset + _DELIVERY.size : header - 1])
         message = Message(
-            data[body + _AROUND - 1 : end - 1] if length else "",
+            data[body + _FRAME_OVERHEAD - 1 : end - 1] if length else "",
             frame_method=(_BASIC, _DELIVER),
-            frame_args=data[at + _AROUND - 1 : header - 1],
+            frame_args=data[at + _FRAME_OVERHEAD - 1 : header - 1],
         )
         message.properties = _read_properties(data, header + _HEADER.size, flags)
     except (ValueError, IndexError, error):
         return None
-    return Delivery(number, tag, delivery_tag, bool(bits & 1), exchange, routing_key, message, end)
+    return DecodedDelivery(number, tag, delivery_tag, bool(bits & 1), exchange, routing_key, message, end)
 
 
 def _read_short_string(data: bytes, at: int) -> tuple[str, int]:
@@ -99,7 +104,7 @@ def _read_short_string(data: bytes, at: int) -> tuple[str, int]:
 
 
 @lru_cache(maxsize=1000)
-def _read_route(data: bytes) -> tuple[str, str]:
+def _read_exchange_and_routing_key(data: bytes) -> tuple[str, str]:
     exchange, at = _read_short_string(data, 0)
     return exchange, _read_short_string(data, at)[0]
 
@@ -110,11 +115,11 @@ def _read_properties(data: bytes, at: int, flags: int) -> dict[str, Any]:
         properties["content_type"], at = _read_short_string(data, at)
     if flags & _ENCODING:
         properties["content_encoding"], at = _read_short_string(data, at)
-        if properties["content_encoding"] not in _AS_IT_IS:
+        if properties["content_encoding"] not in _UNDECODED_ENCODINGS:
             raise UnsupportedTableValue
     if flags & _HEADERS:
         end = at + 4 + int.from_bytes(data[at : at + 4])
-        properties["application_headers"] = read_table(data, at + 4, end)
+        properties["application_headers"] = decode_table_with_cached_layout(data, at + 4, end)
         at = end
     if flags & _MODE:
         properties["delivery_mode"] = data[at]
@@ -131,14 +136,14 @@ def _read_properties(data: bytes, at: int, flags: int) -> dict[str, Any]:
 # Writing.
 
 
-def encode_ack(channel: int, delivery_tag: int) -> bytes:
+def encode_ack_frame(channel: int, delivery_tag: int) -> bytes:
     """Return the frame that acknowledges one delivery."""
     return _ACK_FRAME.pack(
-        _IS_METHOD, channel, _ACK_FRAME.size - _AROUND, _BASIC, _ACK, delivery_tag, 0, _END
+        _IS_METHOD, channel, _ACK_FRAME.size - _FRAME_OVERHEAD, _BASIC, _ACK, delivery_tag, 0, _END
     )
 
 
-def encode_publish(
+def encode_publish_frames(
     number: int, message: Message, exchange: str, routing_key: str, bits: int, most_bytes: int
 ) -> bytes | None:
     """Return the frames that publish a message, or None if py-amqp must encode it.
@@ -154,10 +159,10 @@ def encode_publish(
     except (ValueError, LookupError, OverflowError, TypeError, AttributeError):
         return None
     length = len(body)
-    if length + _AROUND > most_bytes:
+    if length + _FRAME_OVERHEAD > most_bytes:
         return None
     frames = (
-        _publish_method_frame(number, exchange, routing_key, bits),
+        _encode_publish_method_frame(number, exchange, routing_key, bits),
         _CONTENT.pack(_IS_HEADER, number, 12 + len(header), _BASIC, 0, length),
         header,
         b"\xce",
@@ -168,14 +173,14 @@ def encode_publish(
 
 
 @lru_cache(maxsize=1000)
-def _publish_method_frame(number: int, exchange: str, routing_key: str, bits: int) -> bytes:
+def _encode_publish_method_frame(number: int, exchange: str, routing_key: str, bits: int) -> bytes:
     arguments = b"\0\0" + encode_short_string(exchange) + encode_short_string(routing_key) + bytes([bits])
     return _METHOD.pack(_IS_METHOD, number, len(arguments) + 4, _BASIC, _PUBLISH) + arguments + b"\xce"
 
 
 def _encode_properties(properties: Mapping[str, Any]) -> bytes:
     flags, parts = 0, [b""]
-    if not _RARE.isdisjoint(properties):
+    if not _UNSUPPORTED_PROPERTIES.isdisjoint(properties):
         raise UnsupportedTableValue
     for name, flag in _FLAGS.items():
         value = properties.get(name)
@@ -202,4 +207,4 @@ _FLAGS = {
     **dict(_TEXTS),
 }
 #: Properties that Celery does not send.
-_RARE = frozenset({"timestamp", "type", "user_id", "app_id", "cluster_id"})
+_UNSUPPORTED_PROPERTIES = frozenset({"timestamp", "type", "user_id", "app_id", "cluster_id"})

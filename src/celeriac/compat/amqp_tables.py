@@ -21,16 +21,16 @@ _INT = range(-(2**31) + 1, 2**31)
 #: AMQP's numeric types and their `struct` format codes.
 _NUMBERS = {b"I": "i", b"L": "q", b"d": "d"}
 #: The largest table whose layout is cached. There is one layout per size, so this limits the cache's memory.
-_LAYOUT_BYTES = 1500
+_MAX_LAYOUT_BYTES = 1500
 #: A layout is built once per this many cache misses, because that costs as much as decoding several tables.
-_LEARNS_EVERY = 61
+_MISSES_PER_NEW_LAYOUT = 61
 
 
 class UnsupportedTableValue(ValueError):
     """The value is not supported here, so py-amqp must encode or decode it."""
 
 
-class TableLayout:
+class CachedFieldTableLayout:
     """The offsets of the strings and numbers in a table, and the constant bytes between them.
 
     Raises:
@@ -42,18 +42,21 @@ class TableLayout:
         numbers: dict[str, tuple[int, str]] = {}
         between, start, end = [], 0, 0
         for name, value in table.items():
-            written = _encode_value(value)
-            end += len(_name(name)) + len(written)
-            code = f"{len(written) - 5}s" if type(value) is str else _NUMBERS.get(written[:1])
+            encoded = _encode_value(value)
+            end += len(_encode_field_name(name)) + len(encoded)
+            code = f"{len(encoded) - 5}s" if type(value) is str else _NUMBERS.get(encoded[:1])
             if code is not None:
-                place = end - calcsize(f">{code}")
-                (texts if type(value) is str else numbers)[name] = place, code
-                between.append((start, f"{place - start}s"))
+                offset = end - calcsize(f">{code}")
+                (texts if type(value) is str else numbers)[name] = offset, code
+                between.append((start, f"{offset - start}s"))
                 start = end
-        self._between = _make_unpacker([*between, (start, f"{end - start}s")])
+        self._between = _make_struct_unpacker([*between, (start, f"{end - start}s")])
         self._expected = self._between(encode_table(table))
         self._names = *texts, *numbers
-        self._texts, self._numbers = _make_unpacker(texts.values()), _make_unpacker(numbers.values())
+        self._texts, self._numbers = (
+            _make_struct_unpacker(texts.values()),
+            _make_struct_unpacker(numbers.values()),
+        )
         self._mutable = [
             (name, _copy_flat_container(field_value))
             for name, field_value in table.items()
@@ -76,12 +79,12 @@ class TableLayout:
         return table
 
 
-def _make_unpacker(fields: Iterable[tuple[int, str]]) -> Callable[..., tuple[Any, ...]]:
+def _make_struct_unpacker(fields: Iterable[tuple[int, str]]) -> Callable[..., tuple[Any, ...]]:
     """Return a function that unpacks fields, each given as an offset and a `struct` format code."""
     codes, end = ">", 0
-    for place, code in fields:
-        codes += f"{place - end}x{code}"
-        end = place + calcsize(f">{code}")
+    for offset, code in fields:
+        codes += f"{offset - end}x{code}"
+        end = offset + calcsize(f">{code}")
     return Struct(codes).unpack_from
 
 
@@ -98,11 +101,11 @@ def _copy_flat_container(value: list[Any] | dict[str, Any]) -> list[Any] | dict[
 
 
 #: The cached layouts, by table size.
-_layouts: dict[int, TableLayout] = {}
+_layouts: dict[int, CachedFieldTableLayout] = {}
 _misses = count(1)
 
 
-def read_table(data: bytes, at: int, end: int) -> dict[str, Any]:
+def decode_table_with_cached_layout(data: bytes, at: int, end: int) -> dict[str, Any]:
     """Decode the table whose fields are in `data[at:end]`.
 
     Raises:
@@ -112,15 +115,15 @@ def read_table(data: bytes, at: int, end: int) -> dict[str, Any]:
     layout = _layouts.get(end - at)
     table = layout.read(data, at) if layout is not None else None
     if table is None:
-        table = _decode_table(data, at, end)
-        if end - at <= _LAYOUT_BYTES and next(_misses) % _LEARNS_EVERY == 0:
+        table = _decode_table_field_by_field(data, at, end)
+        if end - at <= _MAX_LAYOUT_BYTES and next(_misses) % _MISSES_PER_NEW_LAYOUT == 0:
             with suppress(UnsupportedTableValue):
-                layout = TableLayout(table)
+                layout = CachedFieldTableLayout(table)
                 _layouts[layout.size] = layout
     return table
 
 
-def _decode_table(data: bytes, at: int, end: int) -> dict[str, Any]:
+def _decode_table_field_by_field(data: bytes, at: int, end: int) -> dict[str, Any]:
     table: dict[str, Any] = {}
     while at < end:
         start = at + 1
@@ -156,7 +159,7 @@ def _decode_value(data: bytes, at: int) -> tuple[Any, int]:  # noqa: PLR0911 - o
         return _DOUBLE.unpack_from(data, start)[0], start + 8
     end = start + 4 + int.from_bytes(data[start : start + 4])
     if kind == 70:  # F
-        return _decode_table(data, start + 4, end), end
+        return _decode_table_field_by_field(data, start + 4, end), end
     if kind != 65:  # A
         raise UnsupportedTableValue
     values, at = [], start + 4
@@ -171,11 +174,11 @@ def _decode_value(data: bytes, at: int) -> tuple[Any, int]:  # noqa: PLR0911 - o
 
 def encode_short_string(text: str) -> bytes:
     """Encode a string of up to 255 bytes with its length prefix."""
-    written = text.encode()
-    return len(written).to_bytes(1) + written
+    encoded = text.encode()
+    return len(encoded).to_bytes(1) + encoded
 
 
-_name = lru_cache(maxsize=1000)(encode_short_string)
+_encode_field_name = lru_cache(maxsize=1000)(encode_short_string)
 
 
 def encode_table(table: Mapping[str, Any]) -> bytes:
@@ -183,7 +186,7 @@ def encode_table(table: Mapping[str, Any]) -> bytes:
     parts: list[bytes] = []
     add = parts.append
     for name, value in table.items():
-        add(_name(name))
+        add(_encode_field_name(name))
         if value is None:
             add(b"V")
         elif type(value) is str:

@@ -133,7 +133,7 @@ class Backend(_Backend):
     ) -> Any:
         """Serialize a task's result record with the app's serializer, without compressing it."""
         meta = {**self.build_result_record(result, state, traceback, request), "task_id": task_id}
-        written = json.encode_json(meta) if self.serializer == json.NAME else None
+        written = json.try_fast_json_encode(meta) if self.serializer == json.NAME else None
         return self._encode(meta)[2] if written is None else written
 
     def build_result_record(

@@ -9,11 +9,11 @@ from billiard import common
 _common: Any = common
 
 
-def terminate_handler_fired() -> bool:
+def has_received_termination_signal() -> bool:
     """Return whether this pool process is exiting because it received a termination signal."""
     return bool(_common._should_have_exited[0])
 
 
-def clear_terminate_handler_fired() -> None:
+def clear_termination_signal_flag() -> None:
     """Reset the flag, which a child process inherits from its parent."""
     _common._should_have_exited[0] = False

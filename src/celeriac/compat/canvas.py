@@ -8,12 +8,12 @@ from types import FrameType
 from celery import canvas as stock
 
 #: The Celery function that acquires a producer and sends a group's tasks in sequence.
-_SENDS_GROUPS = getattr(getattr(stock.group, "_apply_tasks", None), "__code__", None)
+_GROUP_SENDER_CODE = getattr(getattr(stock.group, "_apply_tasks", None), "__code__", None)
 #: How many frames above the pool's `acquire` to search for that function. Celery 5.6 needs one fewer.
-_CALLS_ABOVE = 3
+_MAX_STACK_DEPTH = 3
 
 
-def is_called_from_group() -> bool:
+def is_called_while_sending_group() -> bool:
     """Return whether the producer pool's `acquire`, which must be the caller, was called to send a group.
 
     The producer can then publish the group as one batch, which is atomic if the broker supports that. For 500
@@ -23,10 +23,10 @@ def is_called_from_group() -> bool:
     groups from another function, their tasks are sent individually.
     """
     caller: FrameType | None = sys._getframe(2)
-    for _ in range(_CALLS_ABOVE):
+    for _ in range(_MAX_STACK_DEPTH):
         if caller is None:
             break
-        if caller.f_code is _SENDS_GROUPS:
+        if caller.f_code is _GROUP_SENDER_CODE:
             return True
         caller = caller.f_back
     return False

@@ -18,7 +18,7 @@ CHAIN, CHORD = _chain, _chord
 OLD_SETTINGS: frozenset[str] = frozenset(_OLD_SETTING_KEYS)
 
 
-def current_apps() -> tuple[Celery | None, Celery | None]:
+def default_and_current_apps() -> tuple[Celery | None, Celery | None]:
     """Return the default app and this thread's current app. Each is None if it is not set.
 
     Celery's public `current_app` would create an app instead.
@@ -26,15 +26,15 @@ def current_apps() -> tuple[Celery | None, Celery | None]:
     return _state.default_app, getattr(_state._tls, "current_app", None)
 
 
-def has_own_app() -> bool:
+def has_user_created_app() -> bool:
     """Return whether the program has created a Celery app, other than the fallback that Celery creates itself."""
-    default, current = current_apps()
-    if any(app is not None and not _is_fallback_app(app) for app in (current, default)):
+    default, current = default_and_current_apps()
+    if any(app is not None and not _is_celery_default_app(app) for app in (current, default)):
         return True
     return any(app.set_as_current for app in list(_state._get_active_apps()))
 
 
-def _is_fallback_app(app: Any) -> bool:
+def _is_celery_default_app(app: Any) -> bool:
     return (app.main, app.set_as_current) == ("default", False) and not app.conf.broker_url
 
 
@@ -48,13 +48,13 @@ def unproxy(proxy: Any) -> Any:
     return proxy._get_current_object()
 
 
-def restore_apps(default: Celery | None, current: Celery | None) -> None:
+def set_default_and_current_apps(default: Celery | None, current: Celery | None) -> None:
     """Set the default app and this thread's current app. The public API cannot reset either to None."""
     _state.set_default_app(default)
     _state._set_current_app(current)
 
 
-def crontab_fields(cron: crontab) -> tuple[Any, Any, Any, Any, Any]:
+def original_crontab_fields(cron: crontab) -> tuple[Any, Any, Any, Any, Any]:
     """Return a crontab's minute, hour, day of month, month and day of week as they were written."""
     untyped: Any = cron
     return (
@@ -66,17 +66,17 @@ def crontab_fields(cron: crontab) -> tuple[Any, Any, Any, Any, Any]:
     )
 
 
-def bound_tasks(app: Any) -> list[Any]:
+def tasks_bound_so_far(app: Any) -> list[Any]:
     """Return the tasks that the app has bound so far. The public `app.tasks` would finalize the app."""
     return list(app._tasks.values())
 
 
-def forget_send_options(task: Any) -> None:
+def clear_cached_send_options(task: Any) -> None:
     """Drop the options, such as `priority` and `expires`, that Celery caches when a task is first sent."""
     task._exec_options = None
 
 
-def forget_connections(app: Any) -> None:
+def clear_cached_pool_and_backend(app: Any) -> None:
     """Make the app create a new connection pool and result backend. Code that holds the old ones can still use them."""
     app._pool = None
     # The rpc backend has one reply queue per thread, and a second consumer would take the results of the first.
@@ -90,7 +90,7 @@ def has_used_broker(app: Any) -> bool:
     return app._pool is not None or app.amqp._producer_pool is not None or "queues" in vars(app.amqp)
 
 
-def copy_customizations(old: Any, new: Any) -> None:
+def copy_amqp_options_and_queues(old: Any, new: Any) -> None:
     """Copy the options and queues that a program has set on one `app.amqp` to another."""
     for name, value in vars(old).items():
         is_cached = isinstance(getattr(type(old), name, None), cached_property)

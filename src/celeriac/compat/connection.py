@@ -7,7 +7,7 @@ from typing import Any
 from kombu.connection import Connection
 
 
-class OpeningConnection(Connection):
+class ConnectionWithOpenHook(Connection):
     """A kombu connection whose subclasses can override `open_connection`."""
 
     def open_connection(self) -> Any:

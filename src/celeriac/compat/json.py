@@ -22,7 +22,7 @@ _TYPE_MARKER = b'"__type__"'
 _SEQUENCES = frozenset({list, tuple})
 
 
-def is_plain_json(value: Any) -> bool:
+def encodes_same_in_msgspec_and_kombu(value: Any) -> bool:
     """Return whether msgspec and kombu encode a value identically, apart from escapes in strings."""
     kind: type = type(value)
     if kind is float:
@@ -30,13 +30,15 @@ def is_plain_json(value: Any) -> bool:
         return bool(value == 0 or 1e-4 <= abs(value) < 1e16)
     # Use plain loops and few calls, because this runs for every published message.
     if kind is dict or (kind not in _SEQUENCES and _is_signature_class(kind)):
-        for key, each in dict.items(value):
-            if type(key) is not str or (type(each) not in _PLAIN and not is_plain_json(each)):
+        for key, item in dict.items(value):
+            if type(key) is not str or (
+                type(item) not in _PLAIN and not encodes_same_in_msgspec_and_kombu(item)
+            ):
                 return False
         return True
     if kind in _SEQUENCES:
-        for each in value:  # noqa: SIM110
-            if type(each) not in _PLAIN and not is_plain_json(each):
+        for item in value:  # noqa: SIM110
+            if type(item) not in _PLAIN and not encodes_same_in_msgspec_and_kombu(item):
                 return False
         return True
     return kind in _PLAIN
@@ -50,28 +52,30 @@ def _is_signature_class(kind: type) -> bool:
     return issubclass(kind, Signature) and kind.items is Signature.items
 
 
-def encode_json(value: Any) -> str | None:
+def try_fast_json_encode(value: Any) -> str | None:
     """Return the output of the "json" serializer, or None if kombu must encode the value."""
-    known = registry._encoders.get(NAME)
-    if known is None or known.encoder is not stock.dumps:
+    registered = registry._encoders.get(NAME)
+    if registered is None or registered.encoder is not stock.dumps:
         return None
-    is_single = type(value) in _PLAIN
+    is_scalar = type(value) in _PLAIN
     try:
-        written = msgspec.json.encode(value) if is_single or is_plain_json(value) else b"\x7f"
+        encoded = (
+            msgspec.json.encode(value) if is_scalar or encodes_same_in_msgspec_and_kombu(value) else b"\x7f"
+        )
     except (
         ValueError,
         RecursionError,
     ):  # a lone surrogate, which Python's json module accepts, or a circular reference
         return None
-    if not written.isascii() or 0x7F in written:
+    if not encoded.isascii() or 0x7F in encoded:
         return None
-    if is_single:
-        return written.decode()
+    if is_scalar:
+        return encoded.decode()
     # Add a space after each comma and colon, as Python's json module does.
-    return msgspec.json.format(written, indent=0).decode()
+    return msgspec.json.format(encoded, indent=0).decode()
 
 
-def uses_kombu_decoder() -> bool:
+def is_kombu_json_decoder_registered() -> bool:
     """Return whether the registered JSON decoder is kombu's own."""
     return registry._decoders.get(CONTENT_TYPE) is stock.loads
 
@@ -88,7 +92,7 @@ def decode_json(text: bytes) -> Any:
     return stock.loads(text)
 
 
-class FastJsonMixin:
+class FastJsonDecodeMixin:
     """Mixin for kombu message classes that speeds up JSON decoding."""
 
     body: Any
@@ -97,8 +101,8 @@ class FastJsonMixin:
 
     def _decode(self) -> Any:
         # Without `accept`, kombu must check which content types are disabled in this process.
-        is_ours = self.content_type == CONTENT_TYPE and CONTENT_TYPE in (self.accept or ())
-        if is_ours and type(self.body) is bytes and self.body and uses_kombu_decoder():
+        is_accepted_json = self.content_type == CONTENT_TYPE and CONTENT_TYPE in (self.accept or ())
+        if is_accepted_json and type(self.body) is bytes and self.body and is_kombu_json_decoder_registered():
             try:
                 return decode_json(self.body)
             except Exception:  # noqa: S110 - kombu decodes it again below and raises its own error

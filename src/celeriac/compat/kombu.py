@@ -18,13 +18,13 @@ def queue_of_delivery(consumer: Any, message: Any) -> Any:
     RabbitMQ identifies a delivery's source only by its consumer tag.
     """
     tag = message.delivery_info["consumer_tag"]
-    for name, its_tag in tuple(consumer._active_tags.items()):
-        if its_tag == tag:
+    for name, queue_tag in tuple(consumer._active_tags.items()):
+        if queue_tag == tag:
             return consumer._queues.get(name)
     return None
 
 
-def mark_acked(message: Any) -> None:
+def mark_acked_without_notifying_broker(message: Any) -> None:
     """Mark a message as acknowledged by another process. Calling `ack` would notify the broker a second time."""
     message._state = "ACK"
 
@@ -43,16 +43,16 @@ class Producer(messaging.Producer):
     ) -> tuple[Any, str, str]:
         """Return the encoded body, its content type and its encoding. Any compression is recorded in `headers`."""
         if not (content_type or compression) and (serializer or self.serializer) == json.NAME:
-            written = json.encode_json(body)
-            if written is not None:
-                return written, json.CONTENT_TYPE, "utf-8"
+            encoded = json.try_fast_json_encode(body)
+            if encoded is not None:
+                return encoded, json.CONTENT_TYPE, "utf-8"
         return super()._prepare(body, serializer, content_type, content_encoding, compression, headers)
 
     def _prepare(self, *args: Any, **kwargs: Any) -> Any:
         return self.encode(*args, **kwargs)
 
 
-class FixedPool(ProducerPool):
+class FixedSizeProducerPool(ProducerPool):
     """A producer pool that never grows after it is filled, and whose producers keep their channels."""
 
     def _add_when_empty(self) -> None:

@@ -19,7 +19,7 @@ from redis.exceptions import (
 Address = tuple[str, int]
 
 
-def cluster_redirection(error: BaseException | None) -> str | None:
+def cluster_redirection_code(error: BaseException | None) -> str | None:
     """Return "MOVED", "ASK" or "TRYAGAIN" for such a cluster error, and otherwise None.
 
     Older versions of redis-py use the specific exception classes only in their own cluster client.
@@ -72,7 +72,7 @@ class _MasterFollowingMixin:
             self.disconnect()  # type: ignore[attr-defined]
             raise
         except ResponseError as error:
-            if cluster_redirection(error) not in ("MOVED", "ASK"):
+            if cluster_redirection_code(error) not in ("MOVED", "ASK"):
                 raise
             self._moved(None)
             self.disconnect()  # type: ignore[attr-defined]
@@ -87,16 +87,16 @@ class MasterTlsConnection(_MasterFollowingMixin, SSLConnection):
     """A TLS connection to the current master."""
 
 
-def socket_of(connection: Any) -> Any:
+def socket_of_connection(connection: Any) -> Any:
     """Return a connection's socket for polling, or None if it is closed."""
     return connection._sock
 
 
-def acquire_connection(pool: Any) -> Any:
+def acquire_pool_connection(pool: Any) -> Any:
     """Take a connection from a pool. redis-py requires a command name before 5.3, and deprecates it from then on."""
     return pool.get_connection() if VERSION >= (5, 3) else pool.get_connection("_")
 
 
-def open_connection(pool: Any) -> Any:
+def create_unpooled_connection(pool: Any) -> Any:
     """Create an unopened connection with a pool's settings, outside the pool."""
     return pool.connection_class(**pool.connection_kwargs)

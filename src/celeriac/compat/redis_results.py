@@ -17,7 +17,7 @@ from celery.backends.asynchronous import Drainer
 from celery.exceptions import TimeoutError as ResultTimeoutError
 from celery.result import ResultSet
 
-from celeriac.compat.sources import may_be_fast
+from celeriac.compat.source_digests import is_fast_path_enabled
 
 COPIED = {
     "celery.backends.redis:ResultConsumer.start": ("e5a3464098ea",),
@@ -40,7 +40,7 @@ _BATCH_SIZE = 1000
 logger = logging.getLogger(__name__)
 
 
-class _OnDemandDrainer(Drainer):
+class _OnDemandGreenletDrainer(Drainer):
     """Listens in a greenlet only while results are pending, and then closes the subscription.
 
     Every greenlet has its own backend. Celery's drainer never ends, so it keeps each of them and its sockets alive.
@@ -61,14 +61,14 @@ class _OnDemandDrainer(Drainer):
     def start(self) -> None:
         if self._consumer.subscribed_to and not self._is_running:
             self._is_running = True
-            self._spawn(self._drain)
+            self._spawn(self._drain_events_while_subscribed)
 
     def wait_for(self, p: Any, wait: Any, timeout: float | None = None) -> None:
         self.start()
         if not p.ready:
             self._drained.wait(timeout=timeout)
 
-    def _drain(self) -> None:
+    def _drain_events_while_subscribed(self) -> None:
         consumer = self._consumer
         while consumer.subscribed_to:
             try:
@@ -84,7 +84,7 @@ class _OnDemandDrainer(Drainer):
             pubsub.close()
 
 
-class PlainResultConsumer(stock.ResultConsumer):
+class LeakFreeResultConsumer(stock.ResultConsumer):
     """Celery's consumer, without its connection leak under gevent and eventlet."""
 
     _pubsub: Any
@@ -94,13 +94,13 @@ class PlainResultConsumer(stock.ResultConsumer):
         super().__init__(*args, **kwargs)
         self.is_green = type(self.drainer) is not Drainer
         if self.is_green:
-            self.drainer = _OnDemandDrainer(self, self.drainer)
+            self.drainer = _OnDemandGreenletDrainer(self, self.drainer)
 
     def consume_from(self, task_id: str) -> None:
         super().consume_from(task_id)
         self.drainer.start()
 
-    def detach(self) -> object:
+    def detach_subscription(self) -> object:
         """Forget the subscription without closing it, and return it. A forked child must not use its parent's."""
         pubsub, self._pubsub, self.subscribed_to = self._pubsub, None, set()
         if hasattr(self, "_reset_sync"):
@@ -113,7 +113,7 @@ class PlainResultConsumer(stock.ResultConsumer):
         """Return whether nothing is subscribed yet, and no other result needs this consumer to receive messages."""
         return False
 
-    def read_results(self, task_ids: Sequence[str], *, ready_only: bool = False) -> None:
+    def read_and_dispatch_stored_results(self, task_ids: Sequence[str], *, ready_only: bool = False) -> None:
         """Read stored results, and process them as if they had been published."""
         for batch in _split_into_batches(task_ids):
             for payload in self.backend.mget([self._get_key_for_task(task_id) for task_id in batch]):
@@ -122,14 +122,14 @@ class PlainResultConsumer(stock.ResultConsumer):
                     self.on_state_change(meta, None)
 
 
-def unresolved_ids(result: Any) -> list[str]:
+def task_ids_without_result(result: Any) -> list[str]:
     """Return the ids of the tasks in a result or a nested group whose outcome has not been received."""
     if isinstance(result, ResultSet):
-        return [task_id for member in result.results or () for task_id in unresolved_ids(member)]
+        return [task_id for member in result.results or () for task_id in task_ids_without_result(member)]
     return [] if result._cache else [result.id]
 
 
-class ResultConsumer(PlainResultConsumer):
+class ResultConsumer(LeakFreeResultConsumer):
     """A consumer that subscribes only when a caller waits, and observes short timeouts.
 
     Celery sends one SUBSCRIBE for each task of a group as it is published, and can exceed a timeout by a second.
@@ -169,13 +169,13 @@ class ResultConsumer(PlainResultConsumer):
         on_message: Callable[[Any], None] | None = None,
         **kwargs: Any,
     ) -> Iterator[None]:
-        new = self._subscribe()
+        new = self._subscribe_to_deferred_results()
 
         def on_poll() -> None:
             if new:
                 # Read again, because a result may have been stored before the server processed the subscription.
                 ids, new[:] = list(new), []
-                self.read_results(ids)
+                self.read_and_dispatch_stored_results(ids)
             if on_interval is not None:
                 on_interval()
 
@@ -227,11 +227,11 @@ class ResultConsumer(PlainResultConsumer):
         interval = _INTERVAL_S if timeout is None else min(timeout, _INTERVAL_S)
         return self.drainer.drain_events_until(p, timeout=timeout, interval=interval, on_interval=on_interval)
 
-    def _subscribe(self) -> list[str]:
+    def _subscribe_to_deferred_results(self) -> list[str]:
         """Subscribe to all remembered results, read those that are already stored, and return their ids."""
         with self._deferred_lock:
-            later, self._deferred_ids = self._deferred_ids, {}
-        ids = list(later)
+            deferred, self._deferred_ids = self._deferred_ids, {}
+        ids = list(deferred)
         for batch in _split_into_batches(ids):
             with self._locked():
                 first, *rest = batch
@@ -245,7 +245,7 @@ class ResultConsumer(PlainResultConsumer):
                     self.subscribed_to |= keys
                     with self.reconnect_on_error():
                         self._pubsub.subscribe(*keys)
-        self.read_results(ids)
+        self.read_and_dispatch_stored_results(ids)
         return ids
 
 
@@ -254,7 +254,7 @@ def _split_into_batches(ids: Sequence[str]) -> Iterator[Sequence[str]]:
         yield ids[start : start + _BATCH_SIZE]
 
 
-class SingleResultRef(weakref.ref[Any]):
+class SingleResultWeakMapping(weakref.ref[Any]):
     """A weak reference with the interface of Celery's mapping from `id(result)` to result, for a single result.
 
     Celery creates a `WeakValueDictionary` per task, which makes garbage collection slow while a large group is sent.
@@ -288,39 +288,43 @@ class SingleResultRef(weakref.ref[Any]):
         return result
 
 
-class FewWaiters:
-    """A backend mixin that tracks pending results with `SingleResultRef`. It must precede `AsyncBackendMixin`."""
+class LightweightPendingResultsMixin:
+    """A backend mixin that tracks pending results with `SingleResultWeakMapping`. It must precede
+    `AsyncBackendMixin`.
+    """
 
     _pending_results: Any
     result_consumer: Any
 
     def _add_pending_result(self, task_id: str, result: Any, weak: bool = False) -> None:
-        strongly, weakly = self._pending_results
-        if weak and task_id not in weakly and task_id not in strongly:
-            weakly[task_id] = SingleResultRef(result)
+        strong_results, weak_results = self._pending_results
+        if weak and task_id not in weak_results and task_id not in strong_results:
+            weak_results[task_id] = SingleResultWeakMapping(result)
             self.result_consumer.consume_from(task_id)
             return
-        alone = weakly.get(task_id)
-        if weak and isinstance(alone, SingleResultRef):
-            weakly[task_id] = weakref.WeakValueDictionary({id(item): item for item in alone.values()})
+        single_ref = weak_results.get(task_id)
+        if weak and isinstance(single_ref, SingleResultWeakMapping):
+            weak_results[task_id] = weakref.WeakValueDictionary(
+                {id(item): item for item in single_ref.values()}
+            )
         base: Any = super()
         base._add_pending_result(task_id, result, weak=weak)
 
     def remove_pending_result(self, result: Any) -> Any:
         """Stop tracking a result. Every result calls this when it is collected, and most were never tracked."""
-        strongly, weakly = self._pending_results
-        if result.id in strongly or result.id in weakly:
+        strong_results, weak_results = self._pending_results
+        if result.id in strong_results or result.id in weak_results:
             base: Any = super()
             base.remove_pending_result(result)
         return result
 
 
-if not may_be_fast("redis-results", COPIED):
-    ResultConsumer = PlainResultConsumer  # type: ignore[misc,assignment]
-    FewWaiters = type("FewWaiters", (), {})  # type: ignore[misc,assignment]
+if not is_fast_path_enabled("redis-results", COPIED):
+    ResultConsumer = LeakFreeResultConsumer  # type: ignore[misc,assignment]
+    LightweightPendingResultsMixin = type("LightweightPendingResultsMixin", (), {})  # type: ignore[misc,assignment]
 
 
-class RedisBackend(FewWaiters, stock.RedisBackend):
+class RedisBackend(LightweightPendingResultsMixin, stock.RedisBackend):
     """Celery's Redis backend, with public names for the private methods that Celeriac uses or overrides."""
 
     ResultConsumer = ResultConsumer

@@ -12,7 +12,7 @@ from typing import Any
 from celery.utils.nodenames import anon_nodename
 from celery.utils.saferepr import saferepr
 
-from celeriac.compat.sources import may_be_fast
+from celeriac.compat.source_digests import is_fast_path_enabled
 
 #: The supported Celery versions differ only in how they truncate.
 COPIED = {
@@ -31,11 +31,11 @@ class _NeedsCelery(Exception):
     """A value is too long, contains itself, or has a type that the fast path does not support."""
 
 
-def describe_value(value: Any, max_chars: int | None, levels: int | None = DEFAULT_LEVELS) -> str:
+def fast_saferepr(value: Any, max_chars: int | None, levels: int | None = DEFAULT_LEVELS) -> str:
     """Return the same text as `saferepr(value, max_chars, levels)`."""
-    if max_chars and levels and may_be_fast("reprs", COPIED):
+    if max_chars and levels and is_fast_path_enabled("reprs", COPIED):
         try:
-            text = _describe_within_limit(value, max_chars, levels, ())
+            text = _repr_within_length_limit(value, max_chars, levels, ())
             if len(text) < max_chars:
                 return text
         except _NeedsCelery:
@@ -44,12 +44,12 @@ def describe_value(value: Any, max_chars: int | None, levels: int | None = DEFAU
     return described
 
 
-def _describe_within_limit(value: Any, room: int, levels: int, parents: tuple[int, ...]) -> str:
-    """Describe a value, giving up as soon as it clearly needs more than `room` characters."""
+def _repr_within_length_limit(value: Any, max_chars: int, levels: int, parents: tuple[int, ...]) -> str:
+    """Describe a value, giving up as soon as it clearly needs more than `max_chars` characters."""
     kind = type(value)
     if kind in _SCALARS:
         return str(value)
-    if kind is str and len(value) < room:
+    if kind is str and len(value) < max_chars:
         return "'" + value.replace("'", "\\'") + "'"
     if kind not in _BRACKETS:
         raise _NeedsCelery
@@ -65,23 +65,25 @@ def _describe_within_limit(value: Any, room: int, levels: int, parents: tuple[in
             part = (
                 str(item)
                 if type(item) in _SCALARS
-                else _describe_within_limit(item, room, levels - 1, parents)
+                else _repr_within_length_limit(item, max_chars, levels - 1, parents)
             )
         elif type(item) is str:
             part = (
-                f"{_describe_within_limit(item, room, 0, ())}: "
-                f"{_describe_within_limit(value[item], room, levels - 1, parents)}"
+                f"{_repr_within_length_limit(item, max_chars, 0, ())}: "
+                f"{_repr_within_length_limit(value[item], max_chars, levels - 1, parents)}"
             )
         else:
             raise _NeedsCelery
-        room -= len(part)
-        if room <= 0:
+        max_chars -= len(part)
+        if max_chars <= 0:
             raise _NeedsCelery
         parts.append(part)
     return f"{opening}{', '.join(parts)}{closing}"
 
 
-def with_fast_reprs(create: Callable[..., Any], levels: Callable[[], int | None]) -> Callable[..., Any]:
+def wrap_message_factory_with_fast_reprs(
+    create: Callable[..., Any], levels: Callable[[], int | None]
+) -> Callable[..., Any]:
     """Wrap the bound method `as_task_v2` to supply the argument reprs and the origin, which are slow to compute.
 
     `levels` returns the number of nested containers to show.
@@ -89,14 +91,16 @@ def with_fast_reprs(create: Callable[..., Any], levels: Callable[[], int | None]
     amqp: Any = create.__self__  # type: ignore[attr-defined]
     origins: dict[int, str] = {}
 
-    def create_message(
+    def create_message_with_reprs(
         task_id: str, name: str, args: Any = None, kwargs: Any = None, *rest: Any, **options: Any
     ) -> Any:
-        shown = levels()
+        max_levels = levels()
         if options.get("argsrepr") is None:
-            options["argsrepr"] = describe_value(args or (), amqp.argsrepr_maxsize, shown)
+            options["argsrepr"] = fast_saferepr(args or (), amqp.argsrepr_maxsize, max_levels)
         if options.get("kwargsrepr") is None:
-            options["kwargsrepr"] = describe_value(kwargs, amqp.kwargsrepr_maxsize, shown) if kwargs else "{}"
+            options["kwargsrepr"] = (
+                fast_saferepr(kwargs, amqp.kwargsrepr_maxsize, max_levels) if kwargs else "{}"
+            )
         if options.get("origin") is None:
             pid = os.getpid()
             if pid not in origins:
@@ -105,4 +109,4 @@ def with_fast_reprs(create: Callable[..., Any], levels: Callable[[], int | None]
             options["origin"] = origins[pid]
         return create(task_id, name, args, kwargs, *rest, **options)
 
-    return create_message
+    return create_message_with_reprs

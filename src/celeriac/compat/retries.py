@@ -16,7 +16,7 @@ from billiard import einfo as stock_einfo
 from celery import signals
 from celery.app import trace
 
-from celeriac.compat.sources import may_be_fast
+from celeriac.compat.source_digests import is_fast_path_enabled
 
 COPIED = {
     "celery.app.trace:TraceInfo.handle_retry": ("0b879ce53605",),
@@ -37,16 +37,16 @@ Derived = TypeVar("Derived")
 _cache: dict[tuple[Any, ...], Any] = {}
 
 
-def trace_info_class() -> Any:
+def select_trace_info_class() -> Any:
     """Return the class that handles a task's exception: the fast one, unless Celery's has changed or is patched."""
-    is_fast = trace.TraceInfo.handle_retry is _HANDLE_RETRY and may_be_fast("retry", COPIED)
-    return _TraceInfo if is_fast else trace.TraceInfo
+    is_fast = trace.TraceInfo.handle_retry is _HANDLE_RETRY and is_fast_path_enabled("retry", COPIED)
+    return _FastRetryTraceInfo if is_fast else trace.TraceInfo
 
 
-class _TraceInfo(trace.TraceInfo):
+class _FastRetryTraceInfo(trace.TraceInfo):
     def handle_retry(self, task: Any, req: Any, store_errors: bool = True, **_: Any) -> Any:
         reason = self.retval
-        info = _exception_info(reason, sys.exc_info()[2])
+        info = _build_exception_info(reason, sys.exc_info()[2])
         if store_errors:
             task.backend.mark_as_retry(req.id, reason.exc, info.traceback, request=req)
         task.on_retry(reason.exc, req.id, req.args, req.kwargs, info)
@@ -57,10 +57,10 @@ class _TraceInfo(trace.TraceInfo):
         return info
 
 
-def _exception_info(error: BaseException, frames: Any) -> Any:
+def _build_exception_info(error: BaseException, frames: Any) -> Any:
     info: Any = stock_einfo.ExceptionInfo.__new__(stock_einfo.ExceptionInfo)
     info.type, info.internal = type(error), False
-    info.tb = _cached_by_code_locations(stock_einfo.Traceback, frames)
+    info.tb = _cache_by_traceback_locations(stock_einfo.Traceback, frames)
     info.traceback = format_exception(error)
     info.exception = stock_einfo.ExceptionWithTraceback(error, info.traceback)
     return info
@@ -73,11 +73,11 @@ def format_exception(error: BaseException) -> str:
     is_group = any(isinstance(link, BaseExceptionGroup) for link in chain)
     if is_group or sum(message in _SEPARATORS for message in messages) != len(chain) - 1:
         return "".join(traceback.format_exception(error))
-    parts = [_cached_by_code_locations(_format_frames, chain.pop().__traceback__)]
+    parts = [_cache_by_traceback_locations(_format_traceback_frames, chain.pop().__traceback__)]
     for message in messages:
         parts.append(message)
         if message in _SEPARATORS:
-            parts.append(_cached_by_code_locations(_format_frames, chain.pop().__traceback__))
+            parts.append(_cache_by_traceback_locations(_format_traceback_frames, chain.pop().__traceback__))
     return "".join(parts)
 
 
@@ -92,12 +92,12 @@ def _chained_exceptions(error: BaseException) -> list[BaseException]:
     return chain
 
 
-def _format_frames(frames: TracebackType | None) -> str:
+def _format_traceback_frames(frames: TracebackType | None) -> str:
     lines = traceback.format_tb(frames)
     return _HEADER + "".join(lines) if lines else ""
 
 
-def _cached_by_code_locations(derive: Callable[[Any], Derived], frames: TracebackType | None) -> Derived:
+def _cache_by_traceback_locations(derive: Callable[[Any], Derived], frames: TracebackType | None) -> Derived:
     """Return `derive(frames)`, or its earlier result for a traceback with the same code locations."""
     locations: list[Any] = [derive]
     codes = []

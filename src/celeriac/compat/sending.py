@@ -21,8 +21,8 @@ from celery.utils.functional import maybe_list
 from kombu.entity import Queue
 from kombu.exceptions import LimitExceeded
 
-from celeriac.compat.reprs import DEFAULT_LEVELS, with_fast_reprs
-from celeriac.compat.sources import may_be_fast
+from celeriac.compat.reprs import DEFAULT_LEVELS, wrap_message_factory_with_fast_reprs
+from celeriac.compat.source_digests import is_fast_path_enabled
 
 COPIED = {
     "celery.app.task:Task.apply_async": ("03a573f641d6",),
@@ -31,11 +31,11 @@ COPIED = {
 
 #: True while Celery is publishing a finished task's callbacks, which it retries itself. Celery 5.6 does not have
 #: this retry.
-_FOLLOWS: ContextVar[bool] = getattr(
+_IS_PUBLISHING_CALLBACKS: ContextVar[bool] = getattr(
     stock_amqp, "_callback_publish_retry", ContextVar("celeriac-follows", default=False)
 )
-#: Returns the current value of `_FOLLOWS`.
-follows_from_a_task: Callable[[], bool] = _FOLLOWS.get
+#: Returns the current value of `_IS_PUBLISHING_CALLBACKS`.
+follows_from_a_task: Callable[[], bool] = _IS_PUBLISHING_CALLBACKS.get
 
 
 class AMQP(stock_amqp.AMQP):
@@ -64,11 +64,13 @@ class AMQP(stock_amqp.AMQP):
         if create != self.as_task_v2:
             return create
         if "task_repr_maxlevels" not in DEFAULTS:  # added in Celery 5.7
-            return with_fast_reprs(create, lambda: DEFAULT_LEVELS)
-        return with_fast_reprs(create, SettingReader(self.app, "task_repr_maxlevels"))
+            return wrap_message_factory_with_fast_reprs(create, lambda: DEFAULT_LEVELS)
+        return wrap_message_factory_with_fast_reprs(
+            create, FastSettingReader(self.app, "task_repr_maxlevels")
+        )
 
 
-class SettingReader:
+class FastSettingReader:
     """A fast reader for the current value of one Celery setting.
 
     Celery's own lookup takes several microseconds, because it tries each alias in each mapping and raises an
@@ -103,8 +105,14 @@ _OPTIONS = frozenset(
     }
 )  # fmt: skip
 #: Monitoring agents such as Sentry and New Relic patch these methods, before or after this module is imported.
-_APPLY, _SEND = celery.Task.apply_async, celery.Celery.send_task
-_OF_THE_APP = ("producer_or_acquire", "_acquire_producer", "current_worker_task", "thread_oid", "backend")
+_STOCK_APPLY_ASYNC, _STOCK_SEND_TASK = celery.Task.apply_async, celery.Celery.send_task
+_BYPASSED_APP_MEMBERS = (
+    "producer_or_acquire",
+    "_acquire_producer",
+    "current_worker_task",
+    "thread_oid",
+    "backend",
+)
 
 
 #: The stack of running tasks for each thread in this process.
@@ -118,30 +126,30 @@ def _fast_uuid4() -> str:
     return f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-{variant}{digits[17:20]}-{digits[20:]}"
 
 
-class FastSender:
+class FastTaskSender:
     """The fast path for sending an app's tasks."""
 
     def __init__(self, app: Any) -> None:
         self._app = app
         self._amqp = app.amqp
-        self._is_eager = SettingReader(app, "task_always_eager")
-        self._sends_events = SettingReader(app, "task_send_sent_event")
+        self._is_eager = FastSettingReader(app, "task_always_eager")
+        self._sends_events = FastSettingReader(app, "task_send_sent_event")
 
     @cached_property
-    def _is_unpatched(self) -> bool:
+    def _is_celery_send_code_unpatched(self) -> bool:
         kind: Any = type(self._app)
-        return may_be_fast("send", COPIED) and all(
-            getattr(kind, name) is getattr(celery.Celery, name) for name in _OF_THE_APP
+        return is_fast_path_enabled("send", COPIED) and all(
+            getattr(kind, name) is getattr(celery.Celery, name) for name in _BYPASSED_APP_MEMBERS
         )
 
     def supports_call(self, task: Any, options: dict[str, Any]) -> bool:
         """Return whether the fast path supports this call and Celery's send methods are unpatched."""
         return (
             options.keys() <= _OPTIONS
-            and celery.Task.apply_async is _APPLY
-            and type(self._app).send_task is _SEND
+            and celery.Task.apply_async is _STOCK_APPLY_ASYNC
+            and type(self._app).send_task is _STOCK_SEND_TASK
             and "send_task" not in vars(self._app)
-            and self._is_unpatched
+            and self._is_celery_send_code_unpatched
             and task.expires is None
             and not task.__v2_compat__
             and not (task.soft_time_limit and task.time_limit)
@@ -162,14 +170,18 @@ class FastSender:
         """Send a task and return its `AsyncResult`. `links` contains the callbacks and the errbacks."""
         app, amqp, name = self._app, self._amqp, task.name
         args, kwargs, shadow, options = _check_and_prepare_call(task, args, kwargs, shadow, options)
-        take = options.pop
-        ignore_result = take("ignore_result", task.ignore_result)
-        add_to_parent, chord, chain = take("add_to_parent", True), take("chord", None), take("chain", None)
-        group_id, group_index = take("group_id", None), take("group_index", None)
-        reply_to, retries = take("reply_to", None), take("retries", 0)
-        root_id, parent_id = take("root_id", None), take("parent_id", None)
-        time_limit, soft_time_limit = take("time_limit", None), take("soft_time_limit", None)
-        take("expires", None)
+        pop_option = options.pop
+        ignore_result = pop_option("ignore_result", task.ignore_result)
+        add_to_parent, chord, chain = (
+            pop_option("add_to_parent", True),
+            pop_option("chord", None),
+            pop_option("chain", None),
+        )
+        group_id, group_index = pop_option("group_id", None), pop_option("group_index", None)
+        reply_to, retries = pop_option("reply_to", None), pop_option("retries", 0)
+        root_id, parent_id = pop_option("root_id", None), pop_option("parent_id", None)
+        time_limit, soft_time_limit = pop_option("time_limit", None), pop_option("soft_time_limit", None)
+        pop_option("expires", None)
         task_id = task_id or _fast_uuid4()
         options = amqp.router.route(options, name, args, kwargs, task)
         parent = app.current_worker_task if _RUNNING else None
@@ -192,9 +204,15 @@ class FastSender:
         return result
 
     def _publish(
-        self, name: str, task_id: str, message: Any, given: Any, ignore_result: bool, options: dict[str, Any]
+        self,
+        name: str,
+        task_id: str,
+        message: Any,
+        caller_producer: Any,
+        ignore_result: bool,
+        options: dict[str, Any],
     ) -> None:
-        producer = self._acquire_producer() if given is None else given
+        producer = self._acquire_producer() if caller_producer is None else caller_producer
         try:
             if not ignore_result:
                 self._app.backend.on_task_call(producer, task_id)
@@ -203,7 +221,7 @@ class FastSender:
             with producer.connection._reraise_as_library_errors():
                 raise
         finally:
-            if given is None:
+            if caller_producer is None:
                 producer.__exit__(None, None, None)
 
     def _acquire_producer(self) -> Any:
@@ -213,16 +231,16 @@ class FastSender:
             return self._app._acquire_producer(self._app.conf.broker_pool_acquire_timeout)
 
 
-def argument_mismatch(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+def describe_argument_mismatch(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
     """Return the reason why the arguments do not match the task's signature, or None if they match."""
     try:
-        _check_arguments(task, args, kwargs)
+        _check_arguments_against_signature(task, args, kwargs)
     except TypeError as error:
         return str(error)
     return None
 
 
-def _check_arguments(task: Any, args: Any, kwargs: Any) -> None:
+def _check_arguments_against_signature(task: Any, args: Any, kwargs: Any) -> None:
     if task.typing:
         check = getattr(task, "__header__", None)
         if check is not None:
@@ -233,7 +251,7 @@ def _check_and_prepare_call(
     task: Any, args: Any, kwargs: Any, shadow: str | None, options: dict[str, Any]
 ) -> tuple[Any, Any, str | None, dict[str, Any]]:
     """Check the arguments, and apply the task's shadow name and options, as `Task.apply_async` does."""
-    _check_arguments(task, args, kwargs)
+    _check_arguments_against_signature(task, args, kwargs)
     shadow = shadow or task.shadow_name(args, kwargs, options)
     options = {**task._get_exec_options(), **options}
     if task._dump_pydantic_arguments is not None and options.get("serializer") != "pickle":
@@ -250,25 +268,25 @@ class Router(stock.Router):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._default_queue = SettingReader(self.app, "task_default_queue")
-        self._by_task: Callable[[str, Any], dict[str, Any] | None] | None = (
+        self._default_queue = FastSettingReader(self.app, "task_default_queue")
+        self._route_from_policy: Callable[[str, Any], dict[str, Any] | None] | None = (
             getattr(self.routes[0], "route_from_policy", None) if len(self.routes) == 1 else None
         )
-        self._known: dict[str, tuple[Any, dict[str, Any]]] = {}
+        self._cached_routes: dict[str, tuple[Any, dict[str, Any]]] = {}
 
     def route(
         self, options: dict[str, Any], name: str, args: Any = (), kwargs: Any = None, task_type: Any = None
     ) -> dict[str, Any]:
         """Return the publishing options for a call, including its queue."""
-        by_task = self._by_task
-        if by_task is None or len(self.routes) != 1 or options.get("queue") is not None:
+        route_from_policy = self._route_from_policy
+        if route_from_policy is None or len(self.routes) != 1 or options.get("queue") is not None:
             routed: dict[str, Any] = super().route(options, name, args, kwargs, task_type)
             return routed
         policy = getattr(task_type, "policy", None)
-        known = self._known.get(name)
-        if known is None or known[0] is not policy:
-            known = self._known[name] = policy, by_task(name, task_type) or {}
-        route = dict(known[1])
+        cached = self._cached_routes.get(name)
+        if cached is None or cached[0] is not policy:
+            cached = self._cached_routes[name] = policy, route_from_policy(name, task_type) or {}
+        route = dict(cached[1])
         # As in Celery, a non-empty route without a queue leaves the choice of queue to the sender.
         queue = route.get("queue") if route else self._default_queue()
         if queue:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 
-class WatchedDict(dict[str, Any]):
+class ChangeNotifyingDict(dict[str, Any]):
     """A dict that calls a function after items are set. Its copies and pickles are plain dicts."""
 
     def __init__(self, items: Any = (), on_change: Callable[[], None] = lambda: None) -> None:
@@ -30,7 +30,7 @@ class WatchedDict(dict[str, Any]):
         return dict, (dict(self),)
 
 
-def watch_assignments(conf: Any, on_change: Callable[[], None]) -> None:
+def call_on_setting_change(conf: Any, on_change: Callable[[], None]) -> None:
     """Call a function after each assignment to the settings of a configured app."""
     # An assignment to `conf.changes` would create a setting of that name.
-    conf.maps[0] = vars(conf)["changes"] = WatchedDict(conf.changes, on_change)
+    conf.maps[0] = vars(conf)["changes"] = ChangeNotifyingDict(conf.changes, on_change)

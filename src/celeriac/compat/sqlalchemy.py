@@ -9,10 +9,12 @@ from sqlalchemy.orm import SessionTransaction
 from sqlalchemy.util import await_only, greenlet_spawn
 
 #: A plain function that runs under `greenlet_spawn` can wait for a coroutine with `await_only`.
-__all__ = ["await_only", "greenlet_spawn", "is_autocommit", "transaction_connection"]
+__all__ = ["await_only", "existing_connection_of_transaction", "greenlet_spawn", "is_autocommit"]
 
 
-def transaction_connection(transaction: SessionTransaction, bind: Engine | Connection) -> Connection | None:
+def existing_connection_of_transaction(
+    transaction: SessionTransaction, bind: Engine | Connection
+) -> Connection | None:
     """Return the connection that a session's transaction has on `bind`. `Session.connection` would open one."""
     entry = transaction._connections.get(bind)
     return None if entry is None else entry[0]

@@ -91,7 +91,7 @@ class Channel(VirtualChannel, stock.Channel):
             return True
         return "RedrivePolicy" in response.get("Attributes", {})
 
-    def unwrap_body(self, body: Any) -> bytes:
+    def decode_optional_base64_body(self, body: Any) -> bytes:
         """Return a message's body without kombu's optional outer base64 encoding."""
         raw: bytes = body.encode() if isinstance(body, str) else body
         decoded: bytes = self._optional_b64_decode(raw)

@@ -21,7 +21,7 @@ from celery.worker import state, strategy
 from celery.worker.request import create_request_cls
 from kombu.utils.imports import symbol_by_name
 
-from celeriac.compat.sources import may_be_fast
+from celeriac.compat.source_digests import is_fast_path_enabled
 from celeriac.compat.tracer import build_fast_tracer
 
 #: Celery 5.6 and 5.7 differ in how they handle ETA tasks, which never use the fast path.
@@ -32,13 +32,13 @@ COPIED = {
 }
 
 
-def direct_ack_handler_options(consumer: Any) -> dict[str, Any]:
+def task_handler_options_for_direct_acks(consumer: Any) -> dict[str, Any]:
     """Return options for `create_task_handler` that pass a message's ack and reject directly to strategies.
 
     Celery normally wraps both in promises for every message. They are needed only while it restores a reduced
     prefetch count.
     """
-    if not (may_be_fast("strategy", COPIED) and consumer._maximum_prefetch_restored):
+    if not (is_fast_path_enabled("strategy", COPIED) and consumer._maximum_prefetch_restored):
         return {}
     return {"promise": lambda call_soon, settle, on_error: settle[0]}
 
@@ -51,7 +51,9 @@ def build_fast_message_handler(
     The pool must accept in-memory bodies. The handler accepts protocol 2 messages that have no ETA, stamps or rate
     limit, and returns whether it handled the message.
     """
-    if not getattr(consumer.pool, "body_can_be_buffer", False) or not may_be_fast("strategy", COPIED):
+    if not getattr(consumer.pool, "body_can_be_buffer", False) or not is_fast_path_enabled(
+        "strategy", COPIED
+    ):
         return None
     eventer, hostname = consumer.event_dispatcher, consumer.hostname
     connection_errors = consumer.connection_errors
@@ -60,7 +62,7 @@ def build_fast_message_handler(
     is_utc = app.uses_utc_timezone()
     is_logged = strategy.logger.isEnabledFor(logging.INFO)
 
-    def has_task_listeners() -> bool:
+    def are_task_events_enabled() -> bool:
         # Check every time, because `celery control enable_events` can enable task events at runtime.
         return bool(
             eventer
@@ -69,7 +71,7 @@ def build_fast_message_handler(
             and task.send_events
         )
 
-    traced = build_fast_tracer(task, app, has_task_listeners)
+    tracer = build_fast_tracer(task, app, are_task_events_enabled)
     request_class = create_request_cls(
         symbol_by_name(task.Request),
         task,
@@ -77,11 +79,11 @@ def build_fast_message_handler(
         hostname,
         eventer,
         task_ready=state.task_ready if app.conf.worker_deduplicate_successful_tasks else _on_request_finished,
-        trace=traced,
+        trace=tracer,
         app=app,
     )
     if type(consumer.pool) is SoloPool and not strategy.logger.isEnabledFor(logging.DEBUG):
-        request_class = _inline_request_class(request_class, traced)
+        request_class = _build_inline_request_class(request_class, tracer)
 
     def handle_message(message: Any, ack: Any, reject: Any, callbacks: Any) -> bool:
         headers, payload = message.headers, message.payload
@@ -105,19 +107,19 @@ def build_fast_message_handler(
             utc=is_utc,
         )
         if is_logged:
-            about = {
+            log_fields = {
                 "id": request.id,
                 "name": request.name,
                 "args": request.argsrepr,
                 "kwargs": request.kwargsrepr,
                 "eta": None,
             }
-            strategy.logger.info(trace.LOG_RECEIVED, about, extra={"data": about})
+            strategy.logger.info(trace.LOG_RECEIVED, log_fields, extra={"data": log_fields})
         if (request.expires or request.id in state.revoked) and request.revoked():
             return True
         if signals.task_received.receivers:
             signals.task_received.send(sender=consumer, request=request)
-        if has_task_listeners():
+        if are_task_events_enabled():
             eventer.send(
                 "task-received",
                 uuid=request.id,
@@ -139,19 +141,19 @@ def build_fast_message_handler(
     return handle_message
 
 
-def _inline_request_class(request_class: Any, traced: Any) -> Any:
+def _build_inline_request_class(request_class: Any, tracer: Any) -> Any:
     """Return a request class that runs tasks immediately in this thread. Like `solo`, it ignores time limits."""
     pid = os.getpid()
 
-    class Request(request_class):
+    class InlineRequest(request_class):
         def execute_using_pool(self, pool: Any, **_: Any) -> None:
             task_id = self.id
             if (self._expires or task_id in state.revoked) and self.revoked():
                 raise TaskRevokedError(task_id)
             run = (self._type, task_id, self._request_dict, self._body, None, None)
-            apply_target(traced, run, callback=self.on_success, accept_callback=self.on_accepted, pid=pid)
+            apply_target(tracer, run, callback=self.on_success, accept_callback=self.on_accepted, pid=pid)
 
-    return Request
+    return InlineRequest
 
 
 def _on_request_finished(request: Any, successful: bool = False) -> None:

@@ -6,7 +6,7 @@ import multiprocessing.process
 from typing import Any
 
 
-def use_standard_authkey(process: Any) -> None:
+def convert_authkey_to_stdlib_class(process: Any) -> None:
     """Replace billiard's key class, which the "spawn" and "forkserver" methods of `multiprocessing` cannot pickle."""
     standard_module: Any = multiprocessing.process
     process._config["authkey"] = standard_module.AuthenticationString(process.authkey)

@@ -24,9 +24,9 @@ from celery.utils.threads import _LocalStack
 from kombu.exceptions import EncodeError, OperationalError
 from kombu.utils.encoding import safe_repr
 
-from celeriac.compat.reprs import describe_value
-from celeriac.compat.retries import trace_info_class
-from celeriac.compat.sources import may_be_fast
+from celeriac.compat.reprs import fast_saferepr
+from celeriac.compat.retries import select_trace_info_class
+from celeriac.compat.source_digests import is_fast_path_enabled
 
 COPIED = {
     "celery.app.trace:build_tracer": ("bcc8fd527261",),
@@ -40,7 +40,7 @@ COPIED = {
     "celery.app.task:Context._get_custom_headers": ("7d7de387cbb7",),
 }
 #: The standard request fields. Any other field is a custom header.
-_KNOWN = frozenset({*vars(Context), "lang", "task", "argsrepr", "kwargsrepr", "compression"})
+_STANDARD_FIELDS = frozenset({*vars(Context), "lang", "task", "argsrepr", "kwargsrepr", "compression"})
 #: The code object of Celery's tracers, used to detect a replaced tracer.
 _TRACER = next(
     (
@@ -57,37 +57,43 @@ _HOOKS = ("before_start", "on_success", "after_return")
 Trace = Callable[[str, str, dict[str, Any], Any, Any, Any], tuple[int, Any, float | None]]
 
 
-def build_fast_tracer(task: Any, app: Any, tells: Callable[[], bool]) -> Trace:
+def build_fast_tracer(task: Any, app: Any, are_events_enabled: Callable[[], bool]) -> Trace:
     """Return a function that runs a decoded task and stores its outcome, using the fast tracer if possible.
 
-    `tells` returns whether task events are enabled, in which case the return value must be formatted.
+    `are_events_enabled` returns whether task events are enabled, in which case the return value must be formatted.
     """
-    celerys: Trace = trace.fast_trace_task if app.use_fast_trace_task else trace.trace_task_ret
-    if not may_be_fast("tracer", COPIED) or _needs_stock_tracer(task, app):
-        return celerys
+    stock_tracer: Trace = trace.fast_trace_task if app.use_fast_trace_task else trace.trace_task_ret
+    if not is_fast_path_enabled("tracer", COPIED) or _needs_stock_tracer(task, app):
+        return stock_tracer
     trace_task, thread, tasks = (
-        _build_tracer(task, tells),
+        _build_minimal_tracer(task, are_events_enabled),
         _task_stack._local.__ident_func__,
         _task_stack._local.__storage__,
     )
 
-    def trace_fast_or_stock(
+    def run_with_fast_or_stock_tracer(
         name: str, task_id: str, request: dict[str, Any], body: Any, kind: Any, encoding: Any
     ) -> tuple[int, Any, float | None]:
         # A monitoring agent may have patched the tracer.
         if getattr(task.__trace__, "__code__", None) is not _TRACER or thread() in tasks:
-            return celerys(name, task_id, request, body, kind, encoding)
+            return stock_tracer(name, task_id, request, body, kind, encoding)
         return trace_task(name, task_id, request, *body)
 
-    return trace_fast_or_stock
+    return run_with_fast_or_stock_tracer
 
 
-def _build_tracer(task: Any, tells: Callable[[], bool]) -> Callable[..., tuple[int, Any, float | None]]:
+def _build_minimal_tracer(
+    task: Any, are_events_enabled: Callable[[], bool]
+) -> Callable[..., tuple[int, Any, float | None]]:
     run, monotonic = task.run, time.monotonic
     # Access the per-thread stacks directly, because Celery's push and pop take ten times as long.
     thread = _task_stack._local.__ident_func__
     tasks, requests = _task_stack._local.__storage__, task.request_stack._local.__storage__
-    before, after, well = signals.task_prerun, signals.task_postrun, signals.task_success
+    prerun_signal, postrun_signal, success_signal = (
+        signals.task_prerun,
+        signals.task_postrun,
+        signals.task_success,
+    )
     is_logged = trace.logger.isEnabledFor(logging.INFO)
 
     def trace_task(  # as in Celery: stack inspection finds a running task by this name and `uuid`
@@ -98,56 +104,60 @@ def _build_tracer(task: Any, tells: Callable[[], bool]) -> Callable[..., tuple[i
         kwargs: Any,
         canvas: dict[str, Any] | None,
     ) -> tuple[int, Any, float | None]:
-        here = thread()
-        began = monotonic()
-        context = _build_context(request, args, kwargs, canvas)
+        thread_id = thread()
+        started_at = monotonic()
+        context = _build_request_context(request, args, kwargs, canvas)
         state = returned = None
-        called = {"sender": task, "task_id": uuid, "task": task, "args": args, "kwargs": kwargs}
+        signal_arguments = {"sender": task, "task_id": uuid, "task": task, "args": args, "kwargs": kwargs}
         try:
             try:
-                tasks[here], requests[here] = {"stack": [task]}, {"stack": [context]}
-                if before.receivers:
-                    before.send(**called)
+                tasks[thread_id], requests[thread_id] = {"stack": [task]}, {"stack": [context]}
+                if prerun_signal.receivers:
+                    prerun_signal.send(**signal_arguments)
                 failures: Any = Exception  # the errors that count as a failure of the task itself
                 try:
                     returned = run(*args, **kwargs)
                     state = states.SUCCESS
                     if context.callbacks or context.chain:
                         failures = (EncodeError, OperationalError)
-                        _send_successors(task, context, returned)
+                        _send_callbacks_and_next_chain_step(task, context, returned)
                     failures = EncodeError
                     task.backend.mark_as_done(uuid, returned, context, _should_store_result(task, request))
                 except failures as error:
-                    ended, exc_info = _handle_exception(task, context, error)
-                    state, returned = ended.state, ended.retval
+                    trace_info, exc_info = _handle_task_exception(task, context, error)
+                    state, returned = trace_info.state, trace_info.retval
                     return 1, exc_info, None
-                runtime = monotonic() - began
-                if well.receivers:
-                    well.send(sender=task, result=returned, runtime=runtime)
-                text = describe_value(returned, task.resultrepr_maxsize) if is_logged or tells() else None
+                runtime = monotonic() - started_at
+                if success_signal.receivers:
+                    success_signal.send(sender=task, result=returned, runtime=runtime)
+                text = (
+                    fast_saferepr(returned, task.resultrepr_maxsize)
+                    if is_logged or are_events_enabled()
+                    else None
+                )
                 if is_logged:
                     _log_success(context, name, text, runtime)
                 return 0, text, runtime
             finally:
                 try:
-                    if after.receivers:
-                        after.send(**called, retval=returned, state=state)
+                    if postrun_signal.receivers:
+                        postrun_signal.send(**signal_arguments, retval=returned, state=state)
                 finally:
-                    tasks.pop(here, None)
-                    requests.pop(here, None)
+                    tasks.pop(thread_id, None)
+                    requests.pop(thread_id, None)
         except (MemoryError, Reject):
             raise
         except Exception as error:
             # The outcome could not be stored.
             trace._signal_internal_error(task, uuid, args, kwargs, request, error)
             exc_info = trace.report_internal_error(task, error)
-            _handle_exception(task, context, error)
+            _handle_task_exception(task, context, error)
             return 1, exc_info, None
 
     return trace_task
 
 
-def _send_successors(task: Any, context: Any, returned: Any) -> None:
+def _send_callbacks_and_next_chain_step(task: Any, context: Any, returned: Any) -> None:
     """Send a task's callbacks and the next step of its chain, using the nested function of Celery's tracer."""
     cells = dict(zip(task.__trace__.__code__.co_freevars, task.__trace__.__closure__, strict=True))
     inherits = cells["inherit_parent_priority"].cell_contents
@@ -166,7 +176,7 @@ def _should_store_result(task: Any, request: dict[str, Any]) -> bool:
     return not (task.ignore_result if is_ignored is None else is_ignored)
 
 
-def _handle_exception(task: Any, context: Context, error: Exception) -> tuple[Any, Any]:
+def _handle_task_exception(task: Any, context: Context, error: Exception) -> tuple[Any, Any]:
     """Handle a task's exception. Call this inside the `except` block.
 
     Returns:
@@ -174,15 +184,15 @@ def _handle_exception(task: Any, context: Context, error: Exception) -> tuple[An
     """
     if isinstance(error, Reject | Ignore):
         is_rejected = isinstance(error, Reject)
-        ended = trace.TraceInfo(states.REJECTED if is_rejected else states.IGNORED, error)
+        trace_info = trace.TraceInfo(states.REJECTED if is_rejected else states.IGNORED, error)
         exc_info = ExceptionInfo(internal=True)
-        (ended.handle_reject if is_rejected else ended.handle_ignore)(task, context)
+        (trace_info.handle_reject if is_rejected else trace_info.handle_ignore)(task, context)
     else:
         is_retry = isinstance(error, Retry)
-        ended = trace_info_class()(states.RETRY if is_retry else states.FAILURE, error)
-        exc_info = ended.handle_error_state(task, context, call_errbacks=not is_retry)
+        trace_info = select_trace_info_class()(states.RETRY if is_retry else states.FAILURE, error)
+        exc_info = trace_info.handle_error_state(task, context, call_errbacks=not is_retry)
     trace.traceback_clear(error)
-    return ended, exc_info
+    return trace_info, exc_info
 
 
 def _needs_stock_tracer(task: Any, app: Any) -> bool:
@@ -200,7 +210,9 @@ def _needs_stock_tracer(task: Any, app: Any) -> bool:
     )
 
 
-def _build_context(request: dict[str, Any], args: Any, kwargs: Any, canvas: dict[str, Any] | None) -> Context:
+def _build_request_context(
+    request: dict[str, Any], args: Any, kwargs: Any, canvas: dict[str, Any] | None
+) -> Context:
     """Build the context that the task sees as `self.request`."""
     context = Context.__new__(Context)
     fields = vars(context)
@@ -211,8 +223,10 @@ def _build_context(request: dict[str, Any], args: Any, kwargs: Any, canvas: dict
     fields["is_eager"] = fields["called_directly"] = False
     fields["_protected"] = 1  # a nested call of the task gets its own request
     if fields.get("headers") is None:
-        own = request.keys() - _KNOWN
-        fields["headers"] = {name: request[name] for name in request if name in own} if own else None
+        custom_names = request.keys() - _STANDARD_FIELDS
+        fields["headers"] = (
+            {name: request[name] for name in request if name in custom_names} if custom_names else None
+        )
     limits = request.get("timelimit")
     if limits:
         fields["time_limit"], fields["soft_time_limit"] = limits

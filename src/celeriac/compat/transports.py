@@ -7,10 +7,10 @@ from typing import Any
 
 from kombu.transport import virtual
 
-from celeriac.compat.json import FastJsonMixin
+from celeriac.compat.json import FastJsonDecodeMixin
 
 
-class Message(FastJsonMixin, virtual.Message):
+class Message(FastJsonDecodeMixin, virtual.Message):
     """kombu's message, with faster JSON decoding."""
 
 
@@ -34,7 +34,7 @@ class Channel(virtual.Channel):
         return list(self._consumers)
 
     @property
-    def held(self) -> Any:
+    def existing_qos(self) -> Any:
         """The channel's QoS, or None before anything is consumed. Reading `qos` would create one."""
         return self._qos
 
@@ -47,7 +47,7 @@ class QoS(virtual.QoS):
         self._on_collect.cancel()
 
 
-def consumer_callback(connection: Any, queue: str) -> Callable[[Any], None] | None:
+def consumer_callback_for_queue(connection: Any, queue: str) -> Callable[[Any], None] | None:
     """Return a connection's callback for a queue's messages, or None if the queue is no longer consumed."""
     consumer: Callable[[Any], None] | None = connection._callbacks.get(queue)
     return consumer

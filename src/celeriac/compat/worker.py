@@ -34,7 +34,7 @@ class Request(CeleryRequest):
         self.on_revoked(is_expired=expired)
         super()._announce_revoked(reason, terminated, signum, expired)
 
-    def has_succeeded(self) -> bool:
+    def has_stored_success(self) -> bool:
         """Return whether the task stored a success before its process died. Always False on Celery 5.6."""
         was_stored = getattr(self, "_success_was_stored", None)
         return was_stored is not None and bool(was_stored())
@@ -45,21 +45,21 @@ class Request(CeleryRequest):
         # Celery 5.6 has one setting for failures and timeouts.
         return not getattr(task, "acks_on_timeout", getattr(task, "acks_on_failure_or_timeout", True))
 
-    def is_retried_when_lost(self) -> bool:
+    def is_retried_when_worker_lost(self) -> bool:
         """Return whether Celery itself retries the task after a worker crash (`retry_on_worker_lost`)."""
         limit = self.task.max_retries
-        is_asked = getattr(self.task, "retry_on_worker_lost", False)  # new in Celery 5.7
-        return bool(is_asked) and (limit is None or self._context.retries < limit)
+        is_enabled = getattr(self.task, "retry_on_worker_lost", False)  # new in Celery 5.7
+        return bool(is_enabled) and (limit is None or self._context.retries < limit)
 
 
-class FixedPrefetch:
+class FixedPrefetchMixin:
     """Mixin for consumer classes that prevents Celery from changing the prefetch count."""
 
     def _update_prefetch_count(self, index: int = 0) -> None:
         """Do nothing. Celery calls this when the pool size has changed by `index`."""
 
 
-def adjust_prefetch(consumer: Any, slots: int) -> None:
+def adjust_prefetch_after_pool_resize(consumer: Any, slots: int) -> None:
     """Adjust the prefetch count after the pool size has changed by `slots`, as Celery does when it resizes."""
     consumer._update_prefetch_count(slots)
 
@@ -81,12 +81,12 @@ def signal_receivers(signal: Any) -> list[object]:
     return [receiver for receiver in receivers if receiver is not None]
 
 
-def exit_by_signal(signum: int, frame: FrameType | None) -> None:
+def exit_like_prefork_child_on_signal(signum: int, frame: FrameType | None) -> None:
     """Exit as a prefork child does on a signal, with a SystemExit that Celery's tracer does not catch."""
     common._shutdown_cleanup(signum, frame)
 
 
-def allow_nested_shutdown_signals() -> None:
+def make_shutdown_signal_lock_reentrant() -> None:
     """Keep a second SIGTERM from deadlocking the handler of the first.
 
     Celery's handler sends `worker_shutting_down`, which takes a non-reentrant lock if it has receivers. Two signals

@@ -39,13 +39,13 @@ def asgi(
     from celeriac.console.application import build_application
     from celeriac.plan import Plan, read_plan
 
-    read = plan if isinstance(plan, Plan) else read_plan(plan)
+    loaded_plan = plan if isinstance(plan, Plan) else read_plan(plan)
 
     def load_celery_app() -> Any:
         if app is None:
             from celeriac.app import load_app
 
-            return load_app(read)
+            return load_app(loaded_plan)
         return app() if callable(app) and not hasattr(app, "tasks") else app
 
-    return build_application(read, load_celery_app, who)
+    return build_application(loaded_plan, load_celery_app, who)

@@ -24,8 +24,8 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
 from celeriac.console import menu, openapi
-from celeriac.console.context import ConsoleContext, page_deadline
-from celeriac.console.deadline import RequestRunner
+from celeriac.console.context import ConsoleContext, limit_page_read_time
+from celeriac.console.deadline import TimeLimitedHandlerRunner
 from celeriac.console.errors import (
     error_as_json,
     has_json_body,
@@ -35,7 +35,7 @@ from celeriac.console.errors import (
     wants_json,
 )
 from celeriac.console.guard import CSRF_COOKIE, AccessMiddleware
-from celeriac.console.page import Action, ActionResult, Page, PageRequest
+from celeriac.console.page import ActionResult, ActionRoute, PageRequest, PageRoute
 from celeriac.console.pages import SECTIONS
 from celeriac.console.rendering import STATIC, jinja_environment
 from celeriac.console.users import SESSION_USER, Authenticator
@@ -43,7 +43,7 @@ from celeriac.control.acting import acting_as, audited_action
 from celeriac.errors import CeleriacError, ConsoleError, NotAllowed
 from celeriac.origin import install_command
 from celeriac.plan import Console, Plan
-from celeriac.redaction import as_json
+from celeriac.redaction import to_redacted_json
 
 Handler = Callable[[Request], Awaitable[Response]]
 
@@ -58,18 +58,18 @@ _FORM_MAX_BYTES = 4 * 1024 * 1024
 _CLIENT_PACKAGES = frozenset({"redis", "amqp", "sqlalchemy", "sqlite3", "psycopg", "psycopg2", "botocore"})
 
 
-class _NameConvertor(PathConvertor):
+class _SlashAllowingPathConvertor(PathConvertor):
     """A task id or other name. It may contain slashes, which servers decode before routing."""
 
     regex = "(?s:.+)"
 
 
-register_url_convertor("celeriac_name", _NameConvertor())
+register_url_convertor("celeriac_name", _SlashAllowingPathConvertor())
 
 
 def build_application(plan: Plan, load: Callable[[], Celery], who: Authenticator | None) -> Starlette:
     """Return the console for a plan. `load` returns the Celery app. See `celeriac.console.asgi` for `who`."""
-    site = RequestHandlers(ConsoleContext(plan, load))
+    site = RequestHandlerFactory(ConsoleContext(plan, load))
     routes = [
         *(
             _build_route(page.path, site.make_page_handler(page), "GET")
@@ -96,7 +96,7 @@ def build_application(plan: Plan, load: Callable[[], Celery], who: Authenticator
         return Response(json.dumps(document), media_type="application/json")
 
     console = plan.console or Console()
-    sign_in_routes, sessions = _sign_in_routes(console) if who is None else ([], [])
+    sign_in_routes, sessions = _build_oidc_routes_and_middleware(console) if who is None else ([], [])
     app = Starlette(
         routes=[
             *sign_in_routes,
@@ -116,7 +116,7 @@ def _build_route(path: str, handler: Handler, method: str) -> Route:
     return Route(path.replace("}", ":celeriac_name}"), handler, methods=[method])
 
 
-def _sign_in_routes(console: Console) -> tuple[list[Route], list[Middleware]]:
+def _build_oidc_routes_and_middleware(console: Console) -> tuple[list[Route], list[Middleware]]:
     """Return the routes and the session middleware for OpenID Connect, if it is configured."""
     if console.oidc is None or not console.oidc.issuer:
         return [], []
@@ -131,19 +131,19 @@ def _sign_in_routes(console: Console) -> tuple[list[Route], list[Middleware]]:
     return OidcSignIn(console, console.oidc).routes, [session_middleware(console.oidc)]
 
 
-class RequestHandlers:
+class RequestHandlerFactory:
     """Creates the Starlette request handlers for the console's pages and actions."""
 
     def __init__(self, context: ConsoleContext) -> None:
         self.context = context
         self._templates = jinja_environment()
-        self._runner = RequestRunner()
+        self._runner = TimeLimitedHandlerRunner()
 
     def close(self) -> None:
         """Close all connections."""
         self.context.close()
 
-    def make_page_handler(self, page: Page) -> Handler:
+    def make_page_handler(self, page: PageRoute) -> Handler:
         """Return the GET handler of a page."""
 
         async def handle_get(request: Request) -> Response:
@@ -156,12 +156,12 @@ class RequestHandlers:
 
         return handle_get
 
-    def make_action_handler(self, action: Action) -> Handler:
+    def make_action_handler(self, action: ActionRoute) -> Handler:
         """Return the POST handler of an action."""
 
         async def handle_post(request: Request) -> Response:
             try:
-                body = await _read_body(request)
+                body = await _read_size_limited_body(request)
                 return await self._runner.run_with_timeout(
                     f"POST {action.path}", lambda: self._perform_action(request, action, body), is_action=True
                 )
@@ -181,9 +181,9 @@ class RequestHandlers:
             with audited_action(self.context.plan, permission, path.format_map(request.path)):
                 pass  # Entering the block raises NotAllowed and records the attempt.
 
-    def _render_page(self, http: Request, page: Page) -> Response:
+    def _render_page(self, http: Request, page: PageRoute) -> Response:
         request = _build_page_request(http)
-        with acting_as(request.actor), page_deadline(), _convert_client_errors():
+        with acting_as(request.actor), limit_page_read_time(), _convert_broker_and_database_errors():
             self._authorize(request, page.permission, page.path)
             if page.query:
                 _reject_unknown_parameters(request.query, page.query)
@@ -193,7 +193,7 @@ class RequestHandlers:
         if wants_json(http.headers):
             return _json_response(view.data, view.status)
         html = self._templates.get_template(page.template).render(
-            **self._layout_variables(http, page),
+            **self._layout_template_variables(http, page),
             data=view.data,
             request=request,
             may=request.actor.allows,
@@ -204,14 +204,14 @@ class RequestHandlers:
             response.delete_cookie(_FLASH_COOKIE, path="/")
         return response
 
-    def _perform_action(self, http: Request, action: Action, body: bytes) -> Response:
+    def _perform_action(self, http: Request, action: ActionRoute, body: bytes) -> Response:
         request = _build_page_request(http)
         is_api = is_api_client(http.headers)
         if is_api and request.actor.via == "console":
             request = request._replace(actor=request.actor._replace(via="api"))
-        with acting_as(request.actor), _convert_client_errors():
+        with acting_as(request.actor), _convert_broker_and_database_errors():
             self._authorize(request, action.permission, action.path)
-            form = _parse_form(body, is_json=has_json_body(http.headers))
+            form = _parse_form_or_json_body(body, is_json=has_json_body(http.headers))
             token = form.pop("csrf", "").encode("utf-8", "replace")
             expected = http.cookies.get(CSRF_COOKIE, "").encode("utf-8", "replace")
             if not has_json_body(http.headers) and not (expected and hmac.compare_digest(token, expected)):
@@ -234,15 +234,17 @@ class RequestHandlers:
             )
         return _redirect_after_action(result, request.root)
 
-    def _error_response(self, http: Request, error: CeleriacError, page: Page | None = None) -> Response:
+    def _error_response(self, http: Request, error: CeleriacError, page: PageRoute | None = None) -> Response:
         status = http_status_for_error(error)
         if is_api_client(http.headers):
             return _json_response(error_as_json(error), status)
         # After an outage, the page recovers by itself.
-        layout = self._layout_variables(http, page if status == HTTPStatus.SERVICE_UNAVAILABLE else None)
+        layout = self._layout_template_variables(
+            http, page if status == HTTPStatus.SERVICE_UNAVAILABLE else None
+        )
         return HTMLResponse(self._templates.get_template("error.html").render(**layout, error=error), status)
 
-    def _layout_variables(self, http: Request, page: Page | None) -> dict[str, Any]:
+    def _layout_template_variables(self, http: Request, page: PageRoute | None) -> dict[str, Any]:
         """Return the variables of layout.html."""
         return {
             "plan": self.context.plan,
@@ -272,7 +274,7 @@ class _StaticAssets(StaticFiles):
 
 
 @contextmanager
-def _convert_client_errors() -> Iterator[None]:
+def _convert_broker_and_database_errors() -> Iterator[None]:
     """Convert the errors of broker and database clients, so that an outage is not reported as a crash."""
     try:
         yield
@@ -320,7 +322,7 @@ def _reject_unknown_parameters(
             )
 
 
-async def _read_body(http: Request) -> bytes:
+async def _read_size_limited_body(http: Request) -> bytes:
     body = bytearray()
     async for chunk in http.stream():
         body += chunk
@@ -333,7 +335,7 @@ async def _read_body(http: Request) -> bytes:
     return bytes(body)
 
 
-def _parse_form(body: bytes, *, is_json: bool) -> dict[str, str]:
+def _parse_form_or_json_body(body: bytes, *, is_json: bool) -> dict[str, str]:
     """Parse a form or a JSON object into strings. Null is treated as a missing field."""
     fields: Any = None
     try:
@@ -360,7 +362,7 @@ def _parse_form(body: bytes, *, is_json: bool) -> dict[str, str]:
 
 def _json_response(document: Any, status: int = 200) -> Response:
     plain = msgspec.to_builtins(document, enc_hook=str, str_keys=True)
-    return Response(as_json(plain), status, media_type="application/json")
+    return Response(to_redacted_json(plain), status, media_type="application/json")
 
 
 def _redirect_after_action(result: ActionResult, root: str) -> Response:

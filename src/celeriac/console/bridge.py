@@ -21,7 +21,7 @@ class BridgeResponse(NamedTuple):
     body: bytes
 
 
-class WsgiBridge:
+class WsgiToAsgiBridge:
     """Lets synchronous code in any thread send requests to an ASGI application."""
 
     def __init__(self, app: Starlette) -> None:
@@ -61,9 +61,9 @@ class WsgiBridge:
             "server": None,
             "state": dict(state or {}),
         }
-        return asyncio.run_coroutine_threadsafe(self._call_asgi_app(scope, body), self._event_loop()).result(
-            _TIMEOUT_S
-        )
+        return asyncio.run_coroutine_threadsafe(
+            self._call_asgi_app(scope, body), self._get_or_start_event_loop()
+        ).result(_TIMEOUT_S)
 
     async def _call_asgi_app(self, scope: dict[str, Any], body: bytes) -> BridgeResponse:
         status, headers, chunks = 500, list[tuple[str, str]](), list[bytes]()
@@ -89,7 +89,7 @@ class WsgiBridge:
         await self._app(scope, receive, send)
         return BridgeResponse(status, headers, b"".join(chunks))
 
-    def _event_loop(self) -> asyncio.AbstractEventLoop:
+    def _get_or_start_event_loop(self) -> asyncio.AbstractEventLoop:
         """Return this process's event loop. Servers may fork after loading the application."""
         with self._lock:
             if self._loop is None or self._pid != os.getpid():

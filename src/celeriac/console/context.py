@@ -13,7 +13,7 @@ from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from celery import Celery
 
-from celeriac.console.trends import QueueTrends
+from celeriac.console.trends import QueueDrainEstimator
 from celeriac.control.acting import Actor
 from celeriac.control.letters import DeadLetterService
 from celeriac.control.operations import BulkOperationService
@@ -60,7 +60,7 @@ class _CacheEntry:
         self.previous = previous
         self.finished_at: float | None = None
 
-    def perform_read(self, read: Callable[[], Any]) -> None:
+    def read_and_store_result(self, read: Callable[[], Any]) -> None:
         try:
             value = read()
         except BaseException as error:
@@ -81,12 +81,12 @@ class ConsoleContext:
 
     def __init__(self, plan: Plan, load: Callable[[], Celery]) -> None:
         self.plan = plan
-        self.trends = QueueTrends()
+        self.trends = QueueDrainEstimator()
         self._load = load
         self._app_lock = threading.Lock()
         self._cache_lock = threading.Lock()
         self._cache: dict[Hashable, _CacheEntry] = {}
-        self._seen_until: dict[Hashable, float] = {}
+        self._first_call_expiry: dict[Hashable, float] = {}
 
     @cached_property
     def _app(self) -> Celery:
@@ -151,7 +151,7 @@ class ConsoleContext:
             ttl_s: How long the result is reused.
             stale_s: While the result is being refreshed, return the previous one if it is no older than this.
         """
-        entry = self._start_or_reuse_read(key, read, ttl_s, stale_s)
+        entry = self._start_or_reuse_cached_read(key, read, ttl_s, stale_s)
         if _is_prefetching.get():
             return ReadResult(None, _NO_RESPONSE)
         previous = entry.previous
@@ -178,7 +178,7 @@ class ConsoleContext:
         finally:
             _is_prefetching.reset(token)
 
-    def _start_or_reuse_read(
+    def _start_or_reuse_cached_read(
         self, key: Hashable, read: Callable[[], Any], ttl_s: float, stale_s: float
     ) -> _CacheEntry:
         with self._cache_lock:
@@ -192,16 +192,20 @@ class ConsoleContext:
             is_usable = current is not None and current.future.exception() is None
             entry = self._cache[key] = _CacheEntry(max(ttl_s, stale_s), current if is_usable else None)
         # Not a pool: a read that hangs must not delay other reads or keep the process from exiting.
-        threading.Thread(target=entry.perform_read, args=(read,), daemon=True, name="console-read").start()
+        threading.Thread(
+            target=entry.read_and_store_result, args=(read,), daemon=True, name="console-read"
+        ).start()
         return entry
 
-    def is_first_in_period(self, key: Hashable, period_s: float) -> bool:
+    def is_first_call_in_period(self, key: Hashable, period_s: float) -> bool:
         """Return whether this is the first call with this key in the last `period_s` seconds."""
         now = time.monotonic()
         with self._cache_lock:
-            self._seen_until = {name: until for name, until in self._seen_until.items() if until > now}
-            is_new = key not in self._seen_until
-            self._seen_until.setdefault(key, now + period_s)
+            self._first_call_expiry = {
+                name: until for name, until in self._first_call_expiry.items() if until > now
+            }
+            is_new = key not in self._first_call_expiry
+            self._first_call_expiry.setdefault(key, now + period_s)
             return is_new
 
     def invalidate_cache(self) -> None:
@@ -217,7 +221,7 @@ class ConsoleContext:
 
 
 @contextmanager
-def page_deadline() -> Iterator[None]:
+def limit_page_read_time() -> Iterator[None]:
     """Limit the total time that the `cached_read` calls in this block may wait."""
     token = _page_deadline.set(time.monotonic() + PAGE_TIMEOUT_S)
     try:

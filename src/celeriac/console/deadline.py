@@ -20,7 +20,7 @@ REQUEST_TIMEOUT_S = 8.5
 _MAX_BLOCKED = 8
 
 
-class RequestRunner:
+class TimeLimitedHandlerRunner:
     """Runs each handler in its own thread, and stops waiting for it after `REQUEST_TIMEOUT_S`."""
 
     def __init__(self) -> None:
@@ -34,7 +34,7 @@ class RequestRunner:
         """
         self._blocked[route] = {thread for thread in self._blocked[route] if thread.is_alive()}
         if len(self._blocked[route]) >= _MAX_BLOCKED:
-            raise _timeout_error("Nothing was changed." if is_action else "")
+            raise _store_timeout_error("Nothing was changed." if is_action else "")
         future: Future[T] = Future()
         future.set_running_or_notify_cancel()
 
@@ -54,12 +54,12 @@ class RequestRunner:
             return waiting.result()
         waiting.cancel()
         self._blocked[route].add(thread)
-        raise _timeout_error(
+        raise _store_timeout_error(
             "The action may still complete. Check the audit log before repeating it." if is_action else ""
         )
 
 
-def _timeout_error(consequence: str) -> ConsoleError:
+def _store_timeout_error(consequence: str) -> ConsoleError:
     return ConsoleError(
         "CONSOLE-033",
         f"The broker or a database is not responding. {consequence}".strip(),

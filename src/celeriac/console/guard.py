@@ -14,7 +14,7 @@ from starlette.responses import PlainTextResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Send
 
 from celeriac.console.errors import plain_error_response
-from celeriac.console.users import Authenticator, Scope, Users
+from celeriac.console.users import Authenticator, Scope, UserAuthenticator
 from celeriac.control.acting import Actor
 from celeriac.errors import ConsoleError
 from celeriac.plan import Console
@@ -23,7 +23,7 @@ from celeriac.redaction import sanitize_line
 #: Every form repeats this cookie's value, which other sites cannot read.
 CSRF_COOKIE = "celeriac_csrf"
 #: These routes need no authentication.
-HEALTH = "/health"
+HEALTH_PATH = "/health"
 SIGN_IN, SIGN_IN_DONE, SIGN_OUT = "/signin", "/signin/done", "/signout"
 
 _LOCAL_NAMES = ("localhost", "127.0.0.1", "::1")
@@ -41,7 +41,7 @@ _SECURITY_HEADERS = {
 }
 
 
-def url_prefix(console: Console) -> str:
+def normalized_url_prefix(console: Console) -> str:
     """Return the configured prefix with a leading slash and no trailing slash, or an empty string."""
     return f"/{console.url_prefix.strip('/')}".rstrip("/")
 
@@ -51,11 +51,11 @@ class AccessMiddleware:
 
     def __init__(self, app: ASGIApp, console: Console, who: Authenticator | None = None) -> None:
         self._app = app
-        self._users = Users(console)
+        self._users = UserAuthenticator(console)
         self._who = who
         self._uses_oidc = who is None and self._users.uses_oidc
         self._hosts = frozenset(host.lower() for host in console.hosts)
-        self._prefix = url_prefix(console)
+        self._prefix = normalized_url_prefix(console)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one ASGI request."""
@@ -74,7 +74,7 @@ class AccessMiddleware:
         existing_token = cookie_parser("; ".join(headers.getlist("cookie"))).get(CSRF_COOKIE)
         token = existing_token or secrets.token_urlsafe(24)
 
-        async def send_with_headers(message: Message) -> None:
+        async def send_with_security_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
                 response_headers = MutableHeaders(scope=message)
                 response_headers.update(_SECURITY_HEADERS)
@@ -85,17 +85,17 @@ class AccessMiddleware:
                     )
             await send(message)
 
-        response, actor = self._check_access(scope, headers)
+        response, actor = self._authenticate_or_reject(scope, headers)
         if response is not None:
-            await response(scope, receive, send_with_headers)
+            await response(scope, receive, send_with_security_headers)
             return
         scope.setdefault("state", {}).update(actor=actor, csrf=token)
-        await self._app(scope, receive, send_with_headers)
+        await self._app(scope, receive, send_with_security_headers)
 
-    def _check_access(self, scope: Scope, headers: Headers) -> tuple[Response | None, Actor | None]:
-        if _path_without_prefix(scope) == HEALTH:
+    def _authenticate_or_reject(self, scope: Scope, headers: Headers) -> tuple[Response | None, Actor | None]:
+        if _path_without_prefix(scope) == HEALTH_PATH:
             return PlainTextResponse("ok\n"), None
-        if not self._accepts_host(headers.get("host", "")):
+        if not self._is_allowed_host(headers.get("host", "")):
             error = ConsoleError(
                 "CONSOLE-026",
                 f'The console does not accept the host name "{sanitize_line(headers.get("host", ""))}".',
@@ -117,9 +117,9 @@ class AccessMiddleware:
             return plain_error_response(headers, error, 403), None
         return None, actor
 
-    def _accepts_host(self, host: str) -> bool:
+    def _is_allowed_host(self, host: str) -> bool:
         """Return whether a Host header is allowed. Without a login, only local names are, to prevent DNS rebinding."""
-        name = _hostname(f"//{host}") if len(host) < 256 and not set(host) & set("/?#@\\ ") else ""
+        name = _hostname_of_url(f"//{host}") if len(host) < 256 and not set(host) & set("/?#@\\ ") else ""
         if self._hosts:
             return name in self._hosts or name in _LOCAL_NAMES
         return bool(name) and (self._who is not None or self._users.requires_login or name in _LOCAL_NAMES)
@@ -133,7 +133,7 @@ class AccessMiddleware:
             return True
         # A proxy may have replaced the Host header with the console's internal address.
         own = {headers.get(name, "").lower() for name in ("host", "x-forwarded-host")} - {""}
-        return origin.partition("://")[2].lower() in own or _hostname(origin) in self._hosts
+        return origin.partition("://")[2].lower() in own or _hostname_of_url(origin) in self._hosts
 
     def _sign_in_required_response(self, scope: Scope, headers: Headers) -> Response:
         if self._uses_oidc and scope["method"] == "GET" and "text/html" in headers.get("accept", ""):
@@ -166,7 +166,7 @@ def _path_without_prefix(scope: Scope) -> str:
     return str(scope["path"].removeprefix(scope.get("root_path", "")))
 
 
-def _hostname(url: str) -> str:
+def _hostname_of_url(url: str) -> str:
     try:
         return urlsplit(url).hostname or ""
     except ValueError:

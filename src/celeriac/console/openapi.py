@@ -9,11 +9,11 @@ from typing import Any
 import msgspec
 
 from celeriac import __version__
-from celeriac.console.page import Action, ConsoleSection, Page
+from celeriac.console.page import ActionRoute, ConsoleSection, PageRoute
 
 PATH = "/openapi.json"
-_NAMED = re.compile(r"{(\w+)}")
-_ERROR = {
+_PATH_PARAMETER = re.compile(r"{(\w+)}")
+_ERROR_SCHEMA = {
     "type": "object",
     "properties": {
         "error": {
@@ -29,7 +29,7 @@ _ERROR = {
         }
     },
 }
-_DONE = {
+_ACTION_RESULT_SCHEMA = {
     "type": "object",
     "properties": {
         "said": {"type": "string"},
@@ -41,8 +41,8 @@ _DONE = {
 
 def openapi_document(name: str, root: str, sections: Iterable[ConsoleSection]) -> dict[str, Any]:
     """Return the OpenAPI 3.1 document for the plan `name`, served under the path prefix `root`."""
-    every = list(sections)
-    pages = [page for section in every for page in section.pages]
+    all_sections = list(sections)
+    pages = [page for section in all_sections for page in section.pages]
     schemas, components = msgspec.json.schema_components(
         [page.data for page in pages], ref_template="#/components/schemas/{name}"
     )
@@ -50,7 +50,7 @@ def openapi_document(name: str, root: str, sections: Iterable[ConsoleSection]) -
         page.path: {"get": _describe_get_operation(page, schema)}
         for page, schema in zip(pages, schemas, strict=True)
     }
-    for section in every:
+    for section in all_sections:
         for action in section.actions:
             paths.setdefault(action.path, {})["post"] = _describe_post_operation(action)
     return {
@@ -59,7 +59,7 @@ def openapi_document(name: str, root: str, sections: Iterable[ConsoleSection]) -
         "servers": [{"url": root or "/"}],
         "paths": paths,
         "components": {
-            "schemas": {**components, "Error": _ERROR, "Done": _DONE},
+            "schemas": {**components, "Error": _ERROR_SCHEMA, "Done": _ACTION_RESULT_SCHEMA},
             "securitySchemes": {
                 "password": {"type": "http", "scheme": "basic"},
                 "token": {"type": "http", "scheme": "bearer"},
@@ -69,50 +69,53 @@ def openapi_document(name: str, root: str, sections: Iterable[ConsoleSection]) -
     }
 
 
-def _describe_get_operation(page: Page, schema: dict[str, Any]) -> dict[str, Any]:
+def _describe_get_operation(page: PageRoute, schema: dict[str, Any]) -> dict[str, Any]:
     query = [
         {"name": name, "in": "query", "description": text, "schema": {"type": "string"}}
         for name, text in page.query.items()
     ]
     return {
         "summary": page.summary,
-        "operationId": f"read{_operation_name(page.path)}",
-        "parameters": [*_path_parameters(page.path), *query],
-        "responses": _response_schemas(schema),
+        "operationId": f"read{_operation_id_suffix_from_path(page.path)}",
+        "parameters": [*_path_parameter_specs(page.path), *query],
+        "responses": _responses_by_status_code(schema),
     }
 
 
-def _describe_post_operation(action: Action) -> dict[str, Any]:
+def _describe_post_operation(action: ActionRoute) -> dict[str, Any]:
     fields = {name: {"description": text} for name, text in action.fields.items()}
     body = {"content": {"application/json": {"schema": {"type": "object", "properties": fields}}}}
     return {
         "summary": action.summary,
         "description": f'Requires the "{action.permission}" permission.' if action.permission else "",
-        "operationId": f"press{_operation_name(action.path)}",
-        "parameters": _path_parameters(action.path),
+        "operationId": f"press{_operation_id_suffix_from_path(action.path)}",
+        "parameters": _path_parameter_specs(action.path),
         "requestBody": body,
-        "responses": _response_schemas({"$ref": "#/components/schemas/Done"}),
+        "responses": _responses_by_status_code({"$ref": "#/components/schemas/Done"}),
     }
 
 
-def _response_schemas(schema: dict[str, Any]) -> dict[str, Any]:
-    refused = {
+def _responses_by_status_code(schema: dict[str, Any]) -> dict[str, Any]:
+    error_response = {
         "description": "The request is invalid, forbidden or not found.",
         "content": {"application/json": {"schema": {"$ref": "#/components/schemas/Error"}}},
     }
     return {
         "200": {"description": "Success.", "content": {"application/json": {"schema": schema}}},
-        "4XX": refused,
-        "503": {"description": "The broker or a database is unavailable.", "content": refused["content"]},
+        "4XX": error_response,
+        "503": {
+            "description": "The broker or a database is unavailable.",
+            "content": error_response["content"],
+        },
     }
 
 
-def _path_parameters(path: str) -> list[dict[str, Any]]:
+def _path_parameter_specs(path: str) -> list[dict[str, Any]]:
     return [
         {"name": name, "in": "path", "required": True, "schema": {"type": "string"}}
-        for name in _NAMED.findall(path)
+        for name in _PATH_PARAMETER.findall(path)
     ]
 
 
-def _operation_name(path: str) -> str:
+def _operation_id_suffix_from_path(path: str) -> str:
     return "".join(f"_{word}" for word in re.findall(r"\w+", path)) or "_overview"

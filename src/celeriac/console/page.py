@@ -18,7 +18,7 @@ from celeriac.errors import ConsoleError
 from celeriac.units import parse_duration
 
 #: The field that `PageRequest.requested_pause_end` reads.
-UNTIL = {
+PAUSE_UNTIL_FIELD = {
     "until": 'When the pause ends: a duration such as "2h" or a time such as "18:00". Omit it to pause indefinitely.'
 }
 _EPOCH_SECONDS = re.compile(r"\d{10}(?:\.\d+)?", re.ASCII)
@@ -97,7 +97,11 @@ class PageRequest(NamedTuple):
         text = (self.form.get(name) or self.query.get(name) or "").strip()
         if not text:
             return None
-        at = float(text) if _EPOCH_SECONDS.fullmatch(text) else parse_time(text, self.zone, direction=-1)
+        at = (
+            float(text)
+            if _EPOCH_SECONDS.fullmatch(text)
+            else parse_relative_or_absolute_time(text, self.zone, direction=-1)
+        )
         if at is None:
             raise ConsoleError(
                 "CONSOLE-019",
@@ -111,7 +115,7 @@ class PageRequest(NamedTuple):
         text = self.form.get(name, "").strip()
         if not text:
             return None
-        at = parse_time(text, self.zone, direction=1)
+        at = parse_relative_or_absolute_time(text, self.zone, direction=1)
         if at is None or at <= time.time():
             raise ConsoleError(
                 "CONSOLE-023",
@@ -122,7 +126,7 @@ class PageRequest(NamedTuple):
         return at
 
 
-def parse_time(text: str, zone: tzinfo | None, *, direction: int) -> float | None:
+def parse_relative_or_absolute_time(text: str, zone: tzinfo | None, *, direction: int) -> float | None:
     """Convert a duration, a time of day or an ISO date to epoch seconds. Return None if the text is invalid.
 
     Args:
@@ -173,7 +177,7 @@ class ActionResult(NamedTuple):
     data: Any = None
 
 
-class Page(NamedTuple):
+class PageRoute(NamedTuple):
     """A GET route.
 
     Attributes:
@@ -199,7 +203,7 @@ class Page(NamedTuple):
     permission: str | None = None
 
 
-class Action(NamedTuple):
+class ActionRoute(NamedTuple):
     """A POST route.
 
     Attributes:
@@ -220,5 +224,5 @@ class Action(NamedTuple):
 class ConsoleSection(NamedTuple):
     """The pages and actions of one module."""
 
-    pages: Sequence[Page]
-    actions: Sequence[Action] = ()
+    pages: Sequence[PageRoute]
+    actions: Sequence[ActionRoute] = ()

@@ -9,15 +9,15 @@ import msgspec
 from celeriac.app.pending import PendingTasks
 from celeriac.console.context import ConsoleContext, ReadResult
 from celeriac.control.breakers import BreakerReport
-from celeriac.control.breakers import breaker_reports as read_breakers
+from celeriac.control.breakers import list_breaker_reports as read_breakers
 from celeriac.control.broker import QueueReport, queue_reports_without_dead_letter_counts
-from celeriac.control.failures import FailureGroup, group_failures
+from celeriac.control.failures import FailureGroup, group_failed_runs_by_error
 from celeriac.control.letters import OPEN
-from celeriac.control.schedules import ScheduleReport, open_schedules
+from celeriac.control.schedules import ScheduleReport, open_schedule_service
 from celeriac.control.workers import live_workers
 from celeriac.coordination import open_document_reader
 from celeriac.doctor import DoctorReport, run_rules
-from celeriac.flow.overrides import Pause, active_pauses, pauses_key
+from celeriac.flow.overrides import Pause, active_pauses, pauses_document_key
 from celeriac.pending import PendingCounts
 from celeriac.plan import check
 from celeriac.records import Fault, LetterFilter
@@ -56,7 +56,7 @@ def count_unresolved_letters(
     )
 
 
-def letters_by_error(context: ConsoleContext) -> ReadResult[Faults]:
+def read_dead_letters_grouped_by_error(context: ConsoleContext) -> ReadResult[Faults]:
     """Return the dead letters grouped by error."""
 
     def read_failure_groups() -> Faults:
@@ -72,9 +72,11 @@ def letters_by_error(context: ConsoleContext) -> ReadResult[Faults]:
     return context.cached_read("faults", read_failure_groups, ttl_s=3.0)
 
 
-def failures_without_dead_letter(context: ConsoleContext) -> ReadResult[list[FailureGroup]]:
+def read_failures_without_dead_letter(context: ConsoleContext) -> ReadResult[list[FailureGroup]]:
     """Return the recent failures that have no dead letter, grouped by error."""
-    return context.cached_read("failures", lambda: group_failures(context.history), ttl_s=2.0, stale_s=10.0)
+    return context.cached_read(
+        "failures", lambda: group_failed_runs_by_error(context.history), ttl_s=2.0, stale_s=10.0
+    )
 
 
 def read_queue_reports(
@@ -84,7 +86,7 @@ def read_queue_reports(
 
     def read_queues() -> list[QueueReport]:
         reports = queue_reports_without_dead_letter_counts(context.plan, context.app)
-        context.trends.record_lengths(reports)
+        context.trends.record_queue_lengths(reports)
         return sorted(reports, key=lambda queue: not (queue.is_late or queue.is_unread or queue.paused_at))
 
     return context.cached_read("queues", read_queues, timeout_s=timeout_s, stale_s=stale_s)
@@ -95,19 +97,21 @@ def read_worker_consumers(context: ConsoleContext) -> ReadResult[list[ConsumerSt
     return context.cached_read("workers", lambda: live_workers(context.plan, context.app()), stale_s=5.0)
 
 
-def workers_without_events(context: ConsoleContext) -> list[str]:
+def find_workers_not_sending_events(context: ConsoleContext) -> list[str]:
     """In observe mode, return the workers from which no task events have been received."""
     if not context.plan.observing:
         return []
-    heard = context.cached_read("heard", context.history.recent_workers).value
+    reporting_workers = context.cached_read("heard", context.history.recent_workers).value
     return (
         []
-        if heard is None
-        else sorted({worker.name for worker in read_worker_consumers(context).value or ()} - heard)
+        if reporting_workers is None
+        else sorted(
+            {worker.name for worker in read_worker_consumers(context).value or ()} - reporting_workers
+        )
     )
 
 
-def pending_counts(context: ConsoleContext) -> ReadResult[PendingCounts]:
+def read_pending_counts(context: ConsoleContext) -> ReadResult[PendingCounts]:
     """Return the number of pending tasks by queue and state."""
 
     def count_pending_tasks() -> PendingCounts:
@@ -121,7 +125,7 @@ def read_schedule_reports(context: ConsoleContext) -> ReadResult[list[ScheduleRe
     """Return the schedules."""
 
     def read_schedules() -> list[ScheduleReport]:
-        with open_schedules(context.app()) as service:
+        with open_schedule_service(context.app()) as service:
             return service.schedule_reports()
 
     return context.cached_read("schedules", read_schedules)
@@ -137,12 +141,12 @@ def read_active_pauses(context: ConsoleContext) -> ReadResult[dict[str, Pause]]:
 
     def read_pauses() -> dict[str, Pause]:
         with closing(open_document_reader(context.plan.coordination, context.plan.folder)) as reader:
-            return active_pauses(reader.read(pauses_key(context.plan.name)))
+            return active_pauses(reader.read(pauses_document_key(context.plan.name)))
 
     return context.cached_read("pauses", read_pauses)
 
 
-def doctor_findings(context: ConsoleContext, timeout_s: float) -> ReadResult[DoctorReport]:
+def read_doctor_report(context: ConsoleContext, timeout_s: float) -> ReadResult[DoctorReport]:
     """Return the findings of `celeriac doctor`. It queries every server, so the result is reused for a while."""
 
     def run_doctor_rules() -> DoctorReport:

@@ -16,8 +16,8 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup, escape
 
 from celeriac.records import Fault, Letter
-from celeriac.redaction import escape_json_controls, sanitize, sanitize_line
-from celeriac.units import format_age
+from celeriac.redaction import escape_json_control_characters, sanitize, sanitize_line
+from celeriac.units import format_elapsed_seconds
 
 STATIC = Path(__file__).parent / "static"
 #: A time as `celeriac why` prints it, or a task id.
@@ -40,7 +40,7 @@ def jinja_environment() -> Environment:
     templates = Environment(
         loader=PackageLoader("celeriac.console", "templates"),
         autoescape=True,
-        finalize=_sanitize,
+        finalize=_sanitize_template_output,
         trim_blocks=True,
         lstrip_blocks=True,
         undefined=StrictUndefined,
@@ -50,34 +50,36 @@ def jinja_environment() -> Environment:
         moment=format_time,
         span=format_duration,
         number=format_number,
-        clip=clip_line,
-        block=clip_block,
-        prose=linkify_sentence,
+        clip=truncate_to_one_line,
+        block=truncate_multiline_text,
+        prose=mark_up_task_ids_and_times,
         segment=quote_path_segment,
-        spark=sparkline,
+        spark=render_sparkline_svg,
         plural=pluralize,
         size=format_size,
-        error_title=error_title,
-        row_id=row_id,
+        error_title=format_failure_title,
+        row_id=html_row_id,
     )
     templates.globals.update(
-        asset=asset_path, verbatim=escape_unredacted, urlencode=lambda values: escape(urlencode(values))
+        asset=hashed_asset_url,
+        verbatim=escape_html_unredacted,
+        urlencode=lambda values: escape(urlencode(values)),
     )
     return templates
 
 
-def _sanitize(value: Any) -> Any:
+def _sanitize_template_output(value: Any) -> Any:
     if value is None:
         return ""
     return value if isinstance(value, Markup | int | float) else sanitize(str(value))
 
 
-def escape_unredacted(value: object) -> Markup:
+def escape_html_unredacted(value: object) -> Markup:
     """Escape a value without hiding credentials, for a form field that must be sent back unchanged."""
-    return escape(escape_json_controls(str(value)))
+    return escape(escape_json_control_characters(str(value)))
 
 
-def error_title(failure: Letter | Fault) -> str:
+def format_failure_title(failure: Letter | Fault) -> str:
     """Return a failure's exception and the first line of its message, or the reason if there was no exception."""
     if not failure.exception:
         return _REASON_TITLES.get(failure.reason, failure.reason.capitalize())
@@ -86,14 +88,14 @@ def error_title(failure: Letter | Fault) -> str:
     return f"{exception}: {message}" if message else exception
 
 
-def clip_line(value: object, max_chars: int = _LINE_MAX_CHARS) -> str:
+def truncate_to_one_line(value: object, max_chars: int = _LINE_MAX_CHARS) -> str:
     """Shorten a value to one line."""
     # Credentials are hidden first, because a password cannot be recognized in half a URL.
     line = sanitize_line(value)
     return line if len(line) <= max_chars else f"{line[: max_chars - 1]}…"
 
 
-def clip_block(value: object) -> str:
+def truncate_multiline_text(value: object) -> str:
     """Shorten a multi-line text, and say how much was omitted."""
     text = sanitize(str(value))
     omitted = len(text) - _BLOCK_MAX_CHARS
@@ -109,7 +111,7 @@ def format_duration(seconds: float | None) -> str:
     """Format seconds, such as "250ms" or "3m 5s". An unknown duration is a dash."""
     if seconds is None:
         return "–"
-    return f"{max(seconds, 0) * 1000:.0f}ms" if seconds < 1 else format_age(seconds)
+    return f"{max(seconds, 0) * 1000:.0f}ms" if seconds < 1 else format_elapsed_seconds(seconds)
 
 
 def format_size(size_bytes: int | None) -> str:
@@ -127,7 +129,7 @@ def quote_path_segment(value: object) -> Markup:
     return Markup(quote(str(value).encode("utf-8", "surrogatepass"), safe=""))  # noqa: S704 - already quoted
 
 
-def row_id(value: object) -> str:
+def html_row_id(value: object) -> str:
     """Return an element id for a row, so that a live update moves the row instead of reusing it for another item."""
     return "row-" + hashlib.sha256(str(value).encode("utf-8", "surrogatepass")).hexdigest()[:16]
 
@@ -138,7 +140,7 @@ def format_time(at: float | None) -> Markup | str:
         return "–"
     local = datetime.fromtimestamp(at).astimezone()
     is_today = local.date() == datetime.now().astimezone().date()
-    return _time_element(at, local.strftime("%H:%M:%S" if is_today else "%Y-%m-%d %H:%M"), "clock")
+    return _html_time_element(at, local.strftime("%H:%M:%S" if is_today else "%Y-%m-%d %H:%M"), "clock")
 
 
 def format_relative_time(at: float | None) -> Markup | str:
@@ -146,41 +148,45 @@ def format_relative_time(at: float | None) -> Markup | str:
     if at is None:
         return "–"
     elapsed_s = time.time() - at
-    return _time_element(
-        at, f"{format_age(elapsed_s)} ago" if elapsed_s >= 0 else f"in {format_age(-elapsed_s)}", "relative"
+    return _html_time_element(
+        at,
+        f"{format_elapsed_seconds(elapsed_s)} ago"
+        if elapsed_s >= 0
+        else f"in {format_elapsed_seconds(-elapsed_s)}",
+        "relative",
     )
 
 
-def _time_element(at: float, text: str, style: str) -> Markup:
+def _html_time_element(at: float, text: str, style: str) -> Markup:
     utc = datetime.fromtimestamp(at, UTC)
     return Markup('<time datetime="{}" title="{}" data-format="{}">{}</time>').format(
         utc.isoformat(timespec="milliseconds"), utc.astimezone().strftime("%Y-%m-%d %H:%M:%S %Z"), style, text
     )
 
 
-def linkify_sentence(sentence: str, root: str) -> Markup:
+def mark_up_task_ids_and_times(sentence: str, root: str) -> Markup:
     """Convert a sentence to HTML, with its task ids as links and its times in the user's time zone."""
-    text = clip_line(sentence, _PROSE_MAX_CHARS)
+    text = truncate_to_one_line(sentence, _PROSE_MAX_CHARS)
     parts: list[Markup | str] = []
     end = 0
     for match in _TIME_OR_ID.finditer(text):
         link = Markup('<a class="link" href="{0}/tasks/{1}">{1}</a>').format(root, match[0])
         parts += [
             text[end : match.start()],
-            _format_local_time_text(match["time"]) if match["time"] else link,
+            _time_text_to_html_element(match["time"]) if match["time"] else link,
         ]
         end = match.end()
     return Markup("").join([*parts, text[end:]])
 
 
-def _format_local_time_text(text: str) -> Markup | str:
+def _time_text_to_html_element(text: str) -> Markup | str:
     try:
         return format_time(datetime.strptime(text, "%Y-%m-%d %H:%M:%S").astimezone().timestamp())
     except (ValueError, OverflowError, OSError):
         return text
 
 
-def sparkline(counts: Iterable[int], label: str) -> Markup:
+def render_sparkline_svg(counts: Iterable[int], label: str) -> Markup:
     """Draw counts as a small bar chart, with a label for screen readers."""
     values = list(counts)
     highest = max(values, default=0) or 1
@@ -196,7 +202,7 @@ def sparkline(counts: Iterable[int], label: str) -> Markup:
 
 
 @cache
-def asset_path(name: str) -> Markup:
+def hashed_asset_url(name: str) -> Markup:
     """Return the path of a file in `static`. It contains a hash of the content, so browsers can cache it."""
     digest = hashlib.sha256((STATIC / name).read_bytes()).hexdigest()[:10]
     return Markup(f"/static/{digest}/{name}")  # noqa: S704 - not user input

@@ -30,14 +30,14 @@ def open_listening_socket(host: str, port: int, *, is_asked_for: bool) -> socket
     Raises:
         ConsoleError: If the port is in use, or the address does not belong to this host.
     """
-    for tried in range(port, port + (1 if is_asked_for else _PORTS_TRIED)):
+    for candidate_port in range(port, port + (1 if is_asked_for else _PORTS_TRIED)):
         try:
-            return _bind_socket(host, tried)
+            return _bind_socket(host, candidate_port)
         except (OSError, OverflowError) as error:
             if getattr(error, "errno", None) != errno.EADDRINUSE:
                 raise ConsoleError(
                     "CONSOLE-021",
-                    f"the console cannot listen at {host}:{tried}: {error}.",
+                    f"the console cannot listen at {host}:{candidate_port}: {error}.",
                     fix="change [console].address, or pass --address",
                 ) from error
     raise ConsoleError(
@@ -73,10 +73,10 @@ def serve(app: Starlette, listener: socket.socket, on_ready: Callable[[], object
         proxy_headers=False,
         timeout_graceful_shutdown=_SHUTDOWN_TIMEOUT_S,
     )
-    _Server(config, on_ready).run(sockets=[listener])
+    _UvicornServerWithReadyCallback(config, on_ready).run(sockets=[listener])
 
 
-class _Server(uvicorn.Server):
+class _UvicornServerWithReadyCallback(uvicorn.Server):
     def __init__(self, config: uvicorn.Config, on_ready: Callable[[], object]) -> None:
         super().__init__(config)
         self._on_ready = on_ready
@@ -93,9 +93,11 @@ class _Server(uvicorn.Server):
         def request_exit(*_: Any) -> None:
             self.should_exit = True
 
-        before = {number: signal.signal(number, request_exit) for number in (signal.SIGTERM, signal.SIGINT)}
+        previous_handlers = {
+            number: signal.signal(number, request_exit) for number in (signal.SIGTERM, signal.SIGINT)
+        }
         try:
             yield
         finally:
-            for number, handler in before.items():
+            for number, handler in previous_handlers.items():
                 signal.signal(number, handler)

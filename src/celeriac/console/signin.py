@@ -17,8 +17,8 @@ from starlette.responses import PlainTextResponse, RedirectResponse, Response
 from starlette.routing import Route
 
 from celeriac.console.errors import plain_error_response
-from celeriac.console.guard import SIGN_IN, SIGN_IN_DONE, SIGN_OUT, url_prefix
-from celeriac.console.users import SESSION_USER, oidc_actor
+from celeriac.console.guard import SIGN_IN, SIGN_IN_DONE, SIGN_OUT, normalized_url_prefix
+from celeriac.console.users import SESSION_USER, authorize_oidc_user
 from celeriac.errors import ConsoleError
 from celeriac.events import emit
 from celeriac.plan import Console, Oidc
@@ -51,7 +51,9 @@ class OidcSignIn:
     def __init__(self, console: Console, oidc: Oidc) -> None:
         self._console = console
         self._oidc = oidc
-        self._url = oidc.url.rstrip("/").removesuffix(url_prefix(console)) + url_prefix(console)
+        self._url = oidc.url.rstrip("/").removesuffix(normalized_url_prefix(console)) + normalized_url_prefix(
+            console
+        )
         self._retry = f"start again at {self._url}/"
         self._provider = OAuth().register(
             "console",
@@ -101,7 +103,7 @@ class OidcSignIn:
             for group in (claimed if isinstance(claimed, list) else [claimed])
             if isinstance(group, str) and f"group:{group}" in self._oidc.allow
         ]
-        if oidc_actor(self._console, name, groups) is None:
+        if authorize_oidc_user(self._console, name, groups) is None:
             denied = ConsoleError(
                 "CONSOLE-037",
                 f"{sanitize_line(name)} does not have access to this console.",

@@ -8,7 +8,7 @@ from typing import Literal
 import msgspec
 
 from celeriac.records import Letter, RunEvent, RunRecord, without_blocked_starts
-from celeriac.units import format_age
+from celeriac.units import format_elapsed_seconds
 
 #: A dead letter and a worker's event that are this close describe the same failure.
 _SAME_FAILURE_S = 2.0
@@ -26,24 +26,24 @@ class TimelineEvent(msgspec.Struct, frozen=True, kw_only=True):
 def build_timeline(run: RunRecord | None, letters: Iterable[Letter]) -> tuple[TimelineEvent, ...]:
     """Return a task's events, oldest first."""
     letters = tuple(letters)
-    steps = [step for letter in letters for step in _letter_events(letter)]
+    steps = [step for letter in letters for step in _timeline_events_from_dead_letter(letter)]
     if run is not None:
         events = [
             event
             for event in without_blocked_starts(run.run.history)
-            if not _event_has_dead_letter(event, letters)
+            if not _is_failure_covered_by_dead_letter(event, letters)
         ]
-        steps += _run_events(run, events)
+        steps += _timeline_events_from_run(run, events)
     return tuple(sorted(steps, key=lambda step: step.at))
 
 
-def _event_has_dead_letter(event: RunEvent, letters: Iterable[Letter]) -> bool:
+def _is_failure_covered_by_dead_letter(event: RunEvent, letters: Iterable[Letter]) -> bool:
     return event.state in ("dead", "failed") and any(
         abs(letter.died_at - event.at) < _SAME_FAILURE_S for letter in letters
     )
 
 
-def _run_events(run: RunRecord, events: Iterable[RunEvent]) -> Iterator[TimelineEvent]:
+def _timeline_events_from_run(run: RunRecord, events: Iterable[RunEvent]) -> Iterator[TimelineEvent]:
     started_at = sent_at = None
     failure = run.run.mishap
     for event in events:
@@ -51,7 +51,7 @@ def _run_events(run: RunRecord, events: Iterable[RunEvent]) -> Iterator[Timeline
         attempt = f"Attempt {event.attempt}" if event.attempt else "Attempt"
         error = failure.error if failure is not None and abs(failure.at - event.at) < 1 else None
         run_s = event.run_s if event.run_s is not None or started_at is None else event.at - started_at
-        after = "" if run_s is None else f" after {format_age(run_s)}"
+        after = "" if run_s is None else f" after {format_elapsed_seconds(run_s)}"
         sent_at = event.sent_at or sent_at
         match event.state:
             case "sent":
@@ -60,7 +60,9 @@ def _run_events(run: RunRecord, events: Iterable[RunEvent]) -> Iterator[Timeline
                 yield TimelineEvent(at=event.at, said=f"Received by {worker}")
             case "running":
                 started_at = event.at
-                waited = "" if sent_at is None else f" after waiting {format_age(event.at - sent_at)}"
+                waited = (
+                    "" if sent_at is None else f" after waiting {format_elapsed_seconds(event.at - sent_at)}"
+                )
                 yield TimelineEvent(at=event.at, said=f"{attempt} started on {worker}{waited}")
             case "retrying":
                 yield TimelineEvent(
@@ -86,7 +88,7 @@ def _run_events(run: RunRecord, events: Iterable[RunEvent]) -> Iterator[Timeline
                 )
 
 
-def _letter_events(letter: Letter) -> Iterator[TimelineEvent]:
+def _timeline_events_from_dead_letter(letter: Letter) -> Iterator[TimelineEvent]:
     exception = (letter.exception or "").removeprefix("builtins.")
     error = ": ".join(part for part in (exception, letter.message) if part) or None
     attempts = f" after {letter.attempts} attempts" if letter.attempts > 1 else ""

@@ -14,7 +14,7 @@ _SAMPLES_MAX, _SAMPLE_INTERVAL_S, _MIN_PERIOD_S = 20, 3.0, 5.0
 _MAX_SAMPLE_AGE_S = 90.0
 
 
-class QueueTrends:
+class QueueDrainEstimator:
     """Recent samples of the queue lengths. Thread-safe."""
 
     def __init__(self, clock: Clock = SYSTEM) -> None:
@@ -22,14 +22,14 @@ class QueueTrends:
         self._lock = threading.Lock()
         self._samples: deque[tuple[float, dict[str, int]]] = deque(maxlen=_SAMPLES_MAX)
 
-    def record_lengths(self, queues: Iterable[QueueReport]) -> None:
+    def record_queue_lengths(self, queues: Iterable[QueueReport]) -> None:
         """Record the current queue lengths."""
         now = self._clock.steady()
         with self._lock:
             if not self._samples or now - self._samples[-1][0] >= _SAMPLE_INTERVAL_S:
                 self._samples.append((now, {queue.name: queue.ready for queue in queues}))
 
-    def empty_in_s(self, queue: QueueReport) -> float | None:
+    def estimate_seconds_until_empty(self, queue: QueueReport) -> float | None:
         """Estimate the seconds until the queue is empty, or return None if it is not shrinking."""
         now = self._clock.steady()
         with self._lock:

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Collection, Mapping, MutableMapping
 from typing import Any
 
-from celeriac.control.acting import ROLES, VERBS, Actor, Via, system_user
+from celeriac.control.acting import ROLES, VERBS, Actor, Via, operating_system_user
 from celeriac.plan import Console
 
 Scope = MutableMapping[str, Any]
@@ -24,14 +24,14 @@ _PROXY_HEADERS = frozenset(
 )
 
 
-class Users:
+class UserAuthenticator:
     """The users that `[console]` defines."""
 
     def __init__(self, console: Console) -> None:
         pairs = (entry.partition(":") for entry in console.auth.split(",") if entry)
         self._passwords = {name: password for name, _, password in pairs}
         self._console = console
-        self._local_user = system_user()
+        self._local_user = operating_system_user()
         self.uses_oidc = console.oidc is not None and bool(console.oidc.issuer)
 
     @property
@@ -46,7 +46,7 @@ class Users:
         if self.uses_oidc and not authorization:
             name, expires_at, groups = scope["session"].get(SESSION_USER) or ("", 0, ())
             # Checked on every request, so that removing a user from the plan ends their session.
-            return oidc_actor(self._console, name, groups) if time.time() < expires_at else None
+            return authorize_oidc_user(self._console, name, groups) if time.time() < expires_at else None
         scheme, _, credentials = authorization.partition(" ")
         match scheme.lower():
             case "basic":
@@ -54,29 +54,35 @@ class Users:
                 expected = self._passwords.get(name)
                 # Compare for unknown names too, so that the response time does not reveal which names exist.
                 is_correct = _constant_time_equal(password, expected if expected is not None else "\0")
-                return self._build_actor(name, "console") if is_correct and expected is not None else None
+                return (
+                    self._user_with_role_permissions(name, "console")
+                    if is_correct and expected is not None
+                    else None
+                )
             case "bearer":
                 names = [
                     name
                     for name, password in self._passwords.items()
                     if _constant_time_equal(credentials, password)
                 ]
-                return self._build_actor(names[0], "api") if names else None
+                return self._user_with_role_permissions(names[0], "api") if names else None
         return None
 
-    def _build_actor(self, name: str, via: Via) -> Actor:
+    def _user_with_role_permissions(self, name: str, via: Via) -> Actor:
         roles = self._console.roles
-        return Actor(name, via, _expand_permissions(roles.get(name, "viewer")) if roles else None)
+        return Actor(
+            name, via, _permissions_from_roles_and_actions(roles.get(name, "viewer")) if roles else None
+        )
 
 
-def oidc_actor(console: Console, name: str, groups: Collection[str]) -> Actor | None:
+def authorize_oidc_user(console: Console, name: str, groups: Collection[str]) -> Actor | None:
     """Return a provider's user with their permissions, or None if neither `roles` nor `allow` includes them."""
     assert console.oidc is not None
     normalize = _lower_ascii if console.oidc.user == "email" else str
     roles: Mapping[str, str] = {normalize(user): role for user, role in console.roles.items()}
     user = normalize(name)
     if user in roles:
-        return Actor(user, "console", _expand_permissions(roles[user]))
+        return Actor(user, "console", _permissions_from_roles_and_actions(roles[user]))
     for entry in console.oidc.allow:
         if entry.startswith("group:"):
             matches = entry.removeprefix("group:") in groups
@@ -104,7 +110,7 @@ def is_local_request(scope: Scope) -> bool:
     return bool((getattr(address, "ipv4_mapped", None) or address).is_loopback)
 
 
-def _expand_permissions(grant: str) -> frozenset[str]:
+def _permissions_from_roles_and_actions(grant: str) -> frozenset[str]:
     """Expand a comma-separated list of roles and actions."""
     words = [word.strip() for word in grant.split(",")]
     return frozenset(verb for word in words for verb in ROLES.get(word, {word}) if verb in VERBS)

@@ -94,10 +94,10 @@ def acting_as(actor: Actor) -> Iterator[None]:
 
 def current_actor() -> Actor:
     """Return the current user, which defaults to the operating system's user."""
-    return _actor.get() or Actor(system_user())
+    return _actor.get() or Actor(operating_system_user())
 
 
-def system_user() -> str:
+def operating_system_user() -> str:
     """Return the name of the operating system user who runs this process."""
     try:
         return getpass.getuser()
@@ -147,14 +147,14 @@ def audited_action(plan: Plan, verb: str, about: str) -> Iterator[AuditedAction]
         require_permission(verb)
         yield entry
     except BaseException as error:
-        failure = error.message if isinstance(error, CeleriacError) else _describe_error(error)
+        failure = error.message if isinstance(error, CeleriacError) else _format_exception_with_type(error)
         raise
     finally:
         _entry.reset(token)
         _write_audit_entry(plan, verb, about, failure or entry.outcome, failed=failure is not None)
 
 
-def _describe_error(error: BaseException) -> str:
+def _format_exception_with_type(error: BaseException) -> str:
     return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
 
 
@@ -177,6 +177,6 @@ def format_count(count: int, thing: str) -> str:
     return f"1 {thing}" if count == 1 else f"{count:,} {thing}s"
 
 
-def describe_items(ids: list[str] | tuple[str, ...], thing: str) -> str:
+def describe_by_id_or_count(ids: list[str] | tuple[str, ...], thing: str) -> str:
     """Describe a single item by its id, or several items by their count."""
     return f"{thing} {ids[0]}" if len(ids) == 1 else format_count(len(ids), thing)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from celeriac.errors import ConsoleError
 from celeriac.observe.runs import redacted_arguments
 from celeriac.plan.tables.tasks import Arguments
-from celeriac.redaction import HIDDEN, as_json, redacted_values
+from celeriac.redaction import HIDDEN, redacted_values, to_redacted_json
 
 if TYPE_CHECKING:
     from celeriac.deadletters import DecodedCall
@@ -22,11 +22,16 @@ def format_argument_values(call: DecodedCall, level: Arguments) -> dict[str, str
     if level == "none":
         return dict.fromkeys(values, "…")
     # Each value is encoded together with its name, which shows whether it is a credential.
-    texts = {name: as_json({name: value})[len(as_json(name)) + 3 : -1] for name, value in values.items()}
-    return texts if level == "full" else {name: _redact_strings(name, text) for name, text in texts.items()}
+    texts = {
+        name: to_redacted_json({name: value})[len(to_redacted_json(name)) + 3 : -1]
+        for name, value in values.items()
+    }
+    return (
+        texts if level == "full" else {name: _mask_argument_repr(name, text) for name, text in texts.items()}
+    )
 
 
-def format_call(values: dict[str, str]) -> str:
+def join_formatted_arguments(values: dict[str, str]) -> str:
     """Join the result of `format_argument_values` into one line, such as `{"ean": 12}, source="partner"`."""
     return ", ".join(value if name.isdecimal() else f"{name}={value}" for name, value in values.items())
 
@@ -36,8 +41,8 @@ def mask_arguments(arguments: Any, level: Arguments) -> Any:
     if level == "full":
         return redacted_values(arguments)
     if isinstance(arguments, list):
-        return [_mask_value("", value, level) for value in arguments]
-    return {name: _mask_value(name, value, level) for name, value in arguments.items()}
+        return [_mask_argument_value("", value, level) for value in arguments]
+    return {name: _mask_argument_value(name, value, level) for name, value in arguments.items()}
 
 
 def restore_masked_values(edited: Any, masked: Any, original: Any, path: str) -> Any:
@@ -64,7 +69,9 @@ def restore_masked_values(edited: Any, masked: Any, original: Any, path: str) ->
             for name, value in edited.items()
         }
     if isinstance(edited, list) and isinstance(masked, list):
-        return [_restore_masked_item(edited, index, masked, original, path) for index in range(len(edited))]
+        return [
+            _restore_masked_list_item(edited, index, masked, original, path) for index in range(len(edited))
+        ]
     if HIDDEN in json.dumps(edited):
         raise ConsoleError(
             "CONSOLE-038",
@@ -83,7 +90,7 @@ def is_same_json_value(first: Any, second: Any) -> bool:
     )
 
 
-def _restore_masked_item(
+def _restore_masked_list_item(
     edited: list[Any], index: int, masked: list[Any], original: list[Any], path: str
 ) -> Any:
     item = edited[index]
@@ -97,19 +104,19 @@ def _restore_masked_item(
     return restore_masked_values(item, _MISSING, None, f"{path}.{index}")
 
 
-def _mask_value(name: str, value: Any, level: Arguments) -> Any:
+def _mask_argument_value(name: str, value: Any, level: Arguments) -> Any:
     if level == "none":
         return HIDDEN
     if isinstance(value, list | dict):
         # Keys that are not names, such as email addresses, are data too.
         has_data_keys = isinstance(value, dict) and not all(key.isidentifier() for key in value)
-        is_secret = _redact_strings(name, "0") != "0"
+        is_secret = _mask_argument_repr(name, "0") != "0"
         return HIDDEN if has_data_keys or is_secret else mask_arguments(value, level)
     text = repr(value)
-    return value if _redact_strings(name, text) == text else HIDDEN
+    return value if _mask_argument_repr(name, text) == text else HIDDEN
 
 
-def _redact_strings(name: str, text: str) -> str:
+def _mask_argument_repr(name: str, text: str) -> str:
     if not name.isidentifier():
         return redacted_arguments(text)
     return redacted_arguments(f"{{'{name}': {text}}}").partition(": ")[2][:-1]

@@ -34,15 +34,17 @@ class BreakerReport(msgspec.Struct, frozen=True, kw_only=True):
     tasks: tuple[str, ...]
 
 
-def breaker_reports(plan: Plan) -> list[BreakerReport]:
+def list_breaker_reports(plan: Plan) -> list[BreakerReport]:
     """Return the plan's circuit breakers, sorted by name.
 
     Raises:
         CoordinationError: If the coordination store is unavailable.
     """
-    declared = _declared_breakers(plan)
+    declared = _breakers_declared_in_plan(plan)
     with _open_coordination_store(plan) as store:
-        return [_breaker_report(plan, SharedBreaker(declared[name], store)) for name in sorted(declared)]
+        return [
+            _build_breaker_report(plan, SharedBreaker(declared[name], store)) for name in sorted(declared)
+        ]
 
 
 def reset_breaker(plan: Plan, name: str) -> None:
@@ -53,22 +55,22 @@ def reset_breaker(plan: Plan, name: str) -> None:
         CoordinationError: If the coordination store is unavailable.
     """
     with audited_action(plan, "reset", f"breaker {name}"), _open_coordination_store(plan) as store:
-        breaker, named = SharedBreaker(Breaker(name=name), store), _declared_breakers(plan)
-        if name not in named and not breaker.read_state().since:
+        breaker, declared = SharedBreaker(Breaker(name=name), store), _breakers_declared_in_plan(plan)
+        if name not in declared and not breaker.read_state().since:
             raise FlowError(
                 "FLOW-016",
                 f'there is no breaker "{name}" to close.',
-                known=sorted(named),
+                known=sorted(declared),
                 fix="use one of these names, or that of an open breaker defined in your code",
             )
         breaker.reset()
 
 
-def _declared_breakers(plan: Plan) -> dict[str, Breaker]:
+def _breakers_declared_in_plan(plan: Plan) -> dict[str, Breaker]:
     return {policy.breaker.name: policy.breaker for policy in plan.tasks.values() if policy.breaker}
 
 
-def _breaker_report(plan: Plan, breaker: SharedBreaker) -> BreakerReport:
+def _build_breaker_report(plan: Plan, breaker: SharedBreaker) -> BreakerReport:
     settings, state = breaker.settings, breaker.read_state()
     return BreakerReport(
         name=settings.name,

@@ -11,12 +11,12 @@ import msgspec
 from msgspec.structs import replace
 
 from celeriac import records
-from celeriac.alive import may_be_alive
+from celeriac.alive import process_may_be_alive
 from celeriac.app.pending import PendingTasks
-from celeriac.app.pending.broker import BrokerStore
-from celeriac.app.pending.demand import paused_queues
+from celeriac.app.pending.broker import BrokerPendingStore
+from celeriac.app.pending.demand import read_paused_queues
 from celeriac.app.pending.siblings import create_app_without_tasks
-from celeriac.control.worker_queries import find_workers_without_celeriac, ping_workers
+from celeriac.control.worker_queries import find_workers_without_celeriac, query_worker_states
 from celeriac.errors import AppError, BrokerError, BrokerUnavailable
 from celeriac.pending import BlockedReason, PendingCounts, UnavailableStore
 from celeriac.plan import Plan
@@ -26,10 +26,10 @@ from celeriac.transports.admin import (
     BrokerAdmin,
     ConsumerState,
     QueueState,
-    is_internal,
-    with_worker_name,
+    is_control_or_event_queue,
+    name_consumer_after_its_worker,
 )
-from celeriac.transports.generic import QueueUnavailable, not_searchable_error
+from celeriac.transports.generic import QueueUnavailable, inspection_unsupported_error
 from celeriac.transports.registry import open_admin
 from celeriac.transports.settings import BrokerSettings
 
@@ -47,21 +47,27 @@ __all__ = [
     "all_consumers",
     "called",
     "consumers",
+    "count_consumers_by_queue",
     "count_dead_letters",
     "count_readers",
     "holders",
     "is_alive",
+    "is_consumer_alive",
+    "is_control_or_event_queue",
     "is_internal",
+    "list_live_consumers",
     "open_searchable_admin",
     "paused_queues",
     "queue_consumer_count",
     "queue_reports_without_dead_letter_counts",
     "queue_states",
+    "queue_states_with_consumer_counts",
     "queues",
     "queues_without_letters",
     "read_overview",
     "read_overview_of_available_queues",
     "read_partial_overview",
+    "read_paused_queues",
     "read_queue_overview",
     "require_celeriac_workers",
     "viewing",
@@ -71,7 +77,7 @@ LoadApp = Callable[[], "Celery"]
 #: The error code for a broker that cannot list its messages or consumers.
 NO_VIEW = "BROKER-012"
 
-called = with_worker_name
+called = name_consumer_after_its_worker
 
 
 class QueueReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -147,7 +153,7 @@ def open_searchable_admin(plan: Plan) -> Iterator[BrokerAdmin]:
         BrokerError: If the broker is not searchable or is unreachable.
     """
     if not capabilities_of(plan.broker).has_view:
-        raise not_searchable_error(plan.broker)
+        raise inspection_unsupported_error(plan.broker)
     with closing(open_admin(BrokerSettings.from_plan(plan))) as admin:
         yield admin
 
@@ -163,16 +169,18 @@ def read_queue_overview(
         letters: The number of waiting dead letters by queue, or None to leave it unknown.
     """
     with PendingTasks(plan, load or (lambda: create_app_without_tasks(plan))) as pending:
-        census = pending.count()
+        pending_counts = pending.count()
         try:
-            for gap in census.gaps:
+            for gap in pending_counts.gaps:
                 if gap.store == pending.broker.name:
                     raise gap.error
-            states = {state.name: state for state in queue_states(plan, pending.broker, load)}
+            states = {
+                state.name: state for state in queue_states_with_consumer_counts(plan, pending.broker, load)
+            }
         except BrokerError as error:
-            return QueueOverview(census, [], error)
-    pauses = paused_queues(plan) or {}
-    names = dict.fromkeys([*plan.queues, plan.letters.queue, *sorted({*states, *census.queues})])
+            return QueueOverview(pending_counts, [], error)
+    pauses = read_paused_queues(plan) or {}
+    names = dict.fromkeys([*plan.queues, plan.letters.queue, *sorted({*states, *pending_counts.queues})])
     if plan.observing:
         del names[plan.letters.queue]
     reports = []
@@ -181,8 +189,8 @@ def read_queue_overview(
             name=name, ready=0, consumers=queue_consumer_count(plan, {}, name)
         )
         dead = None if letters is None else letters.get(name, 0)
-        reports.append(_queue_report(plan, state, census, dead, pauses.get(name)))
-    return QueueOverview(census, reports)
+        reports.append(_build_queue_report(plan, state, pending_counts, dead, pauses.get(name)))
+    return QueueOverview(pending_counts, reports)
 
 
 def read_overview_of_available_queues(
@@ -190,12 +198,12 @@ def read_overview_of_available_queues(
 ) -> QueueOverview:
     """Like `read_queue_overview`, but still report the plan's available queues if some others are unavailable.
 
-    Each unavailable queue is omitted from the reports, and is listed in `census.gaps`.
+    Each unavailable queue is omitted from the reports, and is listed in `pending_counts.gaps`.
     """
     complete = read_queue_overview(plan, load, letters)
     if not isinstance(complete.broker_error, QueueUnavailable):
         return complete
-    gaps = [gap for gap in complete.census.gaps if gap.store != BrokerStore.name]
+    gaps = [gap for gap in complete.census.gaps if gap.store != BrokerPendingStore.name]
     states: list[QueueState] = []
     settings = BrokerSettings.from_plan(plan)
     with closing(open_admin(settings)) as admin:
@@ -203,24 +211,27 @@ def read_overview_of_available_queues(
             try:
                 states += admin.queues([name])
             except QueueUnavailable as error:
-                gaps.append(UnavailableStore(BrokerStore.name, BrokerStore.states, error))
+                gaps.append(UnavailableStore(BrokerPendingStore.name, BrokerPendingStore.states, error))
             except BrokerError:
                 return complete
     if len(states) == len(settings.queues):
         # The unavailable queue is not in the plan, or it has just returned.
         gaps = list(complete.census.gaps)
-    census, pauses = PendingCounts(complete.census.counts, tuple(gaps)), paused_queues(plan) or {}
+    pending_counts, pauses = (
+        PendingCounts(complete.census.counts, tuple(gaps)),
+        read_paused_queues(plan) or {},
+    )
     reports = [
-        _queue_report(
+        _build_queue_report(
             plan,
             state,
-            census,
+            pending_counts,
             None if letters is None else letters.get(state.name, 0),
             pauses.get(state.name),
         )
         for state in states
     ]
-    return QueueOverview(census, reports) if reports else complete
+    return QueueOverview(pending_counts, reports) if reports else complete
 
 
 def queues(
@@ -249,8 +260,8 @@ def queue_reports_without_dead_letter_counts(plan: Plan, load: LoadApp | None = 
     return [replace(report, letters=None) for report in queues(plan, load, {})]
 
 
-def queue_states(
-    plan: Plan, broker: BrokerStore, load: LoadApp | None, age_if_empty: float | None = None
+def queue_states_with_consumer_counts(
+    plan: Plan, broker: BrokerPendingStore, load: LoadApp | None, age_if_empty: float | None = None
 ) -> list[QueueState]:
     """Return the state of each queue from the last `broker.count()`, adding empty queues and live consumer counts."""
     states = dict(broker.queue_states)
@@ -258,20 +269,20 @@ def queue_states(
         return list(states.values())
     for name in (*plan.queues, plan.letters.queue):
         states.setdefault(name, QueueState(name=name, ready=0, delayed=0, unacked=0))
-    readers = _count_workers_by_queue(_read_consumers(plan, broker.admin, load))
+    consumer_counts = _count_workers_by_queue(_read_consumers(plan, broker.admin, load))
     return [
         replace(
             state,
-            consumers=queue_consumer_count(plan, readers, name),
+            consumers=queue_consumer_count(plan, consumer_counts, name),
             oldest_age_s=state.oldest_age_s if state.ready else age_if_empty,
         )
         for name, state in states.items()
     ]
 
 
-def consumers(plan: Plan, load: LoadApp | None = None) -> list[ConsumerState]:
+def list_live_consumers(plan: Plan, load: LoadApp | None = None) -> list[ConsumerState]:
     """Return the live consumers of the plan's broker, sorted by name. See `all_consumers`."""
-    return [consumer for consumer in all_consumers(plan, load) if is_alive(consumer)]
+    return [consumer for consumer in all_consumers(plan, load) if is_consumer_alive(consumer)]
 
 
 def all_consumers(plan: Plan, load: LoadApp | None = None) -> list[ConsumerState]:
@@ -285,7 +296,7 @@ def all_consumers(plan: Plan, load: LoadApp | None = None) -> list[ConsumerState
         BrokerError: If the broker is unreachable, or if it does not list consumers and `load` is None.
     """
     if load is not None and not capabilities_of(plan.broker).has_view:
-        found = ping_workers(plan, load())
+        found = query_worker_states(plan, load())
     else:
         with open_searchable_admin(plan) as admin:
             found = _read_consumers(plan, admin, load)
@@ -321,7 +332,7 @@ def require_celeriac_workers(plan: Plan, load: LoadApp, action: str, queue: str 
     )
 
 
-def count_readers(view: BrokerAdmin) -> Counter[str]:
+def count_consumers_by_queue(view: BrokerAdmin) -> Counter[str]:
     """Count the live consumers of each queue. All slots of one worker count as one consumer."""
     return _count_workers_by_queue(view.consumers())
 
@@ -332,22 +343,22 @@ def queue_consumer_count(plan: Plan, readers: Mapping[str, int], queue: str) -> 
     return readers.get(queue) or (0 if broker.shows_workers else None)
 
 
-def is_alive(consumer: ConsumerState) -> bool:
+def is_consumer_alive(consumer: ConsumerState) -> bool:
     """Return whether a consumer's process is alive. One on another host counts as alive until its lease expires."""
-    return may_be_alive(consumer.host, consumer.pid)
+    return process_may_be_alive(consumer.host, consumer.pid)
 
 
 def count_dead_letters(plan: Plan) -> Counter[str]:
     """Count the dead letters that are waiting for a decision, by queue."""
     counts: Counter[str] = Counter()
     with closing(records.DeadLetterStore(plan.state, plan.folder)) as store:
-        for count in store.counts(records.LetterFilter(states=("waiting",))):
+        for count in store.grouped_counts(records.LetterFilter(states=("waiting",))):
             counts[count.queue] += count.letters
     return counts
 
 
 def _read_consumers(plan: Plan, admin: BrokerAdmin, load: LoadApp | None) -> list[ConsumerState]:
-    named = map(with_worker_name, admin.consumers())
+    named = map(name_consumer_after_its_worker, admin.consumers())
     # A process that only waits for events or for replies to remote control, such as this one, also holds a lease.
     leased = [consumer for consumer in named if consumer.queues or consumer.unacked or "@" in consumer.name]
     if load is None or not (names := admin.workers_without_lease()):
@@ -356,7 +367,7 @@ def _read_consumers(plan: Plan, admin: BrokerAdmin, load: LoadApp | None) -> lis
         app = load()
     except AppError:
         app = create_app_without_tasks(plan)
-    return [*leased, *ping_workers(plan, app, names)]
+    return [*leased, *query_worker_states(plan, app, names)]
 
 
 def _find_workers_without_celeriac(plan: Plan, load: LoadApp, names: set[str]) -> list[str]:
@@ -365,7 +376,7 @@ def _find_workers_without_celeriac(plan: Plan, load: LoadApp, names: set[str]) -
         return []
     workers = [
         consumer.name
-        for consumer in consumers(plan, load)
+        for consumer in list_live_consumers(plan, load)
         # Only a worker that was found by remote control, and not by its lease, has no count of held messages.
         if consumer.unacked is None and (not names or names & set(consumer.queues))
     ]
@@ -377,30 +388,30 @@ def _count_workers_by_queue(found: Iterable[ConsumerState]) -> Counter[str]:
     pairs = {
         (consumer.name if "@" in consumer.name else consumer.id, queue)
         for consumer in found
-        if is_alive(consumer)
+        if is_consumer_alive(consumer)
         for queue in consumer.queues
     }
     return Counter(queue for _, queue in pairs)
 
 
-def _queue_report(
-    plan: Plan, state: QueueState, census: PendingCounts, letters: int | None, pause: Pause | None
+def _build_queue_report(
+    plan: Plan, state: QueueState, pending_counts: PendingCounts, letters: int | None, pause: Pause | None
 ) -> QueueReport:
     name, declared = state.name, plan.queues.get(state.name)
     max_wait_s = declared.max_wait.total_seconds() if declared and declared.max_wait else None
-    waiting = state.ready + (state.delayed or 0) + census.known_task_count(name, "blocked")
+    waiting = state.ready + (state.delayed or 0) + pending_counts.known_task_count(name, "blocked")
     is_task_queue = name not in (plan.letters.queue, DELAYED)
     return QueueReport(
         name=name,
         ready=state.ready,
         delayed=state.delayed,
         unacked=state.unacked,
-        blocked=census.total(name, "blocked") if is_task_queue else 0,
-        blocked_by=census.blocked_counts_by_reason(name),
-        staged=census.total(name, "staged") if is_task_queue else 0,
-        staged_in=census.counts_by_store(name, "staged"),
+        blocked=pending_counts.total(name, "blocked") if is_task_queue else 0,
+        blocked_by=pending_counts.blocked_counts_by_reason(name),
+        staged=pending_counts.total(name, "staged") if is_task_queue else 0,
+        staged_in=pending_counts.counts_by_store(name, "staged"),
         oldest_age_s=state.oldest_age_s,
-        oldest_blocked_s=census.oldest_age_s(name, "blocked"),
+        oldest_blocked_s=pending_counts.oldest_age_s(name, "blocked"),
         max_wait_s=max_wait_s,
         max_length=declared.max_length if declared and declared.max_length is not None else state.max_length,
         is_late=not pause and max_wait_s is not None and (state.oldest_age_s or 0.0) > max_wait_s,
@@ -411,7 +422,7 @@ def _queue_report(
         is_declared=declared is not None,
         paused_at=pause.since if pause else None,
         paused_until=pause.until if pause else None,
-        unseen=tuple(map(str, census.gaps)),
+        unseen=tuple(map(str, pending_counts.gaps)),
     )
 
 
@@ -422,3 +433,9 @@ Overview = QueueOverview
 read_overview = read_queue_overview
 read_partial_overview = read_overview_of_available_queues
 queues_without_letters = queue_reports_without_dead_letter_counts
+consumers = list_live_consumers
+count_readers = count_consumers_by_queue
+is_alive = is_consumer_alive
+is_internal = is_control_or_event_queue
+paused_queues = read_paused_queues
+queue_states = queue_states_with_consumer_counts

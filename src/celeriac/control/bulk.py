@@ -19,12 +19,12 @@ if TYPE_CHECKING:
 _BATCH = 100
 
 LetterVerb = Literal["replay", "discard"]
-Work = Callable[[OperationProgress], None]
+BulkJob = Callable[[OperationProgress], None]
 #: Returns the ids of the selected tasks, and a sentence for each store that could not be searched.
-Selection = Callable[[], tuple[list[str], list[str]]]
+TaskIdSelector = Callable[[], tuple[list[str], list[str]]]
 
 
-def replay_or_discard_letters(
+def make_letter_replay_or_discard_job(
     plan: Plan,
     letters: DeadLetterService,
     verb: LetterVerb,
@@ -32,7 +32,7 @@ def replay_or_discard_letters(
     *,
     dry_run: bool = False,
     queue: str | None = None,
-) -> Work:
+) -> BulkJob:
     """Return an operation that replays or discards the matching dead letters, oldest first.
 
     Args:
@@ -44,25 +44,25 @@ def replay_or_discard_letters(
         queue: Replay to this queue instead of the original one.
     """
 
-    def process_letter_batches(progress: OperationProgress) -> None:
-        with nullcontext() if dry_run else _audit_operation(plan, progress):
+    def replay_or_discard_in_batches(progress: OperationProgress) -> None:
+        with nullcontext() if dry_run else _audit_bulk_operation(plan, progress):
             for batch in _batches_until_stopped(letters.matching(wanted), progress):
                 if verb == "replay":
                     _add_outcome_to_progress(letters.replay(batch, queue=queue, dry_run=dry_run), progress)
                 else:
                     _add_outcome_to_progress(letters.discard(batch, dry_run=dry_run), progress)
 
-    return process_letter_batches
+    return replay_or_discard_in_batches
 
 
-def replay_or_discard_tasks(
-    plan: Plan, letters: DeadLetterService, verb: LetterVerb, select: Selection
-) -> Work:
+def make_task_replay_or_discard_job(
+    plan: Plan, letters: DeadLetterService, verb: LetterVerb, select: TaskIdSelector
+) -> BulkJob:
     """Return an operation that replays or discards the unresolved dead letters of the selected tasks."""
 
-    def process_task_batches(progress: OperationProgress) -> None:
-        with _audit_operation(plan, progress):
-            task_ids = _collect_selected_ids(select, progress)
+    def replay_or_discard_in_batches(progress: OperationProgress) -> None:
+        with _audit_bulk_operation(plan, progress):
+            task_ids = _select_ids_and_record_store_errors(select, progress)
             ids = [
                 letter_id
                 for start in range(0, len(task_ids), _BATCH)
@@ -73,15 +73,17 @@ def replay_or_discard_tasks(
                     letters.replay(batch) if verb == "replay" else letters.discard(batch), progress
                 )
 
-    return process_task_batches
+    return replay_or_discard_in_batches
 
 
-def cancel_tasks(plan: Plan, load: Callable[[], Celery], select: Selection) -> Work:
+def make_task_cancellation_job(plan: Plan, load: Callable[[], Celery], select: TaskIdSelector) -> BulkJob:
     """Return an operation that cancels the selected tasks."""
 
     def cancel_in_batches(progress: OperationProgress) -> None:
-        with _audit_operation(plan, progress):
-            for batch in _batches_until_stopped(_collect_selected_ids(select, progress), progress):
+        with _audit_bulk_operation(plan, progress):
+            for batch in _batches_until_stopped(
+                _select_ids_and_record_store_errors(select, progress), progress
+            ):
                 cancelled = cancelling.cancel(plan, load(), batch)
                 progress.advance(cancelled.count - len(cancelled.told))
                 for task_id in cancelled.told:
@@ -93,7 +95,7 @@ def cancel_tasks(plan: Plan, load: Callable[[], Celery], select: Selection) -> W
 
 
 @contextmanager
-def _audit_operation(plan: Plan, progress: OperationProgress) -> Iterator[None]:
+def _audit_bulk_operation(plan: Plan, progress: OperationProgress) -> Iterator[None]:
     """Write one audit entry for an operation, with its target and how far it got."""
     is_stopped = False
     with audited_action(plan, progress.operation.verb, progress.operation.about) as entry:
@@ -111,7 +113,7 @@ def _audit_operation(plan: Plan, progress: OperationProgress) -> Iterator[None]:
         raise OperationStopped
 
 
-def _collect_selected_ids(select: Selection, progress: OperationProgress) -> list[str]:
+def _select_ids_and_record_store_errors(select: TaskIdSelector, progress: OperationProgress) -> list[str]:
     ids, gaps = select()
     for gap in gaps:
         progress.record_failure(gap)

@@ -12,13 +12,17 @@ from celery.states import READY_STATES, REVOKED
 
 from celeriac.app.brokers import supports_remote_control
 from celeriac.app.pending import PendingTasks
-from celeriac.control.acting import audited_action, describe_items, format_count
-from celeriac.control.broker import QueueReport, is_internal, queue_reports_without_dead_letter_counts
+from celeriac.control.acting import audited_action, describe_by_id_or_count, format_count
+from celeriac.control.broker import (
+    QueueReport,
+    is_control_or_event_queue,
+    queue_reports_without_dead_letter_counts,
+)
 from celeriac.control.results import read_backend_result
-from celeriac.control.worker_queries import query_running_and_reserved_tasks, remote_control
+from celeriac.control.worker_queries import open_remote_control, query_running_and_reserved_tasks
 from celeriac.errors import BrokerError
 from celeriac.events import emit
-from celeriac.pending import LookupResult, TaskFilter, UnavailableStore
+from celeriac.pending import TaskFilter, TaskLookupResult, UnavailableStore
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of, connection_capabilities
 from celeriac.runtime import runtime_of
@@ -59,7 +63,7 @@ class CancelResult(msgspec.Struct, frozen=True, kw_only=True):
         return len(self.withdrawn) + len(self.stopped) + len(self.told)
 
 
-class MatchingIds(msgspec.Struct, frozen=True):
+class MatchingTaskIds(msgspec.Struct, frozen=True):
     """The ids that a filter selects, and one sentence for each store that could not be searched."""
 
     ids: list[str]
@@ -110,20 +114,20 @@ def cancel(plan: Plan, app: Celery, ids: Sequence[str]) -> CancelResult:
         BrokerError: If a task may be at the broker, and the broker is unreachable or cannot cancel tasks.
     """
     with (
-        audited_action(plan, "cancel", describe_items(tuple(ids), "task")) as entry,
+        audited_action(plan, "cancel", describe_by_id_or_count(tuple(ids), "task")) as entry,
         PendingTasks(plan, lambda: app) as pending,
     ):
-        cancelled = _cancel_ids(plan, app, pending, ids)
+        cancelled = _cancel_tasks_by_id(plan, app, pending, ids)
         entry.outcome = f"cancelled {format_count(cancelled.count, 'task')}"
         return cancelled
 
 
-def _cancel_ids(plan: Plan, app: Celery, pending: PendingTasks, ids: Sequence[str]) -> CancelResult:
+def _cancel_tasks_by_id(plan: Plan, app: Celery, pending: PendingTasks, ids: Sequence[str]) -> CancelResult:
     # A stored result does not prove that an id is not pending, because ids can be reused.
     removal = pending.remove(TaskFilter(ids=frozenset(ids)))
     withdrawn = tuple(task_id for task_id in ids if task_id in removal.ids)
     remaining = [task_id for task_id in ids if task_id not in removal.ids]
-    broker_gap = _find_unsearched_store(pending.broker.name, removal.gaps)
+    broker_gap = _find_search_failure_of_store(pending.broker.name, removal.gaps)
     unavailable = [gap for gap in removal.gaps if not gap.is_unsupported]
     if broker_gap in unavailable and broker_gap is not None and not withdrawn:
         raise broker_gap.error
@@ -141,7 +145,7 @@ def _cancel_ids(plan: Plan, app: Celery, pending: PendingTasks, ids: Sequence[st
     if broker_gap is None or broker_gap.is_unsupported:
         # Include the withdrawn tasks, because a worker may hold an earlier attempt or a duplicate of one.
         if (held or withdrawn) and supports_remote_control(app):
-            with remote_control(plan, app) as control:
+            with open_remote_control(plan, app) as control:
                 control.revoke([*held, *withdrawn], terminate=True)
     else:
         held = []
@@ -162,18 +166,18 @@ def _cancel_ids(plan: Plan, app: Celery, pending: PendingTasks, ids: Sequence[st
 
 def find_cancellable_tasks(
     app: Celery, choice: TaskFilter, queue: str | None = None, *, running: bool = False
-) -> MatchingIds:
+) -> MatchingTaskIds:
     """Return the tasks that `cancel_matching` would cancel now, and the stores that could not be searched."""
     plan = runtime_of(app).plan
-    _require_queue(plan, app, queue)
+    _require_queue_exists(plan, app, queue)
     with PendingTasks(plan, lambda: app) as pending:
         listing = pending.scan(choice, queue)
         ids = [task.id for task in listing.tasks]
         _raise_if_broker_not_searched(
-            app, _find_unsearched_store(pending.broker.name, listing.gaps), ids, running=running
+            app, _find_search_failure_of_store(pending.broker.name, listing.gaps), ids, running=running
         )
     held = _matching_tasks_on_workers(plan, app, choice, queue) if running else []
-    return MatchingIds(list(dict.fromkeys([*ids, *held])), tuple(map(str, listing.gaps)))
+    return MatchingTaskIds(list(dict.fromkeys([*ids, *held])), tuple(map(str, listing.gaps)))
 
 
 def find_cancellable_task_ids(
@@ -205,17 +209,20 @@ def cancel_matching(
     Raises:
         BrokerError: If the queue does not exist, or if the broker cannot be searched and no other store has a match.
     """
-    _require_queue(plan, app, queue)
+    _require_queue_exists(plan, app, queue)
     target = f"tasks {choice.task or '*'} of {f'queue {queue}' if queue else 'any queue'}"
     with audited_action(plan, "cancel", target) as entry, PendingTasks(plan, lambda: app) as pending:
         # With an empty filter, RabbitMQ would drain tasks that `find_cancellable_task_ids` cannot list for the
         # confirmation.
         removal = pending.remove(choice._replace(task=choice.task or "*"), queue, on_progress)
         _raise_if_broker_not_searched(
-            app, _find_unsearched_store(pending.broker.name, removal.gaps), removal.ids, running=running
+            app,
+            _find_search_failure_of_store(pending.broker.name, removal.gaps),
+            removal.ids,
+            running=running,
         )
         held = _matching_tasks_on_workers(plan, app, choice, queue) if running else []
-        cancelled = _cancel_ids(plan, app, pending, held) if held else CancelResult()
+        cancelled = _cancel_tasks_by_id(plan, app, pending, held) if held else CancelResult()
         cancelled = msgspec.structs.replace(
             cancelled,
             withdrawn=(*removal.ids, *cancelled.withdrawn),
@@ -226,12 +233,12 @@ def cancel_matching(
         return cancelled
 
 
-def count_purgeable(plan: Plan, app: Celery, queue: str) -> int:
+def count_purgeable_tasks(plan: Plan, app: Celery, queue: str) -> int:
     """Count the tasks that `purge` would remove. It raises the same errors."""
-    return require_purgeable(plan, app, queue).waiting
+    return get_purgeable_queue_report(plan, app, queue).waiting
 
 
-def require_purgeable(plan: Plan, app: Celery, queue: str) -> QueueReport:
+def get_purgeable_queue_report(plan: Plan, app: Celery, queue: str) -> QueueReport:
     """Return the state of a queue that can be purged. It raises the same errors as `purge`."""
     if queue == plan.letters.queue:
         raise BrokerError(
@@ -239,7 +246,7 @@ def require_purgeable(plan: Plan, app: Celery, queue: str) -> QueueReport:
             f'"{queue}" holds dead letters, which are never purged.',
             fix="discard unwanted dead letters with `celeriac dead discard`",
         )
-    return _find_queue_report(plan, app, queue)
+    return _get_queue_report_or_raise(plan, app, queue)
 
 
 def purge(
@@ -252,11 +259,14 @@ def purge(
     Raises:
         BrokerError: If the queue does not exist or holds dead letters, or if the broker is unreachable.
     """
-    before = require_purgeable(plan, app, queue)
+    before = get_purgeable_queue_report(plan, app, queue)
     with audited_action(plan, "purge", f"queue {queue}") as entry, PendingTasks(plan, lambda: app) as pending:
         removal = pending.remove(TaskFilter(), queue, on_progress)
-        gaps, broker_gap = list(removal.gaps), _find_unsearched_store(pending.broker.name, removal.gaps)
-        deleted = pending.broker.discard(queue) if broker_gap is None or broker_gap.is_unsupported else 0
+        gaps, broker_gap = (
+            list(removal.gaps),
+            _find_search_failure_of_store(pending.broker.name, removal.gaps),
+        )
+        deleted = pending.broker.purge_queue(queue) if broker_gap is None or broker_gap.is_unsupported else 0
         if (
             broker_gap is not None
             and broker_gap.is_unsupported
@@ -274,7 +284,7 @@ def purge(
     )
 
 
-def purge_at_start(plan: Plan, load: Callable[[], Celery]) -> None:
+def purge_queues_at_start(plan: Plan, load: Callable[[], Celery]) -> None:
     """Purge the queues that have `purge_at_start` set, except for the dead-letter queue."""
     names = {name for name, queue in plan.queues.items() if queue.purge_at_start}
     for name in sorted(names - {plan.letters.queue}):
@@ -290,23 +300,23 @@ def unsupported_operation_error(app: Celery, what: str, fix: str) -> BrokerError
     return BrokerError("BROKER-016", f"{broker.name} provides no way to {what}.", fix=fix)
 
 
-def _find_queue_report(plan: Plan, app: Celery, queue: str) -> QueueReport:
+def _get_queue_report_or_raise(plan: Plan, app: Celery, queue: str) -> QueueReport:
     excluded = plan.letters.queue, DELAYED
     reports = {
         report.name: report
         for report in queue_reports_without_dead_letter_counts(plan, lambda: app)
         if report.name not in excluded
     }
-    if queue not in reports or is_internal(queue):
+    if queue not in reports or is_control_or_event_queue(queue):
         raise BrokerError(
             "BROKER-015", f'there is no queue "{queue}".', known=list(reports), fix="use one of these names"
         )
     return reports[queue]
 
 
-def _require_queue(plan: Plan, app: Celery, queue: str | None) -> None:
+def _require_queue_exists(plan: Plan, app: Celery, queue: str | None) -> None:
     if queue is not None and queue not in {*plan.queues, plan.letters.queue}:
-        _find_queue_report(plan, app, queue)
+        _get_queue_report_or_raise(plan, app, queue)
 
 
 def _raise_if_broker_not_searched(
@@ -322,11 +332,11 @@ def _raise_if_broker_not_searched(
         raise unsupported_operation_error(app, "search the queued tasks", fix)
 
 
-def _find_unsearched_store(store: str, gaps: Iterable[UnavailableStore]) -> UnavailableStore | None:
+def _find_search_failure_of_store(store: str, gaps: Iterable[UnavailableStore]) -> UnavailableStore | None:
     return next((gap for gap in gaps if gap.store == store), None)
 
 
-def _task_may_be_pending(lookup: LookupResult, pending: PendingTasks) -> bool:
+def _task_may_be_pending(lookup: TaskLookupResult, pending: PendingTasks) -> bool:
     return lookup.task is not None or pending.broker.name not in lookup.searched
 
 

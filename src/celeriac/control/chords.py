@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from celeriac.backends.chord_manifests import ChordManifest
 from celeriac.backends.chords import ChordBackend
-from celeriac.backends.unfinished import ChordManifest
 from celeriac.control.broker import open_searchable_admin
-from celeriac.control.verdict import Worded
+from celeriac.control.verdict import VerdictText
 from celeriac.deadletters.lost_parts import (
     TaskLocator,
     describe_lost_header_tasks,
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from celery import Celery
 
 #: The maximum number of unfinished chords that one search reads.
-_LOOKED_AT = 2000
+_MAX_CHORDS_READ = 2000
 
 
 class LostChord(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,13 +57,13 @@ def find_chords_with_lost_tasks(plan: Plan, app: Celery, at_most: int = 10) -> l
     """
     found: list[LostChord] = []
     before = time.time() - plan.letters.lost_after.total_seconds()
-    old = [chord for chord in _unfinished_chords(app) if chord.sent_at < before]
+    old = [chord for chord in _iter_unfinished_chords(app) if chord.sent_at < before]
     if not old:
         return found
-    with open_searchable_admin(plan) as view:
-        places = TaskLocator(app, view)
+    with open_searchable_admin(plan) as admin:
+        locator = TaskLocator(app, admin)
         for chord in old:
-            lost = _report_chord_if_parts_lost(app, places, chord)
+            lost = _lost_chord_if_header_tasks_missing(app, locator, chord)
             if lost is not None:
                 found.append(lost)
             if len(found) >= at_most:
@@ -76,40 +76,42 @@ def find_lost_chord(plan: Plan, app: Celery, name: str) -> LostChord | None:
 
     Return None if there is no such chord, or if the broker cannot be searched.
     """
-    chord = next((chord for chord in _unfinished_chords(app, name) if _chord_contains(chord, name)), None)
+    chord = next(
+        (chord for chord in _iter_unfinished_chords(app, name) if _chord_contains_id(chord, name)), None
+    )
     if chord is None:
         return None
     try:
-        with open_searchable_admin(plan) as view:
-            return _report_chord_if_parts_lost(app, TaskLocator(app, view), chord)
+        with open_searchable_admin(plan) as admin:
+            return _lost_chord_if_header_tasks_missing(app, TaskLocator(app, admin), chord)
     except BrokerError:
         return None
 
 
-def explain_lost_chord(plan: Plan, app: Celery, name: str) -> Worded | None:
+def explain_lost_chord(plan: Plan, app: Celery, name: str) -> VerdictText | None:
     """Explain an id that belongs to a chord with lost header tasks. Return None for any other id."""
     chord = find_lost_chord(plan, app, name)
     if chord is None:
         return None
-    whose = {chord.task_id: "It waits for a chord", chord.group_id: "It is a chord"}
-    what = whose.get(
+    subjects = {chord.task_id: "It waits for a chord", chord.group_id: "It is a chord"}
+    subject = subjects.get(
         name,
         "This task was lost, and a chord is waiting for it" if name in chord.lost else "A chord waits for it",
     )
     after = format_duration(plan.letters.lost_after)
     return (
         "lost-sight",
-        f"{what}: {chord.sentence}. Its body, {chord.task}, becomes a dead letter if this lasts for {after}.",
+        f"{subject}: {chord.sentence}. Its body, {chord.task}, becomes a dead letter if this lasts for {after}.",
         "keep a recorder running, which looks for such chords: celeriac recorder",
     )
 
 
-def _unfinished_chords(app: Celery, name: str | None = None) -> Iterator[ChordManifest]:
+def _iter_unfinished_chords(app: Celery, name: str | None = None) -> Iterator[ChordManifest]:
     """Yield the unfinished chords that this process can read, starting with the one whose group id is `name`."""
     if not isinstance(app.backend, ChordBackend):
         return
     ids = list(app.backend.chords.list_open_chords())
-    for group_id in [name, *ids[:_LOOKED_AT]] if name in ids else ids[:_LOOKED_AT]:
+    for group_id in [name, *ids[:_MAX_CHORDS_READ]] if name in ids else ids[:_MAX_CHORDS_READ]:
         try:
             chord = read_unfinished_chord(app, group_id)
         except SecurityError:
@@ -118,13 +120,15 @@ def _unfinished_chords(app: Celery, name: str | None = None) -> Iterator[ChordMa
             yield chord
 
 
-def _chord_contains(chord: ChordManifest, name: str) -> bool:
+def _chord_contains_id(chord: ChordManifest, name: str) -> bool:
     return name in (chord.group_id, chord.body.id) or any(name in ids for ids in chord.parts)
 
 
-def _report_chord_if_parts_lost(app: Celery, places: TaskLocator, chord: ChordManifest) -> LostChord | None:
+def _lost_chord_if_header_tasks_missing(
+    app: Celery, locator: TaskLocator, chord: ChordManifest
+) -> LostChord | None:
     missing = missing_header_tasks(app.backend, chord)
-    if places.any_task_exists(chord, missing):
+    if locator.any_awaited_task_exists(chord, missing):
         return None
     return LostChord(
         group_id=chord.group_id,

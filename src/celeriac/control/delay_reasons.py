@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from celeriac.coordination import open_coordination, tables_exist
 from celeriac.errors import CeleriacError
 from celeriac.flow import FlowControl, SharedBreaker
-from celeriac.flow.batches import batch_id_of
+from celeriac.flow.batches import find_batch_id_of_call
 from celeriac.plan import Plan
-from celeriac.runtime import policy_of
+from celeriac.runtime import effective_task_policy
 from celeriac.units import format_duration
 
 if TYPE_CHECKING:
@@ -36,14 +36,14 @@ def find_rate_limit_reservation(
     plan: Plan, app: Celery, task: str | None, task_id: str, key: str = ""
 ) -> RateReservation | None:
     """Return a task's reservation, or None if it has no rate limit. `key` is the value of its limit key."""
-    policy = policy_of(plan, app, task)
+    policy = effective_task_policy(plan, app, task)
     if not task:
         return None
     rate_text = policy.rate
     try:
         with closing(open_coordination(plan.coordination, plan.folder)) as store:
             rates = FlowControl(plan, store).task_rate_limits(policy, task, key)
-            waits = [(rate.time_until_reservation(task_id), rate.said) for rate in rates]
+            waits = [(rate.time_until_reservation(task_id), rate.rate_text) for rate in rates]
     except CeleriacError as error:
         return None if rate_text is None else RateReservation(rate_text, unseen=error.message)
     known = [(wait, rate_text) for wait, rate_text in waits if wait is not None]
@@ -53,9 +53,9 @@ def find_rate_limit_reservation(
     return RateReservation(waits[0][1]) if waits else None
 
 
-def find_blocking_breaker(plan: Plan, app: Celery, task: str | None) -> str | None:
+def find_open_breaker_of_task(plan: Plan, app: Celery, task: str | None) -> str | None:
     """Return the name of the circuit breaker that is blocking a task, or None."""
-    breaker = policy_of(plan, app, task).breaker
+    breaker = effective_task_policy(plan, app, task).breaker
     if breaker is None:
         return None
     try:
@@ -67,7 +67,7 @@ def find_blocking_breaker(plan: Plan, app: Celery, task: str | None) -> str | No
 
 def describe_debounce(plan: Plan, app: Celery, task: str | None) -> str | None:
     """Describe how long a task waits for newer calls, or return None if it is not debounced."""
-    debounce = policy_of(plan, app, task).debounce
+    debounce = effective_task_policy(plan, app, task).debounce
     if debounce is None:
         return None
     upper_bound = (
@@ -84,6 +84,6 @@ def find_batch_of_call(plan: Plan, call_id: str) -> str | None:
         if not tables_exist(plan.coordination, plan.folder):
             return None
         with closing(open_coordination(plan.coordination, plan.folder)) as store:
-            return batch_id_of(store, call_id)
+            return find_batch_id_of_call(store, call_id)
     except CeleriacError:
         return None

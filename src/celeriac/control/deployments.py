@@ -21,18 +21,18 @@ _LEASE = timedelta(minutes=1)
 _POLL_S = 0.25
 
 
-def deployment_id(plan: Plan) -> str:
+def compute_deployment_id(plan: Plan) -> str:
     """Return a digest that is the same on every host of one deployment.
 
     It covers the plan file, the environment's name, the project's Python files and `CELERIAC_DEPLOYMENT`.
     """
     digest = hashlib.sha256(f"{plan.environment}\0{os.environ.get(DEPLOYMENT_VARIABLE, '')}\0".encode())
-    for path in (*([plan.source] if plan.source else []), *_source_files(plan)):
+    for path in (*([plan.source] if plan.source else []), *_project_python_files(plan)):
         digest.update(hashlib.sha256(path.read_bytes()).digest())
     return digest.hexdigest()[:32]
 
 
-def _source_files(plan: Plan) -> Iterator[Path]:
+def _project_python_files(plan: Plan) -> Iterator[Path]:
     data_folders = {plan.folder / name for name in (*plan.deploy.shared, *plan.deploy.writable)}
     for parent, folders, files in os.walk(plan.folder):
         folders[:] = sorted(
@@ -46,13 +46,13 @@ def _source_files(plan: Plan) -> Iterator[Path]:
         yield from (path for path in paths if os.access(path, os.R_OK))
 
 
-def once_per_deployment(plan: Plan, action: Callable[[], object]) -> None:
+def run_once_per_deployment(plan: Plan, action: Callable[[], object]) -> None:
     """Call `action` unless another process of this deployment has done so, and wait if one is doing so now.
 
     Raises:
         CoordinationError: If the coordination store is unavailable.
     """
-    key, holder = f"deployment:{deployment_id(plan)}", uuid4().hex
+    key, holder = f"deployment:{compute_deployment_id(plan)}", uuid4().hex
     with closing(open_coordination(plan.coordination, plan.folder)) as store:
         while store.load_document(key) is None:
             term = store.acquire(key, holder, _LEASE)

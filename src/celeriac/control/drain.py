@@ -15,7 +15,7 @@ from celeriac.errors import CommandError
 from celeriac_probe import heartbeats
 
 #: The interval between checks for whether the workers have exited.
-_LOOK_EVERY_S = 0.1
+_POLL_INTERVAL_S = 0.1
 
 
 def drain_local_workers(
@@ -40,33 +40,33 @@ def drain_local_workers(
         CommandError: UP-050, if `worker` is not running on this host.
     """
     workers = folder / ".celeriac" / "workers"
-    living = [
+    targets = [
         heartbeat
-        for heartbeat in _local_heartbeats(workers)
+        for heartbeat in _live_local_worker_heartbeats(workers)
         if worker in (None, heartbeat.name, heartbeat.name.partition("@")[0])
     ]
-    if worker is not None and not living:
+    if worker is not None and not targets:
         raise CommandError(
             "UP-050",
             f"no worker {worker} runs here",
             at=str(workers),
-            known=[heartbeat.name for heartbeat in _local_heartbeats(workers)],
+            known=[heartbeat.name for heartbeat in _live_local_worker_heartbeats(workers)],
             fix="name a running worker, or omit the name to drain all workers",
         )
-    for heartbeat in living:
+    for heartbeat in targets:
         with suppress(ProcessLookupError):
             os.kill(heartbeat.pid, signal.SIGTERM)
         asked(heartbeat.name)
     deadline = None if within is None else time.monotonic() + within.total_seconds()
-    names = {heartbeat.name for heartbeat in living}
-    while names & {heartbeat.name for heartbeat in _local_heartbeats(workers)}:
+    names = {heartbeat.name for heartbeat in targets}
+    while names & {heartbeat.name for heartbeat in _live_local_worker_heartbeats(workers)}:
         if deadline is not None and time.monotonic() > deadline:
             break
-        time.sleep(_LOOK_EVERY_S)
-    return sorted(names & {heartbeat.name for heartbeat in _local_heartbeats(workers)})
+        time.sleep(_POLL_INTERVAL_S)
+    return sorted(names & {heartbeat.name for heartbeat in _live_local_worker_heartbeats(workers)})
 
 
-def _local_heartbeats(workers: Path) -> list[heartbeats.Heartbeat]:
+def _live_local_worker_heartbeats(workers: Path) -> list[heartbeats.Heartbeat]:
     """Return the heartbeats of the live workers on this host or in this container."""
     host = f"@{socket.gethostname()}"
     return [

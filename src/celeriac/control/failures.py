@@ -26,17 +26,19 @@ class FailureGroup(NamedTuple):
     runs: list[RunRecord]
 
 
-def group_failures(history: History) -> list[FailureGroup]:
+def group_failed_runs_by_error(history: History) -> list[FailureGroup]:
     """Return the groups, most recent first. A failure that has a dead letter is recorded as "dead" and not included."""
     groups: defaultdict[str, list[RunRecord]] = defaultdict(list)
     for run in history.page(RunFilter(states=("failed",)), RECENT_FAILURES):
-        groups[fault_id("recorded", run.run.description.task, *_last_exception(run))].append(run)
+        groups[fault_id("recorded", run.run.description.task, *_last_exception_name_and_message(run))].append(
+            run
+        )
     return [FailureGroup(_summarize_failure_group(group_id, runs), runs) for group_id, runs in groups.items()]
 
 
 def _summarize_failure_group(group_id: str, runs: list[RunRecord]) -> Fault:
     newest, now = runs[0], time.time()
-    exception, message = _last_exception(newest)
+    exception, message = _last_exception_name_and_message(newest)
     hours_ago = Counter(max(int((now - run.outcome.seen_at) // 3600), 0) for run in runs)
     return Fault(
         id=group_id,
@@ -53,7 +55,7 @@ def _summarize_failure_group(group_id: str, runs: list[RunRecord]) -> Fault:
     )
 
 
-def _last_exception(run: RunRecord) -> tuple[str | None, str | None]:
+def _last_exception_name_and_message(run: RunRecord) -> tuple[str | None, str | None]:
     """Return the class name and the message of a run's last exception."""
     error = run.run.mishap.error if run.run.mishap else None
     match = _REPR.fullmatch(error or "")

@@ -2,46 +2,47 @@
 
 from __future__ import annotations
 
-from celeriac.control.runs import state_since, workers_of
-from celeriac.control.verdict import Worded, format_local_time, strip_final_punctuation
+from celeriac.control.runs import current_state_start_time, workers_that_ran_task
+from celeriac.control.verdict import VerdictText, format_local_time, strip_final_punctuation
 from celeriac.records import RunRecord, RunState
 
-_GONE = "it is no longer pending, and no event reported its end"
-_UNTOLD = "the worker may have been killed at that moment, or its events were lost; check its log"
+_NO_END_EVENT = "it is no longer pending, and no event reported its end"
+_LOST_EVENTS_HINT = "the worker may have been killed at that moment, or its events were lost; check its log"
 
 
-def describe_recorded_state(seen: RunRecord, *, is_broker_seen: bool) -> Worded:
+def describe_recorded_state(record: RunRecord, *, is_broker_seen: bool) -> VerdictText:
     """Describe the last recorded state of a task.
 
     Args:
-        seen: The task's history.
+        record: The task's history.
         is_broker_seen: Every store of pending tasks was searched, and none has the task.
     """
-    name = seen.run.description.task or "The task"
-    outcome = seen.outcome
+    name = record.run.description.task or "The task"
+    outcome = record.outcome
     when = format_local_time(outcome.ended_at)
     error = (
-        f": {strip_final_punctuation(seen.run.mishap.error)}"
-        if seen.run.mishap and seen.run.mishap.error
+        f": {strip_final_punctuation(record.run.mishap.error)}"
+        if record.run.mishap and record.run.mishap.error
         else ""
     )
     match outcome.state:
         case "succeeded":
             return (
                 "succeeded",
-                f"{name} succeeded at {when}, {describe_attempts(seen)}; its result is not kept.",
+                f"{name} succeeded at {when}, {describe_attempts_and_workers(record)}; its result is not kept.",
                 None,
             )
         case "failed" | "rejected":
             return (
                 "failed",
-                f"{name} failed at {when}, {describe_attempts(seen)}{error}. It has no dead letter.",
+                f"{name} failed at {when}, {describe_attempts_and_workers(record)}{error}. It has no dead letter.",
                 None,
             )
         case "dead":
             return (
                 "failed",
-                f"{name} died at {when}, {describe_attempts(seen)}{error}. Its dead letter has been handled.",
+                f"{name} died at {when}, {describe_attempts_and_workers(record)}{error}. "
+                "Its dead letter has been handled.",
                 None,
             )
         case "revoked":
@@ -49,23 +50,23 @@ def describe_recorded_state(seen: RunRecord, *, is_broker_seen: bool) -> Worded:
         case "expired":
             return "expired", f"{name} expired at {when}: no worker had started it in time.", None
         case _:
-            return _describe_unfinished_run(name, seen, is_broker_seen=is_broker_seen)
+            return _describe_unfinished_run(name, record, is_broker_seen=is_broker_seen)
 
 
-def _describe_unfinished_run(name: str, seen: RunRecord, *, is_broker_seen: bool) -> Worded:
-    since = format_local_time(state_since(seen))
-    worker = seen.outcome.worker or "a worker"
-    state: RunState = seen.outcome.state
+def _describe_unfinished_run(name: str, record: RunRecord, *, is_broker_seen: bool) -> VerdictText:
+    since = format_local_time(current_state_start_time(record))
+    worker = record.outcome.worker or "a worker"
+    state: RunState = record.outcome.state
     descriptions = {
         "running": f"{name} started on {worker} at {since}",
-        "retrying": f"{name} has been retrying since {since}, after it ran {describe_attempts(seen)}",
+        "retrying": f"{name} has been retrying since {since}, after it ran {describe_attempts_and_workers(record)}",
         "received": f"{name} was received by {worker} at {since}",
         "returned": f"{name} was requeued at {since}",
     }.get(state, f"{name} was sent at {since}")
-    if state == "returned" and (reason := seen.run.history[-1].blocked) and not is_broker_seen:
+    if state == "returned" and (reason := record.run.history[-1].blocked) and not is_broker_seen:
         return "waiting", f"{name} was blocked ({reason}) at {since}, and has not started since.", None
     if is_broker_seen:
-        return "lost-sight", f"{descriptions}; {_GONE}.", _UNTOLD
+        return "lost-sight", f"{descriptions}; {_NO_END_EVENT}.", _LOST_EVENTS_HINT
     if state == "running":
         return "running", f"{descriptions}, and has not been seen to end.", None
     if state == "retrying":
@@ -73,10 +74,10 @@ def _describe_unfinished_run(name: str, seen: RunRecord, *, is_broker_seen: bool
     return "waiting", f"{descriptions}, and has not been seen to start.", None
 
 
-def describe_attempts(seen: RunRecord) -> str:
+def describe_attempts_and_workers(record: RunRecord) -> str:
     """Describe how often and where a task ran, such as "3 times, on web-1@host and web-2@host"."""
-    attempts = seen.outcome.attempts
-    workers = workers_of(seen)
+    attempts = record.outcome.attempts
+    workers = workers_that_ran_task(record)
     times = {0: "without having been seen to run", 1: "once"}.get(attempts, f"{attempts} times")
     if not workers or attempts == 0:
         return times
@@ -84,17 +85,17 @@ def describe_attempts(seen: RunRecord) -> str:
     return f"{times}, on {listed}"
 
 
-def explanation_facts_from_history(seen: RunRecord) -> dict[str, str]:
+def explanation_facts_from_history(record: RunRecord) -> dict[str, str]:
     """Return the facts that the history adds to an explanation, in reading order."""
-    outcome = seen.outcome
-    facts = {"history": f"{outcome.state} since {format_local_time(state_since(seen))}"}
+    outcome = record.outcome
+    facts = {"history": f"{outcome.state} since {format_local_time(current_state_start_time(record))}"}
     if outcome.attempts:
-        facts["ran"] = describe_attempts(seen)
+        facts["ran"] = describe_attempts_and_workers(record)
     if outcome.wait_s is not None:
         facts["waited"] = f"{outcome.wait_s:.3f}s before its last run"
     if outcome.run_s is not None:
         facts["run time"] = f"{outcome.run_s:.3f}s"
-    retries = [event.at for event in seen.run.history if event.state == "retrying"]
+    retries = [event.at for event in record.run.history if event.state == "retrying"]
     if retries and outcome.state not in ("succeeded",):
         facts["retrying since"] = format_local_time(min(retries))
     return facts

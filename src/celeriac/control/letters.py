@@ -12,7 +12,7 @@ import msgspec
 from kombu.exceptions import OperationalError
 
 from celeriac.clock import SYSTEM, Clock
-from celeriac.control.acting import audited_action, describe_items, format_count
+from celeriac.control.acting import audited_action, describe_by_id_or_count, format_count
 from celeriac.deadletters import (
     CallEdit,
     DeadLetterRecorder,
@@ -21,14 +21,14 @@ from celeriac.deadletters import (
     Unreadable,
     already_resolved_error,
     decode_call,
+    decode_call_or_empty,
     edit_letter_call,
-    editable_call,
-    require_letter,
+    get_letter_or_raise,
 )
 from celeriac.errors import BrokerError, CeleriacError, LetterError
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, Fault, Letter, LetterCount, LetterFilter, State
-from celeriac.runtime import dead_letter_callback
+from celeriac.runtime import make_dead_letter_callback
 from celeriac.security import message_guard_of
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 #: The states of unresolved letters.
 OPEN: tuple[State, ...] = ("waiting", "replaying")
-_PAGE = 200
+_PAGE_SIZE = 200
 _CATCH_UP_S = 5.0
 
 
@@ -105,7 +105,7 @@ class DeadLetterService:
         self._load_app = app
         self._clock = clock
 
-    def catch_up(self, timeout_s: float = _CATCH_UP_S) -> int:
+    def record_queued_letters(self, timeout_s: float = _CATCH_UP_S) -> int:
         """Move dead letters from their queue to the database, as the recorder does, and return their number.
 
         Raises:
@@ -116,7 +116,7 @@ class DeadLetterService:
             self._records,
             queue=self._plan.letters.queue,
             clock=self._clock,
-            on_new=dead_letter_callback(self._app),
+            on_new=make_dead_letter_callback(self._app),
         )
         try:
             return recorder.record_queued_letters(timeout_s)
@@ -142,9 +142,9 @@ class DeadLetterService:
         """Count the dead letters that match a filter."""
         return self._records.count(wanted)
 
-    def counts(self, wanted: LetterFilter) -> list[LetterCount]:
+    def grouped_counts(self, wanted: LetterFilter) -> list[LetterCount]:
         """Count letters by state, reason, task and queue."""
-        return self._records.counts(wanted)
+        return self._records.grouped_counts(wanted)
 
     def resolve_id_prefix(self, prefix: str) -> str:
         """Return the letter id that starts with `prefix`. A complete task id selects that task's newest letter.
@@ -163,7 +163,7 @@ class DeadLetterService:
                 known=ids,
                 fix="use a longer prefix",
             )
-        return ids[0] if ids else require_letter(self._records, prefix).id
+        return ids[0] if ids else get_letter_or_raise(self._records, prefix).id
 
     def show(self, letter_id: str) -> LetterView:
         """Return a letter with its decoded call.
@@ -171,7 +171,7 @@ class DeadLetterService:
         Raises:
             LetterError: If there is no such letter.
         """
-        letter = require_letter(self._records, letter_id)
+        letter = get_letter_or_raise(self._records, letter_id)
         children = tuple(self._records.ids(LetterFilter(replay_of=letter.id)))
         try:
             call = decode_call(letter, self._app.conf.accept_content, message_guard_of(self._app))
@@ -185,7 +185,7 @@ class DeadLetterService:
         Raises:
             LetterError: If there is no such letter.
         """
-        return require_letter(self._records, letter_id)
+        return get_letter_or_raise(self._records, letter_id)
 
     def decoded_call(self, letter: Letter) -> DecodedCall | None:
         """Return a letter's call, or None if it cannot be decoded."""
@@ -204,7 +204,7 @@ class DeadLetterService:
 
     def editable_call(self, letter_id: str) -> DecodedCall:
         """Return a letter's call for editing, or an empty call if it cannot be decoded."""
-        return editable_call(self._require_unresolved_letter(letter_id), self._app)
+        return decode_call_or_empty(self._require_unresolved_letter(letter_id), self._app)
 
     def edit(self, letter_id: str, change: CallEdit) -> Letter:
         """Change a letter's call and return the updated letter. The original message is preserved.
@@ -222,7 +222,7 @@ class DeadLetterService:
                     f"dead letter {letter.id} was changed by another process during this edit.",
                     fix="review it and try again: celeriac dead show",
                 )
-            return require_letter(self._records, letter_id)
+            return get_letter_or_raise(self._records, letter_id)
 
     def replay(
         self,
@@ -253,16 +253,16 @@ class DeadLetterService:
                 return _apply_to_each_letter(
                     ids, lambda letter_id: replayer.get_replayable_letter(letter_id, force=force), on_progress
                 )
-            with audited_action(self._plan, "replay", describe_items(tuple(ids), "letter")) as entry:
+            with audited_action(self._plan, "replay", describe_by_id_or_count(tuple(ids), "letter")) as entry:
                 outcomes = zip(ids, replayer.replay_all(ids, queue=queue, force=force), strict=True)
-                outcome = _collect_outcome(
+                outcome = _collect_successes_and_failures(
                     (
                         (letter_id, result if isinstance(result, LetterError) else None)
                         for letter_id, result in outcomes
                     ),
                     on_progress,
                 )
-                entry.outcome = _describe_outcome("replayed", outcome)
+                entry.outcome = _describe_outcome_for_audit_log("replayed", outcome)
                 return outcome
         finally:
             replayer.close()
@@ -273,9 +273,9 @@ class DeadLetterService:
         """Discard letters permanently. They remain visible until their retention period ends."""
         if dry_run:
             return _apply_to_each_letter(ids, self._require_unresolved_letter, on_progress)
-        with audited_action(self._plan, "discard", describe_items(tuple(ids), "letter")) as entry:
-            outcome = _collect_outcome(self._discard(ids), on_progress)
-            entry.outcome = _describe_outcome("discarded", outcome)
+        with audited_action(self._plan, "discard", describe_by_id_or_count(tuple(ids), "letter")) as entry:
+            outcome = _collect_successes_and_failures(self._discard_in_batches(ids), on_progress)
+            entry.outcome = _describe_outcome_for_audit_log("discarded", outcome)
             return outcome
 
     def failure_groups(
@@ -293,11 +293,11 @@ class DeadLetterService:
 
     def export(self, wanted: LetterFilter) -> Iterator[dict[str, Any]]:
         """Yield each matching letter, newest first, in the format of `to_json_document`."""
-        page = self._records.find(wanted, _PAGE)
+        page = self._records.find(wanted, _PAGE_SIZE)
         while page:
             for letter in page:
                 yield self.to_json_document(letter)
-            page = self._records.find(wanted, _PAGE, page[-1])
+            page = self._records.find(wanted, _PAGE_SIZE, page[-1])
 
     def to_json_document(self, letter: Letter) -> dict[str, Any]:
         """Return a letter as JSON values, with the body in base64 and a `call` of None if it is malformed."""
@@ -324,7 +324,7 @@ class DeadLetterService:
         return self._load_app()
 
     def _require_unresolved_letter(self, letter_id: str) -> Letter:
-        letter = require_letter(self._records, letter_id)
+        letter = get_letter_or_raise(self._records, letter_id)
         if letter.state in ("replayed", "discarded"):
             raise already_resolved_error(letter)
         if letter.state == "replaying":
@@ -335,9 +335,9 @@ class DeadLetterService:
             )
         return letter
 
-    def _discard(self, ids: Sequence[str]) -> Iterator[tuple[str, CeleriacError | None]]:
-        for start in range(0, len(ids), _PAGE):
-            batch = ids[start : start + _PAGE]
+    def _discard_in_batches(self, ids: Sequence[str]) -> Iterator[tuple[str, CeleriacError | None]]:
+        for start in range(0, len(ids), _PAGE_SIZE):
+            batch = ids[start : start + _PAGE_SIZE]
             done = self._records.discard_all(batch)
             yield from (
                 (letter_id, None if letter_id in done else _run_catching_error(self._discard_one, letter_id))
@@ -356,12 +356,14 @@ class DeadLetterService:
     call = decoded_call
     tasks = task_names
     faults = failure_groups
+    catch_up = record_queued_letters
+    counts = grouped_counts
 
 
 def _apply_to_each_letter(
     ids: Sequence[str], operation: Callable[[str], object], on_progress: Callable[[], object]
 ) -> Outcome:
-    return _collect_outcome(
+    return _collect_successes_and_failures(
         ((letter_id, _run_catching_error(operation, letter_id)) for letter_id in ids), on_progress
     )
 
@@ -374,7 +376,7 @@ def _run_catching_error(operation: Callable[[str], object], letter_id: str) -> C
     return None
 
 
-def _collect_outcome(
+def _collect_successes_and_failures(
     results: Iterable[tuple[str, CeleriacError | None]], on_progress: Callable[[], object]
 ) -> Outcome:
     done: list[str] = []
@@ -388,7 +390,7 @@ def _collect_outcome(
     return Outcome(done=tuple(done), failed=tuple(failed))
 
 
-def _describe_outcome(done: str, outcome: Outcome) -> str:
+def _describe_outcome_for_audit_log(done: str, outcome: Outcome) -> str:
     failed = f", {format_count(len(outcome.failed), 'failure')}" if outcome.failed else ""
     return f"{done} {format_count(len(outcome.done), 'letter')}{failed}"
 

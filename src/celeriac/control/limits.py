@@ -14,15 +14,15 @@ from celeriac.coordination import Coordination, open_coordination
 from celeriac.coordination.permits import LimitUsage
 from celeriac.errors import FlowError
 from celeriac.flow import FlowControl, get_flow_control
-from celeriac.flow.names import KeyNames
-from celeriac.flow.overrides import READ_EVERY_S, LimitOverride, OverrideStore, apply_override
+from celeriac.flow.key_names import StoreKeyNames
+from celeriac.flow.overrides import READ_EVERY_S, LimitOverride, PauseAndOverrideStore, apply_limit_override
 from celeriac.plan import Plan, Policy, SharedLimit, matching_task_pattern
 
 if TYPE_CHECKING:
     from celery import Celery
 
 #: The maximum number of active limits of each kind that are read.
-_LOOKED_AT = 1000
+_MAX_LIMITS_READ = 1000
 
 
 class LimitReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,7 +48,7 @@ class LimitReport(msgspec.Struct, frozen=True, kw_only=True):
     waiting: int = 0
 
 
-def limit_reports(plan: Plan) -> list[LimitReport]:
+def read_limit_usage_reports(plan: Plan) -> list[LimitReport]:
     """Return the plan's limits with their usage, starting with those that have the most waiting tasks.
 
     Raises:
@@ -56,14 +56,18 @@ def limit_reports(plan: Plan) -> list[LimitReport]:
     """
     declared = _declared_limits(plan)
     with closing(open_coordination(plan.coordination, plan.folder)) as store:
-        changes = OverrideStore(plan.name, store).limit_overrides() if declared else {}
-        used = _active_limits(plan, store) if any(policy.concurrency for policy in declared.values()) else []
+        changes = PauseAndOverrideStore(plan.name, store).limit_overrides() if declared else {}
+        used = (
+            _read_usage_of_active_limits(plan, store)
+            if any(policy.concurrency for policy in declared.values())
+            else []
+        )
 
     def build_limit_report(entry: str | None, usage: LimitUsage | None) -> LimitReport:
         policy = declared.get(entry or "") or Policy()
         declared_values = policy.concurrency, policy.rate
-        concurrency, rate = apply_override(declared_values, changes.get(entry or ""))
-        name, key = _parse_limit_name(plan, usage.limit) if usage else (entry or "", None)
+        concurrency, rate = apply_limit_override(declared_values, changes.get(entry or ""))
+        name, key = _parse_limit_name_and_key(plan, usage.limit) if usage else (entry or "", None)
         return LimitReport(
             name=name,
             key=key,
@@ -80,7 +84,7 @@ def limit_reports(plan: Plan) -> list[LimitReport]:
     return sorted(reports, key=lambda usage: (-usage.waiting, -usage.running, usage.name, usage.key or ""))
 
 
-def limit_settings(plan: Plan, name: str) -> Policy | SharedLimit:
+def get_declared_limit(plan: Plan, name: str) -> Policy | SharedLimit:
     """Return the plan's settings for a limit, or raise `FlowError` if the plan has no such limit."""
     declared = _declared_limits(plan)
     if name not in declared:
@@ -104,7 +108,7 @@ def override_limit(
         FlowError: If the plan has no such limit, or if the rate is invalid.
         CoordinationError: If the coordination store is unavailable.
     """
-    settings = limit_settings(plan, name)
+    settings = get_declared_limit(plan, name)
     if (concurrency is not None and settings.concurrency is None) or (
         rate is not None and settings.rate is None
     ):
@@ -114,10 +118,10 @@ def override_limit(
             at=name,
             fix="add it to the plan first, because workers check only the limits that the plan declares",
         )
-    is_back = concurrency is None and rate is None
-    declared_values = (
+    is_reset = concurrency is None and rate is None
+    override = (
         None
-        if is_back
+        if is_reset
         else LimitOverride(
             concurrency=concurrency, rate=rate, instead_of=(settings.concurrency, settings.rate)
         )
@@ -128,23 +132,27 @@ def override_limit(
     ):
         if rate is not None:
             FlowControl(plan, store).rules.build_rate_limiter(name, rate)  # validates the rate
-        OverrideStore(plan.name, store).override_limit(name, declared_values)
-        now = apply_override((settings.concurrency, settings.rate), declared_values)
+        PauseAndOverrideStore(plan.name, store).override_limit(name, override)
+        effective_values = apply_limit_override((settings.concurrency, settings.rate), override)
         entry.outcome = ", ".join(
-            f"{what} {value}" for what, value in zip(("concurrency", "rate"), now, strict=True) if value
+            f"{what} {value}"
+            for what, value in zip(("concurrency", "rate"), effective_values, strict=True)
+            if value
         )
-        if now[0] is not None:
+        if effective_values[0] is not None:
             dispatcher = get_flow_control(load()).dispatcher
             active = [
                 usage
-                for usage in _active_limits(plan, store)
+                for usage in _read_usage_of_active_limits(plan, store)
                 if _plan_table_declaring_limit(plan, usage.limit) == name
             ]
             if any(usage.parked for usage in active):
                 # A worker that still has the old value would block the released tasks again.
                 time.sleep(READ_EVERY_S)
             for usage in active:
-                dispatcher.publish_handoffs(store.permits.release_next_tasks(usage.limit, now[0]))
+                dispatcher.publish_released_tasks(
+                    store.permits.release_next_parked_tasks(usage.limit, effective_values[0])
+                )
 
 
 def _declared_limits(plan: Plan) -> dict[str, Policy | SharedLimit]:
@@ -156,27 +164,27 @@ def _declared_limits(plan: Plan) -> dict[str, Policy | SharedLimit]:
     return {**plan.limits, **tasks}
 
 
-def _active_limits(plan: Plan, store: Coordination) -> list[LimitUsage]:
+def _read_usage_of_active_limits(plan: Plan, store: Coordination) -> list[LimitUsage]:
     kinds = (
-        KeyNames(plan.name).permit_queue_name("task", ""),
-        KeyNames(plan.name).permit_queue_name("limit", ""),
+        StoreKeyNames(plan.name).permit_queue_name("task", ""),
+        StoreKeyNames(plan.name).permit_queue_name("limit", ""),
     )
-    found = [name for kind in kinds for name in store.permits.active_limit_names(kind, _LOOKED_AT)]
+    found = [name for kind in kinds for name in store.permits.active_limit_names(kind, _MAX_LIMITS_READ)]
     return store.permits.read_limit_usage(found)
 
 
-def _parse_limit_name(plan: Plan, lane: str) -> tuple[str, str | None]:
+def _parse_limit_name_and_key(plan: Plan, permit_queue: str) -> tuple[str, str | None]:
     """Return the name of an active limit and its key value, which is None if it has no key."""
-    kind, counted = KeyNames(plan.name).parse_permit_queue_name(lane)
-    name, is_by_key, key = counted.partition("=")
-    return (name, key) if is_by_key and kind == "task" else (counted, None)
+    kind, qualified_name = StoreKeyNames(plan.name).parse_permit_queue_name(permit_queue)
+    name, is_by_key, key = qualified_name.partition("=")
+    return (name, key) if is_by_key and kind == "task" else (qualified_name, None)
 
 
-def _plan_table_declaring_limit(plan: Plan, lane: str) -> str | None:
+def _plan_table_declaring_limit(plan: Plan, permit_queue: str) -> str | None:
     """Return the [limits] or [tasks] table that declares an active limit, or None if it is declared only in code."""
-    name = _parse_limit_name(plan, lane)[0]
+    name = _parse_limit_name_and_key(plan, permit_queue)[0]
     return (
         name
-        if KeyNames(plan.name).parse_permit_queue_name(lane)[0] == "limit" or name in plan.tasks
+        if StoreKeyNames(plan.name).parse_permit_queue_name(permit_queue)[0] == "limit" or name in plan.tasks
         else matching_task_pattern(plan, name)
     )

@@ -14,7 +14,11 @@ from contextlib import closing
 import msgspec
 
 from celeriac.app.pending import PendingTasks
-from celeriac.app.pending.siblings import app_for_plan_broker, count_unfinished_chords, plan_for_broker
+from celeriac.app.pending.siblings import (
+    copy_plan_with_single_broker,
+    count_unfinished_chords,
+    get_or_create_app_for_plan_broker,
+)
 from celeriac.control.acting import audited_action, format_count
 from celeriac.control.broker import LoadApp, queue_reports_without_dead_letter_counts
 from celeriac.control.worker_queries import require_reachable_broker
@@ -22,10 +26,10 @@ from celeriac.coordination import ABSENT, open_coordination
 from celeriac.errors import CommandError, redacted
 from celeriac.flow import get_flow_control
 from celeriac.flow.context import FlowContext
-from celeriac.flow.export import suspend_limited_tasks
-from celeriac.pending import ExportResult
+from celeriac.flow.export import pause_limited_tasks_during_export
+from celeriac.pending import TaskExportResult
 from celeriac.plan import Plan
-from celeriac.plan.brokers import FILESYSTEM, MEMORY, find_scheme
+from celeriac.plan.brokers import FILESYSTEM, MEMORY, find_broker_scheme
 from celeriac.plan.postgres import parse_broker_url
 from celeriac.schedule.ledger import LedgerEntry, ScheduleLedger
 from celeriac.transports.settings import BrokerSettings
@@ -75,12 +79,15 @@ def move_between_brokers(
             running under a coordination store that is being left.
         BrokerError: If a broker is unreachable.
     """
-    _require_movable(plan, source, target)
+    _require_distinct_supported_brokers(plan, source, target)
     # Leaving the broker in use also collects the tasks that were sent to the plan's fallback brokers.
-    old = plan if source == plan.broker else plan_for_broker(plan, source)
-    new = plan_for_broker(plan, target)
+    old = plan if source == plan.broker else copy_plan_with_single_broker(plan, source)
+    new = copy_plan_with_single_broker(plan, target)
     app = load() if load is not None and plan.app is not None else None
-    old_app, new_app = app_for_plan_broker(old, app), app_for_plan_broker(new, app)
+    old_app, new_app = (
+        get_or_create_app_for_plan_broker(old, app),
+        get_or_create_app_for_plan_broker(new, app),
+    )
     for side in (old, new):
         if not BrokerSettings(side.broker).capabilities.is_file:
             require_reachable_broker(side)
@@ -90,19 +97,19 @@ def move_between_brokers(
         audited_action(plan, "move", f"{redacted(source)} to {redacted(target)}") as entry,
         PendingTasks(old, lambda: old_app) as pending,
         closing(FlowContext(old, app=app)) as old_flow,
-        suspend_limited_tasks(
+        pause_limited_tasks_during_export(
             old_flow,
             get_flow_control(new_app).context,
             _RUNS_TIMEOUT_S,
             lambda: _has_consumers(old, lambda: old_app),
         ) as has_workers,
     ):
-        schedules = _move_schedules(old, new)
+        schedules = _move_schedule_state(old, new)
         export = pending.export(new_app, on_progress)
         if has_workers:
             # They have parked the limited tasks that they received in the meantime.
             late = pending.export(new_app, on_progress)
-            export = ExportResult(dict(Counter(export.queues) + Counter(late.queues)), late.gaps)
+            export = TaskExportResult(dict(Counter(export.queues) + Counter(late.queues)), late.gaps)
         entry.outcome = (
             f"{format_count(sum(export.queues.values()), 'message')}, "
             f"{format_count(len(schedules), 'schedule')}"
@@ -153,11 +160,11 @@ def _is_same_postgres_broker(old: Plan, new: Plan) -> bool:
     return len(identities) == 1
 
 
-def _require_movable(plan: Plan, source: str, target: str) -> None:
-    if len({BrokerSettings(url, plan.folder).absolute_url for url in (source, target)}) == 1:
+def _require_distinct_supported_brokers(plan: Plan, source: str, target: str) -> None:
+    if len({BrokerSettings(url, plan.folder).url_with_absolute_path for url in (source, target)}) == 1:
         raise _same_broker_error(target)
     for url in (source, target):
-        scheme = find_scheme(url)
+        scheme = find_broker_scheme(url)
         if scheme is None or scheme.capabilities in (MEMORY, FILESYSTEM):
             raise CommandError(
                 "UP-071",
@@ -167,22 +174,22 @@ def _require_movable(plan: Plan, source: str, target: str) -> None:
             )
 
 
-def _move_schedules(old: Plan, new: Plan) -> tuple[str, ...]:
+def _move_schedule_state(old: Plan, new: Plan) -> tuple[str, ...]:
     """Copy the position of each schedule and pause the original, so that a beat on the old broker stops."""
     if old.coordination == new.coordination or not old.schedules:
         return ()
     moved = []
     with (
-        closing(open_coordination(old.coordination, old.folder)) as here,
-        closing(open_coordination(new.coordination, new.folder)) as there,
+        closing(open_coordination(old.coordination, old.folder)) as old_store,
+        closing(open_coordination(new.coordination, new.folder)) as new_store,
     ):
-        before, after = ScheduleLedger(here, old.name), ScheduleLedger(there, new.name)
+        old_ledger, new_ledger = ScheduleLedger(old_store, old.name), ScheduleLedger(new_store, new.name)
         for name in old.schedules:
-            while (page := before.read(name)) is not None and after.read(name) is None:
+            while (page := old_ledger.read(name)) is not None and new_ledger.read(name) is None:
                 paused = msgspec.structs.replace(page.entry, paused_at=time.time(), paused_until=None)
                 # The write is conditional, so an occurrence that is being sent now is included.
-                if before.write(page, paused) is not None:
-                    after.write(LedgerEntry(name, page.entry, ABSENT), page.entry)
+                if old_ledger.write(page, paused) is not None:
+                    new_ledger.write(LedgerEntry(name, page.entry, ABSENT), page.entry)
                     moved.append(name)
                     break
     return tuple(moved)

@@ -24,12 +24,12 @@ from celeriac.plan import Plan
 
 OperationState = Literal["running", "done", "stopped", "failed", "broken off"]
 
-_KEPT = timedelta(days=7)
-_NOTED_EVERY_S = 0.3
+_RETENTION = timedelta(days=7)
+_SAVE_INTERVAL_S = 0.3
 #: If an operation reports no progress for this long, its process is assumed to have died.
-_SILENT_S = 15.0
+_PRESUMED_DEAD_AFTER_S = 15.0
 _LISTED_MAX = 50
-_TRIES = 50
+_MAX_WRITE_ATTEMPTS = 50
 #: The number of error messages that an operation stores. Further errors are only counted.
 _ERRORS_MAX = 20
 
@@ -78,8 +78,8 @@ class OperationProgress:
     ) -> None:
         self.operation = operation
         self._save = note
-        self._stops = stops
-        self._noted_at = time.monotonic()
+        self._is_stop_requested = stops
+        self._saved_at = time.monotonic()
 
     def set_total(self, total: int) -> None:
         """Set the total number of items."""
@@ -100,11 +100,11 @@ class OperationProgress:
         Raises:
             OperationStopped: If the operation has been asked to stop.
         """
-        if time.monotonic() - self._noted_at > _NOTED_EVERY_S:
-            self._noted_at = time.monotonic()
+        if time.monotonic() - self._saved_at > _SAVE_INTERVAL_S:
+            self._saved_at = time.monotonic()
             self.operation = replace(self.operation, seen_at=time.time())
             self._save(self.operation)
-            if self._stops():
+            if self._is_stop_requested():
                 raise OperationStopped
 
 
@@ -153,7 +153,7 @@ class BulkOperationService:
                 fix="see the audit log, because bulk actions are retained for only a week",
             )
         operation = msgspec.json.decode(found.value, type=Operation)
-        if not operation.is_over and time.time() - operation.seen_at > _SILENT_S:
+        if not operation.is_over and time.time() - operation.seen_at > _PRESUMED_DEAD_AFTER_S:
             return replace(operation, state="broken off")
         return operation
 
@@ -183,7 +183,7 @@ class BulkOperationService:
             self._request_stop(operation_id)
 
     def _request_stop(self, operation_id: str) -> None:
-        self._store.compare_and_swap(self._store_key(f"{operation_id}:stop"), ABSENT, b"1", _KEPT)
+        self._store.compare_and_swap(self._store_key(f"{operation_id}:stop"), ABSENT, b"1", _RETENTION)
 
     def wait(self, operation_id: str, within_s: float) -> Operation:
         """Wait up to `within_s` seconds for an operation to end, and return its state."""
@@ -226,22 +226,26 @@ class BulkOperationService:
 
     def _save(self, operation: Operation) -> None:
         key, value = self._store_key(operation.id), msgspec.json.encode(operation)
-        for _ in range(_TRIES):
+        for _ in range(_MAX_WRITE_ATTEMPTS):
             found = self._store.load_document(key)
             if (
-                self._store.compare_and_swap(key, ABSENT if found is None else found.version, value, _KEPT)
+                self._store.compare_and_swap(
+                    key, ABSENT if found is None else found.version, value, _RETENTION
+                )
                 != ABSENT
             ):
                 return
 
     def _add_to_recent_operations(self, operation_id: str) -> None:
         key = self._store_key("all")
-        for _ in range(_TRIES):
+        for _ in range(_MAX_WRITE_ATTEMPTS):
             found = self._store.load_document(key)
             ids: list[str] = [] if found is None else msgspec.json.decode(found.value)
             value = msgspec.json.encode([operation_id, *ids][:_LISTED_MAX])
             if (
-                self._store.compare_and_swap(key, ABSENT if found is None else found.version, value, _KEPT)
+                self._store.compare_and_swap(
+                    key, ABSENT if found is None else found.version, value, _RETENTION
+                )
                 != ABSENT
             ):
                 return

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from celeriac.publish.outbox.store import Outbox
 
 
-_NAMED = 10
+_MAX_LISTED_ERRORS = 10
 
 
 class OutboxReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,7 +40,7 @@ class OutboxReport(msgspec.Struct, frozen=True, kw_only=True):
     troubles: tuple[str, ...] = ()
 
 
-def outbox_report(plan: Plan, load: Callable[[], Celery]) -> OutboxReport | None:
+def read_outbox_report(plan: Plan, load: Callable[[], Celery]) -> OutboxReport | None:
     """Return the state of the outbox, or None if the plan has none. Raise `SendingError` if it is unreadable."""
     if plan.outbox_url is None:
         return None
@@ -52,13 +52,15 @@ def outbox_report(plan: Plan, load: Callable[[], Celery]) -> OutboxReport | None
             if stats.oldest_age_s is not None:
                 ages_s.append(stats.oldest_age_s)
             if stats.aside:
-                troubles += (f"{row}: {error}" for row, error in outbox.quarantined_errors(_NAMED))
+                troubles += (
+                    f"{row}: {error}" for row, error in outbox.quarantined_errors(_MAX_LISTED_ERRORS)
+                )
     return OutboxReport(
         database=redacted(plan.outbox_url),
         tasks=tasks,
         aside=aside,
         oldest_age_s=max(ages_s, default=None),
-        troubles=tuple(troubles[:_NAMED]),
+        troubles=tuple(troubles[:_MAX_LISTED_ERRORS]),
     )
 
 
@@ -69,10 +71,10 @@ def flush_outbox(plan: Plan, app: Celery, *, aside: bool = False) -> int:
         CommandError: If another process is flushing the outbox, or if the broker is unavailable.
         SendingError: If there is no outbox, or if it is unusable.
     """
-    from celeriac.publish.outbox.databases import no_outbox_error  # noqa: PLC0415 - SQLAlchemy loads slowly
+    from celeriac.publish.outbox.databases import outbox_not_configured_error  # noqa: PLC0415 - SQLAlchemy loads slowly
 
     if plan.outbox_url is None:
-        raise no_outbox_error(plan)
+        raise outbox_not_configured_error(plan)
     sent = 0
     with audited_action(plan, "send", "outbox") as entry:
         for url in plan.outbox_urls:
@@ -97,11 +99,11 @@ def _flush_table(outbox: Outbox, app: Celery) -> int:
             at=outbox.at,
             fix="wait for it; `celeriac outbox` shows how much is left",
         ) from busy
-    except BrokerOutage as away:
+    except BrokerOutage as outage:
         raise CommandError(
             "UP-044",
-            f"the broker is unavailable: {str(away).rstrip('.')}. The tasks stay in the outbox.",
+            f"the broker is unavailable: {str(outage).rstrip('.')}. The tasks stay in the outbox.",
             at=outbox.at,
             fix="repeat this when the broker is back, or let the workers flush the outbox",
-        ) from away
+        ) from outage
     return sent

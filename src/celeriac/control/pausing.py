@@ -12,22 +12,22 @@ from typing import TYPE_CHECKING
 
 from celeriac.control.acting import audited_action
 from celeriac.control.broker import (
-    is_internal,
-    paused_queues,
+    is_control_or_event_queue,
     queue_reports_without_dead_letter_counts,
+    read_paused_queues,
     require_celeriac_workers,
 )
 from celeriac.coordination import open_coordination
 from celeriac.errors import BrokerError, FlowError
 from celeriac.flow import get_flow_control
-from celeriac.flow.overrides import KINDS, OverrideStore
+from celeriac.flow.overrides import KINDS, PauseAndOverrideStore
 from celeriac.plan import Plan
 
 if TYPE_CHECKING:
     from celery import Celery
 
 
-def validate_targets(targets: Sequence[str]) -> list[str]:
+def validate_pause_targets(targets: Sequence[str]) -> list[str]:
     """Validate targets and remove duplicates.
 
     Raises:
@@ -54,7 +54,7 @@ def pause(
     Args:
         plan: The plan.
         load: Returns the app, which is needed to find undeclared queues on a broker that is not searchable.
-        targets: What to pause, in the format that `validate_targets` accepts.
+        targets: What to pause, in the format that `validate_pause_targets` accepts.
         until: When to resume automatically, in epoch seconds. None pauses until `resume` is called.
 
     Raises:
@@ -62,15 +62,15 @@ def pause(
         BrokerError: If a queue does not exist or holds dead letters.
         CoordinationError: If the coordination store is unavailable.
     """
-    targets = validate_targets(targets)
-    _require_pausable(plan, load, _queue_names_in_targets(targets))
+    targets = validate_pause_targets(targets)
+    _require_pausable_queues(plan, load, _queue_names_in_targets(targets))
     for target in targets:
         require_celeriac_workers(plan, load, "pause", next(iter(_queue_names_in_targets([target])), None))
     with (
-        audited_action(plan, "pause", ", ".join(map(_describe_target, targets))) as entry,
-        _open_override_store(plan) as steered,
+        audited_action(plan, "pause", ", ".join(map(_describe_pause_target, targets))) as entry,
+        _open_override_store(plan) as overrides,
     ):
-        changed = [target for target in targets if steered.pause(target, until)]
+        changed = [target for target in targets if overrides.pause(target, until)]
         when = f" until {datetime.fromtimestamp(until).astimezone():%Y-%m-%d %H:%M %Z}" if until else ""
         entry.outcome = f"paused {_format_target_names(changed)}{when}" if changed else "paused already"
         return changed
@@ -78,14 +78,16 @@ def pause(
 
 def resume(plan: Plan, load: Callable[[], Celery], targets: Sequence[str]) -> list[str]:
     """Resume targets, and return those that were paused. It raises the same errors as `pause`."""
-    targets = validate_targets(targets)
-    known = paused_queues(plan) or {}
-    _require_pausable(plan, load, [queue for queue in _queue_names_in_targets(targets) if queue not in known])
+    targets = validate_pause_targets(targets)
+    known = read_paused_queues(plan) or {}
+    _require_pausable_queues(
+        plan, load, [queue for queue in _queue_names_in_targets(targets) if queue not in known]
+    )
     with (
-        audited_action(plan, "resume", ", ".join(map(_describe_target, targets))) as entry,
-        _open_override_store(plan) as steered,
+        audited_action(plan, "resume", ", ".join(map(_describe_pause_target, targets))) as entry,
+        _open_override_store(plan) as overrides,
     ):
-        changed = [target for target in targets if steered.resume(target)]
+        changed = [target for target in targets if overrides.resume(target)]
         entry.outcome = f"resumed {_format_target_names(changed)}" if changed else "not paused"
     for target in targets:
         if not target.startswith("queue:"):
@@ -98,7 +100,7 @@ def _queue_names_in_targets(targets: Sequence[str]) -> list[str]:
     return [target.removeprefix("queue:") for target in targets if target.startswith("queue:")]
 
 
-def _describe_target(target: str) -> str:
+def _describe_pause_target(target: str) -> str:
     return " ".join(target.split(":", 1))
 
 
@@ -106,7 +108,7 @@ def _format_target_names(targets: Sequence[str]) -> str:
     return ", ".join(target.partition(":")[2] for target in targets)
 
 
-def _require_pausable(plan: Plan, load: Callable[[], Celery], queues: Sequence[str]) -> None:
+def _require_pausable_queues(plan: Plan, load: Callable[[], Celery], queues: Sequence[str]) -> None:
     if plan.letters.queue in queues:
         raise BrokerError(
             "BROKER-017",
@@ -121,13 +123,13 @@ def _require_pausable(plan: Plan, load: Callable[[], Celery], queues: Sequence[s
         if queue.name != plan.letters.queue
     ]
     for queue in queues:
-        if queue not in found or is_internal(queue):
+        if queue not in found or is_control_or_event_queue(queue):
             raise BrokerError(
                 "BROKER-015", f'there is no queue "{queue}".', known=found, fix="name one of these"
             )
 
 
 @contextmanager
-def _open_override_store(plan: Plan) -> Iterator[OverrideStore]:
+def _open_override_store(plan: Plan) -> Iterator[PauseAndOverrideStore]:
     with closing(open_coordination(plan.coordination, plan.folder)) as store:
-        yield OverrideStore(plan.name, store)
+        yield PauseAndOverrideStore(plan.name, store)

@@ -13,20 +13,20 @@ from celery import Celery
 
 from celeriac.control.acting import Actor
 from celeriac.control.arguments import format_argument_values
-from celeriac.control.tracebacks import parse_frames
+from celeriac.control.tracebacks import parse_traceback_frames
 from celeriac.deadletters import DecodedCall
-from celeriac.observe.runs import arguments_to_store
+from celeriac.observe.runs import mask_arguments_for_storage
 from celeriac.plan import Plan
 from celeriac.plan.tables.tasks import Arguments
 from celeriac.records import Description, Letter
-from celeriac.runtime import policy_of
+from celeriac.runtime import effective_task_policy
 from celeriac.wire import SEALED, Preview
 
 HIDDEN = "(hidden)"
 _EXCEPTION_NAME = re.compile(r"[A-Za-z_][\w.]*(?=\(|: )")
 
 
-def without_search_text(description: str) -> str:
+def redact_search_text(description: str) -> str:
     """Hide the search text in the description of a bulk action. Users search for argument values."""
     return re.sub(r"\bq=.*", f"q={HIDDEN}", description, flags=re.DOTALL)
 
@@ -45,7 +45,7 @@ class PrivacyRules:
 
     def argument_visibility(self, task: str | Letter | None) -> Arguments:
         """Return how much of a task's arguments is shown unless the user reveals them."""
-        if self._is_encrypted(task):
+        if self._is_task_encrypted(task):
             return "none"
         records = self._plan.records
         return "full" if records is None else records.arguments
@@ -54,10 +54,10 @@ class PrivacyRules:
         """Return whether a task's arguments are hidden and this user cannot reveal them."""
         return not self.can_reveal and self.argument_visibility(task) != "full"
 
-    def hides_errors(self, task: str | Letter | None = None) -> bool:
+    def hides_error_messages(self, task: str | Letter | None = None) -> bool:
         """Return whether exception messages are hidden. Users who repair tasks need them, unless they are encrypted."""
         return self.forbids_revealing_arguments(task) and (
-            self._is_encrypted(task) or not self._actor.allows("edit")
+            self._is_task_encrypted(task) or not self._actor.allows("edit")
         )
 
     def format_arguments(self, task: str | Letter | None, call: DecodedCall) -> dict[str, str]:
@@ -66,7 +66,7 @@ class PrivacyRules:
 
     def mask_recorded_value(self, task: str | Letter | None, text: str | None) -> str | None:
         """Mask recorded arguments or a result. They may have been stored under a more permissive plan."""
-        return arguments_to_store(text, self.argument_visibility(task))
+        return mask_arguments_for_storage(text, self.argument_visibility(task))
 
     def format_recorded_call(self, task: str | None, description: Description | Preview) -> str:
         """Format the arguments of a recorded run or a pending task on one line."""
@@ -75,27 +75,27 @@ class PrivacyRules:
 
     def redact_error(self, task: str | Letter | None, error: str | None) -> str | None:
         """Return an exception with its message, or only its class name."""
-        if error is None or not self.hides_errors(task):
+        if error is None or not self.hides_error_messages(task):
             return error
         name = _EXCEPTION_NAME.match(error)
         return name[0].removeprefix("builtins.") if name else HIDDEN
 
     def redact_traceback(self, task: str | Letter | None, traceback: str | None) -> str | None:
         """Return a traceback, or only its stack frames."""
-        if not traceback or not self.hides_errors(task):
+        if not traceback or not self.hides_error_messages(task):
             return traceback
         return "".join(
             f'  File "{frame.file}", line {frame.line}, in {frame.function}\n    {frame.code}\n'
-            for frame in reversed(parse_frames(traceback))
+            for frame in reversed(parse_traceback_frames(traceback))
         )
 
-    def _is_encrypted(self, task: str | Letter | None) -> bool:
+    def _is_task_encrypted(self, task: str | Letter | None) -> bool:
         if isinstance(task, Letter):
-            return SEALED in task.headers or self._is_encrypted(task.task)
+            return SEALED in task.headers or self._is_task_encrypted(task.task)
         plan = self._plan
         if not (plan.security.keys or plan.security.encrypt):
             return False
         if task is None:
             return True
-        encrypt: Any = policy_of(plan, self._load(), task).encrypt
+        encrypt: Any = effective_task_policy(plan, self._load(), task).encrypt
         return bool(plan.security.encrypt if encrypt is None else encrypt)

@@ -16,10 +16,10 @@ if TYPE_CHECKING:
     from celery import Celery
 
 #: The keys under which tasks report their completed and total work. Celery's manual uses the first of each.
-_DONE = ("current", "done", "completed", "processed")
-_OF = ("total", "of", "all")
+_COMPLETED_KEYS = ("current", "done", "completed", "processed")
+_TOTAL_KEYS = ("total", "of", "all")
 _VALUES_MAX, _CHARS_MAX = 8, 200
-_ANSWERS_WITHIN_S = 1.0
+_REPLY_TIMEOUT_S = 1.0
 
 
 class Progress(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,10 +54,10 @@ def parse_progress(state: str, meta: Any) -> Progress | None:
         return None
     if not isinstance(meta, Mapping):
         return Progress(said=state if meta is None else f"{state}: {sanitize_line(meta)[:_CHARS_MAX]}")
-    done, of = _progress_number(meta, _DONE), _progress_number(meta, _OF)
+    done, of = _first_number_under_keys(meta, _COMPLETED_KEYS), _first_number_under_keys(meta, _TOTAL_KEYS)
     if done is not None and of:
-        named = [name for name in meta if name not in (*_DONE, *_OF)]
-        parts = [f"{done:g} of {of:g}", *_format_progress_fields(meta, named)]
+        other_keys = [name for name in meta if name not in (*_COMPLETED_KEYS, *_TOTAL_KEYS)]
+        parts = [f"{done:g} of {of:g}", *_format_progress_fields(meta, other_keys)]
     else:
         done = of = None
         parts = _format_progress_fields(meta, list(meta)) or [state]
@@ -77,7 +77,7 @@ def inspect_running_task(app: Celery, task_id: str, worker: str | None = None) -
         arguments={"task_id": task_id},
         destination=None if worker is None else [worker],
         reply=True,
-        timeout=_ANSWERS_WITHIN_S,
+        timeout=_REPLY_TIMEOUT_S,
         limit=None if worker is None else 1,
     )
     replies = [reply for answer in answers or () for reply in answer.values() if isinstance(reply, dict)]
@@ -95,6 +95,6 @@ def _format_progress_fields(meta: Mapping[Any, Any], names: list[Any]) -> list[s
     return [f"{name} {sanitize_line(meta[name])[:_CHARS_MAX]}" for name in names[:_VALUES_MAX]]
 
 
-def _progress_number(meta: Mapping[Any, Any], names: tuple[str, ...]) -> float | None:
+def _first_number_under_keys(meta: Mapping[Any, Any], names: tuple[str, ...]) -> float | None:
     found = next((meta[name] for name in names if name in meta), None)
     return float(found) if isinstance(found, int | float) and not isinstance(found, bool) else None

@@ -16,14 +16,17 @@ from amqp.exceptions import NotFound, PreconditionFailed  # type: ignore[import-
 from celery import Celery
 
 from celeriac.control.acting import audited_action, format_count
-from celeriac.control.broker import paused_queues
+from celeriac.control.broker import read_paused_queues
 from celeriac.control.pausing import pause, resume
 from celeriac.errors import BrokerError
 from celeriac.observe.metrics.rabbitmq_api import management_api_url, queue_type, unacked_counts
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
-from celeriac.publish.confirmed import PartlyRejected, publish_confirmed
-from celeriac.transports.rabbitmq.delays import delayed_route, without_delivery_history
+from celeriac.publish.confirmed import PartlyRejected, publish_and_await_confirms
+from celeriac.transports.rabbitmq.delays import (
+    delay_exit_exchange_and_binding_key,
+    remove_delivery_history_headers,
+)
 
 _TEMPORARY_PREFIX = "celeriac.rebuild."
 #: RabbitMQ updates its count of unacknowledged messages every five seconds by default.
@@ -64,30 +67,30 @@ def rebuild_queue(
     Raises:
         BrokerError: If the queue cannot be recreated without losing tasks.
     """
-    api = _require_rebuildable(plan, queue)
+    api = _validate_rebuild_and_get_api_url(plan, queue)
     entity: Any = app.amqp.queues[queue]
     with app.connection_for_write() as connection:
         connection.ensure_connection(max_retries=1, interval_start=0)
         is_resuming = _queue_exists(connection, _TEMPORARY_PREFIX + queue)
-        if not (_arguments_differ(connection, entity) or is_resuming):
+        if not (_queue_arguments_differ_from_plan(connection, entity) or is_resuming):
             return None
         with audited_action(plan, "rebuild", f"queue {queue}") as entry:
-            was_paused = not is_resuming and queue in (paused_queues(plan) or {})
+            was_paused = not is_resuming and queue in (read_paused_queues(plan) or {})
             pause(plan, lambda: app, [f"queue:{queue}"])
             try:
-                if _arguments_differ(connection, entity):
+                if _queue_arguments_differ_from_plan(connection, entity):
                     _require_classic_queue(api, connection, queue)
-                    queued = _wait_until_idle(api, connection, queue, on_wait)
+                    queued = _wait_until_queue_idle(api, connection, queue, on_wait)
                     _recreate_queue(connection, entity, queued, on_progress)
             finally:
                 if not was_paused:
                     resume(plan, lambda: app, [f"queue:{queue}"])
-            moved = _move_messages_back_to_queue(connection, entity)
+            moved = _move_messages_back_from_temporary_queue(connection, entity)
             entry.outcome = f"made anew, with {format_count(moved, 'task')}"
             return moved
 
 
-def _require_rebuildable(plan: Plan, queue: str) -> str:
+def _validate_rebuild_and_get_api_url(plan: Plan, queue: str) -> str:
     if not capabilities_of(plan.broker).declares_bounds:
         raise BrokerError(
             "BROKER-021",
@@ -122,37 +125,37 @@ def _require_classic_queue(api: str, connection: Any, queue: str) -> None:
 
 
 def _queue_exists(connection: Any, queue: str) -> bool:
-    return _declare_passively(connection, queue) is not None
+    return _declare_queue_passively(connection, queue) is not None
 
 
-def _declare_passively(connection: Any, queue: str) -> Any:
+def _declare_queue_passively(connection: Any, queue: str) -> Any:
     """Return the reply to a passive declaration, or None if the queue does not exist."""
     with suppress(NotFound), connection.channel() as channel:
         return channel.queue_declare(queue, passive=True)
     return None
 
 
-def _arguments_differ(connection: Any, entity: Any) -> bool:
+def _queue_arguments_differ_from_plan(connection: Any, entity: Any) -> bool:
     with connection.channel() as channel:
         entity(channel).declare()
     return entity.name in connection.transport.mismatched_queue_errors
 
 
-def _wait_until_idle(api: str, connection: Any, queue: str, on_wait: Callable[[int], object]) -> int:
+def _wait_until_queue_idle(api: str, connection: Any, queue: str, on_wait: Callable[[int], object]) -> int:
     """Wait until a queue has no consumers and no unacknowledged messages. Return its length."""
-    since, readers, reported = time.monotonic(), 0, 0
-    while (state := _declare_passively(connection, queue)) is not None:
-        held = unacked_counts(api, connection.virtual_host or "/").get(queue)
-        if held != 0 or state.consumer_count != readers:
-            since, readers = time.monotonic(), state.consumer_count
+    since, consumer_count, reported = time.monotonic(), 0, 0
+    while (state := _declare_queue_passively(connection, queue)) is not None:
+        unacked = unacked_counts(api, connection.virtual_host or "/").get(queue)
+        if unacked != 0 or state.consumer_count != consumer_count:
+            since, consumer_count = time.monotonic(), state.consumer_count
         span_s = time.monotonic() - since
-        if not readers and span_s > _STATISTICS_DELAY_S:
+        if not consumer_count and span_s > _STATISTICS_DELAY_S:
             return int(state.message_count)
         if span_s > _PAUSE_TIMEOUT_S:
             raise _queue_never_idle_error(queue)
-        if held and held != reported:
-            on_wait(held)
-            reported = held
+        if unacked and unacked != reported:
+            on_wait(unacked)
+            reported = unacked
         time.sleep(_POLL_S)
     return 0
 
@@ -167,7 +170,7 @@ def _recreate_queue(connection: Any, entity: Any, queued: int, on_progress: Call
     # Move most messages before rebinding. A publisher that starts afterwards would bind the old queue again.
     on_progress(_move_messages(connection, queue, temporary, limit=queued))
     routes = _read_queue_bindings(connection, entity)
-    _restore_bindings(connection, routes, away_from=queue, to=temporary)
+    _move_bindings_between_queues(connection, routes, away_from=queue, to=temporary)
     time.sleep(_ROUTING_DELAY_S)
     # Otherwise the next declaration would be a passive one.
     connection.transport.mismatched_queue_errors.pop(queue, None)
@@ -177,10 +180,10 @@ def _recreate_queue(connection: Any, entity: Any, queued: int, on_progress: Call
             channel.queue_delete(queue, if_unused=True, if_empty=True)
             # Declare immediately, because a stock publisher does not notice a missing queue.
             entity(channel).declare()
-            _restore_bindings(connection, routes, away_from=temporary, to=queue)
+            _move_bindings_between_queues(connection, routes, away_from=temporary, to=queue)
             return
     # No worker consumes from the temporary queue.
-    _move_messages_back_to_queue(connection, entity)
+    _move_messages_back_from_temporary_queue(connection, entity)
     raise _queue_never_idle_error(queue)
 
 
@@ -192,9 +195,11 @@ def _queue_never_idle_error(queue: str) -> BrokerError:
     )
 
 
-def _move_messages_back_to_queue(connection: Any, entity: Any) -> int:
+def _move_messages_back_from_temporary_queue(connection: Any, entity: Any) -> int:
     queue, temporary = entity.name, _TEMPORARY_PREFIX + entity.name
-    _restore_bindings(connection, _read_queue_bindings(connection, entity), away_from=temporary, to=queue)
+    _move_bindings_between_queues(
+        connection, _read_queue_bindings(connection, entity), away_from=temporary, to=queue
+    )
     time.sleep(_ROUTING_DELAY_S)
     moved = 0
     while True:
@@ -207,14 +212,14 @@ def _move_messages_back_to_queue(connection: Any, entity: Any) -> int:
 def _read_queue_bindings(connection: Any, entity: Any) -> list[Route]:
     """Return a queue's bindings as (exchange, routing key) pairs, apart from the default exchange's."""
     routes = [(entity.exchange.name, entity.routing_key)] if entity.exchange.name else []
-    exchange, key = delayed_route(entity.name)
+    exchange, key = delay_exit_exchange_and_binding_key(entity.name)
     with suppress(NotFound), connection.channel() as channel:
         channel.exchange_declare(exchange, "topic", passive=True)
         routes.append((exchange, key))
     return routes
 
 
-def _restore_bindings(connection: Any, routes: list[Route], *, away_from: str, to: str) -> None:
+def _move_bindings_between_queues(connection: Any, routes: list[Route], *, away_from: str, to: str) -> None:
     # Bind before unbinding. A task can be duplicated in between, but not lost.
     with connection.channel() as channel:
         for exchange, key in routes:
@@ -234,8 +239,12 @@ def _move_messages(connection: Any, source: str, target: str, limit: float = mat
                 break
             refused: set[int] = set()
             try:
-                publish_confirmed(
-                    channel, [(_copy_message(message), _direct_publish_options(target)) for message in found]
+                publish_and_await_confirms(
+                    channel,
+                    [
+                        (_copy_message_for_republishing(message), _default_exchange_publish_options(target))
+                        for message in found
+                    ],
                 )
             except PartlyRejected as full:
                 refused.update(full.places)
@@ -252,15 +261,15 @@ def _move_messages(connection: Any, source: str, target: str, limit: float = mat
     return moved
 
 
-def _copy_message(message: Any) -> Any:
+def _copy_message_for_republishing(message: Any) -> Any:
     """Return a copy of a message for publishing it again."""
     properties = {
         name: value for name, value in message.properties.items() if name not in _OMITTED_PROPERTIES
     }
     if "application_headers" in properties:
-        properties["application_headers"] = without_delivery_history(properties["application_headers"])
+        properties["application_headers"] = remove_delivery_history_headers(properties["application_headers"])
     return type(message)(message.body, **properties)
 
 
-def _direct_publish_options(queue: str) -> dict[str, Any]:
+def _default_exchange_publish_options(queue: str) -> dict[str, Any]:
     return {"exchange": "", "routing_key": queue, "mandatory": True, "immediate": False}

@@ -12,7 +12,7 @@ from celery.states import READY_STATES
 
 from celeriac.control.broker import open_searchable_admin
 from celeriac.control.results import read_backend_result
-from celeriac.control.verdict import Verdict, Worded, dead_letter_replay_hint
+from celeriac.control.verdict import Verdict, VerdictText, dead_letter_replay_hint
 from celeriac.errors import BrokerError
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, Letter, LetterFilter, RunFilter, RunStore
@@ -21,13 +21,13 @@ from celeriac.redaction import shell_quote
 if TYPE_CHECKING:
     from celery import Celery
 
-_AT_MOST = 100
+_MAX_RELATED = 100
 #: A shorter prefix of a dead letter's id is likely to match a task id too.
 _PREFIX_CHARS = 6
 _WAITING: tuple[Any, ...] = ("waiting", "replaying", "discarded")
 
 
-class RelatedTasks(msgspec.Struct, frozen=True, kw_only=True):
+class GroupMembersAndPredecessors(msgspec.Struct, frozen=True, kw_only=True):
     """The tasks that are related to an id.
 
     Attributes:
@@ -41,7 +41,7 @@ class RelatedTasks(msgspec.Struct, frozen=True, kw_only=True):
     members: dict[str, Letter | None] = {}
 
 
-def find_letter_by_prefix(plan: Plan, name: str) -> Letter | None:
+def find_letter_by_id_prefix(plan: Plan, name: str) -> Letter | None:
     """Return the only dead letter whose id starts with `name`, or None."""
     if len(name) < _PREFIX_CHARS:
         return None
@@ -50,14 +50,16 @@ def find_letter_by_prefix(plan: Plan, name: str) -> Letter | None:
         return records.get(ids[0]) if len(ids) == 1 else None
 
 
-def find_related_tasks(plan: Plan, name: str) -> RelatedTasks:
+def find_group_members_and_predecessors(plan: Plan, name: str) -> GroupMembersAndPredecessors:
     """Search the dead letters, the history and a searchable broker for the tasks that are related to an id."""
     with closing(DeadLetterStore(plan.state, plan.folder)) as records:
-        letters = records.find(LetterFilter(mentions=name, states=_WAITING), limit=_AT_MOST)
+        letters = records.find(LetterFilter(mentions=name, states=_WAITING), limit=_MAX_RELATED)
     members: dict[str, Letter | None] = {}
     before: dict[str, bool] = {}
 
-    def add_relative(task_id: str | None, group: str | None, body: bytes, letter: Letter | None) -> None:
+    def add_if_member_or_predecessor(
+        task_id: str | None, group: str | None, body: bytes, letter: Letter | None
+    ) -> None:
         if task_id is None or task_id == name:
             return
         if group == name:
@@ -67,23 +69,23 @@ def find_related_tasks(plan: Plan, name: str) -> RelatedTasks:
             before.setdefault(task_id, place == "errbacks")
 
     for letter in letters:
-        add_relative(letter.task_id, letter.group_id, letter.body, letter)
+        add_if_member_or_predecessor(letter.task_id, letter.group_id, letter.body, letter)
     try:
-        with open_searchable_admin(plan) as view:
-            mentions = view.search_messages(name)
+        with open_searchable_admin(plan) as admin:
+            mentions = admin.search_messages(name)
     except BrokerError:
         mentions = []
     for match in mentions:
-        add_relative(match.task_id, match.group, match.body, None)
+        add_if_member_or_predecessor(match.task_id, match.group, match.body, None)
     with closing(RunStore(plan.state, plan.folder)) as runs:
-        for seen in runs.find(RunFilter(group_id=name), _AT_MOST):
-            members.setdefault(seen.run.task_id, None)
-    return RelatedTasks(
+        for record in runs.find(RunFilter(group_id=name), _MAX_RELATED):
+            members.setdefault(record.run.task_id, None)
+    return GroupMembersAndPredecessors(
         before=tuple(before), if_failed=bool(before) and all(before.values()), members=members
     )
 
 
-def describe_group(plan: Plan, app: Celery, members: dict[str, Letter | None]) -> Worded:
+def describe_group_progress(plan: Plan, app: Celery, members: dict[str, Letter | None]) -> VerdictText:
     """Describe the progress of a group."""
     states = {task_id: _group_member_state(app, task_id, letter) for task_id, letter in members.items()}
     counts = Counter(states.values())
@@ -113,8 +115,8 @@ def _group_member_state(app: Celery, task_id: str, letter: Letter | None) -> str
     if letter is not None:
         return "dead"
     state = read_backend_result(app, task_id).state
-    over = {"SUCCESS": "done", "FAILURE": "failed", "REVOKED": "revoked"}
-    return over.get(state, "over") if state in READY_STATES else "unfinished"
+    labels = {"SUCCESS": "done", "FAILURE": "failed", "REVOKED": "revoked"}
+    return labels.get(state, "over") if state in READY_STATES else "unfinished"
 
 
 def _canvas_part_containing_id(body: bytes, name: str) -> str | None:

@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from celeriac.app.pending import PendingTasks
-from celeriac.compat.sending import argument_mismatch
+from celeriac.compat.sending import describe_argument_mismatch
 from celeriac.control.acting import audited_action
 from celeriac.control.cancelling import unsupported_operation_error
 from celeriac.control.verdict import format_local_time
@@ -17,7 +17,7 @@ from celeriac.deadletters import CallEdit, Unreadable, decode_call, edit_letter_
 from celeriac.deadletters.call import decrypt_letter, encrypt_letter
 from celeriac.deadletters.letter import body_bytes
 from celeriac.errors import BrokerError
-from celeriac.pending import LookupResult
+from celeriac.pending import TaskLookupResult
 from celeriac.records import Letter
 from celeriac.redaction import shell_quote
 from celeriac.security import message_guard_of
@@ -71,7 +71,7 @@ def reschedule(
         written: list[RewrittenMessage] = []
 
         def rewrite_and_remember_message(message: Any) -> RewrittenMessage:
-            written.append(_rewrite_message(app, message, due_at, change))
+            written.append(_apply_new_eta_and_arguments(app, message, due_at, change))
             return written[-1]
 
         message = rewrite_delayed_task(app, task_id, rewrite_and_remember_message)
@@ -93,7 +93,7 @@ def reschedule(
         )
 
 
-def _describe_task_state(lookup: LookupResult) -> str:
+def _describe_task_state(lookup: TaskLookupResult) -> str:
     task = lookup.task
     if task is None:
         return "it was not found among the pending tasks"
@@ -102,7 +102,7 @@ def _describe_task_state(lookup: LookupResult) -> str:
     return f"it is {task.state}{f' ({task.reason})' if task.reason else ''} in the {task.store}"
 
 
-def _rewrite_message(
+def _apply_new_eta_and_arguments(
     app: Celery, message: Any, due_at: float | None, change: CallEdit | None
 ) -> RewrittenMessage:
     headers = dict(message.headers)
@@ -131,12 +131,12 @@ def _rewrite_message(
         task=headers["task"],
         task_id=headers["id"],
     )
-    fate = {name: headers.get(name) for name in ("eta", "expires", "retries")}
+    timing_headers = {name: headers.get(name) for name in ("eta", "expires", "retries")}
     if change is None:
         plain = decrypt_letter(letter, guard) if guard is not None else letter
         # kombu has already decompressed the body.
         retained_headers = {name: value for name, value in plain.headers.items() if name != "compression"}
-        letter = replace(plain, headers={**retained_headers, **fate})
+        letter = replace(plain, headers={**retained_headers, **timing_headers})
         letter = encrypt_letter(letter, guard) if guard is not None else letter
     else:
         try:
@@ -147,7 +147,7 @@ def _rewrite_message(
                 f"the call of task {headers['id']} cannot be changed: {error}. Nothing was changed.",
                 fix="cancel it, and send it again",
             ) from error
-        letter = edit_letter_call(letter, change, app, fate=fate)
+        letter = edit_letter_call(letter, change, app, fate=timing_headers)
         _require_valid_arguments(app, letter)
     return RewrittenMessage(letter.headers, due, letter.body, letter.content_type, letter.content_encoding)
 
@@ -156,7 +156,7 @@ def _require_valid_arguments(app: Celery, letter: Letter) -> None:
     """Raise `BrokerError` if the task is registered and its signature rejects the arguments."""
     call = decode_call(letter, app.conf.accept_content, message_guard_of(app))
     task = app.tasks.get(call.task)
-    if task is not None and (why := argument_mismatch(task, call.args, call.kwargs)):
+    if task is not None and (why := describe_argument_mismatch(task, call.args, call.kwargs)):
         raise BrokerError(
             "BROKER-028",
             f"{call.task} does not take these arguments: {why}. Nothing was changed.",

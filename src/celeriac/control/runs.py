@@ -30,9 +30,9 @@ from celeriac.records import (
 #: The states that `--failed` selects.
 FAILED: tuple[RunState, ...] = ("failed", "dead", "rejected")
 #: How far back `follow` searches for late events, such as those from workers whose clocks are behind.
-_LATE_S = 10.0
+_LATE_EVENT_WINDOW_S = 10.0
 _FOLLOW_EVERY_S = 0.5
-_PAGE = 500
+_PAGE_SIZE = 500
 
 
 class RunView(msgspec.Struct, frozen=True, kw_only=True):
@@ -73,15 +73,15 @@ def run_filter(
         states=states,
         queue=queue,
         worker=worker,
-        seen_after=_to_timestamp(since, clock),
-        seen_before=_to_timestamp(until, clock),
+        seen_after=_age_or_time_to_timestamp(since, clock),
+        seen_before=_age_or_time_to_timestamp(until, clock),
         ran_s=None if slow is None else slow.total_seconds(),
         text=text,
         root_id=root_id,
     )
 
 
-def _to_timestamp(when: timedelta | float | None, clock: Clock) -> float | None:
+def _age_or_time_to_timestamp(when: timedelta | float | None, clock: Clock) -> float | None:
     return clock.wall() - when.total_seconds() if isinstance(when, timedelta) else when
 
 
@@ -93,7 +93,7 @@ class History:
         self._clock = clock
 
     @property
-    def is_kept(self) -> bool:
+    def is_recording_enabled(self) -> bool:
         """Whether the plan records runs. Existing records are readable either way."""
         return self._plan.records is not None
 
@@ -141,36 +141,40 @@ class History:
         Raises:
             RecordsError: If no run matches, or several do.
         """
-        seen = self._runs.get(self._resolve_id_prefix(prefix))
-        if seen is None:  # it has just been pruned
+        record = self._runs.get(self._resolve_id_prefix(prefix))
+        if record is None:  # it has just been pruned
             raise self._unknown_run_error(prefix)
-        root = seen.run.description.root_id or seen.run.task_id
+        root = record.run.description.root_id or record.run.task_id
         wanted = RunFilter(root_id=root)
         family = [
             relative
             for relative in self._runs.find(wanted, relatives + 1)
-            if relative.run.task_id != seen.run.task_id
+            if relative.run.task_id != record.run.task_id
         ]
         return RunView(
-            seen=seen,
-            letters=tuple(self._letters.find(LetterFilter(task_id=seen.run.task_id), limit=10)),
+            seen=record,
+            letters=tuple(self._letters.find(LetterFilter(task_id=record.run.task_id), limit=10)),
             family=tuple(family[:relatives]),
             family_count=max(self._runs.count(wanted) - 1, len(family)),
         )
 
-    def follow(self, wanted: RunFilter) -> Iterator[RunRecord]:
+    def follow_run_updates(self, wanted: RunFilter) -> Iterator[RunRecord]:
         """Yield each matching run whenever it changes from now on. The iterator never ends."""
         shown: dict[str, Run] = {}
         since = self._clock.wall()
-        for record in self._runs_updated_since(wanted, since - _LATE_S):
+        for record in self._runs_updated_since(wanted, since - _LATE_EVENT_WINDOW_S):
             shown[record.run.task_id] = record.run
         while True:
-            for record in self._runs_updated_since(wanted, since - _LATE_S):
+            for record in self._runs_updated_since(wanted, since - _LATE_EVENT_WINDOW_S):
                 if shown.get(record.run.task_id) != record.run:
                     shown[record.run.task_id] = record.run
                     yield record
             since = self._clock.wall()
-            shown = {name: run for name, run in shown.items() if run.history[-1].at >= since - 2 * _LATE_S}
+            shown = {
+                name: run
+                for name, run in shown.items()
+                if run.history[-1].at >= since - 2 * _LATE_EVENT_WINDOW_S
+            }
             time.sleep(_FOLLOW_EVERY_S)
 
     def close(self) -> None:
@@ -180,9 +184,9 @@ class History:
 
     def _runs_updated_since(self, wanted: RunFilter, at: float) -> list[RunRecord]:
         narrowed = msgspec.structs.replace(wanted, seen_after=max(at, wanted.seen_after or 0.0))
-        found = page = self._runs.find(narrowed, _PAGE)
-        while len(page) == _PAGE:
-            page = self._runs.find(narrowed, _PAGE, page[-1])
+        found = page = self._runs.find(narrowed, _PAGE_SIZE)
+        while len(page) == _PAGE_SIZE:
+            page = self._runs.find(narrowed, _PAGE_SIZE, page[-1])
             found = found + page
         return found[::-1]
 
@@ -201,7 +205,7 @@ class History:
 
     def _unknown_run_error(self, prefix: str) -> RecordsError:
         fix = "see celeriac runs; celeriac why also searches the broker and the result backend"
-        if not self.is_kept:
+        if not self.is_recording_enabled:
             fix = "add a table [records] to the plan; celeriac why also searches the broker and the result backend"
         return RecordsError("RECORD-011", f'no run of a task "{prefix}" is on record.', fix=fix)
 
@@ -216,18 +220,20 @@ class History:
     # The names of earlier releases.
     parts_of_workflows = recent_workflow_runs
     with_prefix = runs_with_id_prefix
+    is_kept = is_recording_enabled
+    follow = follow_run_updates
 
 
 def run_to_json(seen: RunRecord) -> dict[str, object]:
     """Return a run's state, description and events as JSON values."""
     run, outcome = seen.run, seen.outcome
-    described = msgspec.structs.asdict(run.description)
+    description = msgspec.structs.asdict(run.description)
     for hidden in ("is_full", "at"):
-        del described[hidden]
+        del description[hidden]
     return {
         "task_id": run.task_id,
         **msgspec.structs.asdict(outcome),
-        **described,
+        **description,
         "error": run.mishap.error if run.mishap else None,
         "traceback": run.mishap.traceback if run.mishap else None,
         "history": [
@@ -237,7 +243,7 @@ def run_to_json(seen: RunRecord) -> dict[str, object]:
     }
 
 
-def workers_of(seen: RunRecord) -> list[str]:
+def workers_that_ran_task(seen: RunRecord) -> list[str]:
     """Return the workers that started a run's latest generation, in order and without duplicates."""
     began = [
         event.worker
@@ -247,7 +253,7 @@ def workers_of(seen: RunRecord) -> list[str]:
     return list(dict.fromkeys(began))
 
 
-def state_since(seen: RunRecord) -> float:
+def current_state_start_time(seen: RunRecord) -> float:
     """Return when a run entered its current state, in epoch seconds."""
     outcome: RunOutcome = seen.outcome
     return max(
@@ -256,5 +262,7 @@ def state_since(seen: RunRecord) -> float:
     )
 
 
-# The name of earlier releases.
+# The names of earlier releases.
 document = run_to_json
+state_since = current_state_start_time
+workers_of = workers_that_ran_task

@@ -14,22 +14,22 @@ from kombu.exceptions import OperationalError
 from msgspec.structs import replace
 
 from celeriac.clock import SYSTEM, Clock
-from celeriac.compat.sending import argument_mismatch
+from celeriac.compat.sending import describe_argument_mismatch
 from celeriac.control.acting import audited_action
 from celeriac.coordination import ABSENT, LeaseTerm, open_coordination
 from celeriac.errors import CeleriacError, ScheduleError
 from celeriac.redaction import shell_quote
-from celeriac.schedule.dispatch import AT_ONCE
-from celeriac.schedule.leadership import lease_name
+from celeriac.schedule.dispatch import DISPATCH_BATCH_SIZE
+from celeriac.schedule.leadership import beat_lease_name
 from celeriac.schedule.ledger import OFF, LedgerEntry, ScheduleLedger, ScheduleState
-from celeriac.schedule.reading import plan_of, read_enabled_schedules
+from celeriac.schedule.reading import app_plan_or_default, read_enabled_schedules
 from celeriac.schedule.sending import SchedulePublisher, has_task_ended
 from celeriac.schedule.slots import DeclaredSchedule
-from celeriac.transports.generic import summarize_error, unreachable_error
+from celeriac.transports.generic import broker_unreachable_error, summarize_error
 
 #: Beat writes a ledger entry only a few times per occurrence, so this many conflicts in a row indicate another
 #: problem.
-_TRIES = 50
+_MAX_WRITE_ATTEMPTS = 50
 _Change = Callable[[ScheduleState], ScheduleState | None]
 
 
@@ -81,7 +81,7 @@ class UpcomingRuns(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @contextmanager
-def open_schedules(app: Celery, clock: Clock = SYSTEM) -> Iterator[ScheduleService]:
+def open_schedule_service(app: Celery, clock: Clock = SYSTEM) -> Iterator[ScheduleService]:
     """Open a `ScheduleService` for an app whose tasks are already imported, and close it after the block.
 
     Raises:
@@ -98,31 +98,33 @@ class ScheduleService:
     """Lists, runs, skips, pauses and resumes an app's schedules, whose state is in the coordination store."""
 
     def __init__(self, app: Celery, clock: Clock = SYSTEM) -> None:
-        plan = plan_of(app)
+        plan = app_plan_or_default(app)
         self._plan = plan
         self._app = app
         self._clock = clock
         self._store = open_coordination(plan.coordination, plan.folder)
         self._ledger = ScheduleLedger(self._store, plan.name)
-        self._lease = lease_name(plan.name)
+        self._lease = beat_lease_name(plan.name)
         self._declared = {declared.name: declared for declared in read_enabled_schedules(app)}
 
     def close(self) -> None:
         """Close the coordination store."""
         self._store.close()
 
-    def leader_lease(self) -> LeaseTerm | None:
+    def beat_leader_lease(self) -> LeaseTerm | None:
         """Return the lease of the leading beat process, or None if there is no leader."""
         return self._store.current_lease(self._lease)
 
     def schedule_reports(self, names: Iterable[str] = ()) -> list[ScheduleReport]:
         """Return the current state of the named schedules, or of all schedules sorted by name."""
-        selected, now = self._resolve_names(names), self._clock.wall()
+        selected, now = self._get_schedules_by_name(names), self._clock.wall()
         reports = []
-        for start in range(0, len(selected), AT_ONCE):
-            some = selected[start : start + AT_ONCE]
-            pages = self._ledger.read_many([declared.name for declared in some])
-            reports += [self._schedule_report(declared, pages.get(declared.name), now) for declared in some]
+        for start in range(0, len(selected), DISPATCH_BATCH_SIZE):
+            batch = selected[start : start + DISPATCH_BATCH_SIZE]
+            pages = self._ledger.read_many([declared.name for declared in batch])
+            reports += [
+                self._build_schedule_report(declared, pages.get(declared.name), now) for declared in batch
+            ]
         return reports
 
     def upcoming_runs(self, names: Iterable[str] = (), count: int = 5) -> list[UpcomingRuns]:
@@ -135,7 +137,7 @@ class ScheduleService:
                 zone=_time_zone_name(declared),
                 slots=tuple(_next_occurrences(declared, now, count)),
             )
-            for declared in self._resolve_names(names)
+            for declared in self._get_schedules_by_name(names)
         ]
 
     def run_now(self, name: str, *, force: bool = False) -> str:
@@ -148,7 +150,7 @@ class ScheduleService:
                 arguments.
             BrokerError: If the task cannot be published.
         """
-        declared = self._resolve_names([name])[0]
+        declared = self._get_schedules_by_name([name])[0]
         with audited_action(self._plan, "run", f"schedule {name}") as entry:
             task_id = self._send_manual_run(declared, force=force)
             entry.outcome = f"sent {task_id}"
@@ -156,10 +158,10 @@ class ScheduleService:
 
     def _send_manual_run(self, declared: DeclaredSchedule, *, force: bool) -> str:
         name = declared.name
-        page, now = self._ledger.read(name), self._clock.wall()
-        running = page.entry.running if page is not None else None
-        if declared.overlap != "allow" and page is not None and running is not None and not force:
-            since = page.entry.running_since or now
+        stored, now = self._ledger.read(name), self._clock.wall()
+        running = stored.entry.running if stored is not None else None
+        if declared.overlap != "allow" and stored is not None and running is not None and not force:
+            since = stored.entry.running_since or now
             if not has_task_ended(self._app, running, since, now):
                 raise ScheduleError(
                     "SCHED-004",
@@ -167,7 +169,7 @@ class ScheduleService:
                     fix=f"wait for it (celeriac why {shell_quote(running)}), or pass --force",
                 )
         task = self._app.tasks.get(declared.task)
-        why = None if task is None else argument_mismatch(task, declared.args, declared.kwargs)
+        why = None if task is None else describe_argument_mismatch(task, declared.args, declared.kwargs)
         if why:
             raise ScheduleError(
                 "SCHED-008",
@@ -181,7 +183,7 @@ class ScheduleService:
         except OperationalError as error:
             if isinstance(error, CeleriacError):
                 raise
-            raise unreachable_error(self._plan.broker, summarize_error(error)) from error
+            raise broker_unreachable_error(self._plan.broker, summarize_error(error)) from error
         finally:
             publisher.close()
         if declared.overlap != "allow":
@@ -203,7 +205,7 @@ class ScheduleService:
                 return None
             return replace(entry, paused_at=entry.paused_at or now, paused_until=until)
 
-        return self._change_schedules("pause", names, mark_paused)
+        return self._update_schedules_with_audit("pause", names, mark_paused)
 
     def skip_next_run(self, name: str) -> float:
         """Skip a schedule's next occurrence, and return its time in epoch seconds.
@@ -211,7 +213,7 @@ class ScheduleService:
         Raises:
             ScheduleError: If the schedule has no next occurrence.
         """
-        declared = self._resolve_names([name])[0]
+        declared = self._get_schedules_by_name([name])[0]
         with audited_action(self._plan, "skip", f"schedule {name}") as entry:
             skipped: list[float] = []
 
@@ -239,11 +241,11 @@ class ScheduleService:
                 return None
             return replace(entry, paused_at=None, paused_until=None, settled=max(entry.settled, now))
 
-        return self._change_schedules("resume", names, mark_resumed)
+        return self._update_schedules_with_audit("resume", names, mark_resumed)
 
-    def _change_schedules(self, verb: str, names: Iterable[str], change: _Change) -> list[str]:
+    def _update_schedules_with_audit(self, verb: str, names: Iterable[str], change: _Change) -> list[str]:
         """Apply a change to several schedules under one audit entry, and return the names of those that changed."""
-        selected = self._resolve_names(names)
+        selected = self._get_schedules_by_name(names)
         with audited_action(
             self._plan, verb, f"schedule {', '.join(declared.name for declared in selected)}"
         ) as entry:
@@ -251,7 +253,7 @@ class ScheduleService:
             entry.outcome = f"changed {', '.join(changed) or 'none'}"
             return changed
 
-    def _resolve_names(self, names: Iterable[str]) -> list[DeclaredSchedule]:
+    def _get_schedules_by_name(self, names: Iterable[str]) -> list[DeclaredSchedule]:
         named = list(names)
         for name in named:
             if name not in self._declared:
@@ -266,18 +268,18 @@ class ScheduleService:
 
     def _update_ledger_entry(self, declared: DeclaredSchedule, change: _Change) -> bool:
         """Update a ledger entry, retrying on conflicts with beat. Return False if there is nothing to change."""
-        for _ in range(_TRIES):
-            page = self._ledger.read(declared.name)
-            if page is None:
+        for _ in range(_MAX_WRITE_ATTEMPTS):
+            stored = self._ledger.read(declared.name)
+            if stored is None:
                 # Beat has not seen this schedule yet, so create its entry. Its occurrences count from now.
                 text = declared.slots.text if declared.slots is not None else OFF
-                page = LedgerEntry(
+                stored = LedgerEntry(
                     declared.name, ScheduleState(text=text, settled=self._clock.wall()), ABSENT
                 )
-            changed = change(page.entry)
+            changed = change(stored.entry)
             if changed is None:
                 return False
-            if self._ledger.write(page, changed) is not None:
+            if self._ledger.write(stored, changed) is not None:
                 return True
         raise ScheduleError(
             "SCHED-006",
@@ -285,13 +287,13 @@ class ScheduleService:
             fix="try again",
         )
 
-    def _schedule_report(
-        self, declared: DeclaredSchedule, page: LedgerEntry | ScheduleError | None, now: float
+    def _build_schedule_report(
+        self, declared: DeclaredSchedule, stored: LedgerEntry | ScheduleError | None, now: float
     ) -> ScheduleReport:
-        if isinstance(page, ScheduleError):
-            raise page
-        entry = page.entry if page is not None else ScheduleState(text="", settled=now)
-        state = "new" if page is None else "active" if entry.paused_at is None else "paused"
+        if isinstance(stored, ScheduleError):
+            raise stored
+        entry = stored.entry if stored is not None else ScheduleState(text="", settled=now)
+        state = "new" if stored is None else "active" if entry.paused_at is None else "paused"
         running = entry.running if declared.overlap != "allow" else None
         if running is not None and has_task_ended(self._app, running, entry.running_since or now, now):
             running = None

@@ -141,7 +141,7 @@ class TaskSearchPage(msgspec.Struct, frozen=True, kw_only=True):
     gaps: tuple[str, ...] = ()
 
 
-class _UnrecordedMatches(msgspec.Struct):
+class _MatchesOutsideHistory(msgspec.Struct):
     """The matches from sources other than the history."""
 
     matches: dict[str, TaskMatch] = {}
@@ -197,22 +197,26 @@ class TaskSearch:
             )
         cursor = self._history.get(after) if after else None
         # A search for text reads many rows of both sources, and neither covers a state of the other.
-        early = (
-            _run_in_background(lambda: self._history.search(_to_run_filter(query, ()), limit + 1, cursor))
+        history_search = (
+            _start_search_in_thread(
+                lambda: self._history.search(_task_query_to_run_filter(query, ()), limit + 1, cursor)
+            )
             if query.text is not None
             else None
         )
         others = self._search_outside_history(
             query, skip + (_SCAN_MAX if query.states else _ALL_STATES_SCAN_MAX)
         )
-        run_filter = _to_run_filter(query, others.covered)
-        found = early.result() if early else self._history.search(run_filter, limit + 1, cursor)
+        run_filter = _task_query_to_run_filter(query, others.covered)
+        found = (
+            history_search.result() if history_search else self._history.search(run_filter, limit + 1, cursor)
+        )
         runs = found.runs[:limit]
         unlisted = list(others.matches.values())
         # On the first page, these are merged with the history. Their own later pages contain no history.
         shown = [] if after else self._attach_run_records(unlisted[skip : skip + limit])
         if not skip:
-            shown += [_match_from_run(run) for run in runs if run.run.task_id not in others.matches]
+            shown += [_task_match_from_run(run) for run in runs if run.run.task_id not in others.matches]
         if runs:
             shown.sort(key=lambda match: match.at or 0.0, reverse=True)
         duplicates = (
@@ -246,11 +250,11 @@ class TaskSearch:
         else:
             others = (
                 self._search_outside_history(query, None)
-                if {*states} & {*WAITING} or not self._history.is_kept
-                else _UnrecordedMatches()
+                if {*states} & {*WAITING} or not self._history.is_recording_enabled
+                else _MatchesOutsideHistory()
             )
-            run_filter = _to_run_filter(query, others.covered)
-            relevant = _to_run_states(states)
+            run_filter = _task_query_to_run_filter(query, others.covered)
+            relevant = _lifecycle_states_to_run_states(states)
             narrowed = tuple(
                 state for state in RUN_STATES if state in relevant and state in (run_filter.states or ())
             )
@@ -260,13 +264,14 @@ class TaskSearch:
                     run_filter, states=tuple(relevant) if run_filter.states is None else narrowed
                 )
             recorded = {
-                run.run.task_id: _match_from_run(run) for run in self._read_all_matching_runs(run_filter)
+                run.run.task_id: _task_match_from_run(run) for run in self._read_all_matching_runs(run_filter)
             }
             matches, gaps = list((recorded | others.matches).values()), others.gaps
         selected = [
             match.id
             for match in matches
-            if match.state in states and (sent_before is None or _earliest_known_time(match) <= sent_before)
+            if match.state in states
+            and (sent_before is None or _first_event_time_of_task(match) <= sent_before)
         ]
         return selected, gaps
 
@@ -294,30 +299,30 @@ class TaskSearch:
                 gaps |= {gap.store: str(gap) for gap in lookup.gaps if not (gap.is_unsupported and run)}
                 letters = self._letters.page(LetterFilter(task_id=task_id, states=OPEN), 1)
                 if lookup.task is not None:
-                    matches.append(replace(_match_from_pending_task(lookup.task), recorded=run))
+                    matches.append(replace(_task_match_from_pending_task(lookup.task), recorded=run))
                 elif letters:
-                    matches.append(replace(_match_from_letter(letters[0]), recorded=run))
+                    matches.append(replace(_task_match_from_dead_letter(letters[0]), recorded=run))
                 elif run is not None:
-                    matches.append(_match_from_run(run))
-        return [match for match in matches if _matches_query(match, query)], list(gaps.values())
+                    matches.append(_task_match_from_run(run))
+        return [match for match in matches if _task_satisfies_query(match, query)], list(gaps.values())
 
-    def _search_outside_history(self, query: TaskQuery, limit: int | None) -> _UnrecordedMatches:
-        found = _UnrecordedMatches()
+    def _search_outside_history(self, query: TaskQuery, limit: int | None) -> _MatchesOutsideHistory:
+        found = _MatchesOutsideHistory()
         wanted = set(query.states or LIFECYCLE)
         if query.min_run_s is not None:
             return found
         if query.worker is None and wanted & set(WAITING):
             self._add_pending_matches(found, query, [state for state in WAITING if state in wanted], limit)
-        if not self._history.is_kept:
+        if not self._history.is_recording_enabled:
             if wanted & {"reserved", "running"}:
                 held = (
-                    _match_from_pending_task(task)
+                    _task_match_from_pending_task(task)
                     for task in list_running_and_reserved_tasks(self._plan, self._load())
                 )
-                found.matches |= {match.id: match for match in held if _matches_query(match, query)}
+                found.matches |= {match.id: match for match in held if _task_satisfies_query(match, query)}
             if wanted & {"dead", "failed"}:
                 letters = (
-                    match for match in self._dead_letter_matches(query) if _matches_query(match, query)
+                    match for match in self._dead_letter_matches(query) if _task_satisfies_query(match, query)
                 )
                 dead = list(islice(letters, limit))
                 found.is_truncated |= len(dead) == limit
@@ -325,18 +330,18 @@ class TaskSearch:
         return found
 
     def _add_pending_matches(
-        self, found: _UnrecordedMatches, query: TaskQuery, states: list[PendingState], limit: int | None
+        self, found: _MatchesOutsideHistory, query: TaskQuery, states: list[PendingState], limit: int | None
     ) -> None:
         name = query.task or (query.text and f"*{glob.escape(query.text)}*")
         selection = TaskFilter(task=name, sent_after=query.since, sent_before=query.until)
         with PendingTasks(self._plan, self._load) as pending:
-            census = pending.count(states)
+            counts = pending.count(states)
             # Scanning for a state that has no tasks would read every message.
-            occupied = [state for state in states if census.total(query.queue, state) != 0]
+            occupied = [state for state in states if counts.total(query.queue, state) != 0]
             limit = limit if query.tag is None else _TAG_SCAN_MAX
             listing = pending.scan(selection, query.queue, limit=limit, states=occupied)
-        matches = map(_match_from_pending_task, listing.tasks)
-        found.matches |= {match.id: match for match in matches if _matches_query(match, query)}
+        matches = map(_task_match_from_pending_task, listing.tasks)
+        found.matches |= {match.id: match for match in matches if _task_satisfies_query(match, query)}
         found.is_truncated = listing.is_truncated
         found.gaps += map(str, listing.gaps)
         if listing.is_truncated and query.tag is not None:
@@ -353,7 +358,7 @@ class TaskSearch:
         )
         page = self._letters.page(wanted, _BATCH)
         while page:
-            yield from map(_match_from_letter, page)
+            yield from map(_task_match_from_dead_letter, page)
             page = self._letters.page(wanted, _BATCH, page[-1])
 
     def _read_all_matching_runs(self, run_filter: RunFilter) -> Iterator[RunRecord]:
@@ -372,7 +377,7 @@ class TaskSearch:
         return [replace(match, recorded=runs.get(match.id)) for match in matches]
 
 
-def _run_in_background(search: Callable[[], SearchPage]) -> Future[SearchPage]:
+def _start_search_in_thread(search: Callable[[], SearchPage]) -> Future[SearchPage]:
     future: Future[SearchPage] = Future()
 
     def run_search() -> None:
@@ -386,12 +391,12 @@ def _run_in_background(search: Callable[[], SearchPage]) -> Future[SearchPage]:
     return future
 
 
-def _to_run_states(states: Iterable[str]) -> list[RunState]:
+def _lifecycle_states_to_run_states(states: Iterable[str]) -> list[RunState]:
     wanted = {recorded for state in states for recorded in _RECORDED_AS.get(state, (state,))}
     return [state for state in RUN_STATES if state in wanted]
 
 
-def _to_run_filter(query: TaskQuery, covered: Collection[str]) -> RunFilter:
+def _task_query_to_run_filter(query: TaskQuery, covered: Collection[str]) -> RunFilter:
     states = query.states
     is_merged = None
     if states is not None and ("merged" in states) != ("revoked" in states):
@@ -399,7 +404,7 @@ def _to_run_filter(query: TaskQuery, covered: Collection[str]) -> RunFilter:
     return RunFilter(
         text=query.text,
         task=query.task,
-        states=None if states is None else tuple(_to_run_states(set(states) - set(covered))),
+        states=None if states is None else tuple(_lifecycle_states_to_run_states(set(states) - set(covered))),
         queue=query.queue,
         worker=query.worker,
         seen_after=query.since,
@@ -411,7 +416,7 @@ def _to_run_filter(query: TaskQuery, covered: Collection[str]) -> RunFilter:
     )
 
 
-def _matches_query(match: TaskMatch, query: TaskQuery) -> bool:
+def _task_satisfies_query(match: TaskMatch, query: TaskQuery) -> bool:
     """Return whether a task meets all conditions of a query. This is for tasks that SQL has not already filtered."""
     outcome = match.recorded.outcome if match.recorded else None
     source = match.pending or match.letter or outcome
@@ -434,13 +439,13 @@ def _matches_query(match: TaskMatch, query: TaskQuery) -> bool:
     )
 
 
-def _earliest_known_time(match: TaskMatch) -> float:
+def _first_event_time_of_task(match: TaskMatch) -> float:
     if match.recorded is not None and match.state != "dead":
         return match.recorded.outcome.began_at
     return match.at or 0.0
 
 
-def _match_from_run(run: RunRecord) -> TaskMatch:
+def _task_match_from_run(run: RunRecord) -> TaskMatch:
     description = run.run.description
     return TaskMatch(
         id=run.run.task_id,
@@ -452,13 +457,13 @@ def _match_from_run(run: RunRecord) -> TaskMatch:
     )
 
 
-def _match_from_pending_task(task: PendingTask) -> TaskMatch:
+def _task_match_from_pending_task(task: PendingTask) -> TaskMatch:
     return TaskMatch(
         id=task.id, task=task.task, state=task.state, queue=task.queue, at=task.sent_at, pending=task
     )
 
 
-def _match_from_letter(letter: Letter) -> TaskMatch:
+def _task_match_from_dead_letter(letter: Letter) -> TaskMatch:
     return TaskMatch(
         id=letter.task_id or letter.id,
         task=letter.task,

@@ -36,7 +36,7 @@ class SpoolReport(msgspec.Struct, frozen=True, kw_only=True):
     troubles: tuple[str, ...] = ()
 
 
-def spool_report(plan: Plan) -> SpoolReport | None:
+def read_spool_report(plan: Plan) -> SpoolReport | None:
     """Return the state of this host's spool, or None if the plan has none. Raise `NotSent` if it is unusable."""
     spool, settings = open_spool(plan), plan.sending.spool
     if spool is None or settings is None:
@@ -61,13 +61,13 @@ def flush_spool(plan: Plan, app: Celery, *, aside: bool = False) -> int:
     Raises:
         CommandError: If the plan has no spool, another process is flushing it, or the broker is unavailable.
     """
-    spool = _require_spool(plan)
+    spool = _open_spool_or_raise(plan)
     if not spool.path.exists():
         return 0
     if aside:
         spool.retry_quarantined()
-    with spool.try_drain_lock() as is_mine:
-        if not is_mine:
+    with spool.try_acquire_drain_lock() as has_lock:
+        if not has_lock:
             raise CommandError(
                 "UP-040",
                 "another process is already flushing the spool.",
@@ -79,16 +79,16 @@ def flush_spool(plan: Plan, app: Celery, *, aside: bool = False) -> int:
             sent = drain_spool(spool, make_stored_message_sender(app))
             entry.outcome = f"sent {format_count(sent, 'task')}"
             return sent
-    except BrokerOutage as away:
+    except BrokerOutage as outage:
         raise CommandError(
             "UP-041",
-            f"the broker is unavailable: {str(away).rstrip('.')}. The tasks stay in the spool.",
+            f"the broker is unavailable: {str(outage).rstrip('.')}. The tasks stay in the spool.",
             at=str(spool.path),
             fix="repeat this when the broker is back, or let the plan's processes flush the spool",
-        ) from away
+        ) from outage
 
 
-def _require_spool(plan: Plan) -> Spool:
+def _open_spool_or_raise(plan: Plan) -> Spool:
     spool = open_spool(plan)
     if spool is None:
         raise CommandError(

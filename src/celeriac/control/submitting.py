@@ -6,7 +6,7 @@ import ast
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from celeriac.compat.sending import argument_mismatch
+from celeriac.compat.sending import describe_argument_mismatch
 from celeriac.control.acting import audited_action
 from celeriac.errors import ConsoleError
 from celeriac.plan import Plan
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from celery import Celery
 
 #: Signs that a recorded value was shortened or masked.
-_INCOMPLETE = ("...", "…", HIDDEN)
+_TRUNCATION_MARKERS = ("...", "…", HIDDEN)
 
 
 class TaskCall(NamedTuple):
@@ -29,7 +29,7 @@ class TaskCall(NamedTuple):
     queue: str | None = None
 
 
-def task_names(app: Celery) -> list[str]:
+def app_task_names(app: Celery) -> list[str]:
     """Return the names of the application's own tasks."""
     return sorted(name for name in app.tasks if not name.startswith("celery."))
 
@@ -41,15 +41,15 @@ def send_new_task(plan: Plan, app: Celery, call: TaskCall, countdown_s: float | 
         ConsoleError: If the task or the queue is unknown, or the task does not accept the arguments.
     """
     with audited_action(plan, "enqueue", call.task) as entry:
-        task_id = _send_task(plan, app, call, countdown_s)
+        task_id = _validate_and_send_task(plan, app, call, countdown_s)
         entry.outcome = f"sent {task_id}"
         return task_id
 
 
-def rerun(plan: Plan, app: Celery, task_id: str, call: TaskCall) -> str:
+def resend_finished_task(plan: Plan, app: Celery, task_id: str, call: TaskCall) -> str:
     """Send a finished task again under a new id, without its workflow. Return the new id."""
     with audited_action(plan, "rerun", f"task {task_id}") as entry:
-        new_id = _send_task(plan, app, call, None)
+        new_id = _validate_and_send_task(plan, app, call, None)
         entry.outcome = f"sent {new_id}"
         return new_id
 
@@ -69,7 +69,7 @@ def load_stored_task_call(plan: Plan, run: RunRecord | None, meta: Mapping[str, 
         return None
     description = run.run.description
     texts = (description.args or "…", description.kwargs or "…")
-    if description.task is None or any(marker in text for marker in _INCOMPLETE for text in texts):
+    if description.task is None or any(marker in text for marker in _TRUNCATION_MARKERS for text in texts):
         return None
     try:
         args, kwargs = map(ast.literal_eval, texts)
@@ -80,7 +80,7 @@ def load_stored_task_call(plan: Plan, run: RunRecord | None, meta: Mapping[str, 
     return TaskCall(description.task, list(args), kwargs, description.queue)
 
 
-def _send_task(plan: Plan, app: Celery, call: TaskCall, countdown_s: float | None) -> str:
+def _validate_and_send_task(plan: Plan, app: Celery, call: TaskCall, countdown_s: float | None) -> str:
     if call.queue is not None and plan.queues and call.queue not in plan.queues:
         raise ConsoleError(
             "CONSOLE-043",
@@ -88,15 +88,15 @@ def _send_task(plan: Plan, app: Celery, call: TaskCall, countdown_s: float | Non
             known=list(plan.queues),
             fix="choose one of these",
         )
-    if call.task not in task_names(app):
+    if call.task not in app_task_names(app):
         raise ConsoleError(
             "CONSOLE-044",
             f'The application has no task "{call.task}".',
-            known=task_names(app)[:50],
+            known=app_task_names(app)[:50],
             fix="choose one of these, or import the task's module in the plan",
         )
     task = app.tasks[call.task]
-    problem = argument_mismatch(task, call.args, call.kwargs)
+    problem = describe_argument_mismatch(task, call.args, call.kwargs)
     if problem is not None:
         raise ConsoleError(
             "CONSOLE-045",

@@ -8,7 +8,7 @@ import msgspec
 
 _FRAME = re.compile(r'  File "(?P<file>[^"\n]+)", line (?P<line>\d+)(?:, in (?P<function>[^\n]+))?\n?')
 #: Paths of installed packages and of Python itself.
-_OTHERS = re.compile(
+_LIBRARY_PATH = re.compile(
     r"site-packages|dist-packages|/lib/python3|/celeriac/(?:tasks|pools|app|compat|flow|worker)/|<frozen|^<"
 )
 _FRAMES_MAX = 200
@@ -24,7 +24,7 @@ class Frame(msgspec.Struct, frozen=True, kw_only=True):
     is_own: bool
 
 
-def parse_frames(traceback: str | None) -> tuple[Frame, ...]:
+def parse_traceback_frames(traceback: str | None) -> tuple[Frame, ...]:
     """Return a traceback's frames, innermost first."""
     text = traceback or ""
     found = list(_FRAME.finditer(text))[-_FRAMES_MAX:]
@@ -34,14 +34,14 @@ def parse_frames(traceback: str | None) -> tuple[Frame, ...]:
             file=match["file"],
             line=int(match["line"][:9]),
             function=(match["function"] or "").strip(),
-            code=_source_line(text[match.end() : end]),
-            is_own=not _OTHERS.search(match["file"]),
+            code=_parse_frame_source_line(text[match.end() : end]),
+            is_own=not _LIBRARY_PATH.search(match["file"]),
         )
         for match, end in zip(found, ends, strict=True)
     ]
     return tuple(reversed(frames))
 
 
-def _source_line(after: str) -> str:
+def _parse_frame_source_line(after: str) -> str:
     line = after.partition("\n")[0]
     return line.strip() if line.startswith("    ") else ""

@@ -6,7 +6,7 @@ import time
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Literal
 
-from celeriac.alive import may_be_alive
+from celeriac.alive import process_may_be_alive
 from celeriac.control.results import BackendResult
 from celeriac.pending import PendingTask
 from celeriac.redaction import shell_quote
@@ -23,12 +23,12 @@ Verdict = Literal[
 ]  # fmt: skip
 
 #: A verdict, the sentence that explains it, and a suggested next step.
-Worded = tuple[Verdict, str, str | None]
+VerdictText = tuple[Verdict, str, str | None]
 
-_NAMED_HOLDERS = 3
+_MAX_LISTED_HOLDERS = 3
 
 
-def describe_unpublished_task(task: PendingTask) -> Worded:
+def describe_unpublished_task(task: PendingTask) -> VerdictText:
     """Describe a task that has not reached the broker."""
     name = task.task or "The task"
     if task.error is not None:
@@ -45,7 +45,7 @@ def describe_unpublished_task(task: PendingTask) -> Worded:
     )
 
 
-def describe_blocked_task(task: PendingTask) -> Worded:
+def describe_blocked_task(task: PendingTask) -> VerdictText:
     """Describe a task that is waiting for flow control, with its position and the tasks that it is waiting for."""
     name, subject = task.task or "The task", task.blocked_by or ""
     key = f" for key {task.key}" if task.key else ""
@@ -94,8 +94,8 @@ def _describe_queue_position(ahead: int) -> str:
 def _describe_permit_holders(task: PendingTask) -> str:
     if not task.holders:
         return " No task holds a permit at the moment."
-    others = len(task.holders) - _NAMED_HOLDERS
-    names = ", ".join(task.holders[:_NAMED_HOLDERS]) + (f" and {others} more" if others > 0 else "")
+    others = len(task.holders) - _MAX_LISTED_HOLDERS
+    names = ", ".join(task.holders[:_MAX_LISTED_HOLDERS]) + (f" and {others} more" if others > 0 else "")
     in_use = f"{len(task.holders)} of {task.capacity}" if task.capacity else str(len(task.holders))
     return f" Permits in use: {in_use}, held by {names}."
 
@@ -113,7 +113,7 @@ def describe_queued_task(
     has_consumer: bool = True,
     place: RateReservation | None = None,
     pause: Pause | None = None,
-) -> Worded:
+) -> VerdictText:
     """Describe a task that is at the broker.
 
     Args:
@@ -147,7 +147,7 @@ def describe_queued_task(
         obstacle = " No worker consumes from that queue."
         next_step = f"start a worker of a pool that consumes from {queue}"
     if task.state in ("reserved", "running"):
-        if task.worker_host is not None and not may_be_alive(task.worker_host, task.worker_pid or 0):
+        if task.worker_host is not None and not process_may_be_alive(task.worker_host, task.worker_pid or 0):
             requeued = f"The next worker that runs will return it to queue {queue}."
             return "waiting", f"{name} was held by {task.worker}, which has died. {requeued}", next_step
         return describe_task_on_worker(name, task.worker or "a worker", is_running=task.state == "running")
@@ -167,20 +167,20 @@ def describe_queued_task(
     return "retrying" if outcome.state == "RETRY" else verdict, sentence + obstacle, next_step
 
 
-def describe_task_on_worker(name: str, worker: str, *, is_running: bool) -> Worded:
+def describe_task_on_worker(name: str, worker: str, *, is_running: bool) -> VerdictText:
     """Describe a task that a live worker is holding."""
     if is_running:
         return "running", f"{name} is running on {worker}.", None
     return "fetched", f"{name} is reserved by {worker} and has not started yet.", None
 
 
-def describe_dead_task(letter: Letter) -> Worded:
+def describe_dead_task(letter: Letter) -> VerdictText:
     """Describe why a task became a dead letter."""
     name = letter.task or "The task"
-    because = {
-        "failed": f"it failed{_format_repeat_count(letter.attempts)}",
+    cause = {
+        "failed": f"it failed{_format_n_times_suffix(letter.attempts)}",
         "timeout": "it ran past its hard time limit",
-        "poison": f"it crashed its worker{_format_repeat_count(letter.deliveries)}",
+        "poison": f"it crashed its worker{_format_n_times_suffix(letter.deliveries)}",
         "malformed": "its message cannot be read as a task",
         "unknown-task": "no worker knows a task of that name",
         "rejected": "it rejected itself",
@@ -195,8 +195,8 @@ def describe_dead_task(letter: Letter) -> Worded:
             f"{letter.exception.removeprefix('builtins.')}: {letter.message}"
         )
     if letter.state == "discarded":
-        return "discarded", f"{name} is dead because {because}{error}. Its dead letter was discarded.", None
-    return "dead", f"{name} is dead because {because}{error}.", dead_letter_replay_hint(letter.id)
+        return "discarded", f"{name} is dead because {cause}{error}. Its dead letter was discarded.", None
+    return "dead", f"{name} is dead because {cause}{error}.", dead_letter_replay_hint(letter.id)
 
 
 def dead_letter_replay_hint(letter_id: str) -> str:
@@ -207,7 +207,7 @@ def dead_letter_replay_hint(letter_id: str) -> str:
 
 def describe_finished_task(
     outcome: BackendResult, letters: list[Letter], *, is_search_complete: bool
-) -> Worded:
+) -> VerdictText:
     """Describe a task that is neither pending nor dead.
 
     Args:
@@ -233,7 +233,7 @@ def describe_finished_task(
 
 def _describe_unknown_task(
     outcome: BackendResult, letters: list[Letter], *, is_search_complete: bool
-) -> Worded:
+) -> VerdictText:
     if not is_search_complete or outcome.unseen is not None:
         last = f"was last seen {outcome.state.lower()}" if outcome.state != "PENDING" else "was not found"
         return "unknown", f"It {last}, but not every store could be searched.", None
@@ -277,5 +277,5 @@ def _format_finish_time(done: object) -> str:
     return format_local_time((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp())
 
 
-def _format_repeat_count(count: int) -> str:
+def _format_n_times_suffix(count: int) -> str:
     return f" {count} times" if count > 1 else ""

@@ -12,21 +12,26 @@ from msgspec.structs import replace
 
 from celeriac.app.brokers import supports_remote_control
 from celeriac.app.pending import PendingTasks
-from celeriac.control.broker import paused_queues, queue_states
+from celeriac.control.broker import queue_states_with_consumer_counts, read_paused_queues
 from celeriac.control.chords import explain_lost_chord
 from celeriac.control.delay_reasons import (
     describe_debounce,
     find_batch_of_call,
-    find_blocking_breaker,
+    find_open_breaker_of_task,
     find_rate_limit_reservation,
 )
 from celeriac.control.last_recorded import describe_recorded_state, explanation_facts_from_history
 from celeriac.control.progress import Progress, parse_progress
-from celeriac.control.relatives import RelatedTasks, describe_group, find_letter_by_prefix, find_related_tasks
+from celeriac.control.relatives import (
+    GroupMembersAndPredecessors,
+    describe_group_progress,
+    find_group_members_and_predecessors,
+    find_letter_by_id_prefix,
+)
 from celeriac.control.results import BackendResult, has_result_backend, read_backend_result
 from celeriac.control.verdict import (
     Verdict,
-    Worded,
+    VerdictText,
     describe_blocked_task,
     describe_dead_task,
     describe_finished_task,
@@ -38,12 +43,12 @@ from celeriac.control.verdict import (
 )
 from celeriac.control.worker_queries import find_task_on_workers
 from celeriac.errors import BrokerError, CommandError, RecordsError, ResultsError
-from celeriac.pending import LookupResult, PendingTask, TaskFilter
+from celeriac.pending import PendingTask, TaskFilter, TaskLookupResult
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, Letter, LetterFilter, RunRecord, RunStore
 from celeriac.redaction import shell_quote
 from celeriac.transports.admin import MessageLocation
-from celeriac.wire import UNPROVEN
+from celeriac.wire import UNAUTHENTICATED_REASONS
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -95,10 +100,10 @@ def explain(plan: Plan, app: Celery, task_id: str, *, with_preview: bool = False
         CommandError: If a prefix matches several tasks.
     """
     with PendingTasks(plan, lambda: app) as pending:
-        answer = _TaskExplainer(plan, app, pending).explain(task_id)
-    if answer.pending is None or with_preview:
-        return answer
-    return replace(answer, pending=replace(answer.pending, preview=None))
+        explanation = _TaskExplainer(plan, app, pending).explain(task_id)
+    if explanation.pending is None or with_preview:
+        return explanation
+    return replace(explanation, pending=replace(explanation.pending, preview=None))
 
 
 class _TaskExplainer:
@@ -108,54 +113,56 @@ class _TaskExplainer:
         self._pending = pending
 
     def explain(self, task_id: str) -> Explanation:
-        answer = self._explain_task(task_id)
-        has_letter = any(fact.startswith("letter ") for fact in answer.facts)
-        if answer.verdict not in ("unknown", "lost-sight", "failed") or has_letter:
-            return answer
+        explanation = self._explain_task(task_id)
+        has_letter = any(fact.startswith("letter ") for fact in explanation.facts)
+        if explanation.verdict not in ("unknown", "lost-sight", "failed") or has_letter:
+            return explanation
         if (batch_id := find_batch_of_call(self._plan, task_id)) is not None:
-            return _explain_batched_call(answer, self._explain_task(batch_id))
+            return _explain_batched_call(explanation, self._explain_task(batch_id))
         # The unavailable store is already among the facts.
         with suppress(RecordsError, ResultsError):
-            if (related := self._explain_from_related_tasks(answer)) is not None:
+            if (related := self._explain_chord_letter_or_id_prefix(explanation)) is not None:
                 return related
-        return self._search_workers_for_task(answer)
+        return self._search_workers_for_task(explanation)
 
-    def _explain_from_related_tasks(self, answer: Explanation) -> Explanation | None:
+    def _explain_chord_letter_or_id_prefix(self, explanation: Explanation) -> Explanation | None:
         """Explain an id that belongs to a lost chord, a dead letter, a group or an unsent step, or is an id prefix."""
-        plan, app, name = self._plan, self._app, answer.task_id
-        may_be_chord = answer.verdict != "failed" and "result backend" not in answer.facts
+        plan, app, name = self._plan, self._app, explanation.task_id
+        may_be_chord = explanation.verdict != "failed" and "result backend" not in explanation.facts
         if may_be_chord and (chord := explain_lost_chord(plan, app, name)) is not None:
-            return _with_verdict_text(answer, chord)
-        if answer.verdict == "lost-sight":
-            return answer
-        if (letter := find_letter_by_prefix(plan, name)) is not None:
+            return _explanation_with_verdict(explanation, chord)
+        if explanation.verdict == "lost-sight":
+            return explanation
+        if (letter := find_letter_by_id_prefix(plan, name)) is not None:
             return self._explain_dead_letter(letter)
         if (task_id := self._expand_id_prefix(name)) is not None:
             completed = self.explain(task_id)
             return replace(completed, facts={"task id": task_id, **completed.facts})
-        return self._explain_canvas(answer)
+        return self._explain_group_or_unsent_step(explanation)
 
-    def _explain_canvas(self, answer: Explanation) -> Explanation | None:
-        relatives = find_related_tasks(self._plan, answer.task_id)
+    def _explain_group_or_unsent_step(self, explanation: Explanation) -> Explanation | None:
+        relatives = find_group_members_and_predecessors(self._plan, explanation.task_id)
         if relatives.members:
-            return _with_verdict_text(answer, describe_group(self._plan, self._app, relatives.members))
+            return _explanation_with_verdict(
+                explanation, describe_group_progress(self._plan, self._app, relatives.members)
+            )
         if relatives.before:
             return _explain_unsent_workflow_step(
-                answer, self._search_workers_for_task(self._explain_task(relatives.before[0])), relatives
+                explanation, self._search_workers_for_task(self._explain_task(relatives.before[0])), relatives
             )
         return None
 
     def _explain_task(self, task_id: str) -> Explanation:
         lookup = self._pending.find(task_id)
         outcome = read_backend_result(self._app, task_id)
-        facts = _describe_pending_task(lookup) | _describe_task_result(outcome)
+        facts = _facts_about_pending_task(lookup) | _facts_about_task_result(outcome)
         looked_at = [
             _QUEUES if name == self._pending.broker.name else f"the {name}" for name in lookup.searched
         ]
         if outcome.unseen is None and has_result_backend(self._app):
             looked_at.append("the result backend")
         try:
-            letters, run = self._read_records(task_id)
+            letters, run = self._read_dead_letters_and_run(task_id)
         except RecordsError as error:
             letters, run = [], None
             facts["records"] = f"could not be searched: {error.message}"
@@ -165,7 +172,7 @@ class _TaskExplainer:
                 *(["the history of runs"] if self._plan.records is not None else []),
             ]
         facts |= explanation_facts_from_history(run) if run is not None else {}
-        facts |= dict(map(_describe_dead_letter, letters))
+        facts |= dict(map(_fact_about_dead_letter, letters))
 
         task = lookup.task
         if task is not None and task.state == "reserved" and task.worker is None:
@@ -193,7 +200,7 @@ class _TaskExplainer:
             pending=task,
         )
 
-    def _read_records(self, task_id: str) -> tuple[list[Letter], RunRecord | None]:
+    def _read_dead_letters_and_run(self, task_id: str) -> tuple[list[Letter], RunRecord | None]:
         plan = self._plan
         with (
             closing(DeadLetterStore(plan.state, plan.folder)) as records,
@@ -204,7 +211,7 @@ class _TaskExplainer:
 
     def _describe_pending_task_and_delays(
         self, task: PendingTask, outcome: BackendResult, facts: dict[str, str]
-    ) -> Worded:
+    ) -> VerdictText:
         """Describe a pending task, and add the policies that delay it to `facts`."""
         if task.state == "staged":
             return describe_unpublished_task(task)
@@ -214,7 +221,7 @@ class _TaskExplainer:
             # A rate or a breaker has deferred it, so it also waits for a time and for a consumer.
             task = replace(task, state="scheduled")
         plan, app = self._plan, self._app
-        place = (
+        reservation = (
             find_rate_limit_reservation(plan, app, task.task, task.id, task.key)
             if task.state == "scheduled"
             else None
@@ -222,15 +229,15 @@ class _TaskExplainer:
         verdict, sentence, next_step = describe_queued_task(
             task,
             outcome,
-            has_consumer=self._has_consumer(task.queue),
-            place=place,
-            pause=(paused_queues(plan) or {}).get(task.queue),
+            has_consumer=self._queue_has_consumer(task.queue),
+            place=reservation,
+            pause=(read_paused_queues(plan) or {}).get(task.queue),
         )
         if task.state != "scheduled":
             return verdict, sentence, next_step
         if task.reason == "breaker" and verdict != "revoked":
             sentence = f"{sentence} It is blocked by a circuit breaker."
-        if (breaker := find_blocking_breaker(plan, app, task.task)) is not None:
+        if (breaker := find_open_breaker_of_task(plan, app, task.task)) is not None:
             facts["breaker"] = f"{breaker} is open, so the tasks that it guards do not run"
             next_step = (
                 next_step or f"once the service works again: celeriac breakers --reset {shell_quote(breaker)}"
@@ -238,44 +245,50 @@ class _TaskExplainer:
         if (debounce := describe_debounce(plan, app, task.task)) is not None:
             facts["debounce"] = debounce
             sentence = f"{sentence} It {debounce}."
-        if place is not None:
-            facts["rate"] = place.rate + (
-                f", but it could not be checked: {place.unseen}" if place.unseen else ""
+        if reservation is not None:
+            facts["rate"] = reservation.rate + (
+                f", but it could not be checked: {reservation.unseen}" if reservation.unseen else ""
             )
         return verdict, sentence, next_step
 
     def _describe_finished_task(
         self,
         task_id: str,
-        lookup: LookupResult,
+        lookup: TaskLookupResult,
         outcome: BackendResult,
         letters: list[Letter],
         run: RunRecord | None,
-    ) -> Worded:
-        if self._pending.broker.name in lookup.searched and (dead := self._find_unrecorded_letter(task_id)):
+    ) -> VerdictText:
+        if self._pending.broker.name in lookup.searched and (
+            dead := self._find_task_in_dead_letter_queue(task_id)
+        ):
             sentence = f"{dead.task or 'The task'} is dead, and its letter is waiting for the recorder."
             return "dead", sentence, "start it: celeriac recorder"
         # Anyone can put a task id on a message, so an unauthenticated letter does not override a real result.
-        proven = [letter for letter in letters if letter.reason not in UNPROVEN]
-        own = proven if proven or outcome.state in READY_STATES else letters
-        if own and own[-1].state in ("waiting", "discarded"):
-            return describe_dead_task(own[-1])
-        worded = describe_finished_task(outcome, own, is_search_complete=not lookup.gaps)
-        if run is None or worded[0] not in ("unknown", "lost-sight") or (own and run.outcome.state == "dead"):
-            return worded
+        authenticated = [letter for letter in letters if letter.reason not in UNAUTHENTICATED_REASONS]
+        relevant_letters = authenticated if authenticated or outcome.state in READY_STATES else letters
+        if relevant_letters and relevant_letters[-1].state in ("waiting", "discarded"):
+            return describe_dead_task(relevant_letters[-1])
+        verdict_text = describe_finished_task(outcome, relevant_letters, is_search_complete=not lookup.gaps)
+        if (
+            run is None
+            or verdict_text[0] not in ("unknown", "lost-sight")
+            or (relevant_letters and run.outcome.state == "dead")
+        ):
+            return verdict_text
         return describe_recorded_state(run, is_broker_seen=not lookup.gaps)
 
-    def _find_unrecorded_letter(self, task_id: str) -> MessageLocation | None:
+    def _find_task_in_dead_letter_queue(self, task_id: str) -> MessageLocation | None:
         try:
             return self._pending.broker.admin.find(task_id, self._plan.letters.queue)
         except BrokerError:
             return None
 
-    def _has_consumer(self, queue: str) -> bool:
+    def _queue_has_consumer(self, queue: str) -> bool:
         """Return False only if the queue is known to have no consumer."""
         try:
             self._pending.broker.count()
-            states = queue_states(self._plan, self._pending.broker, lambda: self._app)
+            states = queue_states_with_consumer_counts(self._plan, self._pending.broker, lambda: self._app)
         except BrokerError:
             return True
         return all(state.consumers != 0 for state in states if state.name == queue)
@@ -287,45 +300,45 @@ class _TaskExplainer:
                 return replace(task, worker=held.worker, state="running" if held.is_running else "reserved")
         return task
 
-    def _search_workers_for_task(self, answer: Explanation) -> Explanation:
+    def _search_workers_for_task(self, explanation: Explanation) -> Explanation:
         """Ask the workers about an unknown task, if the broker's queues could not be searched."""
         if (
-            answer.verdict != "unknown"
-            or _QUEUES in answer.looked_at
+            explanation.verdict != "unknown"
+            or _QUEUES in explanation.looked_at
             or not supports_remote_control(self._app)
         ):
-            return answer
+            return explanation
         try:
-            held = find_task_on_workers(self._plan, self._app, answer.task_id)
+            held = find_task_on_workers(self._plan, self._app, explanation.task_id)
         except BrokerError as error:
             return replace(
-                answer, facts={**answer.facts, "broker": f"could not be searched: {error.message}"}
+                explanation, facts={**explanation.facts, "broker": f"could not be searched: {error.message}"}
             )
-        answer = replace(answer, looked_at=(*answer.looked_at, _WORKERS))
+        explanation = replace(explanation, looked_at=(*explanation.looked_at, _WORKERS))
         if held is None:
             has_history = self._plan.records is not None and self._plan.celery.get("task_send_sent_event")
-            return replace(answer, next_step=None if has_history else _ENABLE_HISTORY)
-        outcome = read_backend_result(self._app, answer.task_id)
+            return replace(explanation, next_step=None if has_history else _ENABLE_HISTORY)
+        outcome = read_backend_result(self._app, explanation.task_id)
         progress = parse_progress(outcome.state, outcome.result) if held.is_running else None
         return replace(
-            _with_verdict_text(
-                answer, describe_task_on_worker(held.task, held.worker, is_running=held.is_running)
+            _explanation_with_verdict(
+                explanation, describe_task_on_worker(held.task, held.worker, is_running=held.is_running)
             ),
-            facts={**answer.facts, **({"progress": progress.said} if progress else {})},
+            facts={**explanation.facts, **({"progress": progress.said} if progress else {})},
             worker=held.worker,
             progress=progress,
         )
 
     def _explain_dead_letter(self, letter: Letter) -> Explanation:
-        if letter.task_id is not None and letter.reason not in UNPROVEN:
-            answer = self._explain_task(letter.task_id)
-            return replace(answer, facts={"task id": letter.task_id, **answer.facts})
+        if letter.task_id is not None and letter.reason not in UNAUTHENTICATED_REASONS:
+            explanation = self._explain_task(letter.task_id)
+            return replace(explanation, facts={"task id": letter.task_id, **explanation.facts})
         verdict, sentence, next_step = describe_dead_task(letter)
         return Explanation(
             task_id="",
             verdict=verdict,
             sentence=sentence,
-            facts=dict([_describe_dead_letter(letter)]),
+            facts=dict([_fact_about_dead_letter(letter)]),
             next_step=next_step,
             looked_at=("the dead letters",),
         )
@@ -359,9 +372,9 @@ class _TaskExplainer:
         return matches[0] if matches else None
 
 
-def _with_verdict_text(answer: Explanation, worded: Worded) -> Explanation:
-    verdict, sentence, next_step = worded
-    return replace(answer, verdict=verdict, sentence=sentence, next_step=next_step)
+def _explanation_with_verdict(explanation: Explanation, verdict_text: VerdictText) -> Explanation:
+    verdict, sentence, next_step = verdict_text
+    return replace(explanation, verdict=verdict, sentence=sentence, next_step=next_step)
 
 
 def _explain_batched_call(call: Explanation, batch: Explanation) -> Explanation:
@@ -374,15 +387,15 @@ def _explain_batched_call(call: Explanation, batch: Explanation) -> Explanation:
 
 
 def _explain_unsent_workflow_step(
-    answer: Explanation, first: Explanation, relatives: RelatedTasks
+    explanation: Explanation, first: Explanation, relatives: GroupMembersAndPredecessors
 ) -> Explanation:
     """Explain a task that will be sent by another task, which is unfinished or dead."""
     others = len(relatives.before) - 1
     also = f" and {others} other{'s' * (others > 1)}" if others else ""
     when = "fails" if relatives.if_failed else "has succeeded" if not others else "have succeeded"
-    own = {"result": answer.facts["result"]} if "result" in answer.facts else {}
+    own = {"result": explanation.facts["result"]} if "result" in explanation.facts else {}
     return replace(
-        answer,
+        explanation,
         verdict=first.verdict,
         sentence=f"It is sent once {first.task_id}{also} {when}. {first.sentence}",
         facts={**own, "comes after": ", ".join(relatives.before), **first.facts, **own},
@@ -390,7 +403,7 @@ def _explain_unsent_workflow_step(
     )
 
 
-def _describe_pending_task(lookup: LookupResult) -> dict[str, str]:
+def _facts_about_pending_task(lookup: TaskLookupResult) -> dict[str, str]:
     facts: dict[str, str] = {}
     if (task := lookup.task) is not None:
         facts["queue"] = task.queue
@@ -408,7 +421,7 @@ def _describe_pending_task(lookup: LookupResult) -> dict[str, str]:
     return facts | {gap.store: f"could not be searched: {gap.message}" for gap in lookup.gaps}
 
 
-def _describe_task_result(outcome: BackendResult) -> dict[str, str]:
+def _facts_about_task_result(outcome: BackendResult) -> dict[str, str]:
     if outcome.unseen is not None:
         return {"result backend": f"could not be searched: {outcome.unseen}"}
     facts = {} if outcome.state == "PENDING" else {"result": outcome.state}
@@ -417,5 +430,5 @@ def _describe_task_result(outcome: BackendResult) -> dict[str, str]:
     return facts
 
 
-def _describe_dead_letter(letter: Letter) -> tuple[str, str]:
+def _fact_about_dead_letter(letter: Letter) -> tuple[str, str]:
     return f"letter {letter.id}", f"{letter.reason}, {letter.state}, died {format_local_time(letter.died_at)}"

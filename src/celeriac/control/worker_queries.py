@@ -19,7 +19,7 @@ from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of, scheme_of
 from celeriac.runtime import POLICIES_SETTING
 from celeriac.transports.admin import ConsumerState
-from celeriac.transports.generic import summarize_error, unreachable_error
+from celeriac.transports.generic import broker_unreachable_error, summarize_error
 from celeriac.transports.registry import probe_broker
 from celeriac.transports.settings import BrokerSettings
 from celeriac_probe import heartbeats
@@ -46,28 +46,28 @@ def require_reachable_broker(plan: Plan) -> None:
     """Raise `BrokerError` if the plan's broker is unreachable."""
     reason = probe_broker(BrokerSettings.from_plan(plan))
     if reason is not None:
-        raise unreachable_error(plan.broker, reason)
+        raise broker_unreachable_error(plan.broker, reason)
 
 
 @contextmanager
-def remote_control(plan: Plan, app: Celery) -> Iterator[Any]:
+def open_remote_control(plan: Plan, app: Celery) -> Iterator[Any]:
     """Provide `app.control`. Raise `BrokerError` if the broker is unreachable before or during the block."""
     # Celery would otherwise retry the connection for a long time.
     require_reachable_broker(plan)
     if plan.observing and capabilities_of(plan.broker).is_redis and "cluster" not in scheme_of(plan.broker):
-        from celeriac.transports.redis.separator import require_separator  # noqa: PLC0415 - optional
+        from celeriac.transports.redis.separator import require_matching_binding_separator  # noqa: PLC0415 - optional
 
-        require_separator(BrokerSettings.from_plan(plan))
+        require_matching_binding_separator(BrokerSettings.from_plan(plan))
     connection: Any = app.connection_for_write()
     try:
         yield app.control
     except CeleriacError:
         raise
     except (KombuError, OSError, *connection.connection_errors, *connection.channel_errors) as error:
-        raise unreachable_error(plan.broker, summarize_error(error)) from error
+        raise broker_unreachable_error(plan.broker, summarize_error(error)) from error
 
 
-def ping_workers(plan: Plan, app: Celery, names: Sequence[str] | None = None) -> list[ConsumerState]:
+def query_worker_states(plan: Plan, app: Celery, names: Sequence[str] | None = None) -> list[ConsumerState]:
     """Return the workers that reply, out of `names` or out of all workers. The recorder does not reply.
 
     Raises:
@@ -75,8 +75,8 @@ def ping_workers(plan: Plan, app: Celery, names: Sequence[str] | None = None) ->
     """
     if not supports_remote_control(app):
         require_reachable_broker(plan)
-        return _local_workers(plan)
-    with remote_control(plan, app) as control:
+        return _worker_states_from_local_heartbeats(plan)
+    with open_remote_control(plan, app) as control:
         queues: dict[str, Any] = _make_inspector(control, names).active_queues() or {}
         if not queues:
             return []
@@ -102,7 +102,7 @@ def find_workers_without_celeriac(plan: Plan, app: Celery, names: Sequence[str])
     """Return those of the named workers that reply and that run without Celeriac."""
     if not names or not supports_remote_control(app):
         return []
-    with remote_control(plan, app) as control:
+    with open_remote_control(plan, app) as control:
         settings: dict[str, Any] = _make_inspector(control, names).conf() or {}
     return sorted(
         name for name, conf in settings.items() if "error" not in conf and POLICIES_SETTING not in conf
@@ -111,10 +111,10 @@ def find_workers_without_celeriac(plan: Plan, app: Celery, names: Sequence[str])
 
 def find_task_on_workers(plan: Plan, app: Celery, task_id: str) -> TaskOnWorker | None:
     """Ask all workers for a task, and return None if none of them has it."""
-    with remote_control(plan, app) as control:
+    with open_remote_control(plan, app) as control:
         replies: dict[str, Any] = _make_inspector(control).query_task(task_id) or {}
     found = [
-        _to_task_on_worker(info, worker, is_running=state == "active")
+        _task_from_inspect_reply(info, worker, is_running=state == "active")
         for worker, tasks in sorted(replies.items())
         for state, info in tasks.values()
     ]
@@ -124,17 +124,17 @@ def find_task_on_workers(plan: Plan, app: Celery, task_id: str) -> TaskOnWorker 
 
 def query_running_and_reserved_tasks(plan: Plan, app: Celery) -> list[TaskOnWorker]:
     """Ask all workers for their running and reserved tasks."""
-    with remote_control(plan, app) as control:
+    with open_remote_control(plan, app) as control:
         replies = ((True, _make_inspector(control).active()), (False, _make_inspector(control).reserved()))
     return [
-        _to_task_on_worker(info, worker, is_running=is_running)
+        _task_from_inspect_reply(info, worker, is_running=is_running)
         for is_running, reply in replies
         for worker, tasks in (reply or {}).items()
         for info in tasks
     ]
 
 
-def live_heartbeats(plan: Plan) -> list[heartbeats.Heartbeat]:
+def live_local_worker_heartbeats(plan: Plan) -> list[heartbeats.Heartbeat]:
     """Return the heartbeats of this host's live workers."""
     return [heartbeat for heartbeat in heartbeats.read_all(str(heartbeats_folder(plan))) if heartbeat.alive]
 
@@ -150,7 +150,7 @@ def _make_inspector(control: Any, names: Sequence[str] | None = None) -> Any:
     return control.inspect(destination=list(names), limit=len(names), timeout=_REPLY_TIMEOUT_S)
 
 
-def _to_task_on_worker(info: dict[str, Any], worker: str, *, is_running: bool) -> TaskOnWorker:
+def _task_from_inspect_reply(info: dict[str, Any], worker: str, *, is_running: bool) -> TaskOnWorker:
     delivery = info.get("delivery_info") or {}
     return TaskOnWorker(
         id=info["id"],
@@ -162,9 +162,9 @@ def _to_task_on_worker(info: dict[str, Any], worker: str, *, is_running: bool) -
     )
 
 
-def _local_workers(plan: Plan) -> list[ConsumerState]:
+def _worker_states_from_local_heartbeats(plan: Plan) -> list[ConsumerState]:
     workers = []
-    for heartbeat in live_heartbeats(plan):
+    for heartbeat in live_local_worker_heartbeats(plan):
         pool = plan.pools.get(pool_of_worker(heartbeat.name))
         workers.append(
             ConsumerState(

@@ -10,7 +10,7 @@ import msgspec
 
 from celeriac.app.brokers import supports_remote_control
 from celeriac.control.acting import audited_action, format_count
-from celeriac.control.broker import consumers
+from celeriac.control.broker import list_live_consumers
 from celeriac.errors import ConsoleError
 from celeriac.pending import PendingState, PendingTask
 from celeriac.plan import Plan
@@ -52,7 +52,7 @@ def live_workers(plan: Plan, app: Celery) -> list[ConsumerState]:
     """Return the consumers that run tasks. The recorder and the console also consume, but are not workers."""
     return [
         consumer
-        for consumer in consumers(plan, lambda: app)
+        for consumer in list_live_consumers(plan, lambda: app)
         # A worker whose queues are all paused consumes none, but still has a name such as "web-1@host".
         if set(consumer.queues) - {plan.letters.queue} or ("@" in consumer.name and not consumer.queues)
     ]
@@ -77,7 +77,7 @@ def list_running_and_reserved_tasks(
             worker=worker,
         )
         for command, state in commands.items()
-        for worker, reply in _send_command(app, command, names, safe=True).items()
+        for worker, reply in _send_remote_control_command(app, command, names, safe=True).items()
         if isinstance(reply, list)
         for task in reply
     }
@@ -86,19 +86,27 @@ def list_running_and_reserved_tasks(
 
 def query_worker_details(plan: Plan, app: Celery, worker: str) -> WorkerDetails | None:
     """Query one worker. Return None if it does not reply, or the broker has no remote control."""
-    stats = _send_command(app, "stats", [worker]).get(worker) if supports_remote_control(app) else None
+    stats = (
+        _send_remote_control_command(app, "stats", [worker]).get(worker)
+        if supports_remote_control(app)
+        else None
+    )
     if not isinstance(stats, dict):
         return None
     pool, usage = stats.get("pool") or {}, stats.get("rusage")
     processes = pool.get("processes")
     # Stock workers log an error for a command that they do not know.
-    own = {} if plan.observing else _send_command(app, "celeriac_worker", [worker]).get(worker) or {}
-    if "versions" not in own:
-        report = str(_send_command(app, "report", [worker]).get(worker))
+    extra_details = (
+        {}
+        if plan.observing
+        else _send_remote_control_command(app, "celeriac_worker", [worker]).get(worker) or {}
+    )
+    if "versions" not in extra_details:
+        report = str(_send_remote_control_command(app, "report", [worker]).get(worker))
         versions = dict(re.findall(r"\b(celery|py):(\d[\w.]*)", report))
         # macOS reports bytes, and Linux reports KiB.
         unit = 1 if "system:Darwin" in report else 1024
-        own = {
+        extra_details = {
             "versions": {
                 "Python" if name == "py" else "Celery": version for name, version in versions.items()
             },
@@ -112,8 +120,8 @@ def query_worker_details(plan: Plan, app: Celery, worker: str) -> WorkerDetails 
         else pool.get("max-concurrency"),
         prefetch=stats.get("prefetch_count"),
         uptime_s=stats.get("uptime"),
-        memory_bytes=own.get("memory_bytes"),
-        versions=own["versions"],
+        memory_bytes=extra_details.get("memory_bytes"),
+        versions=extra_details["versions"],
         accepted=dict(stats.get("total") or {}),
         tasks=tuple(list_running_and_reserved_tasks(plan, app, [worker])),
     )
@@ -126,16 +134,16 @@ def resize_worker(plan: Plan, app: Celery, worker: str, change: int) -> None:
         ConsoleError: If the worker does not reply, or cannot be resized in this way.
     """
     with audited_action(plan, "scale", f"worker {worker}") as entry:
-        slots = _require_worker(plan, app, worker).slots
+        slots = _query_worker_details_or_raise(plan, app, worker).slots
         if abs(change) > _MAX_RESIZE or (slots is not None and slots + change < 1):
             raise ConsoleError(
                 "CONSOLE-040",
                 f"Worker {worker} has {format_count(slots or 0, 'slot')}, which cannot be changed by {change:+}.",
                 fix=f"keep at least one slot, and change at most {_MAX_RESIZE} at a time",
             )
-        reply = _send_command(app, "pool_grow" if change > 0 else "pool_shrink", [worker], n=abs(change)).get(
-            worker
-        )
+        reply = _send_remote_control_command(
+            app, "pool_grow" if change > 0 else "pool_shrink", [worker], n=abs(change)
+        ).get(worker)
         if not isinstance(reply, dict) or "ok" not in reply:
             raise ConsoleError(
                 "CONSOLE-041",
@@ -152,11 +160,11 @@ def drain_worker(plan: Plan, app: Celery, worker: str) -> None:
         ConsoleError: If the worker does not reply.
     """
     with audited_action(plan, "drain", f"worker {worker}"):
-        _require_worker(plan, app, worker)
+        _query_worker_details_or_raise(plan, app, worker)
         app.control.shutdown(destination=[worker])
 
 
-def enable_events(plan: Plan, app: Celery) -> list[str]:
+def enable_task_events_on_workers(plan: Plan, app: Celery) -> list[str]:
     """Make all running workers send task events until they restart. Return the workers that confirmed it."""
     with audited_action(plan, "events", "all workers") as entry:
         names = (
@@ -164,12 +172,12 @@ def enable_events(plan: Plan, app: Celery) -> list[str]:
             if supports_remote_control(app)
             else []
         )
-        confirmed = sorted(_send_command(app, "enable_events", names))
+        confirmed = sorted(_send_remote_control_command(app, "enable_events", names))
         entry.outcome = f"enabled on {format_count(len(confirmed), 'worker')}"
         return confirmed
 
 
-def _require_worker(plan: Plan, app: Celery, worker: str) -> WorkerDetails:
+def _query_worker_details_or_raise(plan: Plan, app: Celery, worker: str) -> WorkerDetails:
     details = query_worker_details(plan, app, worker)
     if details is None:
         raise ConsoleError(
@@ -180,7 +188,9 @@ def _require_worker(plan: Plan, app: Celery, worker: str) -> WorkerDetails:
     return details
 
 
-def _send_command(app: Celery, command: str, workers: Sequence[str], **arguments: Any) -> dict[str, Any]:
+def _send_remote_control_command(
+    app: Celery, command: str, workers: Sequence[str], **arguments: Any
+) -> dict[str, Any]:
     """Send a command to these workers, and return their replies by name."""
     if not workers:
         return {}

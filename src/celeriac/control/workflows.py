@@ -101,7 +101,9 @@ def build_workflow(history: History, member_id: str) -> Workflow:
         :_MAX_GROUPS
     ]:
         runs |= {run.run.task_id: run for run in history.search(RunFilter(group_id=group_id), _MAX_RUNS).runs}
-    for task_id in {step.task_id for run in runs.values() for step in _planned_steps(run)} - runs.keys():
+    for task_id in {
+        step.task_id for run in runs.values() for step in _upcoming_steps_of_run(run)
+    } - runs.keys():
         if task_id is not None and (later := history.get(task_id)) is not None:
             runs[task_id] = later
     if not runs:
@@ -111,7 +113,7 @@ def build_workflow(history: History, member_id: str) -> Workflow:
             fix="use the id of one of its tasks or groups, after a worker has received its first task",
         )
     ordered = sorted(runs.values(), key=lambda run: run.outcome.began_at)[:_MAX_RUNS]
-    nodes = _build_nodes(_build_steps(ordered))
+    nodes = _build_graph_nodes(_group_runs_into_steps(ordered))
     return Workflow(
         root_id=root_id,
         nodes=nodes,
@@ -123,9 +125,9 @@ def build_workflow(history: History, member_id: str) -> Workflow:
     )
 
 
-def is_awaiting_steps(history: History, run: RunRecord) -> bool:
+def has_unreceived_later_steps(history: History, run: RunRecord) -> bool:
     """Return whether a task has succeeded and the last step of its workflow has not been received yet."""
-    steps = _planned_steps(run)
+    steps = _upcoming_steps_of_run(run)
     last_id = max(steps, key=lambda step: step.stage).task_id if steps else None
     return run.outcome.state == "succeeded" and last_id is not None and history.get(last_id) is None
 
@@ -149,7 +151,7 @@ def add_queued_and_lost_tasks(plan: Plan, app: Celery, recorded: Workflow) -> Wo
                 states = {live if state == NOT_SENT else state: count for state, count in node.states.items()}
                 nodes[node.number] = replace(node, states=states)
         for group_id in groups if pending.broker.admin.is_searchable else ():
-            _add_queued_members(pending, group_id, nodes)
+            _add_queued_group_members(pending, group_id, nodes)
     chords = [] if plan.observing else [find_lost_chord(plan, app, group_id) for group_id in groups]
     return replace(
         recorded,
@@ -159,7 +161,7 @@ def add_queued_and_lost_tasks(plan: Plan, app: Celery, recorded: Workflow) -> Wo
     )
 
 
-def _add_queued_members(pending: PendingTasks, group_id: str, nodes: list[Node]) -> None:
+def _add_queued_group_members(pending: PendingTasks, group_id: str, nodes: list[Node]) -> None:
     """Add the members of a group that no worker has received, and that therefore have no history."""
     siblings = [node for node in nodes if node.group_id == group_id]
     messages = pending.broker.admin.search_messages(group_id, _MAX_LOOKUPS)
@@ -194,11 +196,11 @@ def _add_queued_members(pending: PendingTasks, group_id: str, nodes: list[Node])
         )
 
 
-def _planned_steps(run: RunRecord) -> tuple[PlannedStep, ...]:
+def _upcoming_steps_of_run(run: RunRecord) -> tuple[PlannedStep, ...]:
     return run.detail("steps") or ()
 
 
-def _build_steps(runs: list[RunRecord]) -> list[_WorkflowStep]:
+def _group_runs_into_steps(runs: list[RunRecord]) -> list[_WorkflowStep]:
     steps: list[_WorkflowStep] = []
     by_key: dict[tuple[str, str], int] = {}
     by_id: dict[str, int] = {}
@@ -215,9 +217,9 @@ def _build_steps(runs: list[RunRecord]) -> list[_WorkflowStep]:
         if run.run.description.parent_id in by_id:
             steps[number].after.add(by_id[run.run.description.parent_id])
         previous = {number}
-        for stage in sorted({planned.stage for planned in _planned_steps(run)}):
+        for stage in sorted({planned.stage for planned in _upcoming_steps_of_run(run)}):
             current = set()
-            for planned in (planned for planned in _planned_steps(run) if planned.stage == stage):
+            for planned in (planned for planned in _upcoming_steps_of_run(run) if planned.stage == stage):
                 planned_id = planned.task_id or f"\0{planned.task}"
                 if planned_id not in by_id:
                     started = [
@@ -236,7 +238,7 @@ def _build_steps(runs: list[RunRecord]) -> list[_WorkflowStep]:
     return steps
 
 
-def _build_nodes(steps: list[_WorkflowStep]) -> tuple[Node, ...]:
+def _build_graph_nodes(steps: list[_WorkflowStep]) -> tuple[Node, ...]:
     depths = [0] * len(steps)
     # Bounded by the number of steps, because reused task ids can form a cycle.
     for _ in range(min(len(steps), 100)):
@@ -245,10 +247,10 @@ def _build_nodes(steps: list[_WorkflowStep]) -> tuple[Node, ...]:
             depths[number] = max((depths[earlier] + 1 for earlier in step.after - {number}), default=0)
         if depths == before:
             break
-    return tuple(_build_node(number, step, depths[number]) for number, step in enumerate(steps))
+    return tuple(_build_graph_node(number, step, depths[number]) for number, step in enumerate(steps))
 
 
-def _build_node(number: int, step: _WorkflowStep, depth: int) -> Node:
+def _build_graph_node(number: int, step: _WorkflowStep, depth: int) -> Node:
     states = Counter(step.states.values()) + Counter({NOT_SENT: step.planned - len(step.states)})
     return Node(
         number=number,

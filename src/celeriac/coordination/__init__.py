@@ -7,9 +7,9 @@ its expiry.
 
 from pathlib import Path
 
+from celeriac.coordination.document_reader import DocumentReader, ServerDocumentReader, SQLiteDocumentReader
 from celeriac.coordination.protocol import ABSENT, ConditionalWrite, Coordination, LeaseTerm, VersionedValue
 from celeriac.coordination.rate_limit import RateSpec
-from celeriac.coordination.reading import DocumentReader, ServerDocumentReader, SQLiteDocumentReader
 from celeriac.errors import CoordinationError, CoordinationUnavailable, redacted
 from celeriac.stores import REDIS_SCHEMES, SQL_SCHEMES
 
@@ -80,16 +80,20 @@ def tables_exist(url: str, folder: Path = Path()) -> bool:
     from sqlalchemy.exc import DBAPIError  # noqa: PLC0415
 
     from celeriac.coordination.tables import layout  # noqa: PLC0415
-    from celeriac.stores.sql import engine_if_exists, is_transient, open_connection  # noqa: PLC0415
+    from celeriac.stores.sql import (  # noqa: PLC0415
+        is_transient_database_error,
+        open_connection,
+        open_engine_if_database_exists,
+    )
 
-    with engine_if_exists(url, folder) as engine:
+    with open_engine_if_database_exists(url, folder) as engine:
         if engine is None:
             return False
         try:
             with open_connection(engine) as connection:
                 return inspect(connection).has_table(layout.name)
         except DBAPIError as error:
-            if is_transient(error, engine):
+            if is_transient_database_error(error, engine):
                 raise CoordinationUnavailable(
                     "COORD-006",
                     f"the coordination store is unavailable: {error.orig}.",

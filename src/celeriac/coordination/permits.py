@@ -39,7 +39,7 @@ ALIAS_SEPARATOR = "#"
 _ALIAS_SUFFIX = re.compile(r"#[0-9a-f]{12}$")
 
 
-class PermitRequest(NamedTuple):
+class ConcurrencyPermitRequest(NamedTuple):
     """A task that wants to run under a limit. `place` is in microseconds, and the lowest is next."""
 
     limit: str
@@ -48,7 +48,7 @@ class PermitRequest(NamedTuple):
     place: int
 
 
-class ParkRequest(NamedTuple):
+class ParkTaskRequest(NamedTuple):
     """A task to be parked.
 
     Attributes:
@@ -56,7 +56,7 @@ class ParkRequest(NamedTuple):
         sweep_after: The longest delay before its limit is due for a sweep.
     """
 
-    applicant: PermitRequest
+    applicant: ConcurrencyPermitRequest
     group: str
     message: bytes
     sweep_after: timedelta = RESEND_AFTER
@@ -70,7 +70,7 @@ class ParkedMessage(NamedTuple):
     message: bytes
 
 
-class ParkResult(NamedTuple):
+class ParkTasksResult(NamedTuple):
     """The result of `PermitStore.park_tasks`.
 
     Attributes:
@@ -98,7 +98,7 @@ class Permit(NamedTuple):
     run: str
 
 
-class AcquireResult(NamedTuple):
+class AcquirePermitResult(NamedTuple):
     """The result of `PermitStore.acquire`.
 
     Attributes:
@@ -157,10 +157,10 @@ class PermitStore(Protocol):
     for other failures.
     """
 
-    def reserve_permits(self, applicants: Sequence[PermitRequest], ttl: timedelta) -> list[bool]:
+    def reserve_permits(self, applicants: Sequence[ConcurrencyPermitRequest], ttl: timedelta) -> list[bool]:
         """Reserve a permit for each applicant that has no parked task ahead of it, while capacity lasts."""
 
-    def park_tasks(self, entries: Sequence[ParkRequest], *, is_new: bool = True) -> ParkResult:
+    def park_tasks(self, entries: Sequence[ParkTaskRequest], *, is_new: bool = True) -> ParkTasksResult:
         """Store tasks, then start hand-offs for free permits. Parking the same message again changes nothing.
 
         Args:
@@ -172,7 +172,9 @@ class PermitStore(Protocol):
     ) -> list[bool]:
         """Apply each transfer whose tasks are all still parked. The rest of their limit is swept after a delay."""
 
-    def confirm_handoffs(self, handoffs: Sequence[tuple[ParkedMessage, timedelta]]) -> list[ParkedMessage]:
+    def confirm_released_tasks_published(
+        self, handoffs: Sequence[tuple[ParkedMessage, timedelta]]
+    ) -> list[ParkedMessage]:
         """Confirm that released tasks were published, and return any further tasks that this releases.
 
         Each becomes a reservation for the given time, or is removed if that is zero. A confirmation only applies
@@ -180,8 +182,8 @@ class PermitStore(Protocol):
         """
 
     def acquire(
-        self, applicant: PermitRequest, run: str, ttl: timedelta, dead_run: str = ""
-    ) -> AcquireResult:
+        self, applicant: ConcurrencyPermitRequest, run: str, ttl: timedelta, dead_run: str = ""
+    ) -> AcquirePermitResult:
         """Acquire a permit, unless none is free or a parked task is ahead. The grace period is half of `ttl`.
 
         Args:
@@ -197,7 +199,7 @@ class PermitStore(Protocol):
     def cancel_reservation(self, limit: str, ticket: str, place: int) -> list[ParkedMessage]:
         """Remove a task's reservation, and return the next hand-offs."""
 
-    def release_next_tasks(
+    def release_next_parked_tasks(
         self, limit: str, capacity: int | None = None, *, expire: bool = False
     ) -> list[ParkedMessage]:
         """Expire leases, and return the parked tasks that can now be published or must be published again.
@@ -216,13 +218,13 @@ class PermitStore(Protocol):
     def read_limit_usage(self, limits: Sequence[str]) -> list[LimitUsage]:
         """Return the capacity and the numbers of running, reserved and parked tasks of each limit."""
 
-    def permit_holder_tickets(self, limit: str) -> list[str]:
+    def running_and_reserved_tickets(self, limit: str) -> list[str]:
         """Return the tickets of the running tasks, followed by those of the reserved ones."""
 
     def active_limit_names(self, prefix: str, count: int) -> list[str]:
         """Return the names of limits in use, in order."""
 
-    def count_limits(self) -> int:
+    def count_active_limits(self) -> int:
         """Return the number of limits in use."""
 
     def find_parked_task(self, task_id: str) -> tuple[ParkedMessage, int] | None:
@@ -266,7 +268,7 @@ def summarize_parked_positions(places: Mapping[str, Sequence[int]], reached: int
     ]
 
 
-def make_alias_ticket(ticket: str, unique: str) -> str:
+def make_second_ticket_for_task(ticket: str, unique: str) -> str:
     """Return a ticket for a second message with the same task id. `unique` distinguishes it from other ones."""
     digest = hashlib.sha256(unique.encode()).hexdigest()[:12]
     return f"{task_id_of_ticket(ticket)}{ALIAS_SEPARATOR}{digest}"

@@ -11,29 +11,29 @@ from itertools import islice
 from typing import Any, NamedTuple, TypeVar
 
 from celeriac.coordination.permits import (
-    AcquireResult,
+    AcquirePermitResult,
     Classify,
+    ConcurrencyPermitRequest,
     LimitDueForSweep,
     LimitUsage,
     ParkedGroupSummary,
     ParkedMessage,
     ParkedTaskTransfer,
-    ParkRequest,
-    ParkResult,
+    ParkTaskRequest,
+    ParkTasksResult,
     Permit,
-    PermitRequest,
-    make_alias_ticket,
+    make_second_ticket_for_task,
     summarize_parked_positions,
 )
 from celeriac.coordination.permits_scripts import LIMIT_KEYS, SCRIPTS, SHARED_KEYS, to_ms
-from celeriac.stores.scripts import PackedKeys, Script
+from celeriac.stores.scripts import EncodedScriptKeys, Script
 
 T = TypeVar("T")
 #: Limits per script call. A script blocks the server while it runs.
 _CHUNK = 500
 
 
-class _GroupIndexMember(NamedTuple):
+class _ParkedTaskIndexEntry(NamedTuple):
     """An entry in the index of parked tasks. Its encoding sorts by group, then by place."""
 
     group: str
@@ -45,12 +45,12 @@ class _GroupIndexMember(NamedTuple):
         return f"{self.group}\0{self.place:020d}\0{self.ticket}\0{self.limit}"
 
     @classmethod
-    def decode(cls, member: str) -> _GroupIndexMember:
+    def decode(cls, member: str) -> _ParkedTaskIndexEntry:
         group, place, ticket, limit = member.split("\0", 3)
         return cls(group, int(place), ticket, limit)
 
 
-class RedisPermits:
+class RedisPermitStore:
     """The `PermitStore` protocol on Redis.
 
     Args:
@@ -59,40 +59,40 @@ class RedisPermits:
     """
 
     def __init__(
-        self, run: Callable[[Script, PackedKeys, Sequence[Any]], Any], key: Callable[[str, str], str]
+        self, run: Callable[[Script, EncodedScriptKeys, Sequence[Any]], Any], key: Callable[[str, str], str]
     ) -> None:
         self._run_script = run
         self._key = key
-        self._cached_keys = lru_cache(maxsize=1000)(self._script_keys)
+        self._cached_keys = lru_cache(maxsize=1000)(self._redis_keys_for_script)
         self._shared_keys = [key("permits", name) for name in SHARED_KEYS]
 
-    def reserve_permits(self, applicants: Sequence[PermitRequest], ttl: timedelta) -> list[bool]:
+    def reserve_permits(self, applicants: Sequence[ConcurrencyPermitRequest], ttl: timedelta) -> list[bool]:
         granted: list[bool] = []
-        for chunk in _chunks(applicants):
-            limits = [applicant.limit for applicant in chunk]
+        for chunk in _split_into_chunks(applicants):
+            limits = [request.limit for request in chunk]
             granted += map(bool, self._run_permit_script("reserve", limits, to_ms(ttl), *_flatten(chunk)))
         return granted
 
-    def park_tasks(self, entries: Sequence[ParkRequest], *, is_new: bool = True) -> ParkResult:
-        result = ParkResult([], [])
-        for number, chunk in enumerate(_chunks(entries)):
+    def park_tasks(self, entries: Sequence[ParkTaskRequest], *, is_new: bool = True) -> ParkTasksResult:
+        result = ParkTasksResult([], [])
+        for number, chunk in enumerate(_split_into_chunks(entries)):
             arguments: list[Any] = []
-            for applicant, group, message, sweep_after in chunk:
-                member = _GroupIndexMember(group, applicant.place, applicant.ticket, applicant.limit)
-                arguments += (*applicant, member.encode(), message, to_ms(sweep_after))
+            for request, group, message, sweep_after in chunk:
+                member = _ParkedTaskIndexEntry(group, request.place, request.ticket, request.limit)
+                arguments += (*request, member.encode(), message, to_ms(sweep_after))
             limits = [entry.applicant.limit for entry in chunk]
             conflicts, handoffs = self._run_permit_script(
                 "park" if is_new else "park_accepted", limits, *arguments
             )
             result.conflicts.extend(number * _CHUNK + index for index in conflicts)
-            result.handoffs.extend(_parse_messages(handoffs))
+            result.handoffs.extend(_parse_parked_messages(handoffs))
         return result
 
     def transfer_parked_tasks(
         self, transfers: Sequence[ParkedTaskTransfer], sweep_after: timedelta
     ) -> list[bool]:
         applied: list[bool] = []
-        for chunk in _chunks(transfers):
+        for chunk in _split_into_chunks(transfers):
             limits = _flatten((move.limit, move.handoff.limit) for move in chunk)
             arguments = _flatten(
                 (move.limit, *move.handoff, len(move.tickets), *move.tickets) for move in chunk
@@ -100,32 +100,34 @@ class RedisPermits:
             applied += map(bool, self._run_permit_script("transfer", limits, to_ms(sweep_after), *arguments))
         return applied
 
-    def confirm_handoffs(self, handoffs: Sequence[tuple[ParkedMessage, timedelta]]) -> list[ParkedMessage]:
-        further: list[ParkedMessage] = []
-        for chunk in _chunks(handoffs):
+    def confirm_released_tasks_published(
+        self, handoffs: Sequence[tuple[ParkedMessage, timedelta]]
+    ) -> list[ParkedMessage]:
+        next_handoffs: list[ParkedMessage] = []
+        for chunk in _split_into_chunks(handoffs):
             arguments = _flatten(
-                (limit, ticket, hashlib.sha1(message, usedforsecurity=False).hexdigest(), _ms_or_zero(ttl))
+                (limit, ticket, hashlib.sha1(message, usedforsecurity=False).hexdigest(), _to_ms_or_zero(ttl))
                 for (limit, ticket, message), ttl in chunk
             )
-            further += _parse_messages(
+            next_handoffs += _parse_parked_messages(
                 self._run_permit_script("confirm", [handoff.limit for handoff, _ in chunk], *arguments)
             )
-        return further
+        return next_handoffs
 
     def acquire(
-        self, applicant: PermitRequest, run: str, ttl: timedelta, dead_run: str = ""
-    ) -> AcquireResult:
-        alias = make_alias_ticket(applicant.ticket, run)
+        self, applicant: ConcurrencyPermitRequest, run: str, ttl: timedelta, dead_run: str = ""
+    ) -> AcquirePermitResult:
+        alias = make_second_ticket_for_task(applicant.ticket, run)
         ticket, rival = self._run_permit_script(
             "acquire", [applicant.limit], *applicant, run, to_ms(ttl), dead_run, alias
         )
-        return AcquireResult(
+        return AcquirePermitResult(
             Permit(applicant.limit, ticket.decode(), run) if ticket else None, rival.decode()
         )
 
     def renew(self, permits: Sequence[Permit], ttl: timedelta) -> list[bool]:
         renewed: list[bool] = []
-        for chunk in _chunks(permits):
+        for chunk in _split_into_chunks(permits):
             arguments = _flatten((permit.ticket, permit.run) for permit in chunk)
             renewed += map(
                 bool,
@@ -134,17 +136,17 @@ class RedisPermits:
         return renewed
 
     def release(self, permit: Permit, reserve_for: timedelta = timedelta()) -> list[ParkedMessage]:
-        return _parse_messages(
-            self._run_permit_script("release", [permit.limit], *permit, _ms_or_zero(reserve_for))
+        return _parse_parked_messages(
+            self._run_permit_script("release", [permit.limit], *permit, _to_ms_or_zero(reserve_for))
         )
 
     def cancel_reservation(self, limit: str, ticket: str, place: int) -> list[ParkedMessage]:
-        return _parse_messages(self._run_permit_script("cancel", [limit], limit, ticket, place))
+        return _parse_parked_messages(self._run_permit_script("cancel", [limit], limit, ticket, place))
 
-    def release_next_tasks(
+    def release_next_parked_tasks(
         self, limit: str, capacity: int | None = None, *, expire: bool = False
     ) -> list[ParkedMessage]:
-        return _parse_messages(
+        return _parse_parked_messages(
             self._run_permit_script(
                 "dispatch", [limit], limit, "" if capacity is None else capacity, int(expire)
             )
@@ -152,7 +154,7 @@ class RedisPermits:
 
     def limits_due_for_sweep(self, prefixes: Sequence[str], count: int) -> list[LimitDueForSweep]:
         due: list[LimitDueForSweep] = []
-        for names in _chunks(self._due_limit_names(prefixes, count)):
+        for names in _split_into_chunks(self._due_limit_names(prefixes, count)):
             for name, (member, place, has_work, overdue_ms) in zip(
                 names, self._run_permit_script("inspect", names), strict=True
             ):
@@ -171,24 +173,24 @@ class RedisPermits:
     def read_limit_usage(self, limits: Sequence[str]) -> list[LimitUsage]:
         return [
             LimitUsage(limit, *map(int, counts))
-            for chunk in _chunks(limits)
+            for chunk in _split_into_chunks(limits)
             for limit, counts in zip(chunk, self._run_permit_script("occupancy", chunk), strict=True)
         ]
 
-    def permit_holder_tickets(self, limit: str) -> list[str]:
+    def running_and_reserved_tickets(self, limit: str) -> list[str]:
         return [ticket.decode() for ticket in _flatten(self._run_permit_script("holders", [limit]))]
 
     def active_limit_names(self, prefix: str, count: int) -> list[str]:
         return self._limit_names(prefix)[:count]
 
-    def count_limits(self) -> int:
+    def count_active_limits(self) -> int:
         return int(self._run_permit_script("count_limits", []))
 
     def find_parked_task(self, task_id: str) -> tuple[ParkedMessage, int] | None:
         located = self._run_permit_script("locate", [], task_id)
         if located is None:
             return None
-        found = self._load_messages([(located[0].decode(), located[1].decode())])
+        found = self._load_messages_with_rank([(located[0].decode(), located[1].decode())])
         return next(((stored, rank) for stored, rank in found if rank >= 0), None)
 
     def first_parked_messages(self, limit: str, count: int) -> list[ParkedMessage]:
@@ -196,17 +198,19 @@ class RedisPermits:
         return list(self._load_parked_messages((limit, ticket.decode()) for ticket in tickets))
 
     def iter_parked_messages(self, prefix: str) -> Iterator[ParkedMessage]:
-        for names in _chunks(self._limit_names(prefix)):
+        for names in _split_into_chunks(self._limit_names(prefix)):
             yield from self._load_parked_messages(
                 _pair_limits_with_tickets(names, self._run_permit_script("tickets", names, -1))
             )
 
     def handoffs(self, prefix: str) -> list[ParkedMessage]:
-        candidates = set(self._read_handoff_list())
+        candidates = set(self._read_unconfirmed_releases())
         # Release e689fc88 does not list its hand-offs, but an abandoned one makes its limit due.
         if names := self._due_limit_names([prefix], _CHUNK):
             candidates.update(_pair_limits_with_tickets(names, self._run_permit_script("reserved", names)))
-        found = self._load_messages(sorted(pair for pair in candidates if pair[0].startswith(prefix)))
+        found = self._load_messages_with_rank(
+            sorted(pair for pair in candidates if pair[0].startswith(prefix))
+        )
         return [stored for stored, rank in found if rank < 0]
 
     def remove_parked_task(self, limit: str, ticket: str) -> bool:
@@ -217,20 +221,20 @@ class RedisPermits:
 
     def limits_of_parked_group(self, group: str, count: int) -> list[str]:
         members = self._run_permit_script("members", [], group, count)
-        return list(dict.fromkeys(_GroupIndexMember.decode(member.decode()).limit for member in members))
+        return list(dict.fromkeys(_ParkedTaskIndexEntry.decode(member.decode()).limit for member in members))
 
     def summarize_parked_groups(
         self, prefix: str, place: int, classify: Classify
     ) -> list[ParkedGroupSummary]:
         is_complete, groups = self._run_permit_script("summarize", [], prefix, f"{place:020d}")
         if is_complete:
-            firsts = [
-                (_GroupIndexMember.decode(member.decode()), count, reached)
+            first_entries = [
+                (_ParkedTaskIndexEntry.decode(member.decode()), count, reached)
                 for member, count, reached in groups
             ]
             return [
                 ParkedGroupSummary(first.group, count, first.place, reached)
-                for first, count, reached in firsts
+                for first, count, reached in first_entries
             ]
         valid, missing, _ = self._find_index_discrepancies(prefix, classify)
         places: dict[str, list[int]] = defaultdict(list)
@@ -242,24 +246,25 @@ class RedisPermits:
         return int(self._run_permit_script("count", [], *groups)) if groups else 0
 
     def rebuild_parked_group_index(self, prefix: str, classify: Classify) -> None:
-        for pairs in _chunks(self._read_handoff_list()):
+        for pairs in _split_into_chunks(self._read_unconfirmed_releases()):
             self._run_permit_script("prune_handoffs", [limit for limit, _ in pairs], *_flatten(pairs))
         is_complete, _ = self._run_permit_script("summarize", [], prefix, 0)
         if is_complete:
             return
         _, missing, stale = self._find_index_discrepancies(prefix, classify)
         changes = [(member.ticket, member.limit, member.encode()) for member in missing]
-        for chunk in _chunks([*changes, *((ticket, "", "") for ticket in stale)]):
+        for chunk in _split_into_chunks([*changes, *((ticket, "", "") for ticket in stale)]):
             self._run_permit_script("reindex", [], *_flatten(chunk))
 
     def _find_index_discrepancies(
         self, prefix: str, classify: Classify
-    ) -> tuple[list[_GroupIndexMember], list[_GroupIndexMember], list[str]]:
+    ) -> tuple[list[_ParkedTaskIndexEntry], list[_ParkedTaskIndexEntry], list[str]]:
         """Return the index's valid members, its missing members, and the tickets that are no longer parked."""
         indexed = {
-            ticket: _GroupIndexMember.decode(member) for ticket, member in self._read_hash("indexed").items()
+            ticket: _ParkedTaskIndexEntry.decode(member)
+            for ticket, member in self._read_redis_hash("indexed").items()
         }
-        parked = self._read_hash("places")
+        parked = self._read_redis_hash("places")
         valid, unknown = [], []
         for ticket, limit in parked.items():
             if not limit.startswith(prefix):
@@ -269,12 +274,12 @@ class RedisPermits:
             else:
                 unknown.append((limit, ticket))
         missing = [
-            _GroupIndexMember(*classify(parked), parked.ticket, parked.limit)
+            _ParkedTaskIndexEntry(*classify(parked), parked.ticket, parked.limit)
             for parked in self._load_parked_messages(unknown)
         ]
         return valid, missing, [ticket for ticket in indexed if ticket not in parked]
 
-    def _read_hash(self, name: str) -> dict[str, str]:
+    def _read_redis_hash(self, name: str) -> dict[str, str]:
         found: dict[str, str] = {}
         cursor = b"0"
         while True:
@@ -283,7 +288,7 @@ class RedisPermits:
             if cursor == b"0":
                 return found
 
-    def _read_handoff_list(self) -> list[tuple[str, str]]:
+    def _read_unconfirmed_releases(self) -> list[tuple[str, str]]:
         members = (member.decode().rpartition("\0") for member in self._run_permit_script("handoffs", []))
         return [(limit, ticket) for limit, _, ticket in members]
 
@@ -305,9 +310,11 @@ class RedisPermits:
             offset += _CHUNK
         return names[:count]
 
-    def _load_messages(self, pairs: Iterable[tuple[str, str]]) -> Iterator[tuple[ParkedMessage, int]]:
+    def _load_messages_with_rank(
+        self, pairs: Iterable[tuple[str, str]]
+    ) -> Iterator[tuple[ParkedMessage, int]]:
         """Yield the stored message and rank for each limit and ticket. The rank of a hand-off is negative."""
-        for chunk in _chunks(pairs):
+        for chunk in _split_into_chunks(pairs):
             replies = self._run_permit_script(
                 "messages", [limit for limit, _ in chunk], *(ticket for _, ticket in chunk)
             )
@@ -316,18 +323,18 @@ class RedisPermits:
                     yield ParkedMessage(limit, ticket, message), rank
 
     def _load_parked_messages(self, pairs: Iterable[tuple[str, str]]) -> Iterator[ParkedMessage]:
-        return (stored for stored, rank in self._load_messages(pairs) if rank >= 0)
+        return (stored for stored, rank in self._load_messages_with_rank(pairs) if rank >= 0)
 
     def _run_permit_script(self, script: str, limits: Sequence[str], *arguments: Any) -> Any:
-        keys = self._cached_keys(*limits) if len(limits) <= 1 else self._script_keys(*limits)
+        keys = self._cached_keys(*limits) if len(limits) <= 1 else self._redis_keys_for_script(*limits)
         return self._run_script(SCRIPTS[script], keys, arguments)
 
-    def _script_keys(self, *limits: str) -> PackedKeys:
+    def _redis_keys_for_script(self, *limits: str) -> EncodedScriptKeys:
         keys = [self._key(f"permits:{kind}", limit) for limit in limits for kind in LIMIT_KEYS]
-        return PackedKeys([*self._shared_keys, *keys])
+        return EncodedScriptKeys([*self._shared_keys, *keys])
 
 
-def _chunks(items: Iterable[T]) -> Iterator[list[T]]:
+def _split_into_chunks(items: Iterable[T]) -> Iterator[list[T]]:
     remaining = iter(items)
     while chunk := list(islice(remaining, _CHUNK)):
         yield chunk
@@ -345,9 +352,9 @@ def _pair_limits_with_tickets(
     ]
 
 
-def _ms_or_zero(span: timedelta) -> int:
+def _to_ms_or_zero(span: timedelta) -> int:
     return to_ms(span) if span else 0
 
 
-def _parse_messages(replies: Sequence[Any]) -> list[ParkedMessage]:
+def _parse_parked_messages(replies: Sequence[Any]) -> list[ParkedMessage]:
     return [ParkedMessage(limit.decode(), ticket.decode(), message) for limit, ticket, message in replies]

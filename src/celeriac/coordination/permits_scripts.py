@@ -1,4 +1,4 @@
-"""The Lua scripts behind `RedisPermits`. They use the server's clock, in milliseconds.
+"""The Lua scripts behind `RedisPermitStore`. They use the server's clock, in milliseconds.
 
 Keys of each limit:
 
@@ -37,9 +37,9 @@ SHARED_KEYS = ("places", "limits", "index", "indexed", "aliases", "handoffs")
 LIMIT_KEYS = ("running", "runs", "called", "waiting", "messages")
 
 
-def to_ms(span: timedelta) -> int:
+def to_ms(duration: timedelta) -> int:
     """Return a duration in whole milliseconds, and at least one."""
-    return max(1, round(span.total_seconds() * 1000))
+    return max(1, round(duration.total_seconds() * 1000))
 
 
 _PRELUDE = (

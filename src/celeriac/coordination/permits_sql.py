@@ -16,18 +16,18 @@ from celeriac.coordination.permits import (
     MAX_HANDOFFS,
     REFUSED,
     RESEND_AFTER,
-    AcquireResult,
+    AcquirePermitResult,
     Classify,
+    ConcurrencyPermitRequest,
     LimitDueForSweep,
     LimitUsage,
     ParkedGroupSummary,
     ParkedMessage,
     ParkedTaskTransfer,
-    ParkRequest,
-    ParkResult,
+    ParkTaskRequest,
+    ParkTasksResult,
     Permit,
-    PermitRequest,
-    make_alias_ticket,
+    make_second_ticket_for_task,
     summarize_parked_positions,
 )
 from celeriac.coordination.tables import IS_HANDOFF, IS_PARKED, limits, permits
@@ -48,7 +48,7 @@ _RESERVED = _NOT_RUNNING & (_row.lapses_at > 0)
 _STORED = select(_row.limit_name, _row.who, _row.message)
 
 
-class Database(NamedTuple):
+class DatabaseAccessors(NamedTuple):
     """The functions through which the permit store accesses the SQL coordination database.
 
     Attributes:
@@ -66,7 +66,7 @@ class Database(NamedTuple):
     insert: Callable[..., Any]
 
 
-class _CapacityHoldingRow(NamedTuple):
+class _PermitOrReservationRow(NamedTuple):
     """A row that counts against the capacity: a permit, a reservation or a hand-off."""
 
     ticket: str
@@ -93,14 +93,16 @@ _DELETE_ROW = permits.delete().where(*_ONE_ROW)
 _LOAD_MESSAGE = select(_row.message).where(*_ONE_ROW)
 
 
-class _LockedLimit:
+class _RowLockedLimit:
     """A limit with its permits and reservations. Its row is locked until the transaction ends.
 
     Args:
         capacity: Its new capacity, or None to keep the stored one.
     """
 
-    def __init__(self, database: Database, connection: Connection, name: str, capacity: int | None) -> None:
+    def __init__(
+        self, database: DatabaseAccessors, connection: Connection, name: str, capacity: int | None
+    ) -> None:
         self._database = database
         self._execute = connection.execute
         self.name = name
@@ -112,7 +114,7 @@ class _LockedLimit:
         self.capacity, self._sweep_at, self.now = self._execute(
             locked.returning(limits.c.most, limits.c.look_at, database.clock().label("now"))
         ).one()
-        rows = [_CapacityHoldingRow(*row) for row in self._execute(_LOAD_ACTIVE, {"name": name})]
+        rows = [_PermitOrReservationRow(*row) for row in self._execute(_LOAD_ACTIVE, {"name": name})]
         self.running = {row.ticket: row for row in rows if row.is_running}
         self.reserved = {row.ticket: row for row in rows if not row.is_running}
 
@@ -120,12 +122,14 @@ class _LockedLimit:
     def free_permit_count(self) -> int:
         return int(self.capacity) - len(self.running) - len(self.reserved)
 
-    def first_parked_position(self) -> int | None:
+    def first_parked_task_position(self) -> int | None:
         place: int | None = self._execute(_FIRST_PLACE, {"name": self.name}).scalar()
         return place
 
     def read_parked_message(self, ticket: str) -> bytes:
-        return bytes(self._execute(_LOAD_MESSAGE, self._row_key(ticket, is_running=False)).scalar_one())
+        return bytes(
+            self._execute(_LOAD_MESSAGE, self._row_key_parameters(ticket, is_running=False)).scalar_one()
+        )
 
     def upsert_rows(self, rows: Sequence[Mapping[str, Any]]) -> None:
         """Insert or replace rows. Omitted columns become NULL."""
@@ -142,19 +146,19 @@ class _LockedLimit:
 
     def add_reservations(self, tickets: Iterable[str], ttl: timedelta, run: str | None = None) -> None:
         until = self.now + ttl.total_seconds()
-        rows = {ticket: _CapacityHoldingRow(ticket, False, run, None, until, False) for ticket in tickets}
+        rows = {ticket: _PermitOrReservationRow(ticket, False, run, None, until, False) for ticket in tickets}
         self.upsert_rows([{"who": ticket, "run": run, "lapses_at": until} for ticket in rows])
         self.reserved.update(rows)
 
-    def lease_permit(self, ticket: str, run: str | None, seconds: float, grace_ms: int | None) -> None:
+    def write_permit_lease(self, ticket: str, run: str | None, seconds: float, grace_ms: int | None) -> None:
         until = self.now + seconds
         self.upsert_rows(
             [{"who": ticket, "is_running": True, "run": run, "place": grace_ms, "lapses_at": until}]
         )
-        self.running[ticket] = _CapacityHoldingRow(ticket, True, run, grace_ms, until, False)
+        self.running[ticket] = _PermitOrReservationRow(ticket, True, run, grace_ms, until, False)
 
-    def delete_row(self, row: _CapacityHoldingRow) -> None:
-        self._execute(_DELETE_ROW, self._row_key(row.ticket, is_running=row.is_running))
+    def delete_row(self, row: _PermitOrReservationRow) -> None:
+        self._execute(_DELETE_ROW, self._row_key_parameters(row.ticket, is_running=row.is_running))
         del (self.running if row.is_running else self.reserved)[row.ticket]
 
     def remove_reservation(self, ticket: str, place: int) -> bool:
@@ -170,9 +174,9 @@ class _LockedLimit:
             if row.place is None:
                 self.delete_row(row)
             else:
-                self.lease_permit(row.ticket, row.run, row.place / 1000, None)
+                self.write_permit_lease(row.ticket, row.run, row.place / 1000, None)
 
-    def hand_off_next_tasks(self, *, expire: bool = False) -> list[ParkedMessage]:
+    def release_tasks_for_free_permits(self, *, expire: bool = False) -> list[ParkedMessage]:
         self.expire_leases()
         handoffs: list[ParkedMessage] = []
         for row in [row for row in self.reserved.values() if row.expires_at <= self.now]:
@@ -185,60 +189,60 @@ class _LockedLimit:
                 self.delete_row(row)
         available = min(self.free_permit_count, MAX_HANDOFFS - len(handoffs))
         if available > 0:
-            handoffs += _parse_messages(self._execute(_first_parked_query(self.name, available)))
+            handoffs += _parse_parked_messages(self._execute(_first_parked_query(self.name, available)))
         if handoffs:
             until, tickets = self.now + RESEND_AFTER.total_seconds(), [item.ticket for item in handoffs]
-            those = _row.limit_name == self.name, _row.who.in_(tickets), _NOT_RUNNING
-            self._execute(permits.update().where(*those).values(lapses_at=until))
+            conditions = _row.limit_name == self.name, _row.who.in_(tickets), _NOT_RUNNING
+            self._execute(permits.update().where(*conditions).values(lapses_at=until))
             self.reserved.update(
-                {item: _CapacityHoldingRow(item, False, None, None, until, True) for item in tickets}
+                {item: _PermitOrReservationRow(item, False, None, None, until, True) for item in tickets}
             )
         active = [*self.running.values(), *self.reserved.values()]
         if not active:
             self.delete_if_unused()
-        elif any(row.has_message for row in active) or self.first_parked_position() is not None:
+        elif any(row.has_message for row in active) or self.first_parked_task_position() is not None:
             self.schedule_sweep_at(min(row.expires_at for row in active))
         else:
             self.schedule_sweep_at(self.now + IDLE_SWEEP_AFTER.total_seconds())
         return handoffs
 
-    def schedule_sweep_at(self, moment: float) -> None:
-        if moment != self._sweep_at:
-            self._sweep_at = moment
-            self._execute(limits.update().where(limits.c.name == self.name).values(look_at=moment))
+    def schedule_sweep_at(self, sweep_at: float) -> None:
+        if sweep_at != self._sweep_at:
+            self._sweep_at = sweep_at
+            self._execute(limits.update().where(limits.c.name == self.name).values(look_at=sweep_at))
 
     def schedule_sweep_within(self, delay: timedelta) -> None:
         self.schedule_sweep_at(min(self._sweep_at, self.now + delay.total_seconds()))
 
     def is_unused(self) -> bool:
-        return not self.running and not self.reserved and self.first_parked_position() is None
+        return not self.running and not self.reserved and self.first_parked_task_position() is None
 
     def delete_if_unused(self) -> None:
         if self.is_unused():
             self._execute(limits.delete().where(limits.c.name == self.name))
 
-    def _row_key(self, ticket: str, *, is_running: bool) -> dict[str, Any]:
+    def _row_key_parameters(self, ticket: str, *, is_running: bool) -> dict[str, Any]:
         return {"name": self.name, "ticket": ticket, "running": is_running}
 
 
-class SqlPermits:
+class SqlPermitStore:
     """The `PermitStore` protocol on SQLite and PostgreSQL."""
 
-    def __init__(self, database: Database) -> None:
+    def __init__(self, database: DatabaseAccessors) -> None:
         self._database = database
 
-    def reserve_permits(self, applicants: Sequence[PermitRequest], ttl: timedelta) -> list[bool]:
+    def reserve_permits(self, applicants: Sequence[ConcurrencyPermitRequest], ttl: timedelta) -> list[bool]:
         granted: list[bool] = []
-        for chunk in _chunks(applicants):
-            with self._locking_transaction({applicant.limit: applicant.capacity for applicant in chunk}) as (
+        for chunk in _split_into_chunks(applicants):
+            with self._transaction_locking_limits({request.limit: request.capacity for request in chunk}) as (
                 connection,
                 locked,
             ):
                 parked = select(_row.limit_name, _row.who).where(
-                    _row.who.in_([applicant.ticket for applicant in chunk])
+                    _row.who.in_([request.ticket for request in chunk])
                 )
                 taken = set(map(tuple, connection.execute(parked.where(_row.message.is_not(None)))))
-                first_places = {name: limit.first_parked_position() for name, limit in locked.items()}
+                first_places = {name: limit.first_parked_task_position() for name, limit in locked.items()}
                 tickets: dict[str, list[str]] = defaultdict(list)
                 for name, _, ticket, place in chunk:
                     limit, first_place = locked[name], first_places[name]
@@ -250,7 +254,7 @@ class SqlPermits:
                     granted.append((is_reserved or is_next) and (name, ticket) not in taken)
                     if granted[-1]:
                         tickets[name].append(ticket)
-                        limit.reserved[ticket] = _CapacityHoldingRow(
+                        limit.reserved[ticket] = _PermitOrReservationRow(
                             ticket, False, None, None, limit.now, False
                         )
                 for name, limit in locked.items():
@@ -258,24 +262,24 @@ class SqlPermits:
                     limit.delete_if_unused()
         return granted
 
-    def park_tasks(self, entries: Sequence[ParkRequest], *, is_new: bool = True) -> ParkResult:
-        result = ParkResult([], [])
-        for number, chunk in enumerate(_chunks(entries)):
+    def park_tasks(self, entries: Sequence[ParkTaskRequest], *, is_new: bool = True) -> ParkTasksResult:
+        result = ParkTasksResult([], [])
+        for number, chunk in enumerate(_split_into_chunks(entries)):
             capacities = {entry.applicant.limit: entry.applicant.capacity for entry in chunk}
-            with self._locking_transaction(capacities, is_durable=True) as (connection, locked):
+            with self._transaction_locking_limits(capacities, is_durable=True) as (connection, locked):
                 stored = select(_row.who, _row.limit_name, _row.place, _row.task_group, _row.lapses_at).where(
                     _row.who.in_([entry.applicant.ticket for entry in chunk]), _row.message.is_not(None)
                 )
-                occupants: dict[str, list[tuple[Any, ...]]] = defaultdict(list)
+                stored_rows: dict[str, list[tuple[Any, ...]]] = defaultdict(list)
                 for ticket, *occupant in connection.execute(stored):
-                    occupants[ticket].append(tuple(occupant))
+                    stored_rows[ticket].append(tuple(occupant))
                 rows: dict[str, dict[str, dict[str, Any]]] = defaultdict(dict)
                 for index, ((name, _, ticket, place), group, message, sweep_after) in enumerate(chunk):
                     same = (name, place, group, None)
-                    if any(row != same and (row[0] == name or row[3] is None) for row in occupants[ticket]):
+                    if any(row != same and (row[0] == name or row[3] is None) for row in stored_rows[ticket]):
                         result.conflicts.append(number * _CHUNK + index)
                         continue
-                    occupants[ticket].append(same)
+                    stored_rows[ticket].append(same)
                     rows[name][ticket] = {
                         "who": ticket,
                         "place": place,
@@ -289,38 +293,45 @@ class SqlPermits:
                     limit.reserved.pop(ticket, None)
                 for name, limit in locked.items():
                     limit.upsert_rows(list(rows[name].values()))
-                    result.handoffs.extend(limit.hand_off_next_tasks())
+                    result.handoffs.extend(limit.release_tasks_for_free_permits())
         return result
 
     def transfer_parked_tasks(
         self, transfers: Sequence[ParkedTaskTransfer], sweep_after: timedelta
     ) -> list[bool]:
         applied: list[bool] = []
-        for chunk in _chunks(transfers):
+        for chunk in _split_into_chunks(transfers):
             sources = dict.fromkeys(move.limit for move in chunk)
             targets = dict.fromkeys((move.handoff.limit for move in chunk), 0)
-            with self._locking_transaction({**sources, **targets}, is_durable=True) as (connection, locked):
+            with self._transaction_locking_limits({**sources, **targets}, is_durable=True) as (
+                connection,
+                locked,
+            ):
                 for source, tickets, (target, ticket, message) in chunk:
-                    those = _row.limit_name == source, _row.who.in_(tickets), _PARKED
+                    conditions = _row.limit_name == source, _row.who.in_(tickets), _PARKED
                     # Release e689fc88 withdraws a task without locking its limit.
-                    found = connection.execute(select(_row.who).where(*those).with_for_update()).all()
+                    found = connection.execute(select(_row.who).where(*conditions).with_for_update()).all()
                     applied.append(len(found) == len(tickets))
                     if applied[-1]:
-                        connection.execute(permits.delete().where(*those))
+                        connection.execute(permits.delete().where(*conditions))
                         limit = locked[target]
                         until = limit.now + RESEND_AFTER.total_seconds()
                         limit.upsert_rows([{"who": ticket, "lapses_at": until, "message": message}])
-                        limit.reserved[ticket] = _CapacityHoldingRow(ticket, False, None, None, until, True)
+                        limit.reserved[ticket] = _PermitOrReservationRow(
+                            ticket, False, None, None, until, True
+                        )
                         limit.schedule_sweep_within(RESEND_AFTER)
                         locked[source].schedule_sweep_at(limit.now + sweep_after.total_seconds())
                 for limit in locked.values():
                     limit.delete_if_unused()
         return applied
 
-    def confirm_handoffs(self, handoffs: Sequence[tuple[ParkedMessage, timedelta]]) -> list[ParkedMessage]:
-        further: list[ParkedMessage] = []
-        for chunk in _chunks(handoffs):
-            with self._locking_transaction(dict.fromkeys(handoff.limit for handoff, _ in chunk)) as (
+    def confirm_released_tasks_published(
+        self, handoffs: Sequence[tuple[ParkedMessage, timedelta]]
+    ) -> list[ParkedMessage]:
+        next_handoffs: list[ParkedMessage] = []
+        for chunk in _split_into_chunks(handoffs):
+            with self._transaction_locking_limits(dict.fromkeys(handoff.limit for handoff, _ in chunk)) as (
                 _,
                 locked,
             ):
@@ -334,14 +345,14 @@ class SqlPermits:
                     else:
                         limit.delete_row(row)
                 for limit in locked.values():
-                    further += limit.hand_off_next_tasks()
-        return further
+                    next_handoffs += limit.release_tasks_for_free_permits()
+        return next_handoffs
 
     def acquire(
-        self, applicant: PermitRequest, run: str, ttl: timedelta, dead_run: str = ""
-    ) -> AcquireResult:
+        self, applicant: ConcurrencyPermitRequest, run: str, ttl: timedelta, dead_run: str = ""
+    ) -> AcquirePermitResult:
         name, capacity, ticket, place = applicant
-        with self._locking_transaction({name: capacity}) as (_, locked):
+        with self._transaction_locking_limits({name: capacity}) as (_, locked):
             limit = locked[name]
             limit.expire_leases()
             was_reserved = limit.remove_reservation(ticket, place)
@@ -353,34 +364,36 @@ class SqlPermits:
             is_next = (
                 was_reserved
                 or takes_over
-                or (first := limit.first_parked_position()) is None
+                or (first := limit.first_parked_task_position()) is None
                 or place <= first
             )
             if not is_next or len(limit.running) >= capacity:
                 if was_reserved and not rival:
                     limit.add_reservations([ticket], RESEND_AFTER, REFUSED)
                 limit.delete_if_unused()
-                return AcquireResult(None, rival)
-            permit = Permit(name, make_alias_ticket(ticket, run) if rival else ticket, run)
-            limit.lease_permit(permit.ticket, run, ttl.total_seconds(), _permit_grace_period_ms(ttl))
+                return AcquirePermitResult(None, rival)
+            permit = Permit(name, make_second_ticket_for_task(ticket, run) if rival else ticket, run)
+            limit.write_permit_lease(permit.ticket, run, ttl.total_seconds(), _permit_grace_period_ms(ttl))
             limit.schedule_sweep_within(ttl)
-            return AcquireResult(permit, rival)
+            return AcquirePermitResult(permit, rival)
 
     def renew(self, held: Sequence[Permit], ttl: timedelta) -> list[bool]:
         renewed: list[bool] = []
-        with self._locking_transaction(dict.fromkeys(permit.limit for permit in held)) as (_, locked):
+        with self._transaction_locking_limits(dict.fromkeys(permit.limit for permit in held)) as (_, locked):
             for name, ticket, run in held:
                 row = locked[name].running.get(ticket)
                 renewed.append(row is not None and row.run == run)
                 if renewed[-1]:
-                    locked[name].lease_permit(ticket, run, ttl.total_seconds(), _permit_grace_period_ms(ttl))
+                    locked[name].write_permit_lease(
+                        ticket, run, ttl.total_seconds(), _permit_grace_period_ms(ttl)
+                    )
             for limit in locked.values():
                 limit.delete_if_unused()
         return renewed
 
     def release(self, permit: Permit, reserve_for: timedelta = timedelta()) -> list[ParkedMessage]:
         name, ticket, run = permit
-        with self._locking_transaction({name: None}) as (connection, locked):
+        with self._transaction_locking_limits({name: None}) as (connection, locked):
             limit = locked[name]
             row = limit.running.get(ticket)
             if row is not None and row.run == run:
@@ -388,18 +401,18 @@ class SqlPermits:
                 stored = _STORED.where(_row.limit_name == name, _row.who == ticket, _row.message.is_not(None))
                 if reserve_for and connection.execute(stored).first() is None:
                     limit.add_reservations([ticket], reserve_for)
-            return limit.hand_off_next_tasks()
+            return limit.release_tasks_for_free_permits()
 
     def cancel_reservation(self, limit: str, ticket: str, place: int) -> list[ParkedMessage]:
-        with self._locking_transaction({limit: None}) as (_, locked):
+        with self._transaction_locking_limits({limit: None}) as (_, locked):
             locked[limit].remove_reservation(ticket, place)
-            return locked[limit].hand_off_next_tasks()
+            return locked[limit].release_tasks_for_free_permits()
 
-    def release_next_tasks(
+    def release_next_parked_tasks(
         self, limit: str, capacity: int | None = None, *, expire: bool = False
     ) -> list[ParkedMessage]:
-        with self._locking_transaction({limit: capacity}) as (_, locked):
-            return locked[limit].hand_off_next_tasks(expire=expire)
+        with self._transaction_locking_limits({limit: capacity}) as (_, locked):
+            return locked[limit].release_tasks_for_free_permits(expire=expire)
 
     def limits_due_for_sweep(self, prefixes: Sequence[str], count: int) -> list[LimitDueForSweep]:
         first = (
@@ -417,19 +430,20 @@ class SqlPermits:
                     first.scalar_subquery(),
                 )
                 .where(
-                    limits.c.look_at <= now, or_(*(_has_prefix(limits.c.name, prefix) for prefix in prefixes))
+                    limits.c.look_at <= now,
+                    or_(*(_starts_with_condition(limits.c.name, prefix) for prefix in prefixes)),
                 )
                 .order_by(limits.c.look_at)
                 .limit(count)
             ).all()
-            active: dict[str, list[tuple[_CapacityHoldingRow, bool]]] = defaultdict(list)
-            for names in _chunks([row[0] for row in found]):
+            active: dict[str, list[tuple[_PermitOrReservationRow, bool]]] = defaultdict(list)
+            for names in _split_into_chunks([row[0] for row in found]):
                 for state in (_RUNNING, _RESERVED):
                     rows = select(_row.limit_name, is_parked_elsewhere, *_ACTIVE_COLUMNS)
                     for name, is_parked, *row in connection.execute(
                         rows.where(_row.limit_name.in_(names), state)
                     ):
-                        active[name].append((_CapacityHoldingRow(*row), is_parked))
+                        active[name].append((_PermitOrReservationRow(*row), is_parked))
         due = []
         for name, capacity, group, first_place in found:
             expired = [(row, is_parked) for row, is_parked in active[name] if row.expires_at <= now]
@@ -461,28 +475,30 @@ class SqlPermits:
         with self._database.reading() as connection:
             rows = [
                 row
-                for item in _chunks(names)
+                for item in _split_into_chunks(names)
                 for row in connection.execute(query.where(limits.c.name.in_(item)))
             ]
         found = {row[0]: LimitUsage(*row) for row in rows}
         return [found.get(name, LimitUsage(name, 0, 0, 0, 0)) for name in names]
 
-    def permit_holder_tickets(self, limit: str) -> list[str]:
+    def running_and_reserved_tickets(self, limit: str) -> list[str]:
         with self._database.reading() as connection:
-            rows = [_CapacityHoldingRow(*row) for row in connection.execute(_LOAD_ACTIVE, {"name": limit})]
+            rows = [
+                _PermitOrReservationRow(*row) for row in connection.execute(_LOAD_ACTIVE, {"name": limit})
+            ]
         return [row.ticket for row in sorted(rows, key=lambda row: (not row.is_running, row.expires_at))]
 
     def active_limit_names(self, prefix: str, count: int) -> list[str]:
-        query = select(limits.c.name).where(_has_prefix(limits.c.name, prefix))
+        query = select(limits.c.name).where(_starts_with_condition(limits.c.name, prefix))
         return [name for (name,) in self._fetch_rows(query.order_by(limits.c.name).limit(count))]
 
-    def count_limits(self) -> int:
+    def count_active_limits(self) -> int:
         return int(self._fetch_rows(select(func.count()).select_from(limits))[0][0])
 
     def find_parked_task(self, task_id: str) -> tuple[ParkedMessage, int] | None:
         # An alias has a suffix of hexadecimal digits, so it is in this range under every collation.
         alias = task_id + ALIAS_SEPARATOR
-        is_alias = _row.who.between(alias, alias + "g") & _has_prefix(_row.who, alias)
+        is_alias = _row.who.between(alias, alias + "g") & _starts_with_condition(_row.who, alias)
         query = _STORED.add_columns(_row.place).where(IS_PARKED)
         with self._database.reading() as connection:
             found = (
@@ -497,18 +513,18 @@ class SqlPermits:
             return ParkedMessage(limit, ticket, bytes(message)), connection.execute(ahead).scalar_one()
 
     def first_parked_messages(self, limit: str, count: int) -> list[ParkedMessage]:
-        return _parse_messages(self._fetch_rows(_first_parked_query(limit, count)))
+        return _parse_parked_messages(self._fetch_rows(_first_parked_query(limit, count)))
 
     def iter_parked_messages(self, prefix: str) -> Iterator[ParkedMessage]:
-        return self._iter_parked_matching(_has_prefix(_row.limit_name, prefix))
+        return self._iter_parked_messages_matching(_starts_with_condition(_row.limit_name, prefix))
 
     def handoffs(self, prefix: str) -> list[ParkedMessage]:
-        return _parse_messages(
-            self._fetch_rows(_STORED.where(IS_HANDOFF, _has_prefix(_row.limit_name, prefix)))
+        return _parse_parked_messages(
+            self._fetch_rows(_STORED.where(IS_HANDOFF, _starts_with_condition(_row.limit_name, prefix)))
         )
 
     def remove_parked_task(self, limit: str, ticket: str) -> bool:
-        with self._locking_transaction({limit: None}) as (connection, locked):
+        with self._transaction_locking_limits({limit: None}) as (connection, locked):
             delete = permits.delete().where(_row.limit_name == limit, _row.who == ticket, _PARKED)
             was_parked = connection.execute(delete).rowcount == 1
             locked[limit].delete_if_unused()
@@ -516,10 +532,12 @@ class SqlPermits:
 
     def groups_with_parked_tasks(self) -> list[str]:
         # One index lookup for each group, where DISTINCT would read every row.
-        following = select(func.min(_row.task_group)).where(IS_PARKED, _row.task_group > bindparam("after"))
+        next_group_query = select(func.min(_row.task_group)).where(
+            IS_PARKED, _row.task_group > bindparam("after")
+        )
         groups = [""]
         with self._database.reading() as connection:
-            while (group := connection.execute(following, {"after": groups[-1]}).scalar()) is not None:
+            while (group := connection.execute(next_group_query, {"after": groups[-1]}).scalar()) is not None:
                 groups.append(group)
         return groups[1:]
 
@@ -538,8 +556,8 @@ class SqlPermits:
         rows = self._fetch_rows(totals.where(IS_PARKED).group_by(_row.task_group))
         places: dict[str, list[int]] = defaultdict(list)
         if any(row[0] is None for row in rows):
-            for group, its_place in map(classify, self._parked_rows_without_group(prefix)):
-                places[group].append(its_place)
+            for group, position in map(classify, self._parked_rows_without_group(prefix)):
+                places[group].append(position)
         summaries = {item.group: item for item in summarize_parked_positions(places, place)}
         for group, parked, first_place, reached in rows:
             if group is not None and group.startswith(prefix):
@@ -553,8 +571,8 @@ class SqlPermits:
         return int(self._fetch_rows(select(func.count()).where(IS_PARKED, _row.task_group.in_(groups)))[0][0])
 
     def rebuild_parked_group_index(self, prefix: str, classify: Classify) -> None:
-        for chunk in _chunks(list(self._parked_rows_without_group(prefix))):
-            with self._locking_transaction(dict.fromkeys(item.limit for item in chunk)) as (
+        for chunk in _split_into_chunks(list(self._parked_rows_without_group(prefix))):
+            with self._transaction_locking_limits(dict.fromkeys(item.limit for item in chunk)) as (
                 connection,
                 locked,
             ):
@@ -566,11 +584,13 @@ class SqlPermits:
                     limit.delete_if_unused()
 
     def _parked_rows_without_group(self, prefix: str) -> Iterator[ParkedMessage]:
-        return self._iter_parked_matching(_row.task_group.is_(None) & _has_prefix(_row.limit_name, prefix))
+        return self._iter_parked_messages_matching(
+            _row.task_group.is_(None) & _starts_with_condition(_row.limit_name, prefix)
+        )
 
-    def _iter_parked_matching(self, condition: ColumnElement[bool]) -> Iterator[ParkedMessage]:
+    def _iter_parked_messages_matching(self, condition: ColumnElement[bool]) -> Iterator[ParkedMessage]:
         rows = self._fetch_rows(select(_row.limit_name, _row.place, _row.who).where(IS_PARKED, condition))
-        for chunk in _chunks(sorted(map(tuple, rows))):
+        for chunk in _split_into_chunks(sorted(map(tuple, rows))):
             query = _STORED.add_columns(_row.lapses_at).where(
                 _row.who.in_([ticket for _, _, ticket in chunk])
             )
@@ -588,19 +608,19 @@ class SqlPermits:
             return connection.execute(query).all()
 
     @contextmanager
-    def _locking_transaction(
+    def _transaction_locking_limits(
         self, capacities: Mapping[str, int | None], *, is_durable: bool = False
-    ) -> Iterator[tuple[Connection, dict[str, _LockedLimit]]]:
+    ) -> Iterator[tuple[Connection, dict[str, _RowLockedLimit]]]:
         """Open a transaction that locks limits. Only one that stores messages needs to survive a power loss."""
         with self._database.writing(survives_power_loss=is_durable) as connection:
             names = sorted(capacities)
             yield (
                 connection,
-                {name: _LockedLimit(self._database, connection, name, capacities[name]) for name in names},
+                {name: _RowLockedLimit(self._database, connection, name, capacities[name]) for name in names},
             )
 
 
-def _chunks(items: Sequence[T]) -> Iterator[Sequence[T]]:
+def _split_into_chunks(items: Sequence[T]) -> Iterator[Sequence[T]]:
     return (items[start : start + _CHUNK] for start in range(0, len(items), _CHUNK))
 
 
@@ -608,7 +628,7 @@ def _first_parked_query(limit: str, count: int) -> Select[Any]:
     return _STORED.where(_row.limit_name == limit, _PARKED).order_by(_row.place, _row.who).limit(count)
 
 
-def _has_prefix(column: ColumnElement[str], prefix: str) -> ColumnElement[bool]:
+def _starts_with_condition(column: ColumnElement[str], prefix: str) -> ColumnElement[bool]:
     # SQLite's LIKE ignores case.
     return func.substr(column, 1, len(prefix)) == prefix
 
@@ -617,5 +637,5 @@ def _permit_grace_period_ms(ttl: timedelta) -> int:
     return int(ttl.total_seconds() * 500)
 
 
-def _parse_messages(rows: Iterable[Any]) -> list[ParkedMessage]:
+def _parse_parked_messages(rows: Iterable[Any]) -> list[ParkedMessage]:
     return [ParkedMessage(limit, ticket, bytes(message)) for limit, ticket, message in rows]

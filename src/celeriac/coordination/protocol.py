@@ -161,6 +161,6 @@ class Coordination(Protocol):
         """Close all connections."""
 
 
-def new_version() -> int:
+def random_document_version() -> int:
     """Return a random 62-bit version other than `ABSENT`, so that a recreated document does not repeat a version."""
     return randbits(62) or ABSENT + 1

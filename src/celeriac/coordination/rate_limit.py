@@ -30,9 +30,9 @@ from datetime import timedelta
 from typing import NamedTuple
 
 #: How long an unused reservation, and the state of an idle rate limit, are retained.
-KEPT = timedelta(hours=1)
+STATE_TTL = timedelta(hours=1)
 #: After this many reservations, one place is left free for a task that has missed its own.
-RUN = 50
+SPARE_SLOT_EVERY = 50
 
 
 class RateSpec(NamedTuple):
@@ -50,13 +50,14 @@ class RateSpec(NamedTuple):
     slack: timedelta
 
 
-class RateState(NamedTuple):
+class RateLimitState(NamedTuple):
     """The stored state of one rate limit.
 
     Attributes:
         free: When the next start would be due without slack. Only this field determines the available capacity.
         last: The time of the last reservation.
-        spare: The first unassigned place for late tasks. Another one follows after every `RUN` reservations.
+        spare: The first unassigned place for late tasks. Another one follows after every `SPARE_SLOT_EVERY`
+            reservations.
         apart: The interval of the pace under which the reservations were made.
     """
 
@@ -66,7 +67,7 @@ class RateState(NamedTuple):
     apart: int = 0
 
 
-class RateDecision(NamedTuple):
+class RateLimitDecision(NamedTuple):
     """The decision for one request.
 
     Attributes:
@@ -77,67 +78,75 @@ class RateDecision(NamedTuple):
 
     wait: int
     place: int | None
-    line: RateState
+    line: RateLimitState
 
 
 def decide_rate_request(
-    line: RateState, place: int | None, now: int, pace: RateSpec, patience: timedelta | None
-) -> RateDecision:
+    state: RateLimitState, reservation: int | None, now: int, spec: RateSpec, max_wait: timedelta | None
+) -> RateLimitDecision:
     """Decide whether a caller may start at `now`.
 
     Args:
-        line: The state of the rate limit.
-        place: The caller's existing reservation, or None.
+        state: The state of the rate limit.
+        reservation: The caller's existing reservation, or None.
         now: The current time.
-        pace: The rate.
-        patience: The longest wait for which a reservation is made, or None for no limit.
+        spec: The rate.
+        max_wait: The longest wait for which a reservation is made, or None for no limit.
     """
-    apart, slack = to_microseconds(pace.apart), to_microseconds(pace.slack)
+    interval, slack = to_microseconds(spec.apart), to_microseconds(spec.slack)
     # `free` exceeds this bound only if the clock was set back or the previous rate was slower.
-    free = min(line.free, now + slack + apart)
-    if line.apart != apart:
+    free = min(state.free, now + slack + interval)
+    if state.apart != interval:
         # The rate has changed, so restart the queue. Tasks with old reservations return when due, and start as
         # `free` allows.
-        line = RateState(free, now - apart, now, apart)
-    if place is not None and place - slack // 2 > now:
-        return RateDecision(place - now, place, line)
+        state = RateLimitState(free, now - interval, now, interval)
+    if reservation is not None and reservation - slack // 2 > now:
+        return RateLimitDecision(reservation - now, reservation, state)
     # If `free` is in the past, the task that reserved this time is late, and may be queued behind the caller.
-    is_next = place is not None or line.last <= now or free < now
+    is_next = reservation is not None or state.last <= now or free < now
     if free - slack <= now and is_next:
-        return RateDecision(0, None, line._replace(free=max(free, now) + apart))
+        return RateLimitDecision(0, None, state._replace(free=max(free, now) + interval))
     # Aim for the middle of the slack, because brokers deliver slightly early or late.
     soonest = free - slack // 2
-    given, after = _reserve_spare_slot(line, soonest) if place is not None else (None, line)
-    if given is None:
-        given, after = _reserve_slot_at_queue_end(line, soonest)
-    if patience is not None and given - now > to_microseconds(patience):
-        return RateDecision(given - now, None, line)
-    return RateDecision(given - now, given, after)
+    reserved_at, next_state = (
+        _reserve_slot_kept_for_late_tasks(state, soonest) if reservation is not None else (None, state)
+    )
+    if reserved_at is None:
+        reserved_at, next_state = _reserve_slot_at_queue_end(state, soonest)
+    if max_wait is not None and reserved_at - now > to_microseconds(max_wait):
+        return RateLimitDecision(reserved_at - now, None, state)
+    return RateLimitDecision(reserved_at - now, reserved_at, next_state)
 
 
-def _reserve_slot_at_queue_end(line: RateState, soonest: int) -> tuple[int, RateState]:
+def _reserve_slot_at_queue_end(state: RateLimitState, soonest: int) -> tuple[int, RateLimitState]:
     """Reserve the next place at the end of the queue."""
-    given = line.last + line.apart
-    if given < soonest:
-        return soonest, line._replace(last=soonest, spare=soonest + RUN * line.apart)
-    if given >= line.spare and (given - line.spare) % _spare_slot_period(line) == 0:
-        given += line.apart
-    return given, line._replace(last=given)
+    reserved_at = state.last + state.apart
+    if reserved_at < soonest:
+        return soonest, state._replace(last=soonest, spare=soonest + SPARE_SLOT_EVERY * state.apart)
+    if reserved_at >= state.spare and (reserved_at - state.spare) % _interval_between_spare_slots(state) == 0:
+        reserved_at += state.apart
+    return reserved_at, state._replace(last=reserved_at)
 
 
-def _reserve_spare_slot(line: RateState, soonest: int) -> tuple[int | None, RateState]:
+def _reserve_slot_kept_for_late_tasks(
+    state: RateLimitState, soonest: int
+) -> tuple[int | None, RateLimitState]:
     """Reserve the next place that was left free for late tasks. The place is None if the queue ends before it."""
-    behind = max(soonest - line.spare, 0)
-    given = line.spare + -(behind // -_spare_slot_period(line)) * _spare_slot_period(line)
+    behind = max(soonest - state.spare, 0)
+    reserved_at = state.spare + -(
+        behind // -_interval_between_spare_slots(state)
+    ) * _interval_between_spare_slots(state)
     return (
-        (given, line._replace(spare=given + _spare_slot_period(line))) if given < line.last else (None, line)
+        (reserved_at, state._replace(spare=reserved_at + _interval_between_spare_slots(state)))
+        if reserved_at < state.last
+        else (None, state)
     )
 
 
-def _spare_slot_period(line: RateState) -> int:
-    return line.apart * (RUN + 1)
+def _interval_between_spare_slots(state: RateLimitState) -> int:
+    return state.apart * (SPARE_SLOT_EVERY + 1)
 
 
-def to_microseconds(span: timedelta) -> int:
+def to_microseconds(duration: timedelta) -> int:
     """Convert a duration to whole microseconds."""
-    return span // timedelta(microseconds=1)
+    return duration // timedelta(microseconds=1)

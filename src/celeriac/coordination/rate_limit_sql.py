@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, select
 
-from celeriac.coordination.rate_limit import KEPT, RateSpec, RateState, decide_rate_request
+from celeriac.coordination.rate_limit import STATE_TTL, RateLimitState, RateSpec, decide_rate_request
 from celeriac.coordination.tables import lines, places
 
 _SECOND = 1_000_000
@@ -16,7 +16,7 @@ _SECOND = 1_000_000
 Insert = Callable[..., Any]
 
 
-class RateRequest(NamedTuple):
+class RateLimitRequest(NamedTuple):
     """A request to a rate limit. `now_s` is the store's time in epoch seconds, read after the row was locked."""
 
     key: str
@@ -26,36 +26,38 @@ class RateRequest(NamedTuple):
     now_s: float
 
 
-def lock_rate_state(connection: Connection, insert: Insert, key: str) -> RateState:
+def lock_rate_state(connection: Connection, insert: Insert, key: str) -> RateLimitState:
     """Return a rate limit's state, creating it if necessary, and lock its row until the transaction ends."""
-    fresh = insert(lines).values(key=key, **RateState()._asdict(), lapses_at=0)
+    insertion = insert(lines).values(key=key, **RateLimitState()._asdict(), lapses_at=0)
     # The no-op update locks an existing row.
-    same = fresh.on_conflict_do_update(index_elements=["key"], set_={"key": lines.c.key})
-    return RateState(
-        *connection.execute(same.returning(*(lines.c[name] for name in RateState._fields))).one()
+    upsert = insertion.on_conflict_do_update(index_elements=["key"], set_={"key": lines.c.key})
+    return RateLimitState(
+        *connection.execute(upsert.returning(*(lines.c[name] for name in RateLimitState._fields))).one()
     )
 
 
 def request_rate_slot(
-    connection: Connection, insert: Insert, line: RateState, request: RateRequest
+    connection: Connection, insert: Insert, state: RateLimitState, request: RateLimitRequest
 ) -> timedelta:
     """Decide on a request, store the new state and reservation, and return the time to wait."""
     now = int(request.now_s * _SECOND)
     is_caller = (places.c.key == request.key) & (places.c.who == request.who)
-    known = select(places.c.due).where(is_caller, places.c.lapses_at > request.now_s)
-    place = connection.execute(known).scalar()
-    turn = decide_rate_request(line, place, now, request.pace, request.patience)
-    if turn.place is None and place is not None:
+    query = select(places.c.due).where(is_caller, places.c.lapses_at > request.now_s)
+    reservation = connection.execute(query).scalar()
+    decision = decide_rate_request(state, reservation, now, request.pace, request.patience)
+    if decision.place is None and reservation is not None:
         connection.execute(places.delete().where(is_caller))
-    elif turn.place is not None and turn.place != place:
-        values = {"due": turn.place, "lapses_at": turn.place / _SECOND + KEPT.total_seconds()}
+    elif decision.place is not None and decision.place != reservation:
+        values = {"due": decision.place, "lapses_at": decision.place / _SECOND + STATE_TTL.total_seconds()}
         statement = insert(places).values(key=request.key, who=request.who, **values)
         connection.execute(statement.on_conflict_do_update(index_elements=["key", "who"], set_=values))
-    after = turn.line
-    lapses_at = max(now, after.free, after.last, after.spare) / _SECOND + KEPT.total_seconds()
-    changed = {**after._asdict(), "lapses_at": lapses_at}
+    next_state = decision.line
+    expires_at = (
+        max(now, next_state.free, next_state.last, next_state.spare) / _SECOND + STATE_TTL.total_seconds()
+    )
+    changed = {**next_state._asdict(), "lapses_at": expires_at}
     connection.execute(lines.update().where(lines.c.key == request.key).values(**changed))
-    return timedelta(microseconds=turn.wait)
+    return timedelta(microseconds=decision.wait)
 
 
 def time_until_reservation(connection: Connection, key: str, who: str, now_s: float) -> timedelta | None:

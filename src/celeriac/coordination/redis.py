@@ -16,7 +16,7 @@ from typing import Any
 from redis.exceptions import RedisError
 
 from celeriac.coordination.permits import PermitStore
-from celeriac.coordination.permits_redis import RedisPermits
+from celeriac.coordination.permits_redis import RedisPermitStore
 from celeriac.coordination.permits_scripts import to_ms
 from celeriac.coordination.protocol import (
     ABSENT,
@@ -24,15 +24,15 @@ from celeriac.coordination.protocol import (
     ConditionalWrite,
     LeaseTerm,
     VersionedValue,
-    new_version,
+    random_document_version,
 )
-from celeriac.coordination.rate_limit import KEPT, RUN, RateSpec, to_microseconds
+from celeriac.coordination.rate_limit import SPARE_SLOT_EVERY, STATE_TTL, RateSpec, to_microseconds
 from celeriac.errors import CoordinationError, CoordinationUnavailable, redacted
-from celeriac.plan.brokers import key_prefix_of
+from celeriac.plan.brokers import redis_key_prefix_from_url
 from celeriac.stores.redis import open_redis
 from celeriac.stores.redis_errors import classify_error, error_message
 from celeriac.stores.redis_scripts import ScriptRunner
-from celeriac.stores.scripts import ALSO_WHEN_FULL, PackedKeys, Script
+from celeriac.stores.scripts import ALSO_WHEN_FULL, EncodedScriptKeys, Script
 
 _NOW = "local t = redis.call('TIME'); local now = t[1] * 1000 + math.floor(t[2] / 1000)\n"
 
@@ -149,12 +149,12 @@ return total
 )
 
 
-_MICROS = "local t = redis.call('TIME'); local now = t[1] * 1000000 + t[2]\n"
+_NOW_US = "local t = redis.call('TIME'); local now = t[1] * 1000000 + t[2]\n"
 
 #: The algorithm of `celeriac.coordination.rate_limit`. KEYS: rate state, reservation. ARGV: apart, slack, patience (-1
 #: for no limit), KEPT, RUN. Returns the wait. All times are microseconds.
-_TURN = (
-    _MICROS
+_REQUEST_RATE_SLOT = (
+    _NOW_US
     + """
 local apart, slack, patience, kept = tonumber(ARGV[1]), tonumber(ARGV[2]), tonumber(ARGV[3]), tonumber(ARGV[4])
 local period = apart * (ARGV[5] + 1)
@@ -201,8 +201,8 @@ return wait
 )
 
 #: KEYS: reservation. Returns the microseconds until it is due, or -1 if there is none.
-_PLACE = (
-    _MICROS
+_TIME_UNTIL_RESERVATION = (
+    _NOW_US
     + """
 local place = tonumber(redis.call('GET', KEYS[1]) or nil)
 if not place then return -1 end
@@ -219,15 +219,15 @@ class RedisCoordination:
         self._client = open_redis(url)
         self._runner = ScriptRunner(self._client.connection_pool)
         self._url = url
-        self._prefix = key_prefix_of(url)
-        reads = {"current": _CURRENT, "load": _LOAD, "place": _PLACE}
+        self._prefix = redis_key_prefix_from_url(url)
+        reads = {"current": _CURRENT, "load": _LOAD, "place": _TIME_UNTIL_RESERVATION}
         writes = {
             "acquire": _ACQUIRE, "renew": _RENEW, "claim": _CLAIM, "unclaim": _UNCLAIM, "swap": _SWAP, "add": _ADD,
-            "turn": _TURN,
+            "turn": _REQUEST_RATE_SLOT,
         }  # fmt: skip
         scripts = reads | {name: ALSO_WHEN_FULL + text for name, text in writes.items()}
         self._scripts = {name: Script(text) for name, text in scripts.items()}
-        self.permits: PermitStore = RedisPermits(self._run_script, self._key)
+        self.permits: PermitStore = RedisPermitStore(self._run_script, self._redis_key)
 
     @property
     def redacted_url(self) -> str:
@@ -239,35 +239,37 @@ class RedisCoordination:
 
     def acquire(self, name: str, holder: str, ttl: timedelta) -> LeaseTerm | None:
         number = self._run_named_script(
-            "acquire", [self._key("lease", name)], holder, to_ms(ttl), int(holder == MARKER)
+            "acquire", [self._redis_key("lease", name)], holder, to_ms(ttl), int(holder == MARKER)
         )
         return LeaseTerm(name, holder, int(number)) if number else None
 
     def renew(self, term: LeaseTerm, ttl: timedelta) -> bool:
         return bool(
             self._run_named_script(
-                "renew", [self._key("lease", term.name)], term.holder, term.number, to_ms(ttl)
+                "renew", [self._redis_key("lease", term.name)], term.holder, term.number, to_ms(ttl)
             )
         )
 
     def release(self, term: LeaseTerm) -> bool:
         return bool(
-            self._run_named_script("renew", [self._key("lease", term.name)], term.holder, term.number, 0)
+            self._run_named_script(
+                "renew", [self._redis_key("lease", term.name)], term.holder, term.number, 0
+            )
         )
 
     def current_lease(self, name: str) -> LeaseTerm | None:
-        found = self._run_named_script("current", [self._key("lease", name)])
+        found = self._run_named_script("current", [self._redis_key("lease", name)])
         return LeaseTerm(name, found[0].decode(), int(found[1])) if found else None
 
     def claim(self, key: str, owner: str, ttl: timedelta) -> bool:
-        return bool(self._run_named_script("claim", [self._key("claim", key)], owner, to_ms(ttl)))
+        return bool(self._run_named_script("claim", [self._redis_key("claim", key)], owner, to_ms(ttl)))
 
     def release_claim(self, key: str, owner: str) -> bool:
-        return bool(self._run_named_script("unclaim", [self._key("claim", key)], owner))
+        return bool(self._run_named_script("unclaim", [self._redis_key("claim", key)], owner))
 
     def load_document(self, key: str) -> VersionedValue | None:
         with self._translate_errors():
-            read: Any = self._client.hmget(self._key("document", key), ["value", "version"])
+            read: Any = self._client.hmget(self._redis_key("document", key), ["value", "version"])
         return None if read[1] is None else VersionedValue(read[0], int(read[1]))
 
     def compare_and_swap(
@@ -281,14 +283,16 @@ class RedisCoordination:
         return self.compare_and_swap_many([ConditionalWrite(key, version, value)], ttl, under)[0]
 
     def load_documents(self, keys: Sequence[str]) -> list[VersionedValue | None]:
-        found = self._run_named_script("load", [self._key("document", key) for key in keys]) if keys else []
+        found = (
+            self._run_named_script("load", [self._redis_key("document", key) for key in keys]) if keys else []
+        )
         return [None if version is None else VersionedValue(value, int(version)) for value, version in found]
 
     def document_keys(self, prefix: str) -> list[str]:
-        pattern = re.sub(r"[][*?\\]", r"\\\g<0>", self._key("document", prefix)) + "*"
+        pattern = re.sub(r"[][*?\\]", r"\\\g<0>", self._redis_key("document", prefix)) + "*"
         with self._translate_errors():
             found = {key.decode() for key in self._client.scan_iter(match=pattern, count=5000)}
-        return sorted(key.removeprefix(self._key("document", "")) for key in found)
+        return sorted(key.removeprefix(self._redis_key("document", "")) for key in found)
 
     def compare_and_swap_many(
         self,
@@ -298,51 +302,59 @@ class RedisCoordination:
     ) -> list[int]:
         if not changes:
             return []
-        keys = [self._key("document", change.key) for change in changes]
+        keys = [self._redis_key("document", change.key) for change in changes]
         fence = (under.holder, under.number) if under else ("", "")
-        fresh = [new_version() for _ in changes]
+        new_versions = [random_document_version() for _ in changes]
         arguments = [
             argument
-            for change, new in zip(changes, fresh, strict=True)
+            for change, new in zip(changes, new_versions, strict=True)
             for argument in (change.version, new, change.value)
         ]
-        lease = self._key("lease", under.name) if under else keys[0]
+        lease = self._redis_key("lease", under.name) if under else keys[0]
         written = self._run_named_script(
             "swap", [lease, *keys], *fence, 0 if ttl is None else to_ms(ttl), *arguments
         )
-        return [new if is_done else ABSENT for new, is_done in zip(fresh, written, strict=True)]
+        return [new if is_done else ABSENT for new, is_done in zip(new_versions, written, strict=True)]
 
     def add_to_counter(self, key: str, span: timedelta, amount: int = 1) -> int:
-        return int(self._run_named_script("add", [self._key("count", key)], to_ms(span), amount))
+        return int(self._run_named_script("add", [self._redis_key("count", key)], to_ms(span), amount))
 
     def reset_counter(self, key: str) -> None:
         with self._translate_errors():
-            self._client.delete(self._key("count", key))
+            self._client.delete(self._redis_key("count", key))
 
     def request_rate_slot(
         self, key: str, who: str, pace: RateSpec, patience: timedelta | None = None
     ) -> timedelta:
-        apart, limit = (
+        interval_us, limit = (
             to_microseconds(pace.apart),
             -1 if patience is None else max(to_microseconds(patience), 0),
         )
-        keys = [self._key("line", key), self._key("place", f"{key}:{who}")]
+        keys = [self._redis_key("line", key), self._redis_key("place", f"{key}:{who}")]
         wait = self._run_named_script(
-            "turn", keys, apart, to_microseconds(pace.slack), limit, to_microseconds(KEPT), RUN
+            "turn",
+            keys,
+            interval_us,
+            to_microseconds(pace.slack),
+            limit,
+            to_microseconds(STATE_TTL),
+            SPARE_SLOT_EVERY,
         )
         return timedelta(microseconds=int(wait))
 
     def time_until_reservation(self, key: str, who: str) -> timedelta | None:
-        wait = int(self._run_named_script("place", [self._key("place", f"{key}:{who}")]))
+        wait = int(self._run_named_script("place", [self._redis_key("place", f"{key}:{who}")]))
         return None if wait < 0 else timedelta(microseconds=wait)
 
-    def _key(self, kind: str, name: str) -> str:
+    def _redis_key(self, kind: str, name: str) -> str:
         return f"{self._prefix}{{celeriac}}:{kind}:{name}"
 
     def _run_named_script(self, name: str, keys: Sequence[str], *args: str | int | bytes) -> Any:
         return self._run_script(self._scripts[name], keys, args)
 
-    def _run_script(self, script: Script, keys: Sequence[str] | PackedKeys, arguments: Sequence[Any]) -> Any:
+    def _run_script(
+        self, script: Script, keys: Sequence[str] | EncodedScriptKeys, arguments: Sequence[Any]
+    ) -> Any:
         with self._translate_errors():
             return self._runner.run(script, keys, arguments)
 

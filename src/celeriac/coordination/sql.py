@@ -31,18 +31,18 @@ from sqlalchemy.exc import DBAPIError
 
 from celeriac.clock import SYSTEM, Clock, boot_id
 from celeriac.coordination.permits import PermitStore
-from celeriac.coordination.permits_sql import Database, SqlPermits
+from celeriac.coordination.permits_sql import DatabaseAccessors, SqlPermitStore
 from celeriac.coordination.protocol import (
     ABSENT,
     MARKER,
     ConditionalWrite,
     LeaseTerm,
     VersionedValue,
-    new_version,
+    random_document_version,
 )
 from celeriac.coordination.rate_limit import RateSpec
 from celeriac.coordination.rate_limit_sql import (
-    RateRequest,
+    RateLimitRequest,
     lock_rate_state,
     request_rate_slot,
     time_until_reservation,
@@ -64,7 +64,7 @@ from celeriac.stores.sql import (
     close_engine,
     dialect_insert,
     display_url,
-    is_transient,
+    is_transient_database_error,
     open_connection,
     open_engine,
 )
@@ -92,7 +92,7 @@ class SqlCoordination:
         self._is_sqlite = self._engine.dialect.name == "sqlite"
         self._insert = dialect_insert(self._engine.dialect)
         self._is_ready = False
-        self._ahead_s = 0.0
+        self._clock_offset_s = 0.0
         self._pruned_at = clock.steady()
         self._has_permits = False
 
@@ -103,11 +103,11 @@ class SqlCoordination:
                 self._ensure_tables()
                 add_permit_tables(self._engine)
             self._has_permits = True
-        return SqlPermits(
-            Database(
+        return SqlPermitStore(
+            DatabaseAccessors(
                 self._read_connection,
                 self._write_transaction,
-                self._now_expression,
+                self._current_time_sql_expression,
                 self._read_database_time,
                 self._insert,
             )
@@ -122,23 +122,23 @@ class SqlCoordination:
 
     def acquire(self, name: str, holder: str, ttl: timedelta) -> LeaseTerm | None:
         with self._write_transaction() as connection:
-            now = self._now_expression()
-            fresh = self._insert(leases).values(
+            now = self._current_time_sql_expression()
+            insertion = self._insert(leases).values(
                 # Start at the current time, so that tokens still increase if the row was lost with a replaced file
                 # or a restored backup.
                 name=name, holder=holder, number=int(self._clock.wall()), lapses_at=now + ttl.total_seconds()
             )  # fmt: skip
-            is_ours = (leases.c.holder == holder) & (leases.c.lapses_at > now)
-            taken = fresh.on_conflict_do_update(
+            is_same_holder = (leases.c.holder == holder) & (leases.c.lapses_at > now)
+            upsert = insertion.on_conflict_do_update(
                 index_elements=["name"],
                 set_={
-                    "number": case((is_ours, leases.c.number), else_=leases.c.number + 1),
+                    "number": case((is_same_holder, leases.c.number), else_=leases.c.number + 1),
                     "holder": holder,
                     "lapses_at": now + ttl.total_seconds(),
                 },
                 where=or_(leases.c.lapses_at <= now, leases.c.holder == holder),
             ).returning(leases.c.number)
-            number = connection.execute(taken).scalar()
+            number = connection.execute(upsert).scalar()
         return None if number is None else LeaseTerm(name, holder, int(number))
 
     def renew(self, term: LeaseTerm, ttl: timedelta) -> bool:
@@ -150,32 +150,36 @@ class SqlCoordination:
     def current_lease(self, name: str) -> LeaseTerm | None:
         query = select(leases.c.holder, leases.c.number).where(leases.c.name == name)
         with self._read_connection() as connection:
-            row = connection.execute(query.where(leases.c.lapses_at > self._now_expression())).first()
+            row = connection.execute(
+                query.where(leases.c.lapses_at > self._current_time_sql_expression())
+            ).first()
         return None if row is None else LeaseTerm(name, row[0], int(row[1]))
 
     def claim(self, key: str, owner: str, ttl: timedelta) -> bool:
         with self._write_transaction() as connection:
-            now = self._now_expression()
-            lapses_at = now + ttl.total_seconds()
-            fresh = self._insert(claims).values(key=key, owner=owner, lapses_at=lapses_at)
-            taken = fresh.on_conflict_do_update(
+            now = self._current_time_sql_expression()
+            expires_at = now + ttl.total_seconds()
+            insertion = self._insert(claims).values(key=key, owner=owner, lapses_at=expires_at)
+            upsert = insertion.on_conflict_do_update(
                 index_elements=["key"],
-                set_={"owner": owner, "lapses_at": lapses_at},
+                set_={"owner": owner, "lapses_at": expires_at},
                 where=or_(claims.c.lapses_at <= now, claims.c.owner == owner),
             ).returning(claims.c.key)
-            return connection.execute(taken).first() is not None
+            return connection.execute(upsert).first() is not None
 
     def release_claim(self, key: str, owner: str) -> bool:
-        gone = claims.delete().where(
-            claims.c.key == key, claims.c.owner == owner, claims.c.lapses_at > self._now_expression()
+        deletion = claims.delete().where(
+            claims.c.key == key,
+            claims.c.owner == owner,
+            claims.c.lapses_at > self._current_time_sql_expression(),
         )
         with self._write_transaction() as connection:
-            return connection.execute(gone).rowcount == 1
+            return connection.execute(deletion).rowcount == 1
 
     def load_document(self, key: str) -> VersionedValue | None:
         query = select(documents.c.value, documents.c.version).where(documents.c.key == key)
         with self._read_connection() as connection:
-            row = connection.execute(query.where(self._unexpired_condition())).first()
+            row = connection.execute(query.where(self._unexpired_document_condition())).first()
         return None if row is None else VersionedValue(bytes(row[0]), int(row[1]))
 
     def compare_and_swap(
@@ -191,14 +195,16 @@ class SqlCoordination:
     def load_documents(self, keys: Sequence[str]) -> list[VersionedValue | None]:
         query = select(documents.c.key, documents.c.value, documents.c.version)
         with self._read_connection() as connection:
-            rows = connection.execute(query.where(documents.c.key.in_(keys), self._unexpired_condition()))
+            rows = connection.execute(
+                query.where(documents.c.key.in_(keys), self._unexpired_document_condition())
+            )
             found = {key: VersionedValue(bytes(value), int(version)) for key, value, version in rows}
         return [found.get(key) for key in keys]
 
     def document_keys(self, prefix: str) -> list[str]:
         query = select(documents.c.key).where(func.substr(documents.c.key, 1, len(prefix)) == prefix)
         with self._read_connection() as connection:
-            return list(connection.execute(query.where(self._unexpired_condition())).scalars())
+            return list(connection.execute(query.where(self._unexpired_document_condition())).scalars())
 
     def compare_and_swap_many(
         self,
@@ -212,42 +218,42 @@ class SqlCoordination:
             if under is not None and not self._holds_lease(connection, under):
                 return [ABSENT] * len(changes)
             keys = [change.key for change in changes]
-            held = select(documents.c.key, documents.c.version).where(
-                documents.c.key.in_(keys), self._unexpired_condition()
+            versions_query = select(documents.c.key, documents.c.version).where(
+                documents.c.key.in_(keys), self._unexpired_document_condition()
             )
             # Lock the rows, so that their versions cannot change between the comparison and the write.
-            rows = connection.execute(held.order_by(documents.c.key).with_for_update())
+            rows = connection.execute(versions_query.order_by(documents.c.key).with_for_update())
             versions = {key: int(version) for key, version in rows}
-            fresh = {
-                change.key: new_version()
+            new_versions = {
+                change.key: random_document_version()
                 for change in changes
                 if versions.get(change.key, ABSENT) == change.version
             }
             new = [
-                {"at": change.key, "value": change.value, "version": fresh[change.key]}
+                {"at": change.key, "value": change.value, "version": new_versions[change.key]}
                 for change in changes
-                if change.key in fresh
+                if change.key in new_versions
             ]
-            lapses_at = None if ttl is None else self._now_expression() + ttl.total_seconds()
+            expires_at = None if ttl is None else self._current_time_sql_expression() + ttl.total_seconds()
             _overwrite_documents(
-                [change for change in new if change["at"] in versions], connection, lapses_at
+                [change for change in new if change["at"] in versions], connection, expires_at
             )
             created = self._create_documents(
-                [change for change in new if change["at"] not in versions], connection, lapses_at
+                [change for change in new if change["at"] not in versions], connection, expires_at
             )
         written = created.union(versions)
-        return [fresh.get(key, ABSENT) if key in written else ABSENT for key in keys]
+        return [new_versions.get(key, ABSENT) if key in written else ABSENT for key in keys]
 
     def _create_documents(
-        self, new: list[dict[str, Any]], connection: Connection, lapses_at: ColumnElement[float] | None
+        self, new: list[dict[str, Any]], connection: Connection, expires_at: ColumnElement[float] | None
     ) -> set[str]:
         """Create documents, and return the keys of those that no other process has created in the meantime."""
         if not new:
             return set()
-        fresh = self._insert(documents).values(key=bindparam("at"), lapses_at=lapses_at)
-        same = {name: fresh.excluded[name] for name in ("value", "version", "lapses_at")}
-        statement = fresh.on_conflict_do_update(
-            index_elements=["key"], set_=same, where=~self._unexpired_condition()
+        insertion = self._insert(documents).values(key=bindparam("at"), lapses_at=expires_at)
+        new_values = {name: insertion.excluded[name] for name in ("value", "version", "lapses_at")}
+        statement = insertion.on_conflict_do_update(
+            index_elements=["key"], set_=new_values, where=~self._unexpired_document_condition()
         )
         return set(connection.execute(statement.returning(documents.c.key), new).scalars())
 
@@ -260,12 +266,12 @@ class SqlCoordination:
         ):
             bucket = int(self._read_database_time(connection) / width_s)
             if amount:
-                lapses_at = (bucket + _BUCKETS) * width_s
-                fresh = self._insert(counts).values(
-                    key=key, bucket=bucket, amount=amount, lapses_at=lapses_at
+                expires_at = (bucket + _BUCKETS) * width_s
+                insertion = self._insert(counts).values(
+                    key=key, bucket=bucket, amount=amount, lapses_at=expires_at
                 )
                 connection.execute(
-                    fresh.on_conflict_do_update(
+                    insertion.on_conflict_do_update(
                         index_elements=["key", "bucket"], set_={"amount": counts.c.amount + amount}
                     )
                 )
@@ -281,9 +287,9 @@ class SqlCoordination:
     ) -> timedelta:
         # A power loss only drops the latest rate state, and also ends the processes that relied on it.
         with self._write_transaction(survives_power_loss=False) as connection:
-            line = lock_rate_state(connection, self._insert, key)
-            request = RateRequest(key, who, pace, patience, self._read_database_time(connection))
-            return request_rate_slot(connection, self._insert, line, request)
+            state = lock_rate_state(connection, self._insert, key)
+            request = RateLimitRequest(key, who, pace, patience, self._read_database_time(connection))
+            return request_rate_slot(connection, self._insert, state, request)
 
     def time_until_reservation(self, key: str, who: str) -> timedelta | None:
         with self._read_connection() as connection:
@@ -294,36 +300,40 @@ class SqlCoordination:
         with self._write_transaction(survives_power_loss=False) as connection:
             statement = (
                 leases.update()
-                .where(*self._current_term_condition(term))
-                .values(lapses_at=self._now_expression() + after_s)
+                .where(*self._lease_still_held_condition(term))
+                .values(lapses_at=self._current_time_sql_expression() + after_s)
             )
             return connection.execute(statement).rowcount == 1
 
-    def _current_term_condition(self, term: LeaseTerm) -> tuple[ColumnElement[bool], ...]:
+    def _lease_still_held_condition(self, term: LeaseTerm) -> tuple[ColumnElement[bool], ...]:
         return (
             leases.c.name == term.name,
             leases.c.holder == term.holder,
             leases.c.number == term.number,
-            leases.c.lapses_at > self._now_expression(),
+            leases.c.lapses_at > self._current_time_sql_expression(),
         )
 
-    def _unexpired_condition(self) -> ColumnElement[bool]:
-        return or_(documents.c.lapses_at.is_(None), documents.c.lapses_at > self._now_expression())
+    def _unexpired_document_condition(self) -> ColumnElement[bool]:
+        return or_(
+            documents.c.lapses_at.is_(None), documents.c.lapses_at > self._current_time_sql_expression()
+        )
 
     def _holds_lease(self, connection: Connection, term: LeaseTerm) -> bool:
         # The row lock prevents a new holder from acquiring the lease until the fenced write commits.
-        query = select(leases.c.number).where(*self._current_term_condition(term)).with_for_update(read=True)
+        query = (
+            select(leases.c.number).where(*self._lease_still_held_condition(term)).with_for_update(read=True)
+        )
         return connection.execute(query).first() is not None
 
-    def _now_expression(self) -> ColumnElement[float]:
+    def _current_time_sql_expression(self) -> ColumnElement[float]:
         if self._is_sqlite:
-            return literal(self._clock.steady() + self._ahead_s, Float)
+            return literal(self._clock.steady() + self._clock_offset_s, Float)
         return cast(func.extract("epoch", func.clock_timestamp()), DOUBLE_PRECISION)
 
     def _read_database_time(self, connection: Connection) -> float:
         if self._is_sqlite:
-            return self._clock.steady() + self._ahead_s
-        return float(connection.execute(select(self._now_expression())).scalar_one())
+            return self._clock.steady() + self._clock_offset_s
+        return float(connection.execute(select(self._current_time_sql_expression())).scalar_one())
 
     @contextmanager
     def _read_connection(self) -> Iterator[Connection]:
@@ -351,10 +361,10 @@ class SqlCoordination:
             return
         create_tables(self._engine)
         if self._is_sqlite:
-            self._ahead_s = self._clock_offset()
+            self._clock_offset_s = self._load_monotonic_clock_offset()
         self._is_ready = True
 
-    def _clock_offset(self) -> float:
+    def _load_monotonic_clock_offset(self) -> float:
         """Return the offset from the monotonic clock to the store's time, which all processes share until a reboot."""
         known = select(boots.c.ahead_s).where(boots.c.boot == boot_id())
         with open_connection(self._engine) as connection:
@@ -367,9 +377,9 @@ class SqlCoordination:
                 boot=boot_id(), ahead_s=self._clock.wall() - self._clock.steady()
             )
             connection.execute(statement.on_conflict_do_nothing(index_elements=["boot"]))
-            agreed = float(connection.execute(known).scalar_one())
+            stored_offset_s = float(connection.execute(known).scalar_one())
             connection.commit()
-        return agreed
+        return stored_offset_s
 
     def _delete_expired_rows(self) -> None:
         """Periodically delete expired rows. Leases other than markers are retained for their term numbers."""
@@ -379,9 +389,11 @@ class SqlCoordination:
         # The caller's write has already committed, so a failure here must not be reported to it.
         with suppress(CoordinationError), self._write_transaction(survives_power_loss=False) as connection:
             for table in (claims, documents, counts, lines, places):
-                connection.execute(_delete_expired_statement(table, self._now_expression()))
+                connection.execute(_delete_expired_statement(table, self._current_time_sql_expression()))
             connection.execute(
-                _delete_expired_statement(leases, self._now_expression()).where(leases.c.holder == MARKER)
+                _delete_expired_statement(leases, self._current_time_sql_expression()).where(
+                    leases.c.holder == MARKER
+                )
             )
 
     @contextmanager
@@ -389,7 +401,7 @@ class SqlCoordination:
         try:
             yield
         except DBAPIError as error:
-            if is_transient(error, self._engine):
+            if is_transient_database_error(error, self._engine):
                 raise CoordinationUnavailable(
                     "COORD-006",
                     f"the coordination store is unavailable: {error.orig}.",
@@ -409,11 +421,11 @@ class SqlCoordination:
 
 
 def _overwrite_documents(
-    new: list[dict[str, Any]], connection: Connection, lapses_at: ColumnElement[float] | None
+    new: list[dict[str, Any]], connection: Connection, expires_at: ColumnElement[float] | None
 ) -> None:
     if new:
-        same = documents.update().where(documents.c.key == bindparam("at"))
-        connection.execute(same.values(lapses_at=lapses_at), new)
+        update = documents.update().where(documents.c.key == bindparam("at"))
+        connection.execute(update.values(lapses_at=expires_at), new)
 
 
 def _delete_expired_statement(table: Table, now: ColumnElement[float]) -> Delete:

@@ -21,7 +21,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.sql import text
 
-from celeriac.coordination.rate_limit import RateState
+from celeriac.coordination.rate_limit import RateLimitState
 from celeriac.errors import CoordinationError
 from celeriac.stores.sql import create_missing_schema, display_url, open_connection
 
@@ -31,7 +31,7 @@ VERSION = 2
 _POSTGRES_LOCK = 0x636F6F72
 
 #: The timeouts are local to the transaction, because PgBouncer shares the session with other programs.
-_BOUND_WAITS = "SET LOCAL idle_in_transaction_session_timeout = '5s'; SET LOCAL lock_timeout = '8s'"
+_SET_TIMEOUTS = "SET LOCAL idle_in_transaction_session_timeout = '5s'; SET LOCAL lock_timeout = '8s'"
 
 metadata = MetaData()
 
@@ -80,7 +80,7 @@ lines = Table(
     "celeriac_lines",
     metadata,
     Column("key", String(200), primary_key=True),
-    *(Column(name, BigInteger, nullable=False) for name in RateState._fields),
+    *(Column(name, BigInteger, nullable=False) for name in RateLimitState._fields),
     Column("lapses_at", Float(53), nullable=False),
 )
 
@@ -184,21 +184,21 @@ def add_permit_tables(engine: Engine) -> None:
     The layout version stays the same, because those releases work without knowing about the additions.
     """
     with open_connection(engine) as connection:
-        if _has_group_column(connection):
+        if _has_task_group_column(connection):
             return
     with open_connection(engine) as connection:
         begin_write_transaction(connection)
         if connection.dialect.name != "sqlite":
             connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": _POSTGRES_LOCK})
         metadata.create_all(connection, [limits, permits])
-        if not _has_group_column(connection):
+        if not _has_task_group_column(connection):
             connection.exec_driver_sql(f"ALTER TABLE {permits.name} ADD COLUMN task_group TEXT")
             for index in _ADDED_INDEXES:
                 index.create(connection)
         connection.commit()
 
 
-def _has_group_column(connection: Connection) -> bool:
+def _has_task_group_column(connection: Connection) -> bool:
     inspector = inspect(connection)
     return inspector.has_table(permits.name) and any(
         column["name"] == "task_group" for column in inspector.get_columns(permits.name)
@@ -214,7 +214,7 @@ def begin_write_transaction(connection: Connection) -> None:
     if connection.dialect.name == "sqlite":
         connection.exec_driver_sql("BEGIN IMMEDIATE")
     else:
-        connection.exec_driver_sql(_BOUND_WAITS)
+        connection.exec_driver_sql(_SET_TIMEOUTS)
 
 
 def _schema_version(connection: Connection) -> int | None:

@@ -6,7 +6,7 @@ source only after the destination has confirmed it, so a crash can repeat a step
 """
 
 from celeriac.deadletters.call import DecodedCall, Unreadable, decode_call
-from celeriac.deadletters.edit import CallEdit, edit_letter_call, editable_call, parse_assignments
+from celeriac.deadletters.edit import CallEdit, decode_call_or_empty, edit_letter_call, parse_path_value_pairs
 from celeriac.deadletters.letter import letter_from_message
 from celeriac.deadletters.lost_parts import LostChordMonitor
 from celeriac.deadletters.publisher import LetterPublisher
@@ -15,7 +15,7 @@ from celeriac.deadletters.replay import (
     DeadLetterReplayer,
     ReplayResult,
     already_resolved_error,
-    require_letter,
+    get_letter_or_raise,
 )
 from celeriac.records import Letter
 
@@ -31,9 +31,9 @@ __all__ = [
     "Unreadable",
     "already_resolved_error",
     "decode_call",
+    "decode_call_or_empty",
     "edit_letter_call",
-    "editable_call",
+    "get_letter_or_raise",
     "letter_from_message",
-    "parse_assignments",
-    "require_letter",
+    "parse_path_value_pairs",
 ]

@@ -60,7 +60,7 @@ def decode_call(letter: Letter, accept_content: list[str], guard: MessageGuard |
             raise Unreadable(refusal.message) from refusal
     body = _decode_body(letter, accept_content)
     if "task" in letter.headers:
-        return _read_protocol_2(letter.headers, body)
+        return _decode_protocol_2_call(letter.headers, body)
     if not isinstance(body, dict):
         raise Unreadable("neither the headers nor the body name a task")
     task: Any = body.get("task")
@@ -86,7 +86,7 @@ def _decode_body(letter: Letter, accept_content: list[str]) -> Any:
         raise Unreadable(f"its body cannot be decoded ({error})") from error
 
 
-def _read_protocol_2(headers: Mapping[str, Any], body: Any) -> DecodedCall:
+def _decode_protocol_2_call(headers: Mapping[str, Any], body: Any) -> DecodedCall:
     if not (_is_nonempty_string(headers.get("task")) and _is_nonempty_string(headers.get("id"))):
         raise Unreadable("its headers lack the task name or the task id")
     if not (isinstance(body, list) and len(body) == 3):
@@ -94,24 +94,26 @@ def _read_protocol_2(headers: Mapping[str, Any], body: Any) -> DecodedCall:
     args, kwargs, embed = body
     if not (isinstance(args, list) and isinstance(kwargs, dict) and isinstance(embed, dict | None)):
         raise Unreadable("its args are not a list, or its kwargs or embed are not objects")
-    for name, value in sanitized_headers(headers).items():
+    for name, value in blank_invalid_task_headers(headers).items():
         if headers[name] != value:
             raise Unreadable(f'its header "{name}" has an invalid value')
     return DecodedCall(task=headers["task"], args=args, kwargs=kwargs, embed=embed or {})
 
 
-def sanitized_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
+def blank_invalid_task_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
     """Return the headers that a worker interprets, with each invalid value replaced by an empty one."""
     sanitized: dict[str, Any] = {}
     if "timelimit" in headers:
-        sanitized["timelimit"] = headers["timelimit"] if _is_timelimit(headers["timelimit"]) else [None, None]
+        sanitized["timelimit"] = (
+            headers["timelimit"] if _is_valid_timelimit_header(headers["timelimit"]) else [None, None]
+        )
     for name in ("root_id", "parent_id", "group", "shadow"):
         if name in headers:
             sanitized[name] = headers[name] if isinstance(headers[name], str | None) else None
     return sanitized
 
 
-def _is_timelimit(value: object) -> bool:
+def _is_valid_timelimit_header(value: object) -> bool:
     return value is None or (
         isinstance(value, list | tuple)
         and len(value) == 2

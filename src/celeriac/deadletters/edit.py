@@ -15,11 +15,11 @@ from celeriac.deadletters.call import (
     JSON,
     DecodedCall,
     Unreadable,
+    blank_invalid_task_headers,
     decode_call,
     encrypt_letter,
-    sanitized_headers,
 )
-from celeriac.deadletters.letter import read_json, read_task_info
+from celeriac.deadletters.letter import parse_json_or_none, read_task_name_and_ids
 from celeriac.errors import LetterError
 from celeriac.records import Letter
 from celeriac.security import message_guard_of
@@ -44,7 +44,7 @@ class CallEdit(msgspec.Struct, frozen=True, kw_only=True):
     values: tuple[tuple[str, Any], ...] = ()
 
 
-def editable_call(letter: Letter, app: Celery) -> DecodedCall:
+def decode_call_or_empty(letter: Letter, app: Celery) -> DecodedCall:
     """Return a letter's call, or an empty call if its message cannot be decoded."""
     try:
         return decode_call(letter, app.conf.accept_content, message_guard_of(app))
@@ -76,7 +76,7 @@ def edit_letter_call(
         LetterError: If a path does not exist, or the task name is unknown.
         SecurityError: If this process is not allowed to send the task.
     """
-    call = editable_call(letter, app)
+    call = decode_call_or_empty(letter, app)
     args = change.args if change.args is not None else call.args
     kwargs = change.kwargs if change.kwargs is not None else call.kwargs
     document = json.loads(json.dumps({"args": args, "kwargs": kwargs}))
@@ -95,9 +95,9 @@ def edit_letter_call(
     guard = message_guard_of(app)
     if guard is not None:
         body = [edited_call.args, edited_call.kwargs, edited_call.embed]
-        guard.hide_arguments(task, (edited.headers, {}, body, None))
+        guard.hide_argument_reprs_if_encrypted(task, (edited.headers, {}, body, None))
         edited = encrypt_letter(edited, guard)
-    return replace(edited, original=letter.original or _copy_original_message(letter))
+    return replace(edited, original=letter.original or _original_message_as_dict(letter))
 
 
 def _set_value_at_path(document: dict[str, Any], path: str, value: Any) -> None:
@@ -131,27 +131,32 @@ def _path_step_to_key(container: Any, step: str) -> Any:
 
 
 def _encode_call_into_letter(
-    letter: Letter, call: DecodedCall, app: Celery, fate: Mapping[str, Any]
+    letter: Letter, call: DecodedCall, app: Celery, timing_headers: Mapping[str, Any]
 ) -> Letter:
     headers = dict(letter.headers)
     # The new body is not compressed.
     headers.pop("compression", None)
     if call.protocol == 1:
-        body = {**read_json(letter.body), "task": call.task, "args": call.args, "kwargs": call.kwargs}
+        body = {
+            **parse_json_or_none(letter.body),
+            "task": call.task,
+            "args": call.args,
+            "kwargs": call.kwargs,
+        }
         encoded = json.dumps(body).encode()
     else:
         task_id = letter.task_id or letter.id
         headers = {"lang": "py", "root_id": task_id, "parent_id": None, "group": None, **headers}
-        headers.update(sanitized_headers(headers))
+        headers.update(blank_invalid_task_headers(headers))
         headers.update(
             task=call.task,
             id=task_id,
-            **fate,
+            **timing_headers,
             argsrepr=saferepr(tuple(call.args), app.amqp.argsrepr_maxsize),
             kwargsrepr=saferepr(call.kwargs, app.amqp.kwargsrepr_maxsize),
         )
         encoded = json.dumps([call.args, call.kwargs, call.embed]).encode()
-    info = read_task_info(headers, encoded, JSON)
+    info = read_task_name_and_ids(headers, encoded, JSON)
     return replace(
         letter,
         body=encoded,
@@ -169,12 +174,12 @@ def _encode_call_into_letter(
 
 def _recover_canvas_fields(letter: Letter) -> dict[str, Any]:
     """Return the callbacks, chain and chord of a malformed message, if that part is readable."""
-    body = read_json(letter.body)
+    body = parse_json_or_none(letter.body)
     is_embed = isinstance(body, list) and len(body) == 3 and isinstance(body[2], dict)
     return dict(body[2]) if is_embed else dict(_EMPTY_EMBED)
 
 
-def _copy_original_message(letter: Letter) -> dict[str, Any]:
+def _original_message_as_dict(letter: Letter) -> dict[str, Any]:
     return {
         "body": base64.b64encode(letter.body).decode(),
         "content_type": letter.content_type,
@@ -184,7 +189,7 @@ def _copy_original_message(letter: Letter) -> dict[str, Any]:
     }
 
 
-def parse_assignments(pairs: Sequence[str]) -> tuple[tuple[str, Any], ...]:
+def parse_path_value_pairs(pairs: Sequence[str]) -> tuple[tuple[str, Any], ...]:
     """Parse "path=value" pairs. A value that is not valid JSON is taken as a string.
 
     Raises:

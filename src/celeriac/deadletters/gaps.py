@@ -21,16 +21,16 @@ if TYPE_CHECKING:
 
 #: The reason of dead letters that contain placeholders.
 INCOMPLETE = "incomplete"
-_GAP = "celeriac-missing"
+_PLACEHOLDER_KEY = "celeriac-missing"
 _MAX_LISTED_IDS = 10
 
 
-def result_placeholder(task_id: str) -> dict[str, str]:
+def missing_result_placeholder(task_id: str) -> dict[str, str]:
     """Return the placeholder for a task's result."""
-    return {_GAP: task_id}
+    return {_PLACEHOLDER_KEY: task_id}
 
 
-def fill_placeholders(letter: Letter, app: Celery) -> Letter:
+def fill_in_missing_chord_results(letter: Letter, app: Celery) -> Letter:
     """Return the letter with its placeholders replaced by the results that are now available.
 
     Raises:
@@ -39,10 +39,12 @@ def fill_placeholders(letter: Letter, app: Celery) -> Letter:
     if letter.reason != INCOMPLETE:
         return letter
     call = decode_call(letter, app.conf.accept_content, message_guard_of(app))
-    missing = dict.fromkeys(_find_placeholders([call.args, call.kwargs]))
+    missing = dict.fromkeys(_task_ids_of_placeholders([call.args, call.kwargs]))
     if not missing:
         return letter
-    results = {task_id: meta["result"] for task_id in missing if (meta := _successful_result(app, task_id))}
+    results = {
+        task_id: meta["result"] for task_id in missing if (meta := _result_meta_if_succeeded(app, task_id))
+    }
     absent = [task_id for task_id in missing if task_id not in results]
     if absent:
         raise _missing_results_error(letter, call, absent)
@@ -53,7 +55,7 @@ def fill_placeholders(letter: Letter, app: Celery) -> Letter:
     return edit_letter_call(letter, change, app)
 
 
-def _successful_result(app: Celery, task_id: str) -> dict[str, Any] | None:
+def _result_meta_if_succeeded(app: Celery, task_id: str) -> dict[str, Any] | None:
     meta: dict[str, Any] = app.backend.get_task_meta(task_id)
     return meta if meta["status"] == states.SUCCESS else None
 
@@ -71,20 +73,20 @@ def _missing_results_error(letter: Letter, call: DecodedCall, absent: list[str])
 
 
 def _is_placeholder(value: object) -> bool:
-    return isinstance(value, dict) and len(value) == 1 and isinstance(value.get(_GAP), str)
+    return isinstance(value, dict) and len(value) == 1 and isinstance(value.get(_PLACEHOLDER_KEY), str)
 
 
-def _find_placeholders(value: Any) -> Iterator[str]:
+def _task_ids_of_placeholders(value: Any) -> Iterator[str]:
     if _is_placeholder(value):
-        yield value[_GAP]
+        yield value[_PLACEHOLDER_KEY]
     elif isinstance(value, dict | list):
         for item in value.values() if isinstance(value, dict) else value:
-            yield from _find_placeholders(item)
+            yield from _task_ids_of_placeholders(item)
 
 
 def _find_placeholder_paths(value: Any, task_id: str) -> Iterator[str]:
     """Yield the paths of a task's placeholders, in the form that `celeriac dead edit` accepts."""
-    if value == result_placeholder(task_id):
+    if value == missing_result_placeholder(task_id):
         yield ""
     elif isinstance(value, dict | list):
         for name, item in value.items() if isinstance(value, dict) else enumerate(value):
@@ -93,7 +95,7 @@ def _find_placeholder_paths(value: Any, task_id: str) -> Iterator[str]:
 
 def _replace_placeholders(value: Any, value_of: Callable[[str], Any]) -> Any:
     if _is_placeholder(value):
-        return value_of(value[_GAP])
+        return value_of(value[_PLACEHOLDER_KEY])
     if isinstance(value, dict):
         return {name: _replace_placeholders(item, value_of) for name, item in value.items()}
     return [_replace_placeholders(item, value_of) for item in value] if isinstance(value, list) else value

@@ -32,29 +32,29 @@ def letter_from_message(message: Message, clock: Clock = SYSTEM) -> Letter:
     headers = dict(message.headers) if isinstance(message.headers, Mapping) else {}
     headers.pop(wire.ONCE, None)
     properties = dict(message.properties) if isinstance(message.properties, Mapping) else {}
-    death = _parse_failure_header(headers.pop(wire.DEATH, None))
+    failure = _parse_failure_header(headers.pop(wire.DEATH, None))
     body = body_bytes(message.body)
-    info = read_task_info(headers, body, message.content_type)
-    generation = _parse_count(wire.replay_generation_of(headers))
+    info = read_task_name_and_ids(headers, body, message.content_type)
+    generation = _clamp_count_or_default(wire.replay_count_from_headers(headers))
     return Letter(
-        id=_name_if_short_enough(death.get("letter")) or letter_id_of(message, headers, info),
-        reason=_name_if_short_enough(death.get("reason")) or "malformed",
-        queue=to_storable_name(death.get("queue")) or "",
-        died_at=_parse_time(death.get("died_at")) or clock.wall(),
+        id=_storable_id_or_none(failure.get("letter")) or letter_id_from_message(message, headers, info),
+        reason=_storable_id_or_none(failure.get("reason")) or "malformed",
+        queue=to_storable_name(failure.get("queue")) or "",
+        died_at=_valid_timestamp_or_none(failure.get("died_at")) or clock.wall(),
         body=body,
         content_type=to_storable_name(message.content_type),
         content_encoding=to_storable_name(message.content_encoding),
         headers=headers,
         properties={key: value for key, value in properties.items() if key not in _DELIVERY_PROPERTIES},
         generation=generation,
-        replay_of=_name_if_short_enough(headers.get(wire.LETTER)),
-        exception=to_storable_name(death.get("exception")),
-        message=to_storable_text(death.get("message")),
-        traceback=to_storable_text(death.get("traceback")),
-        attempts=_parse_count(death.get("attempts"), 1),
-        deliveries=_parse_count(death.get("deliveries")),
-        host=to_storable_name(death.get("host")),
-        worker=to_storable_name(death.get("worker")),
+        replay_of=_storable_id_or_none(headers.get(wire.LETTER)),
+        exception=to_storable_name(failure.get("exception")),
+        message=to_storable_text(failure.get("message")),
+        traceback=to_storable_text(failure.get("traceback")),
+        attempts=_clamp_count_or_default(failure.get("attempts"), 1),
+        deliveries=_clamp_count_or_default(failure.get("deliveries")),
+        host=to_storable_name(failure.get("host")),
+        worker=to_storable_name(failure.get("worker")),
         digest=hashlib.sha256(body).hexdigest(),
         task=info.task,
         task_id=info.task_id,
@@ -68,10 +68,10 @@ def letter_from_message(message: Message, clock: Clock = SYSTEM) -> Letter:
 _DELIVERY_PROPERTIES = frozenset({"delivery_info", "delivery_tag", "body_encoding", "application_headers"})
 
 
-def letter_id_of(message: Message, headers: Mapping[str, Any], info: TaskInfo) -> str:
+def letter_id_from_message(message: Message, headers: Mapping[str, Any], info: TaskNameAndIds) -> str:
     """Derive a dead letter's id from the task id, or failing that, from the broker's message id."""
     if info.task_id:
-        return wire.letter_id(info.task_id, wire.replay_generation_of(headers))
+        return wire.letter_id(info.task_id, wire.replay_count_from_headers(headers))
     properties = message.properties if isinstance(message.properties, Mapping) else {}
     for candidate in (properties.get("message_id"), properties.get("delivery_tag")):
         # A short tag is only a channel's delivery counter, and does not identify the message.
@@ -90,7 +90,7 @@ def unauthenticated_letter_id(letter: str, reason: str, headers: Mapping[str, An
     return wire.letter_id(f"{letter}:{reason}:{digest}", 0)
 
 
-class TaskInfo(NamedTuple):
+class TaskNameAndIds(NamedTuple):
     """The task name and ids in a message. A missing value is None."""
 
     task: str | None
@@ -100,23 +100,23 @@ class TaskInfo(NamedTuple):
     group_id: str | None
 
 
-def read_task_info(headers: Mapping[str, Any], body: bytes, content_type: object) -> TaskInfo:
+def read_task_name_and_ids(headers: Mapping[str, Any], body: bytes, content_type: object) -> TaskNameAndIds:
     """Extract the task name and ids from a message in either protocol."""
     source: Mapping[str, Any] = headers
     if "task" not in headers and content_type == _JSON:
         # Celery's message protocol 1 has these fields in the body.
-        decoded = read_json(body)
+        decoded = parse_json_or_none(body)
         source = (
             {**decoded, **headers, "group": decoded.get("taskset")} if isinstance(decoded, dict) else headers
         )
-    info = TaskInfo(
+    info = TaskNameAndIds(
         *(to_storable_name(source.get(key)) for key in ("task", "id", "root_id", "parent_id", "group"))
     )
     # A retry is sent by the task itself, and Celery names the sender as its parent.
     return info._replace(parent_id=None) if info.parent_id == info.task_id else info
 
 
-def read_json(body: bytes) -> Any:
+def parse_json_or_none(body: bytes) -> Any:
     """Parse JSON without kombu's type conversions. Return None if it is invalid."""
     try:
         return json.loads(body)
@@ -139,7 +139,7 @@ def to_storable_name(value: object) -> str | None:
     return cleaned if len(cleaned) <= NAME_CHARS_MAX else cleaned[: NAME_CHARS_MAX - 1] + "…"
 
 
-def _name_if_short_enough(value: object) -> str | None:
+def _storable_id_or_none(value: object) -> str | None:
     cleaned = to_storable_name(value)
     return cleaned if cleaned is not None and len(cleaned) <= ID_CHARS_MAX else None
 
@@ -151,14 +151,14 @@ def to_storable_text(value: object) -> str | None:
 
 def _parse_failure_header(header: object) -> dict[str, Any]:
     if isinstance(header, str | bytes):
-        header = read_json(body_bytes(header))
+        header = parse_json_or_none(body_bytes(header))
     return header if isinstance(header, dict) else {}
 
 
-def _parse_count(value: object, default: int = 0) -> int:
+def _clamp_count_or_default(value: object, default: int = 0) -> int:
     return min(max(value, 0), _COUNT_MAX) if isinstance(value, int) else default
 
 
-def _parse_time(value: object) -> float | None:
+def _valid_timestamp_or_none(value: object) -> float | None:
     is_time = isinstance(value, int | float) and math.isfinite(value) and 0 < value < 1e11
     return float(value) if is_time else None  # type: ignore[arg-type]

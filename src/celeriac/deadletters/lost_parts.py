@@ -19,18 +19,23 @@ from celery import states
 from celery.exceptions import ChordError
 
 from celeriac import wire
-from celeriac.backends.chords import ChordBackend, ChordPart, FinishedPart, assign_dedup_keys
-from celeriac.backends.order import NO_RUN
-from celeriac.backends.unfinished import ChordManifest, decode_manifest
+from celeriac.backends.chord_manifests import ChordManifest, decode_manifest
+from celeriac.backends.chords import (
+    ChordBackend,
+    FinishedHeaderTask,
+    HeaderTaskOutcome,
+    compute_dedup_keys_for_body,
+)
+from celeriac.backends.order import NO_ATTEMPT
 from celeriac.clock import SYSTEM, Clock
-from celeriac.deadletters.gaps import INCOMPLETE, result_placeholder
+from celeriac.deadletters.gaps import INCOMPLETE, missing_result_placeholder
 from celeriac.deadletters.publisher import dead_letter_queue
 from celeriac.errors import BrokerError, TaskError
 from celeriac.events import emit
 from celeriac.plan import Plan
 from celeriac.runtime import runtime_of
 from celeriac.transports.admin import BrokerAdmin
-from celeriac.transports.generic import not_searchable_error
+from celeriac.transports.generic import inspection_unsupported_error
 from celeriac.transports.registry import open_admin
 from celeriac.transports.settings import BrokerSettings
 
@@ -40,7 +45,7 @@ if TYPE_CHECKING:
 #: The number of checks in each `lost_after` period.
 _CHECKS_PER_PERIOD = 5
 #: How long to wait for the workers to list their tasks.
-_ANSWERS_WITHIN_S = 1.5
+_REPLY_TIMEOUT_S = 1.5
 _MAX_CHORDS_PER_CHECK, _MAX_LISTED_IDS = 100, 10
 _NOT_SEARCHABLE = "BROKER-012"
 
@@ -78,7 +83,7 @@ class LostChordMonitor:
         """Check periodically until `stop` is called, or until the broker turns out not to be searchable."""
         while not self._stopping.wait(self._after_s / _CHECKS_PER_PERIOD):
             try:
-                self.end_lost_chords()
+                self.complete_or_fail_stalled_chords()
             except Exception as error:  # Each store has its own exception classes. The next check retries.
                 if isinstance(error, BrokerError) and error.code == _NOT_SEARCHABLE:
                     return
@@ -88,7 +93,7 @@ class LostChordMonitor:
         """Make `run` return after the current check. Safe to call from another thread."""
         self._stopping.set()
 
-    def end_lost_chords(self) -> None:
+    def complete_or_fail_stalled_chords(self) -> None:
         """Check once, and end the chords whose tasks have been missing for long enough.
 
         Raises:
@@ -109,26 +114,28 @@ class LostChordMonitor:
             group_id for group_id, progress in self._progress.items() if now - progress.since >= self._after_s
         ]
         if stalled:
-            with closing(open_broker_admin(self._plan)) as view:
-                places = TaskLocator(self._app, view)
+            with closing(open_broker_admin(self._plan)) as admin:
+                locator = TaskLocator(self._app, admin)
                 for group_id in sorted(stalled, key=lambda progress: self._progress[progress].since)[
                     :_MAX_CHORDS_PER_CHECK
                 ]:
-                    self._check_chord(backend, places, group_id)
+                    self._complete_or_fail_stalled_chord(backend, locator, group_id)
 
-    def _check_chord(self, backend: ChordBackend, places: TaskLocator, group_id: str) -> None:
+    def _complete_or_fail_stalled_chord(
+        self, backend: ChordBackend, locator: TaskLocator, group_id: str
+    ) -> None:
         chord = read_unfinished_chord(self._app, group_id)
         if chord is None:
             return
         missing = missing_header_tasks(backend, chord)
         if _complete_chord_from_stored_results(backend, chord, missing):
             return
-        seen = self._progress[group_id]
-        if places.any_task_exists(chord, missing):
-            self._progress[group_id] = _ChordProgress(seen.arrived, self._clock.steady())
-        elif not seen.is_suspect:
+        progress = self._progress[group_id]
+        if locator.any_awaited_task_exists(chord, missing):
+            self._progress[group_id] = _ChordProgress(progress.arrived, self._clock.steady())
+        elif not progress.is_suspect:
             # A task can be missed while it moves between places, so require a second check.
-            self._progress[group_id] = seen._replace(is_suspect=True)
+            self._progress[group_id] = progress._replace(is_suspect=True)
         else:
             self._fail_lost_chord(backend, chord, missing)
 
@@ -151,19 +158,19 @@ class LostChordMonitor:
     ) -> None:
         """Publish the body as a dead letter, with a placeholder for each missing result."""
         app: Any = self._app
-        returned = {part.task_id: part for part in backend.chords.finished_parts(chord.group_id)}
+        returned = {part.task_id: part for part in backend.chords.read_finished_header_tasks(chord.group_id)}
         ids = dict.fromkeys([*(part[0] for part in chord.parts), *returned])
         values = [
-            FinishedPart(task_id, failed=False, value=returned[task_id].value)
+            FinishedHeaderTask(task_id, failed=False, value=returned[task_id].value)
             if task_id in returned and not returned[task_id].failed
-            else FinishedPart(task_id, failed=False, value=result_placeholder(task_id))
+            else FinishedHeaderTask(task_id, failed=False, value=missing_result_placeholder(task_id))
             for task_id in ids
         ]
-        body, first = assign_dedup_keys(chord.body, chord.group_id)
+        body, first = compute_dedup_keys_for_body(chord.body, chord.group_id)
         letters = dead_letter_queue(app, self._plan.letters.queue)
         for key, task in first:
             queue = app.amqp.router.route(dict(task.options), task.task, task.args, task.kwargs)["queue"]
-            death = {
+            failure = {
                 "reason": INCOMPLETE,
                 "queue": queue.name,
                 "attempts": 0,
@@ -172,7 +179,7 @@ class LostChordMonitor:
                 "exception": "celery.exceptions.ChordError",
                 "message": summary,
             }
-            headers = {**(task.options.get("headers") or {}), wire.CHORD: key, wire.DEATH: death}
+            headers = {**(task.options.get("headers") or {}), wire.CHORD: key, wire.DEATH: failure}
             task.set(headers=headers, queue=letters)
         body.delay(backend.join_part_values(chord.group_id, values))
 
@@ -185,50 +192,50 @@ def open_broker_admin(plan: Plan) -> BrokerAdmin:
     """
     settings = BrokerSettings.from_plan(plan)
     if not settings.capabilities.has_view:
-        raise not_searchable_error(plan.broker)
+        raise inspection_unsupported_error(plan.broker)
     return open_admin(settings)
 
 
 def read_unfinished_chord(app: Any, group_id: str) -> ChordManifest | None:
     """Return an unfinished chord, or None if it has ended or its publisher did not record it."""
-    note = app.backend.chords.read_manifest(group_id)
-    return None if note is None else decode_manifest(app, group_id, note)
+    encoded_manifest = app.backend.chords.read_stored_body_and_header_ids(group_id)
+    return None if encoded_manifest is None else decode_manifest(app, group_id, encoded_manifest)
 
 
 def missing_header_tasks(backend: ChordBackend, chord: ChordManifest) -> list[MissingHeaderTask]:
     """Return the header entries whose results have not arrived."""
-    arrived = {part.task_id for part in backend.chords.finished_parts(chord.group_id)}
+    arrived = {part.task_id for part in backend.chords.read_finished_header_tasks(chord.group_id)}
     return [MissingHeaderTask(place, ids) for place, ids in enumerate(chord.parts) if ids[0] not in arrived]
 
 
 class TaskLocator:
     """Searches for tasks in the broker, in flow control and on the workers. The workers are asked only once."""
 
-    def __init__(self, app: Celery, view: BrokerAdmin) -> None:
-        self._app, self._view = app, view
+    def __init__(self, app: Celery, admin: BrokerAdmin) -> None:
+        self._app, self._admin = app, admin
 
     @cached_property
-    def _reserved_task_ids(self) -> set[str]:
-        inspect = self._app.control.inspect(timeout=_ANSWERS_WITHIN_S)
+    def _task_ids_held_by_workers(self) -> set[str]:
+        inspect = self._app.control.inspect(timeout=_REPLY_TIMEOUT_S)
         replies = [*(inspect.active() or {}).values(), *(inspect.reserved() or {}).values()]
         return {task["id"] for tasks in replies for task in tasks}
 
-    def any_task_exists(self, chord: ChordManifest, missing: Sequence[MissingHeaderTask]) -> bool:
+    def any_awaited_task_exists(self, chord: ChordManifest, missing: Sequence[MissingHeaderTask]) -> bool:
         """Return whether any task that the chord is waiting for still exists."""
         if chord.may_be_unsent and len(missing) == len(chord.parts):
             # The tasks are in the outbox or were rolled back. Either way, nothing was lost.
             return True
-        if self._view.search_messages(chord.group_id, at_most=1):
+        if self._admin.search_messages(chord.group_id, at_most=1):
             return True
         # An encrypted or compressed message hides its chain, so search for the earlier tasks by id.
-        if any(self._view.find(task_id) for part in missing for task_id in part.ids[1:]):
+        if any(self._admin.find(task_id) for part in missing for task_id in part.ids[1:]):
             return True
         gate = runtime_of(self._app).gate
         if gate is not None and any(
             gate.is_task_blocked(task_id) for part in missing for task_id in part.ids
         ):
             return True
-        return any(task_id in self._reserved_task_ids for part in missing for task_id in part.ids)
+        return any(task_id in self._task_ids_held_by_workers for part in missing for task_id in part.ids)
 
 
 def describe_lost_header_tasks(chord: ChordManifest, missing: Sequence[MissingHeaderTask]) -> str:
@@ -248,21 +255,21 @@ def _complete_chord_from_stored_results(
         return False
     for (place, ids), meta in ended.items():
         state, value = meta["status"], meta["result"]
-        part = ChordPart(
+        part = HeaderTaskOutcome(
             group_id=chord.group_id,
             task_id=ids[0],
             position=place,
             failed=state in states.PROPAGATE_STATES,
             payload=backend.encode_part_outcome(ids[0], state, backend.encode_result(value, state)),
-            run=NO_RUN,
+            run=NO_ATTEMPT,
         )
         backend.record_part_and_finish_chord(part, chord.body)
-    if not missing and _has_all_results(backend, chord):
+    if not missing and _chord_has_all_results(backend, chord):
         backend.end_chord(chord.group_id, chord.body)
         return True
     return bool(missing)
 
 
-def _has_all_results(backend: ChordBackend, chord: ChordManifest) -> bool:
+def _chord_has_all_results(backend: ChordBackend, chord: ChordManifest) -> bool:
     count = backend.chords.list_open_chords().get(chord.group_id)
     return count is not None and count.arrived >= count.size

@@ -11,17 +11,22 @@ from kombu.entity import Exchange, Queue
 
 from celeriac import events, wire
 from celeriac.clock import SYSTEM, Clock
-from celeriac.deadletters.letter import body_bytes, letter_id_of, read_task_info, unauthenticated_letter_id
+from celeriac.deadletters.letter import (
+    body_bytes,
+    letter_id_from_message,
+    read_task_name_and_ids,
+    unauthenticated_letter_id,
+)
 from celeriac.publish.shared import SharedPublisher
 from celeriac.redaction import sanitize
-from celeriac.security import original_message
+from celeriac.security import message_before_decryption
 
 if TYPE_CHECKING:
     from celery import Celery
 
 TRACEBACK_BYTES_MAX = 64 * 1024
 MESSAGE_BYTES_MAX = 8 * 1024
-_CUT = "\n… (cut) …\n"
+_TRUNCATION_MARKER = "\n… (cut) …\n"
 
 
 class LetterPublisher:
@@ -71,12 +76,12 @@ class LetterPublisher:
             worker: The name of the worker.
         """
         # Keep the message encrypted and signed, so that the letter reveals no more than the original.
-        message = original_message(message)
+        message = message_before_decryption(message)
         headers = dict(message.headers or {})
         body = body_bytes(message.body)
-        info = read_task_info(headers, body, message.content_type)
-        letter = letter_id_of(message, headers, info)
-        if reason in wire.UNPROVEN:
+        info = read_task_name_and_ids(headers, body, message.content_type)
+        letter = letter_id_from_message(message, headers, info)
+        if reason in wire.UNAUTHENTICATED_REASONS:
             letter = unauthenticated_letter_id(letter, reason, headers, body)
         headers[wire.DEATH] = {
             "letter": letter,
@@ -87,7 +92,7 @@ class LetterPublisher:
             "host": socket.gethostname(),
             "worker": worker,
             "died_at": self._clock.wall(),
-            **_describe_failure(exception, kind, traceback),
+            **_format_exception_fields(exception, kind, traceback),
         }
         # kombu has decompressed the body, unless that failed.
         compression = None if getattr(message, "errors", None) else headers.get("compression")
@@ -122,7 +127,7 @@ def dead_letter_queue(app: Celery, queue: str) -> Queue:
     return Queue(queue, Exchange(""), routing_key=queue, durable=True, queue_arguments=arguments)
 
 
-def _describe_failure(
+def _format_exception_fields(
     exception: BaseException | str | None,
     kind: type[BaseException] | None,
     traceback: TracebackType | str | None,
@@ -134,7 +139,7 @@ def _describe_failure(
         exception = getattr(exception, "exc", exception) if hasattr(exception, "tb") else exception
         raised = kind or type(exception)
         details["exception"] = f"{raised.__module__}.{raised.__qualname__}"
-        details["message"] = _exception_message(exception)
+        details["message"] = _safe_exception_message(exception)
         traceback = traceback if traceback is not None else exception.__traceback__
     elif exception:
         details["message"] = exception
@@ -151,7 +156,7 @@ def _describe_failure(
     return {key: truncate_middle(sanitize(value), limits[key]) for key, value in details.items()}
 
 
-def _exception_message(exception: BaseException) -> str:
+def _safe_exception_message(exception: BaseException) -> str:
     try:
         return str(exception)
     except Exception:  # A broken __str__ must not prevent the dead letter.
@@ -163,5 +168,7 @@ def truncate_middle(text: str, bytes_max: int) -> str:
     encoded = text.encode("utf-8", "backslashreplace")
     if len(encoded) <= bytes_max:
         return encoded.decode()
-    half = (bytes_max - len(_CUT.encode())) // 2
-    return encoded[:half].decode(errors="ignore") + _CUT + encoded[-half:].decode(errors="ignore")
+    half = (bytes_max - len(_TRUNCATION_MARKER.encode())) // 2
+    return (
+        encoded[:half].decode(errors="ignore") + _TRUNCATION_MARKER + encoded[-half:].decode(errors="ignore")
+    )

@@ -32,7 +32,7 @@ BATCH_MAX = 200
 #: How soon an idle recorder notices `stop`.
 _IDLE_S = 0.5
 #: A batch is written once no letter has arrived for this long.
-_GATHER_S = 0.02
+_BATCH_IDLE_S = 0.02
 _FIRST_RETRY_S, _LONGEST_RETRY_S = 0.2, 10.0
 _PRUNE_EVERY_S = 600.0
 _RENEW_BACKOFF_S = 60.0
@@ -89,8 +89,8 @@ class DeadLetterRecorder:
                 try:
                     connection.ensure_connection(max_retries=2, interval_start=0.1)
                     pause_s = _FIRST_RETRY_S
-                    self._consume(connection, on_ready)
-                except _recoverable_errors(connection) as error:
+                    self._record_letters_until_stopped(connection, on_ready)
+                except _broker_connection_error_types(connection) as error:
                     events.emit("deadletters", "recorder.waiting", pause_s=pause_s, error=error)
                     self._stopping.wait(pause_s)
                     pause_s = min(pause_s * 2, _LONGEST_RETRY_S)
@@ -125,8 +125,10 @@ class DeadLetterRecorder:
                     self._fill_batch(connection, batch, _IDLE_S)
                     if not batch:
                         break
-                    self._insert_and_notify([letter_from_message(message, self._clock) for message in batch])
-                    recorded += self._ack(batch)
+                    self._insert_letters_and_call_on_new(
+                        [letter_from_message(message, self._clock) for message in batch]
+                    )
+                    recorded += self._ack_and_clear_batch(batch)
             return recorded
         finally:
             _disconnect(connection)
@@ -140,7 +142,7 @@ class DeadLetterRecorder:
         queue.declare()
         return counts[-1]
 
-    def _consume(self, connection: Connection, on_ready: Callable[[], object]) -> None:
+    def _record_letters_until_stopped(self, connection: Connection, on_ready: Callable[[], object]) -> None:
         batch: list[Message] = []
         with self._create_consumer(connection.channel(), batch):
             on_ready()
@@ -150,15 +152,15 @@ class DeadLetterRecorder:
                 self._commit_and_ack_batch(batch)
 
     def _create_consumer(self, channel: Any, batch: list[Message]) -> Consumer:
-        def on_message(message: Message, *_: Any) -> None:
+        def add_message_to_batch(message: Message, *_: Any) -> None:
             if not self._republish_if_redelivered(message):
                 batch.append(message)
 
         return Consumer(
             channel,
             [self._queue],
-            on_message=on_message,
-            on_decode_error=on_message,
+            on_message=add_message_to_batch,
+            on_decode_error=add_message_to_batch,
             prefetch_count=BATCH_MAX,
         )
 
@@ -189,7 +191,7 @@ class DeadLetterRecorder:
             except TimeoutError:
                 return
             if batch:
-                timeout_s = _GATHER_S
+                timeout_s = _BATCH_IDLE_S
 
     def _commit_and_ack_batch(self, batch: list[Message]) -> None:
         """Commit the batch, waiting for the database if necessary, and then acknowledge it."""
@@ -199,7 +201,7 @@ class DeadLetterRecorder:
         pause_s = _FIRST_RETRY_S
         while True:
             try:
-                self._insert_and_notify(letters)
+                self._insert_letters_and_call_on_new(letters)
                 break
             except RecordsUnavailable as error:
                 if self._stopping.is_set():
@@ -207,16 +209,16 @@ class DeadLetterRecorder:
                 events.emit("deadletters", "recorder.waiting", pause_s=pause_s, error=error)
                 self._stopping.wait(pause_s)
                 pause_s = min(pause_s * 2, _LONGEST_RETRY_S)
-        events.emit("deadletters", "letter.recorded", count=self._ack(batch))
+        events.emit("deadletters", "letter.recorded", count=self._ack_and_clear_batch(batch))
 
-    def _ack(self, batch: list[Message]) -> int:
+    def _ack_and_clear_batch(self, batch: list[Message]) -> int:
         count = len(batch)
         for message in batch:
             message.ack()
         batch.clear()
         return count
 
-    def _insert_and_notify(self, letters: list[Letter]) -> None:
+    def _insert_letters_and_call_on_new(self, letters: list[Letter]) -> None:
         if self._on_new is None:
             self._insert_letters(letters)
             return
@@ -233,9 +235,9 @@ class DeadLetterRecorder:
             raise
         except RecordsError:
             # One rejected letter must neither block the others nor be lost.
-            return sum(map(self._insert_letter, letters))
+            return sum(map(self._insert_letter_or_reduced_copy, letters))
 
-    def _insert_letter(self, letter: Letter) -> int:
+    def _insert_letter_or_reduced_copy(self, letter: Letter) -> int:
         try:
             return self._records.insert_letters([letter])
         except RecordsUnavailable:
@@ -268,7 +270,7 @@ def _reduce_to_storable_fields(letter: Letter) -> Letter:
     )
 
 
-def _recoverable_errors(connection: Connection) -> tuple[type[BaseException], ...]:
+def _broker_connection_error_types(connection: Connection) -> tuple[type[BaseException], ...]:
     return (
         OperationalError,
         BrokerUnavailable,
@@ -281,5 +283,5 @@ def _recoverable_errors(connection: Connection) -> tuple[type[BaseException], ..
 def _disconnect(connection: Connection) -> None:
     try:
         connection.release()
-    except _recoverable_errors(connection):
+    except _broker_connection_error_types(connection):
         connection.collect()

@@ -19,10 +19,10 @@ import msgspec
 from kombu.exceptions import EncodeError
 
 from celeriac import events, wire
-from celeriac.alive import holder_may_be_alive
+from celeriac.alive import lease_holder_may_be_alive
 from celeriac.clock import SYSTEM, Clock
 from celeriac.deadletters.call import JSON, Unreadable, decode_call, decrypt_letter, encrypt_letter
-from celeriac.deadletters.gaps import fill_placeholders
+from celeriac.deadletters.gaps import fill_in_missing_chord_results
 from celeriac.errors import LetterError, QueueFull, SecurityError
 from celeriac.publish.shared import RawMessage, SharedPublisher
 from celeriac.records import Letter
@@ -36,9 +36,9 @@ if TYPE_CHECKING:
     from celeriac.records import DeadLetterStore
 
 #: After this long, a claim can be taken over even if its holder may be alive. Publishing takes far less time.
-CLAIM_HELD_S = 30.0
+CLAIM_TIMEOUT_S = 30.0
 #: How long deduplication is relied on. The brokers retain keys for 30 days.
-KEY_TRUSTED_S = 7 * 86400.0
+DEDUPLICATION_WINDOW_S = 7 * 86400.0
 _BATCH_SIZE = 100
 _OMITTED_HEADERS = (wire.DEATH, wire.ONCE, wire.CHORD)
 #: Errors after which the message has certainly not been sent.
@@ -131,7 +131,7 @@ class DeadLetterReplayer:
                 letter = self._require_replayable(found.get(letter_id), letter_id, force=force)
                 target = queue or letter.replayed_to or letter.queue
                 if target not in queue_errors:
-                    queue_errors[target] = self._queue_publish_error(letter, target)
+                    queue_errors[target] = self._error_if_queue_unusable(letter, target)
                 if (queue_error := queue_errors[target]) is not None:
                     raise queue_error
             except LetterError as error:
@@ -155,14 +155,14 @@ class DeadLetterReplayer:
 
     def _require_replayable(self, letter: Letter | None, letter_id: str, *, force: bool) -> Letter:
         if letter is None:
-            raise _not_found_error(letter_id)
+            raise _letter_not_found_error(letter_id)
         if letter.state in ("replayed", "discarded"):
             raise already_resolved_error(letter)
         if letter.state == "replaying":
             self._require_no_replay_in_progress(letter, force=force)
         try:
             decode_call(letter, self._app.conf.accept_content, message_guard_of(self._app))
-            fill_placeholders(letter, self._app)
+            fill_in_missing_chord_results(letter, self._app)
         except Unreadable as error:
             raise LetterError(
                 "LETTER-006",
@@ -170,14 +170,14 @@ class DeadLetterReplayer:
                 fix=f"fix it: celeriac dead edit {shell_quote(letter.id[:8])} --task NAME --args '[…]' "
                 f"--kwargs '{{…}}'",
             ) from error
-        self._require_no_duplicate(letter)
+        self._require_no_unfinished_duplicate_task(letter)
         return letter
 
-    def _require_no_duplicate(self, letter: Letter) -> None:
+    def _require_no_unfinished_duplicate_task(self, letter: Letter) -> None:
         """Raise `LetterError` if the task is unique and a duplicate is pending or running."""
         gate = runtime_of(self._app).gate if wire.EQUAL in letter.headers else None
         other = (
-            gate.unique.duplicate_task_id(letter.headers)
+            gate.unique.find_active_duplicate_task_id(letter.headers)
             if gate is not None and gate.unique is not None
             else None
         )
@@ -194,13 +194,19 @@ class DeadLetterReplayer:
 
     def _require_no_replay_in_progress(self, letter: Letter, *, force: bool) -> None:
         claimed_s = self._clock.wall() - (letter.claimed_at or 0.0)
-        if claimed_s < CLAIM_HELD_S and letter.claim is not None and holder_may_be_alive(letter.claim):
+        if (
+            claimed_s < CLAIM_TIMEOUT_S
+            and letter.claim is not None
+            and lease_holder_may_be_alive(letter.claim)
+        ):
             raise LetterError(
                 "LETTER-004",
                 f"dead letter {letter.id} is being replayed by another process.",
-                fix=f"if that process is dead, replay again in {CLAIM_HELD_S:.0f} s",
+                fix=f"if that process is dead, replay again in {CLAIM_TIMEOUT_S:.0f} s",
             )
-        if not force and not (self._publisher.capabilities.stores_once and claimed_s < KEY_TRUSTED_S):
+        if not force and not (
+            self._publisher.capabilities.stores_once and claimed_s < DEDUPLICATION_WINDOW_S
+        ):
             raise LetterError(
                 "LETTER-005",
                 f"the replay of dead letter {letter.id} was interrupted, and its task may have been sent.",
@@ -208,7 +214,7 @@ class DeadLetterReplayer:
                 "replay it with --force",
             )
 
-    def _queue_publish_error(self, letter: Letter, queue: str) -> LetterError | None:
+    def _error_if_queue_unusable(self, letter: Letter, queue: str) -> LetterError | None:
         """Return the error that publishing to a queue would cause, before any letter is claimed."""
         if not queue:
             return LetterError(
@@ -238,7 +244,7 @@ class DeadLetterReplayer:
         messages: dict[str, RawMessage] = {}
         for letter_id, letter in letters.items():
             try:
-                messages[letter_id] = self._build_raw_message(letter)
+                messages[letter_id] = self._build_replay_message(letter)
             except _NOT_SENT_ERRORS as error:
                 failed[letter_id] = self._release_claim_of_unsent_letter(letter_id, token, str(error))
         if messages and self._publisher.capabilities.batches:
@@ -291,15 +297,15 @@ class DeadLetterReplayer:
             fix="fix the cause, then replay the letter again",
         )
 
-    def _build_raw_message(self, letter: Letter) -> RawMessage:
-        fresh = self._prepare_replay(fill_placeholders(letter, self._app))
+    def _build_replay_message(self, letter: Letter) -> RawMessage:
+        fresh = self._reset_and_reencrypt_message(fill_in_missing_chord_results(letter, self._app))
         headers = fresh.headers
         if (
             wire.EQUAL in headers
             and (gate := runtime_of(self._app).gate) is not None
             and gate.unique is not None
         ):
-            gate.unique.claim_for_replay(headers, letter.replayed_to or letter.queue)
+            gate.unique.claim_for_replayed_task(headers, letter.replayed_to or letter.queue)
         if self._publisher.capabilities.stores_once:
             # If the chord has completed in the meantime, it has published its body with this key.
             headers[wire.ONCE] = letter.headers.get(wire.CHORD) or f"replay:{letter.id}"
@@ -313,7 +319,7 @@ class DeadLetterReplayer:
             headers.get("compression"),
         )
 
-    def _prepare_replay(self, letter: Letter) -> Letter:
+    def _reset_and_reencrypt_message(self, letter: Letter) -> Letter:
         """Return the letter with the message to publish, encrypted and signed again if required."""
         guard = message_guard_of(self._app)
         letter = decrypt_letter(letter, guard) if guard is not None else letter
@@ -325,20 +331,20 @@ class DeadLetterReplayer:
         """Build the error for a letter that another process claimed first."""
         letter = self._records.get(letter_id)
         if letter is None:
-            return _not_found_error(letter_id)
+            return _letter_not_found_error(letter_id)
         if letter.state in ("replayed", "discarded"):
             return already_resolved_error(letter)
         return LetterError(
             "LETTER-004",
             f"dead letter {letter.id} is being replayed by another process.",
-            fix=f"if that process is dead, replay again in {CLAIM_HELD_S:.0f} s",
+            fix=f"if that process is dead, replay again in {CLAIM_TIMEOUT_S:.0f} s",
         )
 
 
 def replay_headers_and_body(letter: Letter) -> tuple[dict[str, Any], bytes]:
     """Return the headers and the body that a replay publishes."""
     headers = {name: value for name, value in letter.headers.items() if name not in _OMITTED_HEADERS}
-    headers[wire.GENERATION] = wire.replay_generation_of(headers) + 1
+    headers[wire.GENERATION] = wire.replay_count_from_headers(headers) + 1
     headers[wire.LETTER] = letter.id
     # The old ETA has passed, and the old expiry time would make the worker discard the task.
     fresh: dict[str, Any] = {"retries": 0, "eta": None, "expires": None}
@@ -351,7 +357,7 @@ def replay_headers_and_body(letter: Letter) -> tuple[dict[str, Any], bytes]:
     return headers, json.dumps(body | fresh).encode()
 
 
-def require_letter(records: DeadLetterStore, letter_id: str) -> Letter:
+def get_letter_or_raise(records: DeadLetterStore, letter_id: str) -> Letter:
     """Return a dead letter by its id.
 
     Raises:
@@ -359,11 +365,11 @@ def require_letter(records: DeadLetterStore, letter_id: str) -> Letter:
     """
     letter = records.get(letter_id)
     if letter is None:
-        raise _not_found_error(letter_id)
+        raise _letter_not_found_error(letter_id)
     return letter
 
 
-def _not_found_error(letter_id: str) -> LetterError:
+def _letter_not_found_error(letter_id: str) -> LetterError:
     return LetterError(
         "LETTER-001", f'there is no dead letter "{letter_id}".', fix="list them: celeriac dead list"
     )

@@ -8,8 +8,8 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
-from celeriac.deploy.targets import read_plan_as_written
-from celeriac.deploy.units import container_image, render_command_line, writable_folders
+from celeriac.deploy.targets import read_plan_with_variable_defaults
+from celeriac.deploy.units import celeriac_render_command_text, container_image_name, writable_folders
 from celeriac.origin import InstallSource, read_install_source
 from celeriac.plan import Plan
 from celeriac.plan.extras import required_extras
@@ -75,37 +75,37 @@ def render(plan: Plan) -> dict[str, str]:
     The image first installs this version of Celeriac with the extras that the plan needs. It then installs the
     project's dependencies from pyproject.toml, or else from requirements.txt.
     """
-    found, command = read_install_source(), render_command_line(plan, "dockerfile")
+    install_source, command = read_install_source(), celeriac_render_command_text(plan, "dockerfile")
     head = _HEAD.format(name=plan.name, command=command)
-    if found.path is not None:
+    if install_source.path is not None:
         # Use a relative path, so that the file is the same on every machine.
-        where = os.path.relpath(found.path, plan.folder)
-        if not where.startswith("."):
-            where = f"./{where}"  # without a slash, pip would look the name up on an index
-        head += f"#   pip wheel --no-deps --wheel-dir {WHEELS} {shlex.quote(where)}\n"
-    head += _BUILD.format(image=container_image(plan))
+        source_path = os.path.relpath(install_source.path, plan.folder)
+        if not source_path.startswith("."):
+            source_path = f"./{source_path}"  # without a slash, pip would look the name up on an index
+        head += f"#   pip wheel --no-deps --wheel-dir {WHEELS} {shlex.quote(source_path)}\n"
+    head += _BUILD.format(image=container_image_name(plan))
     writable = " ".join(f"/app/{folder}" for folder in (".celeriac", *writable_folders(plan)))
     return {
         FILE: head
-        + _celeriac_install_lines(found, _required_extras(plan))
+        + _celeriac_install_lines(install_source, _required_package_extras(plan))
         + _project_install_lines(plan.folder)
         + _TAIL.format(command='["celeriac", "up"]', writable=writable),
         IGNORED: _IGNORE.format(command=command),
     }
 
 
-def _celeriac_install_lines(found: InstallSource, extras: set[str]) -> str:
-    if found.path is not None:
+def _celeriac_install_lines(install_source: InstallSource, extras: set[str]) -> str:
+    if install_source.path is not None:
         # Install the file by path, because an index may have an unrelated package with the same name.
         names = f"[{','.join(sorted(extras))}]" if extras else ""
-        wheel = shlex.quote(f"/tmp/{WHEELS}/celeriac-{found.version}-py3-none-any.whl{names}")  # noqa: S108 - in the image
+        wheel = shlex.quote(f"/tmp/{WHEELS}/celeriac-{install_source.version}-py3-none-any.whl{names}")  # noqa: S108 - in the image
         return f"COPY {WHEELS} /tmp/{WHEELS}\nRUN pip install {wheel}\n"
-    git = _GIT if found.url.startswith("git+") else ""
-    return f"{git}RUN pip install {shlex.quote(found.requirement(extras))}\n"
+    git = _GIT if install_source.url.startswith("git+") else ""
+    return f"{git}RUN pip install {shlex.quote(install_source.requirement(extras))}\n"
 
 
 def _project_install_lines(folder: Path) -> str:
-    project = _read_pyproject_table(folder / "pyproject.toml")
+    project = _read_pyproject_project_table(folder / "pyproject.toml")
     if project is not None and "dependencies" not in project.get("dynamic", ()):
         lines = [
             "# Install dependencies first, so that this layer is rebuilt only when they change.",
@@ -113,7 +113,7 @@ def _project_install_lines(folder: Path) -> str:
             f'RUN python -c "{_PRINT_DEPENDENCIES}" > /tmp/dependencies.txt \\',
             " && pip install --requirement /tmp/dependencies.txt",
         ]
-        if _has_build_system(folder):
+        if _pyproject_declares_build_system(folder):
             lines += ["COPY . .", "RUN pip install --no-deps ."]
         return "\n".join(lines) + "\n"
     if (folder / "requirements.txt").is_file():
@@ -124,15 +124,15 @@ def _project_install_lines(folder: Path) -> str:
     return "# The project has no pyproject.toml or requirements.txt to install.\n"
 
 
-def _required_extras(plan: Plan) -> set[str]:
+def _required_package_extras(plan: Plan) -> set[str]:
     """Return the extras that the selected environment needs, or those of all environments if none is selected."""
     plans = [plan]
     if plan.environment is None and plan.source is not None:
-        plans += [read_plan_as_written(plan.source, name) for name in plan.environments]
-    return {need.extra for variant in plans for need in required_extras(variant)}
+        plans += [read_plan_with_variable_defaults(plan.source, name) for name in plan.environments]
+    return {requirement.extra for variant in plans for requirement in required_extras(variant)}
 
 
-def _read_pyproject_table(file: Path) -> dict[str, Any] | None:
+def _read_pyproject_project_table(file: Path) -> dict[str, Any] | None:
     try:
         project = tomllib.loads(file.read_text()).get("project")
     except (OSError, ValueError):
@@ -140,7 +140,7 @@ def _read_pyproject_table(file: Path) -> dict[str, Any] | None:
     return project if isinstance(project, dict) else None
 
 
-def _has_build_system(folder: Path) -> bool:
+def _pyproject_declares_build_system(folder: Path) -> bool:
     """Return whether the project has a build system. Without one, it runs from its source directory."""
     try:
         return "build-system" in tomllib.loads((folder / "pyproject.toml").read_text())

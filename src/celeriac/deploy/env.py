@@ -9,10 +9,10 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from celeriac.deploy.units import has_purge_at_start_queues, render_command_line
+from celeriac.deploy.units import celeriac_render_command_text, has_purge_at_start_queues
 from celeriac.plan import Plan, Variable
-from celeriac.plan.reading import OVERRIDES
-from celeriac.plan.topology import FLOWER, flower_instances
+from celeriac.plan.reading import URL_OVERRIDE_VARIABLES
+from celeriac.plan.topology import FLOWER, flower_settings_by_process_name
 
 ServerKind = Literal["redis", "rabbitmq", "postgres"]
 
@@ -24,9 +24,9 @@ _KINDS: dict[str, ServerKind] = {
     "postgresql": "postgres",
 }
 #: The plan keys that contain a server URL.
-_ADDRESSES = ("broker", "results", "state", "coordination")
+_URL_KEYS = ("broker", "results", "state", "coordination")
 _LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
-PASSWORDS: dict[ServerKind, str] = {
+PASSWORD_VARIABLES: dict[ServerKind, str] = {
     "redis": "REDIS_PASSWORD",
     "rabbitmq": "RABBITMQ_PASSWORD",
     "postgres": "POSTGRES_PASSWORD",
@@ -39,15 +39,15 @@ _PORTS: dict[ServerKind, int] = {"redis": 6379, "rabbitmq": 5672, "postgres": 54
 FILE = ".env.example"
 REDIS_MAXMEMORY = "1gb"
 #: Values that need no quotes in a `.env` file.
-_PLAIN = re.compile(r"[\w@%+=:,./?-]*\Z")
+_UNQUOTED_VALUE = re.compile(r"[\w@%+=:,./?-]*\Z")
 
 
-def escape_for_compose(text: str) -> str:
+def escape_dollar_signs_for_compose(text: str) -> str:
     """Escape dollar signs, so that Compose does not expand them as variables."""
     return text.replace("$", "$$")
 
 
-class LocalServer(msgspec.Struct, frozen=True, kw_only=True):
+class ComposeManagedServer(msgspec.Struct, frozen=True, kw_only=True):
     """A server that Compose runs, because the plan's URL points to localhost or to the service's name.
 
     Attributes:
@@ -71,13 +71,13 @@ class LocalServer(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.scheme}://{login}:{password}@{self.kind}:{_PORTS[self.kind]}{path}{self.query}"
 
 
-def local_servers(plan: Plan) -> tuple[LocalServer, ...]:
+def compose_managed_servers(plan: Plan) -> tuple[ComposeManagedServer, ...]:
     """Return the servers that the plan expects to find on the same host."""
-    return tuple(_find_local_servers(plan))
+    return tuple(_iter_servers_with_localhost_urls(plan))
 
 
-def _find_local_servers(plan: Plan) -> Iterator[LocalServer]:
-    for key in _ADDRESSES:
+def _iter_servers_with_localhost_urls(plan: Plan) -> Iterator[ComposeManagedServer]:
+    for key in _URL_KEYS:
         if key in plan.beside_broker:
             continue
         url = getattr(plan, key)
@@ -87,9 +87,9 @@ def _find_local_servers(plan: Plan) -> Iterator[LocalServer]:
         parts = urlsplit(url)
         if parts.hostname in (*_LOCAL_HOSTS, kind, None):
             schema = re.search(r"(?:\A|&)(schema=\w+)", parts.query)
-            yield LocalServer(
+            yield ComposeManagedServer(
                 key=key,
-                variable=url_variable_name(plan, key),
+                variable=env_variable_for_url_key(plan, key),
                 kind=kind,
                 scheme=parts.scheme,
                 path=parts.path,
@@ -97,14 +97,16 @@ def _find_local_servers(plan: Plan) -> Iterator[LocalServer]:
             )
 
 
-def url_variable_name(plan: Plan, key: str) -> str:
+def env_variable_for_url_key(plan: Plan, key: str) -> str:
     """Return the variable that sets the URL of a plan key such as "broker".
 
     This is the variable that the plan itself refers to, if there is one, because the application may read it too.
     """
-    place = f"[celeriac].{key}"
-    own = [variable.name for variable in plan.variables if place in variable.at and variable.whole]
-    return own[0] if own else OVERRIDES[key]
+    plan_key = f"[celeriac].{key}"
+    referenced_names = [
+        variable.name for variable in plan.variables if plan_key in variable.at and variable.whole
+    ]
+    return referenced_names[0] if referenced_names else URL_OVERRIDE_VARIABLES[key]
 
 
 def env_variables_to_forward(
@@ -117,11 +119,11 @@ def env_variables_to_forward(
         overridden_keys: Plan keys, such as "broker", that the deployment sets itself. Variables that only these keys
             use are omitted.
     """
-    places = {f"[celeriac].{key}" for key in overridden_keys}
-    found = {variable.name: variable for variable in plan.variables if not set(variable.at) <= places}
-    for variable in _implicit_env_variables(plan):
+    plan_keys = {f"[celeriac].{key}" for key in overridden_keys}
+    found = {variable.name: variable for variable in plan.variables if not set(variable.at) <= plan_keys}
+    for variable in _env_variables_not_referenced_by_plan(plan):
         found.setdefault(variable.name, variable)
-    known = {"CELERIAC_ENV", *(url_variable_name(plan, key) for key in overridden_keys)}
+    known = {"CELERIAC_ENV", *(env_variable_for_url_key(plan, key) for key in overridden_keys)}
     for key in _APPLICATION_VARIABLE_KEYS:
         for name in getattr(plan.deploy, key):
             before = found.get(name, Variable(name=name, default=""))
@@ -135,10 +137,10 @@ def env_variables_to_forward(
     return tuple(found.values())
 
 
-def _implicit_env_variables(plan: Plan) -> Iterator[Variable]:
+def _env_variables_not_referenced_by_plan(plan: Plan) -> Iterator[Variable]:
     """Yield the variables that processes read although the plan does not refer to them."""
-    referenced = {place for variable in plan.variables for place in variable.at}
-    unprotected = tuple(place for place in _flower_auth_keys(plan) if place not in referenced)
+    referenced = {plan_key for variable in plan.variables for plan_key in variable.at}
+    unprotected = tuple(plan_key for plan_key in _flower_auth_plan_keys(plan) if plan_key not in referenced)
     if unprotected:
         yield Variable(name="FLOWER_BASIC_AUTH", default="", at=unprotected, secret=True)
     if has_purge_at_start_queues(plan):
@@ -147,37 +149,37 @@ def _implicit_env_variables(plan: Plan) -> Iterator[Variable]:
         )
 
 
-def _flower_auth_keys(plan: Plan) -> list[str]:
+def _flower_auth_plan_keys(plan: Plan) -> list[str]:
     return [
         "[flower].auth" if name == FLOWER else f"[flowers.{name.removeprefix(f'{FLOWER}-')}].auth"
-        for name in flower_instances(plan)
+        for name in flower_settings_by_process_name(plan)
     ]
 
 
-def compose_service_user_name(plan: Plan) -> str:
+def rabbitmq_and_postgres_user_name(plan: Plan) -> str:
     """Return the user name for the RabbitMQ and PostgreSQL services that Compose runs."""
     return re.sub(r"[^a-z0-9_]", "_", plan.name.lower())
 
 
 def render(plan: Plan) -> dict[str, str]:
     """Return .env.example."""
-    servers = local_servers(plan)
+    servers = compose_managed_servers(plan)
     lines = [
-        f"# Variables for {plan.name}, generated by `{render_command_line(plan, 'env')}`. "
+        f"# Variables for {plan.name}, generated by `{celeriac_render_command_text(plan, 'env')}`. "
         "Copy this to .env and fill it in."
     ]
     for kind in dict.fromkeys(address.kind for address in servers):
         lines += [
             "",
             f"# The password of Compose's {kind} service. It is used in URLs, so use only letters and digits.",
-            f"{PASSWORDS[kind]}=",
+            f"{PASSWORD_VARIABLES[kind]}=",
         ]
         if kind == "redis":
             lines += [
                 "# Its memory limit. At the limit, Redis rejects writes instead of evicting tasks.",
                 f"#REDIS_MAXMEMORY={REDIS_MAXMEMORY}",
             ]
-    overridden_keys: dict[str, list[LocalServer]] = {}
+    overridden_keys: dict[str, list[ComposeManagedServer]] = {}
     for address in servers:
         overridden_keys.setdefault(address.variable, []).append(address)
     for name, addresses in overridden_keys.items():
@@ -187,11 +189,11 @@ def render(plan: Plan) -> dict[str, str]:
             f"# {keys}; set it for systemd and Kubernetes, which do not start {addresses[0].kind} for you",
         ]
         lines += [
-            f"#{name}={_quote_env_value(addresses[0].url(compose_service_user_name(plan), 'PASSWORD'))}"
+            f"#{name}={_quote_env_value(addresses[0].url(rabbitmq_and_postgres_user_name(plan), 'PASSWORD'))}"
         ]
     for variable in env_variables_to_forward(plan, frozenset(server.key for server in servers)):
         usage = ", ".join(variable.at)
-        if set(variable.at) & set(_flower_auth_keys(plan)):
+        if set(variable.at) & set(_flower_auth_plan_keys(plan)):
             usage += " (user:password; Flower does not listen on a network without it)"
         if variable.required:
             lines += ["", f"# {usage}; required", f"{variable.name}="]
@@ -211,7 +213,7 @@ def render(plan: Plan) -> dict[str, str]:
 
 def _quote_env_value(value: str) -> str:
     """Quote a value for shells, systemd and Compose, but only if necessary, because kubectl keeps the quotes."""
-    if _PLAIN.match(value):
+    if _UNQUOTED_VALUE.match(value):
         return value
     if "'" not in value:
         return f"'{value}'"

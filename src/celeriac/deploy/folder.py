@@ -13,7 +13,7 @@ import msgspec
 from celeriac.errors import DeployError
 
 #: Stores the SHA-256 of each file as it was last rendered, by target and path.
-LEDGER = ".celeriac-rendered.json"
+CHECKSUMS_FILE = ".celeriac-rendered.json"
 
 
 class WriteResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -31,11 +31,11 @@ class RenderedFolder:
     def __init__(self, folder: Path, target: str) -> None:
         self._folder = folder
         self._target = target
-        self._ledger = _read_rendered_hashes(folder / LEDGER)
+        self._checksums = _read_rendered_hashes(folder / CHECKSUMS_FILE)
 
     def diff_lines(self, files: Mapping[str, str]) -> Iterator[str]:
         """Yield the lines of a unified diff from the files on disk to the rendered files."""
-        for path in sorted({*files, *self._obsolete_files(files)}):
+        for path in sorted({*files, *self._files_no_longer_rendered(files)}):
             old, new = self._read_file(path), files.get(path)
             if old == new:
                 continue
@@ -51,8 +51,8 @@ class RenderedFolder:
         """Return the files on disk that match neither their previous rendering nor the new one."""
         return tuple(
             path
-            for path in sorted({*files, *self._obsolete_files(files)})
-            if self._was_edited(path, files.get(path))
+            for path in sorted({*files, *self._files_no_longer_rendered(files)})
+            if self._was_file_edited_by_hand(path, files.get(path))
         )
 
     def write(self, files: Mapping[str, str], *, force: bool = False) -> WriteResult:
@@ -72,17 +72,17 @@ class RenderedFolder:
                 fix="review the edits with --diff and move them into the plan, or overwrite them with --force",
             )
         before = {path: self._read_file(path) for path in files}
-        obsolete = tuple(self._obsolete_files(files))
+        obsolete = tuple(self._files_no_longer_rendered(files))
         try:
             for path, text in files.items():
                 if before[path] != text:
                     _write_atomically(self._folder / path, text)
             for path in obsolete:
                 (self._folder / path).unlink(missing_ok=True)
-            self._ledger[self._target] = {path: _hash(text) for path, text in files.items()}
+            self._checksums[self._target] = {path: _sha256_hex(text) for path, text in files.items()}
             _write_atomically(
-                self._folder / LEDGER,
-                msgspec.json.format(msgspec.json.encode(self._ledger), indent=2).decode() + "\n",
+                self._folder / CHECKSUMS_FILE,
+                msgspec.json.format(msgspec.json.encode(self._checksums), indent=2).decode() + "\n",
             )
         except OSError as error:
             raise DeployError(
@@ -98,17 +98,17 @@ class RenderedFolder:
             removed=obsolete,
         )
 
-    def _obsolete_files(self, files: Mapping[str, str]) -> Iterator[str]:
+    def _files_no_longer_rendered(self, files: Mapping[str, str]) -> Iterator[str]:
         """Yield the previously rendered files that still exist but are no longer generated."""
-        for path in self._ledger.get(self._target, {}):
+        for path in self._checksums.get(self._target, {}):
             if path not in files and (self._folder / path).is_file():
                 yield path
 
-    def _was_edited(self, path: str, rendered: str | None) -> bool:
+    def _was_file_edited_by_hand(self, path: str, rendered: str | None) -> bool:
         found = self._read_file(path)
         if found is None or found == rendered:
             return False
-        return _hash(found) != self._ledger.get(self._target, {}).get(path)
+        return _sha256_hex(found) != self._checksums.get(self._target, {}).get(path)
 
     def _read_file(self, path: str) -> str | None:
         try:
@@ -148,5 +148,5 @@ def _write_atomically(file: Path, text: str) -> None:
         draft.unlink(missing_ok=True)
 
 
-def _hash(text: str) -> str:
+def _sha256_hex(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from celeriac.deploy.systemd import host_project_folder, system_user_name
-from celeriac.deploy.targets import require_unique_names
+from celeriac.deploy.targets import require_unique_service_names
 from celeriac.deploy.units import (
     DeploymentUnit,
     deployment_units,
-    header_comment,
+    generated_file_header_comment,
     initial_replicas,
     round_up_to_seconds,
 )
@@ -45,16 +45,16 @@ stderr_logfile_backups=5
 
 def render(plan: Plan) -> dict[str, str]:
     """Return NAME.conf, for a directory that supervisord includes."""
-    parts = [_HEAD.format(written=header_comment(plan, "supervisor"))]
+    parts = [_HEAD.format(written=generated_file_header_comment(plan, "supervisor"))]
     running = [unit for unit in deployment_units(plan) if initial_replicas(unit)]
-    require_unique_names(plan, "supervisor", ((unit.name, unit.title) for unit in running))
-    parts += [_program_section(plan, unit) for unit in running]
+    require_unique_service_names(plan, "supervisor", ((unit.name, unit.title) for unit in running))
+    parts += [_supervisord_program_section(plan, unit) for unit in running]
     programs = ",".join(f"{plan.name}-{unit.title}" for unit in running)
     parts.append(f"\n[group:{plan.name}]\nprograms={programs}\n")
     return {f"{plan.name}.conf": "".join(parts)}
 
 
-def _program_section(plan: Plan, unit: DeploymentUnit) -> str:
+def _supervisord_program_section(plan: Plan, unit: DeploymentUnit) -> str:
     command = " ".join(unit.argv)
     if unit.kind == "worker":
         command += " --replica %(process_num)d"

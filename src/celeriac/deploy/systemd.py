@@ -7,7 +7,7 @@ import re
 from celeriac.deploy.units import (
     DeploymentUnit,
     deployment_units,
-    header_comment,
+    generated_file_header_comment,
     initial_replicas,
     round_up_to_seconds,
     worker_resources,
@@ -105,13 +105,13 @@ def render(plan: Plan) -> dict[str, str]:
             wanted.append(f"{stem}.service")
     wants = "\n".join(f"Wants={name}" for name in wanted)
     return {
-        f"{plan.name}.target": _unit_file_header(plan) + _TARGET.format(name=plan.name, wants=wants),
+        f"{plan.name}.target": _unit_file_header_comment(plan) + _TARGET.format(name=plan.name, wants=wants),
         **files,
     }
 
 
-def _unit_file_header(plan: Plan) -> str:
-    return f"# {header_comment(plan, 'systemd')}\n"
+def _unit_file_header_comment(plan: Plan) -> str:
+    return f"# {generated_file_header_comment(plan, 'systemd')}\n"
 
 
 def host_project_folder(plan: Plan) -> str:
@@ -128,7 +128,7 @@ def system_user_name(plan: Plan) -> str:
 def _service_unit_file(plan: Plan, unit: DeploymentUnit) -> str:
     command = [*unit.argv, "--replica", "%i"] if unit.kind == "worker" else [*unit.argv]
     environment = f"Environment=CELERIAC_ENV={plan.environment}\n" if plan.environment else ""
-    return _unit_file_header(plan) + _SERVICE.format(
+    return _unit_file_header_comment(plan) + _SERVICE.format(
         name=plan.name,
         title=unit.title,
         user=system_user_name(plan),
@@ -139,17 +139,18 @@ def _service_unit_file(plan: Plan, unit: DeploymentUnit) -> str:
         stop_reason=unit.stop_reason,
         stop_s=round_up_to_seconds(unit.stop_after),
         out_of_memory=_OUT_OF_MEMORY if unit.kind == "worker" else "",
-        resources=_resource_directives(unit),
+        resources=_cpu_and_memory_directives(unit),
     )
 
 
-def _resource_directives(unit: DeploymentUnit) -> str:
+def _cpu_and_memory_directives(unit: DeploymentUnit) -> str:
     limits, requests = worker_resources(unit).limits, worker_resources(unit).requests
     amounts = {
         "CPUQuota": limits.cpu and CommentedValue(f"{limits.cpu.value * 100:g}%", limits.cpu.text),
         "CPUWeight": requests.cpu
         and CommentedValue(
-            _cpu_weight(requests.cpu.value), f"{requests.cpu.text}: its share when CPUs are contended"
+            _cpu_count_to_cpu_weight(requests.cpu.value),
+            f"{requests.cpu.text}: its share when CPUs are contended",
         ),
         "MemoryMax": limits.memory,
         "MemoryLow": requests.memory,
@@ -159,6 +160,6 @@ def _resource_directives(unit: DeploymentUnit) -> str:
     )
 
 
-def _cpu_weight(cpus: float) -> int:
+def _cpu_count_to_cpu_weight(cpus: float) -> int:
     """Convert a CPU count to a CPUWeight. One CPU equals systemd's default weight of 100."""
     return min(max(round(cpus * 100), 1), 10_000)

@@ -9,11 +9,11 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from celeriac.deploy.env import url_variable_name
+from celeriac.deploy.env import env_variable_for_url_key
 from celeriac.errors import DeployError
 from celeriac.plan import Plan, plan_variables, read_plan
 from celeriac.plan.brokers import is_host_local_store
-from celeriac.plan.topology import duplicate_names
+from celeriac.plan.topology import find_name_collisions
 
 _ENVIRONMENT = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z")
 #: A description of each target. The module with the same name has a `render(plan)` function.
@@ -70,7 +70,7 @@ def render(plan: Plan, target: str) -> dict[str, str]:
     return files
 
 
-def read_plan_as_written(path: Path, environment: str | None = None) -> Plan:
+def read_plan_with_variable_defaults(path: Path, environment: str | None = None) -> Plan:
     """Read a plan with its variables' default values, so that the result is the same on every machine.
 
     Only variables without a default are read from the environment.
@@ -83,7 +83,7 @@ def read_plan_as_written(path: Path, environment: str | None = None) -> Plan:
     return read_plan(path, env=environment or "", environ=environ)
 
 
-def require_unique_names(plan: Plan, target: str, names: Iterable[tuple[str, str]]) -> None:
+def require_unique_service_names(plan: Plan, target: str, names: Iterable[tuple[str, str]]) -> None:
     """Check that no two processes get the same name in the rendered files.
 
     Args:
@@ -94,37 +94,37 @@ def require_unique_names(plan: Plan, target: str, names: Iterable[tuple[str, str
     Raises:
         DeployError: For the first collision (DEPLOY-011).
     """
-    for what, other, name in duplicate_names(names):
+    for process, other, name in find_name_collisions(names):
         raise DeployError(
             "DEPLOY-011",
-            f'"{other}" and "{what}" would both be named "{name}" in {target}',
+            f'"{other}" and "{process}" would both be named "{name}" in {target}',
             at=str(plan.source) if plan.source else None,
             fix="rename the pool, because one of Celeriac's services has this name"
-            if what == other
-            else f'rename one of them with "{what}" = "NAME" in [deploy.names]',
+            if process == other
+            else f'rename one of them with "{process}" = "NAME" in [deploy.names]',
         )
 
 
-def require_network_stores(plan: Plan, target: str) -> None:
+def reject_host_local_broker_and_stores(plan: Plan, target: str) -> None:
     """Check that the broker and the stores are servers that several hosts can share.
 
     Raises:
         DeployError: For the first URL that only one host can use (DEPLOY-010).
     """
-    for key, what in _STORED_DATA.items():
+    for key, stored_data in _STORED_DATA.items():
         url = getattr(plan, key)
         if is_host_local_store(url):
-            wanted = (
+            example_url = (
                 "postgresql://…"
                 if key == "state"
                 else "redis://… or amqp://… or postgresql://…"
                 if key == "broker"
                 else "redis://…"
             )
-            variable = url_variable_name(plan, key)
+            variable = env_variable_for_url_key(plan, key)
             raise DeployError(
                 "DEPLOY-010",
-                f"[celeriac].{key} stores {what} at {url}, which {target} pods cannot share",
+                f"[celeriac].{key} stores {stored_data} at {url}, which {target} pods cannot share",
                 at=str(plan.source) if plan.source else None,
-                fix=f'set {key} = "${{{variable}:-{wanted}}}" in [celeriac] or in [environments.NAME.celeriac]',
+                fix=f'set {key} = "${{{variable}:-{example_url}}}" in [celeriac] or in [environments.NAME.celeriac]',
             )

@@ -55,7 +55,7 @@ def dump_all(documents: Sequence[dict[str, Any] | list[Any]], head: str = "") ->
     """Serialize several documents into one YAML stream."""
     comment = "".join(f"# {line}".rstrip() + "\n" for line in head.splitlines())
     return comment + "---\n".join(
-        "\n".join(_Writer().serialize_document(document)) + "\n" for document in documents
+        "\n".join(_YamlWriter().serialize_document(document)) + "\n" for document in documents
     )
 
 
@@ -68,57 +68,57 @@ def strip_comments_and_anchors(value: Any) -> Any:
     return [strip_comments_and_anchors(item) for item in value] if isinstance(value, list | tuple) else value
 
 
-class _Writer:
+class _YamlWriter:
     """Serializes one document. Lists of mappings use block style, and lists of scalars use flow style."""
 
     def __init__(self) -> None:
-        self._shared: set[str] = set()
+        self._written_anchors: set[str] = set()
 
     def serialize_document(self, value: dict[str, Any] | list[Any]) -> list[str]:
         if _needs_block_style(value):
-            return self._block_lines(value, 2 if isinstance(value, list) else 0)
-        return [_format_inline(value)]
+            return self._serialize_block_style(value, 2 if isinstance(value, list) else 0)
+        return [_format_value_inline(value)]
 
-    def _block_lines(self, value: Any, indent: int) -> list[str]:
+    def _serialize_block_style(self, value: Any, indent: int) -> list[str]:
         lines: list[str] = []
         if isinstance(value, dict):
             for key, item in value.items():
-                lines += self._entry_lines(f"{_format_inline(key)}:", item, indent)
+                lines += self._serialize_key_or_list_item(f"{_format_value_inline(key)}:", item, indent)
             return lines
         for item in value:
-            inside = item.value if isinstance(item, CommentedValue) else item
-            if isinstance(inside, AnchoredMapping) or not _needs_block_style(inside):
-                lines += self._entry_lines("-", item, indent)
+            unwrapped = item.value if isinstance(item, CommentedValue) else item
+            if isinstance(unwrapped, AnchoredMapping) or not _needs_block_style(unwrapped):
+                lines += self._serialize_key_or_list_item("-", item, indent)
                 continue
             if isinstance(item, CommentedValue):
                 lines.append(_format_comment(item.text, indent))
-            first, *others = self._block_lines(inside, indent + 2)
+            first, *others = self._serialize_block_style(unwrapped, indent + 2)
             lines += [f"{first[:indent]}- {first[indent + 2 :]}", *others]
         return lines
 
-    def _entry_lines(self, lead: str, value: Any, indent: int) -> list[str]:
+    def _serialize_key_or_list_item(self, lead: str, value: Any, indent: int) -> list[str]:
         """Return the lines for a value that follows `lead`, which is a key or a list dash."""
-        note = value.text if isinstance(value, CommentedValue) else ""
-        inside = value.value if isinstance(value, CommentedValue) else value
-        blanks = " " * indent
-        if isinstance(inside, AnchoredMapping):
-            name, inside = inside.name, inside.value
-            if name in self._shared:
-                lines = [f"{blanks}{lead} *{name}"]
-                return [_format_comment(note, indent), *lines] if note else lines
-            self._shared.add(name)
+        comment = value.text if isinstance(value, CommentedValue) else ""
+        unwrapped = value.value if isinstance(value, CommentedValue) else value
+        padding = " " * indent
+        if isinstance(unwrapped, AnchoredMapping):
+            name, unwrapped = unwrapped.name, unwrapped.value
+            if name in self._written_anchors:
+                lines = [f"{padding}{lead} *{name}"]
+                return [_format_comment(comment, indent), *lines] if comment else lines
+            self._written_anchors.add(name)
             lead = f"{lead} &{name}"
-        if _needs_block_style(inside):
-            lines = [f"{blanks}{lead}", *self._block_lines(inside, indent + 2)]
-        elif isinstance(inside, str) and _fits_literal_block(inside):
-            chomp = "-" if not inside.endswith("\n") else "+" if inside.endswith("\n\n") else ""
-            text = inside.removesuffix("\n").split("\n")
-            lines = [f"{blanks}{lead} |{chomp}", *(f"{blanks}  {line}" if line else "" for line in text)]
+        if _needs_block_style(unwrapped):
+            lines = [f"{padding}{lead}", *self._serialize_block_style(unwrapped, indent + 2)]
+        elif isinstance(unwrapped, str) and _fits_literal_block(unwrapped):
+            chomp = "-" if not unwrapped.endswith("\n") else "+" if unwrapped.endswith("\n\n") else ""
+            text = unwrapped.removesuffix("\n").split("\n")
+            lines = [f"{padding}{lead} |{chomp}", *(f"{padding}  {line}" if line else "" for line in text)]
         else:
-            lines = [f"{blanks}{lead} {_format_inline(inside)}".rstrip(" ")]
-            if note and not isinstance(inside, dict):
-                return [f"{lines[0]} {_format_comment(note)}"]
-        return [_format_comment(note, indent), *lines] if note else lines
+            lines = [f"{padding}{lead} {_format_value_inline(unwrapped)}".rstrip(" ")]
+            if comment and not isinstance(unwrapped, dict):
+                return [f"{lines[0]} {_format_comment(comment)}"]
+        return [_format_comment(comment, indent), *lines] if comment else lines
 
 
 def _needs_block_style(value: Any) -> bool:
@@ -132,18 +132,18 @@ def _format_comment(text: str, indent: int = 0) -> str:
     return f"{' ' * indent}# {' '.join(text.split())}"
 
 
-def _format_inline(value: Any) -> str:
+def _format_value_inline(value: Any) -> str:
     match value:
         case None:
             return "null"
         case bool():
             return "true" if value else "false"
         case str():
-            return value if _is_safe_unquoted(value) else _quote(value)
+            return value if _is_safe_unquoted(value) else _double_quote_string(value)
         case dict():
             return "{}"
         case list() | tuple():
-            return f"[{', '.join(_format_inline(strip_comments_and_anchors(item)) for item in value)}]"
+            return f"[{', '.join(_format_value_inline(strip_comments_and_anchors(item)) for item in value)}]"
     return str(value)
 
 
@@ -160,6 +160,6 @@ def _is_safe_unquoted(text: str) -> bool:
     )
 
 
-def _quote(text: str) -> str:
+def _double_quote_string(text: str) -> str:
     quoted = json.dumps(text, ensure_ascii=False)
     return _UNPRINTABLE.sub(lambda found: f"\\u{ord(found[0]):04x}", quoted)

@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 
-from celeriac.plan import Plan, effective
-from celeriac.plan.topology import flower_instances
+from celeriac.plan import Plan, pool_with_profile_defaults
+from celeriac.plan.topology import flower_settings_by_process_name
 from celeriac.units import format_duration
 
 _WORKERS_MIN = 3
@@ -38,27 +38,27 @@ class ChecklistItem(msgspec.Struct, frozen=True, kw_only=True):
 def evaluate_checklist(plan: Plan, settings: Mapping[str, Any]) -> tuple[ChecklistItem, ...]:
     """Evaluate all items. `settings` are the Celery app's settings, with lowercase names."""
     return (
-        _check_concurrency(plan),
+        _check_pools_set_concurrency(plan),
         _check_autoscaling(plan),
         _check_dedicated_pool_for_urgent_tasks(plan),
-        _check_workers_per_queue(plan),
-        _check_metrics(plan, "queue lengths and busy slots are measured"),
-        _check_serializers(settings),
+        _check_minimum_workers_per_queue(plan),
+        _check_metrics_enabled(plan, "queue lengths and busy slots are measured"),
+        _check_pickle_not_used(settings),
         _check_result_expiry(settings),
         _check_result_compression(plan, settings),
-        _check_prefetch(plan, settings),
+        _check_prefetch_is_one(plan, settings),
         _check_retry_backoff(plan),
         ChecklistItem(
             item="dead letters are kept and handled", kept=True, where=f"[letters].queue {plan.letters.queue}"
         ),
         _check_grace_periods(plan),
-        _check_flower(plan),
-        _check_metrics(plan, "metrics are served to Prometheus"),
-        _check_metrics(plan, "alerts for failing workers can be rendered"),
+        _check_flower_requires_password(plan),
+        _check_metrics_enabled(plan, "metrics are served to Prometheus"),
+        _check_metrics_enabled(plan, "alerts for failing workers can be rendered"),
     )
 
 
-def _build_item(item: str, when_passing: str, lacking: Iterable[str], fix: str) -> ChecklistItem:
+def _build_checklist_item(item: str, when_passing: str, lacking: Iterable[str], fix: str) -> ChecklistItem:
     """Return an item that passes if `lacking` is empty."""
     names = tuple(lacking)
     return ChecklistItem(
@@ -66,13 +66,13 @@ def _build_item(item: str, when_passing: str, lacking: Iterable[str], fix: str) 
     )
 
 
-def _check_concurrency(plan: Plan) -> ChecklistItem:
+def _check_pools_set_concurrency(plan: Plan) -> ChecklistItem:
     unsized = [
         f"[pools.{name}]"
         for name, pool in plan.pools.items()
         if pool.profile == "custom" and pool.concurrency is None and pool.autoscale is None
     ]
-    return _build_item(
+    return _build_checklist_item(
         "concurrency fits the kind of work",
         "[pools]: profile, concurrency or autoscale",
         unsized if plan.pools else ["[pools]"],
@@ -86,7 +86,7 @@ def _check_autoscaling(plan: Plan) -> ChecklistItem:
         for name, pool in plan.pools.items()
         if pool.autoscale is not None or pool.workers.min < pool.workers.max
     ]
-    return _build_item(
+    return _build_checklist_item(
         "pools with varying load are scaled",
         ", ".join(scaled),
         () if scaled else ["[pools]"],
@@ -98,16 +98,18 @@ def _check_dedicated_pool_for_urgent_tasks(plan: Plan) -> ChecklistItem:
     waits = {name: queue.max_wait for name, queue in plan.queues.items() if queue.max_wait is not None}
     shortest = min(waits.values(), default=None)
     urgent = {name for name, wait in waits.items() if wait == shortest}
-    own = [name for name, pool in plan.pools.items() if pool.queues and set(pool.queues) <= urgent]
-    return _build_item(
+    dedicated_pools = [
+        name for name, pool in plan.pools.items() if pool.queues and set(pool.queues) <= urgent
+    ]
+    return _build_checklist_item(
         "urgent tasks have a dedicated queue and pool",
-        ", ".join(f"[pools.{name}]" for name in own),
-        () if own and len(plan.queues) > len(urgent) else ["[queues]"],
+        ", ".join(f"[pools.{name}]" for name in dedicated_pools),
+        () if dedicated_pools and len(plan.queues) > len(urgent) else ["[queues]"],
         "set max_wait on each queue, and add a pool that consumes only the most urgent one",
     )
 
 
-def _check_workers_per_queue(plan: Plan) -> ChecklistItem:
+def _check_minimum_workers_per_queue(plan: Plan) -> ChecklistItem:
     consumed = (queue for pool in plan.pools.values() for queue in pool.queues)
     workers = {
         queue: sum(pool.workers.min for pool in plan.pools.values() if queue in pool.queues)
@@ -115,7 +117,7 @@ def _check_workers_per_queue(plan: Plan) -> ChecklistItem:
         if queue != plan.letters.queue
     }
     too_few = [f"[queues.{queue}] has {count}" for queue, count in workers.items() if count < _WORKERS_MIN]
-    return _build_item(
+    return _build_checklist_item(
         f"at least {_WORKERS_MIN} workers consume each queue",
         ", ".join(f"[queues.{queue}] has {count}" for queue, count in workers.items()),
         too_few if workers else ["[pools]"],
@@ -123,12 +125,14 @@ def _check_workers_per_queue(plan: Plan) -> ChecklistItem:
     )
 
 
-def _check_metrics(plan: Plan, item: str) -> ChecklistItem:
+def _check_metrics_enabled(plan: Plan, item: str) -> ChecklistItem:
     lacking = () if plan.metrics is not None else ("[metrics]",)
-    return _build_item(item, "[metrics]", lacking, "add [metrics], then see: celeriac render prometheus")
+    return _build_checklist_item(
+        item, "[metrics]", lacking, "add [metrics], then see: celeriac render prometheus"
+    )
 
 
-def _check_serializers(settings: Mapping[str, Any]) -> ChecklistItem:
+def _check_pickle_not_used(settings: Mapping[str, Any]) -> ChecklistItem:
     names = ("task_serializer", "result_serializer", "accept_content", "result_accept_content")
     # Each may be a name or a list of names; "application/x-python-serialize" is pickle's content type.
     pickled = [
@@ -136,18 +140,18 @@ def _check_serializers(settings: Mapping[str, Any]) -> ChecklistItem:
         for name in names
         if any(word in str(settings.get(name)) for word in ("pickle", "python-serialize"))
     ]
-    return _build_item(
+    return _build_checklist_item(
         "messages are JSON, not pickle", "task_serializer", pickled, 'change these settings to "json"'
     )
 
 
 def _check_result_expiry(settings: Mapping[str, Any]) -> ChecklistItem:
     expires = settings.get("result_expires")
-    span = expires if isinstance(expires, timedelta) else timedelta(seconds=float(expires or 0))
-    return _build_item(
+    retention = expires if isinstance(expires, timedelta) else timedelta(seconds=float(expires or 0))
+    return _build_checklist_item(
         "results expire",
-        f"result_expires {format_duration(span)}",
-        () if span else ["result_expires"],
+        f"result_expires {format_duration(retention)}",
+        () if retention else ["result_expires"],
         'write result_expires in [celery], or results = { expires = "7d" } in a policy',
     )
 
@@ -159,7 +163,7 @@ def _check_result_compression(plan: Plan, settings: Mapping[str, Any]) -> Checkl
         if settings.get("result_compression")
         else [f'[tasks."{glob}"]' for glob in globs]
     )
-    return _build_item(
+    return _build_checklist_item(
         "large results are compressed",
         ", ".join(compressed),
         () if compressed else ["result_compression"],
@@ -167,14 +171,14 @@ def _check_result_compression(plan: Plan, settings: Mapping[str, Any]) -> Checkl
     )
 
 
-def _check_prefetch(plan: Plan, settings: Mapping[str, Any]) -> ChecklistItem:
-    usual = settings.get("worker_prefetch_multiplier", 4)
+def _check_prefetch_is_one(plan: Plan, settings: Mapping[str, Any]) -> ChecklistItem:
+    default_prefetch = settings.get("worker_prefetch_multiplier", 4)
     over_prefetching = [
-        f"[pools.{name}] prefetches {held} per slot"
+        f"[pools.{name}] prefetches {prefetch} per slot"
         for name, pool in plan.pools.items()
-        if (held := effective(pool).prefetch or usual) != 1
+        if (prefetch := pool_with_profile_defaults(pool).prefetch or default_prefetch) != 1
     ]
-    return _build_item(
+    return _build_checklist_item(
         "workers prefetch one message per slot",
         "prefetch 1",
         over_prefetching,
@@ -185,7 +189,7 @@ def _check_prefetch(plan: Plan, settings: Mapping[str, Any]) -> ChecklistItem:
 def _check_retry_backoff(plan: Plan) -> ChecklistItem:
     retried = {f'[tasks."{glob}"].retry': policy.retry for glob, policy in plan.tasks.items() if policy.retry}
     without_backoff = [name for name, retry in retried.items() if not retry.backoff]
-    return _build_item(
+    return _build_checklist_item(
         "retries back off exponentially",
         ", ".join(retried),
         without_backoff if retried else ["[tasks]"],
@@ -200,15 +204,15 @@ def _check_grace_periods(plan: Plan) -> ChecklistItem:
         if pool.grace < _GRACE_MIN
     ]
     least = format_duration(_GRACE_MIN)
-    return _build_item(
+    return _build_checklist_item(
         f"workers have {least} to stop", "[pools]: grace", too_short, f'write grace = "{least}" or more'
     )
 
 
-def _check_flower(plan: Plan) -> ChecklistItem:
-    flowers = flower_instances(plan)
+def _check_flower_requires_password(plan: Plan) -> ChecklistItem:
+    flowers = flower_settings_by_process_name(plan)
     open_to_all = [f"{name}: no auth" for name, flower in flowers.items() if not flower.auth]
-    return _build_item(
+    return _build_checklist_item(
         "Flower is enabled and requires a password",
         ", ".join(flowers),
         open_to_all if flowers else ["[flower]"],

@@ -11,7 +11,12 @@ import msgspec
 
 from celeriac.doctor.finding import Finding, Rule
 from celeriac.doctor.rules import RULES
-from celeriac.doctor.snapshot import WITHIN_S, ReadingUnavailable, SystemSnapshot, format_error
+from celeriac.doctor.snapshot import (
+    READING_TIMEOUT_S,
+    ReadingUnavailable,
+    SystemSnapshot,
+    first_line_of_error,
+)
 from celeriac.errors import CeleriacError, CommandError
 from celeriac.plan import Plan
 
@@ -52,7 +57,7 @@ def run_rules(
     load: Callable[[], Celery],
     problems: Sequence[CeleriacError] = (),
     rules: Iterable[Rule] = RULES,
-    within_s: float = WITHIN_S,
+    within_s: float = READING_TIMEOUT_S,
 ) -> DoctorReport:
     """Evaluate rules against a plan's system. This changes nothing and raises nothing.
 
@@ -65,11 +70,11 @@ def run_rules(
     """
     began = time.monotonic()
     snapshot = SystemSnapshot(plan, load, problems, within_s)
-    wanted = tuple(rule for rule in rules if not (plan.observing and rule.needs_plan))
-    snapshot.start_readings(look for rule in wanted for look in rule.reads)
+    applicable_rules = tuple(rule for rule in rules if not (plan.observing and rule.needs_plan))
+    snapshot.start_readings(reading for rule in applicable_rules for reading in rule.reads)
     findings: list[Finding] = []
     unjudged: list[SkippedRule] = []
-    for rule in wanted:
+    for rule in applicable_rules:
         try:
             findings += [
                 msgspec.structs.replace(
@@ -77,16 +82,18 @@ def run_rules(
                 )
                 for finding in rule.judge(snapshot)
             ]
-        except ReadingUnavailable as unseen:
-            unjudged.append(_skipped_rule(rule, unseen.look, unseen.why))
+        except ReadingUnavailable as unavailable:
+            unjudged.append(_skipped_rule(rule, unavailable.look, unavailable.why))
         except Exception as error:  # A broken rule must not hide the findings of the others.
             unjudged.append(
-                _skipped_rule(rule, "the rule itself", f"{type(error).__name__}: {format_error(error)}")
+                _skipped_rule(
+                    rule, "the rule itself", f"{type(error).__name__}: {first_line_of_error(error)}"
+                )
             )
     return DoctorReport(
         findings=tuple(sorted(findings, key=lambda finding: finding.level != "trouble")),
         unjudged=tuple(unjudged),
-        judged=len(wanted) - len(unjudged),
+        judged=len(applicable_rules) - len(unjudged),
         took_s=round(time.monotonic() - began, 3),
     )
 

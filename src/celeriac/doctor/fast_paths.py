@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from importlib import import_module
 
-from celeriac.compat.sources import VARIABLE, changed_functions, may_be_fast
+from celeriac.compat.source_digests import VARIABLE, functions_with_changed_source, is_fast_path_enabled
 
 #: The module that lists the upstream functions of each fast path in `COPIED`.
 MODULES = {
@@ -18,7 +18,7 @@ MODULES = {
 }
 
 
-def fast_path_states() -> dict[str, str | None]:
+def inactive_reason_by_fast_path() -> dict[str, str | None]:
     """Return the reason why each fast path is inactive, or None if it is active.
 
     A path for a client library that is not installed is omitted.
@@ -29,9 +29,9 @@ def fast_path_states() -> dict[str, str | None]:
             copied = import_module(module).COPIED
         except ImportError:
             continue
-        if may_be_fast(name, copied):
+        if is_fast_path_enabled(name, copied):
             states[name] = None
-        elif different := changed_functions(copied):
+        elif different := functions_with_changed_source(copied):
             states[name] = f"the source of {', '.join(sorted(different))} differs from the tested versions"
         else:
             states[name] = f"{VARIABLE} turns it off"

@@ -14,7 +14,7 @@ from celeriac.plan import Plan
 #: "trouble" means that tasks are stuck, failing or being lost, or soon will be. "advice" is for information.
 Level = Literal["trouble", "advice"]
 Fact = str | int | float | bool | None
-_NAMED = 4
+_MAX_LISTED_NAMES = 4
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,7 +68,7 @@ def rule(
     return make_rule
 
 
-def format_address(url: str) -> str:
+def format_url_without_secrets(url: str) -> str:
     """Format the URL of a server without its password and options."""
     return redacted(url).partition("?")[0]
 
@@ -83,7 +83,7 @@ def format_size(count: int) -> str:
     return f"{value:.3g} TiB"
 
 
-def format_repeat_count(count: int) -> str:
+def format_once_or_n_times(count: int) -> str:
     """Format a count as "once" or "3 times"."""
     return "once" if count == 1 else f"{count} times"
 
@@ -93,10 +93,10 @@ def format_waiting_count(count: int, noun: str = "task") -> str:
     return f"1 {noun} is waiting" if count == 1 else f"{count} {noun}s are waiting"
 
 
-def format_names(names: Sequence[str]) -> str:
+def format_short_name_list(names: Sequence[str]) -> str:
     """Format up to four names as part of a sentence."""
-    if len(names) > _NAMED:
-        return f"{', '.join(names[:_NAMED])} and {len(names) - _NAMED} more"
+    if len(names) > _MAX_LISTED_NAMES:
+        return f"{', '.join(names[:_MAX_LISTED_NAMES])} and {len(names) - _MAX_LISTED_NAMES} more"
     return " and ".join(part for part in (", ".join(names[:-1]), *names[-1:]) if part)
 
 
@@ -105,7 +105,7 @@ def round_to_ms(seconds: float | None) -> float | None:
     return None if seconds is None else round(seconds, 3)
 
 
-def pools_consuming(plan: Plan, queue: str) -> list[str]:
+def pools_consuming_queue(plan: Plan, queue: str) -> list[str]:
     """Return the pools that consume from a queue. Those that always have workers come first."""
     pools = [name for name, pool in plan.pools.items() if queue in pool.queues]
     return sorted(pools, key=lambda name: not plan.pools[name].workers.min)

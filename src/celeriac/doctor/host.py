@@ -14,7 +14,16 @@ from celeriac.plan import Plan
 from celeriac_probe.heartbeats import Heartbeat
 
 #: The options of `celery` that take a value and may precede the subcommand.
-_WITH_A_VALUE = ("-A", "--app", "-b", "--broker", "--result-backend", "--loader", "--config", "--workdir")
+_OPTIONS_WITH_VALUE = (
+    "-A",
+    "--app",
+    "-b",
+    "--broker",
+    "--result-backend",
+    "--loader",
+    "--config",
+    "--workdir",
+)
 
 
 class DiskStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,7 +65,7 @@ class BeatProcess(msgspec.Struct, frozen=True, kw_only=True):
     scheduler: str | None
 
 
-def check_disks(plan: Plan) -> list[DiskStatus]:
+def read_disk_statuses(plan: Plan) -> list[DiskStatus]:
     """Check every directory in which the plan stores files."""
     contents: dict[Path, list[str]] = {}
     for name in ("broker", "results", "state", "coordination"):
@@ -68,34 +77,36 @@ def check_disks(plan: Plan) -> list[DiskStatus]:
     contents.setdefault(plan.state_folder.absolute(), []).append("heartbeats")
     if plan.sending.spool is not None:
         contents.setdefault((plan.folder / plan.sending.spool.path).absolute().parent, []).append("spool")
-    return [_disk_status(folder, tuple(holds)) for folder, holds in contents.items()]
+    return [_read_disk_status(folder, tuple(holds)) for folder, holds in contents.items()]
 
 
-def _disk_status(folder: Path, holds: tuple[str, ...]) -> DiskStatus:
-    there = next(candidate for candidate in (folder, *folder.parents) if candidate.exists())
-    if not there.is_dir():
-        why = f"{there} is no folder"
-    elif not os.access(there, os.W_OK | os.X_OK):
-        why = f"{there} is not writable by this user"
+def _read_disk_status(folder: Path, holds: tuple[str, ...]) -> DiskStatus:
+    existing_path = next(candidate for candidate in (folder, *folder.parents) if candidate.exists())
+    if not existing_path.is_dir():
+        why = f"{existing_path} is no folder"
+    elif not os.access(existing_path, os.W_OK | os.X_OK):
+        why = f"{existing_path} is not writable by this user"
     else:
         why = ""
-    return DiskStatus(folder=str(folder), holds=holds, free_bytes=shutil.disk_usage(there).free, why=why)
+    return DiskStatus(
+        folder=str(folder), holds=holds, free_bytes=shutil.disk_usage(existing_path).free, why=why
+    )
 
 
-def measure_memory(heartbeats: Iterable[Heartbeat]) -> list[WorkerMemory]:
+def measure_worker_memory(heartbeats: Iterable[Heartbeat]) -> list[WorkerMemory]:
     """Measure the memory usage of this host's live workers."""
-    return [found for worker in heartbeats if worker.alive for found in _worker_memory(worker)]
+    return [found for worker in heartbeats if worker.alive for found in _measure_process_tree_memory(worker)]
 
 
-def _worker_memory(worker: Heartbeat) -> Iterator[WorkerMemory]:
+def _measure_process_tree_memory(worker: Heartbeat) -> Iterator[WorkerMemory]:
     try:
-        own = psutil.Process(worker.pid)
-        family = own.children(recursive=True)
-        total = _proportional_memory(own)
+        main_process = psutil.Process(worker.pid)
+        children = main_process.children(recursive=True)
+        total = _proportional_memory(main_process)
     except psutil.Error:
         return
     slots = {}
-    for process in family:
+    for process in children:
         try:
             slots[process.pid] = int(process.memory_info().rss)
             total += _proportional_memory(process)
@@ -120,7 +131,7 @@ def find_beat_processes(plan: Plan) -> list[BeatProcess]:
     for process in psutil.process_iter():
         try:
             arguments = process.cmdline()
-            if not _is_beat(arguments):
+            if not _is_beat_command_line(arguments):
                 continue
             cwd = Path(process.cwd())
         except psutil.Error:
@@ -129,14 +140,14 @@ def find_beat_processes(plan: Plan) -> list[BeatProcess]:
             found.append(
                 BeatProcess(
                     pid=process.pid,
-                    command=" ".join(_celery_command_line(arguments)),
-                    scheduler=_scheduler_option(arguments),
+                    command=" ".join(_arguments_from_celery_onward(arguments)),
+                    scheduler=_scheduler_option_value(arguments),
                 )
             )
     return sorted(found, key=lambda process: process.pid)
 
 
-def _celery_command_line(arguments: Sequence[str]) -> Sequence[str]:
+def _arguments_from_celery_onward(arguments: Sequence[str]) -> Sequence[str]:
     """Return the command line starting at `celery`, or an empty tuple for any other program."""
     for at, argument in enumerate(arguments[:3]):
         if Path(argument).name == "celery" and Path(arguments[0]).name.startswith(("python", "celery")):
@@ -144,19 +155,19 @@ def _celery_command_line(arguments: Sequence[str]) -> Sequence[str]:
     return ()
 
 
-def _is_beat(arguments: Sequence[str]) -> bool:
-    command = _celery_command_line(arguments)
+def _is_beat_command_line(arguments: Sequence[str]) -> bool:
+    command = _arguments_from_celery_onward(arguments)
     words = [
         argument
         for at, argument in enumerate(command)
-        if not argument.startswith("-") and command[at - 1] not in _WITH_A_VALUE
+        if not argument.startswith("-") and command[at - 1] not in _OPTIONS_WITH_VALUE
     ]
     if len(words) > 1 and words[1] == "beat":
         return True
     return len(words) > 1 and words[1] == "worker" and bool({"-B", "--beat"} & set(command))
 
 
-def _scheduler_option(arguments: Sequence[str]) -> str | None:
+def _scheduler_option_value(arguments: Sequence[str]) -> str | None:
     for at, argument in enumerate(arguments):
         if argument in ("-S", "--scheduler"):
             return arguments[at + 1] if at + 1 < len(arguments) else None

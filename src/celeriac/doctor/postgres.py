@@ -9,7 +9,7 @@ import msgspec
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.plan.postgres import parse_broker_url
-from celeriac.stores.sql import adapt_to_pooler
+from celeriac.stores.sql import disable_prepared_statements_if_pooled
 
 _CONNECT_TIMEOUT_S = 5
 
@@ -127,7 +127,7 @@ def read_postgres_state(plan: Plan) -> PostgresState | None:
     url = parse_broker_url(plan.broker)
     defaults: dict[str, Any] = {"connect_timeout": _CONNECT_TIMEOUT_S, "application_name": "celeriac doctor"}
     with psycopg.connect(**defaults | url.connect_arguments(), autocommit=True) as connection:
-        is_pooled = adapt_to_pooler(connection)
+        is_pooled = disable_prepared_statements_if_pooled(connection)
         cursor = connection.cursor(row_factory=dict_row)
         (state,) = cursor.execute(_STATE, {"schema": url.schema}).fetchall()
         blockers = cursor.execute(_BLOCKERS).fetchall()

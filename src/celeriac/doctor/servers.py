@@ -13,18 +13,18 @@ from kombu.exceptions import ChannelError
 from sqlalchemy import text
 
 from celeriac.app.brokers import supports_remote_control
-from celeriac.doctor.finding import format_address
-from celeriac.observe.metrics.rabbitmq_api import get_json, management_api_url
+from celeriac.doctor.finding import format_url_without_secrets
+from celeriac.observe.metrics.rabbitmq_api import get_api_json, management_api_url
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.stores import REDIS_SCHEMES
 from celeriac.stores.sql import close_engine, open_connection, open_engine
 from celeriac.transports.rabbitmq import delay_queues, management
-from celeriac.transports.rabbitmq.permissions import names_without_permission
+from celeriac.transports.rabbitmq.permissions import find_forbidden_queues_and_exchanges
 from celeriac.transports.settings import BrokerSettings
 
 #: How long to wait for replies. A worker that is running a task in its main loop misses this and is omitted.
-_ANSWERS_WITHIN_S = 1.5
+_REPLY_TIMEOUT_S = 1.5
 _BROKER_TIMEOUT_S = 5.0
 
 
@@ -52,14 +52,14 @@ def _measure_clock_skew(url: str, plan: Plan) -> Iterator[ClockSkew]:
 
         with open_redis(url) as client:
             client.ping()  # Connect first, so that connecting is not timed.
-            asked_at = time.time()
+            requested_at = time.time()
             seconds, microseconds = client.time()
         server_s = seconds + microseconds / 1e6
     elif scheme in ("postgresql", "postgres", "django"):
         engine = open_engine(url, plan.folder)
         try:
             with open_connection(engine) as connection:
-                asked_at = time.time()
+                requested_at = time.time()
                 server_s = float(
                     connection.execute(text("SELECT extract(epoch FROM clock_timestamp())")).scalar_one()
                 )
@@ -67,11 +67,11 @@ def _measure_clock_skew(url: str, plan: Plan) -> Iterator[ClockSkew]:
             close_engine(engine)
     else:
         return
-    answered_at = time.time()
+    replied_at = time.time()
     yield ClockSkew(
-        at=format_address(url),
-        ahead_s=server_s - (asked_at + answered_at) / 2,
-        unsure_s=(answered_at - asked_at) / 2,
+        at=format_url_without_secrets(url),
+        ahead_s=server_s - (requested_at + replied_at) / 2,
+        unsure_s=(replied_at - requested_at) / 2,
     )
 
 
@@ -97,10 +97,14 @@ def read_rabbitmq_alarms(plan: Plan) -> list[RabbitMQAlarm]:
         OSError, ValueError: If the API cannot be queried.
     """
     api = management_api_url(plan)
-    return [alarm for node in get_json(api, "nodes") for alarm in _node_alarms(node)] if api else []
+    return (
+        [alarm for node in get_api_json(api, "nodes") for alarm in _parse_rabbitmq_node_alarms(node)]
+        if api
+        else []
+    )
 
 
-def _node_alarms(node: dict[str, Any]) -> Iterator[RabbitMQAlarm]:
+def _parse_rabbitmq_node_alarms(node: dict[str, Any]) -> Iterator[RabbitMQAlarm]:
     name = str(node.get("name"))
     if "mem_alarm" not in node or "disk_free_alarm" not in node:
         raise ValueError(f"{name} has not reported its alarms yet")
@@ -117,7 +121,7 @@ def _node_alarms(node: dict[str, Any]) -> Iterator[RabbitMQAlarm]:
         )
 
 
-def mismatched_queues(plan: Plan, load: Callable[[], Celery]) -> dict[str, str]:
+def find_queues_with_mismatched_arguments(plan: Plan, load: Callable[[], Celery]) -> dict[str, str]:
     """Return RabbitMQ's description of the mismatch for each queue whose arguments differ from the plan.
 
     Errors from the broker client propagate.
@@ -152,7 +156,7 @@ def read_queue_expiry_policies(plan: Plan) -> list[QueueExpiryPolicy]:
     if api is None:
         return []
     settings = BrokerSettings.from_plan(plan)
-    virtual_host = settings.connection(_BROKER_TIMEOUT_S).virtual_host or "/"
+    virtual_host = settings.create_connection(_BROKER_TIMEOUT_S).virtual_host or "/"
     by_policy: dict[tuple[str, float], list[str]] = {}
     for queue, policy, after_s in management.list_expiring_queues(api, virtual_host):
         if queue in settings.queues or queue.startswith(delay_queues.PREFIX):
@@ -170,8 +174,10 @@ def forbidden_delay_queue_names(plan: Plan) -> list[str]:
     """
     if capabilities_of(plan.broker, plan.celery.get("broker_transport")).delays != "queues":
         return []
-    with BrokerSettings.from_plan(plan).connection(_BROKER_TIMEOUT_S) as connection:
-        return names_without_permission(connection, delay_queues.sample_delay_entity_names(plan.queues))
+    with BrokerSettings.from_plan(plan).create_connection(_BROKER_TIMEOUT_S) as connection:
+        return find_forbidden_queues_and_exchanges(
+            connection, delay_queues.sample_delay_queue_and_exchange_names(plan.queues)
+        )
 
 
 def registered_tasks_by_worker(app: Celery, workers: Sequence[str]) -> dict[str, set[str]]:
@@ -183,7 +189,7 @@ def registered_tasks_by_worker(app: Celery, workers: Sequence[str]) -> dict[str,
     if not workers or not supports_remote_control(app):
         return {}
     inspect: Any = app.control.inspect(
-        destination=list(workers), timeout=_ANSWERS_WITHIN_S, limit=len(workers)
+        destination=list(workers), timeout=_REPLY_TIMEOUT_S, limit=len(workers)
     )
     replies: dict[str, list[str]] = inspect.registered() or {}
     # Entries can have a suffix, as in "name [rate_limit=10/m]".

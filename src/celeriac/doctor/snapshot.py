@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from celeriac.app.pending import PendingTasks
 from celeriac.control import breakers, broker, chords, outbox, processes, spool
-from celeriac.control.schedules import ScheduleReport, open_schedules
+from celeriac.control.schedules import ScheduleReport, open_schedule_service
 from celeriac.coordination import LeaseTerm, tables_exist
 from celeriac.doctor import host, postgres, servers, stalls
 from celeriac.errors import CeleriacError
@@ -23,8 +23,8 @@ from celeriac.records.database import has_current_schema
 from celeriac.redaction import redacted
 from celeriac.schedule.reading import read_enabled_schedules
 from celeriac.schedule.slots import DeclaredSchedule
-from celeriac.stores.sql import engine_if_exists
-from celeriac.transports.location import resolve_redis_url
+from celeriac.stores.sql import open_engine_if_database_exists
+from celeriac.transports.location import to_kombu_url_and_transport_if_redis
 from celeriac.transports.registry import probe_broker
 from celeriac.transports.settings import BrokerSettings
 from celeriac_probe import heartbeats
@@ -41,9 +41,9 @@ T = TypeVar("T")
 
 
 #: The deadline of each reading. They all start at the same time.
-WITHIN_S = 8.0
+READING_TIMEOUT_S = 8.0
 #: Longer than the timeout at start-up, because the other readings compete for the CPU.
-_CONNECTED_WITHIN_S = 5.0
+_CONNECT_TIMEOUT_S = 5.0
 #: An id that no real task has.
 _NO_TASK = "celeriac-doctor"
 _SAMPLE_SIZE = 200
@@ -58,7 +58,7 @@ class ReadingUnavailable(Exception):
         self.why = why
 
 
-class LazyReading(Generic[T]):
+class LazyBackgroundReading(Generic[T]):
     """A value that is computed once, by calling `take` in a background thread on first use.
 
     After `within_s`, callers stop waiting. The thread is abandoned and ends with the process.
@@ -66,13 +66,13 @@ class LazyReading(Generic[T]):
 
     def __init__(self, name: str, take: Callable[[], T], within_s: float) -> None:
         self.name = name
-        self._take = take
+        self._read_value = take
         self._within_s = within_s
         self._lock = threading.Lock()
         self._done = threading.Event()
         self._deadline: float | None = None
-        self._seen: list[T] = []
-        self._gap = ReadingUnavailable(name, "")
+        self._values: list[T] = []
+        self._error = ReadingUnavailable(name, "")
 
     def start_in_background(self) -> None:
         """Start the reading without waiting for it."""
@@ -88,22 +88,22 @@ class LazyReading(Generic[T]):
         assert self._deadline is not None
         if not self._done.wait(max(self._deadline - time.monotonic(), 0.0)):
             raise ReadingUnavailable(self.name, f"no answer within {self._within_s:g}s")
-        if not self._seen:
-            raise self._gap
-        return self._seen[0]
+        if not self._values:
+            raise self._error
+        return self._values[0]
 
     def _read(self) -> None:
         try:
-            self._seen.append(self._take())
-        except ReadingUnavailable as unseen:  # A reading that this one depends on has failed.
-            self._gap = unseen
+            self._values.append(self._read_value())
+        except ReadingUnavailable as unavailable:  # A reading that this one depends on has failed.
+            self._error = unavailable
         except Exception as error:  # Each client library has its own exception classes.
-            self._gap = ReadingUnavailable(self.name, redacted(format_error(error)))
+            self._error = ReadingUnavailable(self.name, redacted(first_line_of_error(error)))
         finally:
             self._done.set()
 
 
-def format_error(error: BaseException) -> str:
+def first_line_of_error(error: BaseException) -> str:
     """Format an error as one line."""
     message = error.message if isinstance(error, CeleriacError) else str(error)
     line = next((line.strip() for line in message.splitlines() if line.strip()), "")
@@ -111,7 +111,7 @@ def format_error(error: BaseException) -> str:
 
 
 class SystemSnapshot:
-    """The readings of one system. Each attribute is a `LazyReading`, except for the following.
+    """The readings of one system. Each attribute is a `LazyBackgroundReading`, except for the following.
 
     Attributes:
         problems: The errors from checking the plan and importing its app.
@@ -122,110 +122,117 @@ class SystemSnapshot:
         plan: Plan,
         load: Callable[[], Celery],
         problems: Sequence[CeleriacError] = (),
-        within_s: float = WITHIN_S,
+        within_s: float = READING_TIMEOUT_S,
     ) -> None:
         self.plan = plan
         self.problems = tuple(problems)
         self.load = load
         self.now = time.time()
         self._within_s = within_s
-        self.broker: LazyReading[str | None] = self._make_lazy_reading(
+        self.broker: LazyBackgroundReading[str | None] = self._make_lazy_reading(
             "broker", self._broker_unreachable_reason
         )
-        self.queues: LazyReading[list[broker.QueueReport]] = self._make_lazy_reading(
-            "queues", self._if_broker_reachable(lambda: broker.queues(plan, load, letters={}))
+        self.queues: LazyBackgroundReading[list[broker.QueueReport]] = self._make_lazy_reading(
+            "queues", self._skip_if_broker_unreachable(lambda: broker.queues(plan, load, letters={}))
         )
-        self.holders: LazyReading[list[ConsumerState]] = self._make_lazy_reading(
-            "holders", self._if_broker_reachable(lambda: broker.all_consumers(plan, load))
+        self.holders: LazyBackgroundReading[list[ConsumerState]] = self._make_lazy_reading(
+            "holders", self._skip_if_broker_unreachable(lambda: broker.all_consumers(plan, load))
         )
-        self.server: LazyReading[ServerState | None] = self._make_lazy_reading(
-            "server", self._if_broker_reachable(self._read_redis_server)
+        self.server: LazyBackgroundReading[ServerState | None] = self._make_lazy_reading(
+            "server", self._skip_if_broker_unreachable(self._read_redis_server_state)
         )
-        self.postgres: LazyReading[postgres.PostgresState | None] = self._make_lazy_reading(
-            "postgres", self._read_postgres
+        self.postgres: LazyBackgroundReading[postgres.PostgresState | None] = self._make_lazy_reading(
+            "postgres", self._read_postgres_server_state
         )
-        self.alarms: LazyReading[list[servers.RabbitMQAlarm]] = self._make_lazy_reading(
+        self.alarms: LazyBackgroundReading[list[servers.RabbitMQAlarm]] = self._make_lazy_reading(
             "alarms", lambda: servers.read_rabbitmq_alarms(plan)
         )
-        self.differing: LazyReading[dict[str, str]] = self._make_lazy_reading(
-            "differing", self._if_broker_reachable(lambda: servers.mismatched_queues(plan, load))
+        self.differing: LazyBackgroundReading[dict[str, str]] = self._make_lazy_reading(
+            "differing",
+            self._skip_if_broker_unreachable(
+                lambda: servers.find_queues_with_mismatched_arguments(plan, load)
+            ),
         )
-        self.expiries: LazyReading[list[servers.QueueExpiryPolicy]] = self._make_lazy_reading(
+        self.expiries: LazyBackgroundReading[list[servers.QueueExpiryPolicy]] = self._make_lazy_reading(
             "expiries", lambda: servers.read_queue_expiry_policies(plan)
         )
-        self.permissions: LazyReading[list[str]] = self._make_lazy_reading(
-            "permissions", self._if_broker_reachable(lambda: servers.forbidden_delay_queue_names(plan))
+        self.permissions: LazyBackgroundReading[list[str]] = self._make_lazy_reading(
+            "permissions", self._skip_if_broker_unreachable(lambda: servers.forbidden_delay_queue_names(plan))
         )
-        self.registered: LazyReading[dict[str, set[str]]] = self._make_lazy_reading(
+        self.registered: LazyBackgroundReading[dict[str, set[str]]] = self._make_lazy_reading(
             "registered", lambda: servers.registered_tasks_by_worker(load(), self.live_worker_names())
         )
-        self.cluster: LazyReading[list[ClusterNode]] = self._make_lazy_reading(
-            "cluster", self._if_broker_reachable(self._read_cluster_nodes)
+        self.cluster: LazyBackgroundReading[list[ClusterNode]] = self._make_lazy_reading(
+            "cluster", self._skip_if_broker_unreachable(self._read_cluster_nodes)
         )
-        self.stalls: LazyReading[list[stalls.StalledQueue]] = LazyReading(
+        self.stalls: LazyBackgroundReading[list[stalls.StalledQueue]] = LazyBackgroundReading(
             "stalls", self._find_stalled_queues, 2 * within_s
         )
-        self.blocked: LazyReading[PendingCounts] = self._make_lazy_reading(
+        self.blocked: LazyBackgroundReading[PendingCounts] = self._make_lazy_reading(
             "blocked", self._count_blocked_tasks
         )
-        self.staged: LazyReading[PendingCounts] = self._make_lazy_reading(
+        self.staged: LazyBackgroundReading[PendingCounts] = self._make_lazy_reading(
             "staged", lambda: self._count_pending_tasks("staged")
         )
-        self.unplanned: LazyReading[dict[str, list[str]]] = self._make_lazy_reading(
+        self.unplanned: LazyBackgroundReading[dict[str, list[str]]] = self._make_lazy_reading(
             "unplanned", self._tasks_sent_without_plan
         )
-        self.app: LazyReading[Celery] = self._make_lazy_reading("app", load)
-        self.results: LazyReading[None] = self._make_lazy_reading("results", self._check_result_backend)
-        self.coordination: LazyReading[LeaseTerm | None] = self._make_lazy_reading(
+        self.app: LazyBackgroundReading[Celery] = self._make_lazy_reading("app", load)
+        self.results: LazyBackgroundReading[None] = self._make_lazy_reading(
+            "results", self._check_result_backend
+        )
+        self.coordination: LazyBackgroundReading[LeaseTerm | None] = self._make_lazy_reading(
             "coordination", self._read_beat_lease
         )
-        self.letters: LazyReading[list[LetterCount]] = self._make_lazy_reading(
+        self.letters: LazyBackgroundReading[list[LetterCount]] = self._make_lazy_reading(
             "letters", self._count_unresolved_letters
         )
-        self.lost_chords: LazyReading[list[chords.LostChord]] = self._make_lazy_reading(
-            "lost_chords", self._if_broker_reachable(self._find_chords_with_lost_tasks)
+        self.lost_chords: LazyBackgroundReading[list[chords.LostChord]] = self._make_lazy_reading(
+            "lost_chords", self._skip_if_broker_unreachable(self._find_chords_with_lost_tasks)
         )
-        self.declared: LazyReading[list[DeclaredSchedule]] = self._make_lazy_reading(
+        self.declared: LazyBackgroundReading[list[DeclaredSchedule]] = self._make_lazy_reading(
             "declared", lambda: read_enabled_schedules(load())
         )
-        self.schedules: LazyReading[list[ScheduleReport]] = self._make_lazy_reading(
+        self.schedules: LazyBackgroundReading[list[ScheduleReport]] = self._make_lazy_reading(
             "schedules", self._read_schedules
         )
-        self.breakers: LazyReading[list[breakers.BreakerReport]] = self._make_lazy_reading(
-            "breakers", self._read_breakers
+        self.breakers: LazyBackgroundReading[list[breakers.BreakerReport]] = self._make_lazy_reading(
+            "breakers", self._read_breaker_reports
         )
-        self.spool: LazyReading[spool.SpoolReport | None] = self._make_lazy_reading("spool", self._read_spool)
-        self.outbox: LazyReading[outbox.OutboxReport | None] = self._make_lazy_reading(
-            "outbox", lambda: outbox.outbox_report(plan, load)
+        self.spool: LazyBackgroundReading[spool.SpoolReport | None] = self._make_lazy_reading(
+            "spool", self._read_spool_report
         )
-        self.clocks: LazyReading[list[servers.ClockSkew]] = self._make_lazy_reading(
+        self.outbox: LazyBackgroundReading[outbox.OutboxReport | None] = self._make_lazy_reading(
+            "outbox", lambda: outbox.read_outbox_report(plan, load)
+        )
+        self.clocks: LazyBackgroundReading[list[servers.ClockSkew]] = self._make_lazy_reading(
             "clocks", lambda: servers.measure_clock_skews(plan)
         )
-        self.up: LazyReading[processes.SupervisorState | None] = self._make_lazy_reading(
+        self.up: LazyBackgroundReading[processes.SupervisorState | None] = self._make_lazy_reading(
             "up", lambda: processes.read_supervisor_state(plan)
         )
-        self.pulses: LazyReading[list[heartbeats.Heartbeat]] = self._make_lazy_reading(
+        self.pulses: LazyBackgroundReading[list[heartbeats.Heartbeat]] = self._make_lazy_reading(
             "pulses", lambda: heartbeats.read_all(str(heartbeats_folder(plan)))
         )
-        self.disks: LazyReading[list[host.DiskStatus]] = self._make_lazy_reading(
-            "disks", lambda: host.check_disks(plan)
+        self.disks: LazyBackgroundReading[list[host.DiskStatus]] = self._make_lazy_reading(
+            "disks", lambda: host.read_disk_statuses(plan)
         )
-        self.beats: LazyReading[list[host.BeatProcess]] = self._make_lazy_reading(
+        self.beats: LazyBackgroundReading[list[host.BeatProcess]] = self._make_lazy_reading(
             "beats", lambda: host.find_beat_processes(plan)
         )
-        self.memory: LazyReading[list[host.WorkerMemory]] = self._make_lazy_reading(
-            "memory", lambda: host.measure_memory(self.pulses.result())
+        self.memory: LazyBackgroundReading[list[host.WorkerMemory]] = self._make_lazy_reading(
+            "memory", lambda: host.measure_worker_memory(self.pulses.result())
         )
 
     def start_readings(self, names: Iterable[str]) -> None:
         """Start the named readings concurrently."""
         for name in dict.fromkeys(names):
-            look: LazyReading[Any] = getattr(self, name)
+            look: LazyBackgroundReading[Any] = getattr(self, name)
             look.start_in_background()
 
     def live_consumers(self) -> list[ConsumerState]:
         """Return the broker's live consumers, or raise `ReadingUnavailable`."""
-        return [consumer for consumer in self.holders.result() if broker.is_alive(consumer)]
+        return [consumer for consumer in self.holders.result() if broker.is_consumer_alive(consumer)]
 
     def live_worker_names(self) -> list[str]:
         """Return the names of the broker's live workers, excluding the recorder, or raise `ReadingUnavailable`."""
@@ -235,10 +242,10 @@ class SystemSnapshot:
         """Return whether any process of the plan is running, or raise `ReadingUnavailable`."""
         return self.up.result() is not None or bool(self.live_consumers())
 
-    def _make_lazy_reading(self, name: str, take: Callable[[], T]) -> LazyReading[T]:
-        return LazyReading(name, take, self._within_s)
+    def _make_lazy_reading(self, name: str, take: Callable[[], T]) -> LazyBackgroundReading[T]:
+        return LazyBackgroundReading(name, take, self._within_s)
 
-    def _if_broker_reachable(self, take: Callable[[], T]) -> Callable[[], T]:
+    def _skip_if_broker_unreachable(self, take: Callable[[], T]) -> Callable[[], T]:
         """Wrap a reading so that it is skipped if the broker is unreachable."""
 
         def read_if_reachable() -> T:
@@ -252,25 +259,25 @@ class SystemSnapshot:
         """Return the reason why the broker is unreachable, or None if it is reachable."""
         plan = self.plan
         if not capabilities_of(plan.broker).is_file:
-            return probe_broker(BrokerSettings.from_plan(plan), _CONNECTED_WITHIN_S)
+            return probe_broker(BrokerSettings.from_plan(plan), _CONNECT_TIMEOUT_S)
         try:
             # Unlike a connection, the admin does not create a missing file.
-            with broker.open_searchable_admin(plan) as view:
-                view.queues()
+            with broker.open_searchable_admin(plan) as admin:
+                admin.queues()
         except CeleriacError as error:
-            return format_error(error)
+            return first_line_of_error(error)
         return None
 
-    def _read_redis_server(self) -> ServerState | None:
+    def _read_redis_server_state(self) -> ServerState | None:
         """Return the state of the Redis server, or None if the broker is not Redis."""
-        if resolve_redis_url(self.plan.broker) is None:
+        if to_kombu_url_and_transport_if_redis(self.plan.broker) is None:
             return None
-        with broker.open_searchable_admin(self.plan) as view:
-            redis: Any = view
+        with broker.open_searchable_admin(self.plan) as admin:
+            redis: Any = admin
             state: ServerState = redis.read_server_state()
             return state
 
-    def _read_postgres(self) -> postgres.PostgresState | None:
+    def _read_postgres_server_state(self) -> postgres.PostgresState | None:
         # This can explain why the broker is unusable, so it is attempted even then.
         try:
             return postgres.read_postgres_state(self.plan)
@@ -297,10 +304,11 @@ class SystemSnapshot:
                 [queue for queue in queues if queue.name != plan.letters.queue], consumers
             )
 
-        return stalls.find_stalls(
+        return stalls.find_stalled_queues(
             build_queue_sample(self.queues.result(), self.live_consumers()),
             lambda: build_queue_sample(
-                broker.queue_reports_without_dead_letter_counts(plan, load), broker.consumers(plan, load)
+                broker.queue_reports_without_dead_letter_counts(plan, load),
+                broker.list_live_consumers(plan, load),
             ),
         )
 
@@ -309,10 +317,10 @@ class SystemSnapshot:
             return pending.count([state])
 
     def _count_blocked_tasks(self) -> PendingCounts:
-        census = self._count_pending_tasks("blocked")
-        if census.gaps:
-            raise census.gaps[0].error
-        return census
+        counts = self._count_pending_tasks("blocked")
+        if counts.gaps:
+            raise counts.gaps[0].error
+        return counts
 
     def _tasks_sent_without_plan(self) -> dict[str, list[str]]:
         """Return the names of the queued tasks that lack Celeriac's send time, by queue."""
@@ -348,7 +356,7 @@ class SystemSnapshot:
         """Return whether there is a result backend. A missing SQLite file is not read, which would create it."""
         url = str(app.conf.result_backend or "")
         if url.startswith("sqlite:"):
-            with engine_if_exists(url.partition("?")[0], self.plan.folder) as engine:
+            with open_engine_if_database_exists(url.partition("?")[0], self.plan.folder) as engine:
                 return engine is not None
         return bool(url) and not url.startswith("disabled")
 
@@ -356,10 +364,10 @@ class SystemSnapshot:
         """Return the chords with lost header tasks, if the broker can be searched."""
         self.results.result()
         app = self.load()
-        tells = capabilities_of(self.plan.broker).withdraws
+        is_searchable = capabilities_of(self.plan.broker).withdraws
         return (
             chords.find_chords_with_lost_tasks(self.plan, app)
-            if tells and self._has_result_backend(app)
+            if is_searchable and self._has_result_backend(app)
             else []
         )
 
@@ -367,32 +375,32 @@ class SystemSnapshot:
         if not tables_exist(self.plan.coordination, self.plan.folder):
             return None
         from celeriac.coordination import open_coordination  # noqa: PLC0415 - loads its driver
-        from celeriac.schedule.leadership import lease_name  # noqa: PLC0415
+        from celeriac.schedule.leadership import beat_lease_name  # noqa: PLC0415
 
         with closing(open_coordination(self.plan.coordination, self.plan.folder)) as store:
-            return store.current_lease(lease_name(self.plan.name))
+            return store.current_lease(beat_lease_name(self.plan.name))
 
     def _count_unresolved_letters(self) -> list[LetterCount]:
         plan = self.plan
         if not has_current_schema(plan.state, plan.folder):
             return []
         with closing(DeadLetterStore(plan.state, plan.folder)) as records:
-            return records.counts(LetterFilter(states=("waiting",)))
+            return records.grouped_counts(LetterFilter(states=("waiting",)))
 
     def _read_schedules(self) -> list[ScheduleReport]:
         if not tables_exist(self.plan.coordination, self.plan.folder):
             return []
-        with open_schedules(self.load()) as schedules:
+        with open_schedule_service(self.load()) as schedules:
             return schedules.schedule_reports()
 
-    def _read_breakers(self) -> list[breakers.BreakerReport]:
+    def _read_breaker_reports(self) -> list[breakers.BreakerReport]:
         named = any(policy.breaker for policy in self.plan.tasks.values())
         if not named or not tables_exist(self.plan.coordination, self.plan.folder):
             return []
-        return breakers.breaker_reports(self.plan)
+        return breakers.list_breaker_reports(self.plan)
 
-    def _read_spool(self) -> spool.SpoolReport | None:
+    def _read_spool_report(self) -> spool.SpoolReport | None:
         settings = self.plan.sending.spool
         if settings is None or not (self.plan.folder / settings.path).exists():
             return None
-        return spool.spool_report(self.plan)
+        return spool.read_spool_report(self.plan)

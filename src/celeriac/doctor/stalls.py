@@ -30,7 +30,7 @@ class StalledQueue(NamedTuple):
     idle_workers: list[str]
 
 
-def find_stalls(first: QueueSample, resample: Callable[[], QueueSample]) -> list[StalledQueue]:
+def find_stalled_queues(first: QueueSample, resample: Callable[[], QueueSample]) -> list[StalledQueue]:
     """Return the stalled queues. This waits and calls `resample` only if `first` shows a candidate."""
     candidates = {
         queue.name: queue
@@ -44,7 +44,7 @@ def find_stalls(first: QueueSample, resample: Callable[[], QueueSample]) -> list
     stalls = []
     for queue in second.queues:
         before = candidates.get(queue.name)
-        if before is None or not _has_old_ready_tasks(queue) or _has_progressed(before, queue):
+        if before is None or not _has_old_ready_tasks(queue) or _queue_has_progressed(before, queue):
             continue
         # A consumer compares equal only if its count of processed tasks has not changed either.
         if names := sorted(
@@ -68,7 +68,7 @@ def _idle_consumers(sample: QueueSample, queue: QueueReport) -> set[ConsumerStat
     }
 
 
-def _has_progressed(before: QueueReport, after: QueueReport) -> bool:
+def _queue_has_progressed(before: QueueReport, after: QueueReport) -> bool:
     if after.ready < before.ready:
         return True
     if before.oldest_age_s is None or after.oldest_age_s is None:

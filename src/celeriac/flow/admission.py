@@ -18,24 +18,24 @@ from typing import Any, TypeVar
 from celeriac import wire
 from celeriac.errors import CeleriacError, CoordinationError, QueueFull
 from celeriac.events import emit
-from celeriac.flow.claims import NewCallDecision
+from celeriac.flow.claims import DuplicateCallDecision
 from celeriac.flow.context import FlowContext
-from celeriac.flow.deadline import StoreDeadline
-from celeriac.flow.declarations import is_any_worker_sweeping_store
 from celeriac.flow.dependencies import TaskDependencyTracker
-from celeriac.flow.dispatcher import PermitDispatcher, RoutingDecision
+from celeriac.flow.dispatcher import PermitDispatcher, ReadyAndBlockedMessages
+from celeriac.flow.key_names import REASONS
 from celeriac.flow.messages import (
     CALL_HEADERS,
     Headers,
-    default_permit_ticket,
-    epoch_seconds,
-    has_inherited_headers,
+    has_flow_headers_of_another_task,
     limits_reserved_by_message,
-    with_handoff_key,
+    permit_ticket_of_task_id,
+    time_header_to_epoch_seconds,
+    with_deduplication_key,
 )
-from celeriac.flow.names import REASONS
-from celeriac.flow.rules import LimitRules
-from celeriac.flow.unique import UniqueTasks
+from celeriac.flow.rules import TaskLimitResolver
+from celeriac.flow.store_timeout import StoreTimeoutRunner
+from celeriac.flow.unique import UniqueTaskCoordinator
+from celeriac.flow.worker_limits import is_any_worker_sweeping_store
 from celeriac.publish.batching import EncodedMessage
 from celeriac.publish.errors import PartlySent
 from celeriac.publish.publisher import BrokerSendAttempt, CallMerged
@@ -59,12 +59,12 @@ class _SendProgress:
         self._in_doubt: list[str] = []
         self._unconfirmed: list[EncodedMessage] = []
 
-    def mark_accepted(self, messages: Sequence[EncodedMessage]) -> None:
+    def mark_messages_accepted(self, messages: Sequence[EncodedMessage]) -> None:
         """Note that messages were published, parked or spooled."""
         self.accepted += _task_ids(messages)
         self._unconfirmed += messages
 
-    def pop_newly_accepted(self) -> list[EncodedMessage]:
+    def pop_newly_accepted_messages(self) -> list[EncodedMessage]:
         """Return the messages that have been accepted since the last call."""
         messages, self._unconfirmed = self._unconfirmed, []
         return messages
@@ -75,7 +75,7 @@ class _SendProgress:
             self._delivery.publish(messages, in_doubt=in_doubt)
         except PartlySent as error:
             sent = set(error.sent)
-            self.mark_accepted([message for message in messages if message.task_id in sent])
+            self.mark_messages_accepted([message for message in messages if message.task_id in sent])
             self._in_doubt += [*error.in_doubt, *(error.unsent if in_doubt else ())]
             raise
         except Exception as error:
@@ -83,14 +83,14 @@ class _SendProgress:
             if in_doubt or (self.accepted and not sent_nothing):
                 self._in_doubt += _task_ids(messages)
             raise
-        self.mark_accepted(messages)
+        self.mark_messages_accepted(messages)
 
     def handle_full_queue(
         self, error: QueueFull, messages: Sequence[EncodedMessage]
     ) -> Sequence[EncodedMessage]:
         """See `BrokerSendAttempt.handle_full_queue`."""
         remaining = self._delivery.handle_full_queue(error, messages)
-        self.mark_accepted([message for message in messages if message.queue == error.queue])
+        self.mark_messages_accepted([message for message in messages if message.queue == error.queue])
         return remaining
 
     def unsent_messages(self, messages: Sequence[EncodedMessage]) -> list[EncodedMessage]:
@@ -131,10 +131,10 @@ class FlowAdmission:
     def __init__(
         self,
         context: FlowContext,
-        rules: LimitRules,
+        rules: TaskLimitResolver,
         dispatcher: PermitDispatcher,
         dependencies: TaskDependencyTracker,
-        unique: UniqueTasks,
+        unique: UniqueTaskCoordinator,
     ) -> None:
         self._context = context
         self._rules = rules
@@ -142,25 +142,27 @@ class FlowAdmission:
         self._dependencies = dependencies
         self._unique = unique
         self._deadline_s = context.plan.sending.deadline.total_seconds()
-        self._last_place = 0
+        self._last_position_us = 0
         queues = context.plan.queues.items()
         self.bounded_queues = frozenset(name for name, queue in queues if queue.max_length is not None)
         self._queues_with_blocked: set[str] = set()
         self._next_blocked_check = 0.0
 
-    def add_headers_and_claim(
+    def add_flow_headers_and_claim_uniqueness(
         self, headers: dict[str, Any], properties: dict[str, Any], unsent: Callable[[str], bool] | None
     ) -> tuple[dict[str, Any] | None, CallMerged | None]:
-        """Complete a call's identity and request its claim. See `celeriac.publish.publisher.Admission`."""
-        if has_inherited_headers(headers):
+        """Complete a call's identity and request its claim. See `celeriac.publish.publisher.FlowAdmissionProtocol`."""
+        if has_flow_headers_of_another_task(headers):
             for name in CALL_HEADERS:
                 headers.pop(name, None)
             return headers, None
         # RabbitMQ would drop an expired message silently. A worker must see it, to release what waits for it.
         properties.pop("expiration", None)
         if wire.PLACE not in headers:
-            headers[wire.PLACE] = self._last_place = max(time.time_ns() // 1000, self._last_place + 1)
-        headers.setdefault(wire.TICKET, default_permit_ticket(headers["id"]))
+            headers[wire.PLACE] = self._last_position_us = max(
+                time.time_ns() // 1000, self._last_position_us + 1
+            )
+        headers.setdefault(wire.TICKET, permit_ticket_of_task_id(headers["id"]))
         is_new_call = wire.EQUAL in headers and wire.CLAIM not in headers and wire.EDITION not in headers
         if not is_new_call:
             return headers, None
@@ -202,12 +204,12 @@ class FlowAdmission:
             with suppress(CoordinationError):
                 self._run_with_store_deadline(release_claims_and_reservations, len(messages))
 
-    def counts_blocked_tasks(self, messages: Sequence[EncodedMessage]) -> bool:
+    def bounded_queue_has_blocked_tasks(self, messages: Sequence[EncodedMessage]) -> bool:
         """Return whether blocked tasks take up room in a queue that one of these plain messages goes to."""
         queues = {
             item.queue
             for item in messages
-            if item.queue in self.bounded_queues and _may_be_refused_when_full(item)
+            if item.queue in self.bounded_queues and _may_be_rejected_by_full_queue(item)
         }
         if queues and time.monotonic() >= self._next_blocked_check:
             try:
@@ -225,8 +227,10 @@ class FlowAdmission:
             self._next_blocked_check = time.monotonic() + pause_s
         return not queues.isdisjoint(self._queues_with_blocked)
 
-    def send(self, messages: Sequence[EncodedMessage], delivery: BrokerSendAttempt) -> None:
-        """Publish, park or hold each message. See `celeriac.publish.publisher.Admission`."""
+    def publish_or_park_messages(
+        self, messages: Sequence[EncodedMessage], delivery: BrokerSendAttempt
+    ) -> None:
+        """Publish, park or hold each message. See `celeriac.publish.publisher.FlowAdmissionProtocol`."""
         if not self._is_store_visible_to_workers([message.headers for message in messages]):
             delivery.publish(messages)
             return
@@ -234,62 +238,64 @@ class FlowAdmission:
         others = [message for message in messages if message.headers.get(wire.MERGE) != "held"]
         progress = _SendProgress(delivery)
         try:
-            routing = self._reserve_permits_and_route(self._enforce_max_length(others, progress))
+            routing = self._reserve_permits_and_route(self._enforce_queue_max_length(others, progress))
             progress.publish(routing.ready)
             self._park_blocked_messages(routing, progress)
-            self._confirm_uniqueness_claims(progress.pop_newly_accepted())
+            self._confirm_uniqueness_claims(progress.pop_newly_accepted_messages())
             self._store_duplicates_in_claims(held, progress)
         except Exception as error:
-            self._confirm_uniqueness_claims(progress.pop_newly_accepted())
+            self._confirm_uniqueness_claims(progress.pop_newly_accepted_messages())
             unsent = progress.unsent_messages(messages)
             self.release_unsent_calls([message.headers for message in unsent])
             if (partial := progress.partial_send_error(error, unsent)) is not None:
                 raise partial from error
             raise
 
-    def _reserve_permits_and_route(self, messages: Sequence[EncodedMessage]) -> RoutingDecision:
+    def _reserve_permits_and_route(self, messages: Sequence[EncodedMessage]) -> ReadyAndBlockedMessages:
         # The helper thread gets copies, because it may still be changing them after a timeout.
         copies = [message._replace(headers=dict(message.headers)) for message in messages]
 
-        def route_messages() -> RoutingDecision:
-            self._dependencies.request_predecessor_outcomes(copies)
+        def reserve_permits_in_store() -> ReadyAndBlockedMessages:
+            self._dependencies.register_awaited_tasks(copies)
             return self._dispatcher.reserve_permits_and_route(copies)
 
         try:
             routing = (
-                self._run_with_store_deadline(route_messages, len(messages))
+                self._run_with_store_deadline(reserve_permits_in_store, len(messages))
                 if messages
-                else RoutingDecision()
+                else ReadyAndBlockedMessages()
             )
         except CoordinationError as error:
-            self._report_outage(messages, error)
-            return RoutingDecision(list(messages))
+            self._log_store_outage_or_raise(messages, error)
+            return ReadyAndBlockedMessages(list(messages))
         for message, copy in zip(messages, copies, strict=True):
             message.headers.update(copy.headers)
         return routing
 
-    def _park_blocked_messages(self, routing: RoutingDecision, progress: _SendProgress) -> None:
+    def _park_blocked_messages(self, routing: ReadyAndBlockedMessages, progress: _SendProgress) -> None:
         if not routing.blocked:
             return
         messages = [message for message, _ in routing.blocked]
-        blocked = [blocked._replace(message=with_handoff_key(blocked.message)) for blocked in routing.blocked]
+        blocked = [
+            blocked._replace(message=with_deduplication_key(blocked.message)) for blocked in routing.blocked
+        ]
         is_new = not any(_is_retry_or_deferral(message.headers) for message in messages)
-        was_skipping = self._store_deadline.is_failing_fast
+        was_skipping = self._store_deadline.is_skipping_store_after_timeout
         try:
             handoffs = self._run_with_store_deadline(
                 lambda: self._dispatcher.park_blocked_messages(blocked, is_new=is_new), len(blocked)
             )
         except CoordinationError as error:
-            self._report_outage(messages, error)
-            if was_skipping or _is_out_of_memory(error):
+            self._log_store_outage_or_raise(messages, error)
+            if was_skipping or _is_store_out_of_memory(error):
                 progress.publish(messages)
             else:
                 # The store may have them after all. With the same keys, the broker accepts only one copy.
                 progress.publish([message for message, _ in blocked], in_doubt=True)
         else:
-            progress.mark_accepted(messages)
+            progress.mark_messages_accepted(messages)
             self._queues_with_blocked.update(message.queue for message in messages)
-            self._dispatcher.publish_handoffs(handoffs)
+            self._dispatcher.publish_released_tasks(handoffs)
 
     def _store_duplicates_in_claims(
         self, messages: Sequence[EncodedMessage], progress: _SendProgress
@@ -297,47 +303,49 @@ class FlowAdmission:
         for message in messages:
             copy = message._replace(headers=dict(message.headers))
             try:
-                if self._run_with_store_deadline(lambda copy=copy: self._unique.store_call_in_claim(copy)):  # type: ignore[misc]
+                if self._run_with_store_deadline(
+                    lambda copy=copy: self._unique.store_duplicate_call_in_claim(copy)  # type: ignore[misc]
+                ):
                     progress.accepted.append(message.headers["id"])
                     self._queues_with_blocked.add(message.queue)
                     continue
                 routing = self._reserve_permits_and_route([copy])
             except CoordinationError as error:
-                self._report_outage([message], error)
+                self._log_store_outage_or_raise([message], error)
                 message.headers[wire.MERGE] = "claimed"
                 progress.publish([message], in_doubt=True)
-                progress.pop_newly_accepted()
+                progress.pop_newly_accepted_messages()
             else:
                 message.headers.update(copy.headers)
                 progress.publish(routing.ready)
                 self._park_blocked_messages(routing, progress)
-                self._confirm_uniqueness_claims(progress.pop_newly_accepted())
+                self._confirm_uniqueness_claims(progress.pop_newly_accepted_messages())
 
     def _confirm_uniqueness_claims(self, messages: Sequence[EncodedMessage]) -> None:
-        def confirm_all() -> None:
+        def confirm_published_claims() -> None:
             for message in unique:
                 self._unique.confirm_published(message)
 
         unique = [message for message in messages if wire.EQUAL in message.headers]
         if unique:
             try:
-                self._run_with_store_deadline(confirm_all, len(unique))
+                self._run_with_store_deadline(confirm_published_claims, len(unique))
             except CoordinationError as error:
                 emit("flow", "limit.blind", task=unique[0].headers["task"], error=error.message)
 
-    def _enforce_max_length(
+    def _enforce_queue_max_length(
         self, messages: Sequence[EncodedMessage], progress: _SendProgress
     ) -> Sequence[EncodedMessage]:
         """Count blocked tasks against their queue's `max_length`. Return the messages that were not spooled."""
         queues = self._context.plan.queues
-        new = Counter(message.queue for message in messages if _may_be_refused_when_full(message))
-        for name, count in new.items():
+        new_counts = Counter(message.queue for message in messages if _may_be_rejected_by_full_queue(message))
+        for name, count in new_counts.items():
             max_length = queues[name].max_length if name in queues else None
             if max_length is None:
                 continue
             give_up_at = time.monotonic() + (self._deadline_s if queues[name].when_full == "block" else 0)
             while (
-                length := self._count_blocked_tasks(name)
+                length := self._count_blocked_and_ready_tasks(name)
             ) + count > max_length and time.monotonic() < give_up_at:
                 time.sleep(_FULL_POLL_S)
             if length + count > max_length:
@@ -351,8 +359,8 @@ class FlowAdmission:
                 messages = progress.handle_full_queue(full, messages)
         return messages
 
-    def _count_blocked_tasks(self, queue: str) -> int:
-        def count_in_store() -> int:
+    def _count_blocked_and_ready_tasks(self, queue: str) -> int:
+        def read_task_count() -> int:
             own = [
                 label
                 for label in self._blocked_group_labels()
@@ -363,7 +371,7 @@ class FlowAdmission:
             )
 
         try:
-            return self._run_with_store_deadline(count_in_store)
+            return self._run_with_store_deadline(read_task_count)
         except CoordinationError:
             return 0  # The broker still enforces the bound on ready tasks.
 
@@ -385,7 +393,9 @@ class FlowAdmission:
             return True
         return is_any_worker_sweeping_store(self._context)
 
-    def _report_outage(self, messages: Sequence[EncodedMessage], error: CoordinationError) -> None:
+    def _log_store_outage_or_raise(
+        self, messages: Sequence[EncodedMessage], error: CoordinationError
+    ) -> None:
         emit("flow", "limit.blind", task=messages[0].headers["task"], error=error.message)
         if any(wire.BLOCKED in message.headers and not message.headers.get("eta") for message in messages):
             # A deferred task would come straight back to the worker, which sends it with a delay instead.
@@ -396,27 +406,27 @@ class FlowAdmission:
         return self._store_deadline.run_with_timeout(operation, messages)
 
     @cached_property
-    def _store_deadline(self) -> StoreDeadline:
+    def _store_deadline(self) -> StoreTimeoutRunner:
         if self._context.store_is_sqlite_file:
             # A file does not stop responding, but a busy machine can keep it locked for seconds.
-            return StoreDeadline(self._deadline_s * 0.9, is_file=True)
-        return StoreDeadline(self._deadline_s / 2)  # The other half is the broker's.
+            return StoreTimeoutRunner(self._deadline_s * 0.9, is_file=True)
+        return StoreTimeoutRunner(self._deadline_s / 2)  # The other half is the broker's.
 
 
 def _apply_duplicate_decision(
-    decision: NewCallDecision, headers: dict[str, Any], properties: dict[str, Any]
+    decision: DuplicateCallDecision, headers: dict[str, Any], properties: dict[str, Any]
 ) -> tuple[dict[str, Any] | None, CallMerged | None]:
-    action, task_id, edition, not_after = decision
+    action, task_id, revision, not_after = decision
     if action in ("join", "drop"):
         return None, CallMerged(task_id, is_dropped=action == "drop")
     if wire.MERGE in headers:
         headers[wire.MERGE] = "held" if action == "hold" else "claimed"
-    headers[wire.EDITION] = edition
-    if epoch_seconds(headers.get("eta")) > not_after:
+    headers[wire.EDITION] = revision
+    if time_header_to_epoch_seconds(headers.get("eta")) > not_after:
         headers["eta"] = datetime.fromtimestamp(not_after, UTC).isoformat()
     if task_id == headers["id"]:
         return headers, None
-    renamed = {**headers, "id": task_id, wire.TICKET: default_permit_ticket(task_id)}
+    renamed = {**headers, "id": task_id, wire.TICKET: permit_ticket_of_task_id(task_id)}
     if headers.get("root_id") == headers["id"]:
         renamed["root_id"] = task_id
     properties["correlation_id"] = task_id
@@ -432,11 +442,11 @@ def _is_retry_or_deferral(headers: Headers) -> bool:
     return bool(headers.get("retries")) or wire.HELD in headers or wire.GENERATION in headers
 
 
-def _may_be_refused_when_full(message: EncodedMessage) -> bool:
+def _may_be_rejected_by_full_queue(message: EncodedMessage) -> bool:
     """Return whether a full queue may refuse a message."""
     is_repeated = not str(message.headers.get(wire.ONCE, wire.SEND_ONCE)).startswith(wire.SEND_ONCE)
     return message.is_task and not (is_repeated or _is_retry_or_deferral(message.headers))
 
 
-def _is_out_of_memory(error: CoordinationError) -> bool:
+def _is_store_out_of_memory(error: CoordinationError) -> bool:
     return "maxmemory" in error.message

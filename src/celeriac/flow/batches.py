@@ -21,15 +21,15 @@ from celeriac.coordination.permits import UNLIMITED, ParkedMessage, ParkedTaskTr
 from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
+from celeriac.flow.key_names import PermitQueueSpec, digest_if_too_long
 from celeriac.flow.messages import (
     CALL_HEADERS,
     decode_stored_message,
     encode_stored_message,
-    epoch_seconds,
     has_expired,
-    permit_ticket,
+    permit_ticket_from_headers,
+    time_header_to_epoch_seconds,
 )
-from celeriac.flow.names import Limit, digest_if_too_long
 from celeriac.plan import Batch, Policy
 from celeriac.publish.batching import EncodedMessage
 from celeriac.security import message_guard_of
@@ -52,7 +52,7 @@ class BatchCollector:
         self._context = context
         self._names = context.names
 
-    def batch_queue_for_message(self, policy: Policy, message: EncodedMessage) -> Limit | None:
+    def batch_queue_for_message(self, policy: Policy, message: EncodedMessage) -> PermitQueueSpec | None:
         """Return the queue in which a call waits for its batch, or None if the message is not such a call."""
         headers = message.headers
         if policy.batch is None or wire.CALLS in headers or wire.ALONE in headers:
@@ -60,9 +60,11 @@ class BatchCollector:
         task = headers["task"]
         subject = f"{task}={headers[wire.KEY]} {message.queue} {message.priority}"
         subject += self._context.application_headers.dedup_key_suffix(task, subject, headers)
-        return Limit(self._names.permit_queue_name("batch", subject), "batch", 0, task, policy.batch.wait)
+        return PermitQueueSpec(
+            self._names.permit_queue_name("batch", subject), "batch", 0, task, policy.batch.wait
+        )
 
-    def emit_full_batches(self, limit: Limit) -> list[ParkedMessage]:
+    def emit_full_batches(self, limit: PermitQueueSpec) -> list[ParkedMessage]:
         """Combine the parked calls into as many full batches as possible, and return the batches to publish."""
         batch = self._context.policy_for_task(limit.family).batch
         assert batch is not None
@@ -80,13 +82,13 @@ class BatchCollector:
         )
         if batch is None:
             # The plan has changed, so each call runs by itself.
-            return permits.release_next_tasks(limit, UNLIMITED)
+            return permits.release_next_parked_tasks(limit, UNLIMITED)
         count = max(permits.read_limit_usage([limit])[0].parked // batch.size, 1)
         return self._emit_batches(limit, batch, count, min_size=1)
 
     def shortest_batch_wait(self) -> timedelta | None:
         """Return the shortest `wait` of the imported batch tasks, or None if there are none."""
-        policies = self._context.registered_policies().values()
+        policies = self._context.registered_task_policies().values()
         return min((policy.batch.wait for policy in policies if policy.batch is not None), default=None)
 
     def _emit_batches(self, limit: str, batch: Batch, count: int, min_size: int) -> list[ParkedMessage]:
@@ -102,16 +104,18 @@ class BatchCollector:
                 task, task_id = message.headers["task"], message.headers["id"]
                 handoff = ParkedMessage(
                     self._names.permit_queue_name("sent", task),
-                    permit_ticket(message.headers),
+                    permit_ticket_from_headers(message.headers),
                     encode_stored_message(message),
                 )
-                transfer = ParkedTaskTransfer(limit, [permit_ticket(call.headers) for call in calls], handoff)
+                transfer = ParkedTaskTransfer(
+                    limit, [permit_ticket_from_headers(call.headers) for call in calls], handoff
+                )
                 if self._context.permits.transfer_parked_tasks([transfer], batch.wait) == [True]:
                     handoffs.append(handoff)
-                    self._record_batch_of_calls(message.headers.get(wire.CALLS) or (), task_id)
+                    self._store_batch_id_of_calls(message.headers.get(wire.CALLS) or (), task_id)
         return handoffs
 
-    def _record_batch_of_calls(self, call_ids: Sequence[str], batch_id: str) -> None:
+    def _store_batch_id_of_calls(self, call_ids: Sequence[str], batch_id: str) -> None:
         # Only `celeriac why` needs this.
         with suppress(CoordinationError):
             changes = [
@@ -141,7 +145,7 @@ class BatchCollector:
         if not calls:
             return
         try:
-            merged = self._build_batch(calls)
+            merged = self._build_batch_message(calls)
         except Exception as error:
             if len(calls) == 1:
                 emit("flow", "batch.apart", task_id=calls[0].headers["id"], error=str(error))
@@ -152,11 +156,11 @@ class BatchCollector:
         else:
             yield calls, merged
 
-    def _build_batch(self, calls: Sequence[EncodedMessage]) -> EncodedMessage:
+    def _build_batch_message(self, calls: Sequence[EncodedMessage]) -> EncodedMessage:
         app, batch_id = self._context.app, uuid()
         opened = [self._verify_and_decrypt(call) for call in calls]
         first, first_headers = calls[0], opened[0].headers
-        arguments = [self._decode_call_argument(call) for call in opened]
+        arguments = [self._decode_single_call_argument(call) for call in opened]
         expiries = [call.headers.get("expires") for call in calls]
         is_hidden = first_headers.get("argsrepr") == HIDDEN
         headers = {
@@ -165,7 +169,7 @@ class BatchCollector:
             "root_id": batch_id,
             "parent_id": None,
             "eta": None,
-            "expires": max(expiries, key=epoch_seconds) if all(expiries) else None,
+            "expires": max(expiries, key=time_header_to_epoch_seconds) if all(expiries) else None,
             "argsrepr": HIDDEN if is_hidden else saferepr((arguments,), _MAX_REPR_LENGTH),
             "kwargsrepr": "{}",
             "ignore_result": all(call.headers.get("ignore_result") for call in calls),
@@ -194,7 +198,7 @@ class BatchCollector:
         )
         return received if guard is None else guard.verify_and_decrypt(received)
 
-    def _decode_call_argument(self, call: ReceivedMessage) -> Any:
+    def _decode_single_call_argument(self, call: ReceivedMessage) -> Any:
         body, compression = call.body, call.headers.get("compression")
         if compression:
             body = decompress(body, compression)
@@ -210,7 +214,7 @@ def _mark_to_run_unbatched(call: EncodedMessage) -> EncodedMessage:
     return call._replace(headers={**call.headers, wire.ALONE: True})
 
 
-def batch_id_of(store: Coordination, call_id: str) -> str | None:
+def find_batch_id_of_call(store: Coordination, call_id: str) -> str | None:
     """Return the id of the batch that a call has joined, if it has."""
     found = store.load_document(_batch_lookup_key(call_id))
     return None if found is None else found.value.decode()

@@ -20,12 +20,12 @@ from celeriac.plan import Breaker
 from celeriac.stores.loops import BackgroundLoop
 
 #: If a breaker is unused for this long, its stored state expires, which closes it.
-_KEPT = timedelta(days=7)
+_STATE_TTL = timedelta(days=7)
 #: How many write conflicts with other callers are retried before the breaker counts as unavailable.
-_TRIES = 5
+_MAX_WRITE_ATTEMPTS = 5
 #: How long a task is deferred while the store is unavailable.
-_BLIND_WAIT = timedelta(seconds=5)
-_LONGEST_LOOK_S, _SHORTEST_LOOK_S = 10.0, 0.2
+_OUTAGE_WAIT = timedelta(seconds=5)
+_MAX_RECHECK_S, _MIN_RECHECK_S = 10.0, 0.2
 
 
 class AdmittedCall(NamedTuple):
@@ -61,32 +61,32 @@ class SharedBreaker:
             BreakerOpen: While the breaker is open, another call is probing, or the store is unavailable.
         """
         try:
-            for _ in range(_TRIES):
+            for _ in range(_MAX_WRITE_ATTEMPTS):
                 state, version = self._load_state()
                 if state.state == "closed":
                     return AdmittedCall(state, version)
                 if self._store.load_document(self._state_timer_key(state)) is not None:
                     raise self._breaker_open_error(state)
-                probing = state.with_new_state("probing", self._clock.wall())
+                probing = state.transitioned_to("probing", self._clock.wall())
                 probe = HalfOpenProbeLease(self._store, self._state_timer_key(probing), self._probe_lease_ttl)
-                version = self._store_state(version, probing)
+                version = self._write_state_if_unchanged(version, probing)
                 if version:
                     probe.start_renewing()
                     emit("flow", "breaker.probing", breaker=self.settings.name)
                     return AdmittedCall(probing, version, probe)
         except CoordinationError as error:
-            raise self._log_store_outage(error) from error
+            raise self._log_outage_and_build_open_error(error) from error
         raise self._breaker_open_error(state)
 
-    def record_success(self, passage: AdmittedCall) -> None:
+    def record_success(self, call: AdmittedCall) -> None:
         """Record a success. A successful probe closes the breaker."""
-        if passage.probe is not None and self._finish_probe(passage, "closed"):
+        if call.probe is not None and self._finish_probe_with_state(call, "closed"):
             emit("flow", "breaker.closed", breaker=self.settings.name)
 
     def record_failure(self, passage: AdmittedCall) -> None:
         """Record a failure. A failed probe reopens the breaker."""
         if passage.probe is not None:
-            if self._finish_probe(passage, "open"):
+            if self._finish_probe_with_state(passage, "open"):
                 self._log_breaker_opened(1)
             return
         settings = self.settings
@@ -99,22 +99,24 @@ class SharedBreaker:
             if state.turn == passage.standing.turn and self._transition_to(state, version, "open"):
                 self._log_breaker_opened(failures)
 
-    def record_inconclusive(self, passage: AdmittedCall) -> None:
+    def record_inconclusive(self, call: AdmittedCall) -> None:
         """Record a call that was neither a success nor a failure. If it was the probe, the next call probes."""
-        if passage.probe is None:
+        if call.probe is None:
             return
         with self._suppress_store_outages():
-            passage.probe.stop_renewing()
+            call.probe.stop_renewing()
             # An open state whose timer does not exist counts as cooled down.
-            self._store_state(passage.version, passage.standing.with_new_state("open", self._clock.wall()))
+            self._write_state_if_unchanged(
+                call.version, call.standing.transitioned_to("open", self._clock.wall())
+            )
 
     def read_state(self) -> BreakerState:
         """Return the breaker's state."""
         return self._load_state()[0]
 
-    def recent_failure_count(self, standing: BreakerState) -> int:
+    def recent_failure_count(self, state: BreakerState) -> int:
         """Return the number of failures within the window since the breaker entered this state."""
-        return self._store.add_to_counter(f"{self._key}:{standing.turn}", self.settings.window, 0)
+        return self._store.add_to_counter(f"{self._key}:{state.turn}", self.settings.window, 0)
 
     def reset(self) -> None:
         """Close the breaker."""
@@ -128,34 +130,36 @@ class SharedBreaker:
         # A live probe keeps renewing its lease. One that dies is replaced after this time.
         return max(self.settings.cool_down, timedelta(seconds=1))
 
-    def _finish_probe(self, passage: AdmittedCall, state: str) -> bool:
+    def _finish_probe_with_state(self, call: AdmittedCall, state: str) -> bool:
         """End a probe. Return False if it took so long that another probe has replaced it."""
-        assert passage.probe is not None
-        passage.probe.stop_renewing()
+        assert call.probe is not None
+        call.probe.stop_renewing()
         with self._suppress_store_outages():
-            return self._transition_to(passage.standing, passage.version, state)
+            return self._transition_to(call.standing, call.version, state)
         return False
 
     def _transition_to(self, current: BreakerState, version: int, state: str) -> bool:
-        after = current.with_new_state("open" if state == "open" else "closed", self._clock.wall())
+        next_state = current.transitioned_to("open" if state == "open" else "closed", self._clock.wall())
         if state == "open":
             # Write the timer first, because an open breaker without one would allow a probe immediately.
-            self._store.compare_and_swap(self._state_timer_key(after), ABSENT, b"", self.settings.cool_down)
-        return bool(self._store_state(version, after))
+            self._store.compare_and_swap(
+                self._state_timer_key(next_state), ABSENT, b"", self.settings.cool_down
+            )
+        return bool(self._write_state_if_unchanged(version, next_state))
 
     def _load_state(self) -> tuple[BreakerState, int]:
-        found = self._store.load_document(self._key)
-        if found is None:
+        document = self._store.load_document(self._key)
+        if document is None:
             return BreakerState(), ABSENT
         try:
-            return decode_state(found.value), found.version
+            return decode_breaker_state(document.value), document.version
         except msgspec.DecodeError:
             # Treat an unreadable state as closed. The next change overwrites it.
-            return BreakerState(), found.version
+            return BreakerState(), document.version
 
-    def _store_state(self, version: int, state: BreakerState) -> int:
+    def _write_state_if_unchanged(self, version: int, state: BreakerState) -> int:
         return self._store.compare_and_swap(
-            self._key, version, encode_state(state), max(_KEPT, self.settings.cool_down * 10)
+            self._key, version, encode_breaker_state(state), max(_STATE_TTL, self.settings.cool_down * 10)
         )
 
     def _state_timer_key(self, state: BreakerState) -> str:
@@ -166,9 +170,9 @@ class SharedBreaker:
         if state.state == "open":
             wait_s = max(state.since + cool_down_s - self._clock.wall(), 0.0)
         else:
-            wait_s = min(max(cool_down_s / 4, _SHORTEST_LOOK_S), _LONGEST_LOOK_S)
+            wait_s = min(max(cool_down_s / 4, _MIN_RECHECK_S), _MAX_RECHECK_S)
         # Add jitter, so that the waiting tasks do not all return at the same time.
-        wait_s = min(wait_s, cool_down_s) + min(cool_down_s / 10, _LONGEST_LOOK_S) * random()  # noqa: S311
+        wait_s = min(wait_s, cool_down_s) + min(cool_down_s / 10, _MAX_RECHECK_S) * random()  # noqa: S311
         return BreakerOpen(
             "FLOW-001",
             f'the breaker "{self.settings.name}" is {"being probed" if state.state == "probing" else "open"}: '
@@ -177,9 +181,9 @@ class SharedBreaker:
             fix="fix the service that it guards; the first call after the cool-down tests it",
         )
 
-    def _log_store_outage(self, error: CoordinationError) -> BreakerOpen:
+    def _log_outage_and_build_open_error(self, error: CoordinationError) -> BreakerOpen:
         emit("flow", "breaker.blind", breaker=self.settings.name, error=error.message)
-        wait = min(_BLIND_WAIT, self.settings.cool_down)
+        wait = min(_OUTAGE_WAIT, self.settings.cool_down)
         return BreakerOpen(
             "FLOW-002",
             f'the state of breaker "{self.settings.name}" is unknown, so it counts as open: {error.message}',
@@ -189,7 +193,7 @@ class SharedBreaker:
         )
 
     def _suppress_store_outages(self) -> suppress:
-        return _StoreOutageSuppressor(self.settings.name)
+        return _LogAndSuppressStoreErrors(self.settings.name)
 
     def _log_breaker_opened(self, failures: int) -> None:
         emit(
@@ -201,7 +205,7 @@ class SharedBreaker:
         )
 
 
-class _StoreOutageSuppressor(suppress):
+class _LogAndSuppressStoreErrors(suppress):
     """Logs a store error instead of raising it, because the guarded call already has its outcome."""
 
     def __init__(self, breaker: str) -> None:
@@ -232,17 +236,17 @@ class BreakerState(msgspec.Struct, frozen=True, kw_only=True):
     timer: str = ""
     since: float = 0.0
 
-    def with_new_state(self, state: State, now: float) -> BreakerState:
+    def transitioned_to(self, state: State, now: float) -> BreakerState:
         """Return the next state, with a new timer."""
         return BreakerState(state=state, turn=self.turn + 1, timer=uuid4().hex, since=now)
 
 
-def encode_state(state: BreakerState) -> bytes:
+def encode_breaker_state(state: BreakerState) -> bytes:
     """Serialize a breaker's state as JSON."""
     return msgspec.json.encode(state)
 
 
-def decode_state(value: bytes) -> BreakerState:
+def decode_breaker_state(value: bytes) -> BreakerState:
     """Deserialize a breaker's state. Raises `msgspec.DecodeError`."""
     return msgspec.json.decode(value, type=BreakerState)
 
@@ -257,7 +261,7 @@ class HalfOpenProbeLease:
         self._ttl = ttl
         self._version = store.compare_and_swap(timer, ABSENT, b"", ttl)
         interval_s = ttl.total_seconds() / 3
-        self._loop = BackgroundLoop("breaker-probe", self._renew, interval_s, first_delay_s=interval_s)
+        self._loop = BackgroundLoop("breaker-probe", self._renew_lease, interval_s, first_delay_s=interval_s)
 
     def start_renewing(self) -> None:
         """Start renewing the lease in a background thread."""
@@ -267,7 +271,7 @@ class HalfOpenProbeLease:
         """Stop renewing the lease, so that it expires."""
         self._loop.stop()
 
-    def _renew(self) -> None:
+    def _renew_lease(self) -> None:
         self._version = self._store.compare_and_swap(self._timer, self._version, b"", self._ttl)
         if not self._version:
             # It expired while this process was stalled. Another call may probe, and this one no longer counts.
@@ -281,10 +285,10 @@ def import_failure_classes(names: tuple[str, ...]) -> tuple[type[BaseException],
     Raises:
         FlowError: If a name cannot be imported or is not an exception class.
     """
-    return tuple(_import_exception(name) for name in names)
+    return tuple(_import_exception_class(name) for name in names)
 
 
-def _import_exception(name: str) -> type[BaseException]:
+def _import_exception_class(name: str) -> type[BaseException]:
     try:
         found = symbol_by_name(name)
     except (ImportError, AttributeError, ValueError) as error:

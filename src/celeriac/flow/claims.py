@@ -22,19 +22,19 @@ from msgspec.structs import replace
 from celeriac.clock import SYSTEM, Clock
 from celeriac.coordination import ABSENT, Coordination
 from celeriac.errors import CoordinationUnavailable
-from celeriac.flow.names import digest_if_too_long
+from celeriac.flow.key_names import digest_if_too_long
 
 T = TypeVar("T")
 Ending = Literal["succeeded", "failed", "revoked"]
 
 _MAX_ATTEMPTS = 500
 _POLL_S = 0.02
-_DELETE = timedelta(milliseconds=1)
+_DELETION_TTL = timedelta(milliseconds=1)
 #: How long an outdated message is recognized after it was due.
 _HISTORY_TTL = timedelta(days=1)
 
 
-class DuplicateRule(NamedTuple):
+class DuplicateCallRule(NamedTuple):
     """How a policy treats duplicate calls.
 
     Attributes:
@@ -108,7 +108,7 @@ class UniquenessClaim(msgspec.Struct, frozen=True, omit_defaults=True):
         return max(*known, self.held.get(task_id, DeferredDuplicateCall(-1, b"")).edition) + 1
 
 
-class NewCall(NamedTuple):
+class NewUniqueCall(NamedTuple):
     """A new call of a unique or debounced task.
 
     Attributes:
@@ -123,7 +123,7 @@ class NewCall(NamedTuple):
     due: float = 0.0
 
 
-class NewCallDecision(NamedTuple):
+class DuplicateCallDecision(NamedTuple):
     """What the sender must do with a new call of a unique or debounced task.
 
     Attributes:
@@ -138,7 +138,7 @@ class NewCallDecision(NamedTuple):
     not_after: float = float("inf")
 
 
-class RunDecision(NamedTuple):
+class ShouldRunDecision(NamedTuple):
     """Whether a delivered message may run, and the stored duplicate (if any) that must be published first."""
 
     runs: bool
@@ -146,7 +146,7 @@ class RunDecision(NamedTuple):
     is_holder: bool = False
 
 
-class PublishedMessage(NamedTuple):
+class PublishedMessageInfo(NamedTuple):
     """A message that has been published or parked."""
 
     task_id: str
@@ -161,7 +161,7 @@ _encode = msgspec.msgpack.Encoder().encode
 decode_claim = msgspec.msgpack.Decoder(UniquenessClaim).decode
 
 
-def claim_key(name: str) -> str:
+def claim_document_key(name: str) -> str:
     """Return the key of a claim's document."""
     return f"claim:{name}"
 
@@ -176,14 +176,14 @@ class UniquenessClaimStore:
     def request_claim(
         self,
         name: str,
-        rule: DuplicateRule,
-        call: NewCall,
+        rule: DuplicateCallRule,
+        call: NewUniqueCall,
         *,
         has_ended: Callable[[UniquenessClaim], bool],
         may_be_lost: Callable[[UniquenessClaim], bool],
         is_own: Callable[[UniquenessClaim], bool] = lambda claim: False,
         timeout_s: float,
-    ) -> NewCallDecision:
+    ) -> DuplicateCallDecision:
         """Claim a name for a call, or decide what else to do with the call.
 
         Args:
@@ -193,42 +193,42 @@ class UniquenessClaimStore:
             timeout_s: How long to wait for another sender to publish. A call must not join a task that is never sent.
         """
         now = self._clock.wall()
-        fresh = UniquenessClaim(
+        new_claim = UniquenessClaim(
             call.task_id, is_exclusive=call.is_exclusive, since=now, newest_at=now, due=now
         )
         awaited, give_up_at = None, 0.0
 
         def compute_claim_update(  # noqa: PLR0911
             claim: UniquenessClaim | None,
-        ) -> tuple[UniquenessClaim | None, NewCallDecision]:
-            if claim is None or (not call.is_exclusive and _has_released_unique_key(claim, rule)):
-                return fresh, NewCallDecision("send", call.task_id)
+        ) -> tuple[UniquenessClaim | None, DuplicateCallDecision]:
+            if claim is None or (not call.is_exclusive and _has_claim_ended_at_task_start(claim, rule)):
+                return new_claim, DuplicateCallDecision("send", call.task_id)
             if call.is_exclusive:
-                return claim, NewCallDecision("send", call.task_id)
+                return claim, DuplicateCallDecision("send", call.task_id)
             if claim.ends_at or is_own(claim):
                 return _resolve_duplicate_call(claim, rule, call, now)
             is_accepted = claim.is_sent or bool(claim.to_send)
             if not is_accepted and (
                 awaited != (claim.task_id, claim.issued) or time.monotonic() < give_up_at
             ):
-                return claim, NewCallDecision("wait", claim.task_id, claim.issued)
+                return claim, DuplicateCallDecision("wait", claim.task_id, claim.issued)
             is_over = claim.is_sent and has_ended(claim)
             if is_accepted and not is_over and not may_be_lost(claim):
                 return _resolve_duplicate_call(claim, rule, call, now)
             if claim.next_id in claim.held or (is_over and claim.held):
-                return claim, NewCallDecision("recover", claim.task_id)
+                return claim, DuplicateCallDecision("recover", claim.task_id)
             if is_over or claim.is_exclusive:
-                return fresh, NewCallDecision("send", call.task_id)
-            return _republish_call_as_new_revision(replace(claim, due=now, has_begun=False))
+                return new_claim, DuplicateCallDecision("send", call.task_id)
+            return _issue_new_revision(replace(claim, due=now, has_begun=False))
 
-        while (decision := self._update_claim(name, compute_claim_update)).action == "wait":
+        while (decision := self._update_claim_atomically(name, compute_claim_update)).action == "wait":
             if awaited != decision[1:3]:
                 awaited, give_up_at = decision[1:3], time.monotonic() + timeout_s
             time.sleep(_POLL_S)
         return decision
 
-    def store_newest_message(
-        self, name: str, rule: DuplicateRule, task_id: str, encode: Callable[[int], bytes]
+    def store_newest_duplicate_message(
+        self, name: str, rule: DuplicateCallRule, task_id: str, encode: Callable[[int], bytes]
     ) -> tuple[int | None, bool]:
         """Store the newest message of a task.
 
@@ -245,23 +245,25 @@ class UniquenessClaimStore:
             claim: UniquenessClaim | None,
         ) -> tuple[UniquenessClaim | None, tuple[int | None, bool]]:
             is_known = claim is not None and (claim.task_id == task_id or task_id in claim.held)
-            edition = (
+            revision = (
                 claim.next_revision(task_id)
                 if claim and is_known
-                else self._revision_after_claim_end(task_id)
+                else self._next_revision_without_claim(task_id)
             )
-            if claim is None or claim.ends_at or _has_released_unique_key(claim, rule):
-                fresh = UniquenessClaim(task_id, edition, since=now, newest_at=now, due=now, ran_before=True)
-                return fresh, (edition, False)
+            if claim is None or claim.ends_at or _has_claim_ended_at_task_start(claim, rule):
+                new_claim = UniquenessClaim(
+                    task_id, revision, since=now, newest_at=now, due=now, ran_before=True
+                )
+                return new_claim, (revision, False)
             if rule.ends_at_start and claim.task_id != task_id and not claim.is_exclusive:
                 # Its task has started, and nothing would send a message after the claim's current one.
-                return claim, (edition, False)
-            held = {**claim.held, task_id: DeferredDuplicateCall(edition, encode(edition))}
+                return claim, (revision, False)
+            held = {**claim.held, task_id: DeferredDuplicateCall(revision, encode(revision))}
             return replace(claim, held=held, newest_at=now), (None, not is_known)
 
-        return self._update_claim(name, compute_claim_update)
+        return self._update_claim_atomically(name, compute_claim_update)
 
-    def confirm_published(self, name: str, published: PublishedMessage) -> None:
+    def confirm_published(self, name: str, published: PublishedMessageInfo) -> None:
         """Record that a message has been accepted. This also applies to retries."""
 
         def compute_claim_update(claim: UniquenessClaim | None) -> tuple[UniquenessClaim | None, None]:
@@ -276,7 +278,7 @@ class UniquenessClaimStore:
                 has_countdown=published.has_countdown,
             ), None
 
-        self._update_claim(name, compute_claim_update)
+        self._update_claim_atomically(name, compute_claim_update)
 
     def remove_unsent_claim(self, name: str, task_id: str) -> None:
         """Remove the claim of a call that could not be sent, unless another call now relies on it."""
@@ -286,55 +288,59 @@ class UniquenessClaimStore:
                 return claim, None
             return (claim if claim.is_sent or claim.issued or claim.to_send or claim.held else None), None
 
-        self._update_claim(name, compute_claim_update)
+        self._update_claim_atomically(name, compute_claim_update)
 
-    def claim_for_replay(self, name: str, task_id: str, edition: int, queue: str) -> None:
+    def claim_for_replayed_task(self, name: str, task_id: str, edition: int, queue: str) -> None:
         """Claim a name for a replayed task, unless another task has it."""
         now = self._clock.wall()
         replayed = UniquenessClaim(
             task_id, edition, is_sent=True, since=now, newest_at=now, due=now, queue=queue, ran_before=True
         )
-        self._update_claim(
+        self._update_claim_atomically(
             name, lambda claim: (claim if claim and claim.task_id != task_id else replayed, None)
         )
 
-    def decide_run(
-        self, name: str, rule: DuplicateRule, task_id: str, edition: int | None, *, starts: bool = True
-    ) -> RunDecision:
+    def decide_whether_message_runs(
+        self, name: str, rule: DuplicateCallRule, task_id: str, revision: int | None, *, starts: bool = True
+    ) -> ShouldRunDecision:
         """Decide whether a delivered message runs.
 
         Args:
-            edition: None for an exclusive call, which is never outdated.
+            revision: None for an exclusive call, which is never outdated.
             starts: False only checks for a newer message, before the task has acquired its permits.
         """
         now = self._clock.wall()
 
-        def compute_claim_update(claim: UniquenessClaim | None) -> tuple[UniquenessClaim | None, RunDecision]:  # noqa: PLR0911
-            if claim is None or claim.task_id != task_id or (edition is None and not claim.is_exclusive):
-                is_outdated = edition is not None and edition < self.oldest_runnable_revision(task_id)
-                return claim, RunDecision(not is_outdated, claim.to_send if claim else b"")
-            if edition is not None and edition < claim.edition:
-                return claim, RunDecision(False, claim.to_send)
-            claim = _claim_with_current_revision(claim, edition or 0)
+        def compute_claim_update(  # noqa: PLR0911
+            claim: UniquenessClaim | None,
+        ) -> tuple[UniquenessClaim | None, ShouldRunDecision]:
+            if claim is None or claim.task_id != task_id or (revision is None and not claim.is_exclusive):
+                is_outdated = revision is not None and revision < self.oldest_runnable_revision(task_id)
+                return claim, ShouldRunDecision(not is_outdated, claim.to_send if claim else b"")
+            if revision is not None and revision < claim.edition:
+                return claim, ShouldRunDecision(False, claim.to_send)
+            claim = _claim_with_current_revision(claim, revision or 0)
             if task_id in claim.held and not claim.has_begun:
                 # The newer message goes through the queue, so that its retries and dead letter have its arguments.
                 # Once it is due it accepts no further ones, or a stream of calls would put it off for ever.
                 due = min(claim.newest_at + rule.quiet_s, claim.since + rule.at_most_s)
                 promoted = replace(_make_stored_duplicate_current(claim, task_id, due), has_begun=now >= due)
-                return promoted, RunDecision(False, promoted.to_send)
+                return promoted, ShouldRunDecision(False, promoted.to_send)
             if not starts:
-                return claim, RunDecision(True, is_holder=True)
+                return claim, ShouldRunDecision(True, is_holder=True)
             if rule.ends_at_start:
                 self._supersede_older_claim_revisions(claim)
                 if claim.next_id in claim.held:
                     promoted = _make_stored_duplicate_current(claim, claim.next_id, now)
-                    return promoted, RunDecision(True, promoted.to_send, is_holder=True)
-                return None, RunDecision(True, is_holder=True)
-            return replace(claim, has_begun=rule.on_conflict == "replace"), RunDecision(True, is_holder=True)
+                    return promoted, ShouldRunDecision(True, promoted.to_send, is_holder=True)
+                return None, ShouldRunDecision(True, is_holder=True)
+            return replace(claim, has_begun=rule.on_conflict == "replace"), ShouldRunDecision(
+                True, is_holder=True
+            )
 
-        return self._update_claim(name, compute_claim_update)
+        return self._update_claim_atomically(name, compute_claim_update)
 
-    def end_claim(self, name: str, rule: DuplicateRule, task_id: str, ending: Ending) -> bytes:
+    def end_claim(self, name: str, rule: DuplicateCallRule, task_id: str, ending: Ending) -> bytes:
         """End the claim of a finished task. Return the held message that must be published now, if there is one."""
         now = self._clock.wall()
 
@@ -349,9 +355,9 @@ class UniquenessClaimStore:
             ends_at = claim.since + rule.lasts_s
             return (replace(claim, ends_at=ends_at) if ending == "succeeded" and ends_at > now else None), b""
 
-        return self._update_claim(name, compute_claim_update)
+        return self._update_claim_atomically(name, compute_claim_update)
 
-    def withdraw_held_call(self, name: str, task_id: str) -> bytes | None:
+    def remove_waiting_duplicate(self, name: str, task_id: str) -> bytes | None:
         """Remove the task that is to run next, and return its message. Return None if it is not held."""
 
         def compute_claim_update(
@@ -363,7 +369,7 @@ class UniquenessClaimStore:
             next_id = "" if claim.next_id == task_id else claim.next_id
             return replace(claim, held=others, next_id=next_id), claim.held[task_id].message
 
-        return self._update_claim(name, compute_claim_update)
+        return self._update_claim_atomically(name, compute_claim_update)
 
     def has_newer_message(self, name: str, task_id: str, edition: int) -> bool:
         """Return whether a newer message of the same task exists."""
@@ -374,8 +380,8 @@ class UniquenessClaimStore:
 
     def load_claim(self, name: str) -> UniquenessClaim | None:
         """Return a claim, if it exists."""
-        found = self._store().load_document(claim_key(name))
-        return decode_claim(found.value) if found is not None and found.value else None
+        document = self._store().load_document(claim_document_key(name))
+        return decode_claim(document.value) if document is not None and document.value else None
 
     def import_claim(self, name: str, claim: UniquenessClaim) -> bool:
         """Store a claim from another store. Return False if a different task holds the name here."""
@@ -383,37 +389,44 @@ class UniquenessClaimStore:
         def compute_claim_update(existing: UniquenessClaim | None) -> tuple[UniquenessClaim | None, bool]:
             return existing or claim, existing is None or existing.task_id == claim.task_id
 
-        return self._update_claim(name, compute_claim_update)
+        return self._update_claim_atomically(name, compute_claim_update)
 
     def delete_exported_claim(self, name: str, claim: UniquenessClaim) -> bool:
         """Remove a claim that has moved to another store. Return False if it has changed in the meantime."""
-        return self._update_claim(
+        return self._update_claim_atomically(
             name, lambda existing: (None, True) if existing == claim else (existing, False)
         )
 
-    def supersede_older_revisions(self, task_id: str, edition: int, latest_due: float) -> None:
+    def supersede_older_revisions(self, task_id: str, revision: int, latest_due: float) -> None:
         """Keep the older revisions of a task from running once it has no claim."""
         ttl = _HISTORY_TTL + timedelta(seconds=max(latest_due - self._clock.wall(), 0))
-        key, store = _revision_key(task_id), self._store()
-        found = store.load_document(key)
-        store.compare_and_swap(key, ABSENT if found is None else found.version, str(edition).encode(), ttl)
+        key, store = _oldest_revision_key(task_id), self._store()
+        document = store.load_document(key)
+        store.compare_and_swap(
+            key, ABSENT if document is None else document.version, str(revision).encode(), ttl
+        )
 
-    def record_started_call(self, name: str, task_id: str, place: int, *, is_holder: bool) -> str | None:
+    def record_newest_started_call(
+        self, name: str, task_id: str, place: int, *, is_holder: bool
+    ) -> str | None:
         """Record the newest call that has started. If a newer one already has, return its id instead.
 
         Between two holders of the claim, the later holder is the newer call, whatever the senders' clocks say.
         """
         key, store = f"newest:{name}", self._store()
         while True:
-            found = store.load_document(key)
+            document = store.load_document(key)
             newest_place, newest_id, was_holder = (
-                msgspec.json.decode(found.value) if found else (0, "", False)
+                msgspec.json.decode(document.value) if document else (0, "", False)
             )
             if newest_place > place and newest_id != task_id and not (is_holder and was_holder):
                 return str(newest_id)
             is_holder = is_holder or (newest_id == task_id and was_holder)
             value = msgspec.json.encode([max(place, newest_place), task_id, is_holder])
-            if store.compare_and_swap(key, found.version if found else ABSENT, value, _HISTORY_TTL) != ABSENT:
+            if (
+                store.compare_and_swap(key, document.version if document else ABSENT, value, _HISTORY_TTL)
+                != ABSENT
+            ):
                 return None
 
     def _supersede_older_claim_revisions(self, claim: UniquenessClaim) -> None:
@@ -422,32 +435,35 @@ class UniquenessClaimStore:
 
     def oldest_runnable_revision(self, task_id: str) -> int:
         """Return the oldest revision that may run once a task has no claim."""
-        found = self._store().load_document(_revision_key(task_id))
-        return 0 if found is None else int(found.value)
+        document = self._store().load_document(_oldest_revision_key(task_id))
+        return 0 if document is None else int(document.value)
 
-    def _revision_after_claim_end(self, task_id: str) -> int:
+    def _next_revision_without_claim(self, task_id: str) -> int:
         last = self.oldest_runnable_revision(task_id)
         return last and last + 1
 
-    def _update_claim(
+    def _update_claim_atomically(
         self,
         name: str,
         compute_claim_update: Callable[[UniquenessClaim | None], tuple[UniquenessClaim | None, T]],
     ) -> T:
-        store, key = self._store(), claim_key(name)
+        store, key = self._store(), claim_document_key(name)
         for attempt in range(_MAX_ATTEMPTS):
-            found = store.load_document(key)
-            claim = decode_claim(found.value) if found is not None and found.value else None
-            wanted, answer = compute_claim_update(claim)
-            if wanted == claim:
-                return answer
-            ttl: timedelta | None = _DELETE
-            if wanted is not None:
-                remaining = timedelta(seconds=wanted.ends_at - self._clock.wall())
-                ttl = max(remaining, _DELETE) if wanted.ends_at else None
-            value = b"" if wanted is None else _encode(wanted)
-            if store.compare_and_swap(key, ABSENT if found is None else found.version, value, ttl) != ABSENT:
-                return answer
+            document = store.load_document(key)
+            claim = decode_claim(document.value) if document is not None and document.value else None
+            updated, result = compute_claim_update(claim)
+            if updated == claim:
+                return result
+            ttl: timedelta | None = _DELETION_TTL
+            if updated is not None:
+                remaining = timedelta(seconds=updated.ends_at - self._clock.wall())
+                ttl = max(remaining, _DELETION_TTL) if updated.ends_at else None
+            value = b"" if updated is None else _encode(updated)
+            if (
+                store.compare_and_swap(key, ABSENT if document is None else document.version, value, ttl)
+                != ABSENT
+            ):
+                return result
             if attempt:
                 time.sleep(_POLL_S * random())  # noqa: S311 - jitter
         raise CoordinationUnavailable(
@@ -455,48 +471,48 @@ class UniquenessClaimStore:
         )
 
 
-def _revision_key(task_id: str) -> str:
+def _oldest_revision_key(task_id: str) -> str:
     return f"edition:{digest_if_too_long(task_id)}"
 
 
-def _has_released_unique_key(claim: UniquenessClaim, rule: DuplicateRule) -> bool:
+def _has_claim_ended_at_task_start(claim: UniquenessClaim, rule: DuplicateCallRule) -> bool:
     """Return whether a claim that ends at the start of its task has already published its final message."""
     return rule.ends_at_start and claim.has_begun and claim.is_sent and not claim.held
 
 
 def _resolve_duplicate_call(
-    claim: UniquenessClaim, rule: DuplicateRule, call: NewCall, now: float
-) -> tuple[UniquenessClaim, NewCallDecision]:
+    claim: UniquenessClaim, rule: DuplicateCallRule, call: NewUniqueCall, now: float
+) -> tuple[UniquenessClaim, DuplicateCallDecision]:
     # A task that sends its own next run must not join itself.
     is_from_holder = call.parent_id == claim.task_id and not claim.ends_at
     if rule.on_conflict in ("join", "drop") and not is_from_holder:
-        return claim, NewCallDecision(
+        return claim, DuplicateCallDecision(
             rule.on_conflict, claim.task_id if rule.on_conflict == "join" else call.task_id
         )
     if rule.on_conflict == "replace" and not (claim.has_begun or claim.is_exclusive or claim.ends_at):
         if claim.has_countdown and not rule.quiet_s and max(call.due, now) < claim.due:
-            return _republish_call_as_new_revision(claim)
-        edition = claim.next_revision(claim.task_id)
-        return claim, NewCallDecision("hold", claim.task_id, edition, claim.since + rule.at_most_s)
+            return _issue_new_revision(claim)
+        revision = claim.next_revision(claim.task_id)
+        return claim, DuplicateCallDecision("hold", claim.task_id, revision, claim.since + rule.at_most_s)
     # All calls from now on share the next run.
     claim = claim if claim.next_id else replace(claim, next_id=call.task_id)
-    return claim, NewCallDecision("hold", claim.next_id, claim.next_revision(claim.next_id))
+    return claim, DuplicateCallDecision("hold", claim.next_id, claim.next_revision(claim.next_id))
 
 
-def _republish_call_as_new_revision(claim: UniquenessClaim) -> tuple[UniquenessClaim, NewCallDecision]:
+def _issue_new_revision(claim: UniquenessClaim) -> tuple[UniquenessClaim, DuplicateCallDecision]:
     """Arrange for a call to be published as a new revision of the claim's task."""
-    edition = claim.next_revision(claim.task_id)
-    return replace(claim, issued=edition), NewCallDecision("send", claim.task_id, edition)
+    revision = claim.next_revision(claim.task_id)
+    return replace(claim, issued=revision), DuplicateCallDecision("send", claim.task_id, revision)
 
 
-def _claim_with_current_revision(claim: UniquenessClaim, edition: int) -> UniquenessClaim:
+def _claim_with_current_revision(claim: UniquenessClaim, revision: int) -> UniquenessClaim:
     """Return a claim whose task's current message has this revision. An older held message is discarded."""
     held = {
         held_id: call
         for held_id, call in claim.held.items()
-        if held_id != claim.task_id or call.edition >= edition
+        if held_id != claim.task_id or call.edition >= revision
     }
-    return replace(claim, edition=edition, is_sent=True, to_send=b"", held=held)
+    return replace(claim, edition=revision, is_sent=True, to_send=b"", held=held)
 
 
 def _make_stored_duplicate_current(claim: UniquenessClaim, task_id: str, due: float) -> UniquenessClaim:

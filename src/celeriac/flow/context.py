@@ -13,16 +13,16 @@ from kombu.exceptions import ChannelError
 
 from celeriac.coordination import Coordination, open_coordination
 from celeriac.coordination.permits import PermitStore
-from celeriac.flow.identity import ApplicationHeaders
-from celeriac.flow.names import KeyNames
-from celeriac.flow.overrides import OverrideCache
+from celeriac.flow.identity import CustomHeaderFingerprinter
+from celeriac.flow.key_names import StoreKeyNames
+from celeriac.flow.overrides import PauseAndOverrideCache
 from celeriac.plan import Plan, Policy, policy_for
 from celeriac.plan.brokers import capabilities_of
 from celeriac.publish.batching import EncodedMessage, split_into_batches
 from celeriac.publish.shared import SharedPublisher
-from celeriac.runtime import policy_of
+from celeriac.runtime import effective_task_policy
 from celeriac.stores.forks import ProcessLocal
-from celeriac.transports.driver import channel_features
+from celeriac.transports.driver import channel_extensions_or_default
 
 _IN_PROCESS_BROKERS = ("memory:", "celeriac-inline:")
 
@@ -37,8 +37,8 @@ class FlowContext:
 
     def __init__(self, plan: Plan, store: Coordination | None = None, app: Celery | None = None) -> None:
         self.plan = plan
-        self.names = KeyNames(plan.name)
-        self.steering = OverrideCache(plan)
+        self.names = StoreKeyNames(plan.name)
+        self.steering = PauseAndOverrideCache(plan)
         self._store = store
         self._app = app
         self._opening = ProcessLocal(threading.Lock)
@@ -70,9 +70,9 @@ class FlowContext:
         return self.store.permits
 
     @cached_property
-    def application_headers(self) -> ApplicationHeaders:
+    def application_headers(self) -> CustomHeaderFingerprinter:
         """Distinguishes calls by the headers that the application has added."""
-        return ApplicationHeaders(self.plan.sending.ignore_headers)
+        return CustomHeaderFingerprinter(self.plan.sending.ignore_headers)
 
     @cached_property
     def store_is_sqlite_file(self) -> bool:
@@ -88,9 +88,13 @@ class FlowContext:
 
     def policy_for_task(self, task: str) -> Policy:
         """Return the policy of a task by its name."""
-        return policy_for(self.plan, task) if self._app is None else policy_of(self.plan, self._app, task)
+        return (
+            policy_for(self.plan, task)
+            if self._app is None
+            else effective_task_policy(self.plan, self._app, task)
+        )
 
-    def registered_policies(self) -> dict[str, Policy]:
+    def registered_task_policies(self) -> dict[str, Policy]:
         """Return the policies of the tasks that this process has imported, by task name."""
         tasks = {} if self._app is None else dict(self._app.tasks)
         policies = {name: getattr(task, "policy", None) for name, task in tasks.items()}
@@ -100,7 +104,7 @@ class FlowContext:
         """Publish accepted tasks without admitting them again. Broker errors propagate, and nothing is spooled."""
         if messages:
             with self._publisher.locked_publisher() as publisher:
-                publisher.deliver_batches(split_into_batches(messages), True, {})
+                publisher.publish_batches_with_retries(split_into_batches(messages), True, {})
 
     def encode_message(self, body: Any, **options: Any) -> EncodedMessage:
         """Encode and protect a message without publishing it. The arguments are those of `Publisher.publish`."""
@@ -117,7 +121,11 @@ class FlowContext:
             with self._publisher.locked_publisher() as publisher:
                 if (
                     as_bounded
-                    and (length := channel_features(publisher.channel).length_for_max_length(queue))
+                    and (
+                        length := channel_extensions_or_default(
+                            publisher.channel
+                        ).queue_length_for_limit_check(queue)
+                    )
                     is not None
                 ):
                     return length
@@ -132,7 +140,7 @@ class FlowContext:
         """Whether the app has a result backend."""
         return not isinstance(self.app.backend, DisabledBackend)
 
-    def result_state(self, task_id: str) -> str:
+    def read_result_state(self, task_id: str) -> str:
         """Return a task's state in the result backend, whose errors propagate."""
         return str(self.app.backend.get_state(task_id)) if self.has_result_backend else states.PENDING
 

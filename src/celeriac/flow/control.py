@@ -21,14 +21,14 @@ from celeriac.flow.breaker import SharedBreaker, import_failure_classes
 from celeriac.flow.context import FlowContext
 from celeriac.flow.dependencies import TaskDependencyTracker
 from celeriac.flow.dispatcher import PermitDispatcher
-from celeriac.flow.execution import ExecutionGuard
-from celeriac.flow.identity import has_flow_control, is_unique_or_debounced
-from celeriac.flow.messages import Headers, default_permit_ticket, limits_reserved_by_message
-from celeriac.flow.outcomes import OutcomeReporter
+from celeriac.flow.execution import TaskRunLimitEnforcer
+from celeriac.flow.identity import is_unique_or_debounced, policy_has_flow_control
+from celeriac.flow.messages import Headers, limits_reserved_by_message, permit_ticket_of_task_id
+from celeriac.flow.outcomes import TaskOutcomeRecorder
 from celeriac.flow.rates import SharedRateLimiter
-from celeriac.flow.rules import LimitRules
-from celeriac.flow.sweeper import Sweeper
-from celeriac.flow.unique import UniqueTasks
+from celeriac.flow.rules import TaskLimitResolver
+from celeriac.flow.sweeper import BlockedTaskSweeper
+from celeriac.flow.unique import UniqueTaskCoordinator
 from celeriac.plan import Breaker, Plan, Policy
 from celeriac.runtime import runtime_of
 
@@ -53,15 +53,15 @@ class FlowControl:
         }
         self.context = context = FlowContext(plan, store, app)
         self.steering = context.steering
-        self.rules = rules = LimitRules(context)
+        self.rules = rules = TaskLimitResolver(context)
         self.batches = BatchCollector(context)
         self.dependencies = dependencies = TaskDependencyTracker(context)
         self.dispatcher = dispatcher = PermitDispatcher(context, rules, self.batches, dependencies)
-        self.unique = unique = UniqueTasks(context, rules, dispatcher)
+        self.unique = unique = UniqueTaskCoordinator(context, rules, dispatcher)
         self.admission = FlowAdmission(context, rules, dispatcher, dependencies, unique)
-        self.outcomes = OutcomeReporter(context, dependencies, dispatcher)
-        self.sweeper = Sweeper(context, rules, dispatcher, self.batches, dependencies, unique)
-        self._execution = ExecutionGuard(
+        self.outcomes = TaskOutcomeRecorder(context, dependencies, dispatcher)
+        self.sweeper = BlockedTaskSweeper(context, rules, dispatcher, self.batches, dependencies, unique)
+        self._execution = TaskRunLimitEnforcer(
             context, rules, dispatcher, dependencies, unique, self.guard_with_breaker
         )
 
@@ -72,11 +72,11 @@ class FlowControl:
 
     def preload_store_driver(self) -> None:
         """Import the store's driver before the pool forks, if the plan needs it."""
-        if any(map(has_flow_control, self.context.plan.tasks.values())):
+        if any(map(policy_has_flow_control, self.context.plan.tasks.values())):
             with suppress(CeleriacError):  # The first user of the store reports the problem.
                 _ = self.store
 
-    def guard_task_run(
+    def apply_limits_to_task_run(
         self,
         policy: Policy,
         task: str,
@@ -85,10 +85,12 @@ class FlowControl:
         headers: Headers = _NO_HEADERS,
         held: Collection[str] = (),
     ) -> AbstractContextManager[None]:
-        """Return a context manager that enforces a task's limits. See `ExecutionGuard.guard_run`."""
-        return self._execution.guard_run(policy, {**headers, "task": task, "id": task_id}, expires_in, held)
+        """Return a context manager that enforces a task's limits. See `TaskRunLimitEnforcer.run_within_limits`."""
+        return self._execution.run_within_limits(
+            policy, {**headers, "task": task, "id": task_id}, expires_in, held
+        )
 
-    def held_limit_names(self, policy: Policy, task: str, headers: Headers) -> list[str]:
+    def limit_names_held_by_task(self, policy: Policy, task: str, headers: Headers) -> list[str]:
         """Return the names of the limits in which a running task holds a permit."""
         key = str(headers.get(wire.KEY) or "")
         limits = (
@@ -116,18 +118,18 @@ class FlowControl:
         breaker = self.breaker(settings)
         if kinds is None or settings.name in self._breakers:
             kinds = import_failure_classes(breaker.settings.on)
-        passage = breaker.admit_call()
+        call = breaker.admit_call()
         try:
             yield
         except BaseException as error:
             # A retry carries its cause. Ignore, Reject and NotNow say nothing about the guarded service.
             cause = error.exc if isinstance(error, Retry) else error
             if isinstance(cause, kinds) and not isinstance(cause, Ignore | Reject | NotNow):
-                breaker.record_failure(passage)
+                breaker.record_failure(call)
             else:
-                breaker.record_inconclusive(passage)
+                breaker.record_inconclusive(call)
             raise
-        breaker.record_success(passage)
+        breaker.record_success(call)
 
     def task_rate_limits(self, policy: Policy, task: str, key: str) -> list[SharedRateLimiter]:
         """Return a task's own rate limit and its shared one, omitting any that it does not have."""
@@ -137,13 +139,13 @@ class FlowControl:
             if rate
         ]
 
-    def release_dependents(self, headers: Headers) -> None:
+    def release_dependents_of_succeeded_task(self, headers: Headers) -> None:
         """Release the dependents of a task whose result is stored. This happens in the background."""
         has_result = not headers.get("ignore_result")
         for task_id in (headers.get("id"), *(headers.get(wire.CALLS) or ())):
             self.outcomes.add_finished_task(str(task_id), states.SUCCESS, has_result=has_result)
 
-    def release_tasks_waiting_for(
+    def release_waiters_of_unsuccessful_task(
         self,
         headers: Headers,
         ending: Literal["failed", "revoked", "expired"],
@@ -161,7 +163,7 @@ class FlowControl:
             self.outcomes.add_finished_task(task_id, state, has_result=not headers.get("ignore_result"))
         if wire.KEY not in headers or not all(isinstance(headers.get(name), str) for name in ("task", "id")):
             return
-        current = self.held_limit_names(
+        current = self.limit_names_held_by_task(
             self.context.policy_for_task(headers["task"]), headers["task"], headers
         )
         names = dict.fromkeys([*limits_reserved_by_message(headers), *current])
@@ -170,8 +172,8 @@ class FlowControl:
 
     def record_revoked(self, task_ids: Sequence[str]) -> None:
         """Keep new calls from joining unique tasks that have just been revoked."""
-        policies = (*self.context.plan.tasks.values(), *self.context.registered_policies().values())
-        if any(map(is_unique_or_debounced, policies)) and self.store_exists():
+        policies = (*self.context.plan.tasks.values(), *self.context.registered_task_policies().values())
+        if any(map(is_unique_or_debounced, policies)) and self.coordination_store_exists():
             self.unique.record_revoked(task_ids)
 
     def emit_event(self, event: str) -> int:
@@ -183,23 +185,23 @@ class FlowControl:
         self.steering.refresh()
         self.dispatcher.release_all_parked_tasks(self.context.names.permit_queue_name("paused", target))
 
-    def flush_batch_calls(self) -> None:
+    def publish_pending_batches_now(self) -> None:
         """Publish the waiting calls of all batch tasks now, even if their batches are not full."""
         if self.batches.shortest_batch_wait() is not None:
             for limit in self.context.permits.active_limit_names(
                 self.context.names.permit_queue_name("batch", ""), UNLIMITED
             ):
-                self.dispatcher.publish_handoffs(self.batches.emit_due_batches(limit))
+                self.dispatcher.publish_released_tasks(self.batches.emit_due_batches(limit))
 
-    def store_exists(self) -> bool:
+    def coordination_store_exists(self) -> bool:
         """Return whether the coordination store exists, without creating it."""
         return tables_exist(self.context.plan.coordination, self.context.plan.folder)
 
     def is_task_blocked(self, task_id: str) -> bool:
         """Return whether a task is blocked in the coordination store."""
         return (
-            self.store_exists()
-            and self.context.permits.find_parked_task(default_permit_ticket(task_id)) is not None
+            self.coordination_store_exists()
+            and self.context.permits.find_parked_task(permit_ticket_of_task_id(task_id)) is not None
         )
 
 

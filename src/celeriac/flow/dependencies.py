@@ -18,21 +18,21 @@ from celeriac.coordination.permits import (
     MAX_HANDOFFS,
     RESEND_AFTER,
     UNLIMITED,
+    ConcurrencyPermitRequest,
     ParkedMessage,
     ParkedTaskTransfer,
-    ParkRequest,
-    PermitRequest,
+    ParkTaskRequest,
 )
 from celeriac.coordination.protocol import MARKER
 from celeriac.flow.context import FlowContext
+from celeriac.flow.key_names import Kind, ParkedTaskGroup, PermitQueueSpec, digest_if_too_long
 from celeriac.flow.messages import (
     Headers,
     decode_stored_message,
-    default_permit_ticket,
     encode_stored_message,
-    epoch_seconds,
+    permit_ticket_of_task_id,
+    time_header_to_epoch_seconds,
 )
-from celeriac.flow.names import Kind, Limit, ParkedGroup, digest_if_too_long
 from celeriac.publish.batching import EncodedMessage
 
 #: How long an event also counts for tasks that start waiting after it.
@@ -42,7 +42,7 @@ OUTCOME_TTL = timedelta(days=30)
 _CHUNK = 500
 
 
-def parse_dependency(wait: str) -> tuple[Kind, str]:
+def parse_dependency_header_item(wait: str) -> tuple[Kind, str]:
     """Return the kind and subject of one item of the `wire.AFTER` header."""
     kind, _, subject = wait.partition("/")
     return ("event" if kind == "event" else "after"), subject
@@ -56,14 +56,17 @@ def describe_dependency(kind: str, subject: str) -> str:
     return f'the event "{name}"' + (f" with the key {key}" if key else "")
 
 
-def wait_deadline(headers: Headers) -> float:
+def dependency_wait_deadline(headers: Headers) -> float:
     """Return when a waiting task times out or expires, in epoch seconds, or 0 if it never does."""
     until = headers.get(wire.UNTIL)
-    deadlines = (until if isinstance(until, int | float) else 0.0, epoch_seconds(headers.get("expires")))
+    deadlines = (
+        until if isinstance(until, int | float) else 0.0,
+        time_header_to_epoch_seconds(headers.get("expires")),
+    )
     return min(filter(None, deadlines), default=0.0)
 
 
-def awaited_task_key(task_id: str) -> str:
+def task_outcome_document_key(task_id: str) -> str:
     """Return the key of an awaited task's document. Its value is empty until the task has finished."""
     return f"outcome:{digest_if_too_long(task_id)}"
 
@@ -74,20 +77,22 @@ class TaskDependencyTracker:
     def __init__(self, context: FlowContext) -> None:
         self._context = context
         self._names = context.names
-        self._is_announced = False
+        self._is_tracking_enabled = False
 
-    def next_wait_queue(self, headers: Headers) -> Limit | None:
+    def queue_of_next_dependency(self, headers: Headers) -> PermitQueueSpec | None:
         """Return the permit queue for a task's first unfinished dependency, or None if it has none."""
         waits = headers.get(wire.AFTER)
         if not waits:
             return None
-        kind, subject = parse_dependency(waits[0])
-        return Limit(self._names.permit_queue_name(kind, subject), kind)
+        kind, subject = parse_dependency_header_item(waits[0])
+        return PermitQueueSpec(self._names.permit_queue_name(kind, subject), kind)
 
-    def request_predecessor_outcomes(self, messages: Sequence[EncodedMessage]) -> None:
+    def register_awaited_tasks(self, messages: Sequence[EncodedMessage]) -> None:
         """Ask workers to record the outcomes of the tasks that these messages depend on."""
         waits = [
-            parse_dependency(wait) for message in messages for wait in message.headers.get(wire.AFTER) or ()
+            parse_dependency_header_item(wait)
+            for message in messages
+            for wait in message.headers.get(wire.AFTER) or ()
         ]
         if not waits:
             return
@@ -97,21 +102,25 @@ class TaskDependencyTracker:
             chunk = task_ids[start : start + _CHUNK]
             changes = []
             for task_id, found in zip(
-                chunk, self._context.store.load_documents(list(map(awaited_task_key, chunk))), strict=True
+                chunk,
+                self._context.store.load_documents(list(map(task_outcome_document_key, chunk))),
+                strict=True,
             ):
-                state = self._stored_result_state(task_id)
+                state = self._read_result_state_or_pending(task_id)
                 # A known state that is not final means that the task is running again, after a replay.
                 if found is None or state != states.PENDING:
                     value = state.encode() if state in states.READY_STATES else b""
                     if found is None or value != found.value:
                         changes.append(
                             ConditionalWrite(
-                                awaited_task_key(task_id), found.version if found else ABSENT, value
+                                task_outcome_document_key(task_id), found.version if found else ABSENT, value
                             )
                         )
             self._context.store.compare_and_swap_many(changes, OUTCOME_TTL)
 
-    def record_outcomes(self, outcomes: Mapping[str, str | None]) -> list[ParkedMessage]:
+    def record_outcomes_and_release_dependents(
+        self, outcomes: Mapping[str, str | None]
+    ) -> list[ParkedMessage]:
         """Record the outcomes that any task is waiting for, and return the hand-offs of the dependents.
 
         Args:
@@ -124,15 +133,15 @@ class TaskDependencyTracker:
             queues = store.permits.read_limit_usage(
                 [self._names.permit_queue_name("after", task_id) for task_id in chunk]
             )
-            documents = store.load_documents(list(map(awaited_task_key, chunk)))
+            documents = store.load_documents(list(map(task_outcome_document_key, chunk)))
             for task_id, queue, found in zip(chunk, queues, documents, strict=True):
                 if found is None and not queue.parked:
                     continue
-                state = outcomes[task_id] or self._context.result_state(task_id)
+                state = outcomes[task_id] or self._context.read_result_state(task_id)
                 if state in states.READY_STATES:
                     if found is None or found.value != state.encode():
                         self._store_outcome(task_id, state)
-                    handoffs += store.permits.release_next_tasks(queue.limit, UNLIMITED)
+                    handoffs += store.permits.release_next_parked_tasks(queue.limit, UNLIMITED)
         return handoffs
 
     def record_event(self, event: str) -> str:
@@ -141,7 +150,7 @@ class TaskDependencyTracker:
         self._context.store.acquire(f"told:{limit}", MARKER, _EVENT_TTL)
         return limit
 
-    def is_wait_finished(self, limit: str, headers: Headers) -> bool:
+    def is_dependency_finished(self, limit: str, headers: Headers) -> bool:
         """Return whether the event has happened, or the task has finished. Result backend errors propagate.
 
         Args:
@@ -150,18 +159,18 @@ class TaskDependencyTracker:
         if self._names.parse_permit_queue_name(limit)[0] == "event":
             return self._context.store.current_lease(f"told:{limit}") is not None
         return any(
-            self._read_final_state(parse_dependency(wait)[1])
-            for wait in self._dependencies_in_wait_queue(limit, headers)
+            self._read_final_task_state(parse_dependency_header_item(wait)[1])
+            for wait in self._dependencies_matching_wait_queue(limit, headers)
         )
 
-    def remove_finished_wait(self, message: EncodedMessage, limit: str) -> None:
+    def remove_finished_dependency_from_headers(self, message: EncodedMessage, limit: str) -> None:
         """Remove a finished dependency from a message's headers, and mark the message if the dependency failed."""
         headers = message.headers
-        finished = self._dependencies_in_wait_queue(limit, headers)
+        finished = self._dependencies_matching_wait_queue(limit, headers)
         if not finished:
             return
-        kind, subject = parse_dependency(finished[0])
-        state = self._read_final_state(subject) if kind == "after" else states.SUCCESS
+        kind, subject = parse_dependency_header_item(finished[0])
+        state = self._read_final_task_state(subject) if kind == "after" else states.SUCCESS
         if state in states.PROPAGATE_STATES:
             headers[wire.UNMET] = f"its dependency, the task {subject}, ended as {state}"
         headers[wire.AFTER] = [wait for wait in headers[wire.AFTER] if wait not in finished]
@@ -170,39 +179,47 @@ class TaskDependencyTracker:
             del headers[wire.AFTER]
             headers.pop(wire.UNTIL, None)
 
-    def timeout_timer_for(self, message: EncodedMessage, limit: Limit) -> ParkRequest | None:
+    def build_timeout_timer_entry(
+        self, message: EncodedMessage, limit: PermitQueueSpec
+    ) -> ParkTaskRequest | None:
         """Return a timer entry that releases a waiting task at its timeout or expiry, or None if it has neither."""
-        deadline = wait_deadline(message.headers)
+        deadline = dependency_wait_deadline(message.headers)
         if limit.kind not in ("after", "event") or not deadline:
             return None
-        name, ticket = self._timer_limit_and_ticket(message.headers)
-        group = self._names.parked_group_label(ParkedGroup("until", "", message.queue))
+        name, ticket = self._timer_queue_name_and_ticket(message.headers)
+        group = self._names.parked_group_label(ParkedTaskGroup("until", "", message.queue))
         delay = timedelta(seconds=max(deadline - time.time(), 0.001))
-        return ParkRequest(
-            PermitRequest(name, 0, ticket, int(deadline * 1e6)),
+        return ParkTaskRequest(
+            ConcurrencyPermitRequest(name, 0, ticket, int(deadline * 1e6)),
             group,
-            encode_stored_message(_mark_timed_out(message)),
+            encode_stored_message(_mark_message_timed_out(message)),
             delay,
         )
 
     def cancel_timeout_timer(self, headers: Headers) -> None:
         """Remove the timer of a task that is no longer waiting."""
-        if wait_deadline(headers):
-            self._context.permits.remove_parked_task(*self._timer_limit_and_ticket(headers))
+        if dependency_wait_deadline(headers):
+            self._context.permits.remove_parked_task(*self._timer_queue_name_and_ticket(headers))
 
     def release_timed_out_task(self, timer: EncodedMessage) -> list[ParkedMessage]:
         """Remove a task whose wait has timed out from its queue, and return its message for publishing."""
-        found = self._context.permits.find_parked_task(default_permit_ticket(timer.headers["id"]))
+        found = self._context.permits.find_parked_task(permit_ticket_of_task_id(timer.headers["id"]))
         if found is None or self._names.parse_permit_queue_name(found[0].limit)[0] not in ("after", "event"):
             return []
         return self._remove_from_wait_queue(
-            found[0], _mark_timed_out(decode_stored_message(found[0].message))
+            found[0], _mark_message_timed_out(decode_stored_message(found[0].message))
         )
 
     def awaited_task_id(self, limit: str, headers: Headers) -> str | None:
-        """Return the id of the task that a queue is waiting for. The arguments are those of `is_wait_finished`."""
+        """Return the id of the task that a queue is waiting for. The arguments are those of
+        `is_dependency_finished`.
+        """
         return next(
-            (parse_dependency(wait)[1] for wait in self._dependencies_in_wait_queue(limit, headers)), None
+            (
+                parse_dependency_header_item(wait)[1]
+                for wait in self._dependencies_matching_wait_queue(limit, headers)
+            ),
+            None,
         )
 
     def release_orphaned_dependents(self, limit: str, task_id: str) -> list[ParkedMessage]:
@@ -235,33 +252,33 @@ class TaskDependencyTracker:
         )
         return [handoff] if is_taken else []
 
-    def _timer_limit_and_ticket(self, headers: Headers) -> tuple[str, str]:
+    def _timer_queue_name_and_ticket(self, headers: Headers) -> tuple[str, str]:
         return self._names.permit_queue_name(
             "until", headers["id"]
         ), f"until:{digest_if_too_long(headers['id'])}"
 
-    def _dependencies_in_wait_queue(self, limit: str, headers: Headers) -> list[str]:
+    def _dependencies_matching_wait_queue(self, limit: str, headers: Headers) -> list[str]:
         return [
             wait
             for wait in headers.get(wire.AFTER) or ()
-            if self._names.permit_queue_name(*parse_dependency(wait)) == limit
+            if self._names.permit_queue_name(*parse_dependency_header_item(wait)) == limit
         ]
 
-    def _read_final_state(self, task_id: str) -> str | None:
-        found = self._context.store.load_document(awaited_task_key(task_id))
+    def _read_final_task_state(self, task_id: str) -> str | None:
+        found = self._context.store.load_document(task_outcome_document_key(task_id))
         if found is not None and found.value:
             return found.value.decode()
-        state = self._context.result_state(task_id)
+        state = self._context.read_result_state(task_id)
         return state if state in states.READY_STATES else None
 
-    def _stored_result_state(self, task_id: str) -> str:
+    def _read_result_state_or_pending(self, task_id: str) -> str:
         try:
-            return self._context.result_state(task_id)
+            return self._context.read_result_state(task_id)
         except Exception:  # Each backend has its own errors. The sweeper asks again.
             return str(states.PENDING)
 
     def _store_outcome(self, task_id: str, state: str) -> None:
-        store, key = self._context.store, awaited_task_key(task_id)
+        store, key = self._context.store, task_outcome_document_key(task_id)
         while True:
             found = store.load_document(key)
             if (
@@ -274,20 +291,20 @@ class TaskDependencyTracker:
         """Record in the store that this plan uses dependencies. Workers of other plans do not track outcomes."""
         store, key = self._context.store, self._names.document_key("after")
         value = b"after" if tracks_outcomes else b"event"
-        while not self._is_announced:
+        while not self._is_tracking_enabled:
             found = store.load_document(key)
             is_stored = found is not None and found.value in (b"after", value)
             if is_stored or store.compare_and_swap(key, found.version if found else ABSENT, value) != ABSENT:
-                self._is_announced = tracks_outcomes
+                self._is_tracking_enabled = tracks_outcomes
                 return
 
 
-def _mark_timed_out(message: EncodedMessage) -> EncodedMessage:
+def _mark_message_timed_out(message: EncodedMessage) -> EncodedMessage:
     """Return the message without its dependencies. A worker fails it if it timed out, or discards it if it expired."""
     headers = dict(message.headers)
     waits = headers.pop(wire.AFTER, None)
-    if waits and headers.get(wire.UNTIL) == wait_deadline(headers):
+    if waits and headers.get(wire.UNTIL) == dependency_wait_deadline(headers):
         headers[wire.UNMET] = (
-            f"{describe_dependency(*parse_dependency(waits[0]))} did not arrive before the timeout"
+            f"{describe_dependency(*parse_dependency_header_item(waits[0]))} did not arrive before the timeout"
         )
     return message._replace(headers=headers)

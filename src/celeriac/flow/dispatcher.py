@@ -16,29 +16,29 @@ from typing import NamedTuple
 from celeriac import wire
 from celeriac.coordination.permits import (
     UNLIMITED,
+    ConcurrencyPermitRequest,
     ParkedMessage,
-    ParkRequest,
-    PermitRequest,
-    make_alias_ticket,
+    ParkTaskRequest,
+    make_second_ticket_for_task,
 )
 from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.flow.batches import BatchCollector
 from celeriac.flow.context import FlowContext
 from celeriac.flow.dependencies import TaskDependencyTracker
+from celeriac.flow.key_names import PERMIT_KINDS, ParkedTaskGroup, PermitQueueSpec
 from celeriac.flow.messages import (
     Headers,
     decode_stored_message,
     encode_stored_message,
+    first_sent_at_us,
     has_expired,
     has_future_eta,
     limits_reserved_by_message,
-    permit_ticket,
-    queue_position,
-    with_handoff_key,
+    permit_ticket_from_headers,
+    with_deduplication_key,
 )
-from celeriac.flow.names import PERMIT_KINDS, Limit, ParkedGroup
-from celeriac.flow.rules import LimitRules
+from celeriac.flow.rules import TaskLimitResolver
 from celeriac.publish.batching import EncodedMessage
 
 #: How long a reservation lasts before the sweeper asks whether its message was lost.
@@ -53,11 +53,11 @@ class BlockedMessage(NamedTuple):
     """A message and the limit at which it must be parked."""
 
     message: EncodedMessage
-    limit: Limit
+    limit: PermitQueueSpec
 
 
 @dataclass
-class RoutingDecision:
+class ReadyAndBlockedMessages:
     """Where messages must go: to the broker, or into a permit queue."""
 
     ready: list[EncodedMessage] = field(default_factory=list)
@@ -77,7 +77,7 @@ class PermitDispatcher:
     def __init__(
         self,
         context: FlowContext,
-        rules: LimitRules,
+        rules: TaskLimitResolver,
         batches: BatchCollector,
         dependencies: TaskDependencyTracker,
     ) -> None:
@@ -89,7 +89,7 @@ class PermitDispatcher:
 
     def reserve_permits_and_route(
         self, messages: Sequence[EncodedMessage], sources: Sequence[str] = ()
-    ) -> RoutingDecision:
+    ) -> ReadyAndBlockedMessages:
         """Reserve permits for messages, and find the limit that blocks each of the others. Nothing is parked yet.
 
         Args:
@@ -99,25 +99,29 @@ class PermitDispatcher:
             CoordinationError: If the store is unavailable.
         """
         pairs = zip(messages, sources or [""] * len(messages), strict=True)
-        remaining = [self._remaining_limits(message, source) for message, source in pairs]
-        blocked_at: dict[int, Limit] = {}
+        remaining = [self._limits_left_to_pass(message, source) for message, source in pairs]
+        blocked_at: dict[int, PermitQueueSpec] = {}
         while any(remaining):
-            applications: dict[timedelta, list[tuple[int, Limit]]] = defaultdict(list)
+            requests_by_ttl: dict[timedelta, list[tuple[int, PermitQueueSpec]]] = defaultdict(list)
             for index, limits in enumerate(remaining):
                 if limits:
                     limit = limits.pop(0)
-                    applications[reservation_ttl(limit.kind)].append((index, limit))
-            for ttl, applied in applications.items():
-                applicants = [_permit_request(messages[index].headers, limit) for index, limit in applied]
+                    requests_by_ttl[reservation_ttl(limit.kind)].append((index, limit))
+            for ttl, indexed_limits in requests_by_ttl.items():
+                requests = [
+                    _build_permit_request(messages[index].headers, limit) for index, limit in indexed_limits
+                ]
                 granted = (
-                    self._context.permits.reserve_permits(applicants, ttl) if ttl else [False] * len(applied)
+                    self._context.permits.reserve_permits(requests, ttl)
+                    if ttl
+                    else [False] * len(indexed_limits)
                 )
-                for (index, limit), is_granted in zip(applied, granted, strict=True):
+                for (index, limit), is_granted in zip(indexed_limits, granted, strict=True):
                     if is_granted:
-                        _record_reservation(messages[index], limit.name)
+                        _add_reservation_to_headers(messages[index], limit.name)
                     else:
                         blocked_at[index], remaining[index] = limit, []
-        return RoutingDecision(
+        return ReadyAndBlockedMessages(
             [message for index, message in enumerate(messages) if index not in blocked_at],
             [BlockedMessage(messages[index], blocked_at[index]) for index in sorted(blocked_at)],
         )
@@ -133,11 +137,11 @@ class PermitDispatcher:
         if not blocked:
             return []
         handoffs: list[ParkedMessage] = []
-        unparked = [BlockedMessage(with_handoff_key(message), limit) for message, limit in blocked]
+        unparked = [BlockedMessage(with_deduplication_key(message), limit) for message, limit in blocked]
         timers = [
             timer
             for blocked_message in unparked
-            if (timer := self._dependencies.timeout_timer_for(*blocked_message))
+            if (timer := self._dependencies.build_timeout_timer_entry(*blocked_message))
         ]
         while unparked:
             result = self._context.permits.park_tasks(
@@ -147,12 +151,12 @@ class PermitDispatcher:
             unparked, timers = [unparked[index] for index in result.conflicts if index < len(unparked)], []
             for message, _ in unparked:
                 # Another message with this task id is stored. Both must run.
-                ticket = permit_ticket(message.headers)
-                message.headers[wire.TICKET] = make_alias_ticket(
+                ticket = permit_ticket_from_headers(message.headers)
+                message.headers[wire.TICKET] = make_second_ticket_for_task(
                     ticket, f"{ticket} {message.headers[wire.ONCE]}"
                 )
         try:
-            handoffs += self._handoffs_after_parking(blocked)
+            handoffs += self._release_full_batches_and_finished_waits(blocked)
         except Exception as error:  # The messages are safe, and the sweeper repeats these checks.
             emit("flow", "flow.sweep_failed", error=str(error))
         return handoffs
@@ -160,10 +164,10 @@ class PermitDispatcher:
     def publish_or_park(self, messages: Sequence[EncodedMessage]) -> None:
         """Publish or park messages that were already accepted. Store and broker errors propagate."""
         routing = self.reserve_permits_and_route(messages)
-        self._context.publish([with_handoff_key(message) for message in routing.ready])
-        self.publish_handoffs(self.park_blocked_messages(routing.blocked, is_new=False))
+        self._context.publish([with_deduplication_key(message) for message in routing.ready])
+        self.publish_released_tasks(self.park_blocked_messages(routing.blocked, is_new=False))
 
-    def publish_handoffs(
+    def publish_released_tasks(
         self, handoffs: Sequence[ParkedMessage], rounds: int = _INLINE_ROUNDS
     ) -> list[ParkedMessage]:
         """Publish released tasks, and any further tasks that this releases. Return the ones that were published.
@@ -188,7 +192,7 @@ class PermitDispatcher:
             # A queue that refuses its messages must not hold up the others.
             for batch in by_queue.values():
                 try:
-                    handoffs += self._publish_handoff_batch(batch)
+                    handoffs += self._publish_released_task_batch(batch)
                 except Exception as error:
                     first = batch[0][0]
                     emit("flow", "limit.unsent", task_id=first.ticket, limit=first.limit, error=str(error))
@@ -202,61 +206,63 @@ class PermitDispatcher:
         Raises:
             CoordinationError: If the store is unavailable.
         """
-        completed = self.publish_handoffs(
-            self._context.permits.release_next_tasks(limit, UNLIMITED), rounds=UNLIMITED
+        completed = self.publish_released_tasks(
+            self._context.permits.release_next_parked_tasks(limit, UNLIMITED), rounds=UNLIMITED
         )
         return sum(handoff.limit == limit for handoff in completed)
 
     def cancel_reservations(self, headers: Headers, limits: Sequence[str]) -> None:
         """Cancel a task's unused permit reservations, and publish the tasks that are next in those queues."""
         try:
-            self.publish_handoffs(self._cancel_stored_reservations(headers, limits))
+            self.publish_released_tasks(self._cancel_stored_reservations(headers, limits))
         except CoordinationError as error:
             emit("flow", "limit.blind", task=headers.get("task"), error=error.message)
 
     def _cancel_stored_reservations(self, headers: Headers, limits: Sequence[str]) -> list[ParkedMessage]:
-        own = [limit for limit in limits if limit.startswith(self._names.prefix)]
-        ticket, place = permit_ticket(headers), queue_position(headers)
+        own_limits = [limit for limit in limits if limit.startswith(self._names.prefix)]
+        ticket, position = permit_ticket_from_headers(headers), first_sent_at_us(headers)
         return [
             handoff
-            for limit in own
-            for handoff in self._context.permits.cancel_reservation(limit, ticket, place)
+            for limit in own_limits
+            for handoff in self._context.permits.cancel_reservation(limit, ticket, position)
         ]
 
-    def _publish_handoff_batch(
+    def _publish_released_task_batch(
         self, batch: Sequence[tuple[ParkedMessage, EncodedMessage]]
     ) -> list[ParkedMessage]:
-        following: list[ParkedMessage] = []
+        next_handoffs: list[ParkedMessage] = []
         moving: list[tuple[ParkedMessage, EncodedMessage]] = []
         for handoff, message in batch:
-            kind = self._limit_kind(handoff.limit)
+            kind = self._kind_of_limit(handoff.limit)
             if kind == "until":
-                following += self._dependencies.release_timed_out_task(message)
+                next_handoffs += self._dependencies.release_timed_out_task(message)
                 continue
             if kind in PERMIT_KINDS:
-                _record_reservation(message, handoff.limit)
-            self._dependencies.remove_finished_wait(message, handoff.limit)
+                _add_reservation_to_headers(message, handoff.limit)
+            self._dependencies.remove_finished_dependency_from_headers(message, handoff.limit)
             moving.append((handoff, message))
         routing = self.reserve_permits_and_route(
             [message for _, message in moving], [handoff.limit for handoff, _ in moving]
         )
         self._context.publish(routing.ready)
-        following += self.park_blocked_messages(routing.blocked, is_new=False)
+        next_handoffs += self.park_blocked_messages(routing.blocked, is_new=False)
         halted = {
-            permit_ticket(blocked.message.headers)
+            permit_ticket_from_headers(blocked.message.headers)
             for blocked in routing.blocked
             if blocked.limit.kind not in PERMIT_KINDS
         }
         confirmations = [
             (
                 handoff,
-                timedelta() if handoff.ticket in halted else reservation_ttl(self._limit_kind(handoff.limit)),
+                timedelta()
+                if handoff.ticket in halted
+                else reservation_ttl(self._kind_of_limit(handoff.limit)),
             )
             for handoff, _ in batch
         ]
-        return following + self._context.permits.confirm_handoffs(confirmations)
+        return next_handoffs + self._context.permits.confirm_released_tasks_published(confirmations)
 
-    def _remaining_limits(self, message: EncodedMessage, source: str) -> list[Limit]:
+    def _limits_left_to_pass(self, message: EncodedMessage, source: str) -> list[PermitQueueSpec]:
         """Return the limits that a message has yet to pass, in order."""
         headers = message.headers
         if (
@@ -268,27 +274,32 @@ class PermitDispatcher:
             return []
         task, key = headers["task"], headers[wire.KEY]
         policy = self._context.policy_for_task(task)
-        if gate := self._dependencies.next_wait_queue(headers) or self._batches.batch_queue_for_message(
-            policy, message
-        ):
-            return [gate]
+        if wait_queue := self._dependencies.queue_of_next_dependency(
+            headers
+        ) or self._batches.batch_queue_for_message(policy, message):
+            return [wait_queue]
         # A claim already keeps duplicate calls apart. Only a call that a worker has deferred must queue.
         limits = self._rules.uniqueness_limit_for(policy, task, headers) if wire.HELD in headers else []
         limits += self._rules.concurrency_limits_for(policy, task, key)
         names = [limit.name for limit in limits]
         if source in names:
             limits = limits[names.index(source) + 1 :]
-        pause = self._rules.pause_limit_for(policy, task, key, message.queue)
+        pause = self._rules.pause_blocking_task(policy, task, key, message.queue)
         return [pause] if pause is not None and pause.name != source else limits
 
-    def _to_park_request(self, blocked: BlockedMessage) -> ParkRequest:
+    def _to_park_request(self, blocked: BlockedMessage) -> ParkTaskRequest:
         message, limit = blocked
-        group = self._names.parked_group_label(ParkedGroup(limit.kind, limit.family, message.queue))
-        return ParkRequest(
-            _permit_request(message.headers, limit), group, encode_stored_message(message), limit.sweep_after
+        group = self._names.parked_group_label(ParkedTaskGroup(limit.kind, limit.family, message.queue))
+        return ParkTaskRequest(
+            _build_permit_request(message.headers, limit),
+            group,
+            encode_stored_message(message),
+            limit.sweep_after,
         )
 
-    def _handoffs_after_parking(self, blocked: Sequence[BlockedMessage]) -> list[ParkedMessage]:
+    def _release_full_batches_and_finished_waits(
+        self, blocked: Sequence[BlockedMessage]
+    ) -> list[ParkedMessage]:
         """Return the hand-offs for batches that are now full, and for waits that ended in the meantime."""
         handoffs: list[ParkedMessage] = []
         for message, limit in blocked:
@@ -299,21 +310,23 @@ class PermitDispatcher:
         for limit, message in {limit: message for message, limit in blocked}.items():
             if limit.kind == "batch":
                 handoffs += self._batches.emit_full_batches(limit)
-            elif limit.kind in ("after", "event") and self._dependencies.is_wait_finished(
+            elif limit.kind in ("after", "event") and self._dependencies.is_dependency_finished(
                 limit.name, message.headers
             ):
-                handoffs += self._context.permits.release_next_tasks(limit.name, UNLIMITED)
+                handoffs += self._context.permits.release_next_parked_tasks(limit.name, UNLIMITED)
         return handoffs
 
-    def _limit_kind(self, limit: str) -> str:
+    def _kind_of_limit(self, limit: str) -> str:
         return self._names.parse_permit_queue_name(limit)[0]
 
 
-def _permit_request(headers: Headers, limit: Limit) -> PermitRequest:
-    return PermitRequest(limit.name, limit.capacity, permit_ticket(headers), queue_position(headers))
+def _build_permit_request(headers: Headers, limit: PermitQueueSpec) -> ConcurrencyPermitRequest:
+    return ConcurrencyPermitRequest(
+        limit.name, limit.capacity, permit_ticket_from_headers(headers), first_sent_at_us(headers)
+    )
 
 
-def _record_reservation(message: EncodedMessage, limit: str) -> None:
+def _add_reservation_to_headers(message: EncodedMessage, limit: str) -> None:
     message.headers[wire.RESERVED] = list(
         dict.fromkeys([*limits_reserved_by_message(message.headers), limit])
     )

@@ -10,18 +10,27 @@ from datetime import timedelta
 from celery.exceptions import Ignore
 
 from celeriac import wire
-from celeriac.coordination.permits import Permit, PermitRequest
+from celeriac.coordination.permits import ConcurrencyPermitRequest, Permit
 from celeriac.errors import CoordinationError, NotNow, Unmet
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
-from celeriac.flow.dependencies import TaskDependencyTracker, describe_dependency, parse_dependency
+from celeriac.flow.dependencies import (
+    TaskDependencyTracker,
+    describe_dependency,
+    parse_dependency_header_item,
+)
 from celeriac.flow.dispatcher import PermitDispatcher, reservation_ttl
 from celeriac.flow.exceptions import OUTAGE_WAIT, MustQueue, Superseded
-from celeriac.flow.leases import PermitLeases
-from celeriac.flow.messages import Headers, limits_reserved_by_message, permit_ticket, queue_position
-from celeriac.flow.names import REASONS, Limit
-from celeriac.flow.rules import LimitRules
-from celeriac.flow.unique import UniqueTasks, duplicate_rule
+from celeriac.flow.key_names import REASONS, PermitQueueSpec
+from celeriac.flow.leases import HeldPermitLeases
+from celeriac.flow.messages import (
+    Headers,
+    first_sent_at_us,
+    limits_reserved_by_message,
+    permit_ticket_from_headers,
+)
+from celeriac.flow.rules import TaskLimitResolver
+from celeriac.flow.unique import UniqueTaskCoordinator, duplicate_rule_from_policy
 from celeriac.plan import Breaker, Policy
 
 
@@ -32,7 +41,7 @@ class _RunAttempt:
     policy: Policy
     headers: Headers
     expires_in: timedelta | None
-    permits: list[tuple[Limit, Permit]] = field(default_factory=list)
+    permits: list[tuple[PermitQueueSpec, Permit]] = field(default_factory=list)
     #: The reservations of the message that have not been turned into permits.
     unused: list[str] = field(default_factory=list)
     is_waiting_for_shared_rate: bool = False
@@ -46,7 +55,7 @@ class _RunAttempt:
         return str(self.headers.get(wire.KEY) or "")
 
 
-class ExecutionGuard:
+class TaskRunLimitEnforcer:
     """Enforces dependencies, pauses, concurrency limits, breakers, rates and uniqueness around each run of a task.
 
     Args:
@@ -56,10 +65,10 @@ class ExecutionGuard:
     def __init__(
         self,
         context: FlowContext,
-        rules: LimitRules,
+        rules: TaskLimitResolver,
         dispatcher: PermitDispatcher,
         dependencies: TaskDependencyTracker,
-        unique: UniqueTasks,
+        unique: UniqueTaskCoordinator,
         guard_with: Callable[[Breaker], AbstractContextManager[None]],
     ) -> None:
         self._context = context
@@ -68,10 +77,10 @@ class ExecutionGuard:
         self._dependencies = dependencies
         self._unique = unique
         self._guard_with = guard_with
-        self._leases = PermitLeases(context)
+        self._leases = HeldPermitLeases(context)
 
     @contextmanager
-    def guard_run(
+    def run_within_limits(
         self, policy: Policy, headers: Headers, expires_in: timedelta | None, held: Collection[str]
     ) -> Iterator[None]:
         """Acquire a task's limits, run the block, and release them.
@@ -88,13 +97,13 @@ class ExecutionGuard:
         is_unique = wire.EQUAL in headers
         refusal: NotNow | None = None
         try:
-            self._check_waits_and_pauses(run)
+            self._raise_if_waiting_or_paused(run)
             if (
                 is_unique
-                and duplicate_rule(policy).on_conflict == "replace"
+                and duplicate_rule_from_policy(policy).on_conflict == "replace"
                 and (policy.rate or policy.limit)
             ):
-                self._unique.admit_or_supersede(
+                self._unique.raise_if_superseded(
                     headers, starts=False
                 )  # An outdated message must not use up the rate.
             self._acquire_permits(run, held)
@@ -102,7 +111,7 @@ class ExecutionGuard:
             with nullcontext() if policy.breaker is None else self._guard_with(policy.breaker):
                 self._apply_rate_limits(run)
                 if is_unique:
-                    self._unique.admit_or_supersede(headers, starts=True)
+                    self._unique.raise_if_superseded(headers, starts=True)
                 yield
         except NotNow as error:
             refusal = error
@@ -117,29 +126,32 @@ class ExecutionGuard:
         if is_unique:
             self._unique.end_claim_on_success(headers)
 
-    def _check_waits_and_pauses(self, run: _RunAttempt) -> None:
+    def _raise_if_waiting_or_paused(self, run: _RunAttempt) -> None:
         headers = run.headers
-        if wire.UNMET in headers and not wire.replay_generation_of(headers):
+        if wire.UNMET in headers and not wire.replay_count_from_headers(headers):
             raise Unmet("TASK-004", f"{headers[wire.UNMET]}. It did not run.", fix="replay it to run it now")
-        if limit := self._dependencies.next_wait_queue(headers):
-            raise _no_permit_error(
-                limit, f"{describe_dependency(*parse_dependency(headers[wire.AFTER][0]))} is waited for"
+        if limit := self._dependencies.queue_of_next_dependency(headers):
+            raise _must_queue_error(
+                limit,
+                f"{describe_dependency(*parse_dependency_header_item(headers[wire.AFTER][0]))} is waited for",
             )
-        if limit := self._rules.pause_limit_for(run.policy, run.task, run.limit_key):
-            raise _no_permit_error(limit, f"{limit.family} is paused")
+        if limit := self._rules.pause_blocking_task(run.policy, run.task, run.limit_key):
+            raise _must_queue_error(limit, f"{limit.family} is paused")
 
     def _acquire_permits(self, run: _RunAttempt, held: Collection[str]) -> None:
-        limits: Sequence[Limit] = [
+        limits: Sequence[PermitQueueSpec] = [
             *self._rules.uniqueness_limit_for(run.policy, run.task, run.headers),
             *self._rules.concurrency_limits_for(run.policy, run.task, run.limit_key),
         ]
-        ticket, place = permit_ticket(run.headers), queue_position(run.headers)
+        ticket, position = permit_ticket_from_headers(run.headers), first_sent_at_us(run.headers)
         for limit in limits:
             if limit.name in held:
                 continue
             run.unused = [name for name in run.unused if name != limit.name]
             try:
-                permit = self._leases.acquire(PermitRequest(limit.name, limit.capacity, ticket, place))
+                permit = self._leases.acquire(
+                    ConcurrencyPermitRequest(limit.name, limit.capacity, ticket, position)
+                )
             except CoordinationError as error:
                 run.unused = []
                 emit("flow", "limit.blind", task=run.task, error=error.message)
@@ -153,11 +165,11 @@ class ExecutionGuard:
             if permit is None:
                 subject = self._context.names.parse_permit_queue_name(limit.name)[1]
                 explanations = {"task": f"the concurrency of {subject}", "limit": f"the limit {subject}"}
-                is_equal = limit.kind == "equal"
-                raise _no_permit_error(
+                is_duplicate = limit.kind == "equal"
+                raise _must_queue_error(
                     limit,
                     f"an equal {run.task} is running"
-                    if is_equal
+                    if is_duplicate
                     else f"{explanations[limit.kind]} is reached",
                 )
             run.permits.append((limit, permit))
@@ -165,10 +177,10 @@ class ExecutionGuard:
     def _apply_rate_limits(self, run: _RunAttempt) -> None:
         task_id = run.headers["id"]
         if rate := self._rules.task_rate_limit(run.policy, run.task, run.limit_key):
-            rate.admit_run(task_id, run.expires_in)
+            rate.admit_or_defer_task(task_id, run.expires_in)
         if rate := self._rules.shared_rate_limit(run.policy):
             run.is_waiting_for_shared_rate = True
-            rate.admit_run(task_id, run.expires_in)
+            rate.admit_or_defer_task(task_id, run.expires_in)
             run.is_waiting_for_shared_rate = False
 
     def _release_permits(self, run: _RunAttempt, refusal: NotNow | None) -> None:
@@ -178,17 +190,21 @@ class ExecutionGuard:
         handoffs = []
         for limit, permit in permits:
             # A shared limit is only held back if its other tasks could not run either.
-            is_kept = limit.kind != "limit" or run.is_waiting_for_shared_rate
+            stays_reserved = limit.kind != "limit" or run.is_waiting_for_shared_rate
             reserve_for = timedelta()
-            if refusal is not None and is_kept and permit.ticket == permit_ticket(run.headers):
+            if (
+                refusal is not None
+                and stays_reserved
+                and permit.ticket == permit_ticket_from_headers(run.headers)
+            ):
                 reserve_for = refusal.wait + reservation_ttl(limit.kind)
             handoffs += self._leases.release(permit, reserve_for)
-        self._dispatcher.publish_handoffs(handoffs)
+        self._dispatcher.publish_released_tasks(handoffs)
         if unused:
             self._dispatcher.cancel_reservations(run.headers, unused)
 
 
-def _no_permit_error(limit: Limit, explanation: str) -> MustQueue:
+def _must_queue_error(limit: PermitQueueSpec, explanation: str) -> MustQueue:
     refusal = MustQueue(
         "FLOW-012",
         f"{explanation}.",

@@ -19,31 +19,36 @@ from celeriac.coordination import ABSENT
 from celeriac.coordination.permits import (
     RESEND_AFTER,
     UNLIMITED,
+    ConcurrencyPermitRequest,
     LimitUsage,
     ParkedMessage,
     ParkedTaskTransfer,
-    PermitRequest,
 )
 from celeriac.errors import CommandError
 from celeriac.flow.claims import DeferredDuplicateCall, UniquenessClaim, UniquenessClaimStore
 from celeriac.flow.context import FlowContext
 from celeriac.flow.control import FlowControl, get_flow_control
-from celeriac.flow.declarations import is_any_worker_sweeping_store
-from celeriac.flow.dependencies import OUTCOME_TTL, TaskDependencyTracker, awaited_task_key, parse_dependency
+from celeriac.flow.dependencies import (
+    OUTCOME_TTL,
+    TaskDependencyTracker,
+    parse_dependency_header_item,
+    task_outcome_document_key,
+)
 from celeriac.flow.dispatcher import reservation_ttl
 from celeriac.flow.identity import digest
+from celeriac.flow.key_names import PERMIT_KINDS
 from celeriac.flow.messages import decode_stored_message, encode_stored_message
-from celeriac.flow.names import PERMIT_KINDS
-from celeriac.flow.overrides import READ_EVERY_S, LimitOverride, OverrideStore, Pause
+from celeriac.flow.overrides import READ_EVERY_S, LimitOverride, Pause, PauseAndOverrideStore
 from celeriac.flow.unique import iter_claims, waiting_duplicate_marker
+from celeriac.flow.worker_limits import is_any_worker_sweeping_store
 from celeriac.publish.batching import EncodedMessage
 
 #: A chunk must be moved before the old store's sweeper resends it.
 _CHUNK = 50
 #: Matches no stored message, so that `PermitStore.cancel_reservation` leaves hand-offs alone.
-_NO_PLACE = 2**62
+_UNMATCHED_POSITION = 2**62
 #: How long it takes for all workers to notice a pause.
-_PAUSE_TAKES_S = 2 * READ_EVERY_S
+_PAUSE_PROPAGATION_S = 2 * READ_EVERY_S
 #: If the export is killed, the old workers resume after this long.
 _MAX_PAUSE_S = 600.0
 _POLL_S = 0.2
@@ -54,9 +59,9 @@ def export_blocked_tasks(source: FlowContext, app: Celery) -> Iterator[Mapping[s
     target = get_flow_control(app)
     if _is_same_store(source, target.context):
         return
-    _copy_overrides(source, target)
+    _copy_pauses_and_overrides(source, target)
     permits, prefix = source.permits, source.names.prefix
-    limits_in_use = _copy_reservations(source, target.context)
+    limits_in_use = _copy_permit_reservations(source, target.context)
     for entries, is_parked in (
         (permits.handoffs(prefix), False),
         (permits.iter_parked_messages(prefix), True),
@@ -67,10 +72,10 @@ def export_blocked_tasks(source: FlowContext, app: Celery) -> Iterator[Mapping[s
             if source.names.parse_permit_queue_name(entry.limit)[0] not in ("until", "held")
         )
         while chunk := list(islice(tasks, _CHUNK)):
-            yield _move_parked_entries(source, target, chunk, is_parked=is_parked)
+            yield _move_parked_tasks(source, target, chunk, is_parked=is_parked)
     for limit in limits_in_use:
-        for ticket in permits.permit_holder_tickets(limit):
-            permits.cancel_reservation(limit, ticket, _NO_PLACE)
+        for ticket in permits.running_and_reserved_tickets(limit):
+            permits.cancel_reservation(limit, ticket, _UNMATCHED_POSITION)
     # Replaced messages move with the broker's queues, and must stay outdated.
     for key in source.store.document_keys("edition:"):
         if found := source.store.load_document(key):
@@ -79,14 +84,14 @@ def export_blocked_tasks(source: FlowContext, app: Celery) -> Iterator[Mapping[s
         if claim.edition > target.unique.claims.oldest_runnable_revision(claim.task_id):
             target.unique.claims.supersede_older_revisions(claim.task_id, claim.edition, claim.latest_due)
         if (claim.held or claim.to_send or claim.ends_at) and (
-            moved := _move_claim(source, target, name, claim)
+            moved := _move_uniqueness_claim(source, target, name, claim)
         ):
             yield moved
     _release_tasks_with_finished_waits(source, target)
 
 
 @contextmanager
-def suspend_limited_tasks(
+def pause_limited_tasks_during_export(
     source: FlowContext, target: FlowContext, timeout_s: float, has_consumers: Callable[[], bool] = bool
 ) -> Iterator[bool]:
     """Keep the workers of `source` from running limited tasks during a block that exports them.
@@ -104,7 +109,7 @@ def suspend_limited_tasks(
         CommandError: If limited tasks are still running after the timeout.
     """
     policies = {
-        **{glob.escape(name): item for name, item in source.registered_policies().items()},
+        **{glob.escape(name): item for name, item in source.registered_task_policies().items()},
         **source.plan.tasks,
     }
     limited = [
@@ -120,24 +125,26 @@ def suspend_limited_tasks(
         yield False
         return
     source.steering.refresh()
-    steering = OverrideStore(source.plan.name, source.store)
+    overrides = PauseAndOverrideStore(source.plan.name, source.store)
     paused = [name for name in limited if name not in source.steering.active_pauses()]
     try:
         for name in paused:
-            steering.pause(name, time.time() + timeout_s + _MAX_PAUSE_S)
+            overrides.pause(name, time.time() + timeout_s + _MAX_PAUSE_S)
         source.steering.refresh()
         for name, pause in source.steering.active_pauses().items():
             if name in paused:
-                _mark_as_copied(source, target, name, pause)
-        time.sleep(_PAUSE_TAKES_S)
-        _wait_for_running_tasks(source, timeout_s, has_workers)
+                _mark_override_as_copied(source, target, name, pause)
+        time.sleep(_PAUSE_PROPAGATION_S)
+        _wait_for_limited_tasks_to_finish(source, timeout_s, has_workers)
         yield True
     finally:
         for name in paused:
-            steering.resume(name)
+            overrides.resume(name)
 
 
-def _wait_for_running_tasks(source: FlowContext, timeout_s: float, has_workers: Callable[[], bool]) -> None:
+def _wait_for_limited_tasks_to_finish(
+    source: FlowContext, timeout_s: float, has_workers: Callable[[], bool]
+) -> None:
     give_up_at = time.monotonic() + timeout_s
     while (
         busy := [item.limit for item in _limits_with_permits_in_use(source) if item.running]
@@ -163,26 +170,29 @@ def _limits_with_permits_in_use(source: FlowContext) -> list[LimitUsage]:
     return [item for item in source.permits.read_limit_usage(limits) if item.running or item.reserved]
 
 
-def _copy_reservations(source: FlowContext, target: FlowContext) -> list[str]:
+def _copy_permit_reservations(source: FlowContext, target: FlowContext) -> list[str]:
     """Copy the permit reservations, so that queued tasks stay ahead of parked ones. Return the limits' names."""
     occupied = _limits_with_permits_in_use(source)
     for limit, capacity, *_ in occupied:
         kind = source.names.parse_permit_queue_name(limit)[0]
         name = target.names.prefix + limit.removeprefix(source.names.prefix)
-        applicants = [
-            PermitRequest(name, capacity, ticket, 0) for ticket in source.permits.permit_holder_tickets(limit)
+        requests = [
+            ConcurrencyPermitRequest(name, capacity, ticket, 0)
+            for ticket in source.permits.running_and_reserved_tickets(limit)
         ]
         if kind != "equal":
-            target.permits.reserve_permits(applicants, reservation_ttl(kind))
+            target.permits.reserve_permits(requests, reservation_ttl(kind))
     return [item.limit for item in occupied]
 
 
-def _copied_marker_key(source: FlowContext, name: str, item: Pause | LimitOverride) -> str:
+def _override_copied_marker_key(source: FlowContext, name: str, item: Pause | LimitOverride) -> str:
     return f"moved:{digest(repr((source.plan.name, name, item)))}"
 
 
-def _mark_as_copied(source: FlowContext, target: FlowContext, name: str, item: Pause | LimitOverride) -> None:
-    target.store.compare_and_swap(_copied_marker_key(source, name, item), ABSENT, b"1")
+def _mark_override_as_copied(
+    source: FlowContext, target: FlowContext, name: str, item: Pause | LimitOverride
+) -> None:
+    target.store.compare_and_swap(_override_copied_marker_key(source, name, item), ABSENT, b"1")
 
 
 def _is_same_store(source: FlowContext, target: FlowContext) -> bool:
@@ -197,42 +207,42 @@ def _is_same_store(source: FlowContext, target: FlowContext) -> bool:
     return target.store.load_document(key) is not None
 
 
-def _copy_overrides(source: FlowContext, target: FlowControl) -> None:
+def _copy_pauses_and_overrides(source: FlowContext, target: FlowControl) -> None:
     old, new = (
-        OverrideStore(source.plan.name, source.store),
-        OverrideStore(target.context.plan.name, target.store),
+        PauseAndOverrideStore(source.plan.name, source.store),
+        PauseAndOverrideStore(target.context.plan.name, target.store),
     )
     source.steering.refresh()
     # A repeated move must not undo a `resume` or a `limits --reset` in the new store.
     for name, pause in source.steering.active_pauses().items():
-        if target.store.load_document(_copied_marker_key(source, name, pause)) is None:
+        if target.store.load_document(_override_copied_marker_key(source, name, pause)) is None:
             new.pause(name, pause.until)
-            _mark_as_copied(source, target.context, name, pause)
+            _mark_override_as_copied(source, target.context, name, pause)
     for name, change in old.limit_overrides().items():
-        if target.store.load_document(_copied_marker_key(source, name, change)) is None:
+        if target.store.load_document(_override_copied_marker_key(source, name, change)) is None:
             if name not in new.limit_overrides():
                 new.override_limit(name, change)
-            _mark_as_copied(source, target.context, name, change)
+            _mark_override_as_copied(source, target.context, name, change)
     target.steering.refresh()
 
 
 def _release_tasks_with_finished_waits(source: FlowContext, target: FlowControl) -> None:
     """Release moved tasks whose predecessor or event has since been recorded in the old store."""
     names, dependencies = target.context.names, TaskDependencyTracker(source)
-    for key in source.store.document_keys(awaited_task_key("")):
+    for key in source.store.document_keys(task_outcome_document_key("")):
         found, known = source.store.load_document(key), target.store.load_document(key)
         if found and found.value and not (known and known.value):
             target.store.compare_and_swap(key, known.version if known else ABSENT, found.value, OUTCOME_TTL)
             target.dispatcher.release_all_parked_tasks(
-                names.permit_queue_name("after", key.removeprefix(awaited_task_key("")))
+                names.permit_queue_name("after", key.removeprefix(task_outcome_document_key("")))
             )
     for limit in target.context.permits.active_limit_names(names.permit_queue_name("event", ""), UNLIMITED):
         event = names.parse_permit_queue_name(limit)[1]
-        if dependencies.is_wait_finished(source.names.permit_queue_name("event", event), {}):
+        if dependencies.is_dependency_finished(source.names.permit_queue_name("event", event), {}):
             target.emit_event(event)
 
 
-def _move_parked_entries(
+def _move_parked_tasks(
     source: FlowContext, target: FlowControl, entries: Sequence[ParkedMessage], *, is_parked: bool
 ) -> Mapping[str, int]:
     if is_parked:
@@ -247,60 +257,64 @@ def _move_parked_entries(
     messages = [_decode_for_target_broker(target, entry.message) for entry in entries]
     dependencies = TaskDependencyTracker(source)
     for message in messages:
-        for kind, subject in map(parse_dependency, message.headers.get(wire.AFTER) or ()):
-            if kind == "event" and dependencies.is_wait_finished(
+        for kind, subject in map(parse_dependency_header_item, message.headers.get(wire.AFTER) or ()):
+            if kind == "event" and dependencies.is_dependency_finished(
                 source.names.permit_queue_name(kind, subject), {}
             ):
                 target.dependencies.record_event(subject)
-            elif kind == "after" and (found := source.store.load_document(awaited_task_key(subject))):
-                target.store.compare_and_swap(awaited_task_key(subject), ABSENT, found.value, OUTCOME_TTL)
-    target.dependencies.request_predecessor_outcomes(messages)
+            elif kind == "after" and (
+                found := source.store.load_document(task_outcome_document_key(subject))
+            ):
+                target.store.compare_and_swap(
+                    task_outcome_document_key(subject), ABSENT, found.value, OUTCOME_TTL
+                )
+    target.dependencies.register_awaited_tasks(messages)
     target.dispatcher.publish_or_park(messages)
     for entry, message in zip(entries, messages, strict=True):
         if is_parked:
-            source.permits.confirm_handoffs([(entry, timedelta())])
+            source.permits.confirm_released_tasks_published([(entry, timedelta())])
         else:
             # Any hand-offs that this starts are picked up by the next export, or by a worker of the old broker.
-            source.permits.confirm_handoffs([(entry, timedelta(seconds=1))])
+            source.permits.confirm_released_tasks_published([(entry, timedelta(seconds=1))])
         if wire.AFTER in message.headers:
             dependencies.cancel_timeout_timer(message.headers)
     return Counter(message.queue for message in messages)
 
 
-def _move_claim(
+def _move_uniqueness_claim(
     source: FlowContext, target: FlowControl, name: str, claim: UniquenessClaim
 ) -> Mapping[str, int]:
     """Move a claim. The newest message of its own task is published, which outdates the one at the old broker."""
     old, new = UniquenessClaimStore(lambda: source.store), target.unique.claims
-    own = claim.held.get(claim.task_id) or (
+    own_call = claim.held.get(claim.task_id) or (
         DeferredDuplicateCall(claim.edition, claim.to_send) if claim.to_send else None
     )
-    later = {
+    later_messages = {
         task_id: _decode_for_target_broker(target, call.message)
         for task_id, call in claim.held.items()
         if task_id != claim.task_id
     }
     held = {
         task_id: DeferredDuplicateCall(claim.held[task_id].edition, encode_stored_message(message))
-        for task_id, message in later.items()
+        for task_id, message in later_messages.items()
     }
-    publish = [] if own is None else [_decode_for_target_broker(target, own.message)]
+    publish = [] if own_call is None else [_decode_for_target_broker(target, own_call.message)]
     if new.import_claim(name, replace(claim, held=held, to_send=b"")):
         for call in held.values():
             target.unique.park_duplicate_marker(name, call.message)
     else:
-        publish += later.values()
+        publish += later_messages.values()
     target.dispatcher.publish_or_park(publish)
-    if own is not None:
+    if own_call is not None:
         target.unique.confirm_published(publish[0])
         for claims in (old, new):
-            claims.supersede_older_revisions(claim.task_id, own.edition, claim.latest_due)
+            claims.supersede_older_revisions(claim.task_id, own_call.edition, claim.latest_due)
     if old.delete_exported_claim(name, claim):
-        for task_id in {claim.task_id, *later}:
+        for task_id in {claim.task_id, *later_messages}:
             source.permits.remove_parked_task(*waiting_duplicate_marker(source.names, name, task_id)[:2])
     return Counter(
         message.queue
-        for message in {call.headers["id"]: call for call in (*publish, *later.values())}.values()
+        for message in {call.headers["id"]: call for call in (*publish, *later_messages.values())}.values()
     )
 
 

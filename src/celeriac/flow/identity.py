@@ -63,7 +63,7 @@ _NEUTRAL_HEADERS = (
 )
 
 
-def has_flow_control(policy: Policy | None) -> bool:
+def policy_has_flow_control(policy: Policy | None) -> bool:
     """Return whether a policy has any setting that can delay or merge its task's calls."""
     return policy is not None and (
         policy.concurrency is not None
@@ -87,7 +87,7 @@ def digest(text: str) -> str:
     return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:32]
 
 
-def canonical_key(task: Any, value: object) -> str:
+def canonical_limit_key(task: Any, value: object) -> str:
     """Return the form of a key that travels in headers. A value and its text, such as 42 and "42", are one key."""
     if isinstance(value, Enum):
         value = value.value
@@ -102,19 +102,19 @@ def canonical_key(task: Any, value: object) -> str:
     return text if is_readable else digest(text)
 
 
-def policy_key_value(task: Any, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> str:
+def key_from_task_arguments(task: Any, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> str:
     """Return the canonical value of the argument that the policy names as `key`, or "" if there is none."""
     if task.policy is None or task.policy.key is None:
         return ""
     name, *path = task.policy.key.split(".")
-    position, value = _find_parameter(task.run, name)
+    position, value = _parameter_position_and_default(task.run, name)
     if kwargs and name in kwargs:
         value = kwargs[name]
     elif args and position is not None and position < len(args):
         value = args[position]
     for part in path:
         value = value.get(part, _MISSING) if isinstance(value, Mapping) else getattr(value, part, _MISSING)
-    return "" if value is _MISSING else canonical_key(task, value)
+    return "" if value is _MISSING else canonical_limit_key(task, value)
 
 
 def deduplication_key(
@@ -142,7 +142,7 @@ def require_key_argument(task: Any, key: str) -> None:
     """Raise `AppError` unless the task accepts the argument that `key` starts with."""
     name = key.partition(".")[0]
     try:
-        _find_parameter(task.run, name)
+        _parameter_position_and_default(task.run, name)
     except LookupError as error:
         raise AppError(
             "APP-061",
@@ -152,7 +152,7 @@ def require_key_argument(task: Any, key: str) -> None:
         ) from error
 
 
-class ApplicationHeaders:
+class CustomHeaderFingerprinter:
     """Distinguishes calls by the headers that the application has added, such as a tenant id.
 
     Args:
@@ -167,7 +167,7 @@ class ApplicationHeaders:
 
     def dedup_key_suffix(self, task: str, identity: str, headers: Mapping[str, Any]) -> str:
         """Return a digest of the application's headers for the deduplication key, or "" if there are none."""
-        significant = self._significant_headers(headers)
+        significant = self._headers_that_distinguish_calls(headers)
         previous_identity, previous = self._previous.get(task, (None, significant))
         self._previous[task] = identity, significant
         if previous_identity == identity and previous != significant:
@@ -177,7 +177,7 @@ class ApplicationHeaders:
                     emit("flow", "flow.headers_differ", task=task, header=name)
         return f"@{digest(_canonical_json(significant))[:24]}" if significant else ""
 
-    def _significant_headers(self, headers: Mapping[str, Any]) -> dict[str, Any]:
+    def _headers_that_distinguish_calls(self, headers: Mapping[str, Any]) -> dict[str, Any]:
         found = {
             name: value for name, value in headers.items() if value is not None and not self._is_neutral(name)
         }
@@ -185,7 +185,7 @@ class ApplicationHeaders:
             found.pop("stamps", None)
         # Sentry and Datadog repeat their headers inside a header with this name.
         if isinstance(found.get("headers"), Mapping) and (
-            nested := self._significant_headers(found.pop("headers"))
+            nested := self._headers_that_distinguish_calls(found.pop("headers"))
         ):
             found["headers"] = nested
         return found
@@ -203,21 +203,21 @@ def _canonical_json(value: object, *, keeps_types: bool = False) -> str:
         if item is None or kind in (str, int, float, bool):
             return item
         if kind is dict or (isinstance(item, dict) and not keeps_types):
-            return {normalize_key(key): normalize_value(inner) for key, inner in item.items()}
+            return {normalize_dict_key(key): normalize_value(inner) for key, inner in item.items()}
         if kind is list or (isinstance(item, list | tuple) and not keeps_types):
             return list(map(normalize_value, item))
         if kind is tuple:
             return {"\0tuple": list(map(normalize_value, item))}
         if kind in (set, frozenset):
             return {"\0set": sorted(json.dumps(normalize_value(inner), sort_keys=True) for inner in item)}
-        return normalize_object(item)
+        return normalize_custom_object(item)
 
-    def normalize_key(key: Any) -> str:
+    def normalize_dict_key(key: Any) -> str:
         if type(key) is str or (isinstance(key, str) and not keeps_types):
             return key
         return "\0" * keeps_types + json.dumps(normalize_value(key), sort_keys=True)
 
-    def normalize_object(item: Any) -> Any:
+    def normalize_custom_object(item: Any) -> Any:
         if not keeps_types:
             if hasattr(item, "model_dump"):
                 return normalize_value(item.model_dump(mode="json"))
@@ -240,7 +240,7 @@ def _cached_function_signature(run: Callable[..., Any]) -> Signature:
 
 
 @lru_cache(maxsize=256)
-def _find_parameter(run: Callable[..., Any], name: str) -> tuple[int | None, Any]:
+def _parameter_position_and_default(run: Callable[..., Any], name: str) -> tuple[int | None, Any]:
     """Return a parameter's position and default. Raise `LookupError` if the function does not accept it."""
     parameters = signature(run).parameters
     found = parameters.get(name)

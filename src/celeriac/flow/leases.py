@@ -7,8 +7,8 @@ import socket
 from datetime import timedelta
 from uuid import uuid4
 
-from celeriac.alive import holder_may_be_alive
-from celeriac.coordination.permits import ParkedMessage, Permit, PermitRequest
+from celeriac.alive import lease_holder_may_be_alive
+from celeriac.coordination.permits import ConcurrencyPermitRequest, ParkedMessage, Permit
 from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
@@ -22,7 +22,7 @@ _RENEW_EVERY_S = 5.0
 _RETRY_AFTER_S = 1.0
 
 
-class PermitLeases:
+class HeldPermitLeases:
     """The permits that this process holds. A background loop renews them."""
 
     def __init__(self, context: FlowContext) -> None:
@@ -32,13 +32,13 @@ class PermitLeases:
             "permits", self._renew_permits, _RETRY_AFTER_S, first_delay_s=_RENEW_EVERY_S
         )
 
-    def acquire(self, applicant: PermitRequest) -> Permit | None:
+    def acquire(self, applicant: ConcurrencyPermitRequest) -> Permit | None:
         """Return a permit, or None if the task must wait. Raises `CoordinationError` during an outage."""
         permits = self._context.permits
         run = f"{socket.gethostname()[:100]}:{os.getpid()}:{uuid4().hex}"
         permit, rival = permits.acquire(applicant, run, LEASE)
         # A redelivery does not prove that the earlier run has ended. The death of its process does.
-        if permit is None and rival and not holder_may_be_alive(rival):
+        if permit is None and rival and not lease_holder_may_be_alive(rival):
             permit, _ = permits.acquire(applicant, run, LEASE, dead_run=rival)
         if permit is not None:
             self._held.get().add(permit)

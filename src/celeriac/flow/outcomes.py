@@ -26,13 +26,13 @@ class _TaskOutcome(NamedTuple):
     finished_at: float
 
 
-class OutcomeReporter:
+class TaskOutcomeRecorder:
     """Buffers the outcomes of finished tasks, and writes them to the store if any task is sent with `after=`."""
 
     def __init__(
         self, context: FlowContext, dependencies: TaskDependencyTracker, dispatcher: PermitDispatcher
     ) -> None:
-        self._steering = context.steering
+        self._overrides = context.steering
         self._dependencies = dependencies
         self._dispatcher = dispatcher
         #: The outcomes that are waiting for their first report, and for each repetition.
@@ -56,35 +56,35 @@ class OutcomeReporter:
 
     def record_outcomes_now(self, task_ids: list[str], state: str) -> None:
         """Record outcomes before their message is acknowledged, so that a crash cannot lose them."""
-        if self._steering.plan_uses_task_dependencies():
+        if self._overrides.plan_uses_task_dependencies():
             try:
-                self._dispatcher.publish_handoffs(
-                    self._dependencies.record_outcomes(dict.fromkeys(task_ids, state))
+                self._dispatcher.publish_released_tasks(
+                    self._dependencies.record_outcomes_and_release_dependents(dict.fromkeys(task_ids, state))
                 )
             except Exception as error:  # The background report is the second chance.
                 emit("flow", "flow.sweep_failed", error=str(error))
 
     def _record_collected_outcomes(self) -> float:
-        self._is_tracking, self._is_idle = self._steering.plan_uses_task_dependencies(), True
-        now, fresh = time.monotonic(), self._stages[0]
+        self._is_tracking, self._is_idle = self._overrides.plan_uses_task_dependencies(), True
+        now, unreported = time.monotonic(), self._stages[0]
         if not self._is_tracking:
-            while fresh and now - fresh[0].finished_at > _REPEAT_AT_S[-1]:
-                fresh.popleft()
+            while unreported and now - unreported[0].finished_at > _REPEAT_AT_S[-1]:
+                unreported.popleft()
             return _IDLE_DELAY_S
-        was_busy = bool(fresh)
+        was_busy = bool(unreported)
         self._is_idle = not was_busy
         for number, (stage, age_s) in enumerate(zip(self._stages, (0.0, *_REPEAT_AT_S), strict=True)):
             due = []
             while stage and now - stage[0].finished_at >= age_s:
                 due.append(stage.popleft())
             try:
-                handoffs = self._dependencies.record_outcomes(
+                handoffs = self._dependencies.record_outcomes_and_release_dependents(
                     {outcome.task_id: outcome.state for outcome in due}
                 )
             except Exception:
                 stage.extendleft(reversed(due))
                 raise
-            self._dispatcher.publish_handoffs(handoffs)
+            self._dispatcher.publish_released_tasks(handoffs)
             if number + 1 < len(self._stages):
                 self._stages[number + 1].extend(outcome for outcome in due if not outcome.has_result)
         return _BATCH_DELAY_S if was_busy else _IDLE_DELAY_S

@@ -17,12 +17,12 @@ from msgspec.structs import replace
 from celeriac.coordination import ABSENT, Coordination, open_document_reader
 from celeriac.errors import CeleriacError, FlowError
 from celeriac.flow.identity import digest
-from celeriac.flow.names import KeyNames
+from celeriac.flow.key_names import StoreKeyNames
 from celeriac.plan import Plan, Policy, SharedLimit
 from celeriac.stores.forks import ProcessLocal
 
 #: Attempts to change a document while other processes are changing it too.
-_TRIES = 20
+_MAX_WRITE_ATTEMPTS = 20
 #: How long a process may keep using the pauses and limit overrides that it last read.
 READ_EVERY_S = 1.0
 Kind = Literal["queue", "task", "key"]
@@ -53,29 +53,31 @@ class LimitOverride(msgspec.Struct, frozen=True, kw_only=True):
 
 
 #: "queue:NAME", "task:GLOB" or "key:TEXT" → its pause
-Paused = Mapping[str, Pause]
+PausesByTarget = Mapping[str, Pause]
 #: The overrides, by the name of their `[limits]` table or `[tasks]` entry.
-Changes = Mapping[str, LimitOverride]
+OverridesByName = Mapping[str, LimitOverride]
 Item = TypeVar("Item", Pause, LimitOverride)
 
 
-def pauses_key(plan_name: str) -> str:
+def pauses_document_key(plan_name: str) -> str:
     """Return the key of the document that stores a plan's pauses."""
     return f"{plan_name[:100]}:pauses"
 
 
-def overrides_key(plan_name: str) -> str:
+def overrides_document_key(plan_name: str) -> str:
     """Return the key of the document that stores a plan's limit overrides."""
     return f"{plan_name[:100]}:limits"
 
 
 def active_pauses(value: bytes | None, now: float | None = None) -> dict[str, Pause]:
     """Return the pauses of a document that are in force. Raises `FlowError` if it is unreadable."""
-    moment = time.time() if now is None else now
-    return {name: pause for name, pause in _decode_document(value, Pause).items() if pause.is_active(moment)}
+    checked_at = time.time() if now is None else now
+    return {
+        name: pause for name, pause in _decode_document(value, Pause).items() if pause.is_active(checked_at)
+    }
 
 
-def _read_pauses(value: bytes | None) -> dict[str, Pause]:
+def _decode_active_and_ended_pauses(value: bytes | None) -> dict[str, Pause]:
     """Return a document's pauses, including ended pauses of tasks and keys, whose tasks may still be parked."""
     now = time.time()
     return {
@@ -85,7 +87,7 @@ def _read_pauses(value: bytes | None) -> dict[str, Pause]:
     }
 
 
-def pauses_by_queue(paused: Paused) -> dict[str, Pause]:
+def pauses_by_queue(paused: PausesByTarget) -> dict[str, Pause]:
     """Return the pauses of queues, by queue name."""
     return {name.removeprefix("queue:"): pause for name, pause in paused.items() if name.startswith("queue:")}
 
@@ -103,7 +105,7 @@ def _decode_document(value: bytes | None, kind: type[Item]) -> dict[str, Item]:
         ) from error
 
 
-class OverrideStore:
+class PauseAndOverrideStore:
     """Reads and changes a plan's pauses and overrides. Methods raise `CoordinationError` or `FlowError`."""
 
     def __init__(self, plan_name: str, store: Coordination) -> None:
@@ -113,54 +115,62 @@ class OverrideStore:
     def pause(self, what: str, until: float | None = None) -> bool:
         """Pause a target. Return False if it already had this pause."""
 
-        def add_pause(known: dict[str, Pause]) -> dict[str, Pause]:
-            before = known.get(what)
+        def add_pause(current: dict[str, Pause]) -> dict[str, Pause]:
+            before = current.get(what)
             since = before.since if before is not None and before.is_active(time.time()) else time.time()
-            return {**known, what: Pause(since=since, until=until)}
+            return {**current, what: Pause(since=since, until=until)}
 
-        return self._update_document(pauses_key(self._plan_name), _read_pauses, add_pause)
+        return self._update_document(
+            pauses_document_key(self._plan_name), _decode_active_and_ended_pauses, add_pause
+        )
 
     def resume(self, what: str) -> bool:
         """End a pause. Return False if the target was not paused."""
         now = time.time()
 
-        def remove_pause(known: dict[str, Pause]) -> dict[str, Pause]:
-            pause = known.get(what)
+        def end_pause(current: dict[str, Pause]) -> dict[str, Pause]:
+            pause = current.get(what)
             # The sweeper removes it later, because a process with an older view may still park tasks under it.
             return (
-                known
+                current
                 if pause is None or not pause.is_active(now)
-                else {**known, what: replace(pause, until=now)}
+                else {**current, what: replace(pause, until=now)}
             )
 
-        return self._update_document(pauses_key(self._plan_name), _read_pauses, remove_pause)
+        return self._update_document(
+            pauses_document_key(self._plan_name), _decode_active_and_ended_pauses, end_pause
+        )
 
-    def remove_ended_pause(self, what: str) -> None:
+    def remove_ended_pause(self, target: str) -> None:
         """Remove a pause that has ended."""
 
-        def remove_if_ended(known: dict[str, Pause]) -> dict[str, Pause]:
+        def remove_pause_if_ended(current: dict[str, Pause]) -> dict[str, Pause]:
             return {
                 name: other_pause
-                for name, other_pause in known.items()
-                if name != what or other_pause.is_active(time.time())
+                for name, other_pause in current.items()
+                if name != target or other_pause.is_active(time.time())
             }
 
-        self._update_document(pauses_key(self._plan_name), _read_pauses, remove_if_ended)
+        self._update_document(
+            pauses_document_key(self._plan_name), _decode_active_and_ended_pauses, remove_pause_if_ended
+        )
 
-    def limit_overrides(self) -> Changes:
+    def limit_overrides(self) -> OverridesByName:
         """Return the overrides, including those that were made for an earlier plan."""
-        found = self._store.load_document(overrides_key(self._plan_name))
+        found = self._store.load_document(overrides_document_key(self._plan_name))
         return _decode_document(found.value if found else None, LimitOverride)
 
     def override_limit(self, name: str, change: LimitOverride | None) -> bool:
         """Override a limit, or remove its override. Return False if nothing changed."""
 
-        def set_override(known: dict[str, LimitOverride]) -> dict[str, LimitOverride]:
-            others = {other_name: override for other_name, override in known.items() if other_name != name}
+        def set_override(current: dict[str, LimitOverride]) -> dict[str, LimitOverride]:
+            others = {other_name: override for other_name, override in current.items() if other_name != name}
             return others if change is None else {**others, name: change}
 
         return self._update_document(
-            overrides_key(self._plan_name), lambda value: _decode_document(value, LimitOverride), set_override
+            overrides_document_key(self._plan_name),
+            lambda value: _decode_document(value, LimitOverride),
+            set_override,
         )
 
     def _update_document(
@@ -169,11 +179,11 @@ class OverrideStore:
         read: Callable[[bytes | None], dict[str, Item]],
         change: Callable[[dict[str, Item]], dict[str, Item]],
     ) -> bool:
-        for _ in range(_TRIES):
+        for _ in range(_MAX_WRITE_ATTEMPTS):
             found = self._store.load_document(key)
-            known = read(found.value if found else None)
-            changed = change(known)
-            if changed == known:
+            current = read(found.value if found else None)
+            changed = change(current)
+            if changed == current:
                 return False
             version = found.version if found else ABSENT
             if self._store.compare_and_swap(key, version, msgspec.json.encode(changed)) != ABSENT:
@@ -185,7 +195,7 @@ class OverrideStore:
         )
 
 
-class OverrideCache:
+class PauseAndOverrideCache:
     """One process's view of the pauses and overrides. It reads them on demand, at most once a second.
 
     While the store is unavailable, the last view stays in force.
@@ -196,11 +206,11 @@ class OverrideCache:
         self.reader = ProcessLocal(lambda: open_document_reader(plan.coordination, plan.folder))
         self._next_read = 0.0
         self._pauses: dict[str, Pause] = {}
-        self._changes: Changes = {}
+        self._overrides: OverridesByName = {}
         #: What `plan_uses_task_dependencies` returns, as of the last read.
         self.outcomes_are_tracked = False
 
-    def matching_pause_target(self, task: str, key: str, queue: str = "") -> str | None:
+    def find_pause_target_for_task(self, task: str, key: str, queue: str = "") -> str | None:
         """Return the target of the pause that applies to a task, such as "task:shop.*"."""
         self._refresh_if_stale()
         if not self._pauses:
@@ -222,15 +232,17 @@ class OverrideCache:
         now = time.time()
         return {target: pause for target, pause in self._pauses.items() if pause.is_active(now)}
 
-    def ended_pauses(self) -> list[str]:
+    def ended_pause_targets(self) -> list[str]:
         """Return the targets of pauses that ended long enough ago for every process to have noticed."""
         before = time.time() - 3 * READ_EVERY_S
         return [target for target, pause in self._pauses.items() if not pause.is_active(before)]
 
-    def effective_limit(self, name: str, declared: Policy | SharedLimit) -> tuple[int | None, str | None]:
+    def effective_concurrency_and_rate(
+        self, name: str, declared: Policy | SharedLimit
+    ) -> tuple[int | None, str | None]:
         """Return the current concurrency and rate of a limit."""
         self._refresh_if_stale()
-        return apply_override((declared.concurrency, declared.rate), self._changes.get(name))
+        return apply_limit_override((declared.concurrency, declared.rate), self._overrides.get(name))
 
     def plan_uses_task_dependencies(self) -> bool:
         """Return whether any task of the plan has ever been sent with `after=`."""
@@ -241,10 +253,10 @@ class OverrideCache:
         """Read the documents now. Raises `CoordinationError` or `FlowError` if they cannot be read."""
         self._next_read = time.monotonic() + READ_EVERY_S
         reader, name = self.reader.get(), self._plan.name
-        self._pauses = _read_pauses(reader.read(pauses_key(name)))
-        self._changes = _decode_document(reader.read(overrides_key(name)), LimitOverride)
+        self._pauses = _decode_active_and_ended_pauses(reader.read(pauses_document_key(name)))
+        self._overrides = _decode_document(reader.read(overrides_document_key(name)), LimitOverride)
         self.outcomes_are_tracked = (
-            self.outcomes_are_tracked or reader.read(KeyNames(name).document_key("after")) == b"after"
+            self.outcomes_are_tracked or reader.read(StoreKeyNames(name).document_key("after")) == b"after"
         )
 
     def _refresh_if_stale(self) -> None:
@@ -254,7 +266,7 @@ class OverrideCache:
                 self.refresh()
 
 
-def apply_override(
+def apply_limit_override(
     declared: tuple[int | None, str | None], change: LimitOverride | None
 ) -> tuple[int | None, str | None]:
     """Return the plan's concurrency and rate, with the override applied if it was made for these values."""

@@ -15,38 +15,38 @@ from celery import Celery, bootsteps
 
 from celeriac.coordination import open_document_reader
 from celeriac.events import emit
-from celeriac.flow.overrides import Pause, active_pauses, pauses_by_queue, pauses_key
+from celeriac.flow.overrides import Pause, active_pauses, pauses_by_queue, pauses_document_key
 from celeriac.runtime import runtime_of
 from celeriac.stores.forks import ProcessLocal
 from celeriac.stores.loops import BackgroundLoop
 
 _POLL_INTERVAL_S = 1.0
 #: How long a starting worker waits for the first read of the pauses.
-_FIRST_ANSWER_S = 2.0
+_FIRST_READ_TIMEOUT_S = 2.0
 #: While the pauses cannot be read, a connected worker consumes nothing for this long, and then every queue.
 _UNKNOWN_PAUSES_TIMEOUT_S = 30.0
 
 
-class PauseWatcher:
+class PausedQueuePoller:
     """Polls the coordination store for paused queues in the background, and caches the result."""
 
     def __init__(self, plan_name: str, url: str, folder: Path) -> None:
-        self._key = pauses_key(plan_name)
+        self._key = pauses_document_key(plan_name)
         self._reader = ProcessLocal(lambda: open_document_reader(url, folder))
         self._value: bytes | None = None
-        self._has_answer = threading.Event()
+        self._has_read_pauses = threading.Event()
         self._loop = BackgroundLoop(
             "pauses",
             self._poll_paused_queues,
             _POLL_INTERVAL_S,
             on_error=lambda error: emit("flow", "pauses.blind", error=getattr(error, "message", str(error))),
-            on_stop=self._close,
+            on_stop=self._close_store_reader,
         )
 
     def start(self) -> None:
         """Start polling, and wait briefly for the first answer."""
         self._loop.start()
-        self._has_answer.wait(_FIRST_ANSWER_S)
+        self._has_read_pauses.wait(_FIRST_READ_TIMEOUT_S)
 
     def stop(self) -> None:
         """Stop polling."""
@@ -54,15 +54,15 @@ class PauseWatcher:
 
     def paused_queues(self) -> dict[str, Pause] | None:
         """Return the paused queues, or None before the first answer."""
-        return pauses_by_queue(active_pauses(self._value)) if self._has_answer.is_set() else None
+        return pauses_by_queue(active_pauses(self._value)) if self._has_read_pauses.is_set() else None
 
     def _poll_paused_queues(self) -> None:
         value = self._reader.get().read(self._key)
         active_pauses(value)  # An unreadable document must not replace the last good one.
         self._value = value
-        self._has_answer.set()
+        self._has_read_pauses.set()
 
-    def _close(self) -> None:
+    def _close_store_reader(self) -> None:
         if reader := self._reader.pop():
             reader.close()
 
@@ -75,7 +75,7 @@ class PauseStep(bootsteps.StartStopStep):
     def __init__(self, consumer: Any, **options: Any) -> None:
         super().__init__(consumer, **options)
         plan = runtime_of(consumer.app).plan
-        self._watcher = PauseWatcher(plan.name, plan.coordination, plan.folder)
+        self._watcher = PausedQueuePoller(plan.name, plan.coordination, plan.folder)
         self._cancelled_queues: set[str] = set()
         self._timer: Any = None
         self._connected_at: float | None = None
@@ -84,14 +84,14 @@ class PauseStep(bootsteps.StartStopStep):
         for queue in self._paused_queues_still_consumed(consumer):
             self._cancelled_queues.add(queue)
             consumer.app.amqp.queues.deselect(queue)
-            self._log_pause_change(queue)
+            self._log_queue_paused(queue)
 
     def start(self, consumer: Any) -> None:
         """Start the timer that applies pauses while the worker is connected."""
         self._connected_at = self._connected_at or time.monotonic()
         # Apply the pauses in the event loop, because the timer may run in another thread.
         self._timer = consumer.timer.call_repeatedly(
-            _POLL_INTERVAL_S, consumer.call_soon, (self._apply_pauses, consumer)
+            _POLL_INTERVAL_S, consumer.call_soon, (self._cancel_or_restore_queue_consumers, consumer)
         )
 
     def stop(self, consumer: Any) -> None:
@@ -104,14 +104,14 @@ class PauseStep(bootsteps.StartStopStep):
         """Stop polling the pauses."""
         self._watcher.stop()
 
-    def _apply_pauses(self, consumer: Any) -> None:
+    def _cancel_or_restore_queue_consumers(self, consumer: Any) -> None:
         if self._timer is None:
             return
         newly_paused = self._paused_queues_still_consumed(consumer)
         for queue in newly_paused:
             self._cancelled_queues.add(queue)
             consumer.cancel_task_queue(queue)
-            self._log_pause_change(queue)
+            self._log_queue_paused(queue)
         if not getattr(consumer.connection.transport, "reaches_server", True):
             # Declaring a queue now would close the connection, and lose its record of the redeliveries that must not
             # run again.
@@ -138,7 +138,7 @@ class PauseStep(bootsteps.StartStopStep):
             else set()
         )
 
-    def _log_pause_change(self, queue: str) -> None:
+    def _log_queue_paused(self, queue: str) -> None:
         if self._watcher.paused_queues() is not None:
             emit("flow", "queue.paused", queue=queue)
 

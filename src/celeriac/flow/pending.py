@@ -1,4 +1,4 @@
-"""`BlockedTasks`: the `PendingStore` for the tasks that flow control holds in the coordination store."""
+"""`BlockedTaskStore`: the `PendingStore` for the tasks that flow control holds in the coordination store."""
 
 from __future__ import annotations
 
@@ -27,12 +27,19 @@ from celeriac.coordination.permits import (
 from celeriac.flow.claims import UniquenessClaimStore
 from celeriac.flow.context import FlowContext
 from celeriac.flow.control import FlowControl
-from celeriac.flow.dependencies import parse_dependency, wait_deadline
+from celeriac.flow.dependencies import dependency_wait_deadline, parse_dependency_header_item
 from celeriac.flow.dispatcher import BlockedMessage
 from celeriac.flow.export import export_blocked_tasks
-from celeriac.flow.legacy import CLAIMS_MARKED, classify_legacy_message
-from celeriac.flow.messages import decode_stored_message, default_permit_ticket, queue_position
-from celeriac.flow.names import PERMIT_KINDS, REASONS, Kind, Limit, ParkedGroup, digest_if_too_long
+from celeriac.flow.key_names import (
+    PERMIT_KINDS,
+    REASONS,
+    Kind,
+    ParkedTaskGroup,
+    PermitQueueSpec,
+    digest_if_too_long,
+)
+from celeriac.flow.legacy import CLAIMS_MARKED, group_and_position_of_legacy_message
+from celeriac.flow.messages import decode_stored_message, first_sent_at_us, permit_ticket_of_task_id
 from celeriac.flow.unique import claim_name_of_marker, iter_claims, waiting_duplicate_marker
 from celeriac.pending import BlockedReason, PendingCount, PendingState, PendingTask, Revoke, TaskFilter
 from celeriac.plan import Plan, matching_task_pattern
@@ -52,7 +59,7 @@ class _BlockedTask(NamedTuple):
     is_leaving: bool = False
 
 
-class BlockedTasks:
+class BlockedTaskStore:
     """The blocked tasks of one plan. See `PendingStore` for the methods.
 
     Args:
@@ -78,9 +85,9 @@ class BlockedTasks:
         self._context.steering.refresh()
         counts: Counter[tuple[str, BlockedReason]] = Counter()
         due: Counter[tuple[str, BlockedReason]] = Counter()
-        places: dict[tuple[str, BlockedReason], list[int]] = defaultdict(list)
+        positions: dict[tuple[str, BlockedReason], list[int]] = defaultdict(list)
         for summary in permits.summarize_parked_groups(
-            names.prefix, int(now * 1e6), partial(classify_legacy_message, names)
+            names.prefix, int(now * 1e6), partial(group_and_position_of_legacy_message, names)
         ):
             group = names.parse_group_label(summary.group)
             if group.kind == "until":
@@ -88,17 +95,17 @@ class BlockedTasks:
             elif group.kind in REASONS:
                 row = group.queue, REASONS[group.kind]
                 counts[row] += summary.parked
-                places[row].append(summary.first_place)
+                positions[row].append(summary.first_place)
                 due[row] += self._count_releasable_in_group(
                     group, summary.parked, now - summary.first_place / 1e6
                 )
         for limit in permits.limits_due_for_sweep([names.prefix], _MAX_DUE):
             if limit.group and (group := names.parse_group_label(limit.group)).kind in REASONS:
                 due[group.queue, REASONS[group.kind]] += limit.has_work or limit.overdue_s is not None
-        for task in (*self._tasks_being_handed_off(), *self._duplicate_calls_from_earlier_release()):
+        for task in (*self._released_tasks_not_yet_published(), *self._duplicate_calls_from_older_version()):
             row = task.message.queue, self._blocked_reason(task)
             counts[row] += len(task.message.headers.get(wire.CALLS) or [task])
-            places[row].append(queue_position(task.message.headers))
+            positions[row].append(first_sent_at_us(task.message.headers))
             due[row] += task.is_leaving
         return [
             PendingCount(
@@ -106,7 +113,7 @@ class BlockedTasks:
                 state="blocked",
                 reason=row[1],
                 count=counts[row],
-                oldest_age_s=max(now - min(places[row]) / 1e6, 0.0) if places[row] else None,
+                oldest_age_s=max(now - min(positions[row]) / 1e6, 0.0) if positions[row] else None,
                 due=due[row],
             )
             for row in sorted(counts + due)
@@ -115,7 +122,9 @@ class BlockedTasks:
     def find(self, task_id: str) -> PendingTask | None:  # noqa: PLR0911
         """Return a blocked task with its reason, its position and the holders of the permits that it needs."""
         found = (
-            self._find_with_position(task_id, self._tasks_being_handed_off) if self._store_exists() else None
+            self._find_task_and_queue_position(task_id, self._released_tasks_not_yet_published)
+            if self._store_exists()
+            else None
         )
         if found is None:
             return None
@@ -129,18 +138,18 @@ class BlockedTasks:
             claim = self._claims.load_claim(claim_name_of_marker(self._names, task.stored))
             holder = claim.task_id if claim is not None else None
             return replace(pending, blocked_by=holder, holders=(holder,) if holder else ())
-        occupancy = permits.read_limit_usage([limit])[0]
-        pending = replace(pending, backlog=occupancy.parked)
+        usage = permits.read_limit_usage([limit])[0]
+        pending = replace(pending, backlog=usage.parked)
         if kind in PERMIT_KINDS:
-            holders = tuple(map(task_id_of_ticket, permits.permit_holder_tickets(limit)))
-            return replace(pending, capacity=occupancy.capacity, holders=holders)
+            holders = tuple(map(task_id_of_ticket, permits.running_and_reserved_tickets(limit)))
+            return replace(pending, capacity=usage.capacity, holders=holders)
         if kind == "paused":
             self._context.steering.refresh()
             pause = self._context.steering.active_pauses().get(subject)
             return replace(pending, due_at=pause.until if pause else None)
         batch = self._context.policy_for_task(task.message.headers["task"]).batch
         if kind == "batch" and batch is not None and (first := permits.first_parked_messages(limit, 1)):
-            opened_at = queue_position(decode_stored_message(first[0].message).headers) / 1e6
+            opened_at = first_sent_at_us(decode_stored_message(first[0].message).headers) / 1e6
             return replace(pending, capacity=batch.size, due_at=opened_at + batch.wait.total_seconds())
         return pending
 
@@ -160,7 +169,7 @@ class BlockedTasks:
             has_removed = False
             while chunk := list(islice(tasks, _CHUNK)):
                 flow = flow or FlowControl(self._plan, self._context.store, app=self._load())
-                removed = self._revoke_and_delete(flow, chunk, revoke)
+                removed = self._revoke_and_delete_tasks(flow, chunk, revoke)
                 skipped.update(task.stored for task in chunk if task.message.headers["id"] not in removed)
                 if removed:
                     has_removed = True
@@ -181,7 +190,7 @@ class BlockedTasks:
         self._is_open = self._is_open or tables_exist(self._plan.coordination, self._plan.folder)
         return self._is_open
 
-    def _count_releasable_in_group(self, group: ParkedGroup, parked: int, age_s: float) -> int:
+    def _count_releasable_in_group(self, group: ParkedTaskGroup, parked: int, age_s: float) -> int:
         """Return how many runs a sweep would release from a group of batch calls or paused tasks."""
         if group.kind == "paused":
             return 0 if group.family in self._context.steering.active_pauses() else parked
@@ -191,11 +200,11 @@ class BlockedTasks:
         if batch is None:
             # Only the task's code knows its wait.
             return int(
-                any(item.group == self._names.parked_group_label(group) for item in self._due_batches())
+                any(item.group == self._names.parked_group_label(group) for item in self._due_batch_queues())
             )
         return max(parked // batch.size, 1) if age_s >= batch.wait.total_seconds() else 0
 
-    def _due_batches(self) -> Sequence[LimitDueForSweep]:
+    def _due_batch_queues(self) -> Sequence[LimitDueForSweep]:
         return self._context.permits.limits_due_for_sweep(
             [self._names.permit_queue_name("batch", "")], _MAX_DUE
         )
@@ -205,31 +214,33 @@ class BlockedTasks:
             return
         tasks: Iterable[_BlockedTask]
         if selection.ids is not None:
-            leaving = self._tasks_being_handed_off()
+            leaving = self._released_tasks_not_yet_published()
             tasks = [
                 found[0]
                 for task_id in sorted(selection.ids)
-                if (found := self._find_with_position(task_id, lambda: leaving))
+                if (found := self._find_task_and_queue_position(task_id, lambda: leaving))
             ]
         else:
-            parked = self._decode_entries(self._context.permits.iter_parked_messages(self._names.prefix))
+            parked = self._decode_parked_messages(
+                self._context.permits.iter_parked_messages(self._names.prefix)
+            )
             tasks = chain(
                 filter(self._is_call_still_in_claim, parked),
-                self._tasks_being_handed_off(),
-                self._duplicate_calls_from_earlier_release(),
+                self._released_tasks_not_yet_published(),
+                self._duplicate_calls_from_older_version(),
             )
         for task in tasks:
             headers = task.message.headers
-            is_selected = selection.matches(headers["id"], headers["task"], queue_position(headers) / 1e6)
+            is_selected = selection.matches(headers["id"], headers["task"], first_sent_at_us(headers) / 1e6)
             if is_selected and queue in (None, task.message.queue):
                 yield task
 
-    def _find_with_position(
+    def _find_task_and_queue_position(
         self, task_id: str, leaving: Callable[[], list[_BlockedTask]]
     ) -> tuple[_BlockedTask, int] | None:
-        found = self._context.permits.find_parked_task(default_permit_ticket(task_id))
+        found = self._context.permits.find_parked_task(permit_ticket_of_task_id(task_id))
         if found is not None and found[0].limit.startswith(self._names.prefix):
-            for task in filter(self._is_call_still_in_claim, self._decode_entries([found[0]])):
+            for task in filter(self._is_call_still_in_claim, self._decode_parked_messages([found[0]])):
                 return task, found[1]
         # Release e689fc88 points from a held call to its claim.
         pointer = self._context.store.load_document(f"kept:{digest_if_too_long(task_id)}")
@@ -240,7 +251,7 @@ class BlockedTasks:
             return _BlockedTask(marker, decode_stored_message(marker.message)), 0
         return next(((task, 0) for task in leaving() if task.message.headers["id"] == task_id), None)
 
-    def _decode_entries(
+    def _decode_parked_messages(
         self, entries: Iterable[ParkedMessage], *, is_leaving: bool = False
     ) -> Iterator[_BlockedTask]:
         for stored in entries:
@@ -260,10 +271,12 @@ class BlockedTasks:
             bool(claim.to_send) if claim.task_id == task_id else task_id in claim.held
         )
 
-    def _tasks_being_handed_off(self) -> list[_BlockedTask]:
-        return list(self._decode_entries(self._context.permits.handoffs(self._names.prefix), is_leaving=True))
+    def _released_tasks_not_yet_published(self) -> list[_BlockedTask]:
+        return list(
+            self._decode_parked_messages(self._context.permits.handoffs(self._names.prefix), is_leaving=True)
+        )
 
-    def _duplicate_calls_from_earlier_release(self) -> list[_BlockedTask]:
+    def _duplicate_calls_from_older_version(self) -> list[_BlockedTask]:
         """Return the duplicate calls that release e689fc88 has stored, unless a worker has indexed them since."""
         store = self._context.store
         may_hold = any(
@@ -277,9 +290,9 @@ class BlockedTasks:
             for name, claim in iter_claims(store, self._names)
             for task_id, call in claim.held.items()
             if task_id != claim.task_id
-            and store.permits.find_parked_task(default_permit_ticket(task_id)) is None
+            and store.permits.find_parked_task(permit_ticket_of_task_id(task_id)) is None
         ]
-        return list(self._decode_entries(markers))
+        return list(self._decode_parked_messages(markers))
 
     def _blocked_reason(self, task: _BlockedTask) -> BlockedReason:
         headers = task.message.headers
@@ -295,7 +308,10 @@ class BlockedTasks:
         elif kind == "task":
             blocked_by = matching_task_pattern(self._plan, headers["task"]) or headers["task"]
         elif kind in ("after", "event") and headers.get(wire.AFTER):
-            blocked_by, due_at = parse_dependency(headers[wire.AFTER][0])[1], wait_deadline(headers) or None
+            blocked_by, due_at = (
+                parse_dependency_header_item(headers[wire.AFTER][0])[1],
+                dependency_wait_deadline(headers) or None,
+            )
             if kind == "event":
                 blocked_by, _, key = blocked_by.partition("=")
         return PendingTask(
@@ -304,15 +320,15 @@ class BlockedTasks:
             queue=task.message.queue,
             state="blocked",
             store=self.name,
-            sent_at=queue_position(headers) / 1e6,
+            sent_at=first_sent_at_us(headers) / 1e6,
             due_at=due_at,
             reason=self._blocked_reason(task),
             blocked_by=blocked_by,
             key=key,
-            preview=wire.preview_from_headers(headers),
+            preview=wire.task_preview_from_headers(headers),
         )
 
-    def _revoke_and_delete(
+    def _revoke_and_delete_tasks(
         self, flow: FlowControl, tasks: Sequence[_BlockedTask], revoke: Revoke
     ) -> list[str]:
         """Take tasks out of their queues, revoke them, and delete them. Put back those that were not revoked."""
@@ -332,35 +348,39 @@ class BlockedTasks:
         try:
             revoked = set(revoke([task.message for task in (*taken, *leaving, *held)]))
         finally:
-            gone = [task for task in (*taken, *leaving, *held) if task.message.headers["id"] in revoked]
+            removed = [task for task in (*taken, *leaving, *held) if task.message.headers["id"] in revoked]
             # Routing them again would also work, but could publish them out of turn.
             restored = [
                 BlockedMessage(task.message, self._blocking_limit_of(task))
                 for task in taken
-                if task not in gone
+                if task not in removed
             ]
             handoffs = flow.dispatcher.park_blocked_messages(restored, is_new=False)
             done = [
                 *(task.stored._replace(limit=target) for task in taken),
-                *(entry.stored for entry in leaving if entry in gone),
+                *(entry.stored for entry in leaving if entry in removed),
             ]
-            handoffs += permits.confirm_handoffs([(stored, timedelta()) for stored in done])
-            for task in gone:
+            handoffs += permits.confirm_released_tasks_published([(stored, timedelta()) for stored in done])
+            for task in removed:
                 if task in held:
-                    self._claims.withdraw_held_call(
+                    self._claims.remove_waiting_duplicate(
                         claim_name_of_marker(self._names, task.stored), task.message.headers["id"]
                     )
                     permits.remove_parked_task(task.stored.limit, task.stored.ticket)
                 elif wire.AFTER in task.message.headers:
                     flow.dependencies.cancel_timeout_timer(task.message.headers)
-            flow.dispatcher.publish_handoffs(handoffs)
-        return [task.message.headers["id"] for task in gone]
+            flow.dispatcher.publish_released_tasks(handoffs)
+        return [task.message.headers["id"] for task in removed]
 
-    def _blocking_limit_of(self, task: _BlockedTask) -> Limit:
+    def _blocking_limit_of(self, task: _BlockedTask) -> PermitQueueSpec:
         name, policy = task.stored.limit, self._context.policy_for_task(task.message.headers["task"])
-        group = self._names.parse_group_label(classify_legacy_message(self._names, task.stored)[0])
+        group = self._names.parse_group_label(
+            group_and_position_of_legacy_message(self._names, task.stored)[0]
+        )
         kind = cast("Kind", group.kind)
         capacity = self._context.permits.read_limit_usage([name])[0].capacity
         wait = policy.batch.wait if kind == "batch" and policy.batch else RESEND_AFTER
         # A limit that has become empty has forgotten its capacity.
-        return Limit(name, kind, max(capacity, 1) if kind in PERMIT_KINDS else 0, group.family, wait)
+        return PermitQueueSpec(
+            name, kind, max(capacity, 1) if kind in PERMIT_KINDS else 0, group.family, wait
+        )

@@ -7,8 +7,8 @@ from datetime import timedelta
 from celeriac import wire
 from celeriac.errors import FlowError
 from celeriac.flow.context import FlowContext
+from celeriac.flow.key_names import PermitQueueSpec
 from celeriac.flow.messages import Headers
-from celeriac.flow.names import Limit
 from celeriac.flow.rates import SharedRateLimiter
 from celeriac.plan import Policy, matching_task_pattern
 
@@ -16,7 +16,7 @@ from celeriac.plan import Policy, matching_task_pattern
 _PAUSE_SWEEP = timedelta(seconds=1)
 
 
-class LimitRules:
+class TaskLimitResolver:
     """Determines which pauses, concurrency limits and rate limits apply to a task."""
 
     def __init__(self, context: FlowContext) -> None:
@@ -24,59 +24,65 @@ class LimitRules:
         self._plan = context.plan
         self._names = context.names
 
-    def pause_limit_for(self, policy: Policy, task: str, key: str, queue: str = "") -> Limit | None:
+    def pause_blocking_task(
+        self, policy: Policy, task: str, key: str, queue: str = ""
+    ) -> PermitQueueSpec | None:
         """Return the pause that holds a task back, if there is one.
 
         A paused queue normally keeps its tasks at the broker. Tasks under a shared limit are parked instead, so that
         they do not reserve its permits.
         """
-        target = self._context.steering.matching_pause_target(
+        target = self._context.steering.find_pause_target_for_task(
             task, key, queue if policy.limit is not None else ""
         )
         return (
             None
             if target is None
-            else Limit(self._names.permit_queue_name("paused", target), "paused", 0, target, _PAUSE_SWEEP)
+            else PermitQueueSpec(
+                self._names.permit_queue_name("paused", target), "paused", 0, target, _PAUSE_SWEEP
+            )
         )
 
-    def uniqueness_limit_for(self, policy: Policy, task: str, headers: Headers) -> list[Limit]:
+    def uniqueness_limit_for(self, policy: Policy, task: str, headers: Headers) -> list[PermitQueueSpec]:
         """Return the limit that makes duplicate calls of a unique task run one at a time."""
         if policy.unique is None or policy.unique.until == "start" or wire.EQUAL not in headers:
             return []
-        return [Limit(self.uniqueness_claim_name(policy, task, headers), "equal", 1)]
+        return [PermitQueueSpec(self.uniqueness_claim_name(policy, task, headers), "equal", 1)]
 
     def uniqueness_claim_name(self, policy: Policy, task: str, headers: Headers) -> str:
         """Return the name that duplicate calls share. A message keeps the name that it was sent with."""
         name = headers.get(wire.CLAIM)
         if isinstance(name, str) and name.startswith(self._names.prefix):
             return name
-        scope = task if policy.key is None else self._plan_entry_name(task)
+        scope = task if policy.key is None else self._matching_plan_task_pattern(task)
         return self._names.permit_queue_name("equal", f"{scope}={headers.get(wire.EQUAL) or ''}")
 
-    def concurrency_limits_for(self, policy: Policy, task: str, key: str) -> list[Limit]:
+    def concurrency_limits_for(self, policy: Policy, task: str, key: str) -> list[PermitQueueSpec]:
         """Return a task's own concurrency limit and then its shared one, omitting any that it does not have."""
         limits = []
-        capacity = self._task_concurrency_limit(policy, task)[0]
+        capacity = self._task_concurrency_and_rate(policy, task)[0]
         if capacity is not None:
             name = self._names.permit_queue_name("task", self._limit_scope_name(policy, task, key))
-            limits.append(Limit(name, "task", capacity, self._limit_scope_name(policy, task, "")))
-        capacity = self._shared_concurrency_limit(policy)[0]
+            limits.append(PermitQueueSpec(name, "task", capacity, self._limit_scope_name(policy, task, "")))
+        capacity = self._shared_concurrency_and_rate(policy)[0]
         if capacity is not None and policy.limit is not None:
             limits.append(
-                Limit(self._names.permit_queue_name("limit", policy.limit), "limit", capacity, policy.limit)
+                PermitQueueSpec(
+                    self._names.permit_queue_name("limit", policy.limit), "limit", capacity, policy.limit
+                )
             )
         return limits
 
     def task_rate_limit(self, policy: Policy, task: str, key: str) -> SharedRateLimiter | None:
         """Return a task's own rate limit."""
-        rate = self._task_concurrency_limit(policy, task)[1]
+        rate = self._task_concurrency_and_rate(policy, task)[1]
         return (
             None if rate is None else self.build_rate_limiter(self._limit_scope_name(policy, task, key), rate)
         )
 
     def shared_rate_limit(self, policy: Policy) -> SharedRateLimiter | None:
         """Return the rate of a task's shared limit."""
-        rate = self._shared_concurrency_limit(policy)[1]
+        rate = self._shared_concurrency_and_rate(policy)[1]
         return None if rate is None else self.build_rate_limiter(f"limit {policy.limit}", rate)
 
     def build_rate_limiter(self, subject: str, rate: str) -> SharedRateLimiter:
@@ -95,7 +101,7 @@ class LimitRules:
     def limit_names_of_registered_tasks(self) -> set[str]:
         """Return "kind/family" for each concurrency limit and batch of the imported tasks."""
         families = set()
-        for task, policy in self._context.registered_policies().items():
+        for task, policy in self._context.registered_task_policies().items():
             if policy.concurrency is not None:
                 families.add(f"task/{self._limit_scope_name(policy, task, '')}")
             if policy.batch is not None:
@@ -103,7 +109,7 @@ class LimitRules:
         shared = self._plan.limits.items()
         return families | {f"limit/{name}" for name, limit in shared if limit.concurrency is not None}
 
-    def is_declared_in_plan(self, kind: str, family: str) -> bool:
+    def is_limit_declared_in_plan(self, kind: str, family: str) -> bool:
         """Return whether the plan has a concurrency limit or batch, even if its task is not imported."""
         if kind == "limit":
             return family in self._plan.limits and self._plan.limits[family].concurrency is not None
@@ -117,20 +123,22 @@ class LimitRules:
 
     def _limit_scope_name(self, policy: Policy, task: str, key: str) -> str:
         """Return the name under which a task's own limits are counted: the task name, or its plan entry and key."""
-        return task if policy.key is None else f"{self._plan_entry_name(task)}={key}"
+        return task if policy.key is None else f"{self._matching_plan_task_pattern(task)}={key}"
 
-    def _plan_entry_name(self, task: str) -> str:
+    def _matching_plan_task_pattern(self, task: str) -> str:
         return matching_task_pattern(self._plan, task) or task
 
-    def _task_concurrency_limit(self, policy: Policy, task: str) -> tuple[int | None, str | None]:
+    def _task_concurrency_and_rate(self, policy: Policy, task: str) -> tuple[int | None, str | None]:
         if policy.concurrency is None and policy.rate is None:
             return None, None
-        return self._context.steering.effective_limit(self._plan_entry_name(task), policy)
+        return self._context.steering.effective_concurrency_and_rate(
+            self._matching_plan_task_pattern(task), policy
+        )
 
-    def _shared_concurrency_limit(self, policy: Policy) -> tuple[int | None, str | None]:
+    def _shared_concurrency_and_rate(self, policy: Policy) -> tuple[int | None, str | None]:
         shared = self._plan.limits.get(policy.limit or "")
         return (
             (None, None)
             if shared is None
-            else self._context.steering.effective_limit(policy.limit or "", shared)
+            else self._context.steering.effective_concurrency_and_rate(policy.limit or "", shared)
         )

@@ -43,7 +43,7 @@ class SweepStep(bootsteps.StartStopStep):
             # Senders on this machine can use the store as soon as the worker reports that it is ready.
             with suppress(CeleriacError):
                 if flow.sweeper.may_have_blocked_tasks():
-                    flow.sweeper.exchange_limit_declarations()
+                    flow.sweeper.announce_own_limits_and_read_others()
         self._loop.start()
 
     def stop(self, worker: Any) -> None:

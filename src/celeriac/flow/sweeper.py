@@ -26,16 +26,16 @@ from celeriac.coordination.permits import (
 )
 from celeriac.flow.batches import BatchCollector
 from celeriac.flow.context import FlowContext
-from celeriac.flow.declarations import announce_worker_limits
-from celeriac.flow.dependencies import TaskDependencyTracker, wait_deadline
+from celeriac.flow.dependencies import TaskDependencyTracker, dependency_wait_deadline
 from celeriac.flow.dispatcher import RESERVATION, PermitDispatcher
-from celeriac.flow.identity import has_flow_control
-from celeriac.flow.legacy import CLAIMS_MARKED, classify_legacy_message
-from celeriac.flow.messages import Headers, decode_stored_message, queue_position
-from celeriac.flow.names import PERMIT_KINDS
-from celeriac.flow.overrides import OverrideStore
-from celeriac.flow.rules import LimitRules
-from celeriac.flow.unique import UniqueTasks
+from celeriac.flow.identity import policy_has_flow_control
+from celeriac.flow.key_names import PERMIT_KINDS
+from celeriac.flow.legacy import CLAIMS_MARKED, group_and_position_of_legacy_message
+from celeriac.flow.messages import Headers, decode_stored_message, first_sent_at_us
+from celeriac.flow.overrides import PauseAndOverrideStore
+from celeriac.flow.rules import TaskLimitResolver
+from celeriac.flow.unique import UniqueTaskCoordinator
+from celeriac.flow.worker_limits import announce_worker_limits
 
 _LIMITS_PER_SWEEP = 500
 _HOUSEKEEPING_EVERY_S = 5.0
@@ -61,7 +61,7 @@ class _SweepResult(NamedTuple):
     delay: timedelta = RESEND_AFTER
 
 
-class Sweeper:
+class BlockedTaskSweeper:
     """Sweeps the permit queues of one plan. Any number of workers can do so at once.
 
     Attributes:
@@ -71,11 +71,11 @@ class Sweeper:
     def __init__(
         self,
         context: FlowContext,
-        rules: LimitRules,
+        rules: TaskLimitResolver,
         dispatcher: PermitDispatcher,
         batches: BatchCollector,
         dependencies: TaskDependencyTracker,
-        unique: UniqueTasks,
+        unique: UniqueTaskCoordinator,
     ) -> None:
         self._context = context
         self._names = context.names
@@ -87,7 +87,7 @@ class Sweeper:
         self.is_gone: Callable[[str, float, bool], bool] = lambda task_id, awaited_since, was_sent: False
         self._is_store_used = False
         self._declared: set[str] = set()
-        self._orphans: list[str] = []
+        self._undeclared_groups: list[str] = []
         self._next_housekeeping = self._skip_results_until = 0.0
         self._has_marked_claims = False
         self._queue_count = 0
@@ -102,8 +102,8 @@ class Sweeper:
         if not self.may_have_blocked_tasks():
             return False
         if time.monotonic() >= self._next_housekeeping:
-            self._run_maintenance()
-        has_orphans = self._release_undeclared_limits()
+            self._run_periodic_housekeeping()
+        has_orphans = self._release_tasks_of_undeclared_limits()
         due = self._context.permits.limits_due_for_sweep([self._names.prefix], _LIMITS_PER_SWEEP)
         queue_length = cache(self._context.queue_length)
         delays: dict[str, timedelta] = {}
@@ -111,7 +111,7 @@ class Sweeper:
         for limit in due:
             try:
                 handoffs, delays[limit.limit] = self._sweep_limit(limit, queue_length)
-                self._dispatcher.publish_handoffs(handoffs)
+                self._dispatcher.publish_released_tasks(handoffs)
             except Exception as error:
                 delays[limit.limit] = RESEND_AFTER
                 errors.append(error)
@@ -128,36 +128,38 @@ class Sweeper:
         context = self._context
         self._is_store_used = (
             self._is_store_used
-            or any(map(has_flow_control, context.registered_policies().values()))
+            or any(map(policy_has_flow_control, context.registered_task_policies().values()))
             or context.steering.reader.get().may_have_permit_queues()
         )
         return self._is_store_used
 
-    def exchange_limit_declarations(self) -> None:
+    def announce_own_limits_and_read_others(self) -> None:
         """Announce this worker's limits, and learn those of the others."""
         self._declared = announce_worker_limits(self._context, self._rules.limit_names_of_registered_tasks())
 
-    def _run_maintenance(self) -> None:
+    def _run_periodic_housekeeping(self) -> None:
         context, names = self._context, self._names
-        self.exchange_limit_declarations()
-        context.permits.rebuild_parked_group_index(names.prefix, partial(classify_legacy_message, names))
+        self.announce_own_limits_and_read_others()
+        context.permits.rebuild_parked_group_index(
+            names.prefix, partial(group_and_position_of_legacy_message, names)
+        )
         labels = [
             label for label in context.permits.groups_with_parked_tasks() if label.startswith(names.prefix)
         ]
-        self._orphans = [
+        self._undeclared_groups = [
             label for label in labels if self._is_undeclared_limit(*names.parse_group_label(label)[:2])
         ]
         context.steering.refresh()
-        for target in context.steering.ended_pauses():
+        for target in context.steering.ended_pause_targets():
             self._dispatcher.release_all_parked_tasks(names.permit_queue_name("paused", target))
-            OverrideStore(context.plan.name, context.store).remove_ended_pause(target)
+            PauseAndOverrideStore(context.plan.name, context.store).remove_ended_pause(target)
         self._index_unlisted_duplicate_calls()
         self._next_housekeeping = time.monotonic() + _HOUSEKEEPING_EVERY_S
 
     def _index_unlisted_duplicate_calls(self) -> None:
         """Add markers for stored duplicate calls that lack one. This runs at worker start-up, and then hourly."""
         context = self._context
-        policies = (*context.registered_policies().values(), *context.plan.tasks.values())
+        policies = (*context.registered_task_policies().values(), *context.plan.tasks.values())
         if not any(
             policy.unique and policy.unique.on_conflict in ("again", "replace") for policy in policies
         ):
@@ -174,15 +176,17 @@ class Sweeper:
     def _is_undeclared_limit(self, kind: str, family: str) -> bool:
         if kind not in ("task", "limit", "batch"):
             return False
-        return f"{kind}/{family}" not in self._declared and not self._rules.is_declared_in_plan(kind, family)
+        return f"{kind}/{family}" not in self._declared and not self._rules.is_limit_declared_in_plan(
+            kind, family
+        )
 
-    def _release_undeclared_limits(self) -> bool:
+    def _release_tasks_of_undeclared_limits(self) -> bool:
         """Release tasks of limits that no live worker declares. Return whether more may be left."""
-        for label in list(self._orphans):
+        for label in list(self._undeclared_groups):
             limits = self._context.permits.limits_of_parked_group(label, MAX_HANDOFFS)
             if not sum(map(self._dispatcher.release_all_parked_tasks, limits)):
-                self._orphans.remove(label)
-        return bool(self._orphans)
+                self._undeclared_groups.remove(label)
+        return bool(self._undeclared_groups)
 
     def _sweep_limit(self, due: LimitDueForSweep, queue_length: Callable[[str], int | None]) -> _SweepResult:  # noqa: PLR0911
         kind = self._names.parse_permit_queue_name(due.limit)[0]
@@ -190,10 +194,12 @@ class Sweeper:
         if kind in PERMIT_KINDS:
             return self._expire_stale_permits(due, kind, queue_length)
         if due.has_work or due.overdue_s is not None or due.first_place is None:
-            return _SweepResult(permits.release_next_tasks(due.limit, expire=True))
+            return _SweepResult(permits.release_next_parked_tasks(due.limit, expire=True))
         if kind == "batch":
             family = self._names.parse_group_label(due.group).family if due.group else ""
-            if f"batch/{family}" in self._declared and not self._rules.is_declared_in_plan(kind, family):
+            if f"batch/{family}" in self._declared and not self._rules.is_limit_declared_in_plan(
+                kind, family
+            ):
                 return _SweepResult([], timedelta(seconds=1))  # Only another worker has imported the task.
             return _SweepResult(self._batches.emit_due_batches(due.limit))
         if kind == "paused":
@@ -203,15 +209,15 @@ class Sweeper:
                 for target in self._context.steering.active_pauses()
             }
             return _SweepResult(
-                [] if due.limit in in_force else permits.release_next_tasks(due.limit, UNLIMITED)
+                [] if due.limit in in_force else permits.release_next_parked_tasks(due.limit, UNLIMITED)
             )
-        delay = min(max(_oldest_parked_age(due) / 4, timedelta(seconds=2)), _MAX_POLL_DELAY)
+        delay = min(max(_oldest_parked_task_age(due) / 4, timedelta(seconds=2)), _MAX_POLL_DELAY)
         if kind == "event":
-            is_over = self._dependencies.is_wait_finished(due.limit, {})
+            is_over = self._dependencies.is_dependency_finished(due.limit, {})
             return (
-                _SweepResult(permits.release_next_tasks(due.limit, UNLIMITED))
+                _SweepResult(permits.release_next_parked_tasks(due.limit, UNLIMITED))
                 if is_over
-                else self._postpone_sweep(delay)
+                else self._result_with_postponed_sweep(delay)
             )
         return self._sweep_by_first_parked_message(due, kind, delay)
 
@@ -219,18 +225,20 @@ class Sweeper:
         self, due: LimitDueForSweep, kind: str, queue_length: Callable[[str], int | None]
     ) -> _SweepResult:
         """Expire leases and lost reservations. A reservation is not lost just because its queue is long or paused."""
-        dispatch = partial(self._context.permits.release_next_tasks, due.limit)
+        dispatch = partial(self._context.permits.release_next_parked_tasks, due.limit)
         if due.first_place is None or kind == "limit":
             return _SweepResult(dispatch(expire=True))
         if due.has_work:
             return _SweepResult(dispatch())
         if due.overdue_s is None:
-            delay = min(max(_oldest_parked_age(due) / 4, RESEND_AFTER), _MAX_DELAY)
-            return self._postpone_sweep(delay)._replace(handoffs=dispatch())
+            delay = min(max(_oldest_parked_task_age(due) / 4, RESEND_AFTER), _MAX_DELAY)
+            return self._result_with_postponed_sweep(delay)._replace(handoffs=dispatch())
         queue = self._names.parse_group_label(due.group).queue if due.group else ""
         is_paused = f"queue:{queue}" in self._context.steering.active_pauses()
         if is_paused or (queue and due.overdue_s < _LOST_AFTER_S and queue_length(queue) != 0):
-            return self._postpone_sweep(min(max(timedelta(seconds=due.overdue_s), RESERVATION), _MAX_DELAY))
+            return self._result_with_postponed_sweep(
+                min(max(timedelta(seconds=due.overdue_s), RESERVATION), _MAX_DELAY)
+            )
         return _SweepResult(dispatch(expire=True))
 
     def _sweep_by_first_parked_message(
@@ -242,24 +250,24 @@ class Sweeper:
             return _SweepResult([])
         headers = decode_stored_message(first[0].message).headers
         if kind == "until":
-            remaining_s = wait_deadline(headers) - time.time()
+            remaining_s = dependency_wait_deadline(headers) - time.time()
             if remaining_s > 0:
                 return _SweepResult([], timedelta(seconds=remaining_s))
-            return _SweepResult(permits.release_next_tasks(due.limit, UNLIMITED))
+            return _SweepResult(permits.release_next_parked_tasks(due.limit, UNLIMITED))
         if time.monotonic() < self._skip_results_until:
             return _SweepResult([])
         try:
             if kind == "held":
                 for marker in first:
-                    self._unique.sweep_waiting_duplicate(marker)
-            elif self._dependencies.is_wait_finished(due.limit, headers):
-                return _SweepResult(permits.release_next_tasks(due.limit, UNLIMITED))
+                    self._unique.publish_or_unlist_waiting_duplicate(marker)
+            elif self._dependencies.is_dependency_finished(due.limit, headers):
+                return _SweepResult(permits.release_next_parked_tasks(due.limit, UNLIMITED))
         except Exception:
             # Both ask the result backend, whose timeouts must not hold up the other queues.
             self._skip_results_until = time.monotonic() + _RESULTS_RETRY_S
             raise
         return (
-            self._postpone_sweep(delay)
+            self._result_with_postponed_sweep(delay)
             if kind == "held"
             else self._fail_orphaned_dependents(due, headers, delay)
         )
@@ -272,16 +280,16 @@ class Sweeper:
         was_sent = task_id in (headers.get(wire.AFTER_IGNORED) or ())
         if (
             task_id
-            and _oldest_parked_age(due) > _SEARCH_AFTER
-            and self.is_gone(task_id, queue_position(headers) / 1e6, was_sent)
+            and _oldest_parked_task_age(due) > _SEARCH_AFTER
+            and self.is_gone(task_id, first_sent_at_us(headers) / 1e6, was_sent)
         ):
             return _SweepResult(self._dependencies.release_orphaned_dependents(due.limit, task_id))
-        return self._postpone_sweep(delay)
+        return self._result_with_postponed_sweep(delay)
 
-    def _postpone_sweep(self, delay: timedelta) -> _SweepResult:
+    def _result_with_postponed_sweep(self, delay: timedelta) -> _SweepResult:
         """Return an empty result that delays the next sweep by `delay`, or by more if there are many queues."""
         if time.monotonic() >= self._next_count:
-            self._queue_count = self._context.permits.count_limits()
+            self._queue_count = self._context.permits.count_active_limits()
             self._next_count = time.monotonic() + _HOUSEKEEPING_EVERY_S
         if self._queue_count <= _FEW_QUEUES:
             return _SweepResult([], delay)
@@ -290,5 +298,5 @@ class Sweeper:
         return _SweepResult([], delay + timedelta(seconds=2 * average_s * random()))  # noqa: S311
 
 
-def _oldest_parked_age(due: LimitDueForSweep) -> timedelta:
+def _oldest_parked_task_age(due: LimitDueForSweep) -> timedelta:
     return timedelta(seconds=time.time() - (due.first_place or 0) / 1e6)

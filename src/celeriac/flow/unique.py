@@ -13,33 +13,38 @@ from celery.exceptions import Reject
 
 from celeriac import wire
 from celeriac.coordination import ABSENT, ConditionalWrite, Coordination
-from celeriac.coordination.permits import ParkedMessage, ParkRequest, PermitRequest, make_alias_ticket
+from celeriac.coordination.permits import (
+    ConcurrencyPermitRequest,
+    ParkedMessage,
+    ParkTaskRequest,
+    make_second_ticket_for_task,
+)
 from celeriac.errors import CoordinationError, NotNow
 from celeriac.events import emit
 from celeriac.flow.claims import (
-    DuplicateRule,
+    DuplicateCallDecision,
+    DuplicateCallRule,
     Ending,
-    NewCall,
-    NewCallDecision,
-    PublishedMessage,
+    NewUniqueCall,
+    PublishedMessageInfo,
     UniquenessClaim,
     UniquenessClaimStore,
-    claim_key,
+    claim_document_key,
     decode_claim,
 )
 from celeriac.flow.context import FlowContext
 from celeriac.flow.dispatcher import PermitDispatcher
 from celeriac.flow.exceptions import OUTAGE_WAIT, Superseded
+from celeriac.flow.key_names import ParkedTaskGroup, StoreKeyNames, digest_if_too_long
 from celeriac.flow.messages import (
     Headers,
     decode_stored_message,
-    default_permit_ticket,
     encode_stored_message,
-    epoch_seconds,
-    queue_position,
+    first_sent_at_us,
+    permit_ticket_of_task_id,
+    time_header_to_epoch_seconds,
 )
-from celeriac.flow.names import KeyNames, ParkedGroup, digest_if_too_long
-from celeriac.flow.rules import LimitRules
+from celeriac.flow.rules import TaskLimitResolver
 from celeriac.plan import Policy
 from celeriac.publish.batching import EncodedMessage
 from celeriac.stores.loops import BackgroundLoop
@@ -58,54 +63,56 @@ _REVOKED_TTL = timedelta(days=1)
 _CHUNK = 500
 
 
-def duplicate_rule(policy: Policy) -> DuplicateRule:
+def duplicate_rule_from_policy(policy: Policy) -> DuplicateCallRule:
     """Return how a policy treats duplicate calls."""
     if policy.debounce is not None:
         at_most = policy.debounce.at_most
         at_most_s = float("inf") if at_most is None else at_most.total_seconds()
-        return DuplicateRule(
+        return DuplicateCallRule(
             "replace", True, quiet_s=policy.debounce.quiet.total_seconds(), at_most_s=at_most_s
         )
     if policy.unique is None:
         # The plan has changed since the task was sent. The calls that its claim holds must still run.
-        return DuplicateRule("again")
+        return DuplicateCallRule("again")
     until = policy.unique.until
     lasts_s = 0.0 if until in ("start", "done") else parse_duration(until).total_seconds()
-    return DuplicateRule(policy.unique.on_conflict, ends_at_start=until == "start", lasts_s=lasts_s)
+    return DuplicateCallRule(policy.unique.on_conflict, ends_at_start=until == "start", lasts_s=lasts_s)
 
 
-def iter_claims(store: Coordination, names: KeyNames) -> Iterator[tuple[str, UniquenessClaim]]:
+def iter_claims(store: Coordination, names: StoreKeyNames) -> Iterator[tuple[str, UniquenessClaim]]:
     """Yield every claim of a plan with its name. This may read every key of the store."""
-    keys = store.document_keys(claim_key(names.permit_queue_name("equal", "")))
+    keys = store.document_keys(claim_document_key(names.permit_queue_name("equal", "")))
     for start in range(0, len(keys), _CHUNK):
         chunk = keys[start : start + _CHUNK]
         for key, found in zip(chunk, store.load_documents(chunk), strict=True):
             if found is not None and found.value:
-                yield key.removeprefix(claim_key("")), decode_claim(found.value)
+                yield key.removeprefix(claim_document_key("")), decode_claim(found.value)
 
 
 def waiting_duplicate_marker(
-    names: KeyNames, claim_name: str, task_id: str, message: bytes = b""
+    names: StoreKeyNames, claim_name: str, task_id: str, message: bytes = b""
 ) -> ParkedMessage:
     """Return the permit queue entry for a stored duplicate call, by which commands and the sweeper find it."""
     limit = names.permit_queue_name("held", names.parse_permit_queue_name(claim_name)[1])
-    return ParkedMessage(limit, make_alias_ticket(default_permit_ticket(task_id), "held"), message)
+    return ParkedMessage(
+        limit, make_second_ticket_for_task(permit_ticket_of_task_id(task_id), "held"), message
+    )
 
 
-def claim_name_of_marker(names: KeyNames, marker: ParkedMessage) -> str:
+def claim_name_of_marker(names: StoreKeyNames, marker: ParkedMessage) -> str:
     """Return the name of the claim that a marker refers to."""
     return names.permit_queue_name("equal", names.parse_permit_queue_name(marker.limit)[1])
 
 
-class UniqueTasks:
+class UniqueTaskCoordinator:
     """Manages the claims of an app's unique and debounced tasks. Store errors propagate unless noted otherwise."""
 
-    def __init__(self, context: FlowContext, rules: LimitRules, dispatcher: PermitDispatcher) -> None:
+    def __init__(self, context: FlowContext, rules: TaskLimitResolver, dispatcher: PermitDispatcher) -> None:
         self._context = context
         self._rules = rules
         self._dispatcher = dispatcher
         self.claims = UniquenessClaimStore(lambda: context.store)
-        self._unended: dict[tuple[str, str], tuple[DuplicateRule, Ending]] = {}
+        self._claims_to_end: dict[tuple[str, str], tuple[DuplicateCallRule, Ending]] = {}
         self._end_loop = BackgroundLoop(
             "claims", self._retry_ending_claims, _END_TIMEOUT_S, first_delay_s=1.0
         )
@@ -114,14 +121,14 @@ class UniqueTasks:
 
     def request_claim(
         self, headers: Headers, is_own: Callable[[UniquenessClaim], bool], timeout_s: float
-    ) -> NewCallDecision:
+    ) -> DuplicateCallDecision:
         """Decide what to do with a new call. The other arguments are those of `UniquenessClaimStore.request_claim`."""
         name, rule = self._claim_name_and_rule(headers)
-        call = NewCall(
+        call = NewUniqueCall(
             headers["id"],
             wire.MERGE not in headers,
             headers.get("parent_id"),
-            epoch_seconds(headers.get("eta")),
+            time_header_to_epoch_seconds(headers.get("eta")),
         )
         while True:
             decision = self.claims.request_claim(
@@ -137,44 +144,48 @@ class UniqueTasks:
                 return decision
             self._end_claim_of_lost_task(name, rule, decision.task_id)
 
-    def store_call_in_claim(self, message: EncodedMessage) -> bool:
+    def store_duplicate_call_in_claim(self, message: EncodedMessage) -> bool:
         """Store a call in its claim. Return False if the claim has ended, and the call must be published instead."""
         headers = message.headers
         name, rule = self._claim_name_and_rule(headers)
 
-        def encode_with_revision(edition: int) -> bytes:
+        def encode_with_revision(revision: int) -> bytes:
             return encode_stored_message(
-                message._replace(headers={**headers, wire.EDITION: edition, wire.MERGE: "claimed"})
+                message._replace(headers={**headers, wire.EDITION: revision, wire.MERGE: "claimed"})
             )
 
-        edition, is_first = self.claims.store_newest_message(name, rule, headers["id"], encode_with_revision)
-        if edition is not None:
-            headers.update({wire.EDITION: edition, wire.MERGE: "claimed"})
+        revision, is_first = self.claims.store_newest_duplicate_message(
+            name, rule, headers["id"], encode_with_revision
+        )
+        if revision is not None:
+            headers.update({wire.EDITION: revision, wire.MERGE: "claimed"})
         elif is_first:
             with suppress(
                 CoordinationError
             ):  # The call is safe, and `add_missing_duplicate_markers` adds the marker later.
                 self.park_duplicate_marker(name, encode_stored_message(message))
-        return edition is None
+        return revision is None
 
     def park_duplicate_marker(self, name: str, held: bytes) -> None:
         """Park a marker for a call that is waiting behind a duplicate, so that commands can find it."""
         message, names = decode_stored_message(held), self._context.names
         limit, ticket, _ = waiting_duplicate_marker(names, name, message.headers["id"])
-        applicant = PermitRequest(limit, 0, ticket, queue_position(message.headers))
-        entry = ParkRequest(applicant, names.parked_group_label(ParkedGroup("held", "", message.queue)), held)
+        request = ConcurrencyPermitRequest(limit, 0, ticket, first_sent_at_us(message.headers))
+        entry = ParkTaskRequest(
+            request, names.parked_group_label(ParkedTaskGroup("held", "", message.queue)), held
+        )
         self._context.permits.park_tasks([entry], is_new=False)
 
     def confirm_published(self, message: EncodedMessage) -> None:
         """Record that a call, or a retry, has been published or parked."""
         headers = message.headers
-        eta = epoch_seconds(headers.get("eta"))
-        published = PublishedMessage(
+        eta = time_header_to_epoch_seconds(headers.get("eta"))
+        published = PublishedMessageInfo(
             headers["id"],
             headers.get(wire.EDITION) or 0,
             message.queue,
             due=max(eta, time.time()),
-            expires_at=epoch_seconds(headers.get("expires")),
+            expires_at=time_header_to_epoch_seconds(headers.get("expires")),
             has_countdown=bool(eta) and wire.HELD not in headers,
         )
         self.claims.confirm_published(self._claim_name_and_rule(headers)[0], published)
@@ -185,7 +196,7 @@ class UniqueTasks:
 
     # -- running
 
-    def admit_or_supersede(self, headers: Headers, *, starts: bool) -> None:
+    def raise_if_superseded(self, headers: Headers, *, starts: bool) -> None:
         """Let a delivered message continue, unless a newer call replaces it.
 
         Args:
@@ -198,13 +209,15 @@ class UniqueTasks:
         name, rule = self._claim_name_and_rule(headers)
         task_id, newer_id = headers["id"], None
         try:
-            turn = self.claims.decide_run(name, rule, task_id, _message_revision(headers), starts=starts)
-            self._publish_waiting_duplicate(name, turn.to_send)
+            decision = self.claims.decide_whether_message_runs(
+                name, rule, task_id, _message_revision(headers), starts=starts
+            )
+            self._publish_waiting_duplicate(name, decision.to_send)
             # An operator who replays a dead letter wants it to run.
-            may_be_superseded = wire.MERGE in headers and not wire.replay_generation_of(headers)
-            if turn.runs and starts and may_be_superseded and rule.on_conflict in ("replace", "again"):
-                newer_id = self.claims.record_started_call(
-                    name, task_id, queue_position(headers), is_holder=turn.is_holder
+            may_be_superseded = wire.MERGE in headers and not wire.replay_count_from_headers(headers)
+            if decision.runs and starts and may_be_superseded and rule.on_conflict in ("replace", "again"):
+                newer_id = self.claims.record_newest_started_call(
+                    name, task_id, first_sent_at_us(headers), is_holder=decision.is_holder
                 )
         except Exception as error:  # The task itself has not failed.
             raise NotNow(
@@ -212,7 +225,7 @@ class UniqueTasks:
                 f"{headers['task']} is deferred because its uniqueness cannot be checked: {error}",
                 wait=OUTAGE_WAIT,
             ) from error
-        if newer_id is not None or not turn.runs:
+        if newer_id is not None or not decision.runs:
             raise Superseded(newer_id or task_id)
 
     def end_claim_on_success(self, headers: Headers) -> None:
@@ -229,33 +242,33 @@ class UniqueTasks:
             elif rule.on_conflict in ("replace", "again") and not rule.ends_at_start:
                 raise Reject("the call that runs after it could not be sent", requeue=True)
             else:
-                self._end_claim_later(name, rule, headers["id"], "succeeded")
+                self._end_claim_in_background(name, rule, headers["id"], "succeeded")
                 return
 
     def release_claim(self, headers: Headers, ending: Ending) -> None:
         """End the claim of a task that will not run again. After a failure, this is retried in the background."""
-        if _is_unique(headers):
+        if _is_unique_task_message(headers):
             name, rule = self._claim_name_and_rule(headers)
             if not self._try_to_end_claim(name, rule, headers["id"], ending):
-                self._end_claim_later(name, rule, headers["id"], ending)
+                self._end_claim_in_background(name, rule, headers["id"], ending)
 
     def has_newer_message(self, headers: Headers) -> bool:
         """Return whether a newer message with the same task id exists. During an outage, assume that it does."""
-        edition = _message_revision(headers)
-        if not _is_unique(headers) or edition is None:
+        revision = _message_revision(headers)
+        if not _is_unique_task_message(headers) or revision is None:
             return False
         try:
             return self.claims.has_newer_message(
-                self._claim_name_and_rule(headers)[0], headers["id"], edition
+                self._claim_name_and_rule(headers)[0], headers["id"], revision
             )
         except CoordinationError:
             return True
 
     # -- operating
 
-    def duplicate_task_id(self, headers: Headers) -> str | None:
+    def find_active_duplicate_task_id(self, headers: Headers) -> str | None:
         """Return the id of a pending or running duplicate of the task with these headers, or None."""
-        if not _is_unique(headers):
+        if not _is_unique_task_message(headers):
             return None
         name = self._claim_name_and_rule(headers)[0]
         claim = self.claims.load_claim(name)
@@ -267,10 +280,10 @@ class UniqueTasks:
             else claim.task_id
         )
 
-    def claim_for_replay(self, headers: Headers, queue: str) -> None:
+    def claim_for_replayed_task(self, headers: Headers, queue: str) -> None:
         """Claim the unique key for a task that is being replayed, unless another task holds it."""
-        if _is_unique(headers):
-            self.claims.claim_for_replay(
+        if _is_unique_task_message(headers):
+            self.claims.claim_for_replayed_task(
                 self._claim_name_and_rule(headers)[0], headers["id"], headers.get(wire.EDITION) or 0, queue
             )
 
@@ -279,10 +292,11 @@ class UniqueTasks:
         for start in range(0, len(task_ids), _CHUNK):
             chunk = dict.fromkeys(task_ids[start : start + _CHUNK])
             self._context.store.compare_and_swap_many(
-                [ConditionalWrite(_revoked_key(task_id), ABSENT, b"") for task_id in chunk], _REVOKED_TTL
+                [ConditionalWrite(_revoked_marker_key(task_id), ABSENT, b"") for task_id in chunk],
+                _REVOKED_TTL,
             )
 
-    def sweep_waiting_duplicate(self, marker: ParkedMessage) -> None:
+    def publish_or_unlist_waiting_duplicate(self, marker: ParkedMessage) -> None:
         """Publish a stored duplicate if the task ahead of it has ended or is lost, or remove its marker if stale."""
         name, headers = (
             claim_name_of_marker(self._context.names, marker),
@@ -303,11 +317,11 @@ class UniqueTasks:
                 if task_id != claim.task_id:
                     self.park_duplicate_marker(name, call.message)
 
-    def _end_claim_of_lost_task(self, name: str, rule: DuplicateRule, task_id: str) -> None:
+    def _end_claim_of_lost_task(self, name: str, rule: DuplicateCallRule, task_id: str) -> None:
         ending: Ending = "revoked" if self._is_revoked(task_id) else "failed"
         self._publish_waiting_duplicate(name, self.claims.end_claim(name, rule, task_id, ending))
 
-    def _try_to_end_claim(self, name: str, rule: DuplicateRule, task_id: str, ending: Ending) -> bool:
+    def _try_to_end_claim(self, name: str, rule: DuplicateCallRule, task_id: str, ending: Ending) -> bool:
         try:
             self._publish_waiting_duplicate(name, self.claims.end_claim(name, rule, task_id, ending))
         except Exception as error:
@@ -315,15 +329,17 @@ class UniqueTasks:
             return False
         return True
 
-    def _end_claim_later(self, name: str, rule: DuplicateRule, task_id: str, ending: Ending) -> None:
-        self._unended[name, task_id] = rule, ending
+    def _end_claim_in_background(
+        self, name: str, rule: DuplicateCallRule, task_id: str, ending: Ending
+    ) -> None:
+        self._claims_to_end[name, task_id] = rule, ending
         self._end_loop.start()
 
     def _retry_ending_claims(self) -> None:
-        for (name, task_id), (rule, ending) in list(self._unended.items()):
+        for (name, task_id), (rule, ending) in list(self._claims_to_end.items()):
             if not self._try_to_end_claim(name, rule, task_id, ending):
                 return
-            self._unended.pop((name, task_id), None)
+            self._claims_to_end.pop((name, task_id), None)
 
     def _publish_waiting_duplicate(self, name: str, held: bytes) -> None:
         """Publish the duplicate call that a claim has released. If that fails, it stays in the claim."""
@@ -335,32 +351,34 @@ class UniqueTasks:
                 *waiting_duplicate_marker(self._context.names, name, message.headers["id"])[:2]
             )
 
-    def _claim_name_and_rule(self, headers: Headers) -> tuple[str, DuplicateRule]:
+    def _claim_name_and_rule(self, headers: Headers) -> tuple[str, DuplicateCallRule]:
         policy = self._context.policy_for_task(headers["task"])
-        return self._rules.uniqueness_claim_name(policy, headers["task"], headers), duplicate_rule(policy)
+        return self._rules.uniqueness_claim_name(
+            policy, headers["task"], headers
+        ), duplicate_rule_from_policy(policy)
 
     def _has_claiming_task_ended(self, name: str, claim: UniquenessClaim) -> bool:
-        if 0 < claim.expires_at < time.time() and not self._is_running(name):
+        if 0 < claim.expires_at < time.time() and not self._is_claim_holder_running(name):
             return True
         if claim.ran_before:
             return False
         return (
             self._is_revoked(claim.task_id)
-            or self._context.result_state(claim.task_id) in states.READY_STATES
+            or self._context.read_result_state(claim.task_id) in states.READY_STATES
         )
 
     def _is_revoked(self, task_id: str) -> bool:
-        return self._context.store.load_document(_revoked_key(task_id)) is not None
+        return self._context.store.load_document(_revoked_marker_key(task_id)) is not None
 
-    def _is_running(self, name: str) -> bool:
+    def _is_claim_holder_running(self, name: str) -> bool:
         return self._context.permits.read_limit_usage([name])[0].running > 0
 
     def _may_claiming_task_be_lost(self, name: str, claim: UniquenessClaim) -> bool:
         late_s = time.time() - claim.due
-        if late_s < _LOST_IF_EMPTY_S or self._is_running(name):
+        if late_s < _LOST_IF_EMPTY_S or self._is_claim_holder_running(name):
             return False
         if (
-            self._context.permits.find_parked_task(default_permit_ticket(claim.task_id)) is not None
+            self._context.permits.find_parked_task(permit_ticket_of_task_id(claim.task_id)) is not None
             and claim.is_sent
         ):
             return False
@@ -369,7 +387,7 @@ class UniqueTasks:
         return late_s > _LOST_S or not claim.queue or self._context.queue_length(claim.queue) == 0
 
 
-def _is_unique(headers: Headers) -> bool:
+def _is_unique_task_message(headers: Headers) -> bool:
     return (
         wire.EQUAL in headers and isinstance(headers.get("task"), str) and isinstance(headers.get("id"), str)
     )
@@ -379,9 +397,9 @@ def _message_revision(headers: Headers) -> int | None:
     """Return a message's revision, or None for an exclusive call. Release e689fc88 does not tell them apart."""
     if wire.CLAIM in headers and wire.MERGE not in headers:
         return None
-    edition = headers.get(wire.EDITION)
-    return edition if isinstance(edition, int) else 0
+    revision = headers.get(wire.EDITION)
+    return revision if isinstance(revision, int) else 0
 
 
-def _revoked_key(task_id: str) -> str:
+def _revoked_marker_key(task_id: str) -> str:
     return f"revoked:{digest_if_too_long(task_id)}"

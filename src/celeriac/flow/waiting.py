@@ -15,8 +15,8 @@ from celery.result import AsyncResult, EagerResult, GroupResult
 from celeriac import wire
 from celeriac.errors import AppError, CoordinationError
 from celeriac.flow.control import get_flow_control
-from celeriac.flow.declarations import is_any_worker_sweeping_store
-from celeriac.publish.outage import KEEPER
+from celeriac.flow.worker_limits import is_any_worker_sweeping_store
+from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
 from celeriac.units import parse_duration
 
 #: The prefix marks it as built in, so that task listings omit it.
@@ -94,11 +94,11 @@ def wait_for(
             "APP-067", f"{then!r} cannot wait for an event", at="then", fix="give a signature: task.s(…)"
         )
     try:
-        span = parse_duration(timeout) if isinstance(timeout, str) else timeout
+        duration = parse_duration(timeout) if isinstance(timeout, str) else timeout
     except ValueError as error:
         raise AppError("APP-068", str(error), at="timeout", fix='write it like "3d"') from error
-    until = None if span is None else time.time() + span.total_seconds()
-    result: AsyncResult = then.apply_async(after=_validated_event(event, key, until))
+    until = None if duration is None else time.time() + duration.total_seconds()
+    result: AsyncResult = then.apply_async(after=_build_validated_event(event, key, until))
     return result
 
 
@@ -119,16 +119,16 @@ def tell(event: str, *, key: object = "", app: Celery | None = None) -> int:
         AppError: If `event` is invalid, or the app has no plan.
         CoordinationError: If the coordination store is unavailable.
     """
-    name = str(_validated_event(event, key))
-    chosen: Any = current_app if app is None else app
-    flow = get_flow_control(chosen)
-    if KEEPER.get() is not None:
-        chosen.send_task(TELL_TASK, (name,), ignore_result=True)
+    name = str(_build_validated_event(event, key))
+    target_app: Any = current_app if app is None else app
+    flow = get_flow_control(target_app)
+    if CURRENT_OUTBOX_BLOCK.get() is not None:
+        target_app.send_task(TELL_TASK, (name,), ignore_result=True)
         return 0
     released = flow.emit_event(name)
     if flow.context.store_may_be_unreachable_for_workers and not is_any_worker_sweeping_store(flow.context):
         # The waiting tasks are in the store of a worker on another machine.
-        chosen.send_task(TELL_TASK, (name,), ignore_result=True)
+        target_app.send_task(TELL_TASK, (name,), ignore_result=True)
     return released
 
 
@@ -161,7 +161,7 @@ def remove_inherited_after_option(options: Mapping[str, Any], waits: Mapping[str
             pending += item
 
 
-def _validated_event(name: object, key: object, until: float | None = None) -> AwaitedEvent:
+def _build_validated_event(name: object, key: object, until: float | None = None) -> AwaitedEvent:
     if not isinstance(name, str) or not name or "=" in name:
         raise AppError(
             "APP-065",

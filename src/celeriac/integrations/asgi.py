@@ -1,7 +1,7 @@
 """The ASGI integration: a task sender for an application's lifespan, and health check endpoints.
 
-Starlette and FastAPI accept `lifespan(celery_app)` directly, and `health(celery_app)` can be mounted at any path.
-Nothing in this module blocks the event loop.
+Starlette and FastAPI accept `lifespan(celery_app)` directly, and `health_check_app(celery_app)` can be mounted at any
+path. Nothing in this module blocks the event loop.
 """
 
 from __future__ import annotations
@@ -30,19 +30,31 @@ from celery.result import AsyncResult
 from kombu.exceptions import OperationalError
 
 from celeriac.app.brokers import prove_sending, supports_remote_control
-from celeriac.control.worker_queries import live_heartbeats
+from celeriac.control.worker_queries import live_local_worker_heartbeats
 from celeriac.errors import CeleriacError, IntegrationError
 from celeriac.events import emit
-from celeriac.publish.outage import is_in_outbox_block
+from celeriac.publish.fallback import is_in_outbox_block
 from celeriac.tasks.typed.waiting import wait_until_ready
 
-__all__ = ["Answer", "Checks", "Sender", "Sent", "health", "lifespan", "sender_of"]
+__all__ = [
+    "Answer",
+    "Checks",
+    "HealthChecks",
+    "Sender",
+    "Sent",
+    "SentTaskHandle",
+    "health",
+    "health_check_app",
+    "lifespan",
+    "sender_from_scope",
+    "sender_of",
+]
 
 
 Value = TypeVar("Value")
 
 
-class Sent:
+class SentTaskHandle:
     """A task that has been sent. `await sent` returns its result."""
 
     def __init__(self, sender: Sender, task_id: str) -> None:
@@ -62,23 +74,23 @@ class Sent:
             TimeoutError: If the task has not finished in time.
         """
         async with asyncio.timeout(timeout):
-            result = await self._sender.run_in_thread(self._result)
-            await wait_until_ready(result, lambda: self._sender.run_in_thread(self._is_ready))
-        return await self._sender.run_in_thread(self._value_or_raise)
+            result = await self._sender.run_in_thread(self._create_async_result)
+            await wait_until_ready(result, lambda: self._sender.run_in_thread(self._has_task_finished))
+        return await self._sender.run_in_thread(self._task_return_value_or_raise)
 
     async def state(self) -> str:
         """Return the task's current state: PENDING, STARTED, RETRY, SUCCESS, FAILURE or REVOKED."""
-        return str(await self._sender.run_in_thread(lambda: self._result().state))
+        return str(await self._sender.run_in_thread(lambda: self._create_async_result().state))
 
-    def _result(self) -> AsyncResult:
+    def _create_async_result(self) -> AsyncResult:
         # Create it in the thread that uses it, because result backends are not shared between threads.
         return AsyncResult(self.id, app=self._sender.app)
 
-    def _is_ready(self) -> bool:
-        return bool(self._result().ready())
+    def _has_task_finished(self) -> bool:
+        return bool(self._create_async_result().ready())
 
-    def _value_or_raise(self) -> Any:
-        result = self._result()
+    def _task_return_value_or_raise(self) -> Any:
+        result = self._create_async_result()
         result.maybe_throw()
         return result.result
 
@@ -117,7 +129,7 @@ class Sender:
         if pool is not None:
             await asyncio.to_thread(self._close_connections, pool)
 
-    async def send(self, task: Any, *args: Any, **kwargs: Any) -> Sent:
+    async def send(self, task: Any, *args: Any, **kwargs: Any) -> SentTaskHandle:
         """Send a task like `task.delay(*args, **kwargs)`.
 
         Args:
@@ -129,7 +141,7 @@ class Sender:
 
     async def send_with(
         self, task: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None, **options: Any
-    ) -> Sent:
+    ) -> SentTaskHandle:
         """Send a task like `task.apply_async`, with options such as `queue`, `countdown` and `priority`."""
         target = self.app.tasks.get(task, task) if isinstance(task, str) else task
 
@@ -138,7 +150,9 @@ class Sender:
                 return str(self.app.send_task(target, args, kwargs, **options).id)
             return str(target.apply_async(args, kwargs, **options).id)
 
-        return Sent(self, publish_task() if is_in_outbox_block() else await self.run_in_thread(publish_task))
+        return SentTaskHandle(
+            self, publish_task() if is_in_outbox_block() else await self.run_in_thread(publish_task)
+        )
 
     async def run_in_thread(self, function: Callable[[], Value]) -> Value:
         """Run a blocking function in one of the sender's threads, with the caller's context variables.
@@ -176,11 +190,11 @@ OwnLifespan = Callable[[Any], AbstractAsyncContextManager[Mapping[str, Any] | No
 Lifespan = Callable[[Any], AbstractAsyncContextManager[Mapping[str, Any]]]
 
 _STATE = "celeriac"
-_BROKER_WITHIN_S = 3.0
+_BROKER_TIMEOUT_S = 3.0
 #: How long workers have to reply. The check always takes this long, because the number of workers is unknown.
-_WORKERS_WITHIN_S = 1.0
+_WORKER_REPLY_TIMEOUT_S = 1.0
 #: How long the workers' replies are cached, so that a flood of requests does not cause a flood of broadcasts.
-_KEPT_S = 2.0
+_WORKER_HEALTH_CACHE_S = 2.0
 
 
 def lifespan(celery: Celery, inner: OwnLifespan | None = None, *, threads: int = 10) -> Lifespan:
@@ -204,7 +218,7 @@ def lifespan(celery: Celery, inner: OwnLifespan | None = None, *, threads: int =
     return sender_lifespan
 
 
-def sender_of(scope: Mapping[str, Any]) -> Sender:
+def sender_from_scope(scope: Mapping[str, Any]) -> Sender:
     """Return the sender of the application that is handling a request.
 
     Args:
@@ -223,15 +237,15 @@ def sender_of(scope: Mapping[str, Any]) -> Sender:
     return sender
 
 
-class Checks:
+class HealthChecks:
     """The three health checks. Each returns an HTTP status and a JSON document."""
 
     def __init__(self, celery: Celery) -> None:
         self._celery = celery
-        self._asked_at = float("-inf")
-        self._kept: Answer = (503, {})
-        self._asking = asyncio.Lock()
-        self._logged = ""
+        self._workers_queried_at = float("-inf")
+        self._cached_worker_health: Answer = (503, {})
+        self._worker_query_lock = asyncio.Lock()
+        self._last_logged_error = ""
 
     async def check_liveness(self) -> Answer:
         """Report that this process is responding."""
@@ -240,14 +254,14 @@ class Checks:
     async def check_broker_readiness(self) -> Answer:
         """Report whether the broker accepts tasks. The check times out after 3 seconds."""
         try:
-            async with asyncio.timeout(_BROKER_WITHIN_S):
-                await asyncio.to_thread(self._check_broker)
+            async with asyncio.timeout(_BROKER_TIMEOUT_S):
+                await asyncio.to_thread(self._check_broker_accepts_tasks)
         except TimeoutError:
-            reason = f"it did not answer within {_BROKER_WITHIN_S:g}s"
+            reason = f"it did not answer within {_BROKER_TIMEOUT_S:g}s"
         except self._connection_error_types() as error:
-            reason = self._log_and_summarize_error(error)
+            reason = self._log_error_and_return_its_code(error)
         else:
-            self._logged = ""
+            self._last_logged_error = ""
             return 200, {"ready": True, "reasons": []}
         return 503, {"ready": False, "reasons": [f"the broker cannot be reached: {reason}"]}
 
@@ -256,23 +270,23 @@ class Checks:
 
         The check takes 1 second, and its result is cached for 2 seconds.
         """
-        async with self._asking:
-            if time.monotonic() - self._asked_at > _KEPT_S:
-                self._kept = await self._query_workers()
-                self._asked_at = time.monotonic()
-            return self._kept
+        async with self._worker_query_lock:
+            if time.monotonic() - self._workers_queried_at > _WORKER_HEALTH_CACHE_S:
+                self._cached_worker_health = await self._query_worker_health()
+                self._workers_queried_at = time.monotonic()
+            return self._cached_worker_health
 
     # The names of earlier releases.
     live = check_liveness
     ready = check_broker_readiness
     celery = check_workers
 
-    async def _query_workers(self) -> Answer:
+    async def _query_worker_health(self) -> Answer:
         try:
             active = await asyncio.to_thread(self._active_tasks_by_worker)
         except self._connection_error_types() as error:
             active = {}
-            problem = {"error": self._log_and_summarize_error(error)}
+            problem = {"error": self._log_error_and_return_its_code(error)}
         else:
             problem = {}
         running = sum(len(tasks) for tasks in active.values())
@@ -289,17 +303,17 @@ class Checks:
             *connection.channel_errors,
         )
 
-    def _log_and_summarize_error(self, error: BaseException) -> str:
+    def _log_error_and_return_its_code(self, error: BaseException) -> str:
         """Log an error and return only its code or class. The endpoint is public, so it must not reveal hosts or
         paths.
         """
         detail = str(error) or type(error).__name__
-        if detail != self._logged:
-            self._logged = detail
+        if detail != self._last_logged_error:
+            self._last_logged_error = detail
             emit("integrations", "health.broker_away", error=detail)
         return error.code if isinstance(error, CeleriacError) else type(error).__name__
 
-    def _check_broker(self) -> None:
+    def _check_broker_accepts_tasks(self) -> None:
         with self._open_broker_connection() as connection:
             prove_sending(connection)
 
@@ -309,24 +323,25 @@ class Checks:
             if not supports_remote_control(celery):
                 return {
                     heartbeat.name: range(heartbeat.busy)
-                    for heartbeat in live_heartbeats(celery.celeriac.plan)
+                    for heartbeat in live_local_worker_heartbeats(celery.celeriac.plan)
                 }
             return (
-                self._celery.control.inspect(timeout=_WORKERS_WITHIN_S, connection=connection).active() or {}
+                self._celery.control.inspect(timeout=_WORKER_REPLY_TIMEOUT_S, connection=connection).active()
+                or {}
             )
 
     @contextmanager
     def _open_broker_connection(self) -> Iterator[Any]:
         # Bypass the pool, whose connections follow the app's retry settings and may retry forever.
         with self._celery.connection_for_write() as connection:
-            connection.ensure_connection(max_retries=1, interval_start=0, timeout=_BROKER_WITHIN_S)
+            connection.ensure_connection(max_retries=1, interval_start=0, timeout=_BROKER_TIMEOUT_S)
             yield connection
 
 
-def health(celery: Celery) -> Callable[[Scope, Receive, Send], Awaitable[None]]:
+def health_check_app(celery: Celery) -> Callable[[Scope, Receive, Send], Awaitable[None]]:
     """Return an ASGI application that serves `live`, `ready` and `celery` below the path it is mounted at."""
-    checks = Checks(celery)
-    pages = {
+    checks = HealthChecks(celery)
+    checks_by_name = {
         "live": checks.check_liveness,
         "ready": checks.check_broker_readiness,
         "celery": checks.check_workers,
@@ -335,8 +350,8 @@ def health(celery: Celery) -> Callable[[Scope, Receive, Send], Awaitable[None]]:
     async def health_application(scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             return
-        page = pages.get(str(scope["path"]).rstrip("/").rpartition("/")[2])
-        status, document = (404, {"known": list(pages)}) if page is None else await page()
+        check = checks_by_name.get(str(scope["path"]).rstrip("/").rpartition("/")[2])
+        status, document = (404, {"known": list(checks_by_name)}) if check is None else await check()
         body = json.dumps(document).encode()
         headers = [
             (b"content-type", b"application/json"),
@@ -347,3 +362,10 @@ def health(celery: Celery) -> Callable[[Scope, Receive, Send], Awaitable[None]]:
         await send({"type": "http.response.body", "body": b"" if scope["method"] == "HEAD" else body})
 
     return health_application
+
+
+# The names of earlier releases.
+Checks = HealthChecks
+Sent = SentTaskHandle
+health = health_check_app
+sender_of = sender_from_scope

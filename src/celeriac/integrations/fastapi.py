@@ -7,7 +7,14 @@ from typing import Annotated, Any
 from celery import Celery
 
 from celeriac.errors import IntegrationError
-from celeriac.integrations.asgi import Answer, Checks, Sender, Sent, lifespan, sender_of
+from celeriac.integrations.asgi import (
+    Answer,
+    HealthChecks,
+    Sender,
+    SentTaskHandle,
+    lifespan,
+    sender_from_scope,
+)
 from celeriac.origin import install_command
 
 try:
@@ -21,7 +28,7 @@ except ModuleNotFoundError as error:
         fix=install_command("fastapi"),
     ) from error
 
-__all__ = ["Sender", "SendsTasks", "Sent", "get_sender", "health_router", "lifespan"]
+__all__ = ["Sender", "SendsTasks", "Sent", "SentTaskHandle", "get_sender", "health_router", "lifespan"]
 
 
 def get_sender(connection: HTTPConnection) -> Sender:
@@ -30,7 +37,7 @@ def get_sender(connection: HTTPConnection) -> Sender:
     Raises:
         IntegrationError: If the application does not use Celeriac's `lifespan`.
     """
-    return sender_of(connection.scope)
+    return sender_from_scope(connection.scope)
 
 
 #: Annotate a route parameter with this type to receive the application's sender.
@@ -46,24 +53,28 @@ def health_router(celery: Celery, prefix: str = "/health", **options: Any) -> AP
         **options: Arguments for `APIRouter`, such as `tags` or `dependencies`.
     """
     router = APIRouter(prefix=prefix, **options)
-    checks = Checks(celery)
+    checks = HealthChecks(celery)
 
     # FastAPI derives operation ids from the route names, so they must not change.
     @router.get("/live", name="live")
     async def liveness_endpoint() -> JSONResponse:
-        return _to_response(await checks.check_liveness())
+        return _health_result_to_json_response(await checks.check_liveness())
 
     @router.get("/ready", name="ready")
     async def readiness_endpoint() -> JSONResponse:
-        return _to_response(await checks.check_broker_readiness())
+        return _health_result_to_json_response(await checks.check_broker_readiness())
 
     @router.get("/celery", name="celery_")
     async def worker_health_endpoint() -> JSONResponse:
-        return _to_response(await checks.check_workers())
+        return _health_result_to_json_response(await checks.check_workers())
 
     return router
 
 
-def _to_response(answer: Answer) -> JSONResponse:
+def _health_result_to_json_response(answer: Answer) -> JSONResponse:
     status, document = answer
     return JSONResponse(document, status, headers={"Cache-Control": "no-store"})
+
+
+# The name of earlier releases.
+Sent = SentTaskHandle

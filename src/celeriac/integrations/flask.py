@@ -17,7 +17,11 @@ from celery import Celery
 from celeriac.app import adopt
 from celeriac.control.acting import Actor
 from celeriac.errors import IntegrationError
-from celeriac.integrations.project import configured_plan, exec_celeriac, project_environment
+from celeriac.integrations.project import (
+    celeriac_subprocess_environment,
+    exec_celeriac,
+    load_plan_from_framework_settings,
+)
 from celeriac.origin import install_command
 from celeriac.tasks import Task as PolicyTask
 
@@ -81,7 +85,7 @@ class Celeriac:
             AppError: If the Celery app already has a plan.
         """
         config = app.config
-        plan = configured_plan(
+        plan = load_plan_from_framework_settings(
             config.get("CELERIAC_PLAN"), config.get("CELERIAC"), Path(app.root_path), at=f"{app.name}.config"
         )
         # Any, because `flask_app` is not an attribute of Celery.
@@ -111,15 +115,15 @@ def serve_console(
             "console")`. By default, the plan's `[console]` table controls access.
     """
     from celeriac.console import asgi  # noqa: PLC0415 - most applications do not serve the console
-    from celeriac.console.bridge import WsgiBridge  # noqa: PLC0415
+    from celeriac.console.bridge import WsgiToAsgiBridge  # noqa: PLC0415
 
     celery = app.extensions["celery"]
     get_actor = None if who is None else lambda scope: scope["state"].get("who")
-    bridge = WsgiBridge(asgi(celery.celeriac.plan, celery, get_actor))
+    bridge = WsgiToAsgiBridge(asgi(celery.celeriac.plan, celery, get_actor))
     prefix = f"/{prefix.strip('/')}"
 
     def console_view(path: str = "") -> Response:
-        answered = bridge.handle_request(
+        console_response = bridge.handle_request(
             request.method,
             request.path,
             root=f"{request.script_root}{prefix}",
@@ -129,7 +133,7 @@ def serve_console(
             client=request.remote_addr,
             state={} if who is None else {"who": who()},
         )
-        return Response(answered.body, answered.status, answered.headers)
+        return Response(console_response.body, console_response.status, console_response.headers)
 
     for rule in (f"{prefix}/", f"{prefix}/<path:path>"):
         app.add_url_rule(rule, "celeriac-console", console_view, methods=["GET", "POST"])
@@ -146,7 +150,9 @@ def _command(info: ScriptInfo, arguments: tuple[str, ...]) -> None:
     """Run a celeriac command, such as up, status or why."""
     celery = info.load_app().extensions["celery"]
     variables = {"FLASK_APP": info.app_import_path} if info.app_import_path else {}
-    exec_celeriac(arguments, project_environment(arguments, celery.celeriac.plan, APP_PATH, **variables))
+    exec_celeriac(
+        arguments, celeriac_subprocess_environment(arguments, celery.celeriac.plan, APP_PATH, **variables)
+    )
 
 
 def __getattr__(name: str) -> Any:

@@ -12,10 +12,10 @@ from typing import Any, NoReturn
 from celeriac.errors import IntegrationError
 from celeriac.plan import PLAN_VARIABLE, Plan, find_plan, read_plan
 from celeriac.plan.reading import plan_from_mapping
-from celeriac.stores.children import celeriac_command
+from celeriac.stores.children import celeriac_command_line
 
 
-def configured_plan(path: object, values: object, folder: Path, *, at: str) -> Plan:
+def load_plan_from_framework_settings(path: object, values: object, folder: Path, *, at: str) -> Plan:
     """Return a web project's plan, or a default plan if it has none.
 
     The environment variable CELERIAC_PLAN takes precedence over the settings.
@@ -44,12 +44,14 @@ def configured_plan(path: object, values: object, folder: Path, *, at: str) -> P
     if isinstance(path, str | Path):
         return read_plan(folder / path)
     if path is not None:
-        raise _wrong_type_error("CELERIAC_PLAN", path, "the path of a celeriac.toml, or a celeriac.Plan", at)
+        raise _wrong_setting_type_error(
+            "CELERIAC_PLAN", path, "the path of a celeriac.toml, or a celeriac.Plan", at
+        )
     found = find_plan(folder)
     if values is None:
         return read_plan(found) if found else Plan(folder=folder)
     if not isinstance(values, Mapping):
-        raise _wrong_type_error(
+        raise _wrong_setting_type_error(
             "CELERIAC", values, 'a dict with the keys of a plan, like {"queues": {"default": {}}}', at
         )
     if found:
@@ -63,12 +65,12 @@ def configured_plan(path: object, values: object, folder: Path, *, at: str) -> P
     return plan_from_mapping(values, folder)
 
 
-def _wrong_type_error(setting: str, value: Any, wanted: str, at: str) -> IntegrationError:
+def _wrong_setting_type_error(setting: str, value: Any, expected: str, at: str) -> IntegrationError:
     return IntegrationError(
         "WEB-003",
         f"{setting} is a {type(value).__name__}, which is not a plan.",
         at=at,
-        fix=f"set it to {wanted}",
+        fix=f"set it to {expected}",
     )
 
 
@@ -76,17 +78,19 @@ def exec_celeriac(arguments: Sequence[str], environ: Mapping[str, str]) -> NoRet
     """Replace this process with a `celeriac` command, so that it receives signals and sets the exit code."""
     sys.stdout.flush()
     sys.stderr.flush()
-    os.execve(sys.executable, celeriac_command(*arguments), dict(environ))  # noqa: S606 - no shell, our own program
+    os.execve(sys.executable, celeriac_command_line(*arguments), dict(environ))  # noqa: S606 - no shell, our own program
 
 
-def run_celeriac(arguments: Sequence[str], environ: Mapping[str, str]) -> int:
+def run_celeriac_subprocess(arguments: Sequence[str], environ: Mapping[str, str]) -> int:
     """Run a `celeriac` command in a subprocess and return its exit code."""
     return subprocess.run(  # noqa: S603 - no shell, our own program
-        celeriac_command(*arguments), env=dict(environ), check=False
+        celeriac_command_line(*arguments), env=dict(environ), check=False
     ).returncode
 
 
-def project_environment(arguments: Sequence[str], plan: Plan, app_path: str, **more: str) -> dict[str, str]:
+def celeriac_subprocess_environment(
+    arguments: Sequence[str], plan: Plan, app_path: str, **more: str
+) -> dict[str, str]:
     """Return the environment variables that make a `celeriac` command use this project.
 
     Args:
@@ -108,13 +112,13 @@ def project_environment(arguments: Sequence[str], plan: Plan, app_path: str, **m
     if plan.source is not None:
         variables["CELERIAC_PLAN"] = str(plan.source)
     for option, variable in (("--env", "CELERIAC_ENV"), ("--plan", "CELERIAC_PLAN")):
-        value = _option_value(option, arguments)
+        value = _find_cli_option_value(option, arguments)
         if value is not None:
             variables[variable] = value
     return variables
 
 
-def _option_value(option: str, arguments: Sequence[str]) -> str | None:
+def _find_cli_option_value(option: str, arguments: Sequence[str]) -> str | None:
     for at, argument in enumerate(arguments):
         if argument.startswith(f"{option}="):
             return argument.partition("=")[2]

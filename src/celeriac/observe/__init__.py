@@ -19,7 +19,7 @@ from celeriac.observe.heartbeat import (
     read_worker_health,
     summarize_health,
 )
-from celeriac.observe.logs import install_record_factory, replace_celery_logging
+from celeriac.observe.logs import install_log_record_factory, replace_celery_logging
 from celeriac.observe.metrics.counting import ProcessCounts, TaskMetrics
 from celeriac.observe.metrics.counts import counter_files_folder
 from celeriac.observe.sentry import enable_sentry
@@ -45,7 +45,7 @@ def observe(app: Celery, plan: Plan) -> None:
     Raises:
         AppError: If the plan requires a package that is not installed.
     """
-    install_record_factory()
+    install_log_record_factory()
     replace_celery_logging(app, plan)
     install_heartbeat(app, heartbeats_folder(plan))
     enable_tracing(app, plan)

@@ -19,7 +19,7 @@ from celeriac.errors import AppError, CeleriacError
 from celeriac.origin import install_command
 from celeriac.plan import Flower, Plan
 from celeriac.plan.rules.observing import is_exposed_without_auth
-from celeriac.plan.topology import host_and_port
+from celeriac.plan.topology import parse_host_and_port
 from celeriac.private_files import make_private_folder
 
 _SAVE_EVERY_MS = 10_000
@@ -58,22 +58,22 @@ def run_flower(
     # Pass secrets in the environment, because other users can read a command line.
     for name, secret in (
         ("FLOWER_BASIC_AUTH", flower.auth),
-        ("FLOWER_BROKER_API", normalize_api_url(flower.broker_api or plan.broker_api)),
+        ("FLOWER_BROKER_API", normalize_management_api_url(flower.broker_api or plan.broker_api)),
     ):
         if secret:
             os.environ[name] = secret
         elif not os.environ.get(name):
             # Flower would treat an empty variable as a password that no one can enter.
             os.environ.pop(name, None)
-    arguments = flower_arguments(flower, plan.state_folder.absolute())
+    arguments = flower_command_line_options(flower, plan.state_folder.absolute())
     if require_auth:
-        _require_auth(flower, arguments)
+        _require_auth_if_exposed(flower, arguments)
     if read_queues is not None and not plan.broker.startswith(("amqp", "pyamqp")):
-        _serve_queue_lengths(read_queues)
+        _replace_flower_queue_length_views(read_queues)
     if flower.keep_history:
         make_private_folder(plan.state_folder)
     if flower.pools:
-        _restrict_to_pools(app, FlowerPoolFilter(plan, flower.pools), arguments)
+        _restrict_flower_to_pools(app, FlowerPoolFilter(plan, flower.pools), arguments)
 
     _require_login_for_metrics()
 
@@ -91,9 +91,9 @@ def run_flower(
         ) from error
 
 
-def flower_arguments(flower: Flower, folder: Path) -> list[str]:
+def flower_command_line_options(flower: Flower, folder: Path) -> list[str]:
     """Return the options for `celery flower`, without secrets. Its history is stored in `folder`, by port."""
-    host, port = host_and_port(flower.address) or ("", 0)
+    host, port = parse_host_and_port(flower.address) or ("", 0)
     prefix = [f"--url_prefix={flower.url_prefix.strip('/')}"] if flower.url_prefix else []
     history = [
         "--persistent=True",
@@ -103,7 +103,7 @@ def flower_arguments(flower: Flower, folder: Path) -> list[str]:
     return [f"--address={host}", f"--port={port}", *prefix, *(history if flower.keep_history else [])]
 
 
-def normalize_api_url(url: str) -> str:
+def normalize_management_api_url(url: str) -> str:
     """Normalize the URL of RabbitMQ's management API for Flower, which needs the path and a trailing slash."""
     if not url:
         return url
@@ -137,10 +137,10 @@ def _require_login_for_metrics() -> None:
     class ProtectedMetrics(Metrics):
         get: Any = authenticated(Metrics.get)
 
-    _replace_handler(Metrics, ProtectedMetrics)
+    _replace_flower_url_handler(Metrics, ProtectedMetrics)
 
 
-def _replace_handler(original: type, replacement: type) -> None:
+def _replace_flower_url_handler(original: type, replacement: type) -> None:
     from flower.urls import handlers  # noqa: PLC0415 - optional
     from tornado.web import url  # noqa: PLC0415
 
@@ -152,7 +152,7 @@ def _replace_handler(original: type, replacement: type) -> None:
             routes[index] = url(route.regex.pattern, replacement, name=route.name)
 
 
-def _require_auth(flower: Flower, arguments: list[str]) -> None:
+def _require_auth_if_exposed(flower: Flower, arguments: list[str]) -> None:
     from flower import command  # noqa: PLC0415 - optional
     from tornado.options import options  # noqa: PLC0415
 
@@ -168,13 +168,13 @@ def _require_auth(flower: Flower, arguments: list[str]) -> None:
         )
 
 
-def _serve_queue_lengths(read_queues: QueueReader) -> None:
+def _replace_flower_queue_length_views(read_queues: QueueReader) -> None:
     """Replace Flower's own broker client, which does not support PostgreSQL, Redis Cluster, SQLite or SQS."""
     from flower.api.tasks import GetQueueLengths  # noqa: PLC0415 - optional
     from flower.views.broker import BrokerView  # noqa: PLC0415
     from tornado.web import HTTPError, authenticated  # noqa: PLC0415
 
-    async def active_queues(handler: Any) -> list[dict[str, object]]:
+    async def read_active_queue_lengths(handler: Any) -> list[dict[str, object]]:
         try:
             queues = await asyncio.to_thread(read_queues)
         except CeleriacError as error:
@@ -183,23 +183,23 @@ def _serve_queue_lengths(read_queues: QueueReader) -> None:
         return [queue for queue in queues if queue["name"] in names]
 
     async def show_broker_page(handler: Any) -> None:
-        queues = await active_queues(handler)
+        queues = await read_active_queue_lengths(handler)
         handler.render("broker.html", broker_url=handler.capp.connection().as_uri(), queues=queues)
 
     async def write_queue_lengths(handler: Any) -> None:
-        handler.write({"active_queues": await active_queues(handler)})
+        handler.write({"active_queues": await read_active_queue_lengths(handler)})
 
-    class QueuePage(BrokerView):
+    class BrokerPageHandler(BrokerView):
         get: Any = authenticated(show_broker_page)
 
-    class QueueLengths(GetQueueLengths):
+    class QueueLengthsApiHandler(GetQueueLengths):
         get: Any = authenticated(write_queue_lengths)
 
-    _replace_handler(BrokerView, QueuePage)
-    _replace_handler(GetQueueLengths, QueueLengths)
+    _replace_flower_url_handler(BrokerView, BrokerPageHandler)
+    _replace_flower_url_handler(GetQueueLengths, QueueLengthsApiHandler)
 
 
-def _restrict_to_pools(app: Celery, group: FlowerPoolFilter, arguments: list[str]) -> None:
+def _restrict_flower_to_pools(app: Celery, pool_filter: FlowerPoolFilter, arguments: list[str]) -> None:
     """Restrict Flower to the workers and tasks of some pools."""
     from flower import command  # noqa: PLC0415 - optional
     from flower.events import Events  # noqa: PLC0415
@@ -212,7 +212,7 @@ def _restrict_to_pools(app: Celery, group: FlowerPoolFilter, arguments: list[str
     class PoolRestrictedInspect(Inspect):
         def __init__(self, destination: Any = None, **options: Any) -> None:
             if not destination:
-                options.update(pattern=group.pattern, matcher="pcre")
+                options.update(pattern=pool_filter.pattern, matcher="pcre")
             super().__init__(destination=destination, **options)
 
     control: Any = symbol_by_name(configurable.control_cls)
@@ -224,7 +224,7 @@ def _restrict_to_pools(app: Celery, group: FlowerPoolFilter, arguments: list[str
 
     class PoolRestrictedEvents(Events):
         def on_event(self, event: dict[str, Any]) -> None:
-            if group.includes_event(event):
+            if pool_filter.includes_event(event):
                 super().on_event(event)
 
     configurable.control_cls = PoolRestrictedControl

@@ -20,18 +20,18 @@ from celery.worker import state
 from celeriac import private_files
 from celeriac.events import emit
 from celeriac.plan import Plan
-from celeriac.stores.locks import lock_for_process
-from celeriac.stores.loops import loop_failures
-from celeriac.transports.driver import transport_features
+from celeriac.stores.locks import lock_file_for_this_process
+from celeriac.stores.loops import describe_dead_or_stalled_loops
+from celeriac.transports.driver import transport_extensions_or_default
 from celeriac_probe import heartbeats
 
 BEAT_EVERY_S = 1.0
 #: How long a solo task without a time limit may block the loop before the worker counts as hung.
 LONGEST_TASK_S = 3600.0
 #: Extra time allowed, so that consecutive short tasks do not each need a write.
-_TURN_S = 1.0
+_EXTRA_ALLOWANCE_S = 1.0
 #: The age at which the heartbeat file of a dead worker is deleted.
-_FORGET_AFTER_S = 3600.0
+_DELETE_AFTER_S = 3600.0
 
 
 class HeartbeatFile:
@@ -48,7 +48,7 @@ class HeartbeatFile:
         descriptor = private_files.open_private_file(draft, os.O_RDWR | os.O_TRUNC)
         try:
             # Lock the file before renaming it, so that it never appears to belong to a dead worker.
-            lock_for_process(descriptor)
+            lock_file_for_this_process(descriptor)
             self._descriptor = descriptor
             self._pid, self._began = os.getpid(), time.monotonic()
             self.phase = heartbeats.STARTING
@@ -78,7 +78,7 @@ class HeartbeatFile:
             now,
             self.excused_until,
             self.ended,
-            failure="; ".join([*loop_failures(), *self.slot_failures]),
+            failure="; ".join([*describe_dead_or_stalled_loops(), *self.slot_failures]),
             not_ready_reason=self.not_ready_reason,
         )
         os.pwrite(self._descriptor, record, 0)
@@ -106,15 +106,15 @@ class WorkerHeartbeat:
     def connect_signals(self) -> None:
         """Connect to Celery's worker lifecycle signals."""
         for signal, receiver in (
-            (signals.worker_init, self.on_init),
-            (signals.worker_shutting_down, self.on_stopping),
-            (signals.worker_shutdown, self.on_shutdown),
+            (signals.worker_init, self.create_file_on_worker_init),
+            (signals.worker_shutting_down, self.record_stopping_phase),
+            (signals.worker_shutdown, self.remove_file_on_shutdown),
         ):
             signal.connect(
                 receiver, weak=False, dispatch_uid=f"celeriac.observe.heartbeat:{receiver.__name__}"
             )
 
-    def on_init(self, sender: Any, **_: Any) -> None:
+    def create_file_on_worker_init(self, sender: Any, **_: Any) -> None:
         """Create the heartbeat file."""
         self._worker, self._pid = sender, os.getpid()
         try:
@@ -145,11 +145,11 @@ class WorkerHeartbeat:
         elif self._file.phase == heartbeats.RUNNING:
             self.write_heartbeat(heartbeats.CONNECTING)
 
-    def allow_blocking_tasks(self, consumer: Any) -> None:
+    def extend_deadline_during_solo_tasks(self, consumer: Any) -> None:
         """Wrap a solo consumer, so that it records how long each task may block the event loop."""
         run = consumer.on_task_request
 
-        def run_blocking_task(request: Any) -> None:
+        def extend_deadline_and_run_task(request: Any) -> None:
             file = self._file
             if file is not None:
                 limit_s = request.time_limits[0] or request.task.time_limit or self._worker.time_limit
@@ -158,23 +158,23 @@ class WorkerHeartbeat:
                     if not file.excused_until:
                         consumer.call_soon(self.write_heartbeat)  # this heartbeat clears the allowance
                     file.busy = 1
-                    file.write_heartbeat(excused_s=limit_s + _TURN_S)
+                    file.write_heartbeat(excused_s=limit_s + _EXTRA_ALLOWANCE_S)
             run(request)
 
-        consumer.on_task_request = run_blocking_task
+        consumer.on_task_request = extend_deadline_and_run_task
 
-    def on_stopping(self, **_: Any) -> None:
+    def record_stopping_phase(self, **_: Any) -> None:
         """Record that the worker is shutting down."""
-        if self._is_own_process():
+        if self._is_worker_main_process():
             self.write_heartbeat(heartbeats.STOPPING)
 
-    def on_shutdown(self, **_: Any) -> None:
+    def remove_file_on_shutdown(self, **_: Any) -> None:
         """Remove the file when the worker has ended."""
-        if self._file is not None and self._is_own_process():
+        if self._file is not None and self._is_worker_main_process():
             self._file.remove()
             self._file = None
 
-    def _is_own_process(self) -> bool:
+    def _is_worker_main_process(self) -> bool:
         # A forked slot inherits this object, but is not the worker.
         return self._pid == os.getpid()
 
@@ -188,17 +188,17 @@ class HeartbeatStep(bootsteps.StartStopStep):
         super().__init__(consumer, **options)
         self._timer: Any = None
         if isinstance(consumer.pool, SoloPool):
-            consumer.app.celeriac_heart.allow_blocking_tasks(consumer)
+            consumer.app.celeriac_heart.extend_deadline_during_solo_tasks(consumer)
 
     def start(self, consumer: Any) -> None:
         """Start the heartbeat timer."""
-        heart: WorkerHeartbeat = consumer.app.celeriac_heart
-        heart.write_heartbeat(heartbeats.CONNECTING)
+        heartbeat: WorkerHeartbeat = consumer.app.celeriac_heart
+        heartbeat.write_heartbeat(heartbeats.CONNECTING)
 
         def on_heartbeat_timer() -> None:
             # Celeriac's transports reconnect internally, so this step keeps running during an outage.
-            transport = transport_features(consumer.connection and consumer.connection.transport)
-            heart.write_periodic_heartbeat(
+            transport = transport_extensions_or_default(consumer.connection and consumer.connection.transport)
+            heartbeat.write_periodic_heartbeat(
                 is_connected=transport.reaches_server,
                 not_ready_reason=transport.not_ready_reason or getattr(consumer.pool, "not_ready_reason", ""),
             )
@@ -213,23 +213,25 @@ class HeartbeatStep(bootsteps.StartStopStep):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        heart: WorkerHeartbeat = consumer.app.celeriac_heart
-        heart.write_heartbeat(heartbeats.STOPPING if state.should_stop is not None else heartbeats.CONNECTING)
+        heartbeat: WorkerHeartbeat = consumer.app.celeriac_heart
+        heartbeat.write_heartbeat(
+            heartbeats.STOPPING if state.should_stop is not None else heartbeats.CONNECTING
+        )
 
 
 def install_heartbeat(app: Celery, folder: Path) -> None:
     """Make each of the app's workers write a heartbeat file in `folder`."""
-    heart = WorkerHeartbeat(folder)
-    heart.connect_signals()
+    heartbeat = WorkerHeartbeat(folder)
+    heartbeat.connect_signals()
     bound: Any = app
-    bound.celeriac_heart = heart
+    bound.celeriac_heart = heartbeat
     app.steps["consumer"].add(HeartbeatStep)
 
 
 def remove_stale_heartbeat_files(folder: Path) -> None:
     """Delete the heartbeat files of workers that died long ago and were not started again."""
     for heartbeat in heartbeats.read_all(str(folder)):
-        if not heartbeat.alive and heartbeat.beat_age_s > _FORGET_AFTER_S:
+        if not heartbeat.alive and heartbeat.beat_age_s > _DELETE_AFTER_S:
             (folder / heartbeats.file_name(heartbeat.name)).unlink(missing_ok=True)
 
 

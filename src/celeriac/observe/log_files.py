@@ -12,7 +12,7 @@ from celeriac import private_files
 from celeriac.stores.locks import lock_file
 
 
-class SharedLogFile(logging.Handler):
+class MultiprocessRotatingFileHandler(logging.Handler):
     """Appends each record with a single write, and reopens the file after any process rotates it.
 
     Args:
@@ -32,7 +32,7 @@ class SharedLogFile(logging.Handler):
         """Write a record. Errors are passed to `handleError`."""
         try:
             line = (self.format(record) + "\n").encode(errors="backslashreplace")
-            descriptor = self._current_descriptor()
+            descriptor = self._get_or_reopen_descriptor()
             # A single write in append mode is atomic, even with concurrent writers.
             os.write(descriptor, line)
             if os.fstat(descriptor).st_size >= self._max_bytes:
@@ -46,7 +46,7 @@ class SharedLogFile(logging.Handler):
             self._descriptor = None
         super().close()
 
-    def _current_descriptor(self) -> int:
+    def _get_or_reopen_descriptor(self) -> int:
         """Return a descriptor for the current log file, reopening it if it has been rotated."""
         if self._descriptor is not None:
             if _is_same_file(self._descriptor, self._path):
@@ -57,8 +57,8 @@ class SharedLogFile(logging.Handler):
         return self._descriptor
 
     def _rotate(self) -> None:
-        with self._rotation_lock() as has_turn:
-            if not has_turn:
+        with self._rotation_lock() as should_rotate:
+            if not should_rotate:
                 return
             for number in range(self._keep - 1, 0, -1):
                 older = self._backup_path(number)

@@ -22,10 +22,16 @@ from celery.app import trace
 from celeriac.compat.celery import current_task
 from celeriac.events import emit
 from celeriac.observe import task_lines
-from celeriac.observe.log_files import SharedLogFile
+from celeriac.observe.log_files import MultiprocessRotatingFileHandler
 from celeriac.plan import LogFile, Logs, Plan
 from celeriac.plan.tables.observing import LogFormat
-from celeriac.redaction import escape_json_controls, redacted, redacted_values, sanitize, sanitize_line
+from celeriac.redaction import (
+    escape_json_control_characters,
+    redacted,
+    redacted_values,
+    sanitize,
+    sanitize_line,
+)
 
 __all__ = ["set_up_logs"]
 
@@ -40,20 +46,20 @@ def set_up_logs(plan: Plan, level: int | str | None = None) -> None:
     This replaces handlers that write to standard output or standard error, and those from an earlier call. `level`
     overrides the plan's level.
     """
-    install_record_factory()
+    install_log_record_factory()
     logs = plan.logs or Logs()
     root = logging.getLogger()
     for handler in tuple(root.handlers):
         if getattr(handler, _HANDLER_MARK, False) or _is_console_handler(handler):
             root.removeHandler(handler)
-    screen = logging.StreamHandler(sys.__stderr__)
-    screen.setLevel(level if level is not None else logs.level)
-    root.setLevel(screen.level)
-    handlers: list[tuple[logging.Handler, LogFormat | None]] = [(screen, None)]
-    handlers += [(_file_handler(plan, file), file.format) for file in logs.files.values()]
-    for handler, form in handlers:
+    stderr_handler = logging.StreamHandler(sys.__stderr__)
+    stderr_handler.setLevel(level if level is not None else logs.level)
+    root.setLevel(stderr_handler.level)
+    handlers: list[tuple[logging.Handler, LogFormat | None]] = [(stderr_handler, None)]
+    handlers += [(_create_log_file_handler(plan, file), file.format) for file in logs.files.values()]
+    for handler, log_format in handlers:
         setattr(handler, _HANDLER_MARK, True)
-        handler.setFormatter(JsonFormatter() if (form or logs.format) == "json" else HumanFormatter())
+        handler.setFormatter(JsonFormatter() if (log_format or logs.format) == "json" else HumanFormatter())
         root.addHandler(handler)
     for file in logs.files.values():
         for name in file.loggers or ("",):
@@ -75,25 +81,27 @@ def replace_celery_logging(app: Celery, plan: Plan) -> None:
 
     for signal, receiver in (
         (signals.setup_logging, on_setup_logging),
-        (signals.task_prerun, _on_task_start),
-        (signals.task_postrun, _on_task_end),
+        (signals.task_prerun, _record_task_start_time),
+        (signals.task_postrun, _log_task_run_time),
     ):
         signal.connect(receiver, weak=False, dispatch_uid=f"celeriac.observe.logs:{receiver.__name__}")
 
 
-def _on_task_start(task: Any, **_: Any) -> None:
+def _record_task_start_time(task: Any, **_: Any) -> None:
     setattr(task.request, _STARTED_AT, time.perf_counter())
 
 
-def _on_task_end(task: Any, task_id: str, state: str | None = None, **_: Any) -> None:
+def _log_task_run_time(task: Any, task_id: str, state: str | None = None, **_: Any) -> None:
     began = getattr(task.request, _STARTED_AT, None)
     if began is not None:
         run_s = time.perf_counter() - began
         emit("performance", "task.ended", task=task.name, task_id=task_id, state=state, run_s=run_s)
 
 
-def _file_handler(plan: Plan, file: LogFile) -> logging.Handler:
-    handler = SharedLogFile(plan.folder.absolute() / file.path, max_bytes=file.max_size, keep=file.keep)
+def _create_log_file_handler(plan: Plan, file: LogFile) -> logging.Handler:
+    handler = MultiprocessRotatingFileHandler(
+        plan.folder.absolute() / file.path, max_bytes=file.max_size, keep=file.keep
+    )
     handler.setLevel(file.level)
     if file.loggers:
         handler.addFilter(
@@ -112,7 +120,7 @@ def _is_console_handler(handler: logging.Handler) -> bool:
 
 
 #: The record attribute for the task. It must not collide with a key in `extra`, which logging rejects.
-ATTRIBUTE = "celeriac_task"
+TASK_ATTRIBUTE = "celeriac_task"
 _AT_MARGIN = re.compile(r"\n(?=\S)")
 
 
@@ -125,28 +133,28 @@ class LogTaskContext(NamedTuple):
     attempt: int
 
 
-def install_record_factory() -> None:
+def install_log_record_factory() -> None:
     """Install a record factory that adds the current task and redacts credentials. This is idempotent."""
-    make = logging.getLogRecordFactory()
-    if getattr(make, ATTRIBUTE, False):
+    previous_factory = logging.getLogRecordFactory()
+    if getattr(previous_factory, TASK_ATTRIBUTE, False):
         return
 
-    def create_record(*args: Any, **kwargs: Any) -> logging.LogRecord:
-        record, task = make(*args, **kwargs), current_log_task()
-        setattr(record, ATTRIBUTE, task)
+    def create_redacted_record_with_task(*args: Any, **kwargs: Any) -> logging.LogRecord:
+        record, task = previous_factory(*args, **kwargs), current_task_log_context()
+        setattr(record, TASK_ATTRIBUTE, task)
         # The buffer is read only for tasks that are running or have failed.
         is_success = record.msg is trace.LOG_SUCCESS
-        sanitize_record(record)
+        sanitize_log_record(record)
         if task is not None and not is_success:
-            task_lines.buffer_record(task.id, record)
+            task_lines.buffer_log_record(task.id, record)
         return record
 
-    setattr(create_record, ATTRIBUTE, True)
+    setattr(create_redacted_record_with_task, TASK_ATTRIBUTE, True)
     # A filter on each handler would miss handlers that are added later.
-    logging.setLogRecordFactory(create_record)
+    logging.setLogRecordFactory(create_redacted_record_with_task)
 
 
-def current_log_task() -> LogTaskContext | None:
+def current_task_log_context() -> LogTaskContext | None:
     """Return the task that is currently running, or None outside a task."""
     task = current_task()
     request = None if task is None else task.request
@@ -158,29 +166,29 @@ def current_log_task() -> LogTaskContext | None:
     )
 
 
-def sanitize_record(record: logging.LogRecord) -> None:
+def sanitize_log_record(record: logging.LogRecord) -> None:
     """Redact credentials in a record, and indent its continuation lines so that they cannot pass as records."""
     try:
         text = record.getMessage()
     except Exception:  # logging reports a bad format string itself when it writes the record
         return
-    cleaned = _indent_continuation(sanitize(text))
+    cleaned = _indent_continuation_lines(sanitize(text))
     if cleaned != text:
         record.msg, record.args = cleaned, ()
     error = record.exc_info[1] if isinstance(record.exc_info, tuple) else None
     if error is not None:
         # Formatters use `exc_text` instead of formatting the traceback themselves.
         record.exc_text = "".join(
-            _indent_continuation(sanitize(part)) for part in traceback.format_exception(error)
+            _indent_continuation_lines(sanitize(part)) for part in traceback.format_exception(error)
         ).rstrip("\n")
 
 
-def _indent_continuation(text: str) -> str:
+def _indent_continuation_lines(text: str) -> str:
     """Indent all lines after the first, so that only the start of a record is at the left margin."""
     return _AT_MARGIN.sub("\n  ", text) if "\n" in text else text
 
 
-_BUILT_IN = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName", ATTRIBUTE}
+_BUILT_IN = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName", TASK_ATTRIBUTE}
 #: Attributes that are not written as extras. Celery's `data` contains the task's arguments.
 _EXCLUDED_ATTRIBUTES = frozenset({"event", "fields", "data"})
 
@@ -193,7 +201,7 @@ class HumanFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         """Return the record as text."""
         record.message = record.getMessage()
-        task = task_of_record(record)
+        task = task_context_of_log_record(record)
         text = (
             record.message if task is None else f"{_task_log_prefix(task, record.message)} | {record.message}"
         )
@@ -223,14 +231,14 @@ class JsonFormatter(logging.Formatter):
             "message": record.getMessage(),
             "process": os.getpid(),
         }
-        task = task_of_record(record)
+        task = task_context_of_log_record(record)
         if task is not None:
             content.update(task=task.name, task_id=task.id, queue=task.queue, attempt=task.attempt)
         else:
             content.update(_task_referenced_by_record(record))
         for name in ("event", "fields"):
             if hasattr(record, name):
-                content.update(_redact_item(name, getattr(record, name)))
+                content.update(_redact_log_field(name, getattr(record, name)))
         if record.exc_info and not record.exc_text:
             record.exc_text = self.formatException(record.exc_info)
         if record.exc_text:
@@ -244,12 +252,12 @@ class JsonFormatter(logging.Formatter):
         }
         if extra:
             content["extra"] = {
-                key: value for item in extra.items() for key, value in _redact_item(*item).items()
+                key: value for item in extra.items() for key, value in _redact_log_field(*item).items()
             }
-        return escape_json_controls(encode_json_record(content))
+        return escape_json_control_characters(encode_json_record(content))
 
 
-def _redact_item(key: str, value: object) -> dict[str, Any]:
+def _redact_log_field(key: str, value: object) -> dict[str, Any]:
     """Redact one field of a record. A value that cannot be read must not cause the whole record to be dropped."""
     try:
         item: dict[str, Any] = redacted_values({key: value})
@@ -278,9 +286,9 @@ def _safe_repr(value: object) -> str:
         return f"<unprintable {type(value).__name__}>"
 
 
-def task_of_record(record: logging.LogRecord) -> LogTaskContext | None:
+def task_context_of_log_record(record: logging.LogRecord) -> LogTaskContext | None:
     """Return the task that was running when a record was created."""
-    found = getattr(record, ATTRIBUTE, None)
+    found = getattr(record, TASK_ATTRIBUTE, None)
     return found if isinstance(found, LogTaskContext) else None
 
 

@@ -14,11 +14,11 @@ from kombu.messaging import Consumer
 from celeriac import events
 from celeriac.clock import SYSTEM, Clock
 from celeriac.errors import BrokerUnavailable, RecordsError, RecordsUnavailable
-from celeriac.observe.runs import UnreadableEvent, run_from_event, unpack_events
+from celeriac.observe.runs import UnreadableEvent, decode_event_batch, run_from_event
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.plan.tables.tasks import Records as Kept
 from celeriac.records import Run
-from celeriac.transports.driver import channel_features
+from celeriac.transports.driver import channel_extensions_or_default
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -49,10 +49,10 @@ class RunRecorder:
         """Create a recorder. `kept` is the plan's `[records]` table."""
         self._app = app
         self._runs = runs
-        self._kept = kept
+        self._settings = kept
         self._clock = clock
         self._stopping = threading.Event()
-        self._waiting: list[Run] = []
+        self._buffered_runs: list[Run] = []
         self._dropped: Counter[str] = Counter()
         self._prune_at = 0.0
         self._retry_at = 0.0
@@ -87,18 +87,18 @@ class RunRecorder:
             with Consumer(
                 channel,
                 [self._event_queue(channel)],
-                on_message=self._on_message,
-                on_decode_error=self._on_decode_error,
+                on_message=self._buffer_events_from_message,
+                on_decode_error=self._count_undecodable_message,
                 no_ack=True,
             ):
                 on_ready()
                 while not self._stopping.is_set():
-                    self._fill_batch(connection)
+                    self._read_event_batch(connection)
                     self._write_buffered_events()
-                    self._log_dropped()
+                    self._log_dropped_event_counts()
                     self._prune_expired_runs()
             self._write_buffered_events(is_last=True)
-            self._log_dropped()
+            self._log_dropped_event_counts()
         finally:
             try:
                 connection.release()
@@ -107,7 +107,7 @@ class RunRecorder:
 
     def _event_queue(self, channel: Any) -> Queue:
         """Return the event queue. Each recorder has its own, unless the broker lacks topics and all share one."""
-        if shared := channel_features(channel).events_queue:
+        if shared := channel_extensions_or_default(channel).events_queue:
             return Queue(shared)
         queue = self._app.events.Receiver(channel, routing_key="task.#").queue
         capabilities = connection_capabilities(channel.connection.client)
@@ -116,12 +116,12 @@ class RunRecorder:
             queue.message_ttl = None
         return queue
 
-    def _fill_batch(self, connection: Connection) -> None:
+    def _read_event_batch(self, connection: Connection) -> None:
         """Read events until the batch is full or `GATHER_S` has passed."""
         timeout_s = _IDLE_S
         began = self._clock.steady()
-        enough = len(self._waiting) + BATCH_MAX
-        while len(self._waiting) < enough and not self._stopping.is_set():
+        enough = len(self._buffered_runs) + BATCH_MAX
+        while len(self._buffered_runs) < enough and not self._stopping.is_set():
             try:
                 connection.drain_events(timeout=timeout_s)
             except TimeoutError:
@@ -130,39 +130,39 @@ class RunRecorder:
             if timeout_s <= 0:
                 return
 
-    def _on_message(self, message: Message) -> None:
+    def _buffer_events_from_message(self, message: Message) -> None:
         if message.content_type != "application/json":
             self._dropped["it is not JSON"] += 1
             return
         try:
-            for event in unpack_events(message.body):
+            for event in decode_event_batch(message.body):
                 self._buffer_event(event)
         except UnreadableEvent as reason:
             self._dropped[str(reason)] += 1
 
     def _buffer_event(self, event: object) -> None:
         try:
-            run = run_from_event(event, self._kept.arguments)
+            run = run_from_event(event, self._settings.arguments)
         except UnreadableEvent as reason:
             self._dropped[str(reason)] += 1
             return
         if run is not None:
-            self._waiting.append(run)
+            self._buffered_runs.append(run)
 
-    def _on_decode_error(self, _message: Message, _error: Exception) -> None:
+    def _count_undecodable_message(self, _message: Message, _error: Exception) -> None:
         self._dropped["its message cannot be unpacked"] += 1
 
     def _write_buffered_events(self, *, is_last: bool = False) -> None:
         """Write the buffered events. If the database is unavailable, keep them for a later attempt."""
-        if not self._waiting:
+        if not self._buffered_runs:
             return
         if self._clock.steady() >= self._retry_at or is_last:
-            batch, self._waiting = self._waiting, []
+            batch, self._buffered_runs = self._buffered_runs, []
             try:
                 self._store_batch(batch)
                 self._pause_s = _FIRST_PAUSE_S
             except RecordsUnavailable as error:
-                self._waiting = batch
+                self._buffered_runs = batch
                 events.emit("observe", "recorder.waiting", pause_s=self._pause_s, error=error)
                 self._retry_at = self._clock.steady() + self._pause_s
                 self._pause_s = min(self._pause_s * 2, _LONGEST_PAUSE_S)
@@ -170,10 +170,10 @@ class RunRecorder:
                 # Drop the batch, because it might fail on every retry and block all later events.
                 self._dropped["of an unforeseen error"] += len(batch)
                 raise
-        too_many = len(self._waiting) - (0 if is_last else WAITING_MAX)
+        too_many = len(self._buffered_runs) - (0 if is_last else WAITING_MAX)
         if too_many > 0:
             self._dropped["the records could not be used"] += too_many
-            del self._waiting[:too_many]
+            del self._buffered_runs[:too_many]
 
     def _store_batch(self, batch: list[Run]) -> None:
         try:
@@ -189,7 +189,7 @@ class RunRecorder:
             self._store_batch(batch[:middle])
             self._store_batch(batch[middle:])
 
-    def _log_dropped(self) -> None:
+    def _log_dropped_event_counts(self) -> None:
         for reason, count in self._dropped.items():
             if count:
                 events.emit("observe", "runs.dropped", count=count, reason=reason)
@@ -200,7 +200,7 @@ class RunRecorder:
         if self._clock.steady() < self._prune_at:
             return
         try:
-            is_done = self._runs.prune(self._kept.keep) == 0
+            is_done = self._runs.prune(self._settings.keep) == 0
         except RecordsUnavailable:
             is_done = True
         if is_done:

@@ -55,7 +55,7 @@ class UnreadableEvent(ValueError):
     """An event is malformed. The message is one of a few fixed reasons, so that errors can be counted by reason."""
 
 
-def unpack_events(body: bytes | str) -> Iterator[object]:
+def decode_event_batch(body: bytes | str) -> Iterator[object]:
     """Yield the events in a message, which holds one event or a batch.
 
     Raises:
@@ -92,38 +92,40 @@ def run_from_event(event: object, allowed: Arguments) -> Run | None:
         raise UnreadableEvent("it names no task")
     if len(task_id) > ID_CHARS_MAX:
         raise UnreadableEvent("its task id is too long")
-    at = _as_timestamp(event.get("timestamp"))
+    at = _valid_timestamp_or_none(event.get("timestamp"))
     if at is None:
         raise UnreadableEvent("it has no time")
-    sent_at = _as_timestamp(event["sent_at"]) if "sent_at" in event else None
+    sent_at = _valid_timestamp_or_none(event["sent_at"]) if "sent_at" in event else None
     if kind == "task-sent":
         # Celery emits this event after publishing. Celeriac's senders add the actual send time.
         at = sent_at = at if sent_at is None else min(at, sent_at)
     run_event = RunEvent(
         at,
         state if isinstance(state, str) else state(event),
-        None if kind == "task-sent" else _as_name(event.get("hostname")),
-        _attempt_number(event.get("retries")),
+        None if kind == "task-sent" else _storable_name_or_none(event.get("hostname")),
+        _attempt_number_from_retries(event.get("retries")),
         _replay_generation(event["generation"]) if "generation" in event else 0,
         sent_at,
-        _as_duration(event["runtime"]) if "runtime" in event else None,
-        None if event.keys().isdisjoint(_DETAIL_FIELDS) else _read_event_detail(event, allowed),
+        _non_negative_float_or_none(event["runtime"]) if "runtime" in event else None,
+        None if event.keys().isdisjoint(_DETAIL_FIELDS) else _read_optional_event_fields(event, allowed),
     )
     return Run(
         task_id=escape_for_storage(task_id)[:ID_CHARS_MAX],
         history=(run_event,),
         description=_read_task_description(event, at, allowed, is_full=kind in _FULLY_DESCRIBED_EVENTS),
-        mishap=_read_error(event, at) if "exception" in event or "traceback" in event else None,
+        mishap=_read_exception_from_event(event, at)
+        if "exception" in event or "traceback" in event
+        else None,
     )
 
 
 def _read_task_description(
     event: Mapping[str, Any], at: float, allowed: Arguments, *, is_full: bool
 ) -> Description:
-    task, queue = _as_name(event.get("name")), _as_name(event.get("queue"))
+    task, queue = _storable_name_or_none(event.get("name")), _storable_name_or_none(event.get("queue"))
     if not is_full:
         return Description(False, at if task else 0.0, task, queue)
-    replay_of = _as_name(event.get("replay_of"))
+    replay_of = _storable_name_or_none(event.get("replay_of"))
     return Description(
         is_full=True,
         at=at,
@@ -131,33 +133,39 @@ def _read_task_description(
         queue=queue,
         eta=_parse_iso_time(event.get("eta")),
         expires_at=_parse_iso_time(event.get("expires")),
-        root_id=_as_name(event.get("root_id")),
+        root_id=_storable_name_or_none(event.get("root_id")),
         # A retry names itself as its parent.
-        parent_id=_as_name(event.get("parent_id")) if event.get("parent_id") != event.get("uuid") else None,
-        group_id=_as_name(event.get("group_id")),
+        parent_id=_storable_name_or_none(event.get("parent_id"))
+        if event.get("parent_id") != event.get("uuid")
+        else None,
+        group_id=_storable_name_or_none(event.get("group_id")),
         replay_of=replay_of if replay_of and len(replay_of) <= LETTER_CHARS_MAX else None,
-        args=arguments_to_store(_as_text(event.get("args"), ERROR_CHARS_MAX), allowed),
-        kwargs=arguments_to_store(_as_text(event.get("kwargs"), ERROR_CHARS_MAX), allowed),
+        args=mask_arguments_for_storage(
+            _truncate_and_escape_for_storage(event.get("args"), ERROR_CHARS_MAX), allowed
+        ),
+        kwargs=mask_arguments_for_storage(
+            _truncate_and_escape_for_storage(event.get("kwargs"), ERROR_CHARS_MAX), allowed
+        ),
     )
 
 
-def _read_event_detail(event: Mapping[str, Any], allowed: Arguments) -> EventDetail | None:
+def _read_optional_event_fields(event: Mapping[str, Any], allowed: Arguments) -> EventDetail | None:
     if event.get("encrypted"):
         allowed = "none"
     result = event.get("result")
-    memory = _as_duration(event.get("memory_bytes"))
+    memory = _non_negative_float_or_none(event.get("memory_bytes"))
     detail = EventDetail(
-        result=arguments_to_store(escape_for_storage(sanitize(result)), allowed)
+        result=mask_arguments_for_storage(escape_for_storage(sanitize(result)), allowed)
         if isinstance(result, str)
         else None,
         # A log line is a string that may quote any argument, so nothing useful would remain after masking it.
         logs=_read_log_lines(event["logs"]) if allowed == "full" and "logs" in event else (),
         tags=tuple(map(Tag, parse_tags_header(event["tags"]))) if "tags" in event else (),
-        blocked=_as_name(event.get("blocked")),
-        merged_into=_as_name(event.get("merged_into")),
+        blocked=_storable_name_or_none(event.get("blocked")),
+        merged_into=_storable_name_or_none(event.get("merged_into")),
         steps=_read_planned_steps(event["steps"]) if "steps" in event else (),
-        cpu_s=_as_duration(event.get("cpu_s")),
-        cpu_wait_s=_as_duration(event.get("cpu_wait_s")) or None,
+        cpu_s=_non_negative_float_or_none(event.get("cpu_s")),
+        cpu_wait_s=_non_negative_float_or_none(event.get("cpu_wait_s")) or None,
         memory_bytes=int(memory) if memory else None,
     )
     return None if detail == _NO_DETAIL else detail
@@ -166,19 +174,24 @@ def _read_event_detail(event: Mapping[str, Any], allowed: Arguments) -> EventDet
 def _read_log_lines(value: object) -> tuple[tuple[float, str, str], ...]:
     return tuple(
         (at, escape_for_storage(level[:16]), escape_for_storage(sanitize(message)[:LOG_CHARS_MAX]))
-        for at, level, message in _convert_list_or_empty(value, tuple[float, str, str], LOG_LINES_MAX)
-        if _as_timestamp(at)
+        for at, level, message in _validate_list_items_or_empty(value, tuple[float, str, str], LOG_LINES_MAX)
+        if _valid_timestamp_or_none(at)
     )
 
 
 def _read_planned_steps(value: object) -> tuple[PlannedStep, ...]:
     return tuple(
-        PlannedStep(step.stage, _as_name(step.task) or "?", _as_name(step.task_id), step.count)
-        for step in _convert_list_or_empty(value, PlannedStep, STEPS_MAX)
+        PlannedStep(
+            step.stage,
+            _storable_name_or_none(step.task) or "?",
+            _storable_name_or_none(step.task_id),
+            step.count,
+        )
+        for step in _validate_list_items_or_empty(value, PlannedStep, STEPS_MAX)
     )
 
 
-def _convert_list_or_empty(value: object, row_type: Any, limit: int) -> list[Any]:
+def _validate_list_items_or_empty(value: object, row_type: Any, limit: int) -> list[Any]:
     """Convert a list from an event. Anything that has another shape is ignored."""
     try:
         return [msgspec.convert(row, row_type) for row in value[:limit]] if isinstance(value, list) else []
@@ -186,21 +199,21 @@ def _convert_list_or_empty(value: object, row_type: Any, limit: int) -> list[Any
         return []
 
 
-def _read_error(event: Mapping[str, Any], at: float) -> RunError | None:
+def _read_exception_from_event(event: Mapping[str, Any], at: float) -> RunError | None:
     # Redact before truncating, because the password in a truncated URL cannot be recognized.
     error, traceback = (
         sanitize(text) if isinstance(text, str) else None
         for text in map(event.get, ("exception", "traceback"))
     )
-    error = _as_text(error, ERROR_CHARS_MAX)
+    error = _truncate_and_escape_for_storage(error, ERROR_CHARS_MAX)
     if traceback and len(traceback) > TRACEBACK_CHARS_MAX:
         # Keep the end, which names the exception.
         traceback = "…" + traceback[-TRACEBACK_CHARS_MAX:]
-    text = _as_text(traceback, TRACEBACK_CHARS_MAX + 1)
+    text = _truncate_and_escape_for_storage(traceback, TRACEBACK_CHARS_MAX + 1)
     return RunError(at, error, text) if error or text else None
 
 
-def _as_name(value: object) -> str | None:
+def _storable_name_or_none(value: object) -> str | None:
     if not isinstance(value, str):
         return None
     if value.isascii() and "\0" not in value:
@@ -208,7 +221,7 @@ def _as_name(value: object) -> str | None:
     return escape_for_storage(value[:NAME_CHARS_MAX])[:NAME_CHARS_MAX]
 
 
-def _as_text(value: object, chars_max: int) -> str | None:
+def _truncate_and_escape_for_storage(value: object, chars_max: int) -> str | None:
     return escape_for_storage(value[:chars_max]) if isinstance(value, str) else None
 
 
@@ -216,19 +229,19 @@ def _replay_generation(value: object) -> int:
     return min(value, _COUNT_MAX) if type(value) is int and value > 0 else 0
 
 
-def _attempt_number(retries: object) -> int | None:
+def _attempt_number_from_retries(retries: object) -> int | None:
     if type(retries) is not int or retries < 0:
         return None
     return retries + 1 if retries < _COUNT_MAX else _COUNT_MAX
 
 
-def _as_timestamp(value: object) -> float | None:
+def _valid_timestamp_or_none(value: object) -> float | None:
     if (type(value) is float or type(value) is int) and 0 < value < _TIMESTAMP_MAX:
         return float(value)
     return None
 
 
-def _as_duration(value: object) -> float | None:
+def _non_negative_float_or_none(value: object) -> float | None:
     if (type(value) is float or type(value) is int) and 0 <= value < _TIMESTAMP_MAX:
         return float(value)
     return None
@@ -240,7 +253,7 @@ def _parse_iso_time(value: object) -> float | None:
         return None
     try:
         parsed = datetime.fromisoformat(value)
-        return _as_timestamp((parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)).timestamp())
+        return _valid_timestamp_or_none((parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)).timestamp())
     except (ValueError, OverflowError, OSError):
         return None
 
@@ -270,14 +283,16 @@ _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,63}\Z")
 _SECRET = re.compile(_SENSITIVE_WORDS, re.IGNORECASE)
 
 
-def arguments_to_store(written: str | None, allowed: Arguments) -> str | None:
+def mask_arguments_for_storage(written: str | None, allowed: Arguments) -> str | None:
     """Return the arguments in the form that the plan allows to be stored, or None if there is nothing to store.
 
     `written` is their `repr`, which may be truncated at any point.
     """
     if written is None or allowed == "none":
         return None
-    return _truncate(written if allowed == "full" else redacted_arguments(_truncate(written)))
+    return _truncate_arguments_repr(
+        written if allowed == "full" else redacted_arguments(_truncate_arguments_repr(written))
+    )
 
 
 def redacted_arguments(written: str) -> str:
@@ -286,31 +301,35 @@ def redacted_arguments(written: str) -> str:
     A string is replaced by its length. Long numbers, other objects and values whose key suggests a secret are
     replaced by "…".
     """
-    shown: list[str] = []
+    pieces: list[str] = []
     position = 0
     # The nesting depth within the value of a secret key, or None outside such a value.
     secret_depth: int | None = None
     while token := (_TOKEN_OR_HARMLESS if secret_depth is None else _TOKEN).search(written, position):
         kind, literal, position = token.lastgroup, token[0], token.end()
         if kind == "harmless":
-            shown.append(literal)
+            pieces.append(literal)
         elif kind == "mark" and secret_depth is not None:
             secret_depth += (literal in "([{") - (literal in ")]}")
             if secret_depth < 0 or (literal == "," and secret_depth == 0):
                 secret_depth = None
-            shown.append(literal)
-        elif kind == "text" and _is_dict_key(written, position) and _NAME.match(_strip_quotes(literal)):
+            pieces.append(literal)
+        elif (
+            kind == "text"
+            and _is_followed_by_colon(written, position)
+            and _NAME.match(_strip_quotes(literal))
+        ):
             if secret_depth is None and _SECRET.search(literal):
                 secret_depth = 0
-            shown.append(literal)
+            pieces.append(literal)
         elif secret_depth is not None or kind == "other" or _has_too_many_digits(literal):
-            shown.append("'…'" if kind == "text" else "…")
+            pieces.append("'…'" if kind == "text" else "…")
         elif kind == "text":
             content = _strip_quotes(literal)
-            shown.append(literal if _MASKED.fullmatch(content) else f"'…{len(content)}'")
+            pieces.append(literal if _MASKED.fullmatch(content) else f"'…{len(content)}'")
         else:
-            shown.append(literal)
-    return "".join(shown)
+            pieces.append(literal)
+    return "".join(pieces)
 
 
 def _has_too_many_digits(literal: str) -> bool:
@@ -322,9 +341,9 @@ def _strip_quotes(text: str) -> str:
     return quoted[1:-1] if len(quoted) > 1 and quoted[-1] == quoted[0] else quoted[1:]
 
 
-def _is_dict_key(written: str, end: int) -> bool:
+def _is_followed_by_colon(written: str, end: int) -> bool:
     return written[end : end + 3].lstrip(" ").startswith(":")
 
 
-def _truncate(written: str) -> str:
+def _truncate_arguments_repr(written: str) -> str:
     return written if len(written) <= CHARS_MAX else written[: CHARS_MAX - 1] + "…"

@@ -47,8 +47,8 @@ def enable_sentry(app: Celery, plan: Plan) -> None:
         "auto_enabling_integrations": False,
         # Use log records only as breadcrumbs, so that a failure is not reported a second time from its log line.
         "integrations": [LoggingIntegration(level=logging.INFO, event_level=None)],
-        "before_send": _without_credentials,
-        "before_breadcrumb": _without_credentials,
+        "before_send": _redact_sentry_event,
+        "before_breadcrumb": _redact_sentry_event,
         **privacy_sdk_options(sentry_sdk.VERSION),
     }
     try:
@@ -99,20 +99,22 @@ class SentryReporter:
     def connect_signals(self) -> None:
         """Connect the signal and event handlers, replacing those of any earlier reporter."""
         for signal, receiver in (
-            (signals.task_failure, self.on_failure),
+            (signals.task_failure, self.report_task_exception),
             (signals.worker_process_shutdown, self.flush),
             (signals.worker_shutdown, self.flush),
         ):
             uid = f"celeriac.observe.sentry:{receiver.__name__}"
             signal.disconnect(dispatch_uid=uid)
             signal.connect(receiver, weak=False, dispatch_uid=uid)
-        events.listen("sentry", self.on_dead_letter_event)
+        events.add_listener("sentry", self.report_dead_letter)
 
-    def on_failure(self, sender: Any = None, task_id: str = "", exception: Any = None, **_: Any) -> None:
+    def report_task_exception(
+        self, sender: Any = None, task_id: str = "", exception: Any = None, **_: Any
+    ) -> None:
         """Report a task's exception, unless the task lists it in `throws`."""
         # Crashes and hard timeouts are reported through the resulting dead letter.
-        told_elsewhere = (WorkerLostError, TimeLimitExceeded, *(sender.throws or ()))
-        if not isinstance(exception, Exception) or isinstance(exception, told_elsewhere):
+        ignored_errors = (WorkerLostError, TimeLimitExceeded, *(sender.throws or ()))
+        if not isinstance(exception, Exception) or isinstance(exception, ignored_errors):
             return
         request = sender.request
         with self._sdk.new_scope() as scope:
@@ -123,8 +125,8 @@ class SentryReporter:
             scope.set_tag("task_id", task_id)
             self._sdk.capture_exception(exception)
 
-    def on_dead_letter_event(self, _room: str, event: str, fields: Mapping[str, Any]) -> None:
-        """Report a dead letter, unless it was caused by a task exception, which `on_failure` handles."""
+    def report_dead_letter(self, _room: str, event: str, fields: Mapping[str, Any]) -> None:
+        """Report a dead letter, unless it was caused by a task exception, which `report_task_exception` handles."""
         if event != "letter.written" or fields["reason"] == "failed":
             return
         with self._sdk.new_scope() as scope:
@@ -140,5 +142,5 @@ class SentryReporter:
         self._sdk.flush(_FLUSH_S)
 
 
-def _without_credentials(event: Any, _hint: Any = None) -> Any:
+def _redact_sentry_event(event: Any, _hint: Any = None) -> Any:
     return redacted_values(event)

@@ -97,7 +97,7 @@ class PoolAdvice(msgspec.Struct, frozen=True, kw_only=True):
         return "\n".join(lines)
 
 
-def task_statistics(rows: Iterable[StatsRow]) -> list[TaskStats]:
+def compute_task_statistics(rows: Iterable[StatsRow]) -> list[TaskStats]:
     """Summarize each task, most frequent first."""
     tallies: defaultdict[str, AttemptTotals] = defaultdict(AttemptTotals)
     for row in rows:
@@ -105,82 +105,84 @@ def task_statistics(rows: Iterable[StatsRow]) -> list[TaskStats]:
     summaries = [
         TaskStats(
             task=task,
-            count=tally.attempts,
-            succeeded=tally.succeeded,
-            failed=tally.failed,
-            retried=tally.retried,
-            failure_rate=(tally.failed + tally.retried) / tally.attempts,
-            run_s=_percentiles(tally.run),
-            wait_s=_percentiles(tally.wait),
-            cpu_s=tally.cpu_s / tally.measured if tally.measured else None,
-            peak_memory_bytes=tally.memory_bytes or None,
+            count=totals.attempts,
+            succeeded=totals.succeeded,
+            failed=totals.failed,
+            retried=totals.retried,
+            failure_rate=(totals.failed + totals.retried) / totals.attempts,
+            run_s=_histogram_percentiles(totals.run),
+            wait_s=_histogram_percentiles(totals.wait),
+            cpu_s=totals.cpu_s / totals.measured if totals.measured else None,
+            peak_memory_bytes=totals.memory_bytes or None,
         )
-        for task, tally in tallies.items()
+        for task, totals in tallies.items()
     ]
     return sorted(summaries, key=lambda summary: (-summary.count, summary.task))
 
 
-def pool_advice(plan: Plan, period: StatsPeriod, queue_rows: Iterable[StatsRow]) -> list[PoolAdvice]:
+def recommend_settings_for_all_pools(
+    plan: Plan, period: StatsPeriod, queue_rows: Iterable[StatsRow]
+) -> list[PoolAdvice]:
     """Recommend settings for each pool whose queues had tasks. `queue_rows` comes from `StatsStore.stats_by_queue`."""
     rows, advice = list(queue_rows), []
     for name, pool in plan.pools.items():
-        tally = AttemptTotals()
+        totals = AttemptTotals()
         busy_s: defaultdict[int, float] = defaultdict(float)
         for row in rows:
             if row.queue in pool.queues:
-                tally.merge(row.tally)
+                totals.merge(row.tally)
                 busy_s[row.at] += row.tally.run.total_s
-        if tally.attempts:
+        if totals.attempts:
             # A long attempt is counted in the interval where it ends, although it also ran in earlier ones.
-            busy_slots = max(busy_s.values()) / max(period.interval_s, tally.run.max_s)
+            busy_slots = max(busy_s.values()) / max(period.interval_s, totals.run.max_s)
             advice.append(
-                recommend_pool_settings(name, tally, cpus=_pool_cpu_limit(pool), busy_slots=busy_slots)
+                recommend_pool_settings(name, totals, cpus=_pool_cpu_limit(pool), busy_slots=busy_slots)
             )
     return advice
 
 
 def recommend_pool_settings(
-    pool: str, tally: AttemptTotals, *, cpus: int | None = None, busy_slots: float | None = None
+    pool: str, totals: AttemptTotals, *, cpus: int | None = None, busy_slots: float | None = None
 ) -> PoolAdvice:
     """Recommend settings for a pool that runs these attempts.
 
     Args:
         pool: The pool's name.
-        tally: The measured attempts.
+        totals: The measured attempts.
         cpus: The CPUs available to one worker. Defaults to those of this host.
         busy_slots: The average number of running tasks at peak load. Without it, a worker is sized to fill its CPUs.
     """
     cpus = cpus or os.cpu_count() or 1
-    share = tally.cpu_share
+    share = totals.cpu_share
     profile: ProfileName | None
-    if tally.memory_bytes > _LARGE_BYTES:
+    if totals.memory_bytes > _LARGE_BYTES:
         profile, capacity = "ram", 1
-    elif share is not None and share >= 0.5 and tally.active_s / tally.measured >= _SHORT_S:
+    elif share is not None and share >= 0.5 and totals.active_s / totals.measured >= _SHORT_S:
         profile, capacity = "cpu", cpus
     else:
         profile = None if share is None else "io"
         capacity = math.ceil(cpus / max(share or 0.0, 1 / _MAX_SLOTS_PER_CPU))
-    needed = capacity if busy_slots is None else slots_needed(busy_slots)
+    needed = capacity if busy_slots is None else slots_needed_for_load(busy_slots)
     # Even an idle pool gets one slot per CPU, so that one slow task does not block it.
     slots = min(max(needed, cpus), capacity)
     return PoolAdvice(
         pool=pool,
-        attempts=tally.attempts,
+        attempts=totals.attempts,
         profile=profile,
         concurrency=slots,
         replicas=math.ceil(needed / slots),
-        child_memory_bytes=_round_up_memory(2 * tally.memory_bytes),
-        worker_memory_bytes=_round_up_memory(max(1.25 * slots, slots + 1) * tally.memory_bytes),
-        grace_s=max(math.ceil(1.5 * tally.run.max_s / 5) * 5, _MIN_GRACE_S),
+        child_memory_bytes=_round_up_memory(2 * totals.memory_bytes),
+        worker_memory_bytes=_round_up_memory(max(1.25 * slots, slots + 1) * totals.memory_bytes),
+        grace_s=max(math.ceil(1.5 * totals.run.max_s / 5) * 5, _MIN_GRACE_S),
     )
 
 
-def slots_needed(busy_slots: float) -> int:
+def slots_needed_for_load(busy_slots: float) -> int:
     """Return the slots needed for this average number of running tasks, which is the rate times the run time."""
     return max(math.ceil(busy_slots / _TARGET_UTILIZATION), 1)
 
 
-def _percentiles(histogram: Histogram) -> Percentiles:
+def _histogram_percentiles(histogram: Histogram) -> Percentiles:
     return Percentiles(*(histogram.percentile(percent) for percent in (50, 95, 99)))
 
 

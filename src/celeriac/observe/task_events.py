@@ -28,12 +28,12 @@ from celeriac.security.guard import HIDDEN as _ENCRYPTED_ARGUMENTS
 GATHER_S = 0.25
 BATCH_MAX = 1000
 #: The delay before unsent events are retried.
-AGAIN_S = 1.0
+RETRY_DELAY_S = 1.0
 #: The number of events to buffer during a broker outage. Beyond it, the oldest are dropped.
 WAITING_MAX = 20_000
 TRACEBACK_CHARS_MAX = 16 * 1024
 #: The number of received tasks whose details are remembered for their later events.
-KNOWN_MAX = 10_000
+CACHED_TASKS_MAX = 10_000
 
 _FINAL_EVENTS = frozenset(
     {"task-succeeded", "task-failed", "task-retried", "task-revoked", "task-rejected", "task-cancelled"}
@@ -56,10 +56,10 @@ def enable_task_events(app: Celery) -> None:
 
 def enable_sent_time_header() -> None:
     """Add the send time to each task message, for measuring its queue latency. This is idempotent."""
-    signals.before_task_publish.connect(_add_sent_time, dispatch_uid=_EVENTS)
+    signals.before_task_publish.connect(_add_sent_time_header, dispatch_uid=_EVENTS)
 
 
-def _add_sent_time(headers: Any = None, **_: Any) -> None:
+def _add_sent_time_header(headers: Any = None, **_: Any) -> None:
     if isinstance(headers, dict):
         headers[wire.SENT] = time.time()
 
@@ -103,8 +103,8 @@ class TaskEventDispatcher(EventDispatcher):
         self._flushed_at = 0.0
         if self._is_batching:
             # Connect weakly, because a worker that reconnects creates a new dispatcher and drops the old one.
-            signals.task_received.connect(self._on_received)
-            signals.task_revoked.connect(self._on_revoked)
+            signals.task_received.connect(self._remember_received_request)
+            signals.task_revoked.connect(self._add_task_details_to_revoked_event)
 
     def send(
         self,
@@ -150,7 +150,7 @@ class TaskEventDispatcher(EventDispatcher):
                 # A broker error must not affect the tasks that these events describe.
                 del self._buffered_events[: max(len(self._buffered_events) - WAITING_MAX, 0)]
                 # Do not rely on the next event to trigger a flush, because it may be a long time away.
-                self._schedule_flush(AGAIN_S)
+                self._schedule_flush(RETRY_DELAY_S)
             else:
                 del self._buffered_events[: len(batch)]
 
@@ -191,13 +191,17 @@ class TaskEventDispatcher(EventDispatcher):
         if kind == "task-received":
             request, self._received = self._received, None
             if request is not None and request.id == fields.get("uuid"):
-                self._describe_received_task(request, fields)
+                self._collect_and_cache_task_details(request, fields)
             return
         task_id = fields.get("uuid", "")
         if kind in _FINAL_EVENTS:
-            known = self._details_by_task_id.pop(task_id, None)
-            fields.update(known or ())
-            if kind in ("task-failed", "task-retried") and known is not None and self._may_send_logs(known):
+            details = self._details_by_task_id.pop(task_id, None)
+            fields.update(details or ())
+            if (
+                kind in ("task-failed", "task-retried")
+                and details is not None
+                and self._may_attach_task_logs(details)
+            ):
                 lines = task_lines.recent_task_log_lines(task_id)[-_LOG_LINES_MAX:]
                 if lines:
                     fields["logs"] = [(line.at, line.level, line.said[:_LOG_CHARS_MAX]) for line in lines]
@@ -208,27 +212,27 @@ class TaskEventDispatcher(EventDispatcher):
         if isinstance(traceback, str) and len(traceback) > TRACEBACK_CHARS_MAX:
             fields["traceback"] = "…" + traceback[-TRACEBACK_CHARS_MAX:]
 
-    def _may_send_logs(self, task: dict[str, Any]) -> bool:
+    def _may_attach_task_logs(self, task: dict[str, Any]) -> bool:
         """Return whether arguments are stored in full. Logs often contain them, so otherwise they are not sent."""
         records = getattr(getattr(getattr(self.app, "celeriac", None), "plan", None), "records", None)
         return records is not None and records.arguments == "full" and not task.get("encrypted")
 
-    def _describe_received_task(self, request: Any, fields: dict[str, Any]) -> None:
+    def _collect_and_cache_task_details(self, request: Any, fields: dict[str, Any]) -> None:
         """Add a received task's details to its event, and cache those that its later events also need."""
         headers = request.request_dict
-        known = {
+        details = {
             "name": request.name,
             "queue": _queue_of_request(request),
             "retries": headers.get("retries") or 0,
         }
-        if wire.GENERATION in headers and (generation := wire.replay_generation_of(headers)):
-            known["generation"] = generation
+        if wire.GENERATION in headers and (generation := wire.replay_count_from_headers(headers)):
+            details["generation"] = generation
         if headers.get("argsrepr") == _ENCRYPTED_ARGUMENTS:
-            known["encrypted"] = True
-        if len(self._details_by_task_id) >= KNOWN_MAX:
+            details["encrypted"] = True
+        if len(self._details_by_task_id) >= CACHED_TASKS_MAX:
             self._details_by_task_id.pop(next(iter(self._details_by_task_id)), None)
-        self._details_by_task_id[request.id] = known
-        fields.update(known)
+        self._details_by_task_id[request.id] = details
+        fields.update(details)
         if steps := upcoming_canvas_tasks(request.message.payload):
             fields["steps"] = steps
         if wire.TAGS in headers and (tags := wire.parse_tags_header(headers[wire.TAGS])):
@@ -237,10 +241,10 @@ class TaskEventDispatcher(EventDispatcher):
         fields["group_id"] = headers.get("group")
         fields["replay_of"] = headers.get(wire.LETTER)
 
-    def _on_received(self, sender: Any = None, request: Any = None, **_: Any) -> None:
+    def _remember_received_request(self, sender: Any = None, request: Any = None, **_: Any) -> None:
         self._received = request
 
-    def _on_revoked(self, sender: Any = None, request: Any = None, **_: Any) -> None:
+    def _add_task_details_to_revoked_event(self, sender: Any = None, request: Any = None, **_: Any) -> None:
         # Celery drops a revoked or expired task without a task-received event, and sends this signal after its
         # task-revoked event.
         event = self._buffered_events[-1] if self._buffered_events else {}
@@ -249,7 +253,7 @@ class TaskEventDispatcher(EventDispatcher):
                 "name": getattr(sender, "name", None),
                 "queue": _queue_of_request(request),
                 "retries": request.retries or 0,
-                "generation": wire.replay_generation_of(request.headers or {}),
+                "generation": wire.replay_count_from_headers(request.headers or {}),
             }
             event.update({name: value for name, value in fields.items() if name not in event})
 

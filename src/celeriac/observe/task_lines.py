@@ -26,11 +26,11 @@ class LogLine(msgspec.Struct, frozen=True, kw_only=True):
     said: str
 
 
-class _BufferedLine(LogLine, frozen=True, kw_only=True):
+class _LogLineWithTaskId(LogLine, frozen=True, kw_only=True):
     task_id: str
 
 
-def start_buffering() -> None:
+def start_buffering_log_lines() -> None:
     """Start buffering log lines, in this process and in those that it forks."""
     global _files  # noqa: PLW0603 - the log record factory is global too
     if not _files:
@@ -39,12 +39,12 @@ def start_buffering() -> None:
             fcntl.fcntl(file.fileno(), fcntl.F_SETFL, os.O_APPEND)
 
 
-def buffer_record(task_id: str, record: logging.LogRecord) -> None:
+def buffer_log_record(task_id: str, record: logging.LogRecord) -> None:
     """Buffer a task's log record. This does nothing outside a worker."""
     if not _files:
         return
     message = record.getMessage() if not record.exc_text else f"{record.getMessage()}\n{record.exc_text}"
-    line = _BufferedLine(
+    line = _LogLineWithTaskId(
         at=record.created, level=record.levelname, said=message[:_CHARS_MAX], task_id=task_id
     )
     try:

@@ -58,7 +58,7 @@ class Tracer:
         self._provider = provider
         self._tracer = provider.get_tracer("celeriac")
         self._sample = tracing.sample / 100
-        self._open: OrderedDict[tuple[str, int], Any] = OrderedDict()
+        self._open_send_spans: OrderedDict[tuple[str, int], Any] = OrderedDict()
 
     def connect_signals(self) -> None:
         """Connect the signal handlers, replacing those of any earlier tracer."""
@@ -67,7 +67,7 @@ class Tracer:
             (signals.after_task_publish, self.end_send_span),
             (signals.task_prerun, self.start_run_span),
             (signals.task_postrun, self.end_run_span),
-            (signals.task_failure, self.on_failure),
+            (signals.task_failure, self.record_exception_on_span),
             (signals.worker_process_shutdown, self.flush),
             (signals.worker_shutdown, self.flush),
         ):
@@ -83,7 +83,7 @@ class Tracer:
             return
         span = self._tracer.start_span(
             f"send {sender}",
-            context=self._group_parent_context(headers),
+            context=self._shared_trace_context_for_group(headers),
             kind=self._trace.SpanKind.PRODUCER,
             attributes={
                 "messaging.system": "celery",
@@ -96,13 +96,17 @@ class Tracer:
         )
         # Do not make the span current. No signal reports a failed send, so it would remain current indefinitely.
         self._propagate.inject(headers, context=self._trace.set_span_in_context(span))
-        self._open[_span_key(headers)] = span
-        if len(self._open) > _OPEN_MAX:
-            self._open.popitem(last=False)[1].end()
+        self._open_send_spans[_task_id_and_retry_count(headers)] = span
+        if len(self._open_send_spans) > _OPEN_MAX:
+            self._open_send_spans.popitem(last=False)[1].end()
 
     def end_send_span(self, headers: Any = None, **_: Any) -> None:
         """End the send span after the broker has accepted the message."""
-        span = self._open.pop(_span_key(headers), None) if isinstance(headers, dict) else None
+        span = (
+            self._open_send_spans.pop(_task_id_and_retry_count(headers), None)
+            if isinstance(headers, dict)
+            else None
+        )
         if span is not None:
             span.end()
 
@@ -127,7 +131,7 @@ class Tracer:
         )
         setattr(request, _RUN, (span, self._context.attach(self._trace.set_span_in_context(span))))
 
-    def on_failure(self, sender: Any = None, exception: Any = None, **_: Any) -> None:
+    def record_exception_on_span(self, sender: Any = None, exception: Any = None, **_: Any) -> None:
         """Record the redacted exception on the run span."""
         span, _token = getattr(getattr(sender, "request", None), _RUN, (None, None))
         if span is not None and isinstance(exception, BaseException):
@@ -160,7 +164,7 @@ class Tracer:
         if flush is not None:
             flush(_FLUSH_MS)
 
-    def _group_parent_context(self, headers: dict[str, Any]) -> Any:
+    def _shared_trace_context_for_group(self, headers: dict[str, Any]) -> Any:
         """Return a parent context shared by a group's tasks, or None to use the current context.
 
         A shared context is needed only if no span is active.
@@ -181,7 +185,7 @@ class Tracer:
         return self._trace.set_span_in_context(self._trace.NonRecordingSpan(shared))
 
 
-def _span_key(headers: dict[str, Any]) -> tuple[str, int]:
+def _task_id_and_retry_count(headers: dict[str, Any]) -> tuple[str, int]:
     return str(headers.get("id")), headers.get("retries") or 0
 
 

@@ -70,7 +70,7 @@ class _TaskUsageMeasurements:
         cpu_s, cpu_wait_s, peak_bytes = self._read_counters()
         if peak_bytes and peak_bytes == start[2]:
             # The peak is from an earlier task. It cannot be reset without affecting max_memory_per_child.
-            peak_bytes = _resident_bytes()
+            peak_bytes = _resident_memory_bytes()
         # Forked processes share the seed of `hash`.
         key = hash(task_id)
         _SLOT.pack_into(
@@ -122,14 +122,14 @@ def _read_thread_counters() -> _Counters:
 
 
 def _thread_cpu_wait_s() -> float:
-    return _read_proc_field("/proc/thread-self/schedstat") / 1e9
+    return _read_second_field_of_proc_file("/proc/thread-self/schedstat") / 1e9
 
 
-def _resident_bytes() -> int:
-    return _read_proc_field("/proc/self/statm") * _PAGE_BYTES
+def _resident_memory_bytes() -> int:
+    return _read_second_field_of_proc_file("/proc/self/statm") * _PAGE_BYTES
 
 
-def _read_proc_field(path: str) -> int:
+def _read_second_field_of_proc_file(path: str) -> int:
     """Return the second field of a file in /proc, or 0 on systems that lack it."""
     key = os.getpid(), path
     try:

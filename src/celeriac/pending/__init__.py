@@ -3,12 +3,12 @@
 The registry of an app's stores is `celeriac.app.pending.PendingTasks`.
 """
 
-from celeriac.pending.census import (
-    ExportResult,
-    LookupResult,
+from celeriac.pending.results import (
     PendingCounts,
-    RemovalResult,
-    ScanResult,
+    TaskExportResult,
+    TaskLookupResult,
+    TaskRemovalResult,
+    TaskScanResult,
     UnavailableStore,
 )
 from celeriac.pending.states import BlockedReason, FinishedState, PendingState, TaskState
@@ -24,19 +24,19 @@ from celeriac.pending.store import (
 
 __all__ = [
     "BlockedReason",
-    "ExportResult",
     "FinishedState",
-    "LookupResult",
     "PendingCount",
     "PendingCounts",
     "PendingState",
     "PendingStore",
     "PendingTask",
-    "RemovalResult",
     "Revoke",
-    "ScanResult",
     "StoredMessage",
+    "TaskExportResult",
     "TaskFilter",
+    "TaskLookupResult",
+    "TaskRemovalResult",
+    "TaskScanResult",
     "TaskState",
     "UnavailableStore",
     "UnsupportedOperation",

@@ -5,9 +5,9 @@ the policy of each task, and the list of processes to run. All problems are rais
 with its location and a fix. The package does not import Celery.
 """
 
-# Import this submodule first. A later import would replace the function `effective` in this namespace.
+# Import this submodule first. A later import would replace the alias `effective` in this namespace.
 import celeriac.plan.effective  # noqa: F401
-from celeriac.plan.check import check, check_schedule_arguments, check_targets, verify
+from celeriac.plan.check import check, check_container_readiness, check_schedule_arguments, verify
 from celeriac.plan.model import Plan, Variable, matching_task_pattern, policy_for, uses_message_security
 from celeriac.plan.reading import PLAN_VARIABLE, find_plan, plan_variables, read_plan
 from celeriac.plan.schema import json_schema
@@ -41,8 +41,8 @@ from celeriac.plan.tables.tasks import (
     TaskResults,
     Unique,
 )
-from celeriac.plan.topology import Process, console_process, topology, worker_process
-from celeriac.plan.workers import celery_arguments, celery_environ, effective
+from celeriac.plan.topology import Process, build_console_process_spec, list_plan_processes, worker_process
+from celeriac.plan.workers import celery_arguments, celery_environ, pool_with_profile_defaults
 
 __all__ = [
     "PLAN_VARIABLE",
@@ -82,10 +82,12 @@ __all__ = [
     "Tracing",
     "Unique",
     "Variable",
+    "build_console_process_spec",
     "celery_arguments",
     "celery_environ",
     "check",
     "check_calls",
+    "check_container_readiness",
     "check_schedule_arguments",
     "check_targets",
     "console_process",
@@ -93,10 +95,12 @@ __all__ = [
     "find_plan",
     "is_guarded",
     "json_schema",
+    "list_plan_processes",
     "matching_task_pattern",
     "matching_tasks_key",
     "plan_variables",
     "policy_for",
+    "pool_with_profile_defaults",
     "read_plan",
     "topology",
     "uses_message_security",
@@ -109,3 +113,7 @@ __all__ = [
 is_guarded = uses_message_security
 check_calls = check_schedule_arguments
 matching_tasks_key = matching_task_pattern
+check_targets = check_container_readiness
+console_process = build_console_process_spec
+effective = pool_with_profile_defaults
+topology = list_plan_processes

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from celeriac.plan.postgres import DJANGO_SCHEME, store_url_in_broker_database
 
 
-class Capabilities(msgspec.Struct, frozen=True, kw_only=True):
+class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     """A kind of broker and its features. The defaults describe any kombu transport.
 
     Attributes:
@@ -84,7 +84,7 @@ class Capabilities(msgspec.Struct, frozen=True, kw_only=True):
     scaler: Literal["redis", "rabbitmq", "postgresql"] | None = None
 
 
-SQLITE = Capabilities(
+SQLITE = BrokerCapabilities(
     name="SQLite",
     driver="celeriac.transports.sqlite.driver:SQLiteDriver",
     is_ours=True,
@@ -100,7 +100,7 @@ SQLITE = Capabilities(
     settles_for_slots=True,
     max_size_bytes=64 * 1024 * 1024,
 )
-REDIS = Capabilities(
+REDIS = BrokerCapabilities(
     name="Redis",
     driver="celeriac.transports.redis.driver:RedisDriver",
     is_ours=True,
@@ -119,11 +119,11 @@ REDIS = Capabilities(
     scaler="redis",
 )
 #: KEDA's Redis scaler needs a plain host and port.
-REDIS_ELSEWHERE = replace(REDIS, scaler=None)
+REDIS_WITHOUT_KEDA_SCALER = replace(REDIS, scaler=None)
 #: Queues are on different servers, so a batch that spans queues is not atomic.
-REDIS_CLUSTER = replace(REDIS_ELSEWHERE, name="Redis Cluster", batches=False)
+REDIS_CLUSTER = replace(REDIS_WITHOUT_KEDA_SCALER, name="Redis Cluster", batches=False)
 #: kombu's own transport delivers the lowest priority first, and its workers hold no lease.
-STOCK_REDIS = Capabilities(
+STOCK_REDIS = BrokerCapabilities(
     name="Celery's own Redis transport",
     driver=REDIS.driver,
     is_redis=True,
@@ -137,7 +137,7 @@ STOCK_REDIS = Capabilities(
     extra="redis",
     scaler="redis",
 )
-POSTGRES = Capabilities(
+POSTGRES = BrokerCapabilities(
     name="PostgreSQL",
     driver="celeriac.transports.postgres.driver:PostgresDriver",
     is_ours=True,
@@ -155,7 +155,7 @@ POSTGRES = Capabilities(
     extra="postgres",
     scaler="postgresql",
 )
-RABBITMQ = Capabilities(
+RABBITMQ = BrokerCapabilities(
     name="RabbitMQ",
     driver="celeriac.transports.rabbitmq.driver:RabbitMQDriver",
     has_management_api=True,
@@ -175,7 +175,7 @@ RABBITMQ = Capabilities(
 )
 #: A TLS connection cannot be shared between processes.
 RABBITMQ_TLS = replace(RABBITMQ, settles_for_slots=False)
-SQS = Capabilities(
+SQS = BrokerCapabilities(
     name="SQS",
     driver="celeriac.transports.sqs.driver:SqsDriver",
     is_ours=True,
@@ -187,8 +187,8 @@ SQS = Capabilities(
     timeouts=("connect_timeout", "read_timeout"),
     extra="sqs",
 )
-MEMORY = Capabilities(name="memory", is_local=True)
-FILESYSTEM = Capabilities(name="filesystem", is_local=True)
+MEMORY = BrokerCapabilities(name="memory", is_local=True)
+FILESYSTEM = BrokerCapabilities(name="filesystem", is_local=True)
 
 
 class BrokerScheme(msgspec.Struct, frozen=True):
@@ -203,7 +203,7 @@ class BrokerScheme(msgspec.Struct, frozen=True):
     """
 
     name: str
-    capabilities: Capabilities
+    capabilities: BrokerCapabilities
     transport: str | None = None
     alias: str | None = None
     discovers_servers: bool = False
@@ -218,9 +218,11 @@ REGISTRY = (
     BrokerScheme("redis", REDIS, f"{_REDIS_MODULE}:Transport"),
     BrokerScheme("rediss", REDIS, f"{_REDIS_MODULE}:Transport"),
     BrokerScheme(
-        "redis+socket", REDIS_ELSEWHERE, f"{_REDIS_MODULE}:Transport", alias="celeriac-redis+socket"
+        "redis+socket", REDIS_WITHOUT_KEDA_SCALER, f"{_REDIS_MODULE}:Transport", alias="celeriac-redis+socket"
     ),
-    BrokerScheme("sentinel", REDIS_ELSEWHERE, f"{_REDIS_MODULE}:SentinelTransport", discovers_servers=True),
+    BrokerScheme(
+        "sentinel", REDIS_WITHOUT_KEDA_SCALER, f"{_REDIS_MODULE}:SentinelTransport", discovers_servers=True
+    ),
     BrokerScheme(
         "redis+cluster",
         REDIS_CLUSTER,
@@ -249,7 +251,7 @@ REGISTRY = (
 BROKERS = {scheme.name: scheme.capabilities for scheme in REGISTRY}
 _SCHEMES = {name: scheme for scheme in REGISTRY for name in (scheme.name, scheme.alias) if name}
 #: The capabilities of kombu's own transports, by their `driver_type`.
-_BY_DRIVER = {
+_CAPABILITIES_BY_DRIVER_TYPE = {
     "redis": STOCK_REDIS,
     "amqp": RABBITMQ,
     "sqs": replace(SQS, is_ours=False, delays=None),
@@ -260,9 +262,9 @@ _BY_DRIVER = {
 STOCK_REDIS_TRANSPORTS = ("redis", "rediss", "sentinel")
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://")
 _LOCAL_STORES = ("file", "cache")
-_REDIS = re.compile(r"(?P<server>rediss?://[^?;]+)(?:\?(?P<options>[^;]*))?\Z")
-_SOCKET = re.compile(r"redis\+socket://(?P<path>/[^?;]+)(?:\?(?P<options>[^;]*))?\Z")
-_CLUSTER = re.compile(r"rediss?\+cluster://(?P<user>[^/?]*@)?(?P<hosts>[^/?@]+)(?P<rest>.*)\Z")
+_REDIS_URL = re.compile(r"(?P<server>rediss?://[^?;]+)(?:\?(?P<options>[^;]*))?\Z")
+_REDIS_SOCKET_URL = re.compile(r"redis\+socket://(?P<path>/[^?;]+)(?:\?(?P<options>[^;]*))?\Z")
+_REDIS_CLUSTER_URL = re.compile(r"rediss?\+cluster://(?P<user>[^/?]*@)?(?P<hosts>[^/?@]+)(?P<rest>.*)\Z")
 _SHARED_OPTIONS = ("ssl_", "credential_provider=")
 _KEY_PREFIX = re.compile(r"[?&]global_keyprefix=([^&;]*)")
 _VIRTUAL_HOST = re.compile(r"(?:\A|&)virtual_host=([0-9]+)")
@@ -280,13 +282,13 @@ def split_failover_urls(broker: str) -> list[str]:
     return re.split(r";(?=[\w+.-]+://)", broker)
 
 
-def find_scheme(url: str) -> BrokerScheme | None:
+def find_broker_scheme(url: str) -> BrokerScheme | None:
     """Return the registry entry for a URL, or None if its scheme is not registered."""
     name = scheme_of(url)
     return _SCHEMES.get(name) or _SCHEMES.get(name.removeprefix("celeriac-"))
 
 
-def capabilities_of(url: str, transport: Any = None) -> Capabilities:
+def capabilities_of(url: str, transport: Any = None) -> BrokerCapabilities:
     """Return the capabilities of the broker at a URL.
 
     Args:
@@ -295,21 +297,25 @@ def capabilities_of(url: str, transport: Any = None) -> Capabilities:
     """
     if transport in STOCK_REDIS_TRANSPORTS:
         return STOCK_REDIS
-    scheme = find_scheme(url)
-    return scheme.capabilities if scheme else Capabilities(name=scheme_of(url))
+    scheme = find_broker_scheme(url)
+    return scheme.capabilities if scheme else BrokerCapabilities(name=scheme_of(url))
 
 
-def connection_capabilities(connection: Any) -> Capabilities:
+def connection_capabilities(connection: Any) -> BrokerCapabilities:
     """Return the capabilities of a kombu connection's broker, without connecting."""
     transport = connection.get_transport_cls()
-    declared: Capabilities | None = getattr(transport, "capabilities", None)
-    found = declared or _BY_DRIVER.get(transport.driver_type) or Capabilities(name=transport.driver_type)
+    declared: BrokerCapabilities | None = getattr(transport, "capabilities", None)
+    found = (
+        declared
+        or _CAPABILITIES_BY_DRIVER_TYPE.get(transport.driver_type)
+        or BrokerCapabilities(name=transport.driver_type)
+    )
     return RABBITMQ_TLS if found is RABBITMQ and connection.ssl else found
 
 
 def cluster_node_urls(url: str) -> list[str]:
     """Split a Redis Cluster URL into one URL per host, without the scheme. Return [] for other URLs."""
-    found = _CLUSTER.match(url)
+    found = _REDIS_CLUSTER_URL.match(url)
     if found is None:
         return []
     return [
@@ -319,12 +325,12 @@ def cluster_node_urls(url: str) -> list[str]:
 
 def cluster_key_prefix(url: str) -> str:
     """Return the key prefix that the path of a Redis Cluster URL specifies."""
-    found = _CLUSTER.match(url)
+    found = _REDIS_CLUSTER_URL.match(url)
     path = found["rest"].partition("?")[0].strip("/") if found else ""
     return f"{path}:" if path else ""
 
 
-def key_prefix_of(url: str) -> str:
+def redis_key_prefix_from_url(url: str) -> str:
     """Return the key prefix of a coordination URL: its `global_keyprefix` parameter, or the path of a cluster URL."""
     found = _KEY_PREFIX.search(url)
     return unquote(found[1]) if found else cluster_key_prefix(url)
@@ -347,10 +353,10 @@ def default_database_url(broker: Any, file_name: str) -> str:
     """Return the URL of a PostgreSQL broker's database and schema, or else that of an SQLite file."""
     if isinstance(broker, str) and capabilities_of(broker).is_postgres:
         return store_url_in_broker_database(broker)
-    return default_file_url(broker, file_name)
+    return default_sqlite_file_url(broker, file_name)
 
 
-def default_file_url(broker: Any, file_name: str) -> str:
+def default_sqlite_file_url(broker: Any, file_name: str) -> str:
     """Return the sqlite URL of a file in the folder of an sqlite broker, else in `.celeriac/`."""
     found = re.match(r"sqlite://(/[^?]*/)[^/?]+", broker) if isinstance(broker, str) else None
     return f"sqlite://{found[1] if found else '/.celeriac/'}{file_name}"
@@ -366,7 +372,7 @@ def default_coordination_url(broker: Any, state: Any) -> Any:
         return state
     if capabilities_of(broker).is_postgres:
         return store_url_in_broker_database(broker)
-    found = _REDIS.match(broker)
+    found = _REDIS_URL.match(broker)
     if found is not None:
         # The other query parameters apply only to the transport.
         options = [
@@ -375,7 +381,7 @@ def default_coordination_url(broker: Any, state: Any) -> Any:
         return found["server"] + (f"?{'&'.join(options)}" if options else "")
     if cluster_node_urls(broker):
         return broker
-    found = _SOCKET.match(broker)
+    found = _REDIS_SOCKET_URL.match(broker)
     if found is not None:
         database = _VIRTUAL_HOST.search(found["options"] or "")
         return f"unix://{found['path']}?db={database[1] if database else 0}"

@@ -8,10 +8,10 @@ from celeriac.errors import PlanError
 from celeriac.plan import extras
 from celeriac.plan.document import read_plan_text
 from celeriac.plan.kinds import table_fields_by_name
-from celeriac.plan.lines import locate_keys
-from celeriac.plan.locations import FileLocations, PythonLocations, layout_for_file_name
+from celeriac.plan.lines import find_toml_key_line_numbers
+from celeriac.plan.locations import PlanFileLocations, PythonPlanLocations, layout_for_file_name
 from celeriac.plan.model import Plan
-from celeriac.plan.report import Locations, PlanPath, ProblemReport, raise_errors
+from celeriac.plan.report import PlanLocations, PlanPath, ProblemReport, raise_errors
 from celeriac.plan.rules import (
     addresses,
     batches,
@@ -26,7 +26,7 @@ from celeriac.plan.rules import (
     security,
     tasks,
 )
-from celeriac.plan.shape import ValueConverter
+from celeriac.plan.shape import PlanValueConverter
 
 
 def check(plan: Plan, task_names: Iterable[str] | None = None, *, installed: bool = False) -> list[PlanError]:
@@ -37,11 +37,11 @@ def check(plan: Plan, task_names: Iterable[str] | None = None, *, installed: boo
         task_names: The app's registered tasks. If omitted, references to tasks are not validated.
         installed: Whether to check that the optional packages required by the plan are installed.
     """
-    report = ProblemReport(_plan_locations(plan))
+    report = ProblemReport(_error_locations_for_plan(plan))
     values = {name: getattr(plan, name) for name in table_fields_by_name(Plan)}
     if plan.brokers:
         values["broker"] = plan.brokers
-    fields = ValueConverter(report, typed=True).convert_plan(values)
+    fields = PlanValueConverter(report, typed=True).convert_plan(values)
     # Values of the wrong type have been dropped, so the rules can rely on the annotations.
     typed = Plan(**fields, folder=plan.folder, source=plan.source, environment=plan.environment)
     run_validation_rules(typed, report, None if task_names is None else frozenset(task_names))
@@ -57,21 +57,21 @@ def check_schedule_arguments(plan: Plan, refused: Mapping[str, str]) -> list[Pla
         plan: The plan that contains the schedules.
         refused: The reason for each mismatch, by schedule name.
     """
-    report = ProblemReport(_plan_locations(plan))
-    for name, why in refused.items():
+    report = ProblemReport(_error_locations_for_plan(plan))
+    for name, reason in refused.items():
         schedule = plan.schedules[name]
         report.add(
             ("schedules", name, "kwargs" if schedule.kwargs else "args" if schedule.args else "task"),
             "PLAN-064",
-            f"{schedule.task} does not take these arguments, so it would never be sent: {why}.",
+            f"{schedule.task} does not take these arguments, so it would never be sent: {reason}.",
             fix="change args and kwargs to match the task's signature",
         )
     return report.problems()
 
 
-def check_targets(plan: Plan) -> list[PlanError]:
+def check_container_readiness(plan: Plan) -> list[PlanError]:
     """Return warnings about settings that do not work in containers or across hosts."""
-    report = ProblemReport(_plan_locations(plan))
+    report = ProblemReport(_error_locations_for_plan(plan))
     deploying.warn_of_container_problems(plan, report)
     return report.problems()
 
@@ -90,30 +90,30 @@ def run_validation_rules(
     plan: Plan, report: ProblemReport, task_names: Collection[str] | None = None
 ) -> None:
     """Run all validation rules on a plan whose types are already valid."""
-    names.validate(plan, report)
-    addresses.validate(plan, report)
-    queues.validate(plan, report, task_names)
-    limits.validate(plan, report)
-    deploying.validate(plan, report)
-    tasks.validate(plan, report)
-    flow.validate(plan, report)
-    batches.validate(plan, report)
-    observing.validate(plan, report)
-    console.validate(plan, report)
-    schedules.validate(plan, report, task_names)
-    security.validate(plan, report)
+    names.validate_names_and_import_paths(plan, report)
+    addresses.validate_broker_and_store_urls(plan, report)
+    queues.validate_queues_and_routing(plan, report, task_names)
+    limits.validate_time_limits_and_executors(plan, report)
+    deploying.validate_deployment_settings(plan, report)
+    tasks.validate_retry_and_result_settings(plan, report)
+    flow.validate_flow_control_settings(plan, report)
+    batches.validate_batch_settings(plan, report)
+    observing.validate_observability_settings(plan, report)
+    console.validate_console_settings(plan, report)
+    schedules.validate_schedules(plan, report, task_names)
+    security.validate_keys_and_senders(plan, report)
 
 
-def _plan_locations(plan: Plan) -> Locations:
+def _error_locations_for_plan(plan: Plan) -> PlanLocations:
     if plan.source is None:
-        return PythonLocations()
+        return PythonPlanLocations()
     source = plan.source
 
     def read_key_line_numbers() -> dict[PlanPath, int]:
         try:
-            return locate_keys(read_plan_text(source))
+            return find_toml_key_line_numbers(read_plan_text(source))
         except PlanError:
             # The file is no longer readable. Report key paths without line numbers.
             return {}
 
-    return FileLocations(source, layout_for_file_name(source), read_key_line_numbers, plan.environment)
+    return PlanFileLocations(source, layout_for_file_name(source), read_key_line_numbers, plan.environment)

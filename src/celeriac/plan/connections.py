@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from celeriac.plan.model import Plan
-from celeriac.plan.topology import topology
-from celeriac.plan.workers import max_concurrency, named_executor
+from celeriac.plan.topology import list_plan_processes
+from celeriac.plan.workers import explicitly_configured_executor, max_worker_concurrency
 
 #: Broker statements, LISTEN, results, and one that the other stores share.
 _PER_WORKER = _PER_SERVICE = 4
@@ -17,10 +17,10 @@ def estimate_connections(plan: Plan, cpus: int) -> int:
 
     It assumes that all stores share the broker's server. A pool whose size depends on the host has `cpus` slots.
     """
-    total = _PER_SERVICE * sum(process.kind != "worker" for process in topology(plan))
+    total = _PER_SERVICE * sum(process.kind != "worker" for process in list_plan_processes(plan))
     for pool in plan.pools.values():
-        slots = max_concurrency(pool) or cpus
+        slots = max_worker_concurrency(pool) or cpus
         total += pool.workers.max * (
-            _PER_WORKER + slots * _PER_SLOT.get(named_executor(pool) or "processes", 0)
+            _PER_WORKER + slots * _PER_SLOT.get(explicitly_configured_executor(pool) or "processes", 0)
         )
     return total

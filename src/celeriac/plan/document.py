@@ -12,23 +12,26 @@ from typing import Any
 import msgspec
 
 from celeriac.errors import PlanError
-from celeriac.plan.lines import locate_keys, measure_nesting
+from celeriac.plan.lines import find_toml_key_line_numbers, measure_toml_nesting_depth
 from celeriac.plan.locations import (
-    HEAD,
+    CELERIAC_TABLE_KEYS,
     SECTIONS,
-    FileLayout,
-    FileLocations,
-    display_path,
+    PlanFileLayout,
+    PlanFileLocations,
+    format_path_for_display,
     layout_for_file_name,
 )
 from celeriac.plan.report import PlanPath, ProblemReport, truncate_text
-from celeriac.plan.suggestions import find_pasted_character, fix_for_top_level_key
+from celeriac.plan.suggestions import (
+    find_curly_quote_or_invisible_character,
+    suggest_fix_for_unknown_top_level_key,
+)
 from celeriac_probe.dotenv import decode_file_bytes
 
 #: Bounds the parsing time. A plan with a hundred pools is about a fifth of this size.
 _MAX_BYTES = 128 * 1024
 _MAX_DEPTH = 16
-_PLACE = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)\Z")
+_TOML_ERROR_POSITION = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)\Z")
 
 
 class PlanDocument(msgspec.Struct, frozen=True):
@@ -40,14 +43,14 @@ class PlanDocument(msgspec.Struct, frozen=True):
     """
 
     source: Path
-    layout: FileLayout
+    layout: PlanFileLayout
     lines: Callable[[], dict[PlanPath, int]]
     values: dict[str, Any]
     environments: dict[str, dict[str, Any]]
 
-    def locations(self, environment: str | None = None) -> FileLocations:
+    def key_locations(self, environment: str | None = None) -> PlanFileLocations:
         """Return an object that maps key paths to locations in this file."""
-        return FileLocations(self.source, self.layout, self.lines, environment)
+        return PlanFileLocations(self.source, self.layout, self.lines, environment)
 
 
 def read_plan_text(source: Path) -> str:
@@ -58,20 +61,20 @@ def read_plan_text(source: Path) -> str:
     """
     try:
         if not source.is_file():
-            raise _unreadable_error(
+            raise _unreadable_plan_error(
                 source, "it is not a file" if source.exists() else "there is no such file"
             )
         with source.open("rb") as file:
             raw = file.read(_MAX_BYTES + 1)
     except OSError as error:
-        raise _unreadable_error(source, error.strerror or str(error)) from error
+        raise _unreadable_plan_error(source, error.strerror or str(error)) from error
     except ValueError as error:  # a NUL in the path
-        raise _unreadable_error(source, str(error)) from error
+        raise _unreadable_plan_error(source, str(error)) from error
     if len(raw) > _MAX_BYTES:
         raise PlanError(
             "PLAN-003",
             f"the plan is larger than {_MAX_BYTES // 1024} KiB.",
-            at=display_path(source),
+            at=format_path_for_display(source),
             fix="shorten the file: use a glob for similar tasks, and replicas for identical workers",
         )
     try:
@@ -81,7 +84,7 @@ def read_plan_text(source: Path) -> str:
         raise PlanError(
             "PLAN-004",
             "the plan is not UTF-8 text.",
-            at=f"{display_path(source)}:{line}",
+            at=f"{format_path_for_display(source)}:{line}",
             fix="save it as UTF-8",
         ) from error
 
@@ -92,32 +95,32 @@ def parse_toml(text: str, source: Path) -> dict[str, Any]:
     Raises:
         PlanError: If the syntax is invalid or the nesting is too deep.
     """
-    depth = measure_nesting(text)
+    depth = measure_toml_nesting_depth(text)
     if max(depth) > _MAX_DEPTH:
         raise PlanError(
             "PLAN-005",
             f"the plan nests more than {_MAX_DEPTH} levels deep.",
-            at=display_path(source),
+            at=format_path_for_display(source),
             fix="reduce the nesting; no plan key needs more than six levels",
         )
     try:
         return tomllib.loads(text)
     except (ValueError, OverflowError, RecursionError) as error:
         reason = str(error)
-        found = _PLACE.search(reason)
+        found = _TOML_ERROR_POSITION.search(reason)
         line = int(found[1]) if found and found[1] else text.count("\n") + 1
-        if pasted := find_pasted_character(text.split("\n")[line - 1]):
+        if pasted := find_curly_quote_or_invisible_character(text.split("\n")[line - 1]):
             character, fix = pasted
             raise PlanError(
                 "PLAN-006",
                 f"the plan is not TOML: this line contains {character}.",
-                at=f"{display_path(source)}:{line}",
+                at=f"{format_path_for_display(source)}:{line}",
                 fix=fix,
             ) from error
         raise PlanError(
             "PLAN-006",
-            f"the plan is not TOML: {truncate_text(_PLACE.sub('', reason), 200)}.",
-            at=f"{display_path(source)}:{line}",
+            f"the plan is not TOML: {truncate_text(_TOML_ERROR_POSITION.sub('', reason), 200)}.",
+            at=f"{format_path_for_display(source)}:{line}",
             fix="fix the syntax on this line or the one before",
         ) from error
 
@@ -137,24 +140,24 @@ def read_plan_document(source: Path) -> tuple[PlanDocument, ProblemReport]:
         raise PlanError(
             "PLAN-002",
             "this file has no [tool.celeriac] table.",
-            at=display_path(source),
+            at=format_path_for_display(source),
             fix="add [tool.celeriac], or write the plan into a celeriac.toml",
         )
-    lines = cache(partial(locate_keys, text))
-    report = ProblemReport(FileLocations(source, layout, lines))
-    outline = _LayoutNormalizer(layout, report)
-    environments = outline.normalize_environments(table.pop("environments", {}))
-    values = outline.flatten_celeriac_table(table, (), ("environments",))
+    lines = cache(partial(find_toml_key_line_numbers, text))
+    report = ProblemReport(PlanFileLocations(source, layout, lines))
+    normalizer = _TopLevelTableNormalizer(layout, report)
+    environments = normalizer.normalize_environments(table.pop("environments", {}))
+    values = normalizer.flatten_celeriac_table(table, (), ("environments",))
     return PlanDocument(source, layout, lines, values, environments), report
 
 
-class _LayoutNormalizer:
+class _TopLevelTableNormalizer:
     """Rearranges a file's top-level tables into the layout of `Plan`, and reports unknown keys."""
 
-    def __init__(self, layout: FileLayout, report: ProblemReport) -> None:
+    def __init__(self, layout: PlanFileLayout, report: ProblemReport) -> None:
         self._layout = layout
         self._report = report
-        self._top = (*self._layout.head, *(() if layout.head else HEAD), *SECTIONS)
+        self._top = (*self._layout.head, *(() if layout.head else CELERIAC_TABLE_KEYS), *SECTIONS)
 
     def flatten_celeriac_table(
         self, table: dict[str, Any], path: PlanPath, extra: tuple[str, ...] = ()
@@ -167,7 +170,11 @@ class _LayoutNormalizer:
             elif name in self._top:
                 values[name] = value
             else:
-                fix = "move it into [celeriac]" if name in HEAD else fix_for_top_level_key(name, self._top)
+                fix = (
+                    "move it into [celeriac]"
+                    if name in CELERIAC_TABLE_KEYS
+                    else suggest_fix_for_unknown_top_level_key(name, self._top)
+                )
                 self._report.add_unknown_key_error((*path, name), "a plan", (*self._top, *extra), fix)
         return values
 
@@ -188,20 +195,20 @@ class _LayoutNormalizer:
             self._report.add_type_error(path, "a single value", "a table")
             return {}
         for name in value:
-            if name not in HEAD:
+            if name not in CELERIAC_TABLE_KEYS:
                 fix = (
                     f"move it out of [celeriac], to [{name}]"
                     if name in SECTIONS
-                    else fix_for_top_level_key(name, HEAD)
+                    else suggest_fix_for_unknown_top_level_key(name, CELERIAC_TABLE_KEYS)
                 )
-                self._report.add_unknown_key_error((*path, name), "[celeriac]", HEAD, fix)
-        return {name: item for name, item in value.items() if name in HEAD}
+                self._report.add_unknown_key_error((*path, name), "[celeriac]", CELERIAC_TABLE_KEYS, fix)
+        return {name: item for name, item in value.items() if name in CELERIAC_TABLE_KEYS}
 
 
-def _unreadable_error(source: Path, reason: str) -> PlanError:
+def _unreadable_plan_error(source: Path, reason: str) -> PlanError:
     return PlanError(
         "PLAN-001",
         f"the plan cannot be read: {truncate_text(reason, 200)}.",
-        at=display_path(source),
+        at=format_path_for_display(source),
         fix="pass the path of a readable celeriac.toml or pyproject.toml",
     )

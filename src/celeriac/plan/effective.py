@@ -17,17 +17,19 @@ Settings = Mapping[str, Any]
 Owner = TypeVar("Owner")
 
 
-class _SettingsSource(NamedTuple):
+class _CelerySettingsSource(NamedTuple):
     plan: Plan
     folder: Path
     owner: weakref.ref[Any]
     read: Callable[[Any], Settings | None]
 
 
-_sources: dict[object, _SettingsSource] = {}
+_sources: dict[object, _CelerySettingsSource] = {}
 
 
-def register_settings(plan: Plan, owner: Owner, read: Callable[[Owner], Settings | None]) -> None:
+def register_celery_settings_source(
+    plan: Plan, owner: Owner, read: Callable[[Owner], Settings | None]
+) -> None:
     """Register the source of a plan's effective settings. The latest registration takes precedence.
 
     Args:
@@ -38,18 +40,18 @@ def register_settings(plan: Plan, owner: Owner, read: Callable[[Owner], Settings
     """
     key, sources = object(), _sources
     reference = weakref.ref(owner, lambda _: sources.pop(key, None))
-    sources[key] = _SettingsSource(plan, plan.folder.absolute(), reference, read)
+    sources[key] = _CelerySettingsSource(plan, plan.folder.absolute(), reference, read)
 
 
-def effective_settings(plan: Plan) -> Settings:
+def effective_celery_settings(plan: Plan) -> Settings:
     """Return the settings of the plan's app, or its `[celery]` table if this process has no such app."""
-    for source in _sources_for_folder(plan.folder):
+    for source in _settings_sources_for_project(plan.folder):
         if source.plan.celery == plan.celery and plan.broker in source.plan.broker_urls:
             return _read_source_settings(source)
     return plan.celery
 
 
-def settings_for_store(url: str) -> Settings:
+def celery_settings_for_store_url(url: str) -> Settings:
     """Return the effective settings, with `broker_url`, of the plan that keeps coordination data or results at `url`.
 
     The result is empty if this process has no such plan.
@@ -69,13 +71,13 @@ def load_registered_apps() -> None:
         _read_source_settings(source)
 
 
-def _sources_for_folder(folder: Path) -> list[_SettingsSource]:
+def _settings_sources_for_project(folder: Path) -> list[_CelerySettingsSource]:
     absolute = folder.absolute()
     # Copy first, because the garbage collector removes entries at any time.
     return [source for source in reversed(_sources.copy().values()) if source.folder == absolute]
 
 
-def _read_source_settings(source: _SettingsSource) -> Settings:
+def _read_source_settings(source: _CelerySettingsSource) -> Settings:
     owner = source.owner()
     settings = None if owner is None else source.read(owner)
     return source.plan.celery if settings is None else settings

@@ -11,8 +11,8 @@ from celeriac.origin import install_command
 from celeriac.plan.brokers import capabilities_of, scheme_of
 from celeriac.plan.model import Plan, uses_message_security
 from celeriac.plan.report import PlanPath, ProblemReport
-from celeriac.plan.topology import flower_instances
-from celeriac.plan.workers import effective
+from celeriac.plan.topology import flower_settings_by_process_name
+from celeriac.plan.workers import pool_with_profile_defaults
 
 #: For each extra, the module whose presence shows that it is installed.
 MODULES = {
@@ -29,7 +29,7 @@ MODULES = {
     "sun": "ephem",
 }
 #: The extra that provides the client for each URL scheme that is not a broker.
-_OF_STORES = {"unix": "redis", "postgres": "postgres", "postgresql": "postgres"}
+_EXTRA_BY_STORE_SCHEME = {"unix": "redis", "postgres": "postgres", "postgresql": "postgres"}
 
 
 class RequiredExtra(msgspec.Struct, frozen=True):
@@ -47,9 +47,9 @@ class RequiredExtra(msgspec.Struct, frozen=True):
 def required_extras(plan: Plan) -> tuple[RequiredExtra, ...]:
     """Return the extras that a plan requires, each with the first key that requires it."""
     found: dict[str, RequiredExtra] = {}
-    for need in _find_required_extras(plan):
-        if need.extra not in found or (found[need.extra].is_idle and not need.is_idle):
-            found[need.extra] = need
+    for requirement in _find_required_extras(plan):
+        if requirement.extra not in found or (found[requirement.extra].is_idle and not requirement.is_idle):
+            found[requirement.extra] = requirement
     return tuple(found.values())
 
 
@@ -57,19 +57,19 @@ def _find_required_extras(plan: Plan) -> Iterator[RequiredExtra]:
     addresses = [("broker", url) for url in plan.broker_urls]
     addresses += [(key, getattr(plan, key)) for key in ("results", "state", "coordination")]
     for key, url in addresses:
-        extra = capabilities_of(url).extra or _OF_STORES.get(scheme_of(url).partition("+")[0])
+        extra = capabilities_of(url).extra or _EXTRA_BY_STORE_SCHEME.get(scheme_of(url).partition("+")[0])
         if extra is not None:
             yield RequiredExtra(extra, (key,))
     if plan.sending.outbox is not None and plan.sending.outbox.database.startswith("postgres"):
         yield RequiredExtra("postgres", ("sending", "outbox", "database"))
     for name, pool in plan.pools.items():
-        executor = effective(pool).executor
+        executor = pool_with_profile_defaults(pool).executor
         if executor in ("gevent", "eventlet"):
             yield RequiredExtra(executor, ("pools", name, "executor"))
     for name, schedule in plan.schedules.items():
         if schedule.sun is not None:
             yield RequiredExtra("sun", ("schedules", name, "sun"))
-    if flower_instances(plan):
+    if flower_settings_by_process_name(plan):
         yield RequiredExtra("flower", ("flower",) if plan.flower else ("flowers",))
     if plan.console is not None and plan.console.oidc is not None:
         yield RequiredExtra("oidc", ("console", "oidc"), is_idle=not plan.console.oidc.issuer)
@@ -83,17 +83,17 @@ def _find_required_extras(plan: Plan) -> Iterator[RequiredExtra]:
 
 def report_missing_extras(plan: Plan, report: ProblemReport) -> None:
     """Report required extras that are not installed."""
-    for need in required_extras(plan):
-        if not need.is_idle and not is_installed(need.extra):
+    for requirement in required_extras(plan):
+        if not requirement.is_idle and not is_extra_installed(requirement.extra):
             report.add(
-                need.path,
+                requirement.path,
                 "PLAN-190",
-                f"this needs the package {MODULES[need.extra].partition('.')[0]}, which is not installed here.",
-                fix=install_command(need.extra),
+                f"this needs the package {MODULES[requirement.extra].partition('.')[0]}, which is not installed here.",
+                fix=install_command(requirement.extra),
             )
 
 
-def is_installed(extra: str) -> bool:
+def is_extra_installed(extra: str) -> bool:
     """Return whether the packages of an extra can be imported."""
     try:
         return importlib.util.find_spec(MODULES[extra]) is not None

@@ -14,12 +14,19 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_typ
 import msgspec
 
 from celeriac.plan.model import Plan
-from celeriac.plan.tables import ByteSizeMarker, NoneKeyword, OneOrMore, Range, SecretMarker, StringFormat
+from celeriac.plan.tables import (
+    AcceptsListMarker,
+    ByteSizeMarker,
+    NoneKeyword,
+    RangeConstraint,
+    SecretMarker,
+    StringFormat,
+)
 
 Base = Literal["text", "number", "truth", "duration", "size", "choice", "list", "map", "table", "any"]
 
 #: Fields of Plan that the reader computes. They cannot be set in a file.
-_FILLED_IN = frozenset(
+_COMPUTED_PLAN_FIELDS = frozenset(
     {
         "brokers",
         "because",
@@ -43,7 +50,7 @@ _BASES: dict[Any, Base] = {
 }
 
 
-_PYTHON_WORDS = {
+_PYTHON_TYPE_DESCRIPTIONS = {
     "text": "a str",
     "truth": "a bool",
     "duration": "a timedelta",
@@ -53,7 +60,7 @@ _PYTHON_WORDS = {
 }
 
 
-_FIELD = re.compile(r"([a-z_]+): (.*)")
+_FIELD_DOC_LINE = re.compile(r"([a-z_]+): (.*)")
 
 
 class FieldType(msgspec.Struct, frozen=True, kw_only=True):
@@ -97,7 +104,7 @@ def table_fields_by_name(struct: type[msgspec.Struct]) -> dict[str, Field]:
     hints = get_type_hints(struct, include_extras=True)
     fields = {}
     for field in msgspec.structs.fields(struct):
-        if struct is Plan and field.name in _FILLED_IN:
+        if struct is Plan and field.name in _COMPUTED_PLAN_FIELDS:
             continue
         default: Any = field.default
         if field.default_factory is not msgspec.NODEFAULT:
@@ -105,29 +112,31 @@ def table_fields_by_name(struct: type[msgspec.Struct]) -> dict[str, Field]:
             default = factory()
         fields[field.name] = Field(
             name=field.name,
-            kind=field_type_of(hints[field.name]),
+            kind=field_type_from_annotation(hints[field.name]),
             required=default is msgspec.NODEFAULT,
             default=None if default is msgspec.NODEFAULT else default,
         )
     return fields
 
 
-def field_type_of(hint: Any) -> FieldType:  # noqa: PLR0911 - one line for each form of type
+def field_type_from_annotation(hint: Any) -> FieldType:  # noqa: PLR0911 - one line for each form of type
     """Convert a type annotation to a `FieldType`. Raise TypeError if plans do not support the type."""
     origin = get_origin(hint)
     if origin is Annotated:
         inner, *marks = get_args(hint)
-        return _apply_annotations(field_type_of(inner), marks)
+        return _apply_constraint_annotations(field_type_from_annotation(inner), marks)
     if origin in (Union, types.UnionType):
         first, *others = (argument for argument in get_args(hint) if argument is not type(None))
-        kind = msgspec.structs.replace(field_type_of(first), optional=type(None) in get_args(hint))
+        kind = msgspec.structs.replace(
+            field_type_from_annotation(first), optional=type(None) in get_args(hint)
+        )
         return msgspec.structs.replace(kind, struct=others[0]) if others else kind
     if origin is Literal:
         return FieldType(base="choice", choices=get_args(hint))
     if origin is tuple:
-        return FieldType(base="list", item=field_type_of(get_args(hint)[0]))
+        return FieldType(base="list", item=field_type_from_annotation(get_args(hint)[0]))
     if origin is dict:
-        return FieldType(base="map", item=field_type_of(get_args(hint)[1]))
+        return FieldType(base="map", item=field_type_from_annotation(get_args(hint)[1]))
     if isinstance(hint, type) and issubclass(hint, msgspec.Struct):
         return FieldType(base="table", struct=hint)
     if hint in _BASES:
@@ -135,9 +144,9 @@ def field_type_of(hint: Any) -> FieldType:  # noqa: PLR0911 - one line for each 
     raise TypeError(f"no field of a plan has the type {hint!r}")
 
 
-def _apply_annotations(kind: FieldType, marks: list[Any]) -> FieldType:
+def _apply_constraint_annotations(kind: FieldType, marks: list[Any]) -> FieldType:
     for mark in marks:
-        if isinstance(mark, Range):
+        if isinstance(mark, RangeConstraint):
             kind = msgspec.structs.replace(kind, low=mark.low, high=mark.high)
         elif isinstance(mark, NoneKeyword):
             kind = msgspec.structs.replace(kind, none_word=mark.word)
@@ -145,16 +154,16 @@ def _apply_annotations(kind: FieldType, marks: list[Any]) -> FieldType:
             kind = msgspec.structs.replace(kind, secret=True)
         elif isinstance(mark, StringFormat):
             kind = msgspec.structs.replace(kind, form=mark)
-        elif isinstance(mark, OneOrMore):
+        elif isinstance(mark, AcceptsListMarker):
             kind = msgspec.structs.replace(kind, several=True)
         elif isinstance(mark, ByteSizeMarker):
             kind = msgspec.structs.replace(kind, base="size")
     return kind
 
 
-def describe_type(kind: FieldType, *, typed: bool = False) -> str:
+def describe_accepted_values(kind: FieldType, *, typed: bool = False) -> str:
     """Describe a field's accepted values in TOML terms, or in Python terms if `typed` is true."""
-    words = {
+    descriptions = {
         "text": 'a variable like "${NAME:-}"' if kind.secret and not typed else "a quoted string",
         "number": "a whole number",
         "truth": "true or false",
@@ -167,12 +176,12 @@ def describe_type(kind: FieldType, *, typed: bool = False) -> str:
     }
     if kind.form is not None:
         return kind.form.words
-    if typed and kind.base in _PYTHON_WORDS:
-        return kind.struct.__name__ if kind.struct else _PYTHON_WORDS[kind.base]
+    if typed and kind.base in _PYTHON_TYPE_DESCRIPTIONS:
+        return kind.struct.__name__ if kind.struct else _PYTHON_TYPE_DESCRIPTIONS[kind.base]
     if kind.base == "list":
         item = kind.item or FieldType(base="any")
         return "a list of strings" if item.base == "text" else "a list"
-    description = words[kind.base]
+    description = descriptions[kind.base]
     if kind.base == "number" and kind.low is not None:
         description = f"{description} from {kind.low:.0f}"
         if kind.high is not None:
@@ -193,14 +202,14 @@ class StructDocs(msgspec.Struct, frozen=True):
     fields: dict[str, str]
 
 
-def parse_docstring(struct: type[msgspec.Struct]) -> StructDocs:
+def parse_struct_docstring(struct: type[msgspec.Struct]) -> StructDocs:
     """Parse a struct's docstring. Each `name: text` line starts the description of a field."""
     known = table_fields_by_name(struct)
     summary: list[str] = []
     fields: dict[str, list[str]] = {}
     current = summary
     for line in inspect.cleandoc(struct.__doc__ or "").splitlines():
-        found = _FIELD.match(line)
+        found = _FIELD_DOC_LINE.match(line)
         if found and found[1] in known:
             current = fields.setdefault(found[1], [])
             current.append(found[2])

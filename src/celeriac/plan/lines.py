@@ -42,7 +42,7 @@ class NestingDepth(NamedTuple):
     dots: int
 
 
-def measure_nesting(text: str) -> NestingDepth:
+def measure_toml_nesting_depth(text: str) -> NestingDepth:
     """Measure the nesting depth of a text, which does not have to be valid TOML."""
     depth = deepest = dots = most_dots = 0
     for found in _TOKEN.finditer(text):
@@ -60,16 +60,16 @@ def measure_nesting(text: str) -> NestingDepth:
     return NestingDepth(deepest, most_dots)
 
 
-def locate_keys(text: str) -> dict[PlanPath, int]:
+def find_toml_key_line_numbers(text: str) -> dict[PlanPath, int]:
     """Return the 1-based line number of each table, key and list item in a TOML document.
 
     For invalid TOML, the result is incomplete, but no exception is raised.
     """
-    return _KeyLocator().scan_document(text)
+    return _TomlKeyLineScanner().scan_document(text)
 
 
 @dataclass(slots=True)
-class _OpenContainer:
+class _OpenListOrInlineTable:
     """An open list or inline table, and the current position within it."""
 
     path: PlanPath
@@ -78,20 +78,20 @@ class _OpenContainer:
     awaits_key: bool = True
 
 
-class _KeyLocator:
+class _TomlKeyLineScanner:
     """Iterates over tokens while tracking the key path of the current value."""
 
     def __init__(self) -> None:
         self._lines: dict[PlanPath, int] = {}
         self._table: PlanPath = ()
         self._counts: dict[PlanPath, int] = {}
-        self._open: list[_OpenContainer] = []
+        self._open: list[_OpenListOrInlineTable] = []
 
     def scan_document(self, text: str) -> dict[PlanPath, int]:
         tokens = _tokenize_toml(text)
         for token in tokens:
             if self._open:
-                self._scan_bracket_item(self._open[-1], token, tokens)
+                self._scan_list_or_inline_table_token(self._open[-1], token, tokens)
             elif token.text == "[":
                 self._scan_table_header(token, tokens)
             elif token.kind != "newline":
@@ -117,7 +117,7 @@ class _KeyLocator:
             self._counts[path] = self._counts.get(path, 0) + 1
             path = (*path, self._counts[path] - 1)
         self._table = path
-        self._record_line(path, opening.line)
+        self._record_key_line_number(path, opening.line)
 
     def _scan_key_value(self, table: PlanPath, first: _Token, tokens: Iterator[_Token]) -> None:
         parts = [_unquote_key(first.text)] if first.kind in ("word", "string") else []
@@ -127,16 +127,18 @@ class _KeyLocator:
             if token.kind in ("word", "string"):
                 parts.append(_unquote_key(token.text))
         path = (*table, *parts)
-        self._record_line(path, first.line)
+        self._record_key_line_number(path, first.line)
         value = next(tokens, None)
         if value is not None and value.text in ("[", "{"):
-            self._open.append(_OpenContainer(path, is_list=value.text == "["))
+            self._open.append(_OpenListOrInlineTable(path, is_list=value.text == "["))
         elif value is not None and not self._open and value.kind != "newline":
             for token in tokens:
                 if token.kind == "newline":
                     break
 
-    def _scan_bracket_item(self, bracket: _OpenContainer, token: _Token, tokens: Iterator[_Token]) -> None:
+    def _scan_list_or_inline_table_token(
+        self, bracket: _OpenListOrInlineTable, token: _Token, tokens: Iterator[_Token]
+    ) -> None:
         if token.text in ("]", "}"):
             self._open.pop()
         elif token.text == ",":
@@ -148,11 +150,11 @@ class _KeyLocator:
                 self._scan_key_value(bracket.path, token, tokens)
         elif token.kind != "newline":
             path = (*bracket.path, bracket.position)
-            self._record_line(path, token.line)
+            self._record_key_line_number(path, token.line)
             if token.text in ("[", "{"):
-                self._open.append(_OpenContainer(path, is_list=token.text == "["))
+                self._open.append(_OpenListOrInlineTable(path, is_list=token.text == "["))
 
-    def _record_line(self, path: PlanPath, line: int) -> None:
+    def _record_key_line_number(self, path: PlanPath, line: int) -> None:
         for length in range(1, len(path) + 1):
             self._lines.setdefault(path[:length], line)
 

@@ -13,7 +13,7 @@ import msgspec
 from celeriac.plan.report import PlanPath
 
 #: The keys that belong in the `[celeriac]` table of `celeriac.toml`.
-HEAD = (
+CELERIAC_TABLE_KEYS = (
     "name",
     "app",
     "imports",
@@ -48,11 +48,11 @@ SECTIONS = (
     "alerts",
 )
 #: Sections that contain named tables, such as `[queues.emails]`.
-_OF_TABLES = {"queues", "pools", "tasks", "limits", "schedules", "flowers"}
+_SECTIONS_WITH_NAMED_TABLES = {"queues", "pools", "tasks", "limits", "schedules", "flowers"}
 _BARE_KEY = re.compile(r"[A-Za-z0-9_-]+\Z")
 
 
-class FileLayout(msgspec.Struct, frozen=True):
+class PlanFileLayout(msgspec.Struct, frozen=True):
     """The position of a plan within its file.
 
     `celeriac.toml` has a `[celeriac]` table next to the other sections. `pyproject.toml` nests the whole plan under
@@ -60,41 +60,41 @@ class FileLayout(msgspec.Struct, frozen=True):
 
     Attributes:
         table: The path of the table that contains the whole plan.
-        head: The path, within that table, of the table that contains the keys in `HEAD`.
+        head: The path, within that table, of the table that contains the keys in `CELERIAC_TABLE_KEYS`.
     """
 
     table: tuple[str, ...]
     head: tuple[str, ...]
 
-    def file_path(self, path: PlanPath, environment: str | None = None) -> PlanPath:
+    def to_toml_key_path(self, path: PlanPath, environment: str | None = None) -> PlanPath:
         """Convert a plan path to a TOML key path, in the base plan or in an environment's overrides."""
-        laid = ("environments", environment) if environment else ()
-        head = self.head if path and path[0] in HEAD else ()
-        return (*self.table, *laid, *head, *path)
+        environment_prefix = ("environments", environment) if environment else ()
+        head = self.head if path and path[0] in CELERIAC_TABLE_KEYS else ()
+        return (*self.table, *environment_prefix, *head, *path)
 
     def table_header_depth(self, path: PlanPath, environment: str | None = None) -> int:
         """Return how many leading keys of a path are written inside the `[table.header]` brackets."""
         outer = len(self.table) + (2 if environment else 0)
-        if path and path[0] in HEAD:
+        if path and path[0] in CELERIAC_TABLE_KEYS:
             return outer + len(self.head)
         if path[:2] == ("security", "senders"):
             return outer + 3
-        if path and path[0] in {*SECTIONS, "celeriac"} - _OF_TABLES:
+        if path and path[0] in {*SECTIONS, "celeriac"} - _SECTIONS_WITH_NAMED_TABLES:
             return outer + 1
         # A single key is either a section name or a misplaced top-level key.
         return outer + (0 if len(path) == 1 and path[0] not in SECTIONS else 2)
 
 
-CELERIAC_TOML = FileLayout(table=(), head=("celeriac",))
-PYPROJECT_TOML = FileLayout(table=("tool", "celeriac"), head=())
+CELERIAC_TOML = PlanFileLayout(table=(), head=("celeriac",))
+PYPROJECT_TOML = PlanFileLayout(table=("tool", "celeriac"), head=())
 
 
-def layout_for_file_name(source: Path) -> FileLayout:
+def layout_for_file_name(source: Path) -> PlanFileLayout:
     """Return the layout that a file's name implies."""
     return PYPROJECT_TOML if source.name == "pyproject.toml" else CELERIAC_TOML
 
 
-class FileLocations:
+class PlanFileLocations:
     """Locations in a plan file, with line numbers.
 
     `lines` returns the line number of each TOML key path. It is called once, when the first problem is found.
@@ -103,7 +103,7 @@ class FileLocations:
     def __init__(
         self,
         source: Path,
-        layout: FileLayout,
+        layout: PlanFileLayout,
         lines: Callable[[], dict[PlanPath, int]],
         environment: str | None = None,
     ) -> None:
@@ -113,39 +113,45 @@ class FileLocations:
         self._environment = environment
 
     @cached_property
-    def _lines(self) -> dict[PlanPath, int]:
+    def _line_numbers_by_key_path(self) -> dict[PlanPath, int]:
         return self._read_lines()
 
     def format_location(self, path: PlanPath) -> str:
-        line, environment = self._find_definition(path)
-        file_path = self._layout.file_path(path, environment)
-        bracket = self._layout.table_header_depth(path, environment)
-        label = _format_key_path([key for key in file_path if isinstance(key, str)], bracket)
-        place = f"{display_path(self._source)}:{line}" if line else display_path(self._source)
-        return f"{place}, {label}" if label else place
+        line, environment = self._find_defining_line_and_environment(path)
+        file_path = self._layout.to_toml_key_path(path, environment)
+        header_depth = self._layout.table_header_depth(path, environment)
+        label = _format_key_path([key for key in file_path if isinstance(key, str)], header_depth)
+        file_and_line = (
+            f"{format_path_for_display(self._source)}:{line}"
+            if line
+            else format_path_for_display(self._source)
+        )
+        return f"{file_and_line}, {label}" if label else file_and_line
 
-    def sort_line_number(self, path: PlanPath) -> int:
-        return self._find_definition(path)[0]
+    def line_number_for_sorting(self, path: PlanPath) -> int:
+        return self._find_defining_line_and_environment(path)[0]
 
-    def _find_definition(self, path: PlanPath) -> tuple[int, str | None]:
+    def _find_defining_line_and_environment(self, path: PlanPath) -> tuple[int, str | None]:
         """Return the line and environment that define a path, or its nearest ancestor if the path is absent."""
         # For an exact match, prefer the environment's override. For a missing key, prefer the base plan's table.
-        laid_over = dict.fromkeys((self._environment, None))
+        environments = dict.fromkeys((self._environment, None))
         for length in range(len(path), 0, -1):
-            for environment in laid_over if length == len(path) else reversed(laid_over):
-                line = self._lines.get(self._layout.file_path(path[:length], environment))
+            for environment in environments if length == len(path) else reversed(environments):
+                line = self._line_numbers_by_key_path.get(
+                    self._layout.to_toml_key_path(path[:length], environment)
+                )
                 if line:
                     return line, environment
         return 0, None
 
 
-class PythonLocations:
+class PythonPlanLocations:
     """Locations in a plan that was built in Python."""
 
     def format_location(self, path: PlanPath) -> str:
-        return "".join(["Plan", *_python_accessors(path)])
+        return "".join(["Plan", *_key_path_as_python_accessors(path)])
 
-    def sort_line_number(self, path: PlanPath) -> int:
+    def line_number_for_sorting(self, path: PlanPath) -> int:
         return 0
 
 
@@ -158,7 +164,7 @@ def absolute_path(path: str | Path) -> Path:
         return Path(path)
 
 
-def display_path(source: Path) -> str:
+def format_path_for_display(source: Path) -> str:
     """Format a path for display, relative to the working directory if it is inside it."""
     try:
         return str(source.relative_to(Path.cwd()))
@@ -166,7 +172,7 @@ def display_path(source: Path) -> str:
         return str(source)
 
 
-def _python_accessors(path: PlanPath) -> Iterator[str]:
+def _key_path_as_python_accessors(path: PlanPath) -> Iterator[str]:
     is_entry_name = False
     for key in path:
         if isinstance(key, int):
@@ -175,13 +181,13 @@ def _python_accessors(path: PlanPath) -> Iterator[str]:
             yield f'["{key}"]'
         else:
             yield f".{key}"
-        is_entry_name = key in {*_OF_TABLES, "kwargs"} and not is_entry_name
+        is_entry_name = key in {*_SECTIONS_WITH_NAMED_TABLES, "kwargs"} and not is_entry_name
 
 
-def _format_key_path(keys: list[str], bracket: int) -> str:
+def _format_key_path(keys: list[str], header_depth: int) -> str:
     """Format keys as `[table.name].key`."""
     if not keys:
         return ""
     quoted = [key if _BARE_KEY.match(key) else f'"{key}"' for key in keys]
-    inside, after = quoted[:bracket], quoted[bracket:]
+    inside, after = quoted[:header_depth], quoted[header_depth:]
     return ".".join([f"[{'.'.join(inside)}]" if inside else "", *after]).lstrip(".")

@@ -20,7 +20,7 @@ from celeriac.plan.brokers import (
     default_results_url,
 )
 from celeriac.plan.postgres import is_same_schema, store_url_in_broker_database
-from celeriac.plan.tables import OneOrMore, Range, SecretMarker
+from celeriac.plan.tables import AcceptsListMarker, RangeConstraint, SecretMarker
 from celeriac.plan.tables.deploying import Deploy
 from celeriac.plan.tables.observing import Alerts, Console, Flower, Logs, Metrics, Sentry, Tracing
 from celeriac.plan.tables.queues import Pool, Queue
@@ -104,14 +104,14 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     name: str = "celeriac"
     app: str | None = None
     imports: tuple[str, ...] = ()
-    broker: Annotated[str, OneOrMore()] = "sqlite:///.celeriac/broker.db"
+    broker: Annotated[str, AcceptsListMarker()] = "sqlite:///.celeriac/broker.db"
     broker_api: Annotated[str, SecretMarker()] = ""
     results: str = ""
     state: str = ""
     coordination: str = ""
     needs: tuple[str, ...] = ()
     # Capped because process supervisors allow two minutes for startup.
-    needs_within: Annotated[timedelta, Range(0, 100)] = timedelta(seconds=60)
+    needs_within: Annotated[timedelta, RangeConstraint(0, 100)] = timedelta(seconds=60)
     queues: dict[str, Queue] = {}
     pools: dict[str, Pool] = {}
     tasks: dict[str, Policy] = {}
@@ -147,10 +147,10 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
             msgspec.structs.force_setattr(self, "brokers", tuple(self.broker))
         if self.brokers and isinstance(self.brokers, tuple) and self.broker not in self.brokers:
             msgspec.structs.force_setattr(self, "broker", self.brokers[0])
-        left_out = [name for name in ("results", "state", "coordination") if not getattr(self, name)]
-        if left_out:
+        omitted = [name for name in ("results", "state", "coordination") if not getattr(self, name)]
+        if omitted:
             derived = self.beside_broker if isinstance(self.beside_broker, tuple) else ()
-            msgspec.structs.force_setattr(self, "beside_broker", (*derived, *left_out))
+            msgspec.structs.force_setattr(self, "beside_broker", (*derived, *omitted))
         if not self.results:
             msgspec.structs.force_setattr(self, "results", default_results_url(self.broker))
         if not self.state:
@@ -161,9 +161,9 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
             )
         # A plan built in Python may hold values of any type until `check` has validated it.
         with suppress(AttributeError, TypeError):
-            self._register_secrets()
+            self._register_secrets_for_redaction()
 
-    def _register_secrets(self) -> None:
+    def _register_secrets_for_redaction(self) -> None:
         """Register the secrets in the plan and the environment for redaction from this process's output."""
         flowers = [settings for settings in (self.flower, *self.flowers.values()) if settings]
         urls = [*self.broker_urls, self.results, self.state, self.coordination, *self.needs]
@@ -247,17 +247,17 @@ def matching_task_pattern(plan: Plan, task_name: str) -> str | None:
     return max(matching, key=glob_specificity, default=None)
 
 
-def queues_with_priorities(plan: Plan) -> frozenset[str]:
+def queues_receiving_prioritized_tasks(plan: Plan) -> frozenset[str]:
     """Return the queues to which a policy with a `priority` routes tasks."""
     with_priority = (policy for policy in plan.tasks.values() if policy.priority is not None)
     return frozenset(policy.queue or plan.default_queue for policy in with_priority)
 
 
-def queue_type(plan: Plan, queue: str) -> str:
+def rabbitmq_queue_type(plan: Plan, queue: str) -> str:
     """Return the type to declare a RabbitMQ queue with: "classic" or "quorum"."""
     declared = plan.queues.get(queue, Queue())
     configured = declared.type or plan.celery.get("task_default_queue_type")
-    needs_classic = declared.max_length is not None or queue in queues_with_priorities(plan)
+    needs_classic = declared.max_length is not None or queue in queues_receiving_prioritized_tasks(plan)
     return str(configured or ("classic" if needs_classic else "quorum"))
 
 
@@ -267,14 +267,14 @@ def uses_message_security(plan: Plan) -> bool:
     Configured keys are enough, because tasks can enable encryption in code.
     """
     security = plan.security
-    sealed = security.encrypt or any(policy.encrypt for policy in plan.tasks.values())
-    return bool(sealed or security.keys or security.senders)
+    is_encrypted = security.encrypt or any(policy.encrypt for policy in plan.tasks.values())
+    return bool(is_encrypted or security.keys or security.senders)
 
 
 def glob_specificity(glob: str) -> tuple[int, int]:
     """Return a glob's specificity: the length of its literal prefix, and its number of literal characters."""
-    wild = _WILDCARD.search(glob)
-    return (wild.start() if wild else len(glob), len(_WILDCARD.sub("", glob)))
+    first_wildcard = _WILDCARD.search(glob)
+    return (first_wildcard.start() if first_wildcard else len(glob), len(_WILDCARD.sub("", glob)))
 
 
 def is_glob(name: str) -> bool:

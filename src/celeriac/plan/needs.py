@@ -7,7 +7,7 @@ import re
 from urllib.parse import urlsplit
 
 #: The default port for each URL scheme.
-PORTS = {
+DEFAULT_PORTS = {
     "http": 80,
     "https": 443,
     "redis": 6379,
@@ -31,11 +31,13 @@ def parse_hosts_and_ports(url: str) -> tuple[tuple[str, int], ...]:
         ValueError: If a host is missing, or a port is missing and the scheme has no default.
     """
     parts = urlsplit(url)
-    usual = PORTS.get(parts.scheme.partition("+")[0]) if not parts.scheme.endswith("+srv") else None
+    default_port = (
+        DEFAULT_PORTS.get(parts.scheme.partition("+")[0]) if not parts.scheme.endswith("+srv") else None
+    )
     found = []
     for address in re.split("[,;]", parts.netloc.rpartition("@")[2]):
         host = urlsplit(f"//{address}")
-        port = host.port or usual
+        port = host.port or default_port
         if not host.hostname or port is None:
             raise ValueError("no port" if host.hostname else "no host")
         found.append((host.hostname, port))
@@ -50,7 +52,7 @@ def is_loopback(host: str) -> bool:
         return host == "localhost"
 
 
-def is_on_this_machine(url: str) -> bool:
+def has_only_loopback_hosts(url: str) -> bool:
     """Return whether every host in a URL is a loopback host."""
     try:
         hosts = parse_hosts_and_ports(url)

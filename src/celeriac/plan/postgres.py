@@ -50,7 +50,11 @@ class PostgresUrl:
         Raises:
             PlanError: If the Django database is not configured or is not PostgreSQL (PLAN-253).
         """
-        parameters = {} if self.django_alias is None else _django_parameters(self.django_alias, self.at)
+        parameters = (
+            {}
+            if self.django_alias is None
+            else _connection_parameters_from_django(self.django_alias, self.at)
+        )
         parameters |= self.options
         if "," in str(parameters.get("host")):
             # libpq would otherwise accept a standby.
@@ -81,11 +85,11 @@ def parse_url(url: str) -> PostgresUrl:
         return PostgresUrl(redacted_url(url), schema, found["hosts"] or "default", options)
     address = {"user": found["user"], "password": found["password"], "dbname": found["database"]}
     parameters = {name: unquote(value) for name, value in address.items() if value}
-    parameters |= _host_parameters(found["hosts"].split(","))
+    parameters |= _libpq_host_and_port_parameters(found["hosts"].split(","))
     query_hosts = [value for name, value in query if name == "host"]
     if len(query_hosts) > 1 or any(re.fullmatch(r"[\w.-]+:[0-9]+", host) for host in query_hosts):
         # SQLAlchemy's notation: ?host=a:5432&host=b:5432
-        options |= _host_parameters(query_hosts)
+        options |= _libpq_host_and_port_parameters(query_hosts)
     at = redacted_url(f"postgresql://{url.partition('://')[2]}")
     return PostgresUrl(at, schema, None, parameters | options)
 
@@ -117,7 +121,7 @@ def is_same_schema(first: str, second: str) -> bool:
         return first == second
 
 
-def _host_parameters(addresses: list[str]) -> dict[str, str]:
+def _libpq_host_and_port_parameters(addresses: list[str]) -> dict[str, str]:
     hosts, ports = [], []
     for address in addresses:
         found = _HOST.match(address)
@@ -128,7 +132,7 @@ def _host_parameters(addresses: list[str]) -> dict[str, str]:
     return {name: ",".join(values) for name, values in (("host", hosts), ("port", ports)) if any(values)}
 
 
-def _django_parameters(alias: str, at: str) -> dict[str, Any]:
+def _connection_parameters_from_django(alias: str, at: str) -> dict[str, Any]:
     try:
         from django.conf import settings  # noqa: PLC0415 - Django is optional
         from django.core.exceptions import ImproperlyConfigured  # noqa: PLC0415

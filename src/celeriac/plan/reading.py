@@ -11,15 +11,15 @@ from typing import Any
 from celeriac.errors import PlanError
 from celeriac.plan.check import run_validation_rules
 from celeriac.plan.document import PlanDocument, read_plan_document
-from celeriac.plan.locations import PythonLocations, absolute_path, display_path
+from celeriac.plan.locations import PythonPlanLocations, absolute_path, format_path_for_display
 from celeriac.plan.model import Plan, Variable
 from celeriac.plan.report import ProblemReport, spelling_suggestion_or_fix, truncate_text
-from celeriac.plan.shape import ValueConverter
+from celeriac.plan.shape import PlanValueConverter
 from celeriac.plan.variables import (
-    ExpandedString,
+    VariableExpandedString,
     expand_variables,
     find_referenced_variables,
-    reject_windows_characters,
+    reject_carriage_return_or_bom_in_variables,
 )
 
 FILE_NAMES = ("celeriac.toml", "pyproject.toml")
@@ -28,7 +28,7 @@ FILE_NAMES = ("celeriac.toml", "pyproject.toml")
 PLAN_VARIABLE = "CELERIAC_PLAN"
 
 #: The environment variables that override plan keys.
-OVERRIDES = {
+URL_OVERRIDE_VARIABLES = {
     "broker": "CELERY_BROKER_URL",
     "results": "CELERY_RESULT_BACKEND",
     "state": "CELERIAC_STATE",
@@ -67,32 +67,35 @@ def read_plan(
         PlanError: If the plan is missing or invalid. Its `problems` attribute lists every error.
     """
     variables = os.environ if environ is None else environ
-    document, outline = read_plan_document(_resolve_plan_file(path))
+    document, layout_report = read_plan_document(_resolve_plan_file(path))
     referenced = find_referenced_variables({"plan": document.values, "environments": document.environments})
-    reject_windows_characters(
-        variables, ["CELERIAC_ENV", *OVERRIDES.values(), *(variable.name for variable in referenced)]
+    reject_carriage_return_or_bom_in_variables(
+        variables,
+        ["CELERIAC_ENV", *URL_OVERRIDE_VARIABLES.values(), *(variable.name for variable in referenced)],
     )
     environment = env or variables.get("CELERIAC_ENV") or None
-    overrides = {key: name for key, name in OVERRIDES.items() if variables.get(name)}
-    report = ProblemReport(document.locations(environment))
-    report.merge(outline)
-    written = _apply_environment(document, environment, report)
+    overrides = {key: name for key, name in URL_OVERRIDE_VARIABLES.items() if variables.get(name)}
+    report = ProblemReport(document.key_locations(environment))
+    report.merge(layout_report)
+    unexpanded = _merge_environment_overrides(document, environment, report)
     values = expand_variables(
-        {key: written[key] for key in written if key not in overrides}, variables, (), report
+        {key: unexpanded[key] for key in unexpanded if key not in overrides}, variables, (), report
     )
-    values.update({key: ExpandedString(variables[name], f"${{{name}}}") for key, name in overrides.items()})
-    fields = ValueConverter(report).convert_plan(values)
+    values.update(
+        {key: VariableExpandedString(variables[name], f"${{{name}}}") for key, name in overrides.items()}
+    )
+    fields = PlanValueConverter(report).convert_plan(values)
     folder = document.source.parent
     plan = Plan(
         **fields,
-        variables=find_referenced_variables(written),
+        variables=find_referenced_variables(unexpanded),
         folder=folder,
         source=document.source,
         environments=tuple(document.environments),
         environment=environment,
     )
     run_validation_rules(plan, report)
-    _check_other_environments(document, environment, variables, report)
+    _validate_inactive_environments(document, environment, variables, report)
     report.raise_errors()
     return plan
 
@@ -105,26 +108,26 @@ def plan_variables(path: str | Path | None = None, env: str | None = None) -> tu
     """
     document, _ = read_plan_document(_resolve_plan_file(path))
     return find_referenced_variables(
-        _apply_environment(document, env, ProblemReport(document.locations(env)))
+        _merge_environment_overrides(document, env, ProblemReport(document.key_locations(env)))
     )
 
 
 def _resolve_plan_file(path: str | Path | None) -> Path:
-    if path is not None and not _is_folder(Path(path)):
+    if path is not None and not _is_directory(Path(path)):
         return absolute_path(path)
     found = find_plan(path)
     if found is None:
         raise PlanError(
             "PLAN-009",
             "there is no plan here or in any folder above.",
-            at=display_path(absolute_path(path or ".")),
+            at=format_path_for_display(absolute_path(path or ".")),
             known=FILE_NAMES,
             fix="write a celeriac.toml, or name one with --plan",
         )
     return found
 
 
-def _is_folder(path: Path) -> bool:
+def _is_directory(path: Path) -> bool:
     try:
         return path.is_dir()
     except OSError:
@@ -140,7 +143,7 @@ def _is_plan_file(file: Path) -> bool:
         return False
 
 
-def _apply_environment(
+def _merge_environment_overrides(
     document: PlanDocument, environment: str | None, report: ProblemReport
 ) -> dict[str, Any]:
     if environment is None:
@@ -159,26 +162,30 @@ def _apply_environment(
     return _merge_tables(document.values, overlay)
 
 
-def _merge_tables(under: dict[str, Any], over: dict[str, Any]) -> dict[str, Any]:
+def _merge_tables(base: dict[str, Any], overrides: dict[str, Any]) -> dict[str, Any]:
     """Merge tables recursively. Other values, including lists, are replaced."""
-    merged = dict(under)
-    for key, value in over.items():
-        below = merged.get(key)
+    merged = dict(base)
+    for key, value in overrides.items():
+        base_value = merged.get(key)
         merged[key] = (
-            _merge_tables(below, value) if isinstance(below, dict) and isinstance(value, dict) else value
+            _merge_tables(base_value, value)
+            if isinstance(base_value, dict) and isinstance(value, dict)
+            else value
         )
     return merged
 
 
-def _check_other_environments(
+def _validate_inactive_environments(
     document: PlanDocument, chosen: str | None, environ: Mapping[str, str], report: ProblemReport
 ) -> None:
     """Validate the keys and types of inactive environments, to catch typos before deployment."""
     for name, overlay in document.environments.items():
         if name != chosen:
-            part = ProblemReport(document.locations(name))
-            ValueConverter(part, partial=True).convert_plan(expand_variables(overlay, environ, (), None))
-            report.merge(part)
+            environment_report = ProblemReport(document.key_locations(name))
+            PlanValueConverter(environment_report, partial=True).convert_plan(
+                expand_variables(overlay, environ, (), None)
+            )
+            report.merge(environment_report)
 
 
 def plan_from_mapping(
@@ -195,14 +202,16 @@ def plan_from_mapping(
         PlanError: If the plan is invalid.
     """
     variables = os.environ if environ is None else environ
-    report = ProblemReport(PythonLocations())
-    overrides = {key: name for key, name in OVERRIDES.items() if variables.get(name)}
-    written = _to_toml_types(values)
-    filled = expand_variables(
-        {key: written[key] for key in written if key not in overrides}, variables, (), report
+    report = ProblemReport(PythonPlanLocations())
+    overrides = {key: name for key, name in URL_OVERRIDE_VARIABLES.items() if variables.get(name)}
+    unexpanded = _to_toml_types(values)
+    expanded = expand_variables(
+        {key: unexpanded[key] for key in unexpanded if key not in overrides}, variables, (), report
     )
-    filled.update({key: ExpandedString(variables[name], f"${{{name}}}") for key, name in overrides.items()})
-    plan = Plan(**ValueConverter(report).convert_plan(filled), folder=folder)
+    expanded.update(
+        {key: VariableExpandedString(variables[name], f"${{{name}}}") for key, name in overrides.items()}
+    )
+    plan = Plan(**PlanValueConverter(report).convert_plan(expanded), folder=folder)
     run_validation_rules(plan, report)
     report.raise_errors()
     return plan

@@ -16,27 +16,27 @@ PlanPath = tuple[str | int, ...]
 _MAX_PROBLEMS = 100
 _MAX_KNOWN = 30
 #: Fuzzy matching is slow for long names.
-_LONGEST_COMPARED = 64
+_MAX_FUZZY_MATCH_CHARS = 64
 
 
-class Locations(Protocol):
+class PlanLocations(Protocol):
     """Maps key paths to locations in the plan's source."""
 
     def format_location(self, path: PlanPath) -> str:
         """Return a location for display, such as "celeriac.toml:41, [pools.images].queues"."""
 
-    def sort_line_number(self, path: PlanPath) -> int:
+    def line_number_for_sorting(self, path: PlanPath) -> int:
         """Return the line number to sort by, or 0 if the plan has no file."""
 
 
 class ProblemReport:
     """Collects problems, and suppresses those that follow from an earlier error."""
 
-    def __init__(self, places: Locations) -> None:
+    def __init__(self, places: PlanLocations) -> None:
         self.places = places
-        self._found: list[tuple[int, PlanError]] = []
+        self._problems_with_line_numbers: list[tuple[int, PlanError]] = []
         self._counts: Counter[Severity] = Counter()
-        self._spoiled: set[PlanPath] = set()
+        self._paths_with_errors: set[PlanPath] = set()
         self._omitted: Counter[Severity] = Counter()
 
     def add(
@@ -51,10 +51,10 @@ class ProblemReport:
         needs: Iterable[PlanPath] = (),
     ) -> None:
         """Record a problem, unless `path` or any path in `needs` already has an error."""
-        if any(part in self._spoiled for part in (path, *needs)):
+        if any(part in self._paths_with_errors for part in (path, *needs)):
             return
         if severity == "error":
-            self._spoiled.update(path[:length] for length in range(1, len(path) + 1))
+            self._paths_with_errors.update(path[:length] for length in range(1, len(path) + 1))
         if self._has_reached_max_problems(severity):
             self._omitted[severity] += 1
             return
@@ -62,19 +62,19 @@ class ProblemReport:
             code,
             message,
             at=self.places.format_location(path),
-            known=truncate_list(known),
+            known=truncate_known_values(known),
             fix=fix,
             severity=severity,
         )
-        self._store_problem(self.places.sort_line_number(path), problem)
+        self._store_problem(self.places.line_number_for_sorting(path), problem)
 
     def has_error_at(self, path: PlanPath) -> bool:
         """Return whether an error was found at `path` or below."""
-        return path in self._spoiled
+        return path in self._paths_with_errors
 
     def entry_names_with_errors(self, section: str) -> set[str]:
         """Return the names of the entries that have errors in a section such as "pools"."""
-        return {str(path[1]) for path in self._spoiled if len(path) == 2 and path[0] == section}
+        return {str(path[1]) for path in self._paths_with_errors if len(path) == 2 and path[0] == section}
 
     def add_unknown_key_error(
         self, path: PlanPath, owner: str, known: Iterable[str], fix: str | None = None
@@ -101,7 +101,7 @@ class ProblemReport:
 
     def merge(self, other: ProblemReport) -> None:
         """Merge another report into this one."""
-        for order, problem in other._found:
+        for order, problem in other._problems_with_line_numbers:
             if self._has_reached_max_problems(problem.severity):
                 self._omitted[problem.severity] += 1
             else:
@@ -110,7 +110,9 @@ class ProblemReport:
 
     def problems(self) -> list[PlanError]:
         """Return all errors and warnings in file order."""
-        ordered = [problem for _, problem in sorted(self._found, key=lambda found: found[0])]
+        ordered = [
+            problem for _, problem in sorted(self._problems_with_line_numbers, key=lambda found: found[0])
+        ]
         return ordered + [
             _omitted_problems_error(count, severity, self.places.format_location(()))
             for severity, count in self._omitted.items()
@@ -122,7 +124,7 @@ class ProblemReport:
 
     def _store_problem(self, order: int, problem: PlanError) -> None:
         self._counts[problem.severity] += 1
-        self._found.append((order, problem))
+        self._problems_with_line_numbers.append((order, problem))
 
     def raise_errors(self) -> None:
         """Raise a single PlanError that contains all errors, if there are any. Warnings are ignored."""
@@ -151,9 +153,9 @@ def _omitted_problems_error(count: int, severity: Severity, at: str) -> PlanErro
 
 def closest_match(name: str, known: Iterable[str]) -> str | None:
     """Return the known name that is most similar to `name`, or None if none is close."""
-    if len(name) > _LONGEST_COMPARED:
+    if len(name) > _MAX_FUZZY_MATCH_CHARS:
         return None
-    candidates = [candidate for candidate in known if len(candidate) <= _LONGEST_COMPARED]
+    candidates = [candidate for candidate in known if len(candidate) <= _MAX_FUZZY_MATCH_CHARS]
     close = difflib.get_close_matches(name, candidates[:1000], n=1)
     return close[0] if close else None
 
@@ -164,7 +166,7 @@ def spelling_suggestion_or_fix(name: str, known: Iterable[str], otherwise: str) 
     return f'write "{close}", or {otherwise}' if close else otherwise
 
 
-def truncate_list(known: Iterable[str]) -> tuple[str, ...]:
+def truncate_known_values(known: Iterable[str]) -> tuple[str, ...]:
     """Truncate a list of accepted values for an error message."""
     names = [truncate_text(name) for name in known]
     if len(names) <= _MAX_KNOWN:

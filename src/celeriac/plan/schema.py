@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 
-from celeriac.plan.kinds import Field, FieldType, parse_docstring, table_fields_by_name
-from celeriac.plan.locations import HEAD
+from celeriac.plan.kinds import Field, FieldType, parse_struct_docstring, table_fields_by_name
+from celeriac.plan.locations import CELERIAC_TABLE_KEYS
 from celeriac.plan.model import Plan
 from celeriac.units import format_duration, format_size
 
@@ -22,9 +22,11 @@ _SIZE = r"^[0-9]{1,9}(\.[0-9]{1,6})?(B|KiB|MiB|GiB|TiB)$"
 
 def json_schema() -> dict[str, Any]:
     """Return the JSON Schema of `celeriac.toml` as a dictionary."""
-    whole = _struct_schema(Plan, required=False)
-    sections = {name: item for name, item in whole["properties"].items() if name not in HEAD}
-    head = {name: item for name, item in whole["properties"].items() if name in HEAD}
+    plan_schema = _schema_for_struct(Plan, required=False)
+    sections = {
+        name: item for name, item in plan_schema["properties"].items() if name not in CELERIAC_TABLE_KEYS
+    }
+    head = {name: item for name, item in plan_schema["properties"].items() if name in CELERIAC_TABLE_KEYS}
     top = {
         "celeriac": _object_schema({"description": "The application, its broker and its data stores."}, head),
         **sections,
@@ -36,37 +38,40 @@ def json_schema() -> dict[str, Any]:
         "type": "object",
         "additionalProperties": overrides,
     }
-    described = {
+    metadata = {
         "$schema": _DIALECT,
         "title": "A Celeriac plan",
-        "description": parse_docstring(Plan).summary,
+        "description": parse_struct_docstring(Plan).summary,
     }
-    return _object_schema(described, {**top, "environments": environments})
+    return _object_schema(metadata, {**top, "environments": environments})
 
 
-def _struct_schema(struct: type[msgspec.Struct], *, required: bool = True) -> dict[str, Any]:
-    docs = parse_docstring(struct)
+def _schema_for_struct(struct: type[msgspec.Struct], *, required: bool = True) -> dict[str, Any]:
+    docs = parse_struct_docstring(struct)
     properties = {}
     for name, field in table_fields_by_name(struct).items():
-        properties[name] = {**_with_description(docs.fields.get(name), field), **_type_schema(field.kind)}
+        properties[name] = {
+            **_description_and_default_keywords(docs.fields.get(name), field),
+            **_schema_for_field_type(field.kind),
+        }
     schema = _object_schema({"description": docs.summary}, properties)
-    needed = [name for name, field in table_fields_by_name(struct).items() if field.required]
-    return {**schema, "required": needed} if required and needed else schema
+    required_keys = [name for name, field in table_fields_by_name(struct).items() if field.required]
+    return {**schema, "required": required_keys} if required and required_keys else schema
 
 
-def _object_schema(described: dict[str, Any], properties: dict[str, Any]) -> dict[str, Any]:
-    return {**described, "type": "object", "properties": properties, "additionalProperties": False}
+def _object_schema(metadata: dict[str, Any], properties: dict[str, Any]) -> dict[str, Any]:
+    return {**metadata, "type": "object", "properties": properties, "additionalProperties": False}
 
 
-def _with_description(text: str | None, field: Field) -> dict[str, Any]:
-    described: dict[str, Any] = {"description": text} if text else {}
-    default = default_to_toml(field.kind, field.default)
+def _description_and_default_keywords(text: str | None, field: Field) -> dict[str, Any]:
+    metadata: dict[str, Any] = {"description": text} if text else {}
+    default = default_value_as_toml(field.kind, field.default)
     if not field.required and default not in (None, "", [], {}):
-        described["default"] = default
-    return described
+        metadata["default"] = default
+    return metadata
 
 
-def default_to_toml(kind: FieldType, value: Any) -> Any:
+def default_value_as_toml(kind: FieldType, value: Any) -> Any:
     """Convert a default value to its TOML form, or return None if it has none."""
     if value is None:
         return kind.none_word
@@ -79,12 +84,12 @@ def default_to_toml(kind: FieldType, value: Any) -> Any:
     return None if kind.base == "table" else value
 
 
-def _type_schema(kind: FieldType) -> dict[str, Any]:
+def _schema_for_field_type(kind: FieldType) -> dict[str, Any]:
     match kind.base:
         case "text":
             schema: dict[str, Any] = {"type": "string"}
             if kind.form is not None:
-                schema = _allow_variable_reference({**schema, "pattern": kind.form.pattern}, kind)
+                schema = _extend_schema_to_accept_env_variable({**schema, "pattern": kind.form.pattern}, kind)
             if kind.several:
                 schema = {"anyOf": [schema, {"type": "array", "items": schema, "minItems": 1}]}
         case "number":
@@ -93,32 +98,32 @@ def _type_schema(kind: FieldType) -> dict[str, Any]:
                 "type": "integer",
                 **{key: int(item) for key, item in bounds.items() if item is not None},
             }
-            schema = _allow_variable_reference(schema, kind)
+            schema = _extend_schema_to_accept_env_variable(schema, kind)
             if kind.struct is not None:
-                schema["anyOf"].append(_struct_schema(kind.struct))
+                schema["anyOf"].append(_schema_for_struct(kind.struct))
         case "truth":
-            schema = _allow_variable_reference({"type": "boolean"}, kind)
+            schema = _extend_schema_to_accept_env_variable({"type": "boolean"}, kind)
         case "duration" | "size":
-            schema = _allow_variable_reference(
+            schema = _extend_schema_to_accept_env_variable(
                 {"type": "string", "pattern": _DURATION if kind.base == "duration" else _SIZE}, kind
             )
         case "choice":
-            schema = _allow_variable_reference({"enum": list(kind.choices)}, kind)
+            schema = _extend_schema_to_accept_env_variable({"enum": list(kind.choices)}, kind)
         case "list":
-            schema = {"type": "array", "items": _type_schema(kind.item or FieldType(base="any"))}
+            schema = {"type": "array", "items": _schema_for_field_type(kind.item or FieldType(base="any"))}
         case "map":
             schema = {
                 "type": "object",
-                "additionalProperties": _type_schema(kind.item or FieldType(base="any")),
+                "additionalProperties": _schema_for_field_type(kind.item or FieldType(base="any")),
             }
         case "table" if kind.struct is not None:
-            schema = _struct_schema(kind.struct)
+            schema = _schema_for_struct(kind.struct)
         case _:
             schema = {}
     return schema
 
 
-def _allow_variable_reference(schema: dict[str, Any], kind: FieldType) -> dict[str, Any]:
+def _extend_schema_to_accept_env_variable(schema: dict[str, Any], kind: FieldType) -> dict[str, Any]:
     """Extend a schema to accept a variable reference, and the field's keyword for None."""
     others: list[dict[str, Any]] = [{"type": "string", "pattern": _VARIABLE}]
     if kind.none_word:

@@ -8,11 +8,11 @@ from typing import Any
 
 import msgspec
 
-from celeriac.plan.kinds import Field, FieldType, describe_type, table_fields_by_name
+from celeriac.plan.kinds import Field, FieldType, describe_accepted_values, table_fields_by_name
 from celeriac.plan.model import Plan
 from celeriac.plan.report import PlanPath, ProblemReport, spelling_suggestion_or_fix, truncate_text
-from celeriac.plan.suggestions import fix_for_table_key
-from celeriac.plan.variables import ExpandedString, UnresolvedString
+from celeriac.plan.suggestions import suggest_fix_for_unknown_table_key
+from celeriac.plan.variables import UnresolvedVariableString, VariableExpandedString
 from celeriac.units import format_duration, format_size, parse_duration, parse_size
 from celeriac_probe.dotenv import find_unprintable_character
 
@@ -36,7 +36,7 @@ _TABLE_EXAMPLES = {
 _PLACEHOLDERS = {"text": "", "list": (), "number": 1}
 
 
-class ValueConverter:
+class PlanValueConverter:
     """Converts plan values to their field types and reports the invalid ones.
 
     Args:
@@ -52,16 +52,18 @@ class ValueConverter:
 
     def convert_plan(self, values: Mapping[str, Any]) -> dict[str, Any]:
         """Return the constructor arguments for `Plan`, omitting invalid values."""
-        return self._convert_fields(table_fields_by_name(Plan), values, ())
+        return self._convert_struct_fields(table_fields_by_name(Plan), values, ())
 
-    def _convert_fields(
+    def _convert_struct_fields(
         self, fields: dict[str, Field], values: Mapping[str, Any], path: PlanPath
     ) -> dict[str, Any]:
-        read = {}
+        converted = {}
         for name, value in values.items():
             if name not in fields:
-                fix = fix_for_table_key((*path, name), value, fields)
-                self._report.add_unknown_key_error((*path, name), _describe_table(path), fields, fix)
+                fix = suggest_fix_for_unknown_table_key((*path, name), value, fields)
+                self._report.add_unknown_key_error(
+                    (*path, name), _name_table_for_error_message(path), fields, fix
+                )
         for name, field in fields.items():
             value = (
                 self._convert_value(field.kind, values[name], (*path, name)) if name in values else _INVALID
@@ -69,14 +71,14 @@ class ValueConverter:
             if name not in values and field.required and not self._partial:
                 self._report_missing_key(field, path)
             if value is not _INVALID:
-                read[name] = value
+                converted[name] = value
             elif field.required:
                 # Use a placeholder for the invalid value, so that validation can continue.
-                read[name] = _PLACEHOLDERS[field.kind.base]
-        return read
+                converted[name] = _PLACEHOLDERS[field.kind.base]
+        return converted
 
     def _convert_value(self, kind: FieldType, value: Any, path: PlanPath) -> Any:  # noqa: PLR0911 - one line per kind
-        if isinstance(value, UnresolvedString) and self._partial:
+        if isinstance(value, UnresolvedVariableString) and self._partial:
             return _INVALID
         if kind.optional and value is None:
             return None
@@ -98,7 +100,7 @@ class ValueConverter:
             case "map":
                 return self._convert_map(kind, value, path)
             case "table":
-                return self._convert_table(kind, value, path)
+                return self._convert_table_to_struct(kind, value, path)
             case "any":
                 return self._convert_untyped_value(value, path)
 
@@ -109,7 +111,7 @@ class ValueConverter:
             kind.secret
             and value
             and isinstance(value, str)
-            and not (self._typed or isinstance(value, ExpandedString))
+            and not (self._typed or isinstance(value, VariableExpandedString))
         ):
             self._report.add(
                 path,
@@ -128,7 +130,7 @@ class ValueConverter:
         self._report.add(
             path,
             "PLAN-011",
-            f"{truncate_text(subject)} is {_describe_value(value)}, which holds a {char}.",
+            f"{truncate_text(subject)} is {_describe_value_for_error_message(value)}, which holds a {char}.",
             fix="remove the character; plan values cannot contain invisible characters",
         )
         return _INVALID
@@ -136,10 +138,12 @@ class ValueConverter:
     def _convert_text_list(self, kind: FieldType, values: list[Any] | tuple[Any, ...], path: PlanPath) -> Any:
         """Convert a list of strings, dropping empty ones. A single remaining string is returned unwrapped."""
         item_kind = msgspec.structs.replace(kind, several=False)
-        read = [self._convert_value(item_kind, item, (*path, at)) for at, item in enumerate(values)]
-        if any(item is _INVALID for item in read):
+        converted = [
+            self._convert_value(item_kind, item, (*path, index)) for index, item in enumerate(values)
+        ]
+        if any(item is _INVALID for item in converted):
             return _INVALID
-        non_empty = tuple(item for item in read if item)
+        non_empty = tuple(item for item in converted if item)
         if not non_empty:
             self._report.add(
                 path,
@@ -152,34 +156,34 @@ class ValueConverter:
 
     def _convert_number(self, kind: FieldType, value: Any, path: PlanPath) -> Any:
         if kind.struct and isinstance(value, dict | kind.struct):
-            return self._convert_table(kind, value, path)
-        if isinstance(value, ExpandedString):
+            return self._convert_table_to_struct(kind, value, path)
+        if isinstance(value, VariableExpandedString):
             # Environment variables are always strings, so accept digits as a number.
             number = int(value) if value.isascii() and value.isdigit() and len(value) < 20 else value
         else:
             number = value
         if isinstance(number, bool) or not isinstance(number, int):
             return self._report_wrong_type(kind, value, path)
-        return self._check_range(kind, number, number, path)
+        return self._check_value_in_range(kind, number, number, path)
 
     def _convert_boolean(self, kind: FieldType, value: Any, path: PlanPath) -> Any:
-        if isinstance(value, ExpandedString) and value in ("true", "false"):
+        if isinstance(value, VariableExpandedString) and value in ("true", "false"):
             return value == "true"
         return value if isinstance(value, bool) else self._report_wrong_type(kind, value, path)
 
     def _convert_duration_or_size(self, kind: FieldType, value: Any, path: PlanPath) -> Any:
-        measured: Any = value
+        quantity: Any = value
         if not self._typed and isinstance(value, str):
             try:
-                measured = parse_duration(value) if kind.base == "duration" else parse_size(value)
+                quantity = parse_duration(value) if kind.base == "duration" else parse_size(value)
             except ValueError:
                 return self._report_wrong_type(kind, value, path)
         elif not self._typed or isinstance(value, bool):
             return self._report_wrong_type(kind, value, path)
-        if kind.base == "duration" and isinstance(measured, timedelta):
-            return self._check_range(kind, measured, measured.total_seconds(), path)
-        if kind.base == "size" and isinstance(measured, int):
-            return self._check_range(kind, measured, measured, path)
+        if kind.base == "duration" and isinstance(quantity, timedelta):
+            return self._check_value_in_range(kind, quantity, quantity.total_seconds(), path)
+        if kind.base == "size" and isinstance(quantity, int):
+            return self._check_value_in_range(kind, quantity, quantity, path)
         return self._report_wrong_type(kind, value, path)
 
     def _convert_choice(self, kind: FieldType, value: Any, path: PlanPath) -> Any:
@@ -188,7 +192,7 @@ class ValueConverter:
         self._report.add(
             path,
             "PLAN-014",
-            f"{path[-1]} is {_describe_value(value)}, which is not an accepted value.",
+            f"{path[-1]} is {_describe_value_for_error_message(value)}, which is not an accepted value.",
             known=kind.choices,
             fix=spelling_suggestion_or_fix(str(value), kind.choices, "write one of the known values"),
         )
@@ -198,14 +202,16 @@ class ValueConverter:
         if not isinstance(value, list | tuple):
             return self._report_wrong_type(kind, value, path)
         item = kind.item or FieldType(base="any")
-        read = [self._convert_value(item, element, (*path, at)) for at, element in enumerate(value)]
-        return _INVALID if any(item is _INVALID for item in read) else tuple(read)
+        converted = [
+            self._convert_value(item, element, (*path, index)) for index, element in enumerate(value)
+        ]
+        return _INVALID if any(item is _INVALID for item in converted) else tuple(converted)
 
     def _convert_map(self, kind: FieldType, value: Any, path: PlanPath) -> Any:
         if not isinstance(value, dict):
             return self._report_wrong_type(kind, value, path)
         item = kind.item or FieldType(base="any")
-        read = {}
+        converted = {}
         for name, element in value.items():
             if not isinstance(name, str):
                 self._report_wrong_type(FieldType(base="text"), name, path)
@@ -213,17 +219,17 @@ class ValueConverter:
             entry = self._convert_value(item, element, (*path, name))
             # A table with invalid contents still declares its name. Its errors have already been reported.
             if entry is not _INVALID:
-                read[name] = entry
-        return read
+                converted[name] = entry
+        return converted
 
     def _convert_untyped_value(self, value: Any, path: PlanPath) -> Any:
         """Convert an untyped TOML value to plain Python types. Values from a Python plan are returned unchanged."""
         if self._typed:
             return value
-        if isinstance(value, ExpandedString):
+        if isinstance(value, VariableExpandedString):
             return str(value)
         if isinstance(value, list):
-            return [self._convert_untyped_value(item, (*path, at)) for at, item in enumerate(value)]
+            return [self._convert_untyped_value(item, (*path, index)) for index, item in enumerate(value)]
         if isinstance(value, dict):
             return {key: self._convert_untyped_value(item, (*path, key)) for key, item in value.items()}
         if isinstance(value, int) and abs(value) >= _INT64_LIMIT:
@@ -232,25 +238,25 @@ class ValueConverter:
             )
         return value
 
-    def _convert_table(self, kind: FieldType, value: Any, path: PlanPath) -> Any:
+    def _convert_table_to_struct(self, kind: FieldType, value: Any, path: PlanPath) -> Any:
         struct = kind.struct
         values = value
         if self._typed and struct is not None and isinstance(value, struct):
             values = msgspec.structs.asdict(value)
         if struct is None or not isinstance(values, dict) or (self._typed and values is value):
             return self._report_wrong_type(kind, value, path)
-        return struct(**self._convert_fields(table_fields_by_name(struct), values, path))
+        return struct(**self._convert_struct_fields(table_fields_by_name(struct), values, path))
 
-    def _check_range(self, kind: FieldType, value: Any, size: float, path: PlanPath) -> Any:
+    def _check_value_in_range(self, kind: FieldType, value: Any, size: float, path: PlanPath) -> Any:
         below = kind.low is not None and size < kind.low
         above = kind.high is not None and size > kind.high
         if not below and not above:
             return value
-        bound = _format_bound(kind, kind.low if below else kind.high)
+        bound = _format_range_bound(kind, kind.low if below else kind.high)
         self._report.add(
             path,
             "PLAN-015",
-            f"{path[-1]} is {_format_bound(kind, size)}, {'less' if below else 'more'} than {bound}.",
+            f"{path[-1]} is {_format_range_bound(kind, size)}, {'less' if below else 'more'} than {bound}.",
             fix=f"write {bound} or {'more' if below else 'less'}",
         )
         return _INVALID
@@ -258,19 +264,24 @@ class ValueConverter:
     def _report_wrong_type(self, kind: FieldType, value: Any, path: PlanPath) -> Any:
         example = None if self._typed or kind.base != "table" else _TABLE_EXAMPLES.get(str(path[-1]))
         fix = f"write a table, for example {path[-1]} = {example}" if example else None
-        self._report.add_type_error(path, _describe_value(value), describe_type(kind, typed=self._typed), fix)
+        self._report.add_type_error(
+            path,
+            _describe_value_for_error_message(value),
+            describe_accepted_values(kind, typed=self._typed),
+            fix,
+        )
         return _INVALID
 
     def _report_missing_key(self, field: Field, path: PlanPath) -> None:
         self._report.add(
             (*path, field.name),
             "PLAN-013",
-            f'{_describe_table(path)} is missing the required key "{field.name}".',
-            fix=f"add {field.name}: {describe_type(field.kind, typed=self._typed)}",
+            f'{_name_table_for_error_message(path)} is missing the required key "{field.name}".',
+            fix=f"add {field.name}: {describe_accepted_values(field.kind, typed=self._typed)}",
         )
 
 
-def _describe_table(path: PlanPath) -> str:
+def _name_table_for_error_message(path: PlanPath) -> str:
     if not path:
         return "a plan"
     singular = {
@@ -287,7 +298,7 @@ def _describe_table(path: PlanPath) -> str:
     return ".".join(str(part) for part in path)
 
 
-def _format_bound(kind: FieldType, size: float | None) -> str:
+def _format_range_bound(kind: FieldType, size: float | None) -> str:
     if kind.base == "duration":
         return f'"{format_duration(timedelta(seconds=size or 0))}"'
     if kind.base == "size":
@@ -295,19 +306,19 @@ def _format_bound(kind: FieldType, size: float | None) -> str:
     return str(int(size or 0)) if abs(size or 0) < _INT64_LIMIT else "a very large number"
 
 
-def _describe_value(value: Any) -> str:
+def _describe_value_for_error_message(value: Any) -> str:
     """Describe a value for an error message. Variables are shown unexpanded, because they may be secrets."""
-    if isinstance(value, ExpandedString):
+    if isinstance(value, VariableExpandedString):
         return f'the value of "{value.reference}"'
     if isinstance(value, str):
         return f'"{truncate_text(value)}"' if value.isprintable() else repr(truncate_text(value))
     if isinstance(value, bool):
         return "true" if value else "false"
-    words = {dict: "a table", list: "a list", tuple: "a list", type(None): "nothing"}
-    return words.get(type(value)) or truncate_text(_describe_number_or_type(value))
+    type_descriptions = {dict: "a table", list: "a list", tuple: "a list", type(None): "nothing"}
+    return type_descriptions.get(type(value)) or truncate_text(_format_number_or_type_name(value))
 
 
-def _describe_number_or_type(value: Any) -> str:
+def _format_number_or_type_name(value: Any) -> str:
     if isinstance(value, float) or (isinstance(value, int) and abs(value) < _INT64_LIMIT):
         return str(value)
     return "a very large number" if isinstance(value, int) else f"a {type(value).__name__}"

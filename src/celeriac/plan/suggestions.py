@@ -69,7 +69,7 @@ _CURLY_QUOTES = "\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb"
 _STRING_OR_COMMENT = re.compile(r""""(?>(?:[^"\\]|\\.)*)"|'[^']*+'|#.*|(["'].*)""")
 
 
-def fix_for_top_level_key(key: str, known: Collection[str]) -> str | None:
+def suggest_fix_for_unknown_top_level_key(key: str, known: Collection[str]) -> str | None:
     """Return the fix for a Celery setting in `[celeriac]` or outside any table, or None for other keys."""
     name = key.lower().removeprefix("celery_")
     if name in _EQUIVALENTS["celeriac"]:
@@ -83,7 +83,7 @@ def fix_for_top_level_key(key: str, known: Collection[str]) -> str | None:
     return None
 
 
-def fix_for_table_key(path: PlanPath, value: object, known: Collection[str]) -> str | None:
+def suggest_fix_for_unknown_table_key(path: PlanPath, value: object, known: Collection[str]) -> str | None:
     """Return the fix for an unknown key in a pool, task or schedule table, or None if there is no specific one."""
     if len(path) < 3:
         return None
@@ -107,7 +107,7 @@ def fix_for_table_key(path: PlanPath, value: object, known: Collection[str]) -> 
     return f'write "{closest}", or {fix}' if closest else fix
 
 
-def find_pasted_character(line: str) -> tuple[str, str] | None:
+def find_curly_quote_or_invisible_character(line: str) -> tuple[str, str] | None:
     """Find a character from a word processor or web page that makes a line invalid TOML.
 
     Returns:

@@ -9,16 +9,16 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _DAYS = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
-_PART = re.compile(
+_CRON_RANGE = re.compile(
     r"(?:(?P<star>\*)|(?P<first>[0-9]{1,4}|[a-z]{3})(?:-(?P<last>[0-9]{1,4}|[a-z]{3}))?)(?:/(?P<step>[0-9]{1,4}))?\Z"
 )
 _LONGEST_MONTH = {1: 31, 2: 29, 3: 31, 4: 30, 5: 31, 6: 30, 7: 31, 8: 31, 9: 30, 10: 31, 11: 30, 12: 31}
 _MAX_CRON_LENGTH = 500
 
 
-_MOMENT = re.compile(r"\d{4}-\d{2}-\d{2}[T ]\d{2}:\d{2}(:\d{2})?\Z", re.ASCII)
+_LOCAL_TIME = re.compile(r"\d{4}-\d{2}-\d{2}[T ]\d{2}:\d{2}(:\d{2})?\Z", re.ASCII)
 _ZONE = re.compile(r"[A-Za-z][A-Za-z0-9_+-]*(/[A-Za-z0-9_+-]+){0,2}\Z", re.ASCII)
-_PLACE = re.compile(r"\s*(-?\d{1,3}(?:\.\d{1,10})?)\s*,\s*(-?\d{1,3}(?:\.\d{1,10})?)\s*\Z", re.ASCII)
+_COORDINATES = re.compile(r"\s*(-?\d{1,3}(?:\.\d{1,10})?)\s*,\s*(-?\d{1,3}(?:\.\d{1,10})?)\s*\Z", re.ASCII)
 
 
 class _CronField(NamedTuple):
@@ -28,7 +28,7 @@ class _CronField(NamedTuple):
     names: tuple[str, ...] = ()
 
 
-_COLUMNS = (
+_CRON_FIELDS = (
     _CronField("minute", 0, 59),
     _CronField("hour", 0, 23),
     _CronField("day of month", 1, 31),
@@ -37,7 +37,7 @@ _COLUMNS = (
 )
 
 
-_WEEKDAY = _COLUMNS[-1]
+_WEEKDAY = _CRON_FIELDS[-1]
 _SHORTCUTS = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -66,10 +66,10 @@ def normalize_cron(expression: str) -> str:
     fields = _SHORTCUTS.get(expression.strip().lower(), expression).split()
     if fields and fields[0].startswith("@"):
         raise ValueError(f"the supported shortcuts are {', '.join(_SHORTCUTS)}")
-    if len(fields) != len(_COLUMNS):
+    if len(fields) != len(_CRON_FIELDS):
         raise ValueError(f"expected 5 fields, found {len(fields)}")
     _, _, days, months, weekdays = (
-        _parse_cron_field(text.lower(), column) for text, column in zip(fields, _COLUMNS, strict=True)
+        _parse_cron_field(text.lower(), field) for text, field in zip(fields, _CRON_FIELDS, strict=True)
     )
     if min(days) > max(_LONGEST_MONTH[month] for month in months):
         raise ValueError("none of the months has that day, so the schedule would never run")
@@ -87,53 +87,53 @@ def cron_validation_error(expression: str) -> str | None:
     return None
 
 
-def _parse_cron_field(text: str, column: _CronField) -> set[int]:
+def _parse_cron_field(text: str, field: _CronField) -> set[int]:
     values: set[int] = set()
     for part in text.split(","):
-        match = _PART.match(part)
+        match = _CRON_RANGE.match(part)
         if not match:
             raise ValueError(
-                f'{column.name} "{part[:20]}" must be *, a number, a three-letter name or a range'
+                f'{field.name} "{part[:20]}" must be *, a number, a three-letter name or a range'
             )
-        values |= _expand_cron_range(match, column)
+        values |= _expand_cron_range(match, field)
     return values
 
 
-def _expand_cron_range(match: re.Match[str], column: _CronField) -> set[int]:
-    first, last = column.low, column.high
+def _expand_cron_range(match: re.Match[str], field: _CronField) -> set[int]:
+    first, last = field.low, field.high
     if not match["star"]:
-        first = _parse_cron_value(match["first"], column)
-        last = _parse_cron_value(match["last"], column) if match["last"] else first
+        first = _parse_cron_number_or_name(match["first"], field)
+        last = _parse_cron_number_or_name(match["last"], field) if match["last"] else first
     if match["step"] and not match["star"] and not match["last"]:
         raise ValueError(
-            f'{column.name} "{match[0]}" has a step but no range: '
-            f'write "{match["first"]}-{column.high}/{match["step"]}"'
+            f'{field.name} "{match[0]}" has a step but no range: '
+            f'write "{match["first"]}-{field.high}/{match["step"]}"'
         )
     step = int(match["step"] or 1)
     if step < 1:
-        raise ValueError(f"{column.name} has a step of 0")
-    size = column.high - column.low + 1
+        raise ValueError(f"{field.name} has a step of 0")
+    size = field.high - field.low + 1
     if last < first:
         last += size
-    return {column.low + (value - column.low) % size for value in range(first, last + 1, step)}
+    return {field.low + (value - field.low) % size for value in range(first, last + 1, step)}
 
 
-def _parse_cron_value(text: str, column: _CronField) -> int:
+def _parse_cron_number_or_name(text: str, field: _CronField) -> int:
     if text.isdigit():
         number = int(text)
-    elif text in column.names:
-        number = column.names.index(text) + column.low
+    elif text in field.names:
+        number = field.names.index(text) + field.low
     else:
-        raise ValueError(f'unknown {column.name} "{text}"')
-    highest = 7 if column is _WEEKDAY else column.high
-    if not column.low <= number <= highest:
-        raise ValueError(f"{column.name} {number} is not between {column.low} and {highest}")
+        raise ValueError(f'unknown {field.name} "{text}"')
+    highest = 7 if field is _WEEKDAY else field.high
+    if not field.low <= number <= highest:
+        raise ValueError(f"{field.name} {number} is not between {field.low} and {highest}")
     return number
 
 
 def parse_local_time(text: str) -> datetime | None:
     """Parse "2026-12-24T18:00" as a naive datetime. Return None if the text is invalid."""
-    if not _MOMENT.match(text):
+    if not _LOCAL_TIME.match(text):
         return None
     try:
         return datetime.fromisoformat(text)
@@ -155,7 +155,7 @@ def is_known_time_zone(name: str) -> bool:
 
 def parse_coordinates(text: str) -> tuple[float, float] | None:
     """Parse "52.52, 13.40" as latitude and longitude in degrees. Return None if the text is invalid."""
-    found = _PLACE.match(text)
+    found = _COORDINATES.match(text)
     if not found:
         return None
     latitude, longitude = float(found[1]), float(found[2])

@@ -22,16 +22,16 @@ ProcessKind = Literal["worker", "recorder", "beat", "metrics", "console", "flowe
 #: The grace period of processes other than workers.
 _SERVICE_GRACE = timedelta(seconds=10)
 #: The maximum length of a Kubernetes label or service name (RFC 1123).
-LONGEST_LABEL = 63
+MAX_LABEL_CHARS = 63
 
 
-def flower_instances(plan: Plan) -> dict[str, Flower]:
+def flower_settings_by_process_name(plan: Plan) -> dict[str, Flower]:
     """Return the settings of each Flower instance, by process name."""
     default = {} if plan.flower is None else {FLOWER: plan.flower}
     return {**default, **{f"{FLOWER}-{name}": flower for name, flower in plan.flowers.items()}}
 
 
-def host_and_port(address: str) -> tuple[str, int] | None:
+def parse_host_and_port(address: str) -> tuple[str, int] | None:
     """Parse an address such as "127.0.0.1:5555" or "[::1]:5555". Return None if it is invalid."""
     found = _ADDRESS.match(address)
     if found is None or not 0 < int(found["port"]) < 65_536:
@@ -60,9 +60,9 @@ class Process(msgspec.Struct, frozen=True, kw_only=True):
     replica: int | None = None
 
 
-def topology(plan: Plan) -> tuple[Process, ...]:
+def list_plan_processes(plan: Plan) -> tuple[Process, ...]:
     """Return the plan's workers and recorder, and its beat, metrics, console and Flower processes if it has any."""
-    return tuple(_build_processes(plan))
+    return tuple(_iter_plan_processes(plan))
 
 
 def worker_process(plan: Plan, pool: str, replica: int) -> Process:
@@ -70,60 +70,62 @@ def worker_process(plan: Plan, pool: str, replica: int) -> Process:
     return Process(
         name=f"{pool}-{replica}",
         kind="worker",
-        argv=("celeriac", "worker", pool, "--replica", str(replica), *_plan_option(plan)),
-        env=_process_environ(plan),
+        argv=("celeriac", "worker", pool, "--replica", str(replica), *_plan_path_cli_arguments(plan)),
+        env=_child_environment_variables(plan),
         grace=plan.pools[pool].grace,
         pool=pool,
         replica=replica,
     )
 
 
-def console_process(plan: Plan) -> Process:
+def build_console_process_spec(plan: Plan) -> Process:
     """Return the console's process. `celeriac up` can run it even if the plan has no `[console]` table."""
     return Process(
         name="console",
         kind="console",
-        argv=("celeriac", "console", *_plan_option(plan)),
-        env=_process_environ(plan),
+        argv=("celeriac", "console", *_plan_path_cli_arguments(plan)),
+        env=_child_environment_variables(plan),
     )
 
 
-def _plan_option(plan: Plan) -> tuple[str, ...]:
+def _plan_path_cli_arguments(plan: Plan) -> tuple[str, ...]:
     return ("--plan", str(plan.source)) if plan.source else ()
 
 
-def _process_environ(plan: Plan) -> dict[str, str]:
+def _child_environment_variables(plan: Plan) -> dict[str, str]:
     # The child reads the plan itself, and must apply the same environment's overrides.
     return {"CELERIAC_ENV": plan.environment} if plan.environment else {}
 
 
-def _build_processes(plan: Plan) -> Iterator[Process]:
-    plan_option, env = _plan_option(plan), _process_environ(plan)
+def _iter_plan_processes(plan: Plan) -> Iterator[Process]:
+    plan_option, env = _plan_path_cli_arguments(plan), _child_environment_variables(plan)
     for name, pool in plan.pools.items():
         for replica in range(1, pool.replica_range.min + 1):
             yield worker_process(plan, name, replica)
     yield Process(name="recorder", kind="recorder", argv=("celeriac", "recorder", *plan_option), env=env)
-    beats = bool(plan.schedules) if plan.beat.replicas is None else plan.beat.replicas
-    for number in range(1, beats + 1):
-        name = "beat" if beats == 1 else f"beat-{number}"
+    beat_count = bool(plan.schedules) if plan.beat.replicas is None else plan.beat.replicas
+    for number in range(1, beat_count + 1):
+        name = "beat" if beat_count == 1 else f"beat-{number}"
         yield Process(name=name, kind="beat", argv=("celeriac", "beat", *plan_option), env=env)
     if plan.metrics is not None:
         yield Process(name="metrics", kind="metrics", argv=("celeriac", "metrics", *plan_option), env=env)
     if plan.console is not None:
-        yield console_process(plan)
-    for name in flower_instances(plan):
-        which = name.removeprefix(FLOWER).removeprefix("-")
-        named = (which,) if which else ()
-        yield Process(name=name, kind="flower", argv=("celeriac", "flower", *named, *plan_option), env=env)
+        yield build_console_process_spec(plan)
+    for name in flower_settings_by_process_name(plan):
+        instance_name = name.removeprefix(FLOWER).removeprefix("-")
+        instance_argument = (instance_name,) if instance_name else ()
+        yield Process(
+            name=name, kind="flower", argv=("celeriac", "flower", *instance_argument, *plan_option), env=env
+        )
 
 
-def to_dns_label(text: str, longest: int = LONGEST_LABEL, *, is_taken: bool = False) -> str:
+def to_dns_label(text: str, longest: int = MAX_LABEL_CHARS, *, is_taken: bool = False) -> str:
     """Convert text to a DNS label. If it is too long or `is_taken` is true, a digest is added to make it unique."""
-    written = re.sub(r"[^a-z0-9-]", "-", text.lower()).strip("-") or "x"
-    if len(written) <= longest and not is_taken:
-        return written
+    label = re.sub(r"[^a-z0-9-]", "-", text.lower()).strip("-") or "x"
+    if len(label) <= longest and not is_taken:
+        return label
     digest = hashlib.sha256(text.encode()).hexdigest()[:8]
-    return f"{written[: longest - 9].rstrip('-')}-{digest}"
+    return f"{label[: longest - 9].rstrip('-')}-{digest}"
 
 
 def kubernetes_name(plan: Plan, name: str) -> str:
@@ -131,7 +133,7 @@ def kubernetes_name(plan: Plan, name: str) -> str:
     return plan.deploy.names.get(name) or to_dns_label(f"{plan.name}-{name}")
 
 
-def duplicate_names(names: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str, str]]:
+def find_name_collisions(names: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str, str]]:
     """Given (process, name) pairs, yield (process, earlier process, name) for each name that is repeated."""
     first: dict[str, str] = {}
     for process, name in names:

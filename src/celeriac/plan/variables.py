@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from celeriac.errors import PlanError
-from celeriac.plan.locations import HEAD
+from celeriac.plan.locations import CELERIAC_TABLE_KEYS
 from celeriac.plan.model import Variable
 from celeriac.plan.report import PlanPath, ProblemReport, truncate_text
 
@@ -36,19 +36,19 @@ _SECRET_KEYS = frozenset(
 )
 
 
-class ExpandedString(str):
+class VariableExpandedString(str):
     """A string with expanded variables. `reference` is the unexpanded text, which is safe to show in errors."""
 
     __slots__ = ("reference",)
     reference: str
 
-    def __new__(cls, text: str, reference: str) -> ExpandedString:
-        filled = super().__new__(cls, text)
-        filled.reference = truncate_text(reference)
-        return filled
+    def __new__(cls, text: str, reference: str) -> VariableExpandedString:
+        expanded = super().__new__(cls, text)
+        expanded.reference = truncate_text(reference)
+        return expanded
 
 
-class UnresolvedString(ExpandedString):
+class UnresolvedVariableString(VariableExpandedString):
     """A string with an unset or malformed variable reference."""
 
     __slots__ = ()
@@ -63,21 +63,21 @@ def expand_variables(
     and are added to `report` if one is given.
     """
     if isinstance(value, str):
-        return _expand_text(value, environ, path, report)
+        return _expand_variables_in_string(value, environ, path, report)
     if isinstance(value, list):
-        return [expand_variables(item, environ, (*path, at), report) for at, item in enumerate(value)]
+        return [expand_variables(item, environ, (*path, index), report) for index, item in enumerate(value)]
     if isinstance(value, dict):
         return {key: expand_variables(item, environ, (*path, key), report) for key, item in value.items()}
     return value
 
 
-def reject_windows_characters(environ: Mapping[str, str], names: Iterable[str]) -> None:
+def reject_carriage_return_or_bom_in_variables(environ: Mapping[str, str], names: Iterable[str]) -> None:
     """Raise PlanError if a variable has a carriage return or byte-order mark from a Windows `.env` file."""
-    marked = {name.removeprefix("\ufeff") for name in environ if name.startswith("\ufeff")}
+    names_with_bom = {name.removeprefix("\ufeff") for name in environ if name.startswith("\ufeff")}
     for name in names:
         if environ.get(name, "").endswith("\r"):
             found = "ends with a carriage return"
-        elif name in marked:
+        elif name in names_with_bom:
             found = "is set with a byte-order mark before its name, so it is not recognized"
         else:
             continue
@@ -94,13 +94,13 @@ def find_referenced_variables(values: Mapping[str, Any]) -> tuple[Variable, ...]
     """Return the variables that the values of a plan refer to, each once, in the order of the plan."""
     found: dict[str, Variable] = {}
 
-    def scan_value(value: Any, path: PlanPath) -> None:
+    def scan_value_for_variables(value: Any, path: PlanPath) -> None:
         if isinstance(value, dict):
             for key, item in value.items():
-                scan_value(item, (*path, key))
+                scan_value_for_variables(item, (*path, key))
         elif isinstance(value, list):
             for item in value:
-                scan_value(item, path)
+                scan_value_for_variables(item, path)
         elif isinstance(value, str):
             for reference in _REFERENCE.finditer(value):
                 if reference["name"] and reference["end"]:
@@ -109,26 +109,28 @@ def find_referenced_variables(values: Mapping[str, Any]) -> tuple[Variable, ...]
                     )
 
     def record_variable_use(name: str, default: str | None, path: PlanPath, *, whole: bool) -> None:
-        seen = found.get(name, Variable(name=name, default=default))
+        previous = found.get(name, Variable(name=name, default=default))
         found[name] = Variable(
             name=name,
-            default=default if seen.default == default else None,
-            required=seen.required or default is None,
-            at=tuple(dict.fromkeys((*seen.at, _format_key(path)))),
-            secret=seen.secret or bool(path and path[-1] in _SECRET_KEYS),
-            whole=seen.whole and whole,
+            default=default if previous.default == default else None,
+            required=previous.required or default is None,
+            at=tuple(dict.fromkeys((*previous.at, _format_plan_key_path(path)))),
+            secret=previous.secret or bool(path and path[-1] in _SECRET_KEYS),
+            whole=previous.whole and whole,
         )
 
-    scan_value(dict(values), ())
+    scan_value_for_variables(dict(values), ())
     return tuple(found.values())
 
 
-def _format_key(path: PlanPath) -> str:
-    table = ("celeriac",) if path[0] in HEAD else path[:-1]
+def _format_plan_key_path(path: PlanPath) -> str:
+    table = ("celeriac",) if path[0] in CELERIAC_TABLE_KEYS else path[:-1]
     return f"[{'.'.join(map(str, table))}].{path[-1]}"
 
 
-def _expand_text(text: str, environ: Mapping[str, str], path: PlanPath, report: ProblemReport | None) -> str:
+def _expand_variables_in_string(
+    text: str, environ: Mapping[str, str], path: PlanPath, report: ProblemReport | None
+) -> str:
     if "${" not in text:
         return text
     missing: list[str] = []
@@ -149,7 +151,7 @@ def _expand_text(text: str, environ: Mapping[str, str], path: PlanPath, report: 
             return found[0]
         return default
 
-    filled = _REFERENCE.sub(substitute_variable, text)
+    expanded = _REFERENCE.sub(substitute_variable, text)
     if report and malformed:
         report.add(
             path,
@@ -165,4 +167,4 @@ def _expand_text(text: str, environ: Mapping[str, str], path: PlanPath, report: 
             f"the variable {name} is not set and has no default.",
             fix=f"set {name}, or write ${{{name}:-default}}",
         )
-    return (UnresolvedString if missing or malformed else ExpandedString)(filled, text)
+    return (UnresolvedVariableString if missing or malformed else VariableExpandedString)(expanded, text)

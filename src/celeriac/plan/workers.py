@@ -7,7 +7,7 @@ A profile is a set of defaults for one kind of task. Settings in the plan overri
 - ram: prefork with one slot and a prefetch of 1. The process is replaced after 100 tasks or above 1 GiB, to free leaked
   and fragmented memory.
 - custom: all settings are taken from the Celery app. The worker starts as prefork, and switches to processes unless
-  the app names an executor or requires prefork (see `celeriac.pools.choice`).
+  the app names an executor or requires prefork (see `celeriac.pools.executor_choice`).
 
 With the asyncio executor, the defaults are 100 slots and a prefetch of 1, regardless of the profile.
 """
@@ -24,14 +24,14 @@ import msgspec
 
 from celeriac.errors import PlanError
 from celeriac.plan.model import Plan
-from celeriac.plan.report import spelling_suggestion_or_fix, truncate_list, truncate_text
+from celeriac.plan.report import spelling_suggestion_or_fix, truncate_known_values, truncate_text
 from celeriac.plan.tables.queues import Autoscale, Pool, ProfileName
 from celeriac.units import parse_cpus
 
 #: The executors whose slots are processes, which can be recycled and autoscaled.
-OF_PROCESSES = ("prefork", "processes")
+PROCESS_BASED_EXECUTORS = ("prefork", "processes")
 _GIB = 2**30
-_ASYNCIO = {"concurrency": 100, "prefetch": 1}
+_ASYNCIO_DEFAULTS = {"concurrency": 100, "prefetch": 1}
 
 
 LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "FATAL")
@@ -66,7 +66,7 @@ def profile_pool_defaults(profile: ProfileName) -> dict[str, Any]:
     return values[profile]
 
 
-def effective(pool: Pool) -> Pool:
+def pool_with_profile_defaults(pool: Pool) -> Pool:
     """Return the pool with its profile's defaults applied.
 
     A field that neither the plan nor the profile sets stays None, and the Celery app's setting applies. Recycling
@@ -78,46 +78,54 @@ def effective(pool: Pool) -> Pool:
         if getattr(pool, name) is None
     }
     executor = values.get("executor", pool.executor)
-    if executor not in OF_PROCESSES:
+    if executor not in PROCESS_BASED_EXECUTORS:
         values.pop("max_tasks_per_child", None)
         values.pop("max_memory_per_child", None)
     if pool.autoscale is not None:
         values.pop("concurrency", None)
     if executor == "asyncio":
         # Slots are cheap here, and prefetching more would only keep tasks from other workers.
-        values.update({name: value for name, value in _ASYNCIO.items() if getattr(pool, name) is None})
+        values.update(
+            {name: value for name, value in _ASYNCIO_DEFAULTS.items() if getattr(pool, name) is None}
+        )
     if executor == "solo":
         values["concurrency"] = 1
     elif pool.profile == "cpu" and "concurrency" in values:
         # A container sees all of the host's CPUs, regardless of its CPU limit.
-        values["concurrency"] = _configured_cpus(pool) or values["concurrency"]
+        values["concurrency"] = _cpu_count_from_resource_limit(pool) or values["concurrency"]
     return msgspec.structs.replace(pool, **values)
 
 
-def named_executor(pool: Pool) -> str | None:
+def explicitly_configured_executor(pool: Pool) -> str | None:
     """Return the executor that a pool or its profile specifies, or None if the worker chooses one at startup."""
-    return pool.executor if pool.profile == "custom" else effective(pool).executor
+    return pool.executor if pool.profile == "custom" else pool_with_profile_defaults(pool).executor
 
 
-def worker_settings(pool: Pool, environ: Mapping[str, str] | None = None) -> Pool:
+def pool_with_defaults_and_env_overrides(pool: Pool, environ: Mapping[str, str] | None = None) -> Pool:
     """Return the pool with its profile's defaults and the overrides from the environment applied.
 
     Raises:
         PlanError: If a variable is invalid for the pool.
     """
-    return _apply_environment(effective(pool), os.environ if environ is None else environ)
+    return _apply_env_variable_overrides(
+        pool_with_profile_defaults(pool), os.environ if environ is None else environ
+    )
 
 
-def max_concurrency(pool: Pool) -> int | None:
+def max_worker_concurrency(pool: Pool) -> int | None:
     """Return the maximum concurrency of one of a pool's workers, or None if it depends on the host."""
     if pool.autoscale is not None:
         return pool.autoscale.max
-    if pool.profile == "cpu" and pool.concurrency is None and pool.executor in (None, *OF_PROCESSES):
-        return _configured_cpus(pool)
-    return effective(pool).concurrency
+    if (
+        pool.profile == "cpu"
+        and pool.concurrency is None
+        and pool.executor in (None, *PROCESS_BASED_EXECUTORS)
+    ):
+        return _cpu_count_from_resource_limit(pool)
+    return pool_with_profile_defaults(pool).concurrency
 
 
-def _configured_cpus(pool: Pool) -> int | None:
+def _cpu_count_from_resource_limit(pool: Pool) -> int | None:
     maximum = parse_cpus(pool.resources.cpu or "") if pool.resources else None
     return math.ceil(maximum) if maximum else None
 
@@ -128,7 +136,7 @@ def celery_environ(plan: Plan, pool: str) -> dict[str, str]:
     Raises:
         KeyError: If the plan has no such pool.
     """
-    executor = effective(plan.pools[pool]).executor
+    executor = pool_with_profile_defaults(plan.pools[pool]).executor
     return {"CELERY_CUSTOM_WORKER_POOL": POOLS[executor]} if executor in POOLS else {}
 
 
@@ -152,11 +160,11 @@ def celery_arguments(
         raise PlanError(
             "PLAN-060",
             f'the plan has no pool "{truncate_text(pool)}".',
-            known=truncate_list(plan.pools),
+            known=truncate_known_values(plan.pools),
             fix=spelling_suggestion_or_fix(pool, plan.pools, f"add [pools.{truncate_text(pool)}]"),
         )
     variables = os.environ if environ is None else environ
-    settings = worker_settings(declared, variables)
+    settings = pool_with_defaults_and_env_overrides(declared, variables)
     level = variables.get("CELERY_LOGLEVEL") or (plan.logs.level if plan.logs else "INFO")
     if level.upper() not in LOG_LEVELS:
         raise PlanError(
@@ -166,10 +174,17 @@ def celery_arguments(
             known=LOG_LEVELS,
             fix=spelling_suggestion_or_fix(level.upper(), LOG_LEVELS, "set a known level"),
         )
-    return ("worker", *_celery_options(settings), "-n", f"{pool}-{replica}@%h", "--loglevel", level.upper())
+    return (
+        "worker",
+        *_worker_cli_options_for_pool(settings),
+        "-n",
+        f"{pool}-{replica}@%h",
+        "--loglevel",
+        level.upper(),
+    )
 
 
-def _celery_options(pool: Pool) -> Iterator[str]:
+def _worker_cli_options_for_pool(pool: Pool) -> Iterator[str]:
     yield from ("-Q", ",".join(pool.queues))
     if pool.executor:
         yield from ("-P", "custom" if pool.executor in POOLS else pool.executor)
@@ -198,23 +213,23 @@ def _format_seconds(span: timedelta) -> str:
     return f"{span.total_seconds():.3f}".rstrip("0").rstrip(".")
 
 
-def _apply_environment(pool: Pool, environ: Mapping[str, str]) -> Pool:
+def _apply_env_variable_overrides(pool: Pool, environ: Mapping[str, str]) -> Pool:
     """Apply the worker's environment variables to its pool's settings."""
-    concurrency = _read_positive_integer(environ, "CELERY_CONCURRENCY")
-    minimum = _read_positive_integer(environ, "CELERY_AUTOSCALE_MIN")
-    maximum = _read_positive_integer(environ, "CELERY_AUTOSCALE_MAX")
-    per_child = _read_positive_integer(environ, "MAX_TASKS_PER_CHILD")
+    concurrency = _read_positive_integer_variable(environ, "CELERY_CONCURRENCY")
+    minimum = _read_positive_integer_variable(environ, "CELERY_AUTOSCALE_MIN")
+    maximum = _read_positive_integer_variable(environ, "CELERY_AUTOSCALE_MAX")
+    per_child = _read_positive_integer_variable(environ, "MAX_TASKS_PER_CHILD")
     if concurrency and (minimum or maximum):
-        raise _conflict_error(
+        raise _conflicting_env_variables_error(
             "CELERY_CONCURRENCY and CELERY_AUTOSCALE_MIN or _MAX are both set", "unset one of them"
         )
     if concurrency:
         pool = msgspec.structs.replace(pool, concurrency=concurrency, autoscale=None)
     if minimum or maximum:
-        pool = _apply_autoscale_range(pool, minimum, maximum)
+        pool = _override_autoscale_range(pool, minimum, maximum)
     if per_child:
-        if pool.executor not in OF_PROCESSES:
-            raise _conflict_error(
+        if pool.executor not in PROCESS_BASED_EXECUTORS:
+            raise _conflicting_env_variables_error(
                 f"MAX_TASKS_PER_CHILD needs prefork or processes, not {pool.executor}",
                 "unset it for this pool",
             )
@@ -222,24 +237,26 @@ def _apply_environment(pool: Pool, environ: Mapping[str, str]) -> Pool:
     return pool
 
 
-def _apply_autoscale_range(pool: Pool, minimum: int | None, maximum: int | None) -> Pool:
-    if pool.executor not in OF_PROCESSES:
-        raise _conflict_error(
+def _override_autoscale_range(pool: Pool, minimum: int | None, maximum: int | None) -> Pool:
+    if pool.executor not in PROCESS_BASED_EXECUTORS:
+        raise _conflicting_env_variables_error(
             f"CELERY_AUTOSCALE_MIN and _MAX need prefork or processes, not {pool.executor}", "unset them"
         )
     low = minimum or (pool.autoscale.min if pool.autoscale else 1)
     high = maximum or (pool.autoscale.max if pool.autoscale else pool.concurrency)
     if high is None:
-        raise _conflict_error("CELERY_AUTOSCALE_MIN is set without CELERY_AUTOSCALE_MAX", "set both")
+        raise _conflicting_env_variables_error(
+            "CELERY_AUTOSCALE_MIN is set without CELERY_AUTOSCALE_MAX", "set both"
+        )
     if low > high:
-        raise _conflict_error(
+        raise _conflicting_env_variables_error(
             f"the autoscale minimum ({low}) is greater than the maximum ({high})",
             "correct CELERY_AUTOSCALE_MIN or _MAX",
         )
     return msgspec.structs.replace(pool, autoscale=Autoscale(min=low, max=high), concurrency=None)
 
 
-def _read_positive_integer(environ: Mapping[str, str], name: str) -> int | None:
+def _read_positive_integer_variable(environ: Mapping[str, str], name: str) -> int | None:
     text = environ.get(name, "").strip()
     if not text:
         return None
@@ -254,5 +271,5 @@ def _read_positive_integer(environ: Mapping[str, str], name: str) -> int | None:
     return number
 
 
-def _conflict_error(message: str, fix: str) -> PlanError:
+def _conflicting_env_variables_error(message: str, fix: str) -> PlanError:
     return PlanError("PLAN-063", f"{message}.", at="the environment", fix=fix)

@@ -13,36 +13,36 @@ from billiard import set_start_method  # type: ignore[attr-defined]
 from billiard.process import current_process
 from celery import signals
 
-from celeriac.compat.subprocesses import use_standard_authkey
+from celeriac.compat.subprocesses import convert_authkey_to_stdlib_class
 
 _PARENT_POLL_S = 0.5
 
 
-def prepare_to_fork() -> None:
+def configure_fork_start_method() -> None:
     """Make the pool fork its children, and let their tasks use `multiprocessing`."""
     # billiard defaults to "spawn" on macOS even when Celery is configured to fork. A spawned child would unpickle a
     # copy of the app without its plan, and would share no memory with the parent.
     set_start_method("fork", force=True)
-    signals.worker_process_init.connect(_allow_subprocesses, weak=False, dispatch_uid=__name__)
+    signals.worker_process_init.connect(_allow_tasks_to_start_subprocesses, weak=False, dispatch_uid=__name__)
 
 
-def _allow_subprocesses(**_: Any) -> None:
+def _allow_tasks_to_start_subprocesses(**_: Any) -> None:
     process: Any = current_process()
     # `multiprocessing` refuses to start children of a daemonic process. The parent's copy of the flag is unchanged,
     # so the pool still terminates this process on exit.
     process.daemon = False
-    use_standard_authkey(process)
-    multiprocessing.util.register_after_fork(process, _prepare_subprocess)
+    convert_authkey_to_stdlib_class(process)
+    multiprocessing.util.register_after_fork(process, _make_subprocess_exit_with_parent)
 
 
-def _prepare_subprocess(_: object) -> None:
+def _make_subprocess_exit_with_parent(_: object) -> None:
     """Set up a process that a task has forked with `multiprocessing`."""
     # The handler inherited from the pool may ignore SIGTERM, which would make `Pool.terminate` hang.
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    threading.Thread(target=_exit_with_parent, args=(os.getppid(),), daemon=True).start()
+    threading.Thread(target=_exit_when_parent_dies, args=(os.getppid(),), daemon=True).start()
 
 
-def _exit_with_parent(parent_pid: int) -> None:
+def _exit_when_parent_dies(parent_pid: int) -> None:
     # An orphan would keep the killed slot's broker connection open, along with its unacknowledged messages.
     while os.getppid() == parent_pid:
         time.sleep(_PARENT_POLL_S)

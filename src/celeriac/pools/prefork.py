@@ -12,18 +12,18 @@ from billiard import pool as billiard_pool
 from celery import signals
 from celery.concurrency import prefork
 
-from celeriac.alive import may_be_alive
+from celeriac.alive import process_may_be_alive
 from celeriac.compat.prefork import JobTrackingPool
-from celeriac.pools.forking import prepare_to_fork
-from celeriac.stores.loops import BackgroundLoop, loop_failures
-from celeriac.stores.slots import SLOT
+from celeriac.pools.forking import configure_fork_start_method
+from celeriac.stores.loops import BackgroundLoop, describe_dead_or_stalled_loops
+from celeriac.stores.pool_process import SLOT
 
 #: The id of a child process with a failed background loop, and a description of the failure.
 _FAILURE = struct.Struct("=q200s")
 _CHECK_INTERVAL_S = 2.0
 
 
-class TimeLimits(billiard_pool.TimeoutHandler):
+class TimeLimitHandler(billiard_pool.TimeoutHandler):
     """billiard's timeout handler, which here ignores tasks whose function has already returned."""
 
     def on_soft_timeout(self, job: Any) -> None:
@@ -36,19 +36,19 @@ class TimeLimits(billiard_pool.TimeoutHandler):
 
 
 def _has_task_function_returned(job: Any) -> bool:
-    return any(SLOT.is_storing_outcome(pid) for pid in job.worker_pids())
+    return any(SLOT.is_process_storing_result(pid) for pid in job.worker_pids())
 
 
 class Pool(JobTrackingPool):
     """The process pool for a worker that has an event loop."""
 
-    TimeoutHandler = TimeLimits
+    TimeoutHandler = TimeLimitHandler
 
 
 class BlockingPool(billiard_pool.Pool):
     """The process pool for a worker without an event loop."""
 
-    TimeoutHandler = TimeLimits
+    TimeoutHandler = TimeLimitHandler
 
 
 class TaskPool(prefork.TaskPool):
@@ -64,23 +64,23 @@ class TaskPool(prefork.TaskPool):
 
     def on_start(self) -> None:
         if self.forking_enable:
-            prepare_to_fork()
-            signals.worker_process_init.connect(self._monitor_child, weak=False)
+            configure_fork_start_method()
+            signals.worker_process_init.connect(self._start_health_reporting_in_child, weak=False)
         super().on_start()
 
     @property
     def failures(self) -> list[str]:
         """The background loops that have died or stalled in a child. The worker's heartbeat reports them."""
         pid, failure = _FAILURE.unpack_from(self._child_failure)
-        if not may_be_alive(socket.gethostname(), pid):
+        if not process_may_be_alive(socket.gethostname(), pid):
             return []
         return [failure.rstrip(b"\0").decode(errors="replace") + f" in process {pid}"]
 
-    def _monitor_child(self, **_: Any) -> None:
-        BackgroundLoop("health", self._report_failures, _CHECK_INTERVAL_S).start()
+    def _start_health_reporting_in_child(self, **_: Any) -> None:
+        BackgroundLoop("health", self._write_loop_failures_to_shared_memory, _CHECK_INTERVAL_S).start()
 
-    def _report_failures(self) -> None:
-        if failures := loop_failures():
+    def _write_loop_failures_to_shared_memory(self) -> None:
+        if failures := describe_dead_or_stalled_loops():
             _FAILURE.pack_into(self._child_failure, 0, os.getpid(), "; ".join(failures).encode())
         elif _FAILURE.unpack_from(self._child_failure)[0] == os.getpid():
             _FAILURE.pack_into(self._child_failure, 0, 0, b"")

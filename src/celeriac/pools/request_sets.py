@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 
 
-def copy_requests(requests: Iterable[Any]) -> tuple[Any, ...]:
+def snapshot_request_set(requests: Iterable[Any]) -> tuple[Any, ...]:
     """Copy one of Celery's weak sets of requests, which another thread may be modifying."""
     while True:
         try:

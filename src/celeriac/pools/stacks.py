@@ -22,7 +22,7 @@ from typing import IO, Any, NamedTuple
 
 from celery.worker import state
 
-from celeriac.pools.request_sets import copy_requests
+from celeriac.pools.request_sets import snapshot_request_set
 
 #: The Celery function that calls a task. Frames above it are omitted.
 _TRACER_NAME = "trace_task"
@@ -32,7 +32,7 @@ _DUMP_TIMEOUT_S, _POLL_S = 0.25, 0.005
 _SIGNAL = signal.SIGRTMIN + 7 if hasattr(signal, "SIGRTMIN") else None
 
 
-class _Frame(NamedTuple):
+class _StackFrame(NamedTuple):
     file: str
     line: int
     function: str
@@ -53,34 +53,38 @@ def install_stack_dump_handler() -> None:
 
 def running_task_stack(pool: Any, task_id: str) -> str | None:
     """Return a running task's stack, formatted like a traceback, or None if it is unavailable."""
-    pid = _task_pid(pool, task_id)
-    frames = _thread_stack(task_id) if pid in (None, os.getpid()) else _process_stack(pid)
+    pid = _pid_running_task(pool, task_id)
+    frames = (
+        _stack_of_thread_running_task(task_id)
+        if pid in (None, os.getpid())
+        else _dump_child_process_stack(pid)
+    )
     return _format_stack(frames) if frames else None
 
 
-def _task_pid(pool: Any, task_id: str) -> int | None:
+def _pid_running_task(pool: Any, task_id: str) -> int | None:
     for slot in getattr(pool, "slots", ()):  # only the `processes` executor has slots
         run = slot.current_run()
         if run is not None and run.task_id == task_id:
             return int(slot.pid)
-    running = (request for request in copy_requests(state.active_requests) if request.id == task_id)
+    running = (request for request in snapshot_request_set(state.active_requests) if request.id == task_id)
     return next((request.worker_pid for request in running), None)
 
 
-def _thread_stack(task_id: str) -> list[_Frame]:
+def _stack_of_thread_running_task(task_id: str) -> list[_StackFrame]:
     for innermost in sys._current_frames().values():
-        frames: list[_Frame] = []
+        frames: list[_StackFrame] = []
         frame: FrameType | None = innermost
         while frame is not None:
             if frame.f_code.co_name == _TRACER_NAME and frame.f_locals.get("uuid") == task_id:
                 return frames[::-1]
-            frames.append(_Frame(frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name))
+            frames.append(_StackFrame(frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name))
             frame = frame.f_back
     return []
 
 
-def _process_stack(pid: int | None) -> list[_Frame]:
-    if _dump_file is None or _SIGNAL is None or pid is None or not _handles_signal(pid, _SIGNAL):
+def _dump_child_process_stack(pid: int | None) -> list[_StackFrame]:
+    if _dump_file is None or _SIGNAL is None or pid is None or not _process_handles_signal(pid, _SIGNAL):
         return []
     with _dump_lock:
         _dump_file.seek(0)
@@ -96,12 +100,12 @@ def _process_stack(pid: int | None) -> list[_Frame]:
             if size and size == before:
                 break
         dump = os.pread(_dump_file.fileno(), size, 0).decode(errors="replace")
-    frames = [_Frame(file, int(line), function) for file, line, function in _FRAME_LINE.findall(dump)]
-    ends = [place for place, entry in enumerate(frames) if entry.function == _TRACER_NAME]
+    frames = [_StackFrame(file, int(line), function) for file, line, function in _FRAME_LINE.findall(dump)]
+    ends = [index for index, entry in enumerate(frames) if entry.function == _TRACER_NAME]
     return frames[: ends[0]][::-1] if ends else []
 
 
-def _handles_signal(pid: int, number: int) -> bool:
+def _process_handles_signal(pid: int, number: int) -> bool:
     """Return whether a process handles a signal. A child that was spawned instead of forked would die from it."""
     try:
         status = Path(f"/proc/{pid}/status").read_text()
@@ -111,7 +115,7 @@ def _handles_signal(pid: int, number: int) -> bool:
     return caught is not None and bool(int(caught[1], 16) >> (number - 1) & 1)
 
 
-def _format_stack(frames: Iterable[_Frame]) -> str:
+def _format_stack(frames: Iterable[_StackFrame]) -> str:
     lines = ["Stack (most recent call last):"]
     for file, line, function in frames:
         lines.append(f'  File "{file}", line {line}, in {function}')

@@ -13,9 +13,9 @@ from celery import signals
 from celery.apps.worker import install_worker_term_handler
 from celery.concurrency import get_implementation
 
-from celeriac.compat.worker import allow_nested_shutdown_signals
+from celeriac.compat.worker import make_shutdown_signal_lock_reentrant
 from celeriac.events import emit
-from celeriac.pools.time_limits import unenforced_limits
+from celeriac.pools.time_limits import unenforced_time_limit_warnings
 
 _EXECUTORS_BY_MODULE = {
     "celery.concurrency.thread": "threads",
@@ -26,44 +26,46 @@ _EXECUTORS_BY_MODULE = {
 }
 
 
-def prepare_worker(sender: Any, **_: Any) -> None:
+def on_worker_init(sender: Any, **_: Any) -> None:
     """Finish setting up a worker once its logging and signal handlers are in place. Connected to `worker_init`."""
-    allow_nested_shutdown_signals()
-    signals.worker_ready.connect(_on_ready, weak=False, dispatch_uid=__name__)
+    make_shutdown_signal_lock_reentrant()
+    signals.worker_ready.connect(_on_worker_ready, weak=False, dispatch_uid=__name__)
 
 
-def _on_ready(sender: Any, **_: Any) -> None:
+def _on_worker_ready(sender: Any, **_: Any) -> None:
     worker = sender.controller
     if not hasattr(worker.app, "celeriac"):
         return
     if REMAP_SIGTERM == "SIGQUIT":
-        _drain_on_remapped_sigterm(worker)
-    _warn_of_unenforced_limits(worker)
+        _install_warm_then_cold_sigterm_handler(worker)
+    _warn_of_unenforced_time_limits(worker)
 
 
-def _warn_of_unenforced_limits(worker: Any) -> None:
+def _warn_of_unenforced_time_limits(worker: Any) -> None:
     modules = (base.__module__ for base in get_implementation(worker.pool_cls).__mro__)
     executor = next((_EXECUTORS_BY_MODULE[name] for name in modules if name in _EXECUTORS_BY_MODULE), None)
     if executor is not None:
         queues = worker.app.amqp.queues.consume_from
-        for warning in unenforced_limits(worker.app, executor, queues, f"worker {worker.hostname}"):
+        for warning in unenforced_time_limit_warnings(
+            worker.app, executor, queues, f"worker {worker.hostname}"
+        ):
             emit("worker", "app.misconfigured", problem=warning)
 
 
-def _drain_on_remapped_sigterm(worker: Any) -> None:
+def _install_warm_then_cold_sigterm_handler(worker: Any) -> None:
     """Make SIGTERM start a warm shutdown, which turns cold when the soft shutdown timeout expires.
 
     Celery's own handler for `REMAP_SIGTERM=SIGQUIT` sleeps for the whole timeout, even if the tasks finish earlier.
     """
     conf = worker.app.conf
 
-    def start_countdown(_worker: object) -> None:
+    def start_cold_shutdown_timer(_worker: object) -> None:
         timeout_s, conf.worker_soft_shutdown_timeout = conf.worker_soft_shutdown_timeout, 0
         # A second SIGTERM finds a timeout of 0 and cancels the tasks, as it does in Celery. `Thread.start` would
         # block, which gevent forbids in a signal handler.
         start_new_thread(_send_sigquit_after, (timeout_s,))
 
-    install_worker_term_handler(worker, how="Warm", callback=start_countdown, exitcode=os.EX_OK)
+    install_worker_term_handler(worker, how="Warm", callback=start_cold_shutdown_timer, exitcode=os.EX_OK)
 
 
 def _send_sigquit_after(delay_s: float) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 from celery import Celery
 
 from celeriac.errors import PlanError
-from celeriac.plan import Plan, effective
+from celeriac.plan import Plan, pool_with_profile_defaults
 from celeriac.tasks.coroutines import is_async_function
 
 #: The executors that enforce each limit. Celery's eventlet pool accepts a limit but ignores it.
@@ -19,7 +19,7 @@ ENFORCED_BY = {
 _MAX_NAMES = 5
 
 
-def check_time_limits(plan: Plan, app: Celery) -> list[PlanError]:
+def find_time_limits_ignored_by_pools(plan: Plan, app: Celery) -> list[PlanError]:
     """Return a warning for each time limit that one of the plan's pools would ignore.
 
     Pools with their own `app` are skipped. Their workers log the warning when they start.
@@ -28,13 +28,13 @@ def check_time_limits(plan: Plan, app: Celery) -> list[PlanError]:
         warning
         for name, pool in plan.pools.items()
         if pool.app in (None, plan.app)
-        for warning in unenforced_limits(
-            app, effective(pool).executor or "prefork", pool.queues, f'pool "{name}"'
+        for warning in unenforced_time_limit_warnings(
+            app, pool_with_profile_defaults(pool).executor or "prefork", pool.queues, f'pool "{name}"'
         )
     ]
 
 
-def unenforced_limits(
+def unenforced_time_limit_warnings(
     app: Celery, executor: str, queues: Collection[str], worker: str
 ) -> Iterator[PlanError]:
     """Yield a warning for each kind of limit that `executor` ignores on the tasks routed to `queues`.
@@ -52,7 +52,7 @@ def unenforced_limits(
             for task in tasks
             if (getattr(task, limit) or app.conf[f"task_{limit}"])
             and (executor not in executors or (executor == "asyncio" and not is_async_function(task.run)))
-            and _may_be_routed_to(app, task, queues)
+            and _may_task_be_routed_to_queues(app, task, queues)
         ]
         if not names:
             continue
@@ -69,7 +69,7 @@ def unenforced_limits(
         )
 
 
-def _may_be_routed_to(app: Any, task: Any, queues: Collection[str]) -> bool:
+def _may_task_be_routed_to_queues(app: Any, task: Any, queues: Collection[str]) -> bool:
     options = {"queue": task.queue} if getattr(task, "queue", None) else {}
     try:
         return app.amqp.router.route(options, task.name, (), {}, task)["queue"].name in queues

@@ -15,7 +15,7 @@ Alternatives that were rejected:
 
 from __future__ import annotations
 
+from celeriac.publish.bulk import send_many
 from celeriac.publish.errors import NotSent, PartlySent
-from celeriac.publish.many import send_many
 
 __all__ = ["NotSent", "PartlySent", "send_many"]

@@ -17,19 +17,19 @@ from kombu.common import Broadcast
 from kombu.entity import Exchange, Queue
 
 from celeriac import wire
-from celeriac.backends.successors import add_successors_header
+from celeriac.backends.successors import add_downstream_tasks_header
 from celeriac.compat import sending as compat
-from celeriac.compat.sending import FastSender, Router, follows_from_a_task
+from celeriac.compat.sending import FastTaskSender, Router, follows_from_a_task
 from celeriac.plan import Plan
 from celeriac.plan.brokers import connection_capabilities
-from celeriac.publish.batching import Done
-from celeriac.publish.bounds import SecuredProducer, ValidatingProducer, max_message_size
+from celeriac.publish.batching import OnPublished
 from celeriac.publish.draining import SpoolForwarder
-from celeriac.publish.outage import KEEPER, OutageFallback
+from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, SpoolOrRaiseFallback
 from celeriac.publish.pool import ProducerPool
 from celeriac.publish.publisher import Publisher
 from celeriac.publish.shared import create_publishing_connection
 from celeriac.publish.spool import Spool
+from celeriac.publish.validation import EncryptingAndSigningProducer, ValidatingProducer, max_message_size
 from celeriac.runtime import overflow_actions_by_queue, sending_settings
 from celeriac.security import message_guard_of
 from celeriac.stores.forks import ProcessLocal
@@ -65,21 +65,21 @@ class AMQP(compat.AMQP):
 
     def __init__(self, app: Any) -> None:
         super().__init__(app)
-        self._making = ProcessLocal(threading.Lock)
+        self._pool_lock = ProcessLocal(threading.Lock)
 
     @property
     def producer_pool(self) -> ProducerPool:
         pool = self.existing_producer_pool
         if pool is None or pool.is_inherited:
-            with self._making.get():
+            with self._pool_lock.get():
                 pool = self.existing_producer_pool
                 if pool is None or pool.is_inherited:
-                    pool = self.existing_producer_pool = self._new_pool()
+                    pool = self.existing_producer_pool = self._create_producer_pool()
         return pool
 
     publisher_pool = producer_pool
 
-    def _new_pool(self) -> ProducerPool:
+    def _create_producer_pool(self) -> ProducerPool:
         app = self.app
         sending = sending_settings(app)
         deadline_s = sending.deadline.total_seconds()
@@ -87,9 +87,9 @@ class AMQP(compat.AMQP):
         runtime = getattr(app, "celeriac", None)
         spool = open_spool(runtime.plan) if runtime is not None else None
         connection = create_publishing_connection(app, deadline_s)
-        outage = OutageFallback(app, spool, connection_capabilities(connection).stores_once)
+        fallback = SpoolOrRaiseFallback(app, spool, connection_capabilities(connection).stores_once)
         if spool is not None:
-            SpoolForwarder(app, spool, outage.mark_recovered)
+            SpoolForwarder(app, spool, fallback.mark_broker_recovered)
         connections = connection.Pool()
         blocking = {
             name for name, when_full in overflow_actions_by_queue(app).items() if when_full == "block"
@@ -99,7 +99,7 @@ class AMQP(compat.AMQP):
             connections,
             limit,
             deadline_s,
-            outage,
+            fallback,
             blocking,
             message_guard_of(app),
             self.max_size_bytes,
@@ -115,9 +115,9 @@ class AMQP(compat.AMQP):
         return producer
 
     @property
-    def waits_for_commit(self) -> bool:
+    def is_sending_in_transaction(self) -> bool:
         """Whether tasks sent in this context are part of a transaction, which may still roll back."""
-        return KEEPER.get() is not None
+        return CURRENT_OUTBOX_BLOCK.get() is not None
 
     @cached_property
     def max_size_bytes(self) -> int | None:
@@ -134,9 +134,9 @@ class AMQP(compat.AMQP):
         return self.Router()
 
     @cached_property
-    def fast_sender(self) -> FastSender:
+    def fast_sender(self) -> FastTaskSender:
         """The fast path for simple calls of this app's tasks."""
-        return FastSender(self.app)
+        return FastTaskSender(self.app)
 
     @cached_property
     def create_task_message(self) -> Callable[..., Any]:
@@ -144,7 +144,7 @@ class AMQP(compat.AMQP):
 
     @cached_property
     def send_task_message(self) -> Callable[..., Any]:
-        return TaskSender(self, self.stock_task_sender())
+        return TaskMessageSender(self, self.stock_task_sender())
 
 
 def open_spool(plan: Plan) -> Spool | None:
@@ -153,14 +153,14 @@ def open_spool(plan: Plan) -> Spool | None:
     return None if settings is None else Spool((plan.folder / settings.path).absolute(), settings.max_size)
 
 
-def drain_spool_in_workers(app: Any) -> None:
+def drain_spool_when_worker_is_ready(app: Any) -> None:
     """Make the app's workers publish their host's spool, including tasks left by senders that have exited."""
 
     # The signal must not keep an unused app alive.
-    weakly = weakref.ref(app)
+    app_reference = weakref.ref(app)
 
     def start_spool_forwarder(**_: Any) -> None:
-        app = weakly()
+        app = app_reference()
         if app is not None:
             # Creating the pool starts the spool forwarder.
             _ = app.amqp.producer_pool
@@ -168,7 +168,7 @@ def drain_spool_in_workers(app: Any) -> None:
     signals.worker_ready.connect(start_spool_forwarder, weak=False)
 
 
-class Route(msgspec.Struct, frozen=True):
+class MessageRoute(msgspec.Struct, frozen=True):
     """The route of a message. `declare` lists the entities that must exist before it is published."""
 
     exchange: Any
@@ -178,7 +178,7 @@ class Route(msgspec.Struct, frozen=True):
     delivery_mode: Any
 
 
-class TaskSender:
+class TaskMessageSender:
     """The implementation of `amqp.send_task_message`.
 
     `by_celery` is Celery's own implementation. It is used for other producer classes, and for the callbacks of a
@@ -188,7 +188,7 @@ class TaskSender:
     def __init__(self, amqp: Any, by_celery: Callable[..., Any]) -> None:
         conf = amqp.app.conf
         self._amqp = amqp
-        self._by_celery = by_celery
+        self._stock_sender = by_celery
         self._queues = amqp.queues
         self._guard = message_guard_of(amqp.app)
         # Read once, as Celery does.
@@ -214,16 +214,18 @@ class TaskSender:
         if "after" in said:
             said["headers"] = {**(said.get("headers") or {}), **dependency_headers(said.pop("after"))}
         if (said.get("serializer") or self._serializer) != "json":
-            add_successors_header(message[0], message[2])
+            add_downstream_tasks_header(message[0], message[2])
         guard = self._guard
         if guard is not None:
-            guard.hide_arguments(name, message)
-            producer = producer if isinstance(producer, Publisher) else SecuredProducer(producer, guard)
+            guard.hide_argument_reprs_if_encrypted(name, message)
+            producer = (
+                producer if isinstance(producer, Publisher) else EncryptingAndSigningProducer(producer, guard)
+            )
         retry = said.get("retry")
         retry = self._retry if retry is None else retry
-        is_celerys = not isinstance(producer, Publisher) or signals.task_sent.receivers
-        if is_celerys or (retry and follows_from_a_task()):
-            return self._by_celery(producer, name, message, exchange, routing_key, queue, **said)
+        needs_stock_sender = not isinstance(producer, Publisher) or signals.task_sent.receivers
+        if needs_stock_sender or (retry and follows_from_a_task()):
+            return self._stock_sender(producer, name, message, exchange, routing_key, queue, **said)
         headers, properties, body, sent_event = message
         route = self._resolve_route(exchange, routing_key, queue, said)
         policy = {**self._policy, **(said.pop("retry_policy", None) or {})}
@@ -236,7 +238,7 @@ class TaskSender:
         properties.update(said)
         run: Callable[..., Any] = call
         if signals.before_task_publish.receivers:
-            if producer.is_collecting_in_thread:
+            if producer.is_collecting_batch_in_this_thread:
                 # A batch sends every "before" signal ahead of the first "after" signal. With a context for each
                 # message, the tracing spans that receivers open and close do not nest.
                 run = copy_context().run
@@ -245,13 +247,13 @@ class TaskSender:
                 sender=name, body=body, exchange=route.exchange, routing_key=route.routing_key, declare=route.declare,
                 headers=headers, properties=properties, retry_policy=policy,
             )  # fmt: skip
-        on_published: Done | None = None
+        on_published: OnPublished | None = None
         # Create the closure only if it is needed, because a batch holds one for each of thousands of messages.
         if sent_event or signals.after_task_publish.receivers:
 
             def on_published() -> None:
                 run(
-                    self._notify_published,
+                    self._send_published_signal_and_event,
                     name,
                     message,
                     route,
@@ -274,14 +276,14 @@ class TaskSender:
             headers=headers,
             timeout=timeout,
             confirm_timeout=confirm_timeout,
-            chord=_chord_body(body),
+            chord=_chord_body_of_message(body),
             done=on_published,
             **properties,
         )
 
     def _resolve_route(
         self, exchange: Any, routing_key: str | None, queue: Any, options: dict[str, Any]
-    ) -> Route:
+    ) -> MessageRoute:
         """Resolve a message's route, and remove the routing options from `options`."""
         name = queue
         if queue is None and exchange is None:
@@ -290,13 +292,13 @@ class TaskSender:
             name, queue = queue, self._queues[queue]
         elif queue is not None:
             name = queue.name
-        own = getattr(queue, "exchange", None)
+        queue_exchange = getattr(queue, "exchange", None)
         mode, kind = options.pop("delivery_mode", None), options.pop("exchange_type", None)
         declare = options.pop("declare", None)
         if mode is None:
-            mode = getattr(own, "delivery_mode", None) or self._delivery_mode
+            mode = getattr(queue_exchange, "delivery_mode", None) or self._delivery_mode
         if kind is None:
-            kind = getattr(own, "type", "direct")
+            kind = getattr(queue_exchange, "type", "direct")
         if (not exchange or not routing_key) and kind == "direct":
             exchange, routing_key = "", name
         elif exchange is None:
@@ -304,7 +306,7 @@ class TaskSender:
             routing_key = routing_key or queue.routing_key or self._routing_key
         if declare is None and queue and not isinstance(queue, Broadcast):
             declare = self._entities_to_declare(queue)
-        return Route(exchange, routing_key, name, declare, mode)
+        return MessageRoute(exchange, routing_key, name, declare, mode)
 
     def _entities_to_declare(self, queue: Any) -> list[Any]:
         """Return `[queue]`. A batch shares one list, unless a signal receiver could modify it."""
@@ -313,8 +315,8 @@ class TaskSender:
             last = self._declared = [queue]
         return last
 
-    def _notify_published(
-        self, name: str, message: Any, way: Route, producer: Any, dispatcher: Any, **retrying: Any
+    def _send_published_signal_and_event(
+        self, name: str, message: Any, way: MessageRoute, producer: Any, dispatcher: Any, **retrying: Any
     ) -> None:
         """Send the `after_task_publish` signal and the `task-sent` event for a published message."""
         headers, _, body, event = message
@@ -330,6 +332,6 @@ class TaskSender:
             (dispatcher or self._amqp.event_dispatcher).publish("task-sent", event, producer, **retrying)
 
 
-def _chord_body(body: Any) -> Any:
+def _chord_body_of_message(body: Any) -> Any:
     """Return the body of the chord whose header includes this task, in either protocol."""
     return body[2]["chord"] if isinstance(body, tuple) else body.get("chord")

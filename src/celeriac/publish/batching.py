@@ -7,12 +7,12 @@ from typing import Any, NamedTuple
 
 from kombu.exceptions import OperationalError
 
-from celeriac.publish.confirmed import publish_confirmed, publish_to_exchange, publish_to_queue
+from celeriac.publish.confirmed import publish_and_await_confirms, publish_to_exchange, publish_to_queue
 
 #: The limits of one batch. The server does nothing else while it stores a batch.
-STEP_MESSAGES = 1000
-STEP_BYTES = 4 * 1024 * 1024
-Done = Callable[[], None]
+MAX_BATCH_MESSAGES = 1000
+MAX_BATCH_BYTES = 4 * 1024 * 1024
+OnPublished = Callable[[], None]
 
 
 class EncodedMessage(NamedTuple):
@@ -39,7 +39,7 @@ class EncodedMessage(NamedTuple):
     declare: Sequence[Any]
     arguments: dict[str, Any]
     chord: Any = None
-    done: Done | None = None
+    done: OnPublished | None = None
 
     @property
     def task_id(self) -> str | None:
@@ -65,19 +65,21 @@ class EncodedMessage(NamedTuple):
 
 def split_into_batches(messages: Iterable[EncodedMessage]) -> list[list[EncodedMessage]]:
     """Split messages into batches, keeping their order. An oversized message gets its own batch."""
-    cut: list[list[EncodedMessage]] = []
-    room_bytes = 0
+    batches: list[list[EncodedMessage]] = []
+    free_bytes = 0
     for message in messages:
         size = message.size_bytes
-        if not cut or len(cut[-1]) >= STEP_MESSAGES or size > room_bytes:
-            cut.append([])
-            room_bytes = STEP_BYTES
-        cut[-1].append(message)
-        room_bytes -= size
-    return cut
+        if not batches or len(batches[-1]) >= MAX_BATCH_MESSAGES or size > free_bytes:
+            batches.append([])
+            free_bytes = MAX_BATCH_BYTES
+        batches[-1].append(message)
+        free_bytes -= size
+    return batches
 
 
-def send_batch(channel: Any, step: Sequence[EncodedMessage], declare: Callable[[Any, Any], None]) -> None:
+def publish_batch(
+    channel: Any, messages: Sequence[EncodedMessage], declare: Callable[[Any, Any], None]
+) -> None:
     """Publish one batch. This is atomic on Celeriac's own transports.
 
     `declare` declares an entity unless that has already been done. Errors from the channel propagate.
@@ -88,32 +90,34 @@ def send_batch(channel: Any, step: Sequence[EncodedMessage], declare: Callable[[
     if channel.connection is None:
         # RabbitMQ closes the connection after an invalid message. This error makes the publisher reconnect.
         raise OperationalError("the broker has closed the connection")
-    if len(step) == 1:
-        _send_one(channel, step[0], declare)
+    if len(messages) == 1:
+        _publish_single_message(channel, messages[0], declare)
         return
-    for entity in {id(entity): entity for message in step for entity in message.declare}.values():
+    for entity in {id(entity): entity for message in messages for entity in message.declare}.values():
         declare(channel, entity)
-    whole = list(_pair_with_routes(channel, step))
+    routed_messages = list(_pair_messages_with_publish_arguments(channel, messages))
     if _has_publisher_confirms(channel):
-        publish_confirmed(channel, whole)
+        publish_and_await_confirms(channel, routed_messages)
         return
     if hasattr(channel, "create_publish_batch") and channel.supports_batch_publish:
-        batch = channel.create_publish_batch(max_size=len(step) + 1)
+        batch = channel.create_publish_batch(max_size=len(messages) + 1)
         try:
-            for message, arguments in whole:
+            for message, arguments in routed_messages:
                 batch.publish(message, **arguments)
             batch.flush()
         finally:
             batch.close()
         return
-    for message, arguments in whole:
+    for message, arguments in routed_messages:
         channel.basic_publish(message, **arguments)
 
 
-def _send_one(channel: Any, message: EncodedMessage, declare: Callable[[Any, Any], None]) -> None:
+def _publish_single_message(
+    channel: Any, message: EncodedMessage, declare: Callable[[Any, Any], None]
+) -> None:
     for entity in message.declare:
         declare(channel, entity)
-    built, arguments = _to_channel_message(channel, message), _publish_arguments(channel, message)
+    built, arguments = _to_channel_message(channel, message), _basic_publish_arguments(channel, message)
     if not _has_publisher_confirms(channel):
         channel.basic_publish(built, **arguments)
     elif not message.exchange:
@@ -124,14 +128,16 @@ def _send_one(channel: Any, message: EncodedMessage, declare: Callable[[Any, Any
 
 def _has_publisher_confirms(channel: Any) -> bool:
     """Return whether this is a RabbitMQ channel with publisher confirms."""
-    return hasattr(channel, "write_messages") and bool(channel.connection.confirm_publish)
+    return hasattr(channel, "publish_messages_buffered") and bool(channel.connection.confirm_publish)
 
 
-def _pair_with_routes(channel: Any, step: Sequence[EncodedMessage]) -> Iterator[tuple[Any, dict[str, Any]]]:
+def _pair_messages_with_publish_arguments(
+    channel: Any, messages: Sequence[EncodedMessage]
+) -> Iterator[tuple[Any, dict[str, Any]]]:
     """Yield each message in the channel's format with its route, reusing the previous route where possible."""
     last: EncodedMessage | None = None
     arguments: dict[str, Any] = {}
-    for message in step:
+    for message in messages:
         if (
             last is None
             or message.declare is not last.declare
@@ -139,22 +145,22 @@ def _pair_with_routes(channel: Any, step: Sequence[EncodedMessage]) -> Iterator[
             or message.routing_key != last.routing_key
             or message.exchange != last.exchange
         ):
-            last, arguments = message, _publish_arguments(channel, message)
+            last, arguments = message, _basic_publish_arguments(channel, message)
         yield _to_channel_message(channel, message), arguments
 
 
-def _publish_arguments(channel: Any, message: EncodedMessage) -> dict[str, Any]:
+def _basic_publish_arguments(channel: Any, message: EncodedMessage) -> dict[str, Any]:
     """Return the arguments of `basic_publish`. On RabbitMQ, direct sends are mandatory, to detect a missing queue."""
     arguments = {"exchange": message.exchange, "routing_key": message.routing_key, **message.arguments}
     if not message.exchange and hasattr(channel, "confirm_select"):
         arguments["mandatory"] = True
-        if any(_has_exchange(entity, message.routing_key) for entity in message.declare):
+        if any(_has_exchange_named_after_queue(entity, message.routing_key) for entity in message.declare):
             # Use the queue's own exchange, so that tasks can be redirected while the queue is being recreated.
             arguments["exchange"] = message.routing_key
     return arguments
 
 
-def _has_exchange(entity: Any, name: str) -> bool:
+def _has_exchange_named_after_queue(entity: Any, name: str) -> bool:
     exchange = getattr(entity, "exchange", None)
     return exchange is not None and name == entity.name == exchange.name == entity.routing_key
 

@@ -39,7 +39,7 @@ def publish_to_exchange(channel: Any, message: Any, arguments: Mapping[str, Any]
         Refused: If a queue rejects a task.
     """
     try:
-        publish_confirmed(channel, [(message, arguments)])
+        publish_and_await_confirms(channel, [(message, arguments)])
     except PartlyRejected as refused:
         if refused.lacks_queue:
             raise Unroutable(f'exchange "{arguments["exchange"]}" has no queue for the message') from None
@@ -58,21 +58,21 @@ def publish_to_queue(
         RecoverableConnectionError: If the queue still does not exist.
     """
     try:
-        publish_confirmed(channel, [(message, arguments)])
+        publish_and_await_confirms(channel, [(message, arguments)])
     except PartlyRejected as refused:
         if not refused.lacks_queue:
             raise
         for entity in declare:
             entity(channel).declare()
         try:
-            publish_confirmed(channel, [(message, arguments)])
-        except PartlyRejected as again:
-            if not again.lacks_queue:
+            publish_and_await_confirms(channel, [(message, arguments)])
+        except PartlyRejected as second_refusal:
+            if not second_refusal.lacks_queue:
                 raise
-            raise RecoverableConnectionError(str(again)) from None
+            raise RecoverableConnectionError(str(second_refusal)) from None
 
 
-def publish_confirmed(channel: Any, messages: Sequence[tuple[Any, Mapping[str, Any]]]) -> None:
+def publish_and_await_confirms(channel: Any, messages: Sequence[tuple[Any, Mapping[str, Any]]]) -> None:
     """Publish messages, each with its arguments for `basic_publish`, and wait for all confirmations.
 
     The messages use a dedicated channel of the same connection. After a connection error, their status is unknown.
@@ -81,24 +81,24 @@ def publish_confirmed(channel: Any, messages: Sequence[tuple[Any, Mapping[str, A
         Refused: If a queue is full or does not exist.
     """
     connection = channel.connection
-    connection.read_available()
+    connection.process_available_frames()
     if connection.is_blocked:
         raise RecoverableConnectionError(_BLOCKED)
-    answers = vars(connection).pop("answers", None) or ConfirmChannel(connection)
-    answers.publish(messages)
-    if answers.returned:
+    confirms = vars(connection).pop("answers", None) or PublisherConfirmChannel(connection)
+    confirms.publish(messages)
+    if confirms.returned:
         # In RabbitMQ 3.10, a channel that has used a deleted quorum queue cannot publish to its successor.
-        answers.close()
-        refused = answers.refused | _indexes_of_messages_to_resend(messages, answers.returned)
-        names = ", ".join(sorted(key for _, key in answers.returned))
+        confirms.close()
+        refused = confirms.refused | _indexes_of_messages_to_resend(messages, confirms.returned)
+        names = ", ".join(sorted(key for _, key in confirms.returned))
         raise PartlyRejected(sorted(refused), f"there is no queue {names}", lacks_queue=True)
     # A channel that has failed is not reused, because late confirmations could still arrive on it.
-    connection.answers = answers
-    if answers.refused:
-        raise PartlyRejected(sorted(answers.refused), "the queue is full, or rejected the message")
+    connection.answers = confirms
+    if confirms.refused:
+        raise PartlyRejected(sorted(confirms.refused), "the queue is full, or rejected the message")
 
 
-class ConfirmChannel:
+class PublisherConfirmChannel:
     """A channel in confirm mode, with the outcome of its latest batch.
 
     Attributes:
@@ -126,7 +126,7 @@ class ConfirmChannel:
         self._first = self._sent + 1
         self._sent += len(messages)
         self._unconfirmed = set(range(self._first, self._sent + 1))
-        self._channel.write_messages(messages)
+        self._channel.publish_messages_buffered(messages)
         connection = self._channel.connection
         arguments = messages[0][1] if messages else {}
         timeout_s = arguments.get("confirm_timeout") or arguments.get("timeout") or connection.read_timeout
@@ -146,12 +146,12 @@ class ConfirmChannel:
         self._channel.close()
 
     def _on_ack(self, tag: int, multiple: bool) -> set[int]:
-        answered = {tag}
+        confirmed = {tag}
         if multiple:
-            answered = self._unconfirmed.intersection(range(self._lowest_unconfirmed, tag + 1))
+            confirmed = self._unconfirmed.intersection(range(self._lowest_unconfirmed, tag + 1))
             self._lowest_unconfirmed = tag + 1
-        self._unconfirmed -= answered
-        return answered
+        self._unconfirmed -= confirmed
+        return confirmed
 
     def _on_nack(self, tag: int, multiple: bool) -> None:
         self.refused.update(index - self._first for index in self._on_ack(tag, multiple))
@@ -169,13 +169,13 @@ def _indexes_of_messages_to_resend(
     """
     refused: set[int] = set()
     sent = {_body_bytes(message) for message, _ in messages}
-    again: set[tuple[str, str]] = set()
+    lost_destinations: set[tuple[str, str]] = set()
     for number, (message, arguments) in reversed(list(enumerate(messages))):
-        place = arguments["exchange"], arguments["routing_key"]
-        bodies = returned.get(place) if arguments["mandatory"] else None
+        destination = arguments["exchange"], arguments["routing_key"]
+        bodies = returned.get(destination) if arguments["mandatory"] else None
         if bodies and (_body_bytes(message) in bodies or not sent.issuperset(bodies)):
-            again.add(place)
-        if place in again:
+            lost_destinations.add(destination)
+        if destination in lost_destinations:
             refused.add(number)
     return refused
 

@@ -22,11 +22,11 @@ if TYPE_CHECKING:
     from celery import Celery
 
 #: How often a process checks the spool.
-_EVERY_S = 1.0
+_POLL_INTERVAL_S = 1.0
 #: The number of records in one batch.
-_AT_ONCE = 200
+_BATCH_SIZE = 200
 #: The wait for a full queue is short, because it delays the tasks of all other queues.
-_ROOM_S = 0.2
+_FULL_QUEUE_WAIT_S = 0.2
 
 
 class StoredMessageSender:
@@ -36,19 +36,19 @@ class StoredMessageSender:
         self._publisher = publisher
         self.takes_once = takes_once
 
-    def __call__(self, step: Sequence[EncodedMessage]) -> None:
+    def __call__(self, batch: Sequence[EncodedMessage]) -> None:
         """Publish one batch. Raise `BrokerOutage`, `QueueFull`, or the error with which the broker rejects it."""
         if not self.takes_once:
-            for message in step:
+            for message in batch:
                 message.headers.pop(wire.ONCE, None)
-        self._publisher.send_stored_messages(step)
+        self._publisher.send_stored_messages(batch)
 
 
 class BrokerOutage(Exception):
     """The broker is unavailable."""
 
 
-class RecordStore(Protocol):
+class UnsentRecordStore(Protocol):
     """A store of records that are waiting to be published."""
 
     def remove(self, numbers: Sequence[int]) -> None:
@@ -69,17 +69,17 @@ def drain_spool(spool: Spool, send: StoredMessageSender) -> int:
         BrokerOutage: If the broker is unavailable. The remaining records stay in the spool.
     """
     drained = 0
-    with spool.try_drain_lock() as is_mine:
+    with spool.try_acquire_drain_lock() as has_lock:
         full: set[str] = set()
         last = 0
-        while is_mine and (records := spool.pending_records(last, _AT_ONCE)):
+        while has_lock and (records := spool.pending_records(last, _BATCH_SIZE)):
             last = records[-1].number
-            drained += send_records(spool, send, records, full)
+            drained += publish_and_delete_records(spool, send, records, full)
     return drained
 
 
-def send_records(
-    store: RecordStore, send: StoredMessageSender, records: Sequence[SpoolRecord], full: set[str]
+def publish_and_delete_records(
+    store: UnsentRecordStore, send: StoredMessageSender, records: Sequence[SpoolRecord], full: set[str]
 ) -> int:
     """Publish records, delete them from their store, and return the number of their tasks.
 
@@ -95,21 +95,21 @@ def send_records(
         except Unreadable as unreadable:
             store.quarantine(record.number, str(unreadable))
     # The broker recognizes an unconfirmed send by its original batch, so such a record must be sent alone.
-    together = [(record, step) for record, step in readable if not _may_have_been_published(step)]
+    combinable = [(record, batch) for record, batch in readable if not _may_have_been_published(batch)]
     # RabbitMQ can accept part of a batch, and that part would then be sent twice.
-    if send.takes_once and len(together) == len(readable) and not full:
+    if send.takes_once and len(combinable) == len(readable) and not full:
         with suppress(_CombinedBatchRejected):
-            _send_batch(send, [message for _, step in together for message in step])
-            store.remove([record.number for record, _ in together])
-            return sum(record.tasks for record, _ in together)
-    return sum(_send_single_record(store, send, record, step, full) for record, step in readable)
+            _send_combined_batch(send, [message for _, batch in combinable for message in batch])
+            store.remove([record.number for record, _ in combinable])
+            return sum(record.tasks for record, _ in combinable)
+    return sum(_send_single_record(store, send, record, batch, full) for record, batch in readable)
 
 
 class _CombinedBatchRejected(Exception):
     """The combined batch was rejected, so each record must be tried separately."""
 
 
-def _send_batch(send: StoredMessageSender, messages: Sequence[EncodedMessage]) -> None:
+def _send_combined_batch(send: StoredMessageSender, messages: Sequence[EncodedMessage]) -> None:
     try:
         send(messages)
     except BrokerOutage:
@@ -119,17 +119,17 @@ def _send_batch(send: StoredMessageSender, messages: Sequence[EncodedMessage]) -
 
 
 def _send_single_record(
-    store: RecordStore,
+    store: UnsentRecordStore,
     send: StoredMessageSender,
     record: SpoolRecord,
-    step: list[EncodedMessage],
+    batch: list[EncodedMessage],
     full: set[str],
 ) -> int:
-    queues = {message.queue for message in step}
+    queues = {message.queue for message in batch}
     if queues & full:
         return 0
     try:
-        send(step)
+        send(batch)
     except (QueueFull, PartlyRejected):
         full |= queues
         return 0
@@ -142,11 +142,11 @@ def _send_single_record(
     return record.tasks
 
 
-def _may_have_been_published(step: Sequence[EncodedMessage]) -> bool:
-    return any("celeriac-attempt" in message.properties for message in step)
+def _may_have_been_published(batch: Sequence[EncodedMessage]) -> bool:
+    return any("celeriac-attempt" in message.properties for message in batch)
 
 
-class _StoredMessageFallback(RaisingFallback):
+class _RaiseOutageFallback(RaisingFallback):
     """The publisher's fallback for messages that are already stored, and stay stored if sending fails."""
 
     def handle_unsent(self, error: Exception, **_: Any) -> NoReturn:
@@ -160,7 +160,9 @@ def make_stored_message_sender(app: Any) -> StoredMessageSender:
     """Return a `StoredMessageSender` for the app, with its own connection."""
     deadline_s = sending_settings(app).deadline.total_seconds()
     publisher = Publisher(
-        create_publishing_connection(app, deadline_s, room_s=_ROOM_S), deadline_s, _StoredMessageFallback()
+        create_publishing_connection(app, deadline_s, room_s=_FULL_QUEUE_WAIT_S),
+        deadline_s,
+        _RaiseOutageFallback(),
     )
     flow = runtime_of(app).gate
     publisher.admission = None if flow is None else flow.admission
@@ -173,13 +175,13 @@ class SpoolForwarder:
     def __init__(self, app: Celery, spool: Spool, on_back: Callable[[], None]) -> None:
         self._app = app
         self._spool = spool
-        self._on_back = on_back
+        self._on_broker_recovered = on_back
         self._send: StoredMessageSender | None = None
         BackgroundLoop(
             "spool",
             self._forward_spooled_tasks,
-            _EVERY_S,
-            first_delay_s=_EVERY_S,
+            _POLL_INTERVAL_S,
+            first_delay_s=_POLL_INTERVAL_S,
             on_error=lambda error: emit("tasks", "spool.trouble", error=str(error)),
         ).start()
 
@@ -191,5 +193,5 @@ class SpoolForwarder:
         # The outage was reported when the first task was spooled.
         with suppress(BrokerOutage):
             if drained := drain_spool(self._spool, self._send):
-                self._on_back()
+                self._on_broker_recovered()
                 emit("tasks", "spool.drained", count=drained, path=str(self._spool.path))

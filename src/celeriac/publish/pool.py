@@ -7,14 +7,14 @@ from typing import Any
 
 from kombu.connection import ConnectionPool
 
-from celeriac.compat.canvas import is_called_from_group
-from celeriac.compat.kombu import FixedPool
-from celeriac.publish.publisher import COLLECTING, Admission, Publisher, UnsentMessageHandler
+from celeriac.compat.canvas import is_called_while_sending_group
+from celeriac.compat.kombu import FixedSizeProducerPool
+from celeriac.publish.publisher import COLLECTING, FlowAdmissionProtocol, Publisher, UnsentMessageHandler
 from celeriac.security import MessageGuard
 from celeriac.stores.forks import protect_inherited_from_gc, reset_after_fork, reset_if_forked
 
 
-class ProducerPool(FixedPool):
+class ProducerPool(FixedSizeProducerPool):
     """A fixed-size pool of producers that connect on first use and stay connected while idle.
 
     Celery acquires one producer for a whole group and publishes its tasks one by one. That producer collects them, and
@@ -30,7 +30,7 @@ class ProducerPool(FixedPool):
         blocking: Collection[str],
         guard: MessageGuard | None = None,
         max_size_bytes: int | None = None,
-        admission: Admission | None = None,
+        admission: FlowAdmissionProtocol | None = None,
     ) -> None:
         self._admission = admission
         self._guard = guard
@@ -55,7 +55,7 @@ class ProducerPool(FixedPool):
 
     def acquire(self, block: bool = False, timeout: float | None = None) -> Publisher:
         producer = self.acquire_batch_or_direct_producer(block, timeout)
-        if not producer.is_collecting_in_thread and is_called_from_group():
+        if not producer.is_collecting_batch_in_this_thread and is_called_while_sending_group():
             producer.begin_batch()
         return producer
 
@@ -69,8 +69,12 @@ class ProducerPool(FixedPool):
         """
         reset_if_forked()
         collecting = COLLECTING.get()
-        if collecting is not None and collecting.pool is self and collecting.is_collecting_in_thread:
-            return collecting.reuse_in_batch()
+        if (
+            collecting is not None
+            and collecting.pool is self
+            and collecting.is_collecting_batch_in_this_thread
+        ):
+            return collecting.join_current_batch()
         producer: Publisher = super().acquire(block, timeout)
         return producer
 

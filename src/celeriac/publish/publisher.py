@@ -21,16 +21,16 @@ from kombu.exceptions import OperationalError
 from celeriac import wire
 from celeriac.errors import BrokerUnavailable, QueueFull
 from celeriac.plan.brokers import connection_capabilities
-from celeriac.publish.batching import Done, EncodedMessage, send_batch, split_into_batches
-from celeriac.publish.bounds import ValidatingProducer, is_task_message
+from celeriac.publish.batching import EncodedMessage, OnPublished, publish_batch, split_into_batches
 from celeriac.publish.confirmed import PartlyRejected
-from celeriac.publish.outage import KEEPER
+from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
+from celeriac.publish.validation import ValidatingProducer, is_task_message
 from celeriac.security import MessageGuard
 
 #: The publisher that is collecting a batch in the current context.
 COLLECTING: ContextVar[Publisher | None] = ContextVar("celeriac-collecting", default=None)
 #: The default publish options. They are shared, because a large batch would otherwise hold a copy for each message.
-_USUAL: dict[str, Any] = {"mandatory": False, "immediate": False}
+_DEFAULT_PUBLISH_ARGUMENTS: dict[str, Any] = {"mandatory": False, "immediate": False}
 #: The minimum retry delay. kombu's policy starts with none, which would overload a failing server.
 _PAUSE_S = 0.05
 
@@ -88,7 +88,7 @@ class BrokerSendAttempt:
 
     def publish(self, messages: Sequence[EncodedMessage], *, in_doubt: bool = False) -> None:
         """Publish messages. `in_doubt` means that another store may already have accepted them."""
-        self._publisher.deliver_batches(
+        self._publisher.publish_batches_with_retries(
             split_into_batches(messages), self._retry, self._policy, self._give_up_at, in_doubt
         )
 
@@ -99,7 +99,7 @@ class BrokerSendAttempt:
         return self._publisher.fallback.on_queue_full(error, messages, error.queue, sent=[])
 
 
-class Admission(Protocol):
+class FlowAdmissionProtocol(Protocol):
     """The publisher's interface to flow control, for messages with a `wire.KEY` header or a bounded queue.
 
     Attributes:
@@ -108,10 +108,12 @@ class Admission(Protocol):
 
     bounded_queues: frozenset[str]
 
-    def counts_blocked_tasks(self, messages: Sequence[EncodedMessage]) -> bool:
-        """Return whether plain messages must go through `send`, because their bounded queue has blocked tasks."""
+    def bounded_queue_has_blocked_tasks(self, messages: Sequence[EncodedMessage]) -> bool:
+        """Return whether plain messages must go through `publish_or_park_messages`, because their bounded
+        queue has blocked tasks.
+        """
 
-    def add_headers_and_claim(
+    def add_flow_headers_and_claim_uniqueness(
         self, headers: dict[str, Any], properties: dict[str, Any], unsent: Callable[[str], bool] | None
     ) -> tuple[dict[str, Any] | None, CallMerged | None]:
         """Add a call's flow-control headers and claim it if it is unique, before its message is encoded.
@@ -123,11 +125,13 @@ class Admission(Protocol):
             The headers to send, or None to send nothing. Also the task into which the call was merged, if any.
         """
 
-    def send(self, messages: Sequence[EncodedMessage], delivery: BrokerSendAttempt) -> None:
+    def publish_or_park_messages(
+        self, messages: Sequence[EncodedMessage], delivery: BrokerSendAttempt
+    ) -> None:
         """Publish the messages that may run, and store the others. After an error, nothing unsent is left behind."""
 
     def release_unsent_calls(self, messages: Sequence[Mapping[str, Any]]) -> None:
-        """Undo `add_headers_and_claim` for the headers of calls that will not be sent."""
+        """Undo `add_flow_headers_and_claim_uniqueness` for the headers of calls that will not be sent."""
 
 
 class Publisher(ValidatingProducer):
@@ -141,7 +145,7 @@ class Publisher(ValidatingProducer):
     """
 
     pool: Any = None
-    admission: Admission | None = None
+    admission: FlowAdmissionProtocol | None = None
 
     def __init__(
         self,
@@ -160,20 +164,20 @@ class Publisher(ValidatingProducer):
         client = self.connection
         # A write to a local file never has an unknown outcome.
         self._can_be_in_doubt = not connection_capabilities(client).is_file
-        self._failures: tuple[type[Exception], ...] = (
+        self._retryable_errors: tuple[type[Exception], ...] = (
             OperationalError,
             *client.recoverable_connection_errors,
             *client.recoverable_channel_errors,
         )
         self._collected: list[EncodedMessage] | None = None
         self._collected_ids: set[str] = set()
-        self._merged_callbacks: list[Done] = []
-        self._told: list[EncodedMessage] | None = None
+        self._merged_callbacks: list[OnPublished] = []
+        self._collected_events: list[EncodedMessage] | None = None
         self._open_batch: Any = None
-        self._joined = 0
-        self._collector = 0
-        own: Any = self.exchange
-        self._default_mode = own.delivery_mode
+        self._nested_uses = 0
+        self._collecting_thread_id = 0
+        default_exchange: Any = self.exchange
+        self._default_mode = default_exchange.delivery_mode
 
     def publish(  # noqa: PLR0912
         self,
@@ -196,7 +200,7 @@ class Publisher(ValidatingProducer):
         timeout: float | None = None,
         confirm_timeout: float | None = None,
         chord: Any = None,
-        done: Done | None = None,
+        done: OnPublished | None = None,
         **properties: Any,
     ) -> None:
         """Publish a message. This accepts kombu's arguments, and two more.
@@ -222,12 +226,12 @@ class Publisher(ValidatingProducer):
         merged: CallMerged | None = None
         if admission is not None:
             # A transaction may be rolled back, which would leave a claim behind.
-            unsent = self._collected_ids.__contains__ if KEEPER.get() is None else None
-            identified, merged = admission.add_headers_and_claim(headers, properties, unsent)
+            unsent = self._collected_ids.__contains__ if CURRENT_OUTBOX_BLOCK.get() is None else None
+            identified, merged = admission.add_flow_headers_and_claim_uniqueness(headers, properties, unsent)
             if merged is not None:
                 headers[wire.MERGED_INTO] = merged.task_id
                 if identified is None:
-                    self._finish_merged_call(merged, done)
+                    self._finish_call_merged_into_duplicate(merged, done)
             headers = identified or headers
         try:
             if self._guard is not None and is_task_message(body, headers):
@@ -247,7 +251,7 @@ class Publisher(ValidatingProducer):
             if admission is not None:
                 admission.release_unsent_calls([headers])
             raise
-        arguments: dict[str, Any] = _USUAL
+        arguments: dict[str, Any] = _DEFAULT_PUBLISH_ARGUMENTS
         if mandatory or immediate:
             arguments = {"mandatory": mandatory, "immediate": immediate}
         if timeout is not None or confirm_timeout is not None:
@@ -268,19 +272,19 @@ class Publisher(ValidatingProducer):
         )
         # A control command must not be delayed until the end of a batch, because its caller may be waiting for a
         # reply.
-        collected = self._collected if prepared.is_task else self._told
+        collected = self._collected if prepared.is_task else self._collected_events
         if collected is not None:
             collected.append(prepared)
             if admission is not None:
                 self._collected_ids.add(headers["id"])
         else:
-            self._send([[prepared]], retry, retry_policy or {})
+            self._admit_and_publish_batches([[prepared]], retry, retry_policy or {})
             if done is not None:
                 done()
         if merged is not None:
             raise merged
 
-    def _finish_merged_call(self, merged: CallMerged, done: Done | None) -> NoReturn:
+    def _finish_call_merged_into_duplicate(self, merged: CallMerged, done: OnPublished | None) -> NoReturn:
         """End the send of a call that was merged into a duplicate. It must still send `after_task_publish`."""
         if done is not None:
             if self._collected is None:
@@ -309,7 +313,7 @@ class Publisher(ValidatingProducer):
             yield
             return
         collected: list[EncodedMessage] = []
-        self._collected, self._collector = collected, get_ident()
+        self._collected, self._collecting_thread_id = collected, get_ident()
         before = COLLECTING.get()
         COLLECTING.set(self)
         try:
@@ -322,37 +326,37 @@ class Publisher(ValidatingProducer):
             COLLECTING.set(before)
             self._collected, self._collected_ids = None, set()
             callbacks, self._merged_callbacks = self._merged_callbacks, []
-        self._send(split_into_batches(collected), True, policy or {})
-        self._told = []
+        self._admit_and_publish_batches(split_into_batches(collected), True, policy or {})
+        self._collected_events = []
         try:
             for done in (*(message.done for message in collected), *callbacks):
                 if done is not None:
                     done()
-            other_messages = self._told
+            other_messages = self._collected_events
         finally:
-            self._told = None
+            self._collected_events = None
         if other_messages:
             # The events of the sent tasks are batched too.
-            self.deliver_batches(split_into_batches(other_messages), True, policy or {})
+            self.publish_batches_with_retries(split_into_batches(other_messages), True, policy or {})
 
     @property
-    def is_collecting_in_thread(self) -> bool:
+    def is_collecting_batch_in_this_thread(self) -> bool:
         """Whether this thread is collecting a batch. A coroutine may still refer to one that has ended."""
-        return self._collected is not None and self._collector == get_ident()
+        return self._collected is not None and self._collecting_thread_id == get_ident()
 
     def begin_batch(self) -> None:
         """Start collecting tasks. `__exit__` sends them, unless the block has failed."""
         self._open_batch = self.collect_batch()
         self._open_batch.__enter__()
 
-    def reuse_in_batch(self) -> Publisher:
+    def join_current_batch(self) -> Publisher:
         """Return this publisher for a nested use, which must release it before the batch ends."""
-        self._joined += 1
+        self._nested_uses += 1
         return self
 
     def __exit__(self, exc_type: Any, exc: Any, traceback: Any) -> None:
-        if self._joined:
-            self._joined -= 1
+        if self._nested_uses:
+            self._nested_uses -= 1
             return
         batch, self._open_batch = self._open_batch, None
         try:
@@ -361,14 +365,16 @@ class Publisher(ValidatingProducer):
         finally:
             self.release()
 
-    def send_stored_messages(self, step: Sequence[EncodedMessage]) -> None:
+    def send_stored_messages(self, batch: Sequence[EncodedMessage]) -> None:
         """Send messages from the spool or the outbox as one batch, without retrying."""
-        if any(wire.RESERVED in message.headers for message in step):
-            self.deliver_batches([list(step)], False, {})  # Their sender has already admitted them.
+        if any(wire.RESERVED in message.headers for message in batch):
+            self.publish_batches_with_retries(
+                [list(batch)], False, {}
+            )  # Their sender has already admitted them.
         else:
-            self._send([list(step)], False, {})
+            self._admit_and_publish_batches([list(batch)], False, {})
 
-    def deliver_batches(  # noqa: PLR0912, PLR0915
+    def publish_batches_with_retries(  # noqa: PLR0912, PLR0915
         self,
         waiting: list[list[EncodedMessage]],
         retry: bool,
@@ -386,38 +392,41 @@ class Publisher(ValidatingProducer):
         sent: list[EncodedMessage] = []
         tries = 0
         while waiting:
-            step = waiting[0]
-            if not in_doubt and fallback.store_instead_of_publishing(step):
+            batch = waiting[0]
+            if not in_doubt and fallback.store_instead_of_publishing(batch):
                 waiting.pop(0)
                 continue
-            began = time.monotonic()
-            give_up_at = give_up_at or began + self.deadline_s
+            started_at = time.monotonic()
+            give_up_at = give_up_at or started_at + self.deadline_s
             is_sending = False
             try:
                 channel = self.channel
                 is_sending = True
-                send_batch(channel, step, self._declare_entity)
+                publish_batch(channel, batch, self._declare_entity)
             except PartlyRejected as refused:
-                places = set(refused.places)
-                sent += [message for place, message in enumerate(step) if place not in places]
-                waiting[0] = [step[place] for place in refused.places]
-                if self._should_wait_for_capacity(refused, waiting[0]) and time.monotonic() < give_up_at:
+                rejected_indexes = set(refused.places)
+                sent += [message for index, message in enumerate(batch) if index not in rejected_indexes]
+                waiting[0] = [batch[index] for index in refused.places]
+                if (
+                    self._should_wait_and_retry_rejected(refused, waiting[0])
+                    and time.monotonic() < give_up_at
+                ):
                     time.sleep(_PAUSE_S)
                     continue
                 if refused.lacks_queue:
-                    away = OperationalError(str(refused))
-                    fallback.handle_unsent(away, sent=sent, left=waiting, in_doubt=False)
+                    outage = OperationalError(str(refused))
+                    fallback.handle_unsent(outage, sent=sent, left=waiting, in_doubt=False)
                     return
                 full = _queue_full_error(refused, waiting[0][0].queue)
                 waiting[0] = self._handle_full_queue(full, waiting[0], "", sent)
             except QueueFull as full:
-                waiting[0] = self._handle_full_queue(full, step, full.queue, sent)
-            except self._failures as error:
+                waiting[0] = self._handle_full_queue(full, batch, full.queue, sent)
+            except self._retryable_errors as error:
                 tries += 1
                 is_refusal = isinstance(error, BrokerUnavailable) and error.is_refusal
                 in_doubt = in_doubt or (is_sending and self._can_be_in_doubt and not is_refusal)
-                self._discard_channel()
-                if not retry or self._should_give_up(tries, began, give_up_at, policy):
+                self._drop_failed_connection()
+                if not retry or self._should_stop_retrying(tries, started_at, give_up_at, policy):
                     fallback.handle_unsent(error, sent=sent, left=waiting, in_doubt=in_doubt)
                     return
                 self.connection.maybe_switch_next()
@@ -425,42 +434,46 @@ class Publisher(ValidatingProducer):
                 continue
             except Exception as error:
                 if isinstance(error, self.connection.connection_errors):
-                    self._discard_channel()
+                    self._drop_failed_connection()
                 if not sent:
                     raise
                 fallback.handle_unsent(error, sent=sent, left=waiting, in_doubt=in_doubt)
                 return
             else:
-                sent += step
+                sent += batch
                 waiting[0] = []
             if not waiting[0]:
                 waiting.pop(0)
                 give_up_at, in_doubt = 0.0, False
 
-    def _send(self, waiting: list[list[EncodedMessage]], retry: bool, policy: dict[str, Any]) -> None:
+    def _admit_and_publish_batches(
+        self, waiting: list[list[EncodedMessage]], retry: bool, policy: dict[str, Any]
+    ) -> None:
         # The tasks of a transaction are admitted after it has committed.
-        admission = self.admission if KEEPER.get() is None else None
+        admission = self.admission if CURRENT_OUTBOX_BLOCK.get() is None else None
         if admission is not None and (
-            any(wire.KEY in message.headers for step in waiting for message in step)
-            or (admission.bounded_queues and any(map(admission.counts_blocked_tasks, waiting)))
+            any(wire.KEY in message.headers for batch in waiting for message in batch)
+            or (admission.bounded_queues and any(map(admission.bounded_queue_has_blocked_tasks, waiting)))
         ):
-            admission.send(
-                [message for step in waiting for message in step], BrokerSendAttempt(self, retry, policy)
+            admission.publish_or_park_messages(
+                [message for batch in waiting for message in batch], BrokerSendAttempt(self, retry, policy)
             )
         else:
-            self.deliver_batches(waiting, retry, policy)
+            self.publish_batches_with_retries(waiting, retry, policy)
 
     def _handle_full_queue(
-        self, error: QueueFull, step: list[EncodedMessage], queue: str, sent: list[EncodedMessage]
+        self, error: QueueFull, batch: list[EncodedMessage], queue: str, sent: list[EncodedMessage]
     ) -> list[EncodedMessage]:
         """Call `UnsentMessageHandler.on_queue_full`. Spooled messages will run, so a later error must report
         them as sent.
         """
-        remaining = self.fallback.on_queue_full(error, step, queue, sent=sent)
-        sent += [message for message in step if not queue or message.queue == queue]
+        remaining = self.fallback.on_queue_full(error, batch, queue, sent=sent)
+        sent += [message for message in batch if not queue or message.queue == queue]
         return remaining
 
-    def _should_wait_for_capacity(self, refused: PartlyRejected, messages: Sequence[EncodedMessage]) -> bool:
+    def _should_wait_and_retry_rejected(
+        self, refused: PartlyRejected, messages: Sequence[EncodedMessage]
+    ) -> bool:
         if refused.lacks_queue:
             # Make the next attempt declare the queue again.
             self.connection.declared_entities.clear()
@@ -470,20 +483,22 @@ class Publisher(ValidatingProducer):
         # A retry continues accepted work, so it waits for room instead of being rejected.
         return all(message.queue in self._blocking or message.headers.get("retries") for message in messages)
 
-    def _should_give_up(self, tries: int, began: float, give_up_at: float, policy: dict[str, Any]) -> bool:
+    def _should_stop_retrying(
+        self, tries: int, started_at: float, give_up_at: float, policy: dict[str, Any]
+    ) -> bool:
         max_retries = policy.get("max_retries")
         if max_retries is not None and tries > max_retries:
             return True
         # Assume that the next attempt takes as long as the last one.
         now = time.monotonic()
-        return now + _retry_delay_s(tries, policy) + (now - began) > give_up_at
+        return now + _retry_delay_s(tries, policy) + (now - started_at) > give_up_at
 
     def _declare_entity(self, channel: Any, entity: Any) -> None:
         declared = channel.connection.client.declared_entities
         if not (entity.can_cache_declaration and hash(entity) in declared):
             self.maybe_declare(entity)
 
-    def _discard_channel(self) -> None:
+    def _drop_failed_connection(self) -> None:
         """Drop a failed connection without the closing handshake, which a frozen broker would not answer."""
         connection = self.connection
         connection.collect(socket_timeout=0.1)
@@ -500,8 +515,8 @@ def _queue_full_error(refused: PartlyRejected, queue: str) -> QueueFull:
 
 
 def _retry_delay_s(tries: int, policy: dict[str, Any]) -> float:
-    start, step, most = (
+    start, interval_step, interval_max = (
         policy.get(name, default)
         for name, default in (("interval_start", 0), ("interval_step", 0.2), ("interval_max", 1))
     )
-    return max(min(start + step * (tries - 1), most), _PAUSE_S) * random.uniform(0.8, 1.0)  # noqa: S311
+    return max(min(start + interval_step * (tries - 1), interval_max), _PAUSE_S) * random.uniform(0.8, 1.0)  # noqa: S311

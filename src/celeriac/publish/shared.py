@@ -15,10 +15,10 @@ from kombu.exceptions import ChannelError, OperationalError
 from kombu.messaging import Producer
 
 from celeriac.errors import BrokerUnavailable
-from celeriac.plan.brokers import Capabilities, connection_capabilities
+from celeriac.plan.brokers import BrokerCapabilities, connection_capabilities
 from celeriac.publish.batching import EncodedMessage, split_into_batches
-from celeriac.publish.bounds import max_message_size
 from celeriac.publish.publisher import Publisher
+from celeriac.publish.validation import max_message_size
 from celeriac.runtime import sending_settings
 from celeriac.security import message_guard_of
 
@@ -26,15 +26,15 @@ if TYPE_CHECKING:
     from celery import Celery
 
 #: The deadline must cover three timeouts: the first attempt's reply, a reconnect, and the retry's reply.
-_PARTS = 3
+_TIMEOUTS_PER_DEADLINE = 3
 #: The socket timeout for closing a failed connection.
-_FAREWELL_S = 0.5
+_CLOSE_TIMEOUT_S = 0.5
 #: The AMQP reply code for a passive declaration of a missing queue.
 _NOT_FOUND = 404
 #: Properties that are not copied when a message is republished. The broker either assigns them, or would drop or
 #: reject the message because of them (a past expiration, another user's id), or they are parameters of
 #: `Producer.publish`.
-_NOT_CARRIED = frozenset(
+_DROPPED_PROPERTIES = frozenset(
     {"application_headers", "body_encoding", "delivery_info", "delivery_tag", "user_id"}
 ) | frozenset(inspect.signature(Producer.publish).parameters)
 _PERSISTENT = 2
@@ -53,8 +53,8 @@ def create_publishing_connection(
     """
     connection = app.connection_for_write(transport=transport)
     broker = connection_capabilities(connection)
-    part_s = deadline_s / _PARTS
-    options: dict[str, Any] = dict.fromkeys(broker.timeouts, part_s)
+    timeout_s = deadline_s / _TIMEOUTS_PER_DEADLINE
+    options: dict[str, Any] = dict.fromkeys(broker.timeouts, timeout_s)
     if broker.confirms:
         # Without publisher confirms, RabbitMQ does not report rejected messages.
         options["confirm_publish"] = True
@@ -66,7 +66,7 @@ def create_publishing_connection(
     return app.connection_for_write(
         transport=transport,
         transport_options=options,
-        connect_timeout=min(part_s, connection.connect_timeout or part_s),
+        connect_timeout=min(timeout_s, connection.connect_timeout or timeout_s),
     )
 
 
@@ -102,7 +102,7 @@ class RawMessage(NamedTuple):
     exchange: str = ""
 
 
-class _ProcessPublisher:
+class _PerProcessPublisherAndLock:
     """One process's publisher and lock. A forked child must not use or close its parent's connection."""
 
     def __init__(self) -> None:
@@ -121,7 +121,7 @@ class SharedPublisher:
         self._app = app
         self._deadline_s = deadline_s or sending_settings(app).deadline.total_seconds()
         # Entries inherited from a parent stay referenced, so that no finalizer closes the parent's connection.
-        self._held: dict[int, _ProcessPublisher] = {}
+        self._publishers_by_pid: dict[int, _PerProcessPublisherAndLock] = {}
 
     def publish(
         self,
@@ -150,7 +150,7 @@ class SharedPublisher:
         """Publish messages, batched if the broker supports it. Errors are the same as for `publish`."""
         with self.locked_publisher() as publisher:
             prepared = [_encode_raw_message(publisher, message, declare) for message in messages]
-            publisher.deliver_batches(split_into_batches(prepared), True, {})
+            publisher.publish_batches_with_retries(split_into_batches(prepared), True, {})
 
     def has_queue(self, queue: str) -> bool:
         """Return whether the broker would store a message for this queue. Raise one of `broker_error_types` if it is
@@ -171,9 +171,9 @@ class SharedPublisher:
             return True
 
     @cached_property
-    def capabilities(self) -> Capabilities:
+    def capabilities(self) -> BrokerCapabilities:
         """The broker's capabilities."""
-        return connection_capabilities(self._connect())
+        return connection_capabilities(self._create_connection())
 
     @property
     def broker_error_types(self) -> tuple[type[BaseException], ...]:
@@ -190,37 +190,40 @@ class SharedPublisher:
     @contextmanager
     def locked_publisher(self) -> Iterator[Publisher]:
         """Lock and yield the publisher. If the block raises, the next use opens a new connection."""
-        held = self._held.setdefault(os.getpid(), _ProcessPublisher())
-        with held.lock:
-            publisher = held.publisher
+        entry = self._publishers_by_pid.setdefault(os.getpid(), _PerProcessPublisherAndLock())
+        with entry.lock:
+            publisher = entry.publisher
             if publisher is None:
-                publisher = held.publisher = Publisher(
-                    self._connect(), self._deadline_s, RaisingFallback(), guard=message_guard_of(self._app)
+                publisher = entry.publisher = Publisher(
+                    self._create_connection(),
+                    self._deadline_s,
+                    RaisingFallback(),
+                    guard=message_guard_of(self._app),
                 )
                 publisher.max_size_bytes = max_message_size(self._app)
             try:
                 yield publisher
             except BaseException:
-                held.publisher = None
+                entry.publisher = None
                 # Skip the closing handshake, because a frozen broker would not reply.
-                publisher.connection.collect(_FAREWELL_S)
+                publisher.connection.collect(_CLOSE_TIMEOUT_S)
                 raise
 
     def close(self) -> None:
         """Close the connection. The next publish opens a new one."""
-        held = self._held.pop(os.getpid(), None)
-        if held is None:
+        entry = self._publishers_by_pid.pop(os.getpid(), None)
+        if entry is None:
             return
-        with held.lock:
-            if held.publisher is None:
+        with entry.lock:
+            if entry.publisher is None:
                 return
-            connection = held.publisher.connection
+            connection = entry.publisher.connection
             try:
                 connection.release()
             except (*connection.connection_errors, *connection.channel_errors, OSError):
-                connection.collect(_FAREWELL_S)
+                connection.collect(_CLOSE_TIMEOUT_S)
 
-    def _connect(self) -> Any:
+    def _create_connection(self) -> Any:
         return create_publishing_connection(self._app, self._deadline_s)
 
 
@@ -234,7 +237,9 @@ def _encode_raw_message(publisher: Publisher, message: RawMessage, declare: Queu
         message.compression,
         headers,
     )
-    properties = {name: value for name, value in message.properties.items() if name not in _NOT_CARRIED}
+    properties = {
+        name: value for name, value in message.properties.items() if name not in _DROPPED_PROPERTIES
+    }
     return EncodedMessage(
         body,
         _clamp_priority(message.properties.get("priority")),

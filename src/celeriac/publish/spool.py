@@ -36,7 +36,7 @@ CREATE TABLE records (
 )
 """
 #: There is no write-ahead log, because the file is opened and closed for each record.
-_KIND = sqlite.FileFormat(_APPLICATION_ID, 1, (_TABLE,), has_log=False)
+_FILE_FORMAT = sqlite.FileFormat(_APPLICATION_ID, 1, (_TABLE,), has_log=False)
 #: How long to wait for another process's write.
 _TIMEOUT_S = 2.0
 
@@ -72,13 +72,13 @@ class Spool:
     def store_messages(self, messages: Sequence[EncodedMessage]) -> None:
         """Store messages as one record. Once this returns, they survive a power failure."""
         payload = encode_record(messages)
-        with self._open() as db:
+        with self._open_transaction() as db:
             size = len(payload)
-            held = db.execute("SELECT coalesce(sum(bytes), 0) FROM records").fetchone()[0]
-            if held + size > self._max_size_bytes:
+            used_bytes = db.execute("SELECT coalesce(sum(bytes), 0) FROM records").fetchone()[0]
+            if used_bytes + size > self._max_size_bytes:
                 raise NotSent(
                     "SEND-003",
-                    f"the broker is unavailable, and the spool is full: it holds {held} of "
+                    f"the broker is unavailable, and the spool is full: it holds {used_bytes} of "
                     f"{self._max_size_bytes} bytes, and {size} more do not fit. Nothing was sent.",
                     at=str(self.path),
                     fix="bring the broker back, or raise [sending.spool].max_size",
@@ -90,7 +90,7 @@ class Spool:
 
     def pending_records(self, after: int, limit: int) -> list[SpoolRecord]:
         """Return the records that follow the number `after` and are not quarantined."""
-        with self._open() as db:
+        with self._open_transaction() as db:
             rows = db.execute(
                 "SELECT id, at, tasks, payload FROM records WHERE id > ? AND trouble IS NULL ORDER BY id LIMIT ?",
                 (after, limit),
@@ -107,7 +107,7 @@ class Spool:
         if not self.path.exists():
             return []
         needle = b"" if task_id is None else dumps(task_id).encode()
-        with self._open() as db:
+        with self._open_transaction() as db:
             rows = db.execute(
                 "SELECT id, at, tasks, payload, trouble FROM records"
                 " WHERE id > ? AND (? OR instr(payload, ?)) ORDER BY id LIMIT ?",
@@ -124,7 +124,7 @@ class Spool:
             self.remove([record.number])
             return
         payload = json.dumps(entries).encode()
-        with self._open() as db:
+        with self._open_transaction() as db:
             db.execute(
                 "UPDATE records SET tasks = ?, bytes = ?, payload = ? WHERE id = ?",
                 (len(entries), len(payload), payload, record.number),
@@ -132,18 +132,18 @@ class Spool:
 
     def remove(self, numbers: Sequence[int]) -> None:
         """Delete records."""
-        with self._open() as db:
+        with self._open_transaction() as db:
             db.executemany("DELETE FROM records WHERE id = ?", [(number,) for number in numbers])
 
     def quarantine(self, number: int, trouble: str) -> None:
         """Quarantine a record that cannot be sent, so that it does not block the others."""
-        with self._open() as db:
+        with self._open_transaction() as db:
             db.execute("UPDATE records SET trouble = ? WHERE id = ?", (trouble, number))
         emit("tasks", "spool.set_aside", record=number, path=str(self.path), error=trouble)
 
     def retry_quarantined(self) -> int:
         """Release all records from quarantine, and return the number of their tasks."""
-        with self._open() as db:
+        with self._open_transaction() as db:
             tasks = db.execute(
                 "SELECT coalesce(sum(tasks), 0) FROM records WHERE trouble IS NOT NULL"
             ).fetchone()[0]
@@ -152,7 +152,7 @@ class Spool:
 
     def quarantined_errors(self) -> list[tuple[int, str]]:
         """Return the number and the error of each quarantined record."""
-        with self._open() as db:
+        with self._open_transaction() as db:
             return db.execute(
                 "SELECT id, trouble FROM records WHERE trouble IS NOT NULL ORDER BY id"
             ).fetchall()
@@ -161,7 +161,7 @@ class Spool:
         """Return the totals, without creating the file."""
         if not self.path.exists():
             return SpoolStats(0, 0, None, 0)
-        with self._open() as db:
+        with self._open_transaction() as db:
             return SpoolStats(
                 *db.execute(
                     "SELECT coalesce(sum(tasks) FILTER (WHERE trouble IS NULL), 0), coalesce(sum(bytes), 0),"
@@ -171,16 +171,16 @@ class Spool:
             )
 
     @contextmanager
-    def try_drain_lock(self) -> Iterator[bool]:
+    def try_acquire_drain_lock(self) -> Iterator[bool]:
         """Try to acquire the lock for publishing, and yield whether that succeeded. A killed process releases it."""
-        with hold_file_lock(self.path.with_name(f"{self.path.name}.lock"), waits=False) as is_ours:
-            yield is_ours
+        with hold_file_lock(self.path.with_name(f"{self.path.name}.lock"), waits=False) as has_lock:
+            yield has_lock
 
     @contextmanager
-    def _open(self) -> Iterator[sqlite.Connection]:
+    def _open_transaction(self) -> Iterator[sqlite.Connection]:
         """Open the file for one transaction. It is not kept open, because it is used rarely and across forks."""
         try:
-            with no_fork, closing(sqlite.open_sqlite(self.path, _KIND, lock_wait_s=_TIMEOUT_S)) as db:
+            with no_fork, closing(sqlite.open_sqlite(self.path, _FILE_FORMAT, lock_wait_s=_TIMEOUT_S)) as db:
                 db.execute("PRAGMA synchronous = FULL")
                 with sqlite.write_transaction(db):
                     yield db
@@ -206,13 +206,13 @@ def encode_record(messages: Sequence[EncodedMessage]) -> bytes:
     record = uuid4().hex
     return dumps(
         [
-            _encode_message(message, f"{wire.SEND_ONCE}{record}:{place}")
-            for place, message in enumerate(messages)
+            _encode_message(message, f"{wire.SEND_ONCE}{record}:{index}")
+            for index, message in enumerate(messages)
         ]
     ).encode()
 
 
-def _encode_message(message: EncodedMessage, once: str) -> dict[str, Any]:
+def _encode_message(message: EncodedMessage, idempotency_key: str) -> dict[str, Any]:
     body = message.body
     return {
         "body": b64encode(body).decode() if isinstance(body, bytes) else body,
@@ -220,7 +220,7 @@ def _encode_message(message: EncodedMessage, once: str) -> dict[str, Any]:
         "priority": message.priority,
         "content_type": message.content_type,
         "content_encoding": message.content_encoding,
-        "headers": {wire.ONCE: once, **message.headers},
+        "headers": {wire.ONCE: idempotency_key, **message.headers},
         "properties": {
             name: value for name, value in message.properties.items() if name not in ("delivery_tag",)
         },
@@ -263,5 +263,5 @@ def _decode_message(fields: dict[str, Any]) -> EncodedMessage:
 
 
 def _decode_queue(fields: dict[str, Any]) -> Queue:
-    own = {name: value for name, value in fields.items() if name not in ("exchange", "bindings")}
-    return Queue(exchange=Exchange(**fields["exchange"]) if fields["exchange"] else None, **own)
+    queue_options = {name: value for name, value in fields.items() if name not in ("exchange", "bindings")}
+    return Queue(exchange=Exchange(**fields["exchange"]) if fields["exchange"] else None, **queue_options)

@@ -24,21 +24,21 @@ from celeriac.stores.sql import (
     close_engine,
     create_missing_schema,
     display_url,
-    engine_if_exists,
-    is_transient,
+    is_transient_database_error,
     open_connection,
     open_engine,
+    open_engine_if_database_exists,
 )
 from celeriac.stores.sqlite import AdaptiveBatchSize, reclaim_space
 
 #: The maximum number of rows that one transaction deletes.
 PRUNED_AT_ONCE = 1000
 #: The target for how long one batch of deletions may block other writers.
-_STEP_S = 0.01
+_DELETE_BATCH_TARGET_S = 0.01
 #: The advisory lock that is held while merging runs into the history. It is "runs" in ASCII.
 _POSTGRES_RUNS_LOCK = 0x72756E73
 #: The time spent on reclaiming disk space after each batch of deletions.
-_GIVE_BACK_FOR_S = 0.05
+_RECLAIM_SPACE_S = 0.05
 
 
 class Database:
@@ -55,7 +55,7 @@ class Database:
         self._engine: Engine = open_engine(url, folder)
         self._clock = clock
         self._is_upgraded = False
-        self._step = AdaptiveBatchSize(_STEP_S, PRUNED_AT_ONCE)
+        self._delete_batch_size = AdaptiveBatchSize(_DELETE_BATCH_TARGET_S, PRUNED_AT_ONCE)
 
     @property
     def at(self) -> str:
@@ -73,14 +73,17 @@ class Database:
     @contextmanager
     def _read_connection(self) -> Iterator[Connection]:
         with self._translate_errors():
-            is_outdated = not self._is_upgraded and _engine_revision(self._engine) not in (None, HEAD)
+            is_outdated = not self._is_upgraded and _read_schema_revision_from_engine(self._engine) not in (
+                None,
+                HEAD,
+            )
             if not is_outdated:
                 self._ensure_schema()
             with open_connection(self._engine) as connection:
                 if is_outdated:
                     # The release that wrote these records may still be running. The migration is visible to this
                     # read alone, and is rolled back when the connection is returned.
-                    _migrate(connection)
+                    _lock_and_migrate_schema(connection)
                 yield connection
 
     @contextmanager
@@ -90,14 +93,14 @@ class Database:
             if (
                 self._is_upgraded
                 or keeps_revision is None
-                or _engine_revision(self._engine) != keeps_revision
+                or _read_schema_revision_from_engine(self._engine) != keeps_revision
             ):
                 self._ensure_schema()
             with open_connection(self._engine) as connection, connection.begin():
                 yield connection
 
     @contextmanager
-    def _run_merge_lock_transaction(self, keeps_revision: str | None = None) -> Iterator[Connection]:
+    def _transaction_with_merge_lock(self, keeps_revision: str | None = None) -> Iterator[Connection]:
         """Provide a transaction that holds the merge lock, so that no other writer can change the runs."""
         with self._transaction(keeps_revision) as connection:
             if self._dialect == "sqlite":
@@ -106,13 +109,13 @@ class Database:
                 connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": _POSTGRES_RUNS_LOCK})
             yield connection
 
-    def _lock_schema_revision(self, connection: Connection) -> str | None:
+    def _lock_and_read_schema_revision(self, connection: Connection) -> str | None:
         """Return the schema's revision, and block migrations until the caller's transaction ends."""
         if self._is_upgraded:
             return HEAD
         if self._dialect != "sqlite":
             connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": _POSTGRES_LOCK})
-        return _read_revision(connection)
+        return _read_schema_revision(connection)
 
     def _delete_batch(self, key: Column[Any], wanted: Select[Any]) -> int:
         """Delete one batch of rows and return its size, which is 0 if none are left.
@@ -121,10 +124,13 @@ class Database:
             key: The table's primary key column.
             wanted: A query for the keys of the rows to delete.
         """
-        some = delete(key.table).where(key.in_(wanted.limit(self._step.rows)))
+        statement = delete(key.table).where(key.in_(wanted.limit(self._delete_batch_size.rows)))
         if self._dialect != "sqlite":
-            with self._run_merge_lock_transaction() as connection, self._step.measure_and_adjust():
-                return connection.execute(some).rowcount
+            with (
+                self._transaction_with_merge_lock() as connection,
+                self._delete_batch_size.measure_and_adjust(),
+            ):
+                return connection.execute(statement).rowcount
         with self._translate_errors():
             self._ensure_schema()
             with open_connection(self._engine) as connection:
@@ -133,8 +139,8 @@ class Database:
                 try:
                     connection.exec_driver_sql("BEGIN IMMEDIATE")
                     began = time.monotonic()
-                    with self._step.measure_and_adjust():
-                        gone = connection.execute(some).rowcount
+                    with self._delete_batch_size.measure_and_adjust():
+                        deleted = connection.execute(statement).rowcount
                         connection.commit()
                     held_s = time.monotonic() - began
                 finally:
@@ -143,18 +149,18 @@ class Database:
         # Give the waiting writers a chance to take the lock. They poll every few milliseconds.
         time.sleep(2 * held_s)
         self._reclaim_space()
-        return gone
+        return deleted
 
     def _reclaim_space(self) -> None:
         """Return some of the free pages of an SQLite file to the file system."""
         if self._dialect == "sqlite":
             with self._translate_errors(), open_connection(self._engine) as connection:
                 driver: Any = connection.connection.driver_connection
-                reclaim_space(driver, _GIVE_BACK_FOR_S)
+                reclaim_space(driver, _RECLAIM_SPACE_S)
 
     def _ensure_schema(self) -> None:
         if not self._is_upgraded:
-            upgrade(self._engine)
+            upgrade_schema(self._engine)
             self._is_upgraded = True
 
     @contextmanager
@@ -162,7 +168,7 @@ class Database:
         try:
             yield
         except DBAPIError as error:
-            if not is_transient(error, self._engine):
+            if not is_transient_database_error(error, self._engine):
                 raise RecordsError("RECORD-008", f"the records failed: {error.orig}.", at=self.at) from error
             file = self._engine.url.database if self._dialect == "sqlite" else None
             if file and disk_is_full(Path(file)):
@@ -184,7 +190,7 @@ class Database:
 _POSTGRES_LOCK = 0x63656C
 
 
-def glob_condition(names: ColumnElement[str], pattern: str, dialect: str) -> ColumnElement[bool]:
+def sql_glob_condition(names: ColumnElement[str], pattern: str, dialect: str) -> ColumnElement[bool]:
     """Build a case-sensitive glob condition for either dialect. Only * and ? are wildcards."""
     if dialect == "sqlite":
         # SQLite's LIKE ignores case. GLOB is case-sensitive, but its [sets] must be escaped.
@@ -193,7 +199,7 @@ def glob_condition(names: ColumnElement[str], pattern: str, dialect: str) -> Col
     return names.like(escaped.replace("*", "%").replace("?", "_"), escape="/")
 
 
-def substring_condition(texts: ColumnElement[str], part: str, dialect: str) -> ColumnElement[bool]:
+def sql_substring_condition(texts: ColumnElement[str], part: str, dialect: str) -> ColumnElement[bool]:
     """Build a case-insensitive substring condition."""
     if dialect == "sqlite":
         # SQLite's LIKE already ignores case, and is faster than converting both sides.
@@ -201,7 +207,7 @@ def substring_condition(texts: ColumnElement[str], part: str, dialect: str) -> C
     return texts.icontains(part, autoescape=True)
 
 
-def prefix_condition(ids: ColumnElement[str], prefix: str, dialect: str) -> ColumnElement[bool]:
+def sql_prefix_condition(ids: ColumnElement[str], prefix: str, dialect: str) -> ColumnElement[bool]:
     """Build an SQL condition that matches the ids that start with `prefix`."""
     starts = ids.startswith(prefix, autoescape=True)
     if dialect == "sqlite":
@@ -210,21 +216,21 @@ def prefix_condition(ids: ColumnElement[str], prefix: str, dialect: str) -> Colu
     return starts
 
 
-def upgrade(engine: Engine) -> None:
+def upgrade_schema(engine: Engine) -> None:
     """Run any pending migrations. This is fast if there are none.
 
     Raises:
         RecordsError: If a newer version of Celeriac wrote the records.
     """
     with open_connection(engine) as connection:
-        if _read_revision(connection) == HEAD:
+        if _read_schema_revision(connection) == HEAD:
             return
     with open_connection(engine) as connection:
-        _migrate(connection)
+        _lock_and_migrate_schema(connection)
         connection.commit()
 
 
-def _migrate(connection: Connection) -> None:
+def _lock_and_migrate_schema(connection: Connection) -> None:
     """Run the missing migrations in a transaction, which the caller commits or rolls back."""
     if connection.dialect.name == "sqlite":
         connection.exec_driver_sql("BEGIN EXCLUSIVE")
@@ -232,13 +238,13 @@ def _migrate(connection: Connection) -> None:
         connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": _POSTGRES_LOCK})
         create_missing_schema(connection)
     # Another process may have migrated while this one waited for the lock.
-    if _read_revision(connection) != HEAD:
-        _run_migrations(connection)
+    if _read_schema_revision(connection) != HEAD:
+        _run_alembic_upgrade(connection)
 
 
-def _engine_revision(engine: Engine) -> str | None:
+def _read_schema_revision_from_engine(engine: Engine) -> str | None:
     with open_connection(engine) as connection:
-        return _read_revision(connection)
+        return _read_schema_revision(connection)
 
 
 def has_current_schema(url: str, folder: Path) -> bool:
@@ -248,20 +254,20 @@ def has_current_schema(url: str, folder: Path) -> bool:
         RecordsError: If the URL is invalid.
         SQLAlchemyError: If the database cannot be queried.
     """
-    with engine_if_exists(url, folder) as engine:
+    with open_engine_if_database_exists(url, folder) as engine:
         if engine is None:
             return False
         with open_connection(engine) as connection:
-            return _read_revision(connection) == HEAD
+            return _read_schema_revision(connection) == HEAD
 
 
-def _read_revision(connection: Connection) -> str | None:
+def _read_schema_revision(connection: Connection) -> str | None:
     if not inspect(connection).has_table("alembic_version"):
         return None
     return connection.execute(text("SELECT version_num FROM alembic_version")).scalar()
 
 
-def _run_migrations(connection: Connection) -> None:
+def _run_alembic_upgrade(connection: Connection) -> None:
     with _suppress_alembic_logs(logging.getLogger("alembic")):
         # Importing Alembic takes 100 ms, and usually only the first start has anything to migrate.
         from alembic import command  # noqa: PLC0415

@@ -24,40 +24,40 @@ from celeriac.stores.sql import dialect_insert
 _FIELDS = tuple(Letter.__struct_fields__)
 _dumps: Callable[[Any], str] = kombu_json.dumps
 _loads: Callable[[str], Any] = kombu_json.loads
-_TWINS = UUID("0b5d3f7e-6a0e-5c53-9d0f-6f1d6b0d0a11")
+_REPEATED_FAILURE_NAMESPACE = UUID("0b5d3f7e-6a0e-5c53-9d0f-6f1d6b0d0a11")
 #: The number of ids in one statement. SQLite allows 32766 variables, and older versions allow 999.
 _CHUNK = 500
 _JSON = ("headers", "properties", "original")
 
 
-def to_row(letter: Letter, recorded_at: float) -> dict[str, Any]:
+def letter_to_row(letter: Letter, recorded_at: float) -> dict[str, Any]:
     """Convert a dead letter to a row of `schema.letters`."""
     row = msgspec.structs.asdict(letter)
     row["recorded_at"] = recorded_at
     row["fault"] = fault_id(letter.reason, letter.task, letter.exception, letter.message)
     for name in _JSON:
-        row[name] = None if row[name] is None else to_json(row[name])
+        row[name] = None if row[name] is None else headers_to_json(row[name])
     return row
 
 
-def from_row(row: Mapping[str, Any]) -> Letter:
+def letter_from_row(row: Mapping[str, Any]) -> Letter:
     """Convert a row of `schema.letters` to a dead letter."""
     values = {name: row[name] for name in _FIELDS}
     values["body"] = bytes(values["body"])
     for name in _JSON:
-        values[name] = None if values[name] is None else from_json(values[name])
+        values[name] = None if values[name] is None else headers_from_json(values[name])
     return Letter(**values)
 
 
-def to_json(values: Mapping[str, Any]) -> str:
+def headers_to_json(values: Mapping[str, Any]) -> str:
     """Serialize headers or properties. Dates use kombu's encoding, and unsupported values are stored as their repr."""
     try:
         return _dumps(values)
     except (TypeError, ValueError, RecursionError, OverflowError):
-        return json.dumps({str(name): _to_serializable(value) for name, value in values.items()})
+        return json.dumps({str(name): _to_json_value_or_repr(value) for name, value in values.items()})
 
 
-def _to_serializable(value: Any) -> Any:
+def _to_json_value_or_repr(value: Any) -> Any:
     try:
         return json.loads(_dumps(value))
     except (TypeError, ValueError, RecursionError, OverflowError):
@@ -67,8 +67,8 @@ def _to_serializable(value: Any) -> Any:
             return f"<{type(value).__name__}>"
 
 
-def from_json(text: str) -> dict[str, Any]:
-    """Deserialize the result of `to_json`."""
+def headers_from_json(text: str) -> dict[str, Any]:
+    """Deserialize the result of `headers_to_json`."""
     try:
         read = _loads(text)
     except (TypeError, ValueError, AttributeError, KeyError):
@@ -93,7 +93,7 @@ class _FailureIdentity(NamedTuple):
         return self.digest == letter.digest and (self.died_at == letter.died_at or not is_later)
 
 
-def insert_if_new(
+def insert_letters_if_new(
     connection: Connection, batch: Sequence[Letter], now: float, *, has_faults: bool = True
 ) -> int:
     """Insert the dead letters that are not stored yet, in the caller's transaction, and return their number.
@@ -101,15 +101,15 @@ def insert_if_new(
     If a different failure already uses a dead letter's id, the dead letter is inserted under a new id.
     `has_faults` is false if the table has no `fault` column yet.
     """
-    firsts = {letter.id: letter for letter in reversed(batch)}
+    first_by_id = {letter.id: letter for letter in reversed(batch)}
     new = _insert_letter_rows(
-        connection, [to_row(letter, now) for letter in firsts.values()], has_faults=has_faults
+        connection, [letter_to_row(letter, now) for letter in first_by_id.values()], has_faults=has_faults
     )
-    held = _read_stored_failure_identities(connection, list(firsts))
+    stored = _read_stored_failure_identities(connection, list(first_by_id))
     others = [
-        to_row(_with_id_for_repeated_failure(letter), now)
+        letter_to_row(_with_id_for_repeated_failure(letter), now)
         for letter in batch
-        if not held[letter.id].is_same_failure(letter)
+        if not stored[letter.id].is_same_failure(letter)
     ]
     return new + (_insert_letter_rows(connection, others, has_faults=has_faults) if others else 0)
 
@@ -124,13 +124,15 @@ def _insert_letter_rows(connection: Connection, rows: list[dict[str, Any]], *, h
 
 
 def _read_stored_failure_identities(connection: Connection, ids: list[str]) -> dict[str, _FailureIdentity]:
-    held: dict[str, _FailureIdentity] = {}
+    stored: dict[str, _FailureIdentity] = {}
     for start in range(0, len(ids), _CHUNK):
         query = select(letters.c.id, letters.c.digest, letters.c.died_at, settled_at)
         found = connection.execute(query.where(letters.c.id.in_(ids[start : start + _CHUNK])))
-        held.update({row[0]: _FailureIdentity(*row[1:]) for row in found})
-    return held
+        stored.update({row[0]: _FailureIdentity(*row[1:]) for row in found})
+    return stored
 
 
 def _with_id_for_repeated_failure(letter: Letter) -> Letter:
-    return replace(letter, id=str(uuid5(_TWINS, f"{letter.id}:{letter.digest}:{letter.died_at}")))
+    return replace(
+        letter, id=str(uuid5(_REPEATED_FAILURE_NAMESPACE, f"{letter.id}:{letter.digest}:{letter.died_at}"))
+    )

@@ -23,10 +23,10 @@ from sqlalchemy import (
     update,
 )
 
-from celeriac.records.database import Database, glob_condition, prefix_condition
+from celeriac.records.database import Database, sql_glob_condition, sql_prefix_condition
 from celeriac.records.faults import Fault
 from celeriac.records.letter import Letter, LetterCount, LetterFilter, State
-from celeriac.records.letter_rows import from_row, insert_if_new, settled_at, to_row
+from celeriac.records.letter_rows import insert_letters_if_new, letter_from_row, letter_to_row, settled_at
 from celeriac.records.runs import mark_runs_dead
 from celeriac.records.schema import letters
 
@@ -34,7 +34,7 @@ from celeriac.records.schema import letters
 _BEFORE_FAULTS = "0002"
 #: Selects the newest dead letter of the fault `of` in the states `among`. It is built once because it runs for each
 #: fault.
-_NEWEST_OF = (
+_NEWEST_LETTER_OF_FAULT = (
     select(
         letters.c.id.label("letter"),
         *(letters.c[name] for name in ("reason", "task", "exception", "message", "queue")),
@@ -58,9 +58,9 @@ class DeadLetterStore(Database):
         if not batch:
             return 0
         # Commands that only list letters record the queued ones first, and must not lock the older release out.
-        with self._run_merge_lock_transaction(keeps_revision=_BEFORE_FAULTS) as connection:
-            has_faults = self._lock_schema_revision(connection) != _BEFORE_FAULTS
-            new = insert_if_new(connection, batch, self._clock.wall(), has_faults=has_faults)
+        with self._transaction_with_merge_lock(keeps_revision=_BEFORE_FAULTS) as connection:
+            has_faults = self._lock_and_read_schema_revision(connection) != _BEFORE_FAULTS
+            new = insert_letters_if_new(connection, batch, self._clock.wall(), has_faults=has_faults)
             mark_runs_dead(connection, batch)
             return new
 
@@ -68,18 +68,18 @@ class DeadLetterStore(Database):
         """Return a dead letter, or None if it does not exist."""
         with self._read_connection() as connection:
             row = connection.execute(select(letters).where(letters.c.id == letter_id)).mappings().first()
-        return None if row is None else from_row(dict(row))
+        return None if row is None else letter_from_row(dict(row))
 
     def get_all(self, ids: Sequence[str]) -> dict[str, Letter]:
         """Return dead letters by id, omitting those that do not exist."""
         query = select(letters).where(letters.c.id.in_(ids))
         with self._read_connection() as connection:
-            found = (from_row(dict(row)) for row in connection.execute(query).mappings())
+            found = (letter_from_row(dict(row)) for row in connection.execute(query).mappings())
             return {letter.id: letter for letter in found}
 
     def ids_with_prefix(self, prefix: str, limit: int = 10) -> list[str]:
         """Return up to `limit` ids that start with `prefix`."""
-        query = select(letters.c.id).where(prefix_condition(letters.c.id, prefix, self._dialect))
+        query = select(letters.c.id).where(sql_prefix_condition(letters.c.id, prefix, self._dialect))
         with self._read_connection() as connection:
             return list(connection.execute(query.order_by(letters.c.id).limit(limit)).scalars())
 
@@ -91,7 +91,7 @@ class DeadLetterStore(Database):
         query = select(letters).join(page, page.c.id == letters.c.id)
         query = query.order_by(letters.c.died_at.desc(), letters.c.id.desc())
         with self._read_connection() as connection:
-            return [from_row(dict(row)) for row in connection.execute(query).mappings()]
+            return [letter_from_row(dict(row)) for row in connection.execute(query).mappings()]
 
     def task_names(self, limit: int = 100) -> list[str]:
         """Return up to `limit` sorted names of tasks that have dead letters. Each name costs one index lookup."""
@@ -104,13 +104,13 @@ class DeadLetterStore(Database):
 
     def ids(self, wanted: LetterFilter) -> list[str]:
         """Return the ids of all matching dead letters, oldest first."""
-        query = select(letters.c.id).where(filter_condition(wanted, self._dialect))
+        query = select(letters.c.id).where(letter_filter_to_sql(wanted, self._dialect))
         with self._read_connection() as connection:
             return list(connection.execute(query.order_by(letters.c.died_at, letters.c.id)).scalars())
 
     def count(self, wanted: LetterFilter) -> int:
         """Count the matching dead letters."""
-        query = select(func.count()).select_from(letters).where(filter_condition(wanted, self._dialect))
+        query = select(func.count()).select_from(letters).where(letter_filter_to_sql(wanted, self._dialect))
         with self._read_connection() as connection:
             return int(connection.execute(query).scalar_one())
 
@@ -119,15 +119,15 @@ class DeadLetterStore(Database):
         ends = func.min(letters.c.died_at), func.max(letters.c.died_at)
         with self._read_connection() as connection:
             first, last = connection.execute(
-                select(*ends).where(filter_condition(wanted, self._dialect))
+                select(*ends).where(letter_filter_to_sql(wanted, self._dialect))
             ).one()
         return first, last
 
-    def counts(self, wanted: LetterFilter) -> list[LetterCount]:
+    def grouped_counts(self, wanted: LetterFilter) -> list[LetterCount]:
         """Count the matching dead letters by state, reason, task and queue, largest group first."""
         key = (letters.c.state, letters.c.reason, letters.c.task, letters.c.queue)
         number, last = func.count().label("letters"), func.max(letters.c.died_at).label("last_died_at")
-        query = select(*key, number, last).where(filter_condition(wanted, self._dialect)).group_by(*key)
+        query = select(*key, number, last).where(letter_filter_to_sql(wanted, self._dialect)).group_by(*key)
         with self._read_connection() as connection:
             found = connection.execute(query.order_by(number.desc(), last.desc())).mappings()
             return [LetterCount(**row) for row in found]
@@ -157,7 +157,9 @@ class DeadLetterStore(Database):
                     first_died_at=found[fault][1],
                     last_died_at=found[fault][2],
                     steps=counted.get(fault, ()),
-                    **connection.execute(_NEWEST_OF, {"of": fault, "among": states}).mappings().one(),
+                    **connection.execute(_NEWEST_LETTER_OF_FAULT, {"of": fault, "among": states})
+                    .mappings()
+                    .one(),
                 )
                 for fault in newest
             ], len(found)
@@ -192,18 +194,18 @@ class DeadLetterStore(Database):
 
     def claim_all(self, ids: Sequence[str], token: str, queue: str) -> set[str]:
         """Claim dead letters for a replay to `queue`, and return the ids of those that were still waiting."""
-        return self._update_letters(
-            ids, "waiting", state="replaying", replayed_to=queue, **self._claim_columns(token)
+        return self._update_letters_in_state(
+            ids, "waiting", state="replaying", replayed_to=queue, **self._replay_claim_column_values(token)
         )
 
     def take_over_replay(self, letter_id: str, token: str, holder: str | None) -> bool:
         """Take over an interrupted replay from `holder`. Return False if `holder` no longer has the claim."""
         return bool(
-            self._update_letters(
+            self._update_letters_in_state(
                 [letter_id],
                 "replaying",
                 letters.c.claim.is_not_distinct_from(holder),
-                **self._claim_columns(token),
+                **self._replay_claim_column_values(token),
             )
         )
 
@@ -214,13 +216,13 @@ class DeadLetterStore(Database):
     def mark_all_replayed(self, ids: Sequence[str], token: str) -> set[str]:
         """Mark dead letters as replayed after publishing them. Return the ids that `token` still claimed."""
         changes = {"state": "replayed", "replayed_at": self._clock.wall()}
-        return self._update_letters(ids, "replaying", letters.c.claim == token, **changes)
+        return self._update_letters_in_state(ids, "replaying", letters.c.claim == token, **changes)
 
     def release_claim(self, letter_id: str, token: str) -> bool:
         """Release the claim on a dead letter that was certainly not published. Return False if it was taken over."""
         changes = dict.fromkeys(("claim", "claimed_at", "replayed_to"))
         return bool(
-            self._update_letters(
+            self._update_letters_in_state(
                 [letter_id], "replaying", letters.c.claim == token, state="waiting", **changes
             )
         )
@@ -231,21 +233,23 @@ class DeadLetterStore(Database):
 
     def discard_all(self, ids: Sequence[str]) -> set[str]:
         """Mark dead letters as discarded, without deleting them. Return the ids of those that were waiting."""
-        return self._update_letters(ids, "waiting", state="discarded", discarded_at=self._clock.wall())
+        return self._update_letters_in_state(
+            ids, "waiting", state="discarded", discarded_at=self._clock.wall()
+        )
 
     def store_edited_message(self, letter: Letter, expected_edit: float | None) -> bool:
         """Store an edited message. Return False if the dead letter is not waiting or was edited concurrently.
 
         `expected_edit` is the value that `edited_at` had when the edit began.
         """
-        row = to_row(letter, 0.0)
+        row = letter_to_row(letter, 0.0)
         names = ("body", "content_type", "content_encoding", "headers", "properties", "original")
         columns = ("task", "task_id", "root_id", "parent_id", "group_id")
-        is_as_it_was = letters.c.edited_at.is_not_distinct_from(expected_edit)
+        is_unchanged = letters.c.edited_at.is_not_distinct_from(expected_edit)
         changes = {name: row[name] for name in names + columns}
         return bool(
-            self._update_letters(
-                [letter.id], "waiting", is_as_it_was, edited_at=self._clock.wall(), **changes
+            self._update_letters_in_state(
+                [letter.id], "waiting", is_unchanged, edited_at=self._clock.wall(), **changes
             )
         )
 
@@ -255,10 +259,10 @@ class DeadLetterStore(Database):
         is_settled = letters.c.state.in_(("replayed", "discarded"))
         return self._delete_batch(letters.c.id, select(letters.c.id).where(is_settled, settled_at < before))
 
-    def _claim_columns(self, token: str) -> dict[str, Any]:
+    def _replay_claim_column_values(self, token: str) -> dict[str, Any]:
         return {"claim": token, "claimed_at": self._clock.wall()}
 
-    def _update_letters(
+    def _update_letters_in_state(
         self, ids: Sequence[str], was: str, /, *conditions: ColumnElement[bool], **values: Any
     ) -> set[str]:
         """Update the dead letters that are in the state `was` and meet the conditions, and return their ids.
@@ -279,15 +283,16 @@ class DeadLetterStore(Database):
     faults = failure_groups
     with_prefix = ids_with_prefix
     release = release_claim
+    counts = grouped_counts
 
 
-def filter_condition(wanted: LetterFilter, dialect: str) -> ColumnElement[bool]:
+def letter_filter_to_sql(wanted: LetterFilter, dialect: str) -> ColumnElement[bool]:
     """Translate a filter into an SQL condition. `dialect` is "sqlite" or "postgresql"."""
     found: list[ColumnElement[bool]] = [true()]
     if wanted.ids is not None:
         found.append(letters.c.id.in_(wanted.ids))
     if wanted.task is not None:
-        found.append(glob_condition(letters.c.task, wanted.task, dialect))
+        found.append(sql_glob_condition(letters.c.task, wanted.task, dialect))
     if wanted.task_id is not None:
         found.append(letters.c.task_id == wanted.task_id)
     if wanted.queue is not None:
@@ -320,17 +325,17 @@ def select_newest_ids(
 
     Each state has its own subquery, because the index is ordered by failure time only within a state.
     """
-    of_states = (
+    filters_by_state = (
         [wanted] if wanted.states is None else [replace(wanted, states=(state,)) for state in wanted.states]
     )
     newest = letters.c.died_at.desc(), letters.c.id.desc()
     found = []
-    for item in of_states or [wanted]:
-        query = select(letters.c.id, letters.c.died_at).where(filter_condition(item, dialect))
+    for item in filters_by_state or [wanted]:
+        query = select(letters.c.id, letters.c.died_at).where(letter_filter_to_sql(item, dialect))
         if after is not None:
             is_older = and_(letters.c.died_at == after.died_at, letters.c.id < after.id)
             query = query.where(or_(letters.c.died_at < after.died_at, is_older))
         found.append(select(query.order_by(*newest).limit(limit + skip).subquery()))
-    together = union_all(*found).subquery()
-    page = select(together).order_by(together.c.died_at.desc(), together.c.id.desc())
+    combined = union_all(*found).subquery()
+    page = select(combined).order_by(combined.c.died_at.desc(), combined.c.id.desc())
     return page.limit(limit).offset(skip).subquery()

@@ -25,7 +25,7 @@ SIGHTINGS_MAX = 40
 
 #: Celery emits the "sent" event after publishing, so it can come this long after a fast worker has finished the
 #: task.
-_TOLD_LATE_S = 1.0
+_SENT_EVENT_DELAY_S = 1.0
 _RANK: dict[str, int] = {state: rank for rank, state in enumerate(RUN_STATES)}
 _event_time, _event_generation_and_time = attrgetter("at"), attrgetter("generation", "at")
 
@@ -151,19 +151,19 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 def merge_runs(one: Run, other: Run, *more: Run) -> Run:
     """Merge records of the same task. The operation is commutative and idempotent."""
-    history, described, error = one.history, one.description, one.mishap
-    parent_id = described.parent_id
+    history, description, error = one.history, one.description, one.mishap
+    parent_id = description.parent_id
     for run in (other, *more):
         history += run.history
-        described = _more_complete_description(described, run.description)
+        description = _more_complete_description(description, run.description)
         # A retry names itself as its parent, which is not recorded. Keep the parent from whichever record has one.
         if run.description.parent_id is not None:
             parent_id = max(parent_id or "", run.description.parent_id)
         if run.mishap is not None:
             error = run.mishap if error is None else max(error, run.mishap, key=_error_sort_key)
-    if described.parent_id != parent_id:
-        described = msgspec.structs.replace(described, parent_id=parent_id)
-    return Run(task_id=one.task_id, history=sort_events(history), description=described, mishap=error)
+    if description.parent_id != parent_id:
+        description = msgspec.structs.replace(description, parent_id=parent_id)
+    return Run(task_id=one.task_id, history=sort_events(history), description=description, mishap=error)
 
 
 def sort_events(sightings: tuple[RunEvent, ...]) -> tuple[RunEvent, ...]:
@@ -175,7 +175,7 @@ def sort_events(sightings: tuple[RunEvent, ...]) -> tuple[RunEvent, ...]:
 
 
 def _error_sort_key(error: RunError) -> tuple[object, ...]:
-    return _none_first_key(msgspec.structs.astuple(error))
+    return _sort_key_with_none_first(msgspec.structs.astuple(error))
 
 
 def _event_sort_key(event: RunEvent) -> tuple[object, ...]:
@@ -183,7 +183,7 @@ def _event_sort_key(event: RunEvent) -> tuple[object, ...]:
         event.generation,
         event.at,
         _RANK[event.state],
-        _none_first_key(msgspec.structs.astuple(event)[:-1]),
+        _sort_key_with_none_first(msgspec.structs.astuple(event)[:-1]),
         repr(event.detail),
     )
 
@@ -193,14 +193,16 @@ def _more_complete_description(one: Description, other: Description) -> Descript
         return one if one.is_full else other
     if one.at != other.at:
         return one if one.at > other.at else other
-    return max(one, other, key=_description_tiebreaker)
+    return max(one, other, key=_description_sort_key)
 
 
-def _description_tiebreaker(description: Description) -> tuple[object, ...]:
-    return _none_first_key(msgspec.structs.astuple(msgspec.structs.replace(description, parent_id=None)))
+def _description_sort_key(description: Description) -> tuple[object, ...]:
+    return _sort_key_with_none_first(
+        msgspec.structs.astuple(msgspec.structs.replace(description, parent_id=None))
+    )
 
 
-def _none_first_key(values: tuple[object, ...]) -> tuple[tuple[bool, object], ...]:
+def _sort_key_with_none_first(values: tuple[object, ...]) -> tuple[tuple[bool, object], ...]:
     """Return a sort key for a tuple that may contain None, which sorts first."""
     return tuple((value is not None, value if value is not None else 0) for value in values)
 
@@ -364,7 +366,7 @@ def latest_generation(history: Sequence[RunEvent]) -> list[RunEvent]:
         is_sent_after_its_end = (
             ended_at is not None
             and event.sent_at is not None
-            and event.sent_at > ended_at + (_TOLD_LATE_S if event.state == "sent" else 0.0)
+            and event.sent_at > ended_at + (_SENT_EVENT_DELAY_S if event.state == "sent" else 0.0)
             and all(event.sent_at != earlier.sent_at for earlier in events)
         )
         if is_replayed or is_sent_after_its_end:

@@ -27,7 +27,12 @@ from sqlalchemy import (
 )
 from sqlalchemy.sql.base import ReadOnlyColumnCollection
 
-from celeriac.records.database import Database, glob_condition, prefix_condition, substring_condition
+from celeriac.records.database import (
+    Database,
+    sql_glob_condition,
+    sql_prefix_condition,
+    sql_substring_condition,
+)
 from celeriac.records.letter import Letter
 from celeriac.records.run import (
     COUNTED_MAX,
@@ -45,17 +50,17 @@ from celeriac.records.run import (
     merge_runs,
 )
 from celeriac.records.schema import letters, runs
-from celeriac.records.stats import add_attempts_to_stats, create_tables
+from celeriac.records.stats import add_attempts_to_stats, create_stats_tables
 
 #: The number of runs that a search without an index reads. Reading 20,000 takes about 50 ms.
 SEARCHED_MAX = 20_000
 #: The filter fields that have no index.
-_SLOW = ("worker", "queue", "ran_s", "text", "group_id", "planned_id", "tag")
+_UNINDEXED_FIELDS = ("worker", "queue", "ran_s", "text", "group_id", "planned_id", "tag")
 Columns = ReadOnlyColumnCollection[str, Any]
-_PARTS = (runs.c.task_id, runs.c.seen_at, runs.c.parent_id, runs.c.group_id, runs.c.history)
+_WORKFLOW_COLUMNS = (runs.c.task_id, runs.c.seen_at, runs.c.parent_id, runs.c.group_id, runs.c.history)
 #: The columns that filters use.
-_SEARCHED = (
-    *_PARTS,
+_SEARCHED_COLUMNS = (
+    *_WORKFLOW_COLUMNS,
     runs.c.state,
     runs.c.task,
     runs.c.queue,
@@ -72,8 +77,8 @@ _SEARCHED = (
 _CHUNK = 2000
 #: A dead letter and the event for the same failure have nearly the same time. The dead letter's error is backdated
 #: by this much, so that the event's error text wins.
-_SAME_DEATH_S = 1.0
-_OF_DEATH = (
+_LETTER_BACKDATE_S = 1.0
+_DEAD_LETTER_COLUMNS = (
     letters.c.task_id,
     letters.c.died_at,
     letters.c.attempts,
@@ -94,11 +99,11 @@ class RunStore(Database):
 
     def store_runs(self, batch: Iterable[Run]) -> int:
         """Merge runs into the history and the statistics in one transaction. Return the number of tasks."""
-        with self._run_merge_lock_transaction() as connection:
+        with self._transaction_with_merge_lock() as connection:
             if not self._has_stats_tables:
-                create_tables(connection)
-            merged, stored = _merge_with_stored(connection, batch)
-            _write_runs(connection, merged)
+                create_stats_tables(connection)
+            merged, stored = _merge_with_stored_runs_and_letters(connection, batch)
+            _upsert_runs(connection, merged)
             add_attempts_to_stats(connection, merged, stored, self._clock.wall())
         self._has_stats_tables = True
         return len(merged)
@@ -113,11 +118,11 @@ class RunStore(Database):
         """Return a task's run, or None if it has not been recorded."""
         with self._read_connection() as connection:
             row = connection.execute(select(*RUN_COLUMNS).where(runs.c.task_id == task_id)).mappings().first()
-        return None if row is None else _to_run_record(row)
+        return None if row is None else _row_to_run_record(row)
 
     def ids_with_prefix(self, prefix: str, limit: int = 10) -> list[str]:
         """Return up to `limit` task ids that start with `prefix`."""
-        query = select(runs.c.task_id).where(prefix_condition(runs.c.task_id, prefix, self._dialect))
+        query = select(runs.c.task_id).where(sql_prefix_condition(runs.c.task_id, prefix, self._dialect))
         with self._read_connection() as connection:
             return list(connection.execute(query.order_by(runs.c.task_id).limit(limit)).scalars())
 
@@ -128,7 +133,7 @@ class RunStore(Database):
 
         The page starts after the run `after`, or at the offset `skip`.
         """
-        query = select(runs.c.task_id).where(_filter_condition(wanted, self._dialect))
+        query = select(runs.c.task_id).where(_run_filter_to_sql(wanted, self._dialect))
         if after is not None:
             query = query.where(_older_than_condition(after))
         # Select the ids first, so that full rows are not read for the skipped runs.
@@ -137,7 +142,7 @@ class RunStore(Database):
             select(*RUN_COLUMNS).join(page, page.c.task_id == runs.c.task_id).order_by(*_newest_first_order())
         )
         with self._read_connection() as connection:
-            return [_to_run_record(row) for row in connection.execute(whole).mappings()]
+            return [_row_to_run_record(row) for row in connection.execute(whole).mappings()]
 
     def search(self, wanted: RunFilter, limit: int = 50, after: RunRecord | None = None) -> SearchPage:
         """Return a page like `find`, in bounded time.
@@ -152,10 +157,10 @@ class RunStore(Database):
                 count=count if count <= COUNTED_MAX else None,
                 looked_through=None,
             )
-        window = self._newest_runs_query(wanted, *_SEARCHED).subquery()
+        window = self._newest_runs_query(wanted, *_SEARCHED_COLUMNS).subquery()
         # Count with a window function, because a separate query would double the time.
         counted = select(window.c.task_id, window.c.seen_at, func.count().over().label("count"))
-        matching = counted.where(_filter_condition(wanted, self._dialect, window.c)).subquery()
+        matching = counted.where(_run_filter_to_sql(wanted, self._dialect, window.c)).subquery()
         newest = select(matching).order_by(*_newest_first_order(matching.c)).limit(limit)
         page = (
             newest if after is None else newest.where(_older_than_condition(after, matching.c))
@@ -163,19 +168,19 @@ class RunStore(Database):
         whole = select(page.c.count, *RUN_COLUMNS).join(page, page.c.task_id == runs.c.task_id)
         with self._read_connection() as connection:
             found = connection.execute(whole.order_by(*_newest_first_order())).mappings().all()
-            there = connection.execute(
-                _count_query(self._newest_runs_query(wanted, runs.c.seen_at))
+            window_size = connection.execute(
+                _build_count_query(self._newest_runs_query(wanted, runs.c.seen_at))
             ).scalar_one()
         count = found[0]["count"] if found else 0
         return SearchPage(
-            runs=[_to_run_record(row) for row in found],
+            runs=[_row_to_run_record(row) for row in found],
             count=count if count <= COUNTED_MAX else None,
-            looked_through=SEARCHED_MAX if there == SEARCHED_MAX else None,
+            looked_through=SEARCHED_MAX if window_size == SEARCHED_MAX else None,
         )
 
     def recent_workflow_runs(self, limit: int) -> list[RunRecord]:
         """Return the most recently updated runs that are part of a workflow, out of the newest `SEARCHED_MAX`."""
-        window = self._newest_runs_query(RunFilter(), *_PARTS).subquery()
+        window = self._newest_runs_query(RunFilter(), *_WORKFLOW_COLUMNS).subquery()
         is_part = or_(
             window.c.parent_id.is_not(None),
             window.c.group_id.is_not(None),
@@ -194,20 +199,22 @@ class RunStore(Database):
             .order_by(*_newest_first_order())
         )
         with self._read_connection() as connection:
-            return [_to_run_record(row) for row in connection.execute(query).mappings()]
+            return [_row_to_run_record(row) for row in connection.execute(query).mappings()]
 
     def _newest_runs_query(self, wanted: RunFilter, *columns: ColumnElement[Any]) -> Select[Any]:
         """Select the newest runs that meet a filter's indexed conditions."""
         task = None if wanted.task is None or set("*?") & set(wanted.task) else wanted.task
-        quick = _filter_condition(replace(wanted, task=task, **dict.fromkeys(_SLOW)), self._dialect)
-        return select(*columns).where(quick).order_by(runs.c.seen_at.desc()).limit(SEARCHED_MAX)
+        indexed_condition = _run_filter_to_sql(
+            replace(wanted, task=task, **dict.fromkeys(_UNINDEXED_FIELDS)), self._dialect
+        )
+        return select(*columns).where(indexed_condition).order_by(runs.c.seen_at.desc()).limit(SEARCHED_MAX)
 
     def count(self, wanted: RunFilter, at_most: int | None = None) -> int:
         """Count the matching runs, stopping at `at_most`."""
         # Every index has this column, so the rows themselves need not be read.
-        matching = select(runs.c.seen_at).where(_filter_condition(wanted, self._dialect)).limit(at_most)
+        matching = select(runs.c.seen_at).where(_run_filter_to_sql(wanted, self._dialect)).limit(at_most)
         with self._read_connection() as connection:
-            return int(connection.execute(_count_query(matching)).scalar_one())
+            return int(connection.execute(_build_count_query(matching)).scalar_one())
 
     def count_by_state(self) -> dict[str, int]:
         """Count all runs by state. Revoked runs that were merged into another are counted as "merged"."""
@@ -236,15 +243,15 @@ class RunStore(Database):
 
 def _filter_uses_only_indexed_columns(wanted: RunFilter) -> bool:
     has_glob = wanted.task is not None and bool(set("*?") & set(wanted.task))
-    return not has_glob and all(getattr(wanted, name) is None for name in _SLOW)
+    return not has_glob and all(getattr(wanted, name) is None for name in _UNINDEXED_FIELDS)
 
 
-def _to_run_record(row: Mapping[Any, Any]) -> RunRecord:
+def _row_to_run_record(row: Mapping[Any, Any]) -> RunRecord:
     run = run_from_row(row)
     return RunRecord(run=run, outcome=compute_run_outcome(run))
 
 
-def _count_query(matching: Select[Any]) -> Select[Any]:
+def _build_count_query(matching: Select[Any]) -> Select[Any]:
     return select(func.count()).select_from(matching.subquery())
 
 
@@ -258,12 +265,12 @@ def _older_than_condition(after: RunRecord, columns: Columns = runs.c) -> Column
     return or_(columns.seen_at < at, and_(columns.seen_at == at, columns.task_id < after.run.task_id))
 
 
-def _filter_condition(wanted: RunFilter, dialect: str, columns: Columns = runs.c) -> ColumnElement[bool]:
+def _run_filter_to_sql(wanted: RunFilter, dialect: str, columns: Columns = runs.c) -> ColumnElement[bool]:
     found: list[ColumnElement[bool]] = [true()]
     for column, pattern in ((columns.task, wanted.task), (columns.worker, wanted.worker)):
         if pattern is not None:
             is_whole = not set("*?") & set(pattern)
-            found.append(column == pattern if is_whole else glob_condition(column, pattern, dialect))
+            found.append(column == pattern if is_whole else sql_glob_condition(column, pattern, dialect))
     for column, value in (
         (columns.queue, wanted.queue),
         (columns.root_id, wanted.root_id),
@@ -283,7 +290,7 @@ def _filter_condition(wanted: RunFilter, dialect: str, columns: Columns = runs.c
     if wanted.text is not None:
         errors = (columns.error, columns.traceback) if wanted.searches_errors else ()
         texts = (columns.task, columns.args, columns.kwargs, *errors)
-        found.append(or_(*(substring_condition(column, wanted.text, dialect) for column in texts)))
+        found.append(or_(*(sql_substring_condition(column, wanted.text, dialect) for column in texts)))
     if wanted.task_ids is not None:
         found.append(columns.task_id.in_(wanted.task_ids))
     if wanted.is_merged is not None:
@@ -301,14 +308,14 @@ def _filter_condition(wanted: RunFilter, dialect: str, columns: Columns = runs.c
 def merge_and_store_runs(connection: Connection, batch: Iterable[Run]) -> int:
     """Merge runs with their stored history and dead letters, store them, and return the number of tasks.
 
-    The caller must hold the lock of `Database._run_merge_lock_transaction`.
+    The caller must hold the lock of `Database._transaction_with_merge_lock`.
     """
-    merged, _ = _merge_with_stored(connection, batch)
-    _write_runs(connection, merged)
+    merged, _ = _merge_with_stored_runs_and_letters(connection, batch)
+    _upsert_runs(connection, merged)
     return len(merged)
 
 
-def _merge_with_stored(
+def _merge_with_stored_runs_and_letters(
     connection: Connection, batch: Iterable[Run]
 ) -> tuple[list[RunRecord], dict[str, Run]]:
     """Return the runs merged with their stored history and dead letters, and that stored history by task id."""
@@ -319,8 +326,8 @@ def _merge_with_stored(
     for row in _select_by_task_ids(connection, RUN_COLUMNS, list(parts)):
         previous = stored[row["task_id"]] = run_from_row(row)
         parts[previous.task_id].append(previous)
-    for row in _select_by_task_ids(connection, _OF_DEATH, list(parts)):
-        parts[row["task_id"]].append(_dead_letter_run(row))
+    for row in _select_by_task_ids(connection, _DEAD_LETTER_COLUMNS, list(parts)):
+        parts[row["task_id"]].append(_run_from_dead_letter_row(row))
     merged = (merge_runs(*same_task) if len(same_task) > 1 else same_task[0] for same_task in parts.values())
     return [RunRecord(run=run, outcome=compute_run_outcome(run)) for run in merged], stored
 
@@ -336,7 +343,7 @@ def mark_runs_dead(connection: Connection, dead: Sequence[Letter]) -> None:
         merge_and_store_runs(connection, ended)
 
 
-def _dead_letter_run(letter: Mapping[Any, Any]) -> Run:
+def _run_from_dead_letter_row(letter: Mapping[Any, Any]) -> Run:
     died_at = letter["died_at"]
     error = ": ".join(part for part in (letter["exception"], letter["message"]) if part) or None
     traceback = letter["traceback"]
@@ -344,7 +351,7 @@ def _dead_letter_run(letter: Mapping[Any, Any]) -> Run:
         task_id=letter["task_id"],
         history=(RunEvent(died_at, "dead", letter["worker"], letter["attempts"], letter["generation"]),),
         description=Description(at=died_at, task=letter["task"], queue=letter["queue"] or None),
-        mishap=RunError(died_at - _SAME_DEATH_S, error, traceback) if error or traceback else None,
+        mishap=RunError(died_at - _LETTER_BACKDATE_S, error, traceback) if error or traceback else None,
     )
 
 
@@ -363,7 +370,7 @@ def _select_by_task_ids(
         yield from connection.execute(select(*columns).where(columns[0].in_(wanted))).mappings()
 
 
-def _write_runs(connection: Connection, records: list[RunRecord]) -> None:
+def _upsert_runs(connection: Connection, records: list[RunRecord]) -> None:
     rows = [_to_column_values(record.run, record.outcome) for record in records]
     if not rows:
         return

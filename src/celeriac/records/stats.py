@@ -31,7 +31,7 @@ from sqlalchemy.dialects import postgresql, sqlite
 
 from celeriac.records.database import Database
 from celeriac.records.run import EventDetail, Run, RunEvent, RunRecord, compute_run_outcome
-from celeriac.records.tally import Attempt, AttemptTotals
+from celeriac.records.tally import AttemptMeasurements, AttemptTotals
 
 
 class StatsPeriod(NamedTuple):
@@ -52,7 +52,7 @@ STORED_PERIODS = (*PERIODS.values(), StatsPeriod(86400, 8))
 #: The task name of the rows that total a queue, which keep charts fast however many tasks there are.
 _ALL_TASKS = ""
 _UNKNOWN_TASK = "(unknown)"
-_ENDINGS = frozenset({"succeeded", "failed", "retrying"})
+_ATTEMPT_END_STATES = frozenset({"succeeded", "failed", "retrying"})
 
 _metadata = MetaData()
 task_stats = Table(
@@ -117,7 +117,7 @@ class StatsStore(Database):
     def peak_queue_depths(self, period: StatsPeriod, queues: Sequence[str] | None = None) -> dict[int, int]:
         """Return the highest number of ready tasks in each sampled interval, summed over the queues."""
         query = select(queue_depths.c.at, func.sum(queue_depths.c.depth)).where(
-            *self._period_conditions(queue_depths, period)
+            *self._sql_conditions_for_period(queue_depths, period)
         )
         if queues is not None:
             query = query.where(queue_depths.c.queue.in_(queues))
@@ -139,9 +139,9 @@ class StatsStore(Database):
             for period in PERIODS.values()
             for queue, depth in depths.items()
         ]
-        with self._run_merge_lock_transaction() as connection:
+        with self._transaction_with_merge_lock() as connection:
             _metadata.create_all(connection)
-            insert = _insert_statement(connection, queue_depths)
+            insert = _dialect_specific_insert(connection, queue_depths)
             is_higher = insert.excluded.depth > queue_depths.c.depth
             upsert = insert.on_conflict_do_update(
                 index_elements=list(queue_depths.primary_key),
@@ -159,7 +159,7 @@ class StatsStore(Database):
 
     def _read_stats_rows(self, period: StatsPeriod, condition: Any, queue: str | None) -> list[StatsRow]:
         query = select(*(task_stats.c[name] for name in StatsRow._fields))
-        query = query.where(condition, *self._period_conditions(task_stats, period))
+        query = query.where(condition, *self._sql_conditions_for_period(task_stats, period))
         if queue is not None:
             query = query.where(task_stats.c.queue == queue)
         with self._read_connection() as connection:
@@ -170,15 +170,15 @@ class StatsStore(Database):
                 for at, task, queue, tally in connection.execute(query)
             ]
 
-    def _period_conditions(self, table: Table, period: StatsPeriod) -> tuple[Any, ...]:
+    def _sql_conditions_for_period(self, table: Table, period: StatsPeriod) -> tuple[Any, ...]:
         return table.c.interval_s == period.interval_s, table.c.at >= period.interval_start_times(
             self._clock.wall()
         )[0]
 
 
-def create_tables(connection: Connection) -> None:
+def create_stats_tables(connection: Connection) -> None:
     """Create the tables if they are missing. The caller must hold the lock of
-    `Database._run_merge_lock_transaction`.
+    `Database._transaction_with_merge_lock`.
     """
     _metadata.create_all(connection)
 
@@ -191,7 +191,7 @@ def add_attempts_to_stats(
     Comparing with the stored history means that an event which two recorders receive is counted once.
 
     Args:
-        connection: A transaction from `Database._run_merge_lock_transaction`.
+        connection: A transaction from `Database._transaction_with_merge_lock`.
         records: The updated runs.
         before: The previously stored runs by task id.
         now: The current time. Attempts that are too old for a period are not added to it.
@@ -200,7 +200,7 @@ def add_attempts_to_stats(
     fresh: defaultdict[tuple[int, str, str], AttemptTotals] = defaultdict(AttemptTotals)
     for record in records:
         run = record.run
-        for at, attempt in _new_attempts(record, before.get(run.task_id)):
+        for at, attempt in _newly_finished_attempts(record, before.get(run.task_id)):
             # A worker's clock may be ahead.
             start = int(min(at, now) // finest_s) * finest_s
             fresh[start, run.description.task or _UNKNOWN_TASK, run.description.queue or ""].add(attempt)
@@ -219,7 +219,7 @@ def add_attempts_to_stats(
             if key in tallies:
                 tallies[key].merge(_decode(encoded))
     if tallies:
-        insert = _insert_statement(connection, task_stats)
+        insert = _dialect_specific_insert(connection, task_stats)
         connection.execute(
             insert.on_conflict_do_update(
                 index_elements=list(task_stats.primary_key), set_={"tally": insert.excluded.tally}
@@ -231,11 +231,13 @@ def add_attempts_to_stats(
         )
 
 
-def _new_attempts(record: RunRecord, stored: Run | None) -> Iterator[tuple[float, Attempt]]:
+def _newly_finished_attempts(
+    record: RunRecord, stored: Run | None
+) -> Iterator[tuple[float, AttemptMeasurements]]:
     run = record.run
     known = {_run_event_identity(event) for event in stored.history} if stored else ()
     for count, event in enumerate(run.history, 1):
-        if event.state in _ENDINGS and _run_event_identity(event) not in known:
+        if event.state in _ATTEMPT_END_STATES and _run_event_identity(event) not in known:
             outcome = (
                 record.outcome
                 if count == len(run.history)
@@ -244,7 +246,7 @@ def _new_attempts(record: RunRecord, stored: Run | None) -> Iterator[tuple[float
             detail = event.detail or EventDetail()
             yield (
                 event.at,
-                Attempt(
+                AttemptMeasurements(
                     event.state,
                     outcome.run_s,
                     outcome.wait_s,
@@ -259,5 +261,5 @@ def _run_event_identity(event: RunEvent) -> tuple[float, str]:
     return event.at, event.state
 
 
-def _insert_statement(connection: Connection, table: Table) -> Any:
+def _dialect_specific_insert(connection: Connection, table: Table) -> Any:
     return (sqlite if connection.dialect.name == "sqlite" else postgresql).insert(table)

@@ -12,7 +12,7 @@ _GROWTH = 1.1
 _SMALLEST_S = 0.0001
 
 
-class Attempt(NamedTuple):
+class AttemptMeasurements(NamedTuple):
     """One finished attempt. `state` is "succeeded", "failed" or "retrying". None means that a value was not measured.
 
     Attributes:
@@ -95,7 +95,7 @@ class AttemptTotals(msgspec.Struct, omit_defaults=True):
         """The fraction of their run time that the attempts spent computing, if it was measured."""
         return min(self.cpu_s / self.active_s, 1.0) if self.active_s else None
 
-    def add(self, attempt: Attempt) -> None:
+    def add(self, attempt: AttemptMeasurements) -> None:
         """Add one attempt."""
         self.succeeded += attempt.state == "succeeded"
         self.failed += attempt.state == "failed"

@@ -4,8 +4,8 @@ A project is rendered from a name and a few options (`TemplateOptions`). Each te
 and the names of shared parts begin with an underscore. All files are rendered before any is written, and the
 target directory must be empty.
 
-The options and each file's digest are saved in `.copier-answers.yml`, which copier can also read. `update_project` uses
-the digests to detect files that the user has changed.
+The options and each file's digest are saved in `.copier-answers.yml`, which copier can also read.
+`update_project_from_template` uses the digests to detect files that the user has changed.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from celeriac.scaffold.answers import (
     BROKERS,
     TEMPLATES,
     TemplateOptions,
-    check_answers,
-    default_requirement,
-    read_answers,
+    default_celeriac_requirement,
+    read_copier_answers_file,
+    validate_template_options,
 )
-from celeriac.scaffold.files import FileChange, generate_project, update_project
+from celeriac.scaffold.files import FileChange, generate_project_from_template, update_project_from_template
 
 __all__ = [
     "ANSWERS_FILE",
@@ -27,9 +27,9 @@ __all__ = [
     "TEMPLATES",
     "FileChange",
     "TemplateOptions",
-    "check_answers",
-    "default_requirement",
-    "generate_project",
-    "read_answers",
-    "update_project",
+    "default_celeriac_requirement",
+    "generate_project_from_template",
+    "read_copier_answers_file",
+    "update_project_from_template",
+    "validate_template_options",
 ]

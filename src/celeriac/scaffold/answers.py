@@ -31,7 +31,7 @@ TEMPLATES: dict[str, str] = {
     "showcase": "a Django site with heavy and light work, each with its own queue, workers and retries",
 }
 #: The templates whose projects must be named worker-celery-PURPOSE.
-WORKERS = ("etl", "ml", "analytics")
+WORKER_TEMPLATES = ("etl", "ml", "analytics")
 #: The brokers, with their descriptions.
 BROKERS: dict[str, str] = {
     "sqlite": "a file: no server",
@@ -41,7 +41,7 @@ BROKERS: dict[str, str] = {
     "sqs": "Amazon SQS",
 }
 _NAME = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")
-_LONGEST = 60
+_MAX_NAME_CHARS = 60
 _PREFIX = "worker-celery-"
 
 
@@ -66,7 +66,7 @@ def git_blob_id(content: bytes) -> str:
     return hashlib.sha1(b"blob %d\0" % len(content) + content, usedforsecurity=False).hexdigest()
 
 
-def format_answers_file(answers: TemplateOptions, version: str, digests: Mapping[str, str]) -> str:
+def format_copier_answers_file(answers: TemplateOptions, version: str, digests: Mapping[str, str]) -> str:
     """Return the answers file as YAML with JSON-quoted strings. `digests` has each generated file's digest."""
     document = {"_commit": f"v{version}", "_src_path": "celeriac", **msgspec.structs.asdict(answers)}
     lines = [f"{key}: {json.dumps(value)}\n" for key, value in document.items()]
@@ -77,7 +77,7 @@ def format_answers_file(answers: TemplateOptions, version: str, digests: Mapping
     return _HEAD + "".join(lines)
 
 
-def read_answers(folder: Path) -> tuple[TemplateOptions, dict[str, str]]:
+def read_copier_answers_file(folder: Path) -> tuple[TemplateOptions, dict[str, str]]:
     """Read a project's answers and file digests.
 
     Raises:
@@ -111,7 +111,7 @@ def _describe_read_error(error: Exception) -> str:
     return "it cannot be read"
 
 
-def default_requirement() -> str:
+def default_celeriac_requirement() -> str:
     """Return the Celeriac requirement for a new project: this installation, or later versions too from an index.
 
     If this is a path, the project builds a wheel from it and keeps the wheel, so that it can be installed
@@ -121,7 +121,7 @@ def default_requirement() -> str:
     return str(found.path) if found.path else found.requirement(operator=">=")
 
 
-def check_answers(answers: TemplateOptions) -> TemplateOptions:
+def validate_template_options(answers: TemplateOptions) -> TemplateOptions:
     """Validate the answers and return them.
 
     Raises:
@@ -145,19 +145,20 @@ def check_answers(answers: TemplateOptions) -> TemplateOptions:
             fix=_suggest_spelling_fix(answers.broker, BROKERS),
         )
     name = answers.name
-    if not _NAME.fullmatch(name) or len(name) > _LONGEST:
+    if not _NAME.fullmatch(name) or len(name) > _MAX_NAME_CHARS:
         raise ScaffoldError(
             "NEW-003",
             f'"{name}" is not a valid project name',
             at="NAME",
-            fix=f'use up to {_LONGEST} lowercase letters, digits and single dashes, letter first, like "shop-worker"',
+            fix=f"use up to {_MAX_NAME_CHARS} lowercase letters, digits and single dashes, letter first, "
+            'like "shop-worker"',
         )
-    if answers.template in WORKERS and not name.startswith(_PREFIX):
+    if answers.template in WORKER_TEMPLATES and not name.startswith(_PREFIX):
         raise ScaffoldError(
             "NEW-004",
             f'a project of the template "{answers.template}" is called {_PREFIX}PURPOSE, and "{name}" is not',
             at="NAME",
-            fix=f'write "{_PREFIX}{_strip_generic_words(name)}"',
+            fix=f'write "{_PREFIX}{_strip_worker_and_celery_from_name(name)}"',
         )
     return answers
 
@@ -168,7 +169,7 @@ def _suggest_spelling_fix(word: str, known: Iterable[str]) -> str:
     return f'write "{close[0]}"' if close else "choose one of them"
 
 
-def _strip_generic_words(name: str) -> str:
+def _strip_worker_and_celery_from_name(name: str) -> str:
     """Return a name without the words "worker" and "celery"."""
     words = [word for word in name.split("-") if word not in ("worker", "celery")]
     return "-".join(words) or "etl"

@@ -17,10 +17,10 @@ from celeriac.errors import ScaffoldError
 from celeriac.scaffold.answers import (
     ANSWERS_FILE,
     TemplateOptions,
-    check_answers,
-    format_answers_file,
+    format_copier_answers_file,
     git_blob_id,
-    read_answers,
+    read_copier_answers_file,
+    validate_template_options,
 )
 
 TEMPLATES_FOLDER = Path(__file__).with_name("templates")
@@ -44,7 +44,7 @@ def render_project_files(answers: TemplateOptions) -> dict[str, str]:
         text = environment.get_template(f"{answers.template}/{inside}").render(context)
         files[inside.removesuffix(_SUFFIX)] = text
     digests = {path: git_blob_id(text.encode()) for path, text in files.items()}
-    return {**files, ANSWERS_FILE: format_answers_file(answers, __version__, digests)}
+    return {**files, ANSWERS_FILE: format_copier_answers_file(answers, __version__, digests)}
 
 
 @lru_cache(maxsize=1)
@@ -58,14 +58,14 @@ def _jinja_environment() -> Environment:
     )
 
 
-def generate_project(folder: Path, answers: TemplateOptions) -> list[str]:
+def generate_project_from_template(folder: Path, answers: TemplateOptions) -> list[str]:
     """Create a project and return the sorted paths of its files.
 
     Raises:
         ScaffoldError: If an answer is invalid (NEW-001 to NEW-004), or the directory is not empty (NEW-006) or
             not writable (NEW-007).
     """
-    files = render_project_files(check_answers(answers))
+    files = render_project_files(validate_template_options(answers))
     try:
         if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
             raise ScaffoldError(
@@ -94,7 +94,7 @@ class FileChange(NamedTuple):
     outcome: Outcome
 
 
-def update_project(folder: Path, celeriac: str | None = None) -> list[FileChange]:
+def update_project_from_template(folder: Path, celeriac: str | None = None) -> list[FileChange]:
     """Update the project in `folder`, and return the files that were changed or that need attention.
 
     `celeriac` replaces the project's Celeriac requirement (see `TemplateOptions`). By default, it stays the same.
@@ -102,12 +102,12 @@ def update_project(folder: Path, celeriac: str | None = None) -> list[FileChange
     Raises:
         ScaffoldError: If this is not a generated project (NEW-010), or its answers are no longer valid.
     """
-    answers, before = read_answers(folder)
+    answers, before = read_copier_answers_file(folder)
     answers = replace(answers, celeriac=celeriac or answers.celeriac)
-    files = render_project_files(check_answers(answers))
+    files = render_project_files(validate_template_options(answers))
     changes = []
     for path, text in files.items():
-        outcome = _update_file(folder, path, text.encode(), before.get(path))
+        outcome = _update_or_merge_generated_file(folder, path, text.encode(), before.get(path))
         if outcome is not None and path != ANSWERS_FILE:
             changes.append(FileChange(path, outcome))
     # Keep files that are no longer generated, because the project may still use them.
@@ -117,7 +117,9 @@ def update_project(folder: Path, celeriac: str | None = None) -> list[FileChange
     return changes
 
 
-def _update_file(folder: Path, path: str, new: bytes, generated: str | None) -> Outcome | None:
+def _update_or_merge_generated_file(
+    folder: Path, path: str, new: bytes, generated: str | None
+) -> Outcome | None:
     """Update one file. `generated` is the digest of its previously generated version, or None if it is new."""
     target = folder / path
     if path == ANSWERS_FILE:
@@ -125,14 +127,14 @@ def _update_file(folder: Path, path: str, new: bytes, generated: str | None) -> 
         return "replaced"
     if not target.exists():
         return None if generated else _write_project_file(target, new, "added")
-    present = target.read_bytes()
-    if present == new or git_blob_id(new) == generated:
+    current = target.read_bytes()
+    if current == new or git_blob_id(new) == generated:
         return None
-    if git_blob_id(present) == generated:
+    if git_blob_id(current) == generated:
         return _write_project_file(target, new, "replaced")
-    merged = _three_way_merge(folder, present, new, generated) if generated else None
+    merged = _three_way_merge(folder, current, new, generated) if generated else None
     if merged is not None:
-        return _write_project_file(target, merged, "merged") if merged != present else None
+        return _write_project_file(target, merged, "merged") if merged != current else None
     return _write_project_file(target.with_name(f"{target.name}.new"), new, "beside")
 
 
@@ -142,14 +144,14 @@ def _write_project_file(target: Path, content: bytes, outcome: Outcome) -> Outco
     return outcome
 
 
-def _three_way_merge(folder: Path, present: bytes, new: bytes, generated: str) -> bytes | None:
+def _three_way_merge(folder: Path, current: bytes, new: bytes, generated: str) -> bytes | None:
     """Three-way merge a file. Return None if git does not have the base version, or if there is a conflict."""
     base = _run_git(folder, "cat-file", "blob", generated)
     if base is None:
         return None
     with tempfile.TemporaryDirectory() as scratch:
         names = []
-        for name, content in (("present", present), ("base", base), ("new", new)):
+        for name, content in (("present", current), ("base", base), ("new", new)):
             file = Path(scratch, name)
             file.write_bytes(content)
             names.append(str(file))
@@ -159,7 +161,7 @@ def _three_way_merge(folder: Path, present: bytes, new: bytes, generated: str) -
 def _run_git(folder: Path, *arguments: str) -> bytes | None:
     """Run git and return its output, or None if it fails or is not installed."""
     try:
-        ended = subprocess.run(["git", *arguments], cwd=folder, capture_output=True, check=False)  # noqa: S603, S607
+        completed = subprocess.run(["git", *arguments], cwd=folder, capture_output=True, check=False)  # noqa: S603, S607
     except FileNotFoundError:
         return None
-    return ended.stdout if ended.returncode == 0 else None
+    return completed.stdout if completed.returncode == 0 else None

@@ -14,8 +14,8 @@ from weakref import WeakValueDictionary
 
 from celery.schedules import crontab
 
-from celeriac.compat.celery import crontab_fields
-from celeriac.schedule.slots import BinarySearchTimes
+from celeriac.compat.celery import original_crontab_fields
+from celeriac.schedule.slots import TimesWithBinarySearchForLatest
 
 _ALL_HOURS = (1 << 24) - 1
 _DAY = timedelta(days=1)
@@ -24,7 +24,7 @@ _DAY_S = 86_400.0
 _HORIZON = 366 * 41 * _DAY
 
 
-class CronTimes(BinarySearchTimes):
+class CronTimes(TimesWithBinarySearchForLatest):
     """The occurrences of a Celery crontab. As in Celery, both the day of the month and the weekday must match.
 
     Each field is stored as a bit mask, because a beat may hold 100,000 schedules.
@@ -37,43 +37,49 @@ class CronTimes(BinarySearchTimes):
         self._minutes, self._hours = _to_bitmask(cron.minute), _to_bitmask(cron.hour)
         self._month_days, self._months = _to_bitmask(cron.day_of_month), _to_bitmask(cron.month_of_year)
         self._weekdays = _to_bitmask(cron.day_of_week)
-        self.text = _describe_crontab(cron, zone)
+        self.text = _format_crontab_with_time_zone(cron, zone)
 
     def next_occurrence_after(self, moment: float) -> float | None:
         if self._hours == _ALL_HOURS:
             return self._next_hourly_occurrence(moment)
-        slot, shown = moment, self._next_local_time(to_local_time(moment, self.zone))
+        occurrence, next_local = (
+            moment,
+            self._next_matching_local_time(timestamp_to_local_time(moment, self.zone)),
+        )
         # In a repeated hour, the next local time may already have occurred.
-        while shown is not None and (slot := to_timestamp(shown, self.zone)) <= moment:
-            shown = self._next_local_time(shown)
-        return None if shown is None else slot
+        while (
+            next_local is not None
+            and (occurrence := local_time_to_timestamp(next_local, self.zone)) <= moment
+        ):
+            next_local = self._next_matching_local_time(next_local)
+        return None if next_local is None else occurrence
 
     def _next_hourly_occurrence(self, moment: float) -> float | None:
         """Return the next occurrence of an hourly schedule, stepping through each UTC offset change."""
         while True:
-            wall = to_local_time(moment, self.zone)
-            shown = self._next_local_time(wall)
-            if shown is None:
+            local_time = timestamp_to_local_time(moment, self.zone)
+            next_local = self._next_matching_local_time(local_time)
+            if next_local is None:
                 return None
-            reach = moment + min((shown - wall).total_seconds(), _DAY_S)
-            if _utc_offset_at(reach, self.zone) != _utc_offset_at(moment, self.zone):
-                moment = _find_offset_change(moment, reach, self.zone)
-                wall = to_local_time(moment, self.zone)
-                if self._next_local_time(wall - timedelta(minutes=1)) == wall:
+            step_end = moment + min((next_local - local_time).total_seconds(), _DAY_S)
+            if _utc_offset_at(step_end, self.zone) != _utc_offset_at(moment, self.zone):
+                moment = _find_utc_offset_change_time(moment, step_end, self.zone)
+                local_time = timestamp_to_local_time(moment, self.zone)
+                if self._next_matching_local_time(local_time - timedelta(minutes=1)) == local_time:
                     return moment
-            elif shown - wall <= _DAY:
-                return float(round(reach))
+            elif next_local - local_time <= _DAY:
+                return float(round(step_end))
             else:
-                moment = max(reach, to_timestamp(shown, self.zone) - _DAY_S)
+                moment = max(step_end, local_time_to_timestamp(next_local, self.zone) - _DAY_S)
 
-    def _next_local_time(self, wall: datetime) -> datetime | None:
+    def _next_matching_local_time(self, local_time: datetime) -> datetime | None:
         """Return the next matching local time, ignoring UTC offset changes."""
-        day = wall.date()
+        day = local_time.date()
         if self._matches_day(day):
-            minute = _next_set_bit(self._minutes, wall.minute)
-            if minute is not None and self._hours >> wall.hour & 1:
-                return datetime.combine(day, time(wall.hour, minute))
-            hour = _next_set_bit(self._hours, wall.hour)
+            minute = _next_set_bit(self._minutes, local_time.minute)
+            if minute is not None and self._hours >> local_time.hour & 1:
+                return datetime.combine(day, time(local_time.hour, minute))
+            hour = _next_set_bit(self._hours, local_time.hour)
             if hour is not None:
                 return datetime.combine(day, self._first_matching_time_in_hour(hour))
         last = day + _HORIZON
@@ -96,41 +102,41 @@ class CronTimes(BinarySearchTimes):
         return time(hour, _next_set_bit(self._minutes, -1) or 0)
 
 
-_shared: WeakValueDictionary[str, CronTimes] = WeakValueDictionary()
+_cron_times_by_description: WeakValueDictionary[str, CronTimes] = WeakValueDictionary()
 
 
-def cron_times(cron: crontab, zone: tzinfo) -> CronTimes:
+def get_cached_cron_times(cron: crontab, zone: tzinfo) -> CronTimes:
     """Return the occurrences of a crontab. Equal crontabs share one object."""
-    text = _describe_crontab(cron, zone)
-    slots = _shared.get(text)
-    if slots is None:
-        slots = _shared[text] = CronTimes(cron, zone)
-    return slots
+    text = _format_crontab_with_time_zone(cron, zone)
+    times = _cron_times_by_description.get(text)
+    if times is None:
+        times = _cron_times_by_description[text] = CronTimes(cron, zone)
+    return times
 
 
-def _describe_crontab(cron: crontab, zone: tzinfo) -> str:
-    return " ".join(map(str, (*crontab_fields(cron), zone)))
+def _format_crontab_with_time_zone(cron: crontab, zone: tzinfo) -> str:
+    return " ".join(map(str, (*original_crontab_fields(cron), zone)))
 
 
-def to_local_time(moment: float, zone: tzinfo) -> datetime:
+def timestamp_to_local_time(moment: float, zone: tzinfo) -> datetime:
     """Convert epoch seconds to a naive local time."""
     return datetime.fromtimestamp(moment, zone).replace(tzinfo=None, fold=0)
 
 
-def to_timestamp(wall: datetime, zone: tzinfo) -> float:
+def local_time_to_timestamp(local_time: datetime, zone: tzinfo) -> float:
     """Convert a naive local time to epoch seconds.
 
     An ambiguous time gives its first occurrence, and a nonexistent time gives the end of the gap.
     """
-    first = wall.replace(tzinfo=zone).timestamp()
-    if to_local_time(first, zone) == wall:
+    first = local_time.replace(tzinfo=zone).timestamp()
+    if timestamp_to_local_time(first, zone) == local_time:
         return first
     # For a time in a gap, the two folds fall on either side of the offset change.
-    early, late = sorted((first, wall.replace(tzinfo=zone, fold=1).timestamp()))
-    return _find_offset_change(early, late, zone)
+    early, late = sorted((first, local_time.replace(tzinfo=zone, fold=1).timestamp()))
+    return _find_utc_offset_change_time(early, late, zone)
 
 
-def _find_offset_change(early: float, late: float, zone: tzinfo) -> float:
+def _find_utc_offset_change_time(early: float, late: float, zone: tzinfo) -> float:
     """Return the second at which the UTC offset changed between two times."""
     before, low, high = _utc_offset_at(early, zone), math.floor(early), math.ceil(late)
     while high - low > 1:

@@ -30,15 +30,15 @@ from celeriac.schedule.slots import (
 )
 
 #: The number of schedules in a batch.
-AT_ONCE = 500
+DISPATCH_BATCH_SIZE = 500
 #: How often to check an unfinished run, or retry a schedule after an error.
 _RECHECK_S = 1.0
 #: The bounds of the exponential backoff after a failed publish.
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.2, 5.0
 #: A batch gets enough steps to finish one occurrence. After that its time is limited, so that the lease is renewed.
-_STEPS, _TURN_S = 5, 0.1
+_MIN_BATCH_STEPS, _MAX_BATCH_TIME_S = 5, 0.1
 #: The maximum number of queued occurrences with `overlap = "queue"`.
-WAITING_MAX = 100
+MAX_QUEUED_OCCURRENCES = 100
 
 
 class DueSchedule(NamedTuple):
@@ -48,7 +48,7 @@ class DueSchedule(NamedTuple):
     page: LedgerEntry
 
 
-class NextAction(Enum):
+class ClaimedOccurrenceAction(Enum):
     """The next step for a claimed occurrence: publish its task, or record that it was published."""
 
     TO_SEND = auto()
@@ -56,8 +56,8 @@ class NextAction(Enum):
 
 
 #: An entry to write, the next step for a claimed occurrence, or the time at which the schedule is next due.
-Step = ScheduleState | NextAction | float
-Later = list[tuple[DeclaredSchedule, float]]
+Step = ScheduleState | ClaimedOccurrenceAction | float
+NextDueTimes = list[tuple[DeclaredSchedule, float]]
 
 
 class ScheduleDispatcher:
@@ -89,11 +89,11 @@ class ScheduleDispatcher:
         self._sent_but_unrecorded: dict[str, float] = {}
         self._failures: dict[str, tuple[int, float]] = {}
 
-    def on_became_leader(self) -> None:
+    def reset_publish_backoff(self) -> None:
         """Reset the publish backoff, because another beat may have been the leader in the meantime."""
         self._failures.clear()
 
-    def process_due(self, schedules: Sequence[DeclaredSchedule]) -> Later:
+    def dispatch_due_schedules(self, schedules: Sequence[DeclaredSchedule]) -> NextDueTimes:
         """Process one batch of schedules, and return when each is next due, in epoch seconds.
 
         A time in the past means immediately, and infinity means never.
@@ -101,32 +101,36 @@ class ScheduleDispatcher:
         Raises:
             CoordinationError: If the store is unavailable. The caller must retry all of the schedules.
         """
-        later: Later = []
-        jobs = self._load_due_schedules(schedules, later)
-        steps, ends_at = 0, self._clock.steady() + _TURN_S
-        while jobs and (steps < _STEPS or self._clock.steady() < ends_at):
+        next_due_times: NextDueTimes = []
+        jobs = self._load_ledger_entries_of_due_schedules(schedules, next_due_times)
+        steps, ends_at = 0, self._clock.steady() + _MAX_BATCH_TIME_S
+        while jobs and (steps < _MIN_BATCH_STEPS or self._clock.steady() < ends_at):
             term = self._leadership.unexpired_lease_term()
             if term is None:
                 break
             steps += 1
-            jobs = self._advance_schedules_one_step(jobs, term, later)
-        return [*later, *((job.declared, 0.0) for job in jobs)]
+            jobs = self._advance_schedules_one_step(jobs, term, next_due_times)
+        return [*next_due_times, *((job.declared, 0.0) for job in jobs)]
 
-    def _load_due_schedules(self, schedules: Sequence[DeclaredSchedule], later: Later) -> list[DueSchedule]:
-        pages = self._ledger.read_many([declared.name for declared in schedules])
+    def _load_ledger_entries_of_due_schedules(
+        self, schedules: Sequence[DeclaredSchedule], next_due_times: NextDueTimes
+    ) -> list[DueSchedule]:
+        ledger_entries = self._ledger.read_many([declared.name for declared in schedules])
         jobs = []
         for declared in schedules:
-            page = pages.get(declared.name) or LedgerEntry(
+            ledger_entry = ledger_entries.get(declared.name) or LedgerEntry(
                 declared.name, ScheduleState(text=OFF, settled=0.0), ABSENT
             )
-            if isinstance(page, ScheduleError):
-                later.append((declared, self._report_error(declared, page)))
+            if isinstance(ledger_entry, ScheduleError):
+                next_due_times.append(
+                    (declared, self._log_error_and_return_retry_time(declared, ledger_entry))
+                )
             else:
-                jobs.append(DueSchedule(declared, page))
+                jobs.append(DueSchedule(declared, ledger_entry))
         return jobs
 
     def _advance_schedules_one_step(
-        self, jobs: Iterable[DueSchedule], term: LeaseTerm, later: Later
+        self, jobs: Iterable[DueSchedule], term: LeaseTerm, next_due_times: NextDueTimes
     ) -> list[DueSchedule]:
         """Perform the next claim, publish or record step of each schedule. Return those with steps remaining."""
         changed: list[tuple[DueSchedule, ScheduleState]] = []
@@ -137,56 +141,64 @@ class ScheduleDispatcher:
                 step = self._decide_next_action(job, term)
             except Exception as error:
                 # A result backend or a custom schedule class can raise anything, and must not stop other schedules.
-                step = self._report_error(job.declared, error)
+                step = self._log_error_and_return_retry_time(job.declared, error)
             if isinstance(step, ScheduleState):
                 changed.append((job, step))
             elif isinstance(step, float):
-                later.append((job.declared, step))
+                next_due_times.append((job.declared, step))
             else:
-                (sent if step is NextAction.SENT else to_send).append(job)
-        unfinished = self._write_ledger_entries(changed, term, later)
-        sent += self._publish_claimed_tasks(to_send, later) if to_send else []
-        return unfinished + (self._record_sent(sent, later) if sent else [])
+                (sent if step is ClaimedOccurrenceAction.SENT else to_send).append(job)
+        unfinished = self._write_ledger_entries(changed, term, next_due_times)
+        sent += self._publish_tasks_of_claimed_occurrences(to_send, next_due_times) if to_send else []
+        return unfinished + (self._record_sent_occurrences_in_ledger(sent, next_due_times) if sent else [])
 
     def _decide_next_action(self, job: DueSchedule, term: LeaseTerm) -> Step:  # noqa: PLR0911 - one for each state of an entry
-        declared, page = job
-        entry, slots, now = page.entry, declared.slots, self._clock.wall()
-        if slots is None:
-            is_off = page.version == ABSENT or entry.text == OFF
-            return math.inf if is_off else replace(entry, text=OFF, waiting=(), claimed=None, claimed_at=0.0)
-        if page.version == ABSENT:
-            return ScheduleState(text=slots.text, settled=now if declared.since is None else declared.since)
-        if entry.text != slots.text:
+        declared, ledger_entry = job
+        entry, times, now = ledger_entry.entry, declared.slots, self._clock.wall()
+        if times is None:
+            is_disabled = ledger_entry.version == ABSENT or entry.text == OFF
+            return (
+                math.inf
+                if is_disabled
+                else replace(entry, text=OFF, waiting=(), claimed=None, claimed_at=0.0)
+            )
+        if ledger_entry.version == ABSENT:
+            return ScheduleState(text=times.text, settled=now if declared.since is None else declared.since)
+        if entry.text != times.text:
             # The schedule was changed or re-enabled, so its past occurrences do not count as missed.
             begins = 0.0 if declared.since == 0 else now
-            return replace(entry, text=slots.text, settled=max(entry.settled, begins), waiting=())
+            return replace(entry, text=times.text, settled=max(entry.settled, begins), waiting=())
         if entry.paused_until is not None and now >= entry.paused_until:
             settled = max(entry.settled, entry.paused_until)
             return replace(entry, paused_at=None, paused_until=None, settled=settled)
         if entry.paused_at is not None:
             is_open = entry.waiting or entry.claimed is not None
-            return now + _RECHECK_S if is_open else _timestamp_or_infinity(slots.next_occurrence_after(now))
+            return now + _RECHECK_S if is_open else _timestamp_or_infinity(times.next_occurrence_after(now))
         if entry.claimed is not None:
-            return self._resume_claimed_occurrence(job, entry.claimed, term, now)
+            return self._next_action_for_claimed_occurrence(job, entry.claimed, term, now)
         if entry.waiting and self._has_previous_run_ended(declared, entry, now):
             return self._entry_with_claimed_occurrence(
                 entry, entry.waiting[0], term, waiting=entry.waiting[1:]
             )
-        slot = _timestamp_or_infinity(slots.next_occurrence_after(entry.settled))
-        if slot > now:
-            return min(slot, now + _RECHECK_S) if entry.waiting else slot
-        missed = last_missed_occurrence(slots, declared.catch_up, entry.settled, now, self._deadline_s)
+        occurrence = _timestamp_or_infinity(times.next_occurrence_after(entry.settled))
+        if occurrence > now:
+            return min(occurrence, now + _RECHECK_S) if entry.waiting else occurrence
+        missed = last_missed_occurrence(times, declared.catch_up, entry.settled, now, self._deadline_s)
         if missed is not None:
-            count = count_missed_occurrences(slots, entry.settled, missed)
+            count = count_missed_occurrences(times, entry.settled, missed)
             emit(
-                "schedule", "schedule.missed", schedule=page.name, count=count, slot=format_occurrence(missed)
+                "schedule",
+                "schedule.missed",
+                schedule=ledger_entry.name,
+                count=count,
+                slot=format_occurrence(missed),
             )
             return replace(entry, settled=missed, missed=entry.missed + count)
         if declared.overlap != "allow" and (
             entry.waiting or not self._has_previous_run_ended(declared, entry, now)
         ):
-            return _apply_overlap_policy(declared, entry, slot)
-        return self._entry_with_claimed_occurrence(entry, slot, term)
+            return _apply_overlap_policy(declared, entry, occurrence)
+        return self._entry_with_claimed_occurrence(entry, occurrence, term)
 
     def _has_previous_run_ended(self, declared: DeclaredSchedule, entry: ScheduleState, now: float) -> bool:
         if declared.overlap == "allow" or entry.running is None or entry.running_since is None:
@@ -194,124 +206,145 @@ class ScheduleDispatcher:
         return has_task_ended(self._app, entry.running, entry.running_since, now)
 
     def _entry_with_claimed_occurrence(
-        self, entry: ScheduleState, slot: float, term: LeaseTerm, waiting: tuple[float, ...] | None = None
+        self,
+        entry: ScheduleState,
+        occurrence: float,
+        term: LeaseTerm,
+        waiting: tuple[float, ...] | None = None,
     ) -> ScheduleState:
         return replace(
             entry,
-            claimed=slot,
+            claimed=occurrence,
             claimed_in=term.number,
             claimed_at=self._clock.wall(),
             waiting=entry.waiting if waiting is None else waiting,
         )
 
-    def _resume_claimed_occurrence(self, job: DueSchedule, slot: float, term: LeaseTerm, now: float) -> Step:
+    def _next_action_for_claimed_occurrence(
+        self, job: DueSchedule, occurrence: float, term: LeaseTerm, now: float
+    ) -> Step:
         """Return the next step for a claimed occurrence."""
-        declared, page = job
-        if self._sent_but_unrecorded.get(page.name) == slot:
-            return NextAction.SENT
+        declared, ledger_entry = job
+        if self._sent_but_unrecorded.get(ledger_entry.name) == occurrence:
+            return ClaimedOccurrenceAction.SENT
         assert declared.slots is not None
-        if _is_claim_expired(declared.slots, declared.catch_up, page.entry, now, self._deadline_s):
-            emit("schedule", "schedule.missed", schedule=page.name, count=1, slot=format_occurrence(slot))
-            missed = _mark_occurrence_handled(page.entry, slot)
+        if _is_claimed_occurrence_too_late_to_send(
+            declared.slots, declared.catch_up, ledger_entry.entry, now, self._deadline_s
+        ):
+            emit(
+                "schedule",
+                "schedule.missed",
+                schedule=ledger_entry.name,
+                count=1,
+                slot=format_occurrence(occurrence),
+            )
+            missed = _mark_occurrence_handled(ledger_entry.entry, occurrence)
             return replace(missed, missed=missed.missed + 1)
-        if page.entry.claimed_in != term.number:
+        if ledger_entry.entry.claimed_in != term.number:
             # A previous leader claimed it, and may have sent it.
             task_id, stores_once = (
-                self._ledger.task_id(page.name, slot),
+                self._ledger.task_id(ledger_entry.name, occurrence),
                 self._publisher.capabilities.stores_once,
             )
             if not stores_once and has_stored_result(self._app, task_id):
-                return NextAction.SENT
-            return replace(page.entry, claimed_in=term.number)
-        _, retry_at = self._failures.get(page.name, (0, 0.0))
+                return ClaimedOccurrenceAction.SENT
+            return replace(ledger_entry.entry, claimed_in=term.number)
+        _, retry_at = self._failures.get(ledger_entry.name, (0, 0.0))
         pause_s = retry_at - self._clock.steady()
-        return now + pause_s if pause_s > 0 else NextAction.TO_SEND
+        return now + pause_s if pause_s > 0 else ClaimedOccurrenceAction.TO_SEND
 
     def _write_ledger_entries(
-        self, changed: Sequence[tuple[DueSchedule, ScheduleState]], term: LeaseTerm, later: Later
+        self,
+        changed: Sequence[tuple[DueSchedule, ScheduleState]],
+        term: LeaseTerm,
+        next_due_times: NextDueTimes,
     ) -> list[DueSchedule]:
         written = self._ledger.write_many([(job.page, entry) for job, entry in changed], term)
         jobs = []
-        for (job, _), page in zip(changed, written, strict=True):
-            if page is not None:
-                jobs.append(DueSchedule(job.declared, page))
+        for (job, _), ledger_entry in zip(changed, written, strict=True):
+            if ledger_entry is not None:
+                jobs.append(DueSchedule(job.declared, ledger_entry))
                 continue
             # An operator changed the entry, or the term has ended. Check both again.
-            later.append((job.declared, 0.0))
-            self._leadership.force_renewal()
+            next_due_times.append((job.declared, 0.0))
+            self._leadership.make_lease_renewal_due_now()
         return jobs
 
-    def _publish_claimed_tasks(self, jobs: Sequence[DueSchedule], later: Later) -> list[DueSchedule]:
+    def _publish_tasks_of_claimed_occurrences(
+        self, jobs: Sequence[DueSchedule], next_due_times: NextDueTimes
+    ) -> list[DueSchedule]:
         """Publish the tasks of claimed occurrences, and return the jobs that the broker accepted."""
         calls = []
-        for declared, page in jobs:
-            slot = page.entry.claimed
-            assert slot is not None
-            task_id, once = (
-                self._ledger.task_id(page.name, slot),
-                self._ledger.idempotency_key(page.name, slot),
+        for declared, ledger_entry in jobs:
+            occurrence = ledger_entry.entry.claimed
+            assert occurrence is not None
+            task_id, idempotency_key = (
+                self._ledger.task_id(ledger_entry.name, occurrence),
+                self._ledger.idempotency_key(ledger_entry.name, occurrence),
             )
-            calls.append(ScheduledTask(declared, task_id, slot, once))
+            calls.append(ScheduledTask(declared, task_id, occurrence, idempotency_key))
         outcomes = self._publisher.send_many(
             calls, lambda: self._leadership.unexpired_lease_term() is not None
         )
         sent = []
         for job, call, error in zip(jobs, calls, outcomes, strict=True):
-            name, slot = call.declared.name, call.slot or 0.0
-            fields = {"schedule": name, "task": call.declared.task, "slot": format_occurrence(slot)}
+            name, occurrence = call.declared.name, call.slot or 0.0
+            fields = {"schedule": name, "task": call.declared.task, "slot": format_occurrence(occurrence)}
             if error is not None:
                 failures, _ = self._failures.get(name, (0, 0.0))
                 pause_s = min(_FIRST_PAUSE_S * 2**failures, _LONGEST_PAUSE_S)
                 self._failures[name] = failures + 1, self._clock.steady() + pause_s
-                why = f"{type(error).__name__}: {error}"
-                emit("schedule", "schedule.send_failed", **fields, pause_s=pause_s, error=why)
-                later.append((call.declared, self._clock.wall() + pause_s))
+                reason = f"{type(error).__name__}: {error}"
+                emit("schedule", "schedule.send_failed", **fields, pause_s=pause_s, error=reason)
+                next_due_times.append((call.declared, self._clock.wall() + pause_s))
                 continue
             self._failures.pop(name, None)
-            self._sent_but_unrecorded[name] = slot
-            late_s = self._clock.wall() - slot
+            self._sent_but_unrecorded[name] = occurrence
+            late_s = self._clock.wall() - occurrence
             emit("schedule", "schedule.sent", **fields, task_id=call.task_id, late_s=late_s)
             sent.append(job)
         return sent
 
-    def _record_sent(self, jobs: Sequence[DueSchedule], later: Later) -> list[DueSchedule]:
+    def _record_sent_occurrences_in_ledger(
+        self, jobs: Sequence[DueSchedule], next_due_times: NextDueTimes
+    ) -> list[DueSchedule]:
         """Record sent occurrences in the ledger, even if this beat is no longer the leader."""
         now, settled = self._clock.wall(), []
         self._on_sent([job.declared for job in jobs], now)
         while jobs:
             changes = [(job.page, self._ledger_entry_after_send(job, now)) for job in jobs]
-            refused = []
-            for job, page in zip(jobs, self._ledger.write_many(changes), strict=True):
-                if page is None:
-                    refused.append(job)
+            conflicts = []
+            for job, ledger_entry in zip(jobs, self._ledger.write_many(changes), strict=True):
+                if ledger_entry is None:
+                    conflicts.append(job)
                     continue
-                self._sent_but_unrecorded.pop(page.name, None)
+                self._sent_but_unrecorded.pop(ledger_entry.name, None)
                 if job.declared.is_single:
-                    later.append((job.declared, math.inf))
+                    next_due_times.append((job.declared, math.inf))
                 else:
-                    settled.append(DueSchedule(job.declared, page))
-            reread = self._ledger.read_many([job.page.name for job in refused])
+                    settled.append(DueSchedule(job.declared, ledger_entry))
+            reread = self._ledger.read_many([job.page.name for job in conflicts])
             jobs = []
-            for job in refused:
+            for job in conflicts:
                 current = reread.get(job.page.name)
                 if isinstance(current, LedgerEntry) and current.entry.claimed == job.page.entry.claimed:
                     jobs.append(DueSchedule(job.declared, current))
                     continue
                 # The new leader has settled it.
                 self._sent_but_unrecorded.pop(job.page.name, None)
-                self._leadership.force_renewal()
-                later.append((job.declared, 0.0))
+                self._leadership.make_lease_renewal_due_now()
+                next_due_times.append((job.declared, 0.0))
         return settled
 
     def _ledger_entry_after_send(self, job: DueSchedule, now: float) -> ScheduleState:
-        declared, page = job
-        slot = page.entry.claimed
-        assert slot is not None
-        task_id = self._ledger.task_id(page.name, slot)
+        declared, ledger_entry = job
+        occurrence = ledger_entry.entry.claimed
+        assert occurrence is not None
+        task_id = self._ledger.task_id(ledger_entry.name, occurrence)
         entry = replace(
-            _mark_occurrence_handled(page.entry, slot),
-            sent=page.entry.sent + 1,
-            last_slot=slot,
+            _mark_occurrence_handled(ledger_entry.entry, occurrence),
+            sent=ledger_entry.entry.sent + 1,
+            last_slot=occurrence,
             sent_at=now,
             task_id=task_id,
         )
@@ -319,46 +352,52 @@ class ScheduleDispatcher:
             return replace(entry, text=OFF)
         return entry if declared.overlap == "allow" else replace(entry, running=task_id, running_since=now)
 
-    def _report_error(self, declared: DeclaredSchedule, error: Exception) -> float:
-        why = str(error) if isinstance(error, CeleriacError) else f"{type(error).__name__}: {error}"
-        emit("schedule", "schedule.trouble", schedule=declared.name, error=why)
+    def _log_error_and_return_retry_time(self, declared: DeclaredSchedule, error: Exception) -> float:
+        reason = str(error) if isinstance(error, CeleriacError) else f"{type(error).__name__}: {error}"
+        emit("schedule", "schedule.trouble", schedule=declared.name, error=reason)
         return self._clock.wall() + _RECHECK_S
 
 
-def format_occurrence(slot: float) -> str:
+def format_occurrence(occurrence: float) -> str:
     """Format an occurrence as an ISO time in UTC."""
-    return datetime.fromtimestamp(slot, UTC).isoformat(timespec="milliseconds" if slot % 1 else "seconds")
+    return datetime.fromtimestamp(occurrence, UTC).isoformat(
+        timespec="milliseconds" if occurrence % 1 else "seconds"
+    )
 
 
-def _apply_overlap_policy(declared: DeclaredSchedule, entry: ScheduleState, slot: float) -> ScheduleState:
+def _apply_overlap_policy(
+    declared: DeclaredSchedule, entry: ScheduleState, occurrence: float
+) -> ScheduleState:
     """Skip or queue an occurrence that is due while the previous run is unfinished. Return the new state."""
-    if declared.overlap == "queue" and len(entry.waiting) < WAITING_MAX:
-        return replace(entry, settled=slot, waiting=(*entry.waiting, slot))
-    why = (
+    if declared.overlap == "queue" and len(entry.waiting) < MAX_QUEUED_OCCURRENCES:
+        return replace(entry, settled=occurrence, waiting=(*entry.waiting, occurrence))
+    reason = (
         f"the run of {entry.running} has not ended"
         if declared.overlap == "skip"
-        else f"{WAITING_MAX} slots are already queued"
+        else f"{MAX_QUEUED_OCCURRENCES} slots are already queued"
     )
-    emit("schedule", "schedule.skipped", schedule=declared.name, slot=format_occurrence(slot), why=why)
-    return replace(entry, settled=slot, skipped=entry.skipped + 1)
+    emit(
+        "schedule", "schedule.skipped", schedule=declared.name, slot=format_occurrence(occurrence), why=reason
+    )
+    return replace(entry, settled=occurrence, skipped=entry.skipped + 1)
 
 
-def _mark_occurrence_handled(entry: ScheduleState, slot: float) -> ScheduleState:
+def _mark_occurrence_handled(entry: ScheduleState, occurrence: float) -> ScheduleState:
     # A queued occurrence is already settled, and later occurrences may be too.
-    return replace(entry, claimed=None, claimed_at=0.0, settled=max(entry.settled, slot))
+    return replace(entry, claimed=None, claimed_at=0.0, settled=max(entry.settled, occurrence))
 
 
-def _timestamp_or_infinity(slot: float | None) -> float:
-    return math.inf if slot is None else slot
+def _timestamp_or_infinity(occurrence: float | None) -> float:
+    return math.inf if occurrence is None else occurrence
 
 
-def _is_claim_expired(
-    slots: ScheduleTimes, catch_up: CatchUp, entry: ScheduleState, now: float, deadline_s: float
+def _is_claimed_occurrence_too_late_to_send(
+    times: ScheduleTimes, catch_up: CatchUp, entry: ScheduleState, now: float, deadline_s: float
 ) -> bool:
     """Return whether a claimed occurrence has been unsent for so long that it counts as missed."""
     if catch_up == "all" or entry.claimed is None or now - entry.claimed_at <= deadline_s:
         return False
     return (
         catch_up == "none"
-        or slots.latest_occurrence_in_range(now, max(entry.settled, entry.claimed)) is not None
+        or times.latest_occurrence_in_range(now, max(entry.settled, entry.claimed)) is not None
     )

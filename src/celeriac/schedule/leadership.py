@@ -27,7 +27,7 @@ _RENEW_EVERY = (0.25, 5.0)
 _ACQUIRE_EVERY = (0.1, 1.0)
 
 
-def lease_name(project: str) -> str:
+def beat_lease_name(project: str) -> str:
     """Return the name of a project's beat lease."""
     return f"{project}/beat"
 
@@ -37,7 +37,7 @@ class LeaderElection:
 
     def __init__(self, store: Coordination, project: str, ttl: timedelta, clock: Clock = SYSTEM) -> None:
         self._store = store
-        self.name = lease_name(project)
+        self.name = beat_lease_name(project)
         # The random part stops a restarted process with the same pid from inheriting the lease.
         self.holder = f"{socket.gethostname()}:{os.getpid()}:{uuid4().hex[:12]}"
         self._ttl = ttl
@@ -45,21 +45,21 @@ class LeaderElection:
         self._clock = clock
         self._term: LeaseTerm | None = None
         self._trusted_until = 0.0
-        self._next_step_at = 0.0
+        self._next_attempt_at = 0.0
 
     @property
     def seconds_until_next_attempt(self) -> float:
         """The time until `acquire_or_renew_lease` next contacts the store."""
-        return max(0.0, self._next_step_at - self._clock.steady())
+        return max(0.0, self._next_attempt_at - self._clock.steady())
 
     def acquire_or_renew_lease(self) -> LeaseTerm | None:
         """Renew or try to acquire the lease if that is due. Return the current term, or None for a follower."""
         if self.seconds_until_next_attempt == 0:
             try:
-                self._renew_or_acquire()
+                self._renew_or_acquire_lease_in_store()
             except CoordinationUnavailable as error:
                 # The current term stays valid until it expires.
-                self._schedule_next_attempt(_ACQUIRE_EVERY)
+                self._schedule_next_lease_attempt(_ACQUIRE_EVERY)
                 emit("schedule", "schedule.store_unavailable", error=error.message)
         return self.unexpired_lease_term()
 
@@ -68,12 +68,12 @@ class LeaderElection:
         if self._term is not None and self._clock.steady() >= self._trusted_until:
             emit("schedule", "schedule.leader_unsure", term=self._term.number)
             self._term = None
-            self._next_step_at = 0.0
+            self._next_attempt_at = 0.0
         return self._term
 
-    def force_renewal(self) -> None:
+    def make_lease_renewal_due_now(self) -> None:
         """Make the next `acquire_or_renew_lease` contact the store, because a write under this term was rejected."""
-        self._next_step_at = 0.0
+        self._next_attempt_at = 0.0
 
     def resign(self) -> None:
         """Release the lease, so that another beat can take over immediately."""
@@ -82,7 +82,7 @@ class LeaderElection:
             self._store.release(term)
             emit("schedule", "schedule.leader_resigned", term=term.number)
 
-    def _renew_or_acquire(self) -> None:
+    def _renew_or_acquire_lease_in_store(self) -> None:
         # Measure from before the request, so that a slow reply cannot extend the lease.
         requested_at = self._clock.steady()
         if self._term is not None and not self._store.renew(self._term, self._ttl):
@@ -94,7 +94,7 @@ class LeaderElection:
                 emit("schedule", "schedule.leader_began", term=self._term.number)
         if self._term is not None:
             self._trusted_until = requested_at + self._ttl_s * (1 - _MARGIN)
-        self._schedule_next_attempt(_ACQUIRE_EVERY if self._term is None else _RENEW_EVERY)
+        self._schedule_next_lease_attempt(_ACQUIRE_EVERY if self._term is None else _RENEW_EVERY)
 
-    def _schedule_next_attempt(self, every: tuple[float, float]) -> None:
-        self._next_step_at = self._clock.steady() + min(self._ttl_s * every[0], every[1])
+    def _schedule_next_lease_attempt(self, every: tuple[float, float]) -> None:
+        self._next_attempt_at = self._clock.steady() + min(self._ttl_s * every[0], every[1])

@@ -15,7 +15,7 @@ import msgspec
 from celeriac.coordination import ConditionalWrite, Coordination, LeaseTerm, VersionedValue
 from celeriac.errors import ScheduleError
 
-_TASKS = UUID("0a3a9d0e-6d0b-5f0e-9d8e-5c6c1c8f1f57")
+_TASK_ID_NAMESPACE = UUID("0a3a9d0e-6d0b-5f0e-9d8e-5c6c1c8f1f57")
 _KEY_CHARACTERS_MAX = 200
 #: The `ScheduleState.text` of a disabled schedule.
 OFF = ""
@@ -78,21 +78,21 @@ class ScheduleLedger:
             CoordinationError: If the store is unavailable.
             ScheduleError: If the entry cannot be decoded.
         """
-        page = self.read_many([name]).get(name)
-        if isinstance(page, ScheduleError):
-            raise page
-        return page
+        ledger_entry = self.read_many([name]).get(name)
+        if isinstance(ledger_entry, ScheduleError):
+            raise ledger_entry
+        return ledger_entry
 
     def read_many(self, names: Sequence[str]) -> dict[str, LedgerEntry | ScheduleError]:
         """Return the entries of up to 1,000 schedules. An entry that cannot be decoded is returned as an error."""
-        found = self._store.load_documents([self._store_key(name) for name in names])
+        found = self._store.load_documents([self._store_key_for_schedule(name) for name in names])
         return {
-            name: self._decode_entry(name, stored)
+            name: self._decode_ledger_entry(name, stored)
             for name, stored in zip(names, found, strict=True)
             if stored
         }
 
-    def _decode_entry(self, name: str, found: VersionedValue) -> LedgerEntry | ScheduleError:
+    def _decode_ledger_entry(self, name: str, found: VersionedValue) -> LedgerEntry | ScheduleError:
         try:
             return LedgerEntry(name, msgspec.json.decode(found.value, type=ScheduleState), found.version)
         except msgspec.DecodeError as error:
@@ -115,25 +115,29 @@ class ScheduleLedger:
         """Replace up to 1,000 entries in one request, with the same conditions as `write`."""
         written = self._store.compare_and_swap_many(
             [
-                ConditionalWrite(self._store_key(page.name), page.version, msgspec.json.encode(entry))
-                for page, entry in changes
+                ConditionalWrite(
+                    self._store_key_for_schedule(ledger_entry.name),
+                    ledger_entry.version,
+                    msgspec.json.encode(entry),
+                )
+                for ledger_entry, entry in changes
             ],
             under=under,
         )
         return [
-            LedgerEntry(page.name, entry, version) if version else None
-            for (page, entry), version in zip(changes, written, strict=True)
+            LedgerEntry(ledger_entry.name, entry, version) if version else None
+            for (ledger_entry, entry), version in zip(changes, written, strict=True)
         ]
 
     def task_id(self, name: str, slot: float) -> str:
         """Return the task id for an occurrence. Every beat computes the same id."""
-        return str(uuid5(_TASKS, f"{self._project}\n{name}\n{slot:.3f}"))
+        return str(uuid5(_TASK_ID_NAMESPACE, f"{self._project}\n{name}\n{slot:.3f}"))
 
     def idempotency_key(self, name: str, slot: float) -> str:
         """Return the idempotency key that lets the broker discard a duplicate of an occurrence's task."""
         return f"schedule:{self.task_id(name, slot)}"
 
-    def _store_key(self, name: str) -> str:
+    def _store_key_for_schedule(self, name: str) -> str:
         key = f"{self._project}/schedule/{name}"
         if len(key) <= _KEY_CHARACTERS_MAX:
             return key

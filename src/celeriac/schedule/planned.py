@@ -19,14 +19,14 @@ from celeriac.errors import ScheduleError
 from celeriac.origin import install_command
 from celeriac.plan import Schedule
 from celeriac.plan.times import normalize_cron, parse_coordinates, parse_local_time
-from celeriac.schedule.cron import cron_times, to_timestamp
-from celeriac.schedule.slots import BinarySearchTimes, IntervalTimes, OneOffTime, ScheduleTimes
+from celeriac.schedule.cron import get_cached_cron_times, local_time_to_timestamp
+from celeriac.schedule.slots import IntervalTimes, OneOffTime, ScheduleTimes, TimesWithBinarySearchForLatest
 
 #: How far ahead to search. At the poles, the sun sets only once a year.
 _HORIZON_DAYS = 2 * 366
 
 
-class SolarTimes(BinarySearchTimes):
+class SolarTimes(TimesWithBinarySearchForLatest):
     """The times of a solar event at a location, to the second. Raises ScheduleError if ephem is not installed."""
 
     zone: tzinfo = UTC
@@ -45,12 +45,12 @@ class SolarTimes(BinarySearchTimes):
     def next_occurrence_after(self, moment: float) -> float | None:
         midnight = datetime.combine(datetime.fromtimestamp(moment, UTC), time(), UTC)
         for days in range(_HORIZON_DAYS):
-            slot = self._event_on_day(midnight + timedelta(days=days))
-            if slot is not None and slot > moment:
-                return slot
+            occurrence = self._solar_event_time_on_day(midnight + timedelta(days=days))
+            if occurrence is not None and occurrence > moment:
+                return occurrence
         return None
 
-    def _event_on_day(self, midnight: datetime) -> float | None:
+    def _solar_event_time_on_day(self, midnight: datetime) -> float | None:
         # Always search from midnight, because the result varies by a fraction of a second with the start time.
         self._sun.nowfun = lambda: midnight
         try:
@@ -69,7 +69,7 @@ class _UtcAppStub:
     timezone = UTC
 
 
-class CustomScheduleTimes(BinarySearchTimes):
+class CustomScheduleTimes(TimesWithBinarySearchForLatest):
     """The occurrences of a custom schedule class, found by calling its `remaining_estimate`."""
 
     zone: tzinfo = UTC
@@ -88,8 +88,8 @@ class CustomScheduleTimes(BinarySearchTimes):
 
     def next_occurrence_after(self, moment: float) -> float | None:
         now: datetime = self._foreign.maybe_make_aware(self._foreign.now())
-        left: timedelta = self._foreign.remaining_estimate(datetime.fromtimestamp(moment, now.tzinfo))
-        return float(max(math.ceil((now + left).timestamp()), math.floor(moment) + 1))
+        remaining: timedelta = self._foreign.remaining_estimate(datetime.fromtimestamp(moment, now.tzinfo))
+        return float(max(math.ceil((now + remaining).timestamp()), math.floor(moment) + 1))
 
 
 @lru_cache(256)  # many schedules share an expression
@@ -98,7 +98,7 @@ def parse_cron(text: str) -> crontab:
     return crontab.from_string(normalize_cron(text))
 
 
-def times_from_plan(declared: Schedule) -> ScheduleTimes:
+def times_from_plan_schedule(declared: Schedule) -> ScheduleTimes:
     """Return the occurrences of a validated schedule from the plan.
 
     Raises:
@@ -108,10 +108,10 @@ def times_from_plan(declared: Schedule) -> ScheduleTimes:
         return IntervalTimes(declared.every)
     zone = ZoneInfo(declared.timezone)
     if declared.cron is not None:
-        return cron_times(parse_cron(declared.cron), zone)
+        return get_cached_cron_times(parse_cron(declared.cron), zone)
     at = parse_local_time(declared.at) if declared.at else None
     if at is not None:
-        return OneOffTime(to_timestamp(at, zone), zone)
+        return OneOffTime(local_time_to_timestamp(at, zone), zone)
     place = parse_coordinates(declared.place or "")
     if declared.sun is not None and place is not None:
         return SolarTimes(declared.sun, *place)
@@ -120,13 +120,13 @@ def times_from_plan(declared: Schedule) -> ScheduleTimes:
     )
 
 
-def times_from_celery(declared: BaseSchedule) -> ScheduleTimes:
+def times_from_celery_schedule(declared: BaseSchedule) -> ScheduleTimes:
     """Return the occurrences of a Celery schedule object."""
-    if isinstance(declared, crontab) and _uses_base_class_timing(declared, crontab):
-        return cron_times(declared, declared.tz)
-    if isinstance(declared, solar) and _uses_base_class_timing(declared, solar):
+    if isinstance(declared, crontab) and _inherits_celery_timing_logic(declared, crontab):
+        return get_cached_cron_times(declared, declared.tz)
+    if isinstance(declared, solar) and _inherits_celery_timing_logic(declared, solar):
         return SolarTimes(declared.event, declared.lat, declared.lon)
-    if isinstance(declared, schedule) and _uses_base_class_timing(declared, schedule):
+    if isinstance(declared, schedule) and _inherits_celery_timing_logic(declared, schedule):
         return IntervalTimes(declared.run_every)
     clocked: Any = getattr(declared, "clocked_time", None)
     if isinstance(clocked, datetime):
@@ -134,7 +134,7 @@ def times_from_celery(declared: BaseSchedule) -> ScheduleTimes:
     return CustomScheduleTimes(declared)
 
 
-def _uses_base_class_timing(declared: BaseSchedule, kind: type[BaseSchedule]) -> bool:
+def _inherits_celery_timing_logic(declared: BaseSchedule, kind: type[BaseSchedule]) -> bool:
     """Return whether a schedule computes its times in the same way as its base class `kind`."""
     return bool(
         type(declared).remaining_estimate is kind.remaining_estimate
@@ -154,7 +154,7 @@ class PlannedSchedule(BaseSchedule):
     """
 
     def __new__(cls, planned: Schedule, nowfun: Any = None, app: Any = None) -> PlannedSchedule:
-        kinds = {"cron": _PlannedCron, "every": _PlannedInterval, "sun": _PlannedSolar}
+        kinds = {"cron": _PlanCrontabSchedule, "every": _PlanIntervalSchedule, "sun": _PlanSolarSchedule}
         kind = next((kind for key, kind in kinds.items() if getattr(planned, key) is not None), cls)
         return super().__new__(kind)
 
@@ -164,21 +164,24 @@ class PlannedSchedule(BaseSchedule):
 
     @cached_property
     def slots(self) -> ScheduleTimes:
-        return times_from_plan(self.planned)
+        return times_from_plan_schedule(self.planned)
 
     def remaining_estimate(self, last_run_at: datetime, ffwd: Any = None) -> Any:
-        now = self._now()
-        slot = self.slots.next_occurrence_after(self.maybe_make_aware(last_run_at).timestamp())
-        return datetime.fromtimestamp(now + _IDLE_RECHECK_S if slot is None else slot, UTC) - self.now()
+        now = self._current_timestamp()
+        occurrence = self.slots.next_occurrence_after(self.maybe_make_aware(last_run_at).timestamp())
+        return (
+            datetime.fromtimestamp(now + _IDLE_RECHECK_S if occurrence is None else occurrence, UTC)
+            - self.now()
+        )
 
     def is_due(self, last_run_at: datetime) -> Any:
-        now = self._now()
-        slot = self.slots.next_occurrence_after(self.maybe_make_aware(last_run_at).timestamp())
+        now = self._current_timestamp()
+        occurrence = self.slots.next_occurrence_after(self.maybe_make_aware(last_run_at).timestamp())
         following = self.slots.next_occurrence_after(now)
         wait_s = _IDLE_RECHECK_S if following is None else following - now
-        return schedstate(is_due=slot is not None and slot <= now, next=wait_s)
+        return schedstate(is_due=occurrence is not None and occurrence <= now, next=wait_s)
 
-    def _now(self) -> float:
+    def _current_timestamp(self) -> float:
         return float(self.maybe_make_aware(self.now()).timestamp())
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -193,7 +196,7 @@ class PlannedSchedule(BaseSchedule):
         return f"<planned: {self.slots.text}>"
 
 
-class _PlannedCron(PlannedSchedule, crontab):
+class _PlanCrontabSchedule(PlannedSchedule, crontab):
     def __getattr__(self, name: str) -> Any:
         # The fields of a crontab take 7 KB, and only other schedulers need them.
         if name == "planned":
@@ -205,13 +208,13 @@ class _PlannedCron(PlannedSchedule, crontab):
         return ZoneInfo(self.planned.timezone)
 
 
-class _PlannedInterval(PlannedSchedule, schedule):
+class _PlanIntervalSchedule(PlannedSchedule, schedule):
     def __init__(self, planned: Schedule, nowfun: Any = None, app: Any = None) -> None:
         super().__init__(planned, nowfun, app)
         self.run_every = planned.every or timedelta()
 
 
-class _PlannedSolar(PlannedSchedule, solar):
+class _PlanSolarSchedule(PlannedSchedule, solar):
     def __init__(self, planned: Schedule, nowfun: Any = None, app: Any = None) -> None:
         super().__init__(planned, nowfun, app)
         self.event = str(planned.sun)

@@ -11,19 +11,19 @@ from celery.beat import ScheduleEntry, Scheduler
 from celeriac.errors import CeleriacError
 from celeriac.events import emit
 from celeriac.plan import Plan
-from celeriac.schedule.planned import PlannedSchedule, times_from_celery
+from celeriac.schedule.planned import PlannedSchedule, times_from_celery_schedule
 from celeriac.schedule.sending import has_result_backend
 from celeriac.schedule.slots import DeclaredSchedule
 from celeriac.schedule.tables import find_django_beat_tables
 
 
-def plan_of(app: Any) -> Plan:
+def app_plan_or_default(app: Any) -> Plan:
     """Return an app's plan, or a default plan if the app does not use Celeriac."""
     plan = getattr(getattr(app, "celeriac", None), "plan", None)
     return plan if isinstance(plan, Plan) else Plan(name=app.main or "celeriac")
 
 
-class ScheduleEntryLoader(Scheduler):
+class InMemoryBeatScheduler(Scheduler):
     """A Celery scheduler that only loads the entries of `beat_schedule` and keeps them in memory.
 
     Attributes:
@@ -48,27 +48,27 @@ class ScheduleReader:
     """Reads schedules from the plan, `beat_schedule`, `add_periodic_task` and django-celery-beat's tables.
 
     Attributes:
-        is_whole: False if the last read was incomplete because Django's database was unavailable.
+        was_last_read_complete: False if the last read was incomplete because Django's database was unavailable.
     """
 
-    def __init__(self, app: Celery, entries: ScheduleEntryLoader | None = None) -> None:
+    def __init__(self, app: Celery, entries: InMemoryBeatScheduler | None = None) -> None:
         """Create a reader for a running beat's `entries`, or for the app's initial ones.
 
         Django must already be set up, which Celery does when it imports the tasks.
         """
         self._app = app
-        self._entries = ScheduleEntryLoader(app) if entries is None else entries
+        self._entries = InMemoryBeatScheduler(app) if entries is None else entries
         self._has_read_rows = False
         self.tables = find_django_beat_tables()
-        self.is_whole = True
+        self.was_last_read_complete = True
 
-    def is_outdated(self) -> bool:
+    def may_have_changed_since_last_read(self) -> bool:
         """Return whether a schedule may have changed since the last read began."""
         return self._entries.is_touched or (self.tables is not None and self.tables.has_changed_rows())
 
     def read(self) -> Iterator[DeclaredSchedule]:
         """Yield the current schedules, including disabled rows of django-celery-beat."""
-        self._entries.is_touched, self.is_whole = False, True
+        self._entries.is_touched, self.was_last_read_complete = False, True
         names: set[str] = set()
         if self.tables is not None:
             try:
@@ -77,14 +77,14 @@ class ScheduleReader:
                     yield declared
                 self._has_read_rows = True
             except self.tables.errors as error:
-                self.is_whole = False
+                self.was_last_read_complete = False
                 emit("schedule", "schedule.tables_unavailable", error=str(error).strip())
                 if self._has_read_rows:
                     return
         for name, entry in list(self._entries.data.items()):
             # A row with the same name takes precedence even if it is disabled, so that the admin controls it.
             if name not in names:
-                yield _schedule_from_entry(self._app, name, entry)
+                yield _declared_schedule_from_beat_entry(self._app, name, entry)
 
 
 def read_enabled_schedules(app: Celery) -> list[DeclaredSchedule]:
@@ -94,25 +94,25 @@ def read_enabled_schedules(app: Celery) -> list[DeclaredSchedule]:
     ]
 
 
-def _schedule_from_entry(app: Celery, name: str, entry: ScheduleEntry) -> DeclaredSchedule:
+def _declared_schedule_from_beat_entry(app: Celery, name: str, entry: ScheduleEntry) -> DeclaredSchedule:
     schedule: Any = entry.schedule
     planned = schedule.planned if isinstance(schedule, PlannedSchedule) else None
-    slots, fault = None, None
+    times, error_text = None, None
     try:
-        slots = times_from_celery(schedule) if planned is None else schedule.slots
+        times = times_from_celery_schedule(schedule) if planned is None else schedule.slots
     except CeleriacError as error:
-        fault = str(error)
+        error_text = str(error)
     if planned is not None and planned.overlap != "allow" and not has_result_backend(app):
-        fault = f'overlap = "{planned.overlap}" requires a result backend, and the app has none'
+        error_text = f'overlap = "{planned.overlap}" requires a result backend, and the app has none'
     return DeclaredSchedule(
         name=name,
         task=entry.task,
-        slots=slots,
+        slots=times,
         source="code" if planned is None else "plan",
         args=entry.args or (),
         kwargs=entry.kwargs or {},
         options=entry.options or {},
         catch_up="last" if planned is None else planned.catch_up,
         overlap="allow" if planned is None else planned.overlap,
-        fault=fault,
+        fault=error_text,
     )

@@ -20,11 +20,11 @@ from celeriac.coordination import Coordination, LeaseTerm, open_coordination
 from celeriac.errors import CeleriacError, CoordinationError
 from celeriac.events import emit
 from celeriac.plan import Plan
-from celeriac.schedule.dispatch import AT_ONCE, ScheduleDispatcher
+from celeriac.schedule.dispatch import DISPATCH_BATCH_SIZE, ScheduleDispatcher
 from celeriac.schedule.leadership import LeaderElection
 from celeriac.schedule.ledger import ScheduleLedger
 from celeriac.schedule.planned import CustomScheduleTimes, PlannedSchedule
-from celeriac.schedule.reading import ScheduleEntryLoader, ScheduleReader, plan_of
+from celeriac.schedule.reading import InMemoryBeatScheduler, ScheduleReader, app_plan_or_default
 from celeriac.schedule.sending import SchedulePublisher
 from celeriac.schedule.slots import DeclaredSchedule
 
@@ -34,100 +34,102 @@ _READ_BATCH_SIZE = 500
 _CUSTOM_RECHECK_S = 5.0
 
 
-class ScheduleQueue:
+class DueTimeScheduleQueue:
     """The leader's schedules, ordered by when they are next due."""
 
     def __init__(self, reader: ScheduleReader, clock: Clock = SYSTEM) -> None:
         self._reader = reader
         self._clock = clock
-        self._held: dict[str, DeclaredSchedule] = {}
+        self._schedules: dict[str, DeclaredSchedule] = {}
         self._reading: Iterator[DeclaredSchedule] | None = reader.read()
-        self._seen: set[str] = set()
-        self._moments: list[float] = []
-        self._waiting: dict[float, list[DeclaredSchedule]] = {}
+        self._names_read: set[str] = set()
+        self._due_times: list[float] = []
+        self._schedules_by_due_time: dict[float, list[DeclaredSchedule]] = {}
 
     @property
     def next_due_at(self) -> float:
         """When work is next due, in epoch seconds. 0 means immediately, and infinity means never."""
-        return 0.0 if self._reading is not None else self._moments[0] if self._moments else math.inf
+        return 0.0 if self._reading is not None else self._due_times[0] if self._due_times else math.inf
 
     def refresh(self) -> None:
         """Read the next batch of added, changed or removed schedules."""
         if self._reading is None:
-            if not self._reader.is_outdated():
+            if not self._reader.may_have_changed_since_last_read():
                 return
-            self._reading, self._seen = self._reader.read(), set()
+            self._reading, self._names_read = self._reader.read(), set()
         batch = list(islice(self._reading, _READ_BATCH_SIZE))
         for declared in batch:
-            self._seen.add(declared.name)
-            if not _is_new_or_changed(declared, self._held.get(declared.name)):
+            self._names_read.add(declared.name)
+            if not _is_schedule_new_or_changed(declared, self._schedules.get(declared.name)):
                 continue
-            self._held[declared.name] = declared
+            self._schedules[declared.name] = declared
             if declared.fault is None:
-                self._add_schedule(declared, 0.0)
+                self._enqueue_schedule_at(declared, 0.0)
             else:
                 emit("schedule", "schedule.faulty", schedule=declared.name, error=declared.fault)
         if len(batch) < _READ_BATCH_SIZE:
-            if self._reader.is_whole:
-                for name in self._held.keys() - self._seen:
-                    del self._held[name]
-            self._reading, self._seen = None, set()
+            if self._reader.was_last_read_complete:
+                for name in self._schedules.keys() - self._names_read:
+                    del self._schedules[name]
+            self._reading, self._names_read = None, set()
 
     def pop_due(self, limit: int) -> list[DeclaredSchedule]:
         """Remove and return up to `limit` due schedules, the most overdue first."""
         now, taken = self._clock.wall(), list[DeclaredSchedule]()
-        while self._moments and self._moments[0] <= now and len(taken) < limit:
-            waiting = self._waiting[self._moments[0]]
+        while self._due_times and self._due_times[0] <= now and len(taken) < limit:
+            waiting = self._schedules_by_due_time[self._due_times[0]]
             remaining = limit - len(taken)
             # Skip the old versions of schedules that were changed or removed.
-            taken += [item for item in waiting[:remaining] if self._held.get(item.name) is item]
+            taken += [item for item in waiting[:remaining] if self._schedules.get(item.name) is item]
             del waiting[:remaining]
             if not waiting:
-                del self._waiting[heappop(self._moments)]
+                del self._schedules_by_due_time[heappop(self._due_times)]
         return taken
 
     def requeue_schedules(self, later: Iterable[tuple[DeclaredSchedule, float]]) -> None:
         """Add schedules again, each with the time at which it is next due."""
-        for declared, moment in later:
+        for declared, due_at in later:
             if isinstance(declared.slots, CustomScheduleTimes):
-                self._add_schedule(declared, min(moment, self._clock.wall() + _CUSTOM_RECHECK_S))
-            elif moment < math.inf:
-                self._add_schedule(declared, moment)
+                self._enqueue_schedule_at(declared, min(due_at, self._clock.wall() + _CUSTOM_RECHECK_S))
+            elif due_at < math.inf:
+                self._enqueue_schedule_at(declared, due_at)
 
-    def _add_schedule(self, declared: DeclaredSchedule, moment: float) -> None:
-        waiting = self._waiting.get(moment)
+    def _enqueue_schedule_at(self, declared: DeclaredSchedule, due_at: float) -> None:
+        waiting = self._schedules_by_due_time.get(due_at)
         if waiting is None:
-            waiting = self._waiting[moment] = []
-            heappush(self._moments, moment)
+            waiting = self._schedules_by_due_time[due_at] = []
+            heappush(self._due_times, due_at)
         waiting.append(declared)
 
 
-def _is_new_or_changed(declared: DeclaredSchedule, held: DeclaredSchedule | None) -> bool:
+def _is_schedule_new_or_changed(declared: DeclaredSchedule, previous: DeclaredSchedule | None) -> bool:
     # Only `since` changes when a one-off schedule is enabled again.
-    return held is None or declared != held or (declared.is_single and declared.since != held.since)
+    return (
+        previous is None or declared != previous or (declared.is_single and declared.since != previous.since)
+    )
 
 
 #: Short, so that a shutdown, an edit or a clock change is noticed quickly.
 _LONGEST_SLEEP_S = 0.25
 _STORE_RETRY_S = 1.0
 #: A smaller backward step of the clock is treated as normal drift correction.
-_SET_BACK_S = 1.0
+_CLOCK_SET_BACK_THRESHOLD_S = 1.0
 
-OURS = "celeriac.schedule.scheduler:Scheduler"
+CELERIAC_SCHEDULER = "celeriac.schedule.scheduler:Scheduler"
 #: The schedulers that Celeriac's scheduler replaces.
 _REPLACED = ("celery.beat:PersistentScheduler", "django_celery_beat.schedulers:DatabaseScheduler", "django")
 
 
 def scheduler_class(app: Any) -> str:
     """Return the import path of the scheduler to use: Celeriac's, unless the app has one that it cannot replace."""
-    chosen = str(app.conf.beat_scheduler)
-    if ":".join(chosen.replace(":", ".").rsplit(".", 1)) in (OURS, *_REPLACED):
-        return OURS
-    emit("schedule", "schedule.other_scheduler", scheduler=chosen)
-    return chosen
+    configured = str(app.conf.beat_scheduler)
+    if ":".join(configured.replace(":", ".").rsplit(".", 1)) in (CELERIAC_SCHEDULER, *_REPLACED):
+        return CELERIAC_SCHEDULER
+    emit("schedule", "schedule.other_scheduler", scheduler=configured)
+    return configured
 
 
-def remove_unsupported_schedules(app: Any, scheduler: str) -> None:
+def remove_schedules_unsupported_by_scheduler(app: Any, scheduler: str) -> None:
     """Remove the plan's schedules that another scheduler class cannot represent.
 
     A scheduler with its own entry class supports only Celery's schedule types, in the app's time zone.
@@ -140,8 +142,8 @@ def remove_unsupported_schedules(app: Any, scheduler: str) -> None:
         clock: Any = entry["schedule"]
         key = None
         if isinstance(clock, PlannedSchedule):
-            is_elsewhere = clock.planned.cron and clock.planned.timezone != str(app.timezone)
-            key = "at" if clock.planned.at else "timezone" if is_elsewhere else None
+            has_other_time_zone = clock.planned.cron and clock.planned.timezone != str(app.timezone)
+            key = "at" if clock.planned.at else "timezone" if has_other_time_zone else None
         if key is None:
             supported[name] = entry
         else:
@@ -151,10 +153,12 @@ def remove_unsupported_schedules(app: Any, scheduler: str) -> None:
 
 def is_celeriac_scheduler(scheduler: str) -> bool:
     """Return whether the value of `celery beat -S` names Celeriac's scheduler."""
-    return scheduler == "celeriac" or ":".join(scheduler.replace(":", ".").rsplit(".", 1)) == OURS
+    return (
+        scheduler == "celeriac" or ":".join(scheduler.replace(":", ".").rsplit(".", 1)) == CELERIAC_SCHEDULER
+    )
 
 
-class Scheduler(ScheduleEntryLoader):
+class Scheduler(InMemoryBeatScheduler):
     """A Celery beat scheduler that sends tasks only while it holds the lease."""
 
     Entry = ScheduleEntry
@@ -166,16 +170,16 @@ class Scheduler(ScheduleEntryLoader):
         self._clock = clock
         self._store: Coordination | None = None
         self._in_tick = False
-        self._led: int | None = None
-        self._agenda: ScheduleQueue | None = None
+        self._last_term_number: int | None = None
+        self._schedule_queue: DueTimeScheduleQueue | None = None
         self._last_tick_at = 0.0
         super().__init__(app, lazy=lazy, **kwargs)
         # Celery's default of five minutes would delay shutdown.
         self.max_interval = _LONGEST_SLEEP_S  # type: ignore[assignment] # Celery infers int from its default
         if not lazy:
-            self._set_up_store_and_election(plan_of(app))
+            self._set_up_store_and_leader_election(app_plan_or_default(app))
 
-    def _set_up_store_and_election(self, plan: Plan) -> None:
+    def _set_up_store_and_leader_election(self, plan: Plan) -> None:
         self._store = open_coordination(plan.coordination, plan.folder)
         self._publisher = SchedulePublisher(self.app)
         self._reader = ScheduleReader(self.app, self)
@@ -186,13 +190,13 @@ class Scheduler(ScheduleEntryLoader):
             self._publisher,
             self._leadership,
             plan.beat.deadline.total_seconds(),
-            self._on_sent,
+            self._update_last_run_of_sent_schedules,
             self._clock,
         )
 
     @property
     def info(self) -> str:
-        plan = plan_of(self.app)
+        plan = app_plan_or_default(self.app)
         return f"    . lease -> {plan.name}/beat, {plan.beat.lease.total_seconds():g}s"
 
     def tick(self, *_: Any, **__: Any) -> float:
@@ -206,40 +210,45 @@ class Scheduler(ScheduleEntryLoader):
     def _send_due_tasks_if_leader(self) -> float:
         term = self._leadership.acquire_or_renew_lease()
         if term is None:
-            self._agenda = None
+            self._schedule_queue = None
             return self._leadership.seconds_until_next_attempt
-        agenda = self._schedule_queue_for_term(term)
-        agenda.refresh()
-        due = agenda.pop_due(AT_ONCE)
+        schedule_queue = self._get_or_rebuild_schedule_queue(term)
+        schedule_queue.refresh()
+        due = schedule_queue.pop_due(DISPATCH_BATCH_SIZE)
         if due:
-            agenda.requeue_schedules(self._process_due_schedules(due))
+            schedule_queue.requeue_schedules(self._process_due_schedules(due))
         return max(
-            0.0, min(agenda.next_due_at - self._clock.wall(), self._leadership.seconds_until_next_attempt)
+            0.0,
+            min(schedule_queue.next_due_at - self._clock.wall(), self._leadership.seconds_until_next_attempt),
         )
 
-    def _schedule_queue_for_term(self, term: LeaseTerm) -> ScheduleQueue:
+    def _get_or_rebuild_schedule_queue(self, term: LeaseTerm) -> DueTimeScheduleQueue:
         """Return the schedule queue. Rebuild it after a new leader election, or if the clock was set back."""
         now, before = self._clock.wall(), self._last_tick_at
         self._last_tick_at = now
-        if self._agenda is None or term.number != self._led or now < before - _SET_BACK_S:
-            self._led = term.number
-            self._dispatcher.on_became_leader()
-            self._agenda = ScheduleQueue(self._reader, self._clock)
-        return self._agenda
+        if (
+            self._schedule_queue is None
+            or term.number != self._last_term_number
+            or now < before - _CLOCK_SET_BACK_THRESHOLD_S
+        ):
+            self._last_term_number = term.number
+            self._dispatcher.reset_publish_backoff()
+            self._schedule_queue = DueTimeScheduleQueue(self._reader, self._clock)
+        return self._schedule_queue
 
     def _process_due_schedules(
         self, due: Sequence[DeclaredSchedule]
     ) -> Iterable[tuple[DeclaredSchedule, float]]:
         try:
-            return self._dispatcher.process_due(due)
+            return self._dispatcher.dispatch_due_schedules(due)
         except CoordinationError as error:
             emit("schedule", "schedule.store_unavailable", error=error.message)
             return [(declared, self._clock.wall() + _STORE_RETRY_S) for declared in due]
 
-    def _on_sent(self, sent: Sequence[DeclaredSchedule], at: float) -> None:
+    def _update_last_run_of_sent_schedules(self, sent: Sequence[DeclaredSchedule], at: float) -> None:
         rows = [declared.name for declared in sent if declared.source == "django"]
         if rows and self._reader.tables is not None:
-            self._reader.tables.record_sent(rows, at)
+            self._reader.tables.record_last_run(rows, at)
         for declared in sent:
             entry = self.data.get(declared.name)
             if entry is not None and declared.source != "django":
@@ -262,5 +271,7 @@ class Scheduler(ScheduleEntryLoader):
         super().close()
 
 
-# The name of earlier releases.
+# The names of earlier releases.
 is_ours = is_celeriac_scheduler
+ScheduleQueue = DueTimeScheduleQueue
+remove_unsupported_schedules = remove_schedules_unsupported_by_scheduler

@@ -55,7 +55,7 @@ class SchedulePublisher(SharedPublisher):
         exception.
         """
         with self.locked_publisher() as publisher:
-            self._send(ScheduledTask(declared, task_id, slot, once), publisher)
+            self._publish_scheduled_task(ScheduledTask(declared, task_id, slot, once), publisher)
 
     def send_many(
         self, tasks: Sequence[ScheduledTask], may_go_on: Callable[[], bool] = lambda: True
@@ -75,31 +75,31 @@ class SchedulePublisher(SharedPublisher):
         if len(tasks) > 1 and self.capabilities.stores_once:
             try:
                 with self.locked_publisher() as publisher, publisher.collect_batch():
-                    for place, task in enumerate(tasks):
+                    for index, task in enumerate(tasks):
                         try:
-                            self._send(task, publisher)
+                            self._publish_scheduled_task(task, publisher)
                         except Exception as error:
-                            errors[place] = error
+                            errors[index] = error
             except Exception:  # noqa: S110 - one task can fail the whole batch, so retry them individually
                 # Idempotency keys prevent duplicates of any messages that the broker did store.
                 pass
             else:
                 return errors
-        for place, task in enumerate(tasks):
-            if errors[place] is not None:
+        for index, task in enumerate(tasks):
+            if errors[index] is not None:
                 continue
             if time.monotonic() >= give_up_at:
-                errors[place] = TimeoutError("the broker did not confirm the earlier occurrences in time")
+                errors[index] = TimeoutError("the broker did not confirm the earlier occurrences in time")
             elif not may_go_on():
-                errors[place] = TimeoutError("this beat is no longer the leader; the next leader sends it")
+                errors[index] = TimeoutError("this beat is no longer the leader; the next leader sends it")
             else:
                 try:
                     self.send(*task)
                 except Exception as error:
-                    errors[place] = error
+                    errors[index] = error
         return errors
 
-    def _send(self, task: ScheduledTask, publisher: Publisher) -> None:
+    def _publish_scheduled_task(self, task: ScheduledTask, publisher: Publisher) -> None:
         declared = task.declared
         send_options = {
             "celery_beat_task": True,
@@ -117,29 +117,31 @@ class SchedulePublisher(SharedPublisher):
         if declared.overlap != "allow":
             # The overlap check reads the task's result, so the result must be stored.
             options["ignore_result"] = False
-        args = [_evaluate_argument(argument) for argument in declared.args]
-        kwargs = {name: _evaluate_argument(argument) for name, argument in declared.kwargs.items()}
+        args = [_evaluate_lazy_beat_argument(argument) for argument in declared.args]
+        kwargs = {name: _evaluate_lazy_beat_argument(argument) for name, argument in declared.kwargs.items()}
         # Disable Celery's publish retry, which would resend after a lost reply without consulting the ledger.
         options |= {"task_id": task.task_id, "retry": False, "producer": publisher}
-        known = self._app.tasks.get(declared.task)
-        if known is not None:
-            known.apply_async(args, kwargs, **options)
+        registered_task = self._app.tasks.get(declared.task)
+        if registered_task is not None:
+            registered_task.apply_async(args, kwargs, **options)
         else:
             self._app.send_task(declared.task, args, kwargs, **options)
 
-    def _connect(self) -> Any:
+    def _create_connection(self) -> Any:
         stock = self._app.connection_for_write()
         broker = connection_capabilities(stock)
         # Add idempotent sends to kombu's stock Redis transport.
-        is_taught = broker.is_redis and not broker.stores_once
+        needs_deduplication = broker.is_redis and not broker.stores_once
         return create_publishing_connection(
             self._app,
             _STEP_TIMEOUT_S,
-            transport=with_deduplication(stock.get_transport_cls()) if is_taught else None,
+            transport=make_deduplicating_redis_transport(stock.get_transport_cls())
+            if needs_deduplication
+            else None,
         )
 
 
-def _evaluate_argument(argument: Any) -> Any:
+def _evaluate_lazy_beat_argument(argument: Any) -> Any:
     return argument.delay() if isinstance(argument, BeatLazyFunc) else argument
 
 
@@ -162,7 +164,7 @@ def has_task_ended(app: Celery, task_id: str, sent_at: float, now: float) -> boo
     state = app.AsyncResult(task_id).state
     if state in READY_STATES:
         return True
-    return bool(state == PENDING and now - sent_at > _result_ttl_s(app))
+    return bool(state == PENDING and now - sent_at > _result_expiry_seconds(app))
 
 
 def has_stored_result(app: Celery, task_id: str) -> bool:
@@ -170,7 +172,7 @@ def has_stored_result(app: Celery, task_id: str) -> bool:
     return has_result_backend(app) and bool(app.AsyncResult(task_id).state != PENDING)
 
 
-def _result_ttl_s(app: Celery) -> float:
+def _result_expiry_seconds(app: Celery) -> float:
     expires = app.conf.result_expires
     if isinstance(expires, timedelta):
         expires = expires.total_seconds()
@@ -178,7 +180,7 @@ def _result_ttl_s(app: Celery) -> float:
 
 
 #: How long idempotency keys are retained. This exceeds any realistic delay before an occurrence is resent.
-KEYS_KEPT_S = 30 * 86_400
+IDEMPOTENCY_KEY_TTL_S = 30 * 86_400
 
 #: KEYS: idempotency key, queue. ARGV: lifetime in seconds, message. Returns 1 if stored, or 0 for a duplicate.
 _PUSH_ONCE = """
@@ -189,20 +191,23 @@ return 1
 
 
 @cache
-def with_deduplication(transport: type[Any]) -> type[Any]:
+def make_deduplicating_redis_transport(transport: type[Any]) -> type[Any]:
     """Subclass a kombu Redis transport (stock, Sentinel or custom) to deduplicate by idempotency key."""
     channel: Any = transport.Channel
 
     class DeduplicatingChannel(channel):
         def _put(self, queue: str, message: dict[str, Any], **kwargs: Any) -> None:
-            once = message.get("headers", {}).pop(ONCE, None)
-            if once is None:
+            idempotency_key = message.get("headers", {}).pop(ONCE, None)
+            if idempotency_key is None:
                 super()._put(queue, message, **kwargs)
                 return
             ready = self._q_for_pri(queue, self._get_message_priority(message, reverse=False))
             # kombu does not add the global key prefix to EVAL's keys, so add it here.
-            keys = [f"{self.global_keyprefix}celeriac:once:{once}", f"{self.global_keyprefix}{ready}"]
-            push = (_PUSH_ONCE, 2, *keys, KEYS_KEPT_S, dumps(message))
+            keys = [
+                f"{self.global_keyprefix}celeriac:once:{idempotency_key}",
+                f"{self.global_keyprefix}{ready}",
+            ]
+            push = (_PUSH_ONCE, 2, *keys, IDEMPOTENCY_KEY_TTL_S, dumps(message))
             batch = kwargs.get("_publish_batch")
             if batch is not None:
                 batch.add("eval", *push)

@@ -96,17 +96,17 @@ class OneOffTime(TimesComparedByDescription):
 class TimesWithinDateRange:
     """The occurrences of another schedule between two optional, inclusive bounds."""
 
-    __slots__ = ("_not_after", "_not_before", "_slots", "zone")
+    __slots__ = ("_not_after", "_not_before", "_times", "zone")
 
     def __init__(self, slots: ScheduleTimes, not_before: float | None, not_after: float | None) -> None:
-        self._slots = slots
+        self._times = slots
         self.zone = slots.zone
         self._not_before = -math.inf if not_before is None else not_before
         self._not_after = math.inf if not_after is None else not_after
 
     @property
     def text(self) -> str:
-        return self._slots.text
+        return self._times.text
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, TimesWithinDateRange) and self._comparison_key == other._comparison_key
@@ -116,20 +116,20 @@ class TimesWithinDateRange:
 
     @property
     def _comparison_key(self) -> tuple[object, ...]:
-        return self._slots, self._not_before, self._not_after
+        return self._times, self._not_before, self._not_after
 
     def next_occurrence_after(self, moment: float) -> float | None:
         # Start just before the bound, to include an occurrence that is exactly on it.
-        slot = self._slots.next_occurrence_after(max(moment, self._not_before - 0.001))
-        return None if slot is None or slot > self._not_after else slot
+        occurrence = self._times.next_occurrence_after(max(moment, self._not_before - 0.001))
+        return None if occurrence is None or occurrence > self._not_after else occurrence
 
     def latest_occurrence_in_range(self, moment: float, after: float) -> float | None:
-        return self._slots.latest_occurrence_in_range(
+        return self._times.latest_occurrence_in_range(
             min(moment, self._not_after), max(after, self._not_before - 0.001)
         )
 
 
-class BinarySearchTimes(TimesComparedByDescription):
+class TimesWithBinarySearchForLatest(TimesComparedByDescription):
     """A base class that implements `latest_occurrence_in_range` as a binary search with `next_occurrence_after`."""
 
     __slots__ = ()
@@ -189,9 +189,9 @@ class DeclaredSchedule:
     fault: str | None = None
 
 
-_COUNTED_MAX = 10_000
+_MAX_MISSED_COUNT = 10_000
 #: Occurrences are whole milliseconds.
-_BEFORE_S = 0.001
+_ONE_MILLISECOND_S = 0.001
 
 
 def last_missed_occurrence(
@@ -207,17 +207,19 @@ def last_missed_occurrence(
         return None
     # Send every occurrence that is within the deadline. If there is none, send only the newest.
     is_in_time = now - newest <= deadline_s
-    return slots.latest_occurrence_in_range(now - deadline_s if is_in_time else newest - _BEFORE_S, settled)
+    return slots.latest_occurrence_in_range(
+        now - deadline_s if is_in_time else newest - _ONE_MILLISECOND_S, settled
+    )
 
 
 @lru_cache(1024)  # schedules with the same slots have missed the same ones
 def count_missed_occurrences(slots: ScheduleTimes, settled: float, last: float) -> int:
     """Count the occurrences after `settled` and up to `last`, stopping at 10,000."""
-    count, slot = 0, settled
+    count, occurrence = 0, settled
     while (
-        count < _COUNTED_MAX
-        and (following := slots.next_occurrence_after(slot)) is not None
+        count < _MAX_MISSED_COUNT
+        and (following := slots.next_occurrence_after(occurrence)) is not None
         and following <= last
     ):
-        count, slot = count + 1, following
+        count, occurrence = count + 1, following
     return count

@@ -14,16 +14,16 @@ from celeriac.security.guard import (
     MessageGuard,
     ReceivedMessage,
     install_message_guard,
+    message_before_decryption,
     message_guard_of,
-    original_message,
 )
 
 __all__ = [
     "MessageGuard",
     "ReceivedMessage",
     "install_message_guard",
+    "message_before_decryption",
     "message_guard_of",
     "new_key",
     "new_signing_pair",
-    "original_message",
 ]

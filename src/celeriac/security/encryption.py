@@ -30,17 +30,17 @@ class KeyRing:
 
     def __init__(self, keys: Sequence[bytes]) -> None:
         """Create a ring from one or more 32-byte keys, newest first."""
-        self._cipher = import_aead().AESGCM
-        self._keys = {key_name(key): key for key in keys}
-        self.newest = key_name(keys[0])
+        self._cipher = import_aead_cipher_module().AESGCM
+        self._keys = {key_fingerprint(key): key for key in keys}
+        self.newest = key_fingerprint(keys[0])
 
     def encrypt(self, body: bytes, bound: bytes) -> bytes:
         """Encrypt a body with the newest key. `bound` is associated data, which must be identical for decryption."""
         salt, nonce = os.urandom(_SALT_BYTES), os.urandom(_NONCE_BYTES)
-        sealed: bytes = self._cipher(self._derive_key(self.newest, salt)).encrypt(nonce, body, bound)
-        return salt + nonce + sealed
+        ciphertext: bytes = self._cipher(self._derive_key(self.newest, salt)).encrypt(nonce, body, bound)
+        return salt + nonce + ciphertext
 
-    def decrypt(self, name: object, sealed: bytes, bound: bytes) -> bytes:
+    def decrypt(self, name: object, ciphertext: bytes, associated_bytes: bytes) -> bytes:
         """Decrypt a body with the key called `name`.
 
         Raises:
@@ -55,10 +55,10 @@ class KeyRing:
                 reason="unreadable",
                 fix="add the key to this process's keys, and replay the dead letter",
             )
-        salt, nonce = sealed[:_SALT_BYTES], sealed[_SALT_BYTES : _SALT_BYTES + _NONCE_BYTES]
+        salt, nonce = ciphertext[:_SALT_BYTES], ciphertext[_SALT_BYTES : _SALT_BYTES + _NONCE_BYTES]
         try:
             body: bytes = self._cipher(self._derive_key(name, salt)).decrypt(
-                nonce, sealed[_SALT_BYTES + _NONCE_BYTES :], bound
+                nonce, ciphertext[_SALT_BYTES + _NONCE_BYTES :], associated_bytes
             )
         # InvalidTag derives directly from Exception, and a truncated body raises ValueError.
         except Exception as error:
@@ -127,17 +127,17 @@ def decode_key(text: str, where: str) -> bytes:
     return key
 
 
-def key_name(key: bytes) -> str:
+def key_fingerprint(key: bytes) -> str:
     """Return a key's name, which is a hash that reveals nothing about the key."""
     return hashlib.sha256(b"celeriac key name\0" + key).hexdigest()[:_NAME_CHARS]
 
 
-def import_aead() -> Any:
+def import_aead_cipher_module() -> Any:
     """Import the AEAD cipher module, or raise `SecurityError` if `cryptography` is not installed."""
     try:
         from cryptography.hazmat.primitives.ciphers import aead as module  # noqa: PLC0415 - optional
     except ModuleNotFoundError as error:
-        raise _not_installed_error() from error
+        raise _cryptography_not_installed_error() from error
     return module
 
 
@@ -146,11 +146,11 @@ def import_ed25519() -> Any:
     try:
         from cryptography.hazmat.primitives.asymmetric import ed25519 as module  # noqa: PLC0415 - optional
     except ModuleNotFoundError as error:
-        raise _not_installed_error() from error
+        raise _cryptography_not_installed_error() from error
     return module
 
 
-def _not_installed_error() -> SecurityError:
+def _cryptography_not_installed_error() -> SecurityError:
     return SecurityError(
         "SEC-003",
         "encrypting and signing tasks needs the package cryptography, which is not installed",
@@ -159,17 +159,21 @@ def _not_installed_error() -> SecurityError:
     )
 
 
-_FREE = frozenset({wire.ONCE, wire.DEATH, wire.SIGNED, "compression"})
+_UNAUTHENTICATED_HEADERS = frozenset({wire.ONCE, wire.DEATH, wire.SIGNED, "compression"})
 _PROPERTIES = ("correlation_id", "reply_to")
 
 
-def associated_data(headers: Mapping[str, Any], properties: Mapping[str, Any]) -> bytes:
+def serialize_authenticated_headers(headers: Mapping[str, Any], properties: Mapping[str, Any]) -> bytes:
     """Serialize the authenticated headers and properties, so that the publisher and the worker get the same bytes.
 
     Raises:
         TypeError, ValueError: If the headers cannot be serialized as JSON, which means that they are not a task's.
     """
-    held = {name: value for name, value in headers.items() if name not in _FREE and not name.startswith("x-")}
-    answer = [properties.get(name) for name in _PROPERTIES]
-    text: str = dumps([held, answer], sort_keys=True, separators=(",", ":"))
+    authenticated_headers = {
+        name: value
+        for name, value in headers.items()
+        if name not in _UNAUTHENTICATED_HEADERS and not name.startswith("x-")
+    }
+    property_values = [properties.get(name) for name in _PROPERTIES]
+    text: str = dumps([authenticated_headers, property_values], sort_keys=True, separators=(",", ":"))
     return text.encode("utf-8", "surrogatepass")

@@ -13,7 +13,7 @@ from kombu.serialization import dumps, loads, prepare_accept_content
 from celeriac import wire
 from celeriac.errors import MessageRefused, SecurityError
 from celeriac.plan import Plan, Policy, Security, uses_message_security
-from celeriac.security.encryption import KeyRing, associated_data, parse_key_ring
+from celeriac.security.encryption import KeyRing, parse_key_ring, serialize_authenticated_headers
 from celeriac.security.signing import SigningIdentity, TrustedSenders, load_signing_identity
 
 CONTENT_TYPE = "application/x-celeriac-sealed"
@@ -40,7 +40,7 @@ class ReceivedMessage(NamedTuple):
     properties: dict[str, Any]
 
 
-def original_message(message: Any) -> Any:
+def message_before_decryption(message: Any) -> Any:
     """Return a message as it was before `MessageGuard.unprotect_in_place`, or the message itself if it was
     not changed.
     """
@@ -90,7 +90,7 @@ class MessageGuard:
         encrypt = self._policy_of(name).encrypt
         return self._security.encrypt if encrypt is None else encrypt
 
-    def hide_arguments(self, name: str, message: Any) -> None:
+    def hide_argument_reprs_if_encrypted(self, name: str, message: Any) -> None:
         """Hide the arguments in a message's headers and "sent" event if its body will be encrypted.
 
         `message` is the tuple of headers, properties, body and event that `create_task_message` returns.
@@ -137,7 +137,7 @@ class MessageGuard:
         )
 
     def unprotect_in_place(self, message: Any) -> None:
-        """Verify and decrypt a kombu message in place. `original_message` returns the original.
+        """Verify and decrypt a kombu message in place. `message_before_decryption` returns the original.
 
         Raises:
             MessageRefused: If the task must not run. The message is then unchanged.
@@ -145,9 +145,9 @@ class MessageGuard:
         received = ReceivedMessage(
             message.body, message.content_type, message.content_encoding, message.headers, message.properties
         )
-        opened = self.verify_and_decrypt(received)
-        if opened is not received:
-            message.body, message.content_type, message.content_encoding, message.headers, _ = opened
+        decrypted = self.verify_and_decrypt(received)
+        if decrypted is not received:
+            message.body, message.content_type, message.content_encoding, message.headers, _ = decrypted
             message.celeriac_received = received
 
     def verify_and_decrypt(self, received: ReceivedMessage) -> ReceivedMessage:
@@ -157,11 +157,15 @@ class MessageGuard:
             MessageRefused: If the task must not run.
         """
         if not isinstance(received.headers.get("task"), str):
-            self._handle_unverified("its message protocol is too old to be encrypted or signed")
+            self._reject_unprotected_message_unless_accepted(
+                "its message protocol is too old to be encrypted or signed"
+            )
             return received
-        opened, sender = self._verify_and_decrypt(received)
-        self._authorize_sender(opened, sender, was_sealed=wire.SEALED in received.headers)
-        return opened
+        decrypted, sender = self._verify_and_decrypt(received)
+        self._check_sender_permission_and_encryption(
+            decrypted, sender, was_sealed=wire.SEALED in received.headers
+        )
+        return decrypted
 
     def encrypt_and_sign(self, plain: ReceivedMessage) -> ReceivedMessage:
         """Re-encrypt and re-sign a decrypted message, using this process's keys and the current headers.
@@ -172,7 +176,7 @@ class MessageGuard:
         if "task" not in plain.headers:
             return plain
         headers = _without_security_headers(plain.headers)
-        tasks = self._strip_security_headers_and_list_tasks(headers, self._decode_body(plain))
+        tasks = self._strip_security_headers_and_list_tasks(headers, self._deserialize_body_or_none(plain))
         encoded = EncodedBody(
             _to_bytes(plain.body), plain.content_type or "", plain.content_encoding or "binary", None
         )
@@ -187,19 +191,22 @@ class MessageGuard:
     def _encrypt_and_sign(
         self, tasks: list[str], plain: EncodedBody, headers: dict[str, Any], properties: Mapping[str, Any]
     ) -> EncodedBody:
-        closed = plain
+        protected = plain
         if any(map(self.requires_encryption, tasks)):
-            ring, body, packed = self._key_ring, plain.body, None
+            ring, body, compression = self._key_ring, plain.body, None
             if plain.compression:
-                body, packed = compress(body, plain.compression)
+                body, compression = compress(body, plain.compression)
             headers[wire.SEALED] = {
                 "key": ring.newest,
                 "type": plain.content_type,
                 "encoding": plain.content_encoding,
-                "packed": packed,
+                "packed": compression,
             }
-            closed = EncodedBody(
-                ring.encrypt(body, associated_data(headers, properties)), CONTENT_TYPE, "binary", None
+            protected = EncodedBody(
+                ring.encrypt(body, serialize_authenticated_headers(headers, properties)),
+                CONTENT_TYPE,
+                "binary",
+                None,
             )
         if self._trusted_senders is not None and self._signing_identity is not None:
             forbidden = self._trusted_senders.first_forbidden_task(self._signing_identity.name, tasks)
@@ -211,19 +218,19 @@ class MessageGuard:
                     fix="allow it in [security.senders], or use a sender that is allowed",
                 )
             headers[wire.SIGNED] = self._signing_identity.sign(
-                closed.body, associated_data(headers, properties)
+                protected.body, serialize_authenticated_headers(headers, properties)
             )
-        return closed
+        return protected
 
     def _verify_and_decrypt(self, received: ReceivedMessage) -> tuple[ReceivedMessage, str | None]:
         """Return the decrypted message and the name of its signer, which is None if no signature was required."""
-        headers, octets = received.headers, _to_bytes(received.body)
+        headers, body_bytes = received.headers, _to_bytes(received.body)
         sender = None
         if self._trusted_senders is not None and not (
-            wire.SIGNED not in headers and self._accepts_unverified
+            wire.SIGNED not in headers and self._accepts_unprotected_messages
         ):
             sender = self._trusted_senders.verify_signer(
-                headers.get(wire.SIGNED), octets, _associated_data(received)
+                headers.get(wire.SIGNED), body_bytes, _serialize_received_authenticated_headers(received)
             )
         sealed = headers.get(wire.SEALED)
         if sealed is None:
@@ -231,7 +238,9 @@ class MessageGuard:
                 headers=_without_security_headers(headers)
             ) if sender else received, sender
         fields: Mapping[str, Any] = sealed if isinstance(sealed, dict) else {}
-        plain = self._key_ring.decrypt(fields.get("key"), octets, _associated_data(received))
+        plain = self._key_ring.decrypt(
+            fields.get("key"), body_bytes, _serialize_received_authenticated_headers(received)
+        )
         if fields.get("packed"):
             plain = decompress(plain, fields["packed"])
         return ReceivedMessage(
@@ -242,8 +251,12 @@ class MessageGuard:
             received.properties,
         ), sender
 
-    def _authorize_sender(self, opened: ReceivedMessage, sender: str | None, *, was_sealed: bool) -> None:
-        tasks = list(task_names_in_message(opened.headers["task"], self._decode_body(opened)))
+    def _check_sender_permission_and_encryption(
+        self, decrypted: ReceivedMessage, sender: str | None, *, was_sealed: bool
+    ) -> None:
+        tasks = list(
+            task_names_in_message(decrypted.headers["task"], self._deserialize_body_or_none(decrypted))
+        )
         if self._trusted_senders is not None and sender is not None:
             forbidden = self._trusted_senders.first_forbidden_task(sender, tasks)
             if forbidden is not None:
@@ -254,22 +267,22 @@ class MessageGuard:
                     fix="allow it in [security.senders], and replay the dead letter",
                 )
         if not was_sealed and any(map(self.requires_encryption, tasks)):
-            self._handle_unverified("it is not sealed")
+            self._reject_unprotected_message_unless_accepted("it is not sealed")
 
-    def _handle_unverified(self, why: str) -> None:
-        if not self._accepts_unverified:
+    def _reject_unprotected_message_unless_accepted(self, reason: str) -> None:
+        if not self._accepts_unprotected_messages:
             raise MessageRefused(
                 "SEC-010",
-                f"the message was not sent by a process that uses this plan: {why}",
+                f"the message was not sent by a process that uses this plan: {reason}",
                 reason="forged",
                 fix='give its sender the plan and its keys, or write unprotected = "accept" during the migration',
             )
 
     @property
-    def _accepts_unverified(self) -> bool:
+    def _accepts_unprotected_messages(self) -> bool:
         return self._security.unprotected == "accept"
 
-    def _decode_body(self, message: ReceivedMessage) -> Any:
+    def _deserialize_body_or_none(self, message: ReceivedMessage) -> Any:
         """Deserialize a body, to find the chained tasks and callbacks in it. Return None if it is invalid."""
         try:
             accept = prepare_accept_content(self._accept())
@@ -282,9 +295,9 @@ def _to_bytes(body: Any) -> bytes:
     return body.encode("utf-8", "surrogatepass") if isinstance(body, str) else bytes(body or b"")
 
 
-def _associated_data(received: ReceivedMessage) -> bytes:
+def _serialize_received_authenticated_headers(received: ReceivedMessage) -> bytes:
     try:
-        return associated_data(received.headers, received.properties)
+        return serialize_authenticated_headers(received.headers, received.properties)
     except (TypeError, ValueError, RecursionError) as error:
         raise MessageRefused(
             "SEC-016", f"its headers are not valid task headers ({error!r:.200})", reason="forged"
@@ -336,23 +349,23 @@ def task_names_in_message(name: str, body: Any) -> Iterator[str]:
     yield name
     if not isinstance(body, list | tuple) or len(body) != 3:
         return
-    args, kwargs, following = body
-    if following and any(following.values()):
-        yield from _task_names_in(following)
+    args, kwargs, canvas = body
+    if canvas and any(canvas.values()):
+        yield from _task_names_in_nested_signatures(canvas)
     if name.startswith(_BUILTIN):
-        yield from _task_names_in([args, kwargs])
+        yield from _task_names_in_nested_signatures([args, kwargs])
 
 
-def _task_names_in(value: Any) -> Iterator[str]:
-    level = [value]
-    while level:
-        item = level.pop()
+def _task_names_in_nested_signatures(value: Any) -> Iterator[str]:
+    stack = [value]
+    while stack:
+        item = stack.pop()
         if isinstance(item, dict):
             task = item.get("task")
             if isinstance(task, str):
                 yield task
-            level.extend(item.values())
+            stack.extend(item.values())
         elif isinstance(
             item, list | tuple | UserList
         ):  # Celery keeps a group in a UserList until it is encoded
-            level.extend(item)
+            stack.extend(item)

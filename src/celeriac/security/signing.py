@@ -43,9 +43,9 @@ class TrustedSenders:
     """The public keys and allowed tasks of the plan's senders."""
 
     def __init__(self, security: Security) -> None:
-        make = import_ed25519().Ed25519PublicKey.from_public_bytes
+        load_public_key = import_ed25519().Ed25519PublicKey.from_public_bytes
         self._keys = {
-            name: make(decode_key(sender.key, f"[security.senders.{name}].key"))
+            name: load_public_key(decode_key(sender.key, f"[security.senders.{name}].key"))
             for name, sender in security.senders.items()
             if sender.key
         }
@@ -84,7 +84,7 @@ class TrustedSenders:
         return next((task for task in tasks if not any(fnmatchcase(task, glob) for glob in globs)), None)
 
 
-def load_signing_identity(security: Security, roster: TrustedSenders) -> SigningIdentity:
+def load_signing_identity(security: Security, trusted_senders: TrustedSenders) -> SigningIdentity:
     """Return the identity with which this process signs messages.
 
     Raises:

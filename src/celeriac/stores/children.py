@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 
 
-def celeriac_command(*arguments: str) -> list[str]:
+def celeriac_command_line(*arguments: str) -> list[str]:
     """Return the command line that runs `celeriac` with this interpreter, regardless of PATH."""
     return [sys.executable, "-m", "celeriac", *arguments]
 
 
-def detached_child_options(
+def popen_options_for_detached_child(
     folder: Path | str, environ: Mapping[str, str], output: Any, *descriptors: int
 ) -> dict[str, Any]:
     """Return the `subprocess.Popen` or asyncio options for a detached child.

@@ -60,17 +60,18 @@ class _ForkBlockingThreads:
             return False
         # Libraries and applications have background threads too, and they do not announce their imports.
         daemons = {thread.ident for thread in threading.enumerate() if thread.daemon and thread.ident}
-        if any(map(_is_importing, daemons - self.forking)):
+        if any(map(_is_thread_importing_module, daemons - self.forking)):
             return False
         now = time.monotonic()
         return not any(
-            now - min(started_at, waiting_since) < ITERATION_TIMEOUT_S or _is_importing(thread_id)
+            now - min(started_at, waiting_since) < ITERATION_TIMEOUT_S
+            or _is_thread_importing_module(thread_id)
             for thread_id, started_at in self.iteration_starts.copy().items()
             if thread_id not in self.forking
         )
 
 
-class _OwningProcess:
+class _ProcessForkState:
     """The id of the process that owns the registered resources, and its state for detecting and delaying forks."""
 
     def __init__(self) -> None:
@@ -80,7 +81,7 @@ class _OwningProcess:
         self.reset_locks: dict[int, threading.RLock] = {}
 
 
-_process = _OwningProcess()
+_process = _ProcessForkState()
 _resets: weakref.WeakKeyDictionary[Any, Callable[[Any], None]] = weakref.WeakKeyDictionary()
 _inherited: list[object] = []
 
@@ -194,7 +195,7 @@ def delay_forks() -> Iterator[None]:
         del gate.iteration_starts[thread_id]
 
 
-def _is_importing(thread_id: int) -> bool:
+def _is_thread_importing_module(thread_id: int) -> bool:
     frame: FrameType | None = sys._current_frames().get(thread_id)
     while frame is not None:
         if frame.f_code.co_filename.startswith("<frozen importlib."):
@@ -217,7 +218,7 @@ def _run_fork_resets() -> None:
         _process.pid = pid
 
 
-def _before_fork() -> None:
+def _wait_for_threads_before_fork() -> None:
     reset_if_forked()
     gate, waiting_since = _process.gate, time.monotonic()
     gate.forking.add(threading.get_ident())
@@ -233,11 +234,13 @@ def _before_fork() -> None:
             gate.lock.acquire()
 
 
-def _after_fork_in_parent() -> None:
+def _unblock_threads_after_fork() -> None:
     _process.gate.forking.discard(threading.get_ident())
     _process.gate.lock.release()
 
 
 os.register_at_fork(
-    before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=reset_if_forked
+    before=_wait_for_threads_before_fork,
+    after_in_parent=_unblock_threads_after_fork,
+    after_in_child=reset_if_forked,
 )

@@ -1,7 +1,7 @@
 """File locks, which the kernel releases when their holder exits or is killed.
 
 A lock from `lock_file` belongs to the open file, so children that inherit the descriptor hold it too. A lock from
-`lock_for_process` is not inherited, but closing any descriptor of the file releases it.
+`lock_file_for_this_process` is not inherited, but closing any descriptor of the file releases it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def lock_file(descriptor: int, *, shared: bool = False, waits: bool = False) -> 
     return True
 
 
-def lock_for_process(descriptor: int, *, shared: bool = False, length: int = 0) -> bool:
+def lock_file_for_this_process(descriptor: int, *, shared: bool = False, length: int = 0) -> bool:
     """Lock the first `length` bytes of a file (0 for all), or return False if another process conflicts.
 
     Raises:

@@ -16,10 +16,10 @@ STALL_AFTER_S = 300.0
 logger = logging.getLogger(__name__)
 
 
-class _LoopThread:
+class _LoopThreadState:
     """The state of one thread of a loop, from `start` to `stop`."""
 
-    def __init__(self, name: str, target: Callable[[_LoopThread], None]) -> None:
+    def __init__(self, name: str, target: Callable[[_LoopThreadState], None]) -> None:
         self.thread = threading.Thread(target=target, args=(self,), name=f"celeriac-{name}", daemon=True)
         self.wakeup = threading.Event()
         self.is_stopped = False
@@ -65,18 +65,18 @@ class BackgroundLoop:
         self._on_recovery = on_recovery
         self._on_stop = on_stop
         self._stall_after_s = stall_after_s
-        self._reset()
-        reset_after_fork(self, BackgroundLoop._reset)
+        self._reset_thread_state()
+        reset_after_fork(self, BackgroundLoop._reset_thread_state)
 
-    def _reset(self) -> None:
+    def _reset_thread_state(self) -> None:
         self._lock = threading.RLock()
-        self._run: _LoopThread | None = None
+        self._thread_state: _LoopThreadState | None = None
 
     @property
     def is_running(self) -> bool:
         """Whether the loop is running in this process."""
         reset_if_forked()
-        run = self._run
+        run = self._thread_state
         return run is not None and run.thread.is_alive()
 
     def start(self) -> None:
@@ -84,23 +84,23 @@ class BackgroundLoop:
         reset_if_forked()
         with self._lock:
             if not self.is_running:
-                run = _LoopThread(self.name, self._run_until_stopped)
+                run = _LoopThreadState(self.name, self._run_until_stopped)
                 run.thread.start()
-                self._run = run
+                self._thread_state = run
                 _started.get().add(self)
 
     def wake(self) -> None:
         """Run the next iteration without delay. This does nothing if the loop is not running."""
         reset_if_forked()
         with self._lock:
-            if self._run is not None:
-                self._run.wakeup.set()
+            if self._thread_state is not None:
+                self._thread_state.wakeup.set()
 
     def stop(self, timeout_s: float = 0.0) -> None:
         """Stop after the current iteration, and wait up to `timeout_s` for it. `step` may call this too."""
         reset_if_forked()
         with self._lock:
-            run, self._run = self._run, None
+            run, self._thread_state = self._thread_state, None
             _started.get().discard(self)
         if run is not None:
             run.is_stopped = True
@@ -108,9 +108,9 @@ class BackgroundLoop:
             if timeout_s and run.thread is not threading.current_thread():
                 run.thread.join(timeout_s)
 
-    def describe_failure(self) -> str | None:
+    def describe_if_dead_or_stalled(self) -> str | None:
         """Describe the problem if the loop has died or stalled."""
-        run = self._run
+        run = self._thread_state
         if run is None:
             return None
         if not run.thread.is_alive() and not run.is_stopped:
@@ -120,7 +120,7 @@ class BackgroundLoop:
             return f'background loop "{self.name}" has been stuck for {busy_s:.0f} s'
         return None
 
-    def _run_until_stopped(self, run: _LoopThread) -> None:
+    def _run_until_stopped(self, run: _LoopThreadState) -> None:
         delay_s = self._first_delay_s
         while True:
             # Even a zero-length sleep lets other greenlets run under gevent and eventlet.
@@ -129,26 +129,26 @@ class BackgroundLoop:
                 run.wakeup.clear()
             with delay_forks():
                 if run.is_stopped:
-                    self._call_callback(self._on_stop)
+                    self._call_and_log_errors(self._on_stop)
                     return
                 run.busy_since = time.monotonic()
                 delay_s = self._run_iteration(run)
                 run.busy_since = None
 
-    def _run_iteration(self, run: _LoopThread) -> float:
+    def _run_iteration(self, run: _LoopThreadState) -> float:
         try:
             delay_s = self._step()
         except Exception as error:
             if type(error) is not run.error_type:
                 run.error_type = type(error)
-                self._call_callback(self._on_error, error)
+                self._call_and_log_errors(self._on_error, error)
             return self.interval_s
         if run.error_type is not None:
             run.error_type = None
-            self._call_callback(self._on_recovery)
+            self._call_and_log_errors(self._on_recovery)
         return self.interval_s if delay_s is None else delay_s
 
-    def _call_callback(self, callback: Callable[..., object] | None, *arguments: object) -> None:
+    def _call_and_log_errors(self, callback: Callable[..., object] | None, *arguments: object) -> None:
         try:
             if callback is not None:
                 callback(*arguments)
@@ -165,6 +165,8 @@ class BackgroundLoop:
 _started: ProcessLocal[set[BackgroundLoop]] = ProcessLocal(set)
 
 
-def loop_failures() -> list[str]:
+def describe_dead_or_stalled_loops() -> list[str]:
     """Describe each loop of this process that has died or stalled."""
-    return sorted(failure for loop in _started.get().copy() if (failure := loop.describe_failure()))
+    return sorted(
+        failure for loop in _started.get().copy() if (failure := loop.describe_if_dead_or_stalled())
+    )

@@ -10,7 +10,7 @@ from urllib.parse import parse_qsl, urlsplit
 from celeriac.errors import CoordinationError
 from celeriac.origin import install_command
 from celeriac.plan.brokers import capabilities_of, cluster_node_urls, scheme_of, split_failover_urls
-from celeriac.plan.effective import settings_for_store
+from celeriac.plan.effective import celery_settings_for_store_url
 from celeriac.stores import REDIS_SCHEMES
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ def open_redis(url: str, tag: str = "celeriac", options: Mapping[str, Any] | Non
         "socket_connect_timeout": CONNECT_TIMEOUT_S,
         "socket_timeout": ANSWER_TIMEOUT_S,
         # A command whose reply was lost may have run. Only the caller knows whether it is safe to repeat.
-        "retry": _no_retry(),
+        "retry": _no_retry_policy(),
     }
     try:
         if options is None:
@@ -97,20 +97,20 @@ def options_inherited_from_broker(url: str, settings: Mapping[str, Any]) -> dict
 
 
 def _connection_options_from_plan(url: str) -> dict[str, Any]:
-    settings = settings_for_store(url)
+    settings = celery_settings_for_store_url(url)
     # The result backend can be behind other Sentinels than the broker.
     results = settings.get("result_backend_transport_options") or {}
     discovery = {name: results[name] for name in DISCOVERY_OPTIONS if name in results}
     return {**discovery, **options_inherited_from_broker(url, settings)}
 
 
-def sentinel_options(overrides: Mapping[str, Any] | None) -> dict[str, Any]:
+def sentinel_connection_options(overrides: Mapping[str, Any] | None) -> dict[str, Any]:
     """Return the connection arguments for a Sentinel.
 
     With redis-py's defaults (retries and no timeout), every connection would wait for a Sentinel that is down.
     """
     timeouts = {"socket_timeout": SENTINEL_TIMEOUT_S, "socket_connect_timeout": SENTINEL_TIMEOUT_S}
-    return {**timeouts, "retry": _no_retry(), **(overrides or {})}
+    return {**timeouts, "retry": _no_retry_policy(), **(overrides or {})}
 
 
 def _parse_server_addresses(url: str) -> set[tuple[str, int | None]]:
@@ -122,7 +122,7 @@ def _parse_server_addresses(url: str) -> set[tuple[str, int | None]]:
     }
 
 
-def _no_retry() -> Retry:
+def _no_retry_policy() -> Retry:
     from redis.backoff import NoBackoff  # noqa: PLC0415
     from redis.retry import Retry  # noqa: PLC0415
 

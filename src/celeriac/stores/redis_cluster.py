@@ -11,7 +11,7 @@ from redis import ConnectionPool
 from redis.crc import key_slot
 from redis.exceptions import ConnectionError, NoPermissionError, RedisError  # noqa: A004
 
-from celeriac.compat.redis_connection import Address, acquire_connection
+from celeriac.compat.redis_connection import Address, acquire_pool_connection
 from celeriac.stores.forks import reset_after_fork, reset_if_forked
 
 _SLOTS = 16384
@@ -19,7 +19,7 @@ _SLOTS = 16384
 _DEMOTED_S = 10.0
 
 
-class Cluster:
+class ClusterTopology:
     """A thread-safe cache of a cluster's slot map, which is reloaded after a caller reports a change.
 
     Args:
@@ -44,7 +44,7 @@ class Cluster:
         self._failed_at: dict[Address, float] = {}
         self._is_current = self._was_redirected = False
         self._lock = threading.RLock()
-        reset_after_fork(self, Cluster._reset_lock)
+        reset_after_fork(self, ClusterTopology._reset_lock)
 
     def _reset_lock(self) -> None:
         # redis-py's pools detect a fork themselves.
@@ -54,7 +54,7 @@ class Cluster:
         """Return the slot of a key."""
         return int(key_slot(key.encode("utf-8", "surrogateescape") if isinstance(key, str) else key))
 
-    def master_of(self, slot: int) -> Address:
+    def master_of_slot(self, slot: int) -> Address:
         """Return the master of a slot.
 
         Raises:
@@ -102,15 +102,15 @@ class Cluster:
         reset_if_forked()
         with self._lock:
             if not self._is_current:
-                self._load_slots()
+                self._load_slot_map()
 
-    def _load_slots(self) -> None:
+    def _load_slot_map(self) -> None:
         now = time.monotonic()
         servers = dict.fromkeys((*self._masters, *self._hosts))
         first_error: Exception | None = None
         for server in sorted(servers, key=lambda item: now - self._failed_at.get(item, 0.0) < _DEMOTED_S):
             try:
-                self._store_slots(server, _query_slots(self.pool_for_server(server)))
+                self._update_slot_map(server, _query_slots(self.pool_for_server(server)))
             except NoPermissionError as error:
                 if self._was_redirected:
                     raise NoPermissionError(
@@ -126,7 +126,7 @@ class Cluster:
             return
         raise ConnectionError(f"no server of the cluster answers: {first_error}") from first_error
 
-    def _store_slots(self, queried: Address, ranges: Sequence[Any]) -> None:
+    def _update_slot_map(self, queried: Address, ranges: Sequence[Any]) -> None:
         masters: list[Address | None] = [None] * _SLOTS
         for first, last, (host, port, *_), *_ in ranges:
             # A server that does not know its own host name expects the client to keep using the one it connected to.
@@ -137,7 +137,7 @@ class Cluster:
 
 
 def _query_slots(pool: ConnectionPool) -> Sequence[Any]:
-    connection: Any = acquire_connection(pool)
+    connection: Any = acquire_pool_connection(pool)
     try:
         connection.send_command("CLUSTER", "SLOTS")
         ranges: Sequence[Any] = connection.read_response(disable_decoding=True)

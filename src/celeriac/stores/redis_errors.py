@@ -34,7 +34,7 @@ class RedisErrorKind(Enum):
 
 
 #: The errors that indicate a lost connection.
-LOST = (exceptions.ConnectionError, exceptions.TimeoutError, OSError)
+CONNECTION_ERRORS = (exceptions.ConnectionError, exceptions.TimeoutError, OSError)
 
 # The order matters, because redis-py's authentication errors are subclasses of ConnectionError.
 _BY_CLASS = (
@@ -42,7 +42,7 @@ _BY_CLASS = (
     (exceptions.AuthenticationError, RedisErrorKind.DENIED),
     (exceptions.AuthorizationError, RedisErrorKind.DENIED),
     (exceptions.NoPermissionError, RedisErrorKind.DENIED),
-    (LOST, RedisErrorKind.AWAY),
+    (CONNECTION_ERRORS, RedisErrorKind.AWAY),
     (exceptions.ReadOnlyError, RedisErrorKind.AWAY),
     # Includes MASTERDOWN.
     (exceptions.ClusterDownError, RedisErrorKind.AWAY),

@@ -12,8 +12,8 @@ from redis.connection import parse_url
 
 from celeriac.compat.redis_connection import Address, MasterConnection, MasterTlsConnection
 from celeriac.plan.brokers import cluster_node_urls, scheme_of, split_failover_urls
-from celeriac.stores.redis import DISCOVERY_OPTIONS, sentinel_options
-from celeriac.stores.redis_cluster import Cluster
+from celeriac.stores.redis import DISCOVERY_OPTIONS, sentinel_connection_options
+from celeriac.stores.redis_cluster import ClusterTopology
 
 _CERT_REQS = re.compile(r"(?<=ssl_cert_reqs=)CERT_(NONE|OPTIONAL|REQUIRED)")
 
@@ -60,14 +60,14 @@ def create_pool(url: str, tag: str, options: Mapping[str, Any]) -> ConnectionPoo
             **arguments,
         )
     if scheme.endswith("+cluster"):
-        cluster = Cluster(
+        cluster = ClusterTopology(
             hosts,
             lambda to: ConnectionPool(plain_class, host=to[0], port=to[1], **arguments),
             discovery.get("address_remap"),
         )
         slot = cluster.hash_slot_of_key(f"{{{tag}}}")
         return ConnectionPool(
-            following, address=lambda: cluster.master_of(slot), moved=cluster.invalidate, **arguments
+            following, address=lambda: cluster.master_of_slot(slot), moved=cluster.invalidate, **arguments
         )
     failover = _FailoverAddressList(hosts)
     return ConnectionPool(
@@ -108,7 +108,7 @@ def _discover_master_via_sentinels(
     sentinels = create(
         hosts,
         min_other_sentinels=int(options.get("min_other_sentinels", 0)),
-        sentinel_kwargs=sentinel_options(options.get("sentinel_kwargs")),
+        sentinel_kwargs=sentinel_connection_options(options.get("sentinel_kwargs")),
     )
     return lambda: sentinels.discover_master(options["master_name"])
 

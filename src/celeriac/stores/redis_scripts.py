@@ -7,11 +7,11 @@ from typing import Any
 
 from redis.exceptions import NoScriptError, RedisError
 
-from celeriac.compat.redis_connection import open_connection, socket_of
+from celeriac.compat.redis_connection import create_unpooled_connection, socket_of_connection
 from celeriac.polling import wait_until_readable
 from celeriac.stores.forks import reset_after_fork, reset_if_forked
 from celeriac.stores.resp import Argument
-from celeriac.stores.scripts import PackedKeys, Script, encode_script_call
+from celeriac.stores.scripts import EncodedScriptKeys, Script, encode_script_call
 
 
 class ScriptRunner:
@@ -20,9 +20,11 @@ class ScriptRunner:
     def __init__(self, pool: Any) -> None:
         self._pool = pool
         self._idle: list[Any] = []
-        reset_after_fork(self, ScriptRunner._forget_connections)
+        reset_after_fork(self, ScriptRunner._drop_connections_after_fork)
 
-    def run(self, script: Script, keys: Sequence[str] | PackedKeys, arguments: Sequence[Argument]) -> Any:
+    def run(
+        self, script: Script, keys: Sequence[str] | EncodedScriptKeys, arguments: Sequence[Argument]
+    ) -> Any:
         """Run a script once and return its reply, sending the source if the server has not cached it.
 
         Raises:
@@ -53,20 +55,20 @@ class ScriptRunner:
         reset_if_forked()
         while self._idle:
             connection = self._idle.pop()
-            if _is_usable(connection):
+            if _is_idle_connection_usable(connection):
                 return connection
             connection.disconnect()
-        connection = open_connection(self._pool)
+        connection = create_unpooled_connection(self._pool)
         connection.connect()
         return connection
 
-    def _forget_connections(self) -> None:
+    def _drop_connections_after_fork(self) -> None:
         self._idle = []
 
 
-def _is_usable(connection: Any) -> bool:
+def _is_idle_connection_usable(connection: Any) -> bool:
     """Return whether an idle connection has no pending input, which usually means that the server closed it."""
-    if not wait_until_readable([socket_of(connection)], 0):
+    if not wait_until_readable([socket_of_connection(connection)], 0):
         return True
     try:
         # With TLS, the input may be a protocol record without data.

@@ -27,7 +27,7 @@ class Script:
         self.sha = hashlib.sha1(self.text, usedforsecurity=False).hexdigest().encode()
 
 
-class PackedKeys:
+class EncodedScriptKeys:
     """A script's key count and keys, encoded once for use in many calls."""
 
     def __init__(self, keys: Sequence[str]) -> None:
@@ -37,10 +37,14 @@ class PackedKeys:
 
 
 def encode_script_call(
-    script: Script, keys: Sequence[str] | PackedKeys, arguments: Sequence[Argument], *, is_new: bool = False
+    script: Script,
+    keys: Sequence[str] | EncodedScriptKeys,
+    arguments: Sequence[Argument],
+    *,
+    is_new: bool = False,
 ) -> bytes:
     """Encode an EVALSHA command, or with `is_new` an EVAL command for a server that has not cached the script."""
-    packed = keys if isinstance(keys, PackedKeys) else PackedKeys(keys)
+    packed = keys if isinstance(keys, EncodedScriptKeys) else EncodedScriptKeys(keys)
     count = b"*%d\r\n" % (3 + packed.count + len(arguments))
     command = encode_arguments_as_bytes((b"EVAL", script.text)) if is_new else _EVALSHA % script.sha
     return b"".join((count, command, packed.wire, *encode_arguments(arguments)))

@@ -33,7 +33,7 @@ def reclaim_space(connection: sqlite3.Connection, for_s: float) -> bool:
 
     Files from releases without incremental vacuuming are converted once they are nearly empty.
     """
-    spare = _free_pages(connection)
+    spare = _count_reclaimable_pages(connection)
     if spare <= 0:
         return False
     busy_timeout_ms = _read_pragma(connection, "busy_timeout")
@@ -53,12 +53,12 @@ def reclaim_space(connection: sqlite3.Connection, for_s: float) -> bool:
         return False
     finally:
         connection.execute(f"PRAGMA busy_timeout = {busy_timeout_ms}")
-    return 0 < _free_pages(connection) < spare
+    return 0 < _count_reclaimable_pages(connection) < spare
 
 
 def _vacuum_incrementally(connection: sqlite3.Connection, deadline: float) -> None:
     pages = 16
-    while _free_pages(connection) > 0 and time.monotonic() < deadline:
+    while _count_reclaimable_pages(connection) > 0 and time.monotonic() < deadline:
         started_at = time.monotonic()
         try:
             # `execute` would free only one page, whereas a script runs to completion.
@@ -73,7 +73,7 @@ def _vacuum_incrementally(connection: sqlite3.Connection, deadline: float) -> No
         time.sleep(2 * took_s)
 
 
-def _free_pages(connection: sqlite3.Connection) -> int:
+def _count_reclaimable_pages(connection: sqlite3.Connection) -> int:
     return _read_pragma(connection, "freelist_count") - SPARE_BYTES // _read_pragma(connection, "page_size")
 
 

@@ -76,7 +76,7 @@ def open_engine(url: str, folder: Path) -> Engine:
             known=SQL_SCHEMES,
             fix="use a SQLite or PostgreSQL URL in [celeriac].state",
         )
-    engine = _sqlite_engine(parsed, folder)
+    engine = _create_sqlite_engine(parsed, folder)
     reset_after_fork(engine, reset_pool_after_fork)
     return engine
 
@@ -96,7 +96,7 @@ class ForkSafePool(QueuePool):
         return super().connect() if self.replacement is None else self.replacement.connect()
 
 
-class ElasticPool(ForkSafePool):
+class WaitBeforeGrowingPool(ForkSafePool):
     """An SQLAlchemy pool that waits briefly for a busy connection before it opens another one.
 
     A process has several background threads, and would otherwise keep a connection for each. `open_connection` closes
@@ -110,9 +110,9 @@ class ElasticPool(ForkSafePool):
 
     def connect(self) -> PoolProxiedConnection:
         reset_if_forked()
-        if self.replacement is None and self._is_busy():
+        if self.replacement is None and self._are_all_connections_in_use():
             deadline = time.monotonic() + (_GROW_AFTER_S if self._has_connected else _FIRST_CONNECTION_S)
-            while self._is_busy():
+            while self._are_all_connections_in_use():
                 if time.monotonic() >= deadline:
                     self._needed_at = time.monotonic()
                     break
@@ -121,17 +121,17 @@ class ElasticPool(ForkSafePool):
         self._has_connected = True
         return connection
 
-    def has_surplus(self) -> bool:
+    def has_surplus_idle_connections(self) -> bool:
         """Return whether several connections are open, all idle, and no caller has recently needed another."""
         is_recent = time.monotonic() - self._needed_at < _SURPLUS_KEPT_S
         return not is_recent and self.checkedin() > 1 and not self.checkedout()
 
-    def _is_busy(self) -> bool:
+    def _are_all_connections_in_use(self) -> bool:
         return not self.checkedin() and self.checkedout() > 0
 
 
 # SQLAlchemy names a pool's logger after its class, so these do not inherit the level of "sqlalchemy".
-for _pool in (ForkSafePool, ElasticPool):
+for _pool in (ForkSafePool, WaitBeforeGrowingPool):
     logging.getLogger(f"{__name__}.{_pool.__name__}").setLevel(logging.WARNING)
 
 
@@ -147,16 +147,16 @@ def reset_pool_after_fork(engine: Engine) -> None:
 @contextmanager
 def open_connection(engine: Engine) -> Iterator[Connection]:
     """Yield a connection. On SQLite, forks by other threads wait until the block ends."""
-    if isinstance(engine.pool, ElasticPool):
+    if isinstance(engine.pool, WaitBeforeGrowingPool):
         reset_if_forked()
-        if engine.pool.has_surplus():
+        if engine.pool.has_surplus_idle_connections():
             engine.dispose()
     with no_fork if engine.dialect.name == "sqlite" else nullcontext(), engine.connect() as connection:
         yield connection
 
 
 @contextmanager
-def engine_if_exists(url: str, folder: Path) -> Iterator[Engine | None]:
+def open_engine_if_database_exists(url: str, folder: Path) -> Iterator[Engine | None]:
     """Yield an engine like `open_engine`, or None if that would create an SQLite file."""
     scheme, _, path = url.partition("://")
     if scheme.partition("+")[0] == "sqlite" and not (folder / path.removeprefix("/")).exists():
@@ -169,7 +169,7 @@ def engine_if_exists(url: str, folder: Path) -> Iterator[Engine | None]:
         close_engine(engine)
 
 
-def is_transient(error: DBAPIError, engine: Engine) -> bool:
+def is_transient_database_error(error: DBAPIError, engine: Engine) -> bool:
     """Return whether an error is transient, so that the same statement may succeed later.
 
     On PostgreSQL this depends on the SQLSTATE. A read-only server may be a demoted primary, so its connections are
@@ -184,7 +184,7 @@ def is_transient(error: DBAPIError, engine: Engine) -> bool:
     return error.connection_invalidated or state.startswith(_TRANSIENT_STATES)
 
 
-def _sqlite_engine(parsed: URL, folder: Path) -> Engine:
+def _create_sqlite_engine(parsed: URL, folder: Path) -> Engine:
     if not parsed.database or parsed.database == ":memory:" or parsed.query:
         raise RecordsError(
             "RECORD-003",
@@ -207,19 +207,19 @@ def _sqlite_engine(parsed: URL, folder: Path) -> Engine:
         connect_args={"timeout": sqlite.SQLITE_WAITS_S, "factory": sqlite.Connection},
     )
     event.listen(engine, "do_connect", lambda *_: make_private_file(path))
-    event.listen(engine, "connect", _prepare_sqlite)
-    event.listen(engine, "do_execute", _execute_with_retry)
+    event.listen(engine, "connect", _set_sqlite_pragmas)
+    event.listen(engine, "do_execute", _execute_retrying_while_locked)
     return engine
 
 
-def _prepare_sqlite(connection: sqlite.Connection, _record: object) -> None:
+def _set_sqlite_pragmas(connection: sqlite.Connection, _record: object) -> None:
     sqlite.enable_wal_and_vacuum(connection)
     # A dead letter leaves the broker once it is committed here, so the commit must survive a power failure.
     connection.execute("PRAGMA synchronous = FULL")
     connection.execute("PRAGMA foreign_keys = ON")
 
 
-def _execute_with_retry(cursor: Cursor, statement: str, parameters: Any, _context: object) -> bool:
+def _execute_retrying_while_locked(cursor: Cursor, statement: str, parameters: Any, _context: object) -> bool:
     sqlite.retry_while_locked(cursor.execute, sqlite.LOCK_WAIT_S, statement, parameters)
     return True
 
@@ -263,30 +263,32 @@ def _create_postgres_engine(url: PostgresUrl) -> Engine:
     engine = create_engine(
         "postgresql+psycopg://",
         pool_pre_ping=True,
-        poolclass=ElasticPool,
+        poolclass=WaitBeforeGrowingPool,
         execution_options={_URL_OPTION: url},
     )
     defaults = {"connect_timeout": CONNECT_TIMEOUT_S, "fallback_application_name": "celeriac"}
     search_path = f'search_path = "{url.schema}"'
 
     @event.listens_for(engine, "do_connect")
-    def add_parameters(_dialect: object, _record: object, _args: object, parameters: dict[str, Any]) -> None:
+    def add_connection_parameters(
+        _dialect: object, _record: object, _args: object, parameters: dict[str, Any]
+    ) -> None:
         parameters.update(defaults | url.connect_arguments())
 
     @event.listens_for(engine, "connect")
-    def prepare_session(connection: Any, _record: object) -> None:
-        if not adapt_to_pooler(connection) and url.schema is not None:
+    def set_session_search_path(connection: Any, _record: object) -> None:
+        if not disable_prepared_statements_if_pooled(connection) and url.schema is not None:
             connection.execute(f"SET {search_path}")
             connection.commit()
 
-    def prepare_transaction(connection: Connection) -> None:
+    def set_transaction_search_path(connection: Connection) -> None:
         # Behind a pooler, a session setting would leak into the sessions of other clients.
         driver: Any = connection.connection.driver_connection
         if driver.prepare_threshold is None:
             connection.exec_driver_sql(f"SET LOCAL {search_path}")
 
     if url.schema is not None:
-        event.listen(engine, "begin", prepare_transaction)
+        event.listen(engine, "begin", set_transaction_search_path)
     reset_after_fork(engine, reset_pool_after_fork)
     return engine
 
@@ -304,7 +306,7 @@ def create_missing_schema(connection: Connection) -> None:
         create_schema(connection.exec_driver_sql, url.schema)
 
 
-def adapt_to_pooler(connection: Any) -> bool:
+def disable_prepared_statements_if_pooled(connection: Any) -> bool:
     """Detect a pooler such as PgBouncer on a new psycopg connection, and disable prepared statements if there is one.
 
     Behind a pooler each transaction may use a different server session, so callers must not rely on LISTEN or on

@@ -80,12 +80,12 @@ class Connection(sqlite3.Connection):
         try:
             return _execute(self, sql, parameters)
         except sqlite3.OperationalError as error:
-            if not is_busy(error):
+            if not is_database_locked_error(error):
                 raise
         return retry_while_locked(_execute, self.lock_wait_s or LOCK_WAIT_S, self, sql, parameters)
 
 
-def is_busy(error: sqlite3.Error) -> bool:
+def is_database_locked_error(error: sqlite3.Error) -> bool:
     """Return whether a statement failed on another process's lock and can be retried."""
     code = getattr(error, "sqlite_errorcode", 0)
     return code & 0xFF == sqlite3.SQLITE_BUSY and code != sqlite3.SQLITE_BUSY_SNAPSHOT
@@ -99,7 +99,9 @@ def retry_while_locked(call: Callable[P, T], wait_s: float, /, *args: P.args, **
         try:
             return call(*args, **kwargs)
         except sqlite3.OperationalError as error:
-            if not is_busy(error) or time.monotonic() - started_at >= min(wait_s, MAX_LOCK_WAIT_S.get()):
+            if not is_database_locked_error(error) or time.monotonic() - started_at >= min(
+                wait_s, MAX_LOCK_WAIT_S.get()
+            ):
                 raise
         time.sleep(sleep_s * (0.5 + random.random()))  # noqa: S311 - spreads those who wait, guards nothing
         sleep_s = min(sleep_s * 1.5, _LONGEST_SLEEP_S)
@@ -223,7 +225,7 @@ class AdaptiveBatchSize:
     """
 
     def __init__(self, longest_s: float, max_rows: int) -> None:
-        self._target_s, self._most = longest_s / 2, max_rows
+        self._target_s, self._max_rows = longest_s / 2, max_rows
         self.rows = min(_FIRST_BATCH_ROWS, max_rows)
 
     @contextmanager
@@ -233,7 +235,7 @@ class AdaptiveBatchSize:
         yield
         # Part of the cost is fixed, so grow gradually but shrink immediately.
         fits = self.rows * self._target_s / max(time.monotonic() - started_at, 1e-6)
-        self.rows = max(1, min(int(fits), 2 * self.rows, self._most))
+        self.rows = max(1, min(int(fits), 2 * self.rows, self._max_rows))
 
 
 def reclaim_space(connection: Connection, for_s: float) -> bool:

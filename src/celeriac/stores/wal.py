@@ -53,7 +53,7 @@ class WriteAheadLog:
             except OSError as error:
                 raise _to_sqlite_error(error, sqlite3.SQLITE_IOERR_FSYNC) from error
 
-    def restart_if_long(self, connection: sqlite3.Connection) -> None:
+    def checkpoint_if_too_large(self, connection: sqlite3.Connection) -> None:
         """Checkpoint and restart the write-ahead log if it has outgrown its size limit. Call this after a commit.
 
         SQLite's automatic checkpoint cannot finish while other processes keep writing. The log would then grow, and

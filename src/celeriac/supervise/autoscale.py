@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from celeriac.plan import Plan, Process, worker_process
-from celeriac.plan.workers import cpu_count, max_concurrency
+from celeriac.plan.workers import cpu_count, max_worker_concurrency
 from celeriac_probe import heartbeats
 
 if TYPE_CHECKING:
-    from celeriac.app.queues import QueueWatcher
+    from celeriac.app.queues import QueueBacklogPoller
     from celeriac.pools.autoscale import ScalingController, ScalingDecision
 
 
@@ -22,11 +22,13 @@ class AutoscaledPool:
     def __init__(self, plan: Plan, name: str, watch: ScalingController, heartbeats: Path) -> None:
         self.name = name
         self._plan = plan
-        self._watch = watch
+        self._controller = watch
         self._heartbeat_folder = heartbeats
         self.least, self.most = plan.pools[name].replica_range.min, plan.pools[name].replica_range.max
 
-    def desired_worker_count(self, watcher: QueueWatcher, workers: Collection[str]) -> ScalingDecision | None:
+    def desired_worker_count(
+        self, watcher: QueueBacklogPoller, workers: Collection[str]
+    ) -> ScalingDecision | None:
         """Return how many workers the pool needs, or None if the broker is unavailable.
 
         Args:
@@ -35,23 +37,23 @@ class AutoscaledPool:
         """
         from celeriac.pools.autoscale import ScalingBounds  # noqa: PLC0415 - only needed for autoscaled pools
 
-        seen = watcher.latest_snapshot()
-        if seen is None:
+        snapshot = watcher.latest_snapshot()
+        if snapshot is None:
             return None
         running = ended = 0
         for heartbeat in heartbeats.read_all(str(self._heartbeat_folder)):
             if heartbeat.alive and heartbeat.name.partition("@")[0] in workers:
                 running, ended = running + heartbeat.busy, ended + heartbeat.ended
-        return self._watch.decide_size(
+        return self._controller.decide_size(
             ScalingBounds(self.least, self.most),
-            seen.sights,
+            snapshot.sights,
             units=len(workers),
             running=running,
             ended=ended,
             now=time.monotonic(),
         )
 
-    def next_worker(self, taken: Collection[str]) -> Process:
+    def next_free_worker_spec(self, taken: Collection[str]) -> Process:
         """Return a worker process with the lowest replica number whose name is not in `taken`."""
         replica = 1
         while (process := worker_process(self._plan, self.name, replica)).name in taken:
@@ -59,40 +61,40 @@ class AutoscaledPool:
         return process
 
 
-class PoolAutoscaler:
+class AutoscaledPoolGroup:
     """The autoscaled pools of a plan, and the watcher that polls their queues."""
 
-    def __init__(self, pools: Iterable[AutoscaledPool], watcher: QueueWatcher) -> None:
+    def __init__(self, pools: Iterable[AutoscaledPool], watcher: QueueBacklogPoller) -> None:
         self.pools = tuple(pools)
         self.watcher = watcher
 
 
-def autoscaled_pools(plan: Plan) -> list[str]:
+def autoscaled_pool_names(plan: Plan) -> list[str]:
     """Return the names of the pools whose replicas are a range."""
     return [name for name, pool in plan.pools.items() if pool.replica_range.min < pool.replica_range.max]
 
 
-def create_autoscaler(plan: Plan, names: Iterable[str]) -> PoolAutoscaler | None:
+def set_up_pool_autoscaling(plan: Plan, names: Iterable[str]) -> AutoscaledPoolGroup | None:
     """Set up autoscaling for the named pools, or return None if there are none. This imports Celery."""
-    chosen = list(names)
-    if not chosen:
+    pool_names = list(names)
+    if not pool_names:
         return None
     from celeriac.app import create_app  # noqa: PLC0415 - `up` only imports Celery if it must
-    from celeriac.app.queues import QueueWatcher, max_waits_s  # noqa: PLC0415
+    from celeriac.app.queues import QueueBacklogPoller, max_wait_seconds_by_queue  # noqa: PLC0415
     from celeriac.observe.heartbeat import heartbeats_folder  # noqa: PLC0415
     from celeriac.pools.autoscale import ScalingController  # noqa: PLC0415
 
-    queues = list(dict.fromkeys(queue for name in chosen for queue in plan.pools[name].queues))
+    queues = list(dict.fromkeys(queue for name in pool_names for queue in plan.pools[name].queues))
     pools = [
         AutoscaledPool(
             plan,
             name,
             ScalingController(
-                max_waits_s(plan, plan.pools[name].queues),
-                slots_each=max_concurrency(plan.pools[name]) or cpu_count(),
+                max_wait_seconds_by_queue(plan, plan.pools[name].queues),
+                slots_each=max_worker_concurrency(plan.pools[name]) or cpu_count(),
             ),
             heartbeats_folder(plan),
         )
-        for name in chosen
+        for name in pool_names
     ]
-    return PoolAutoscaler(pools, QueueWatcher(create_app(plan), queues, room="supervise"))
+    return AutoscaledPoolGroup(pools, QueueBacklogPoller(create_app(plan), queues, room="supervise"))

@@ -15,7 +15,11 @@ from pathlib import Path
 import psutil
 
 from celeriac.errors import CommandError
-from celeriac.stores.children import celeriac_command, detached_child_options, kill_process_group
+from celeriac.stores.children import (
+    celeriac_command_line,
+    kill_process_group,
+    popen_options_for_detached_child,
+)
 from celeriac.supervise.parent_link import VARIABLE
 
 _LONGEST_LINE_BYTES = 1 << 20
@@ -33,12 +37,12 @@ READY_POLL_INTERVAL = timedelta(milliseconds=50)
 #: After this many restarts without becoming ready, a process counts as broken.
 MAX_FAILED_STARTS = 2
 #: The exit code that shells use for a command that cannot be run.
-NOT_RUN = 127
+COMMAND_NOT_FOUND_EXIT_CODE = 127
 
 
-def resolve_celeriac_executable(argv: Sequence[str]) -> list[str]:
+def resolve_celeriac_argv(argv: Sequence[str]) -> list[str]:
     """Resolve "celeriac" to the current interpreter's module, regardless of PATH."""
-    return celeriac_command(*argv[1:]) if argv[0] == "celeriac" else list(argv)
+    return celeriac_command_line(*argv[1:]) if argv[0] == "celeriac" else list(argv)
 
 
 class ChildProcess:
@@ -52,7 +56,7 @@ class ChildProcess:
 
     def __init__(self, process: asyncio.subprocess.Process, line: socket.socket) -> None:
         self._process = process
-        self._lifeline = line
+        self._parent_socket = line
         self._started = time.monotonic()
         self._ended: float | None = None
         self._monitor_task: asyncio.Task[None] | None = None
@@ -81,8 +85,8 @@ class ChildProcess:
         output, child_output = os.pipe()
         try:
             process = await asyncio.create_subprocess_exec(
-                *resolve_celeriac_executable(argv),
-                **detached_child_options(
+                *resolve_celeriac_argv(argv),
+                **popen_options_for_detached_child(
                     folder,
                     {**env, VARIABLE: f"{child_end.fileno()}:{grace.total_seconds()}"},
                     child_output,
@@ -153,13 +157,13 @@ class ChildProcess:
         finally:
             reading.cancel()
             waiting.cancel()
-            self._lifeline.close()
+            self._parent_socket.close()
             self.ended.set()
 
     async def _listen_for_ready_notification(self) -> None:
         loop = asyncio.get_running_loop()
         with contextlib.suppress(OSError):
-            while received := await loop.sock_recv(self._lifeline, 64):
+            while received := await loop.sock_recv(self._parent_socket, 64):
                 if b"ready" in received:
                     self.ready.set()
 
@@ -167,20 +171,20 @@ class ChildProcess:
 async def _forward_output_lines(output: int, write: Callable[[list[str]], None]) -> None:
     """Pass the lines from a pipe to `write` in batches, until the pipe is closed."""
     os.set_blocking(output, False)
-    rest = b""
+    partial_line = b""
     try:
         while received := await _read_from_pipe(output):
-            *lines, rest = (rest + received).split(b"\n")
-            if len(rest) > _LONGEST_LINE_BYTES:
-                lines.append(rest)
-                rest = b""
+            *lines, partial_line = (partial_line + received).split(b"\n")
+            if len(partial_line) > _LONGEST_LINE_BYTES:
+                lines.append(partial_line)
+                partial_line = b""
             write([line.rstrip(b"\r").decode(errors="replace") for line in lines])
             # Waking up for each line would cost a fifth as much CPU time as a short task. A full pipe blocks the child,
             # so do not pause while output is arriving quickly.
             await asyncio.sleep(_OUTPUT_PAUSE_S if len(received) < _PIPE_BYTES // 4 else 0)
     finally:
-        if rest:
-            write([rest.decode(errors="replace")])
+        if partial_line:
+            write([partial_line.decode(errors="replace")])
         os.close(output)
 
 
@@ -198,7 +202,7 @@ async def _read_from_pipe(descriptor: int) -> bytes:
             loop.remove_reader(descriptor)
 
 
-class CompanionCommand:
+class ForegroundUserCommand:
     """The command of `celeriac up -- COMMAND`. It uses the caller's terminal and working directory.
 
     Attributes:
@@ -220,7 +224,7 @@ class CompanionCommand:
         try:
             self._process = await asyncio.create_subprocess_exec(*self._argv, env=self._environ)
         except OSError as error:
-            self.exit_code = NOT_RUN
+            self.exit_code = COMMAND_NOT_FOUND_EXIT_CODE
             raise CommandError(
                 "UP-016",
                 f'"{self._argv[0]}" cannot be run: {os.strerror(error.errno or 0)}',

@@ -65,4 +65,4 @@ class SupervisorLock:
 
     def write_state_file(self, state: SupervisorState) -> None:
         """Replace the state file atomically."""
-        private_files.replace_file(self.folder / STATE, msgspec.json.encode(state))
+        private_files.replace_file_atomically(self.folder / STATE, msgspec.json.encode(state))

@@ -24,7 +24,7 @@ def wait_for_services(plan: Plan) -> None:
         AppError: If a service does not respond within `needs_within` (APP-043).
     """
     deadline = time.monotonic() + plan.needs_within.total_seconds()
-    missing = _unavailable_services(url for url in plan.needs if url)
+    missing = _find_unavailable_services(url for url in plan.needs if url)
     if missing:
         emit(
             "app",
@@ -41,10 +41,10 @@ def wait_for_services(plan: Plan) -> None:
                 fix="start the services or correct their addresses; needs_within sets the timeout",
             )
         time.sleep(_POLL_S)
-        missing = _unavailable_services(missing)
+        missing = _find_unavailable_services(missing)
 
 
-def _unavailable_services(urls: Iterable[str]) -> dict[str, str]:
+def _find_unavailable_services(urls: Iterable[str]) -> dict[str, str]:
     """Return the error for each URL that does not respond."""
     checked = ((url, _probe_service_url(url)) for url in urls)
     return {url: reason for url, reason in checked if reason is not None}
@@ -69,10 +69,10 @@ def _probe_service_url(url: str) -> str | None:
 
 def _describe_unavailable_services(missing: dict[str, str]) -> str:
     # A URL that is a secret as a whole is redacted to "***", so name it by its host and port instead.
-    return "; ".join(f"{_format_service_url(url)} ({reason})" for url, reason in missing.items())
+    return "; ".join(f"{_format_redacted_service_url(url)} ({reason})" for url, reason in missing.items())
 
 
-def _format_service_url(url: str) -> str:
+def _format_redacted_service_url(url: str) -> str:
     shown = redacted(url)
     return (
         shown if "://" in shown else ", ".join(f"{host}:{port}" for host, port in parse_hosts_and_ports(url))

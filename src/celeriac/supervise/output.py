@@ -28,7 +28,7 @@ class PrefixedOutput:
         self._coloured = stream.isatty() and not os.environ.get("NO_COLOR") if colour is None else colour
         self._closed = False
 
-    def register_names(self, names: list[str]) -> None:
+    def register_process_names(self, names: list[str]) -> None:
         """Assign a colour to each name, and widen the prefix to fit the longest."""
         for name in names:
             self._colours.setdefault(name, _COLOURS[(len(self._colours) - 1) % len(_COLOURS)])
@@ -54,13 +54,13 @@ class PrefixedOutput:
         except (OSError, ValueError):
             self._closed = True
 
-    def write_notice(self, line: str) -> None:
+    def write_supervisor_message(self, line: str) -> None:
         """Write a message from the supervisor itself."""
         for part in line.splitlines():
             self.write(self._own_name, part)
 
 
-class OutputHandler(logging.Handler):
+class SupervisorLogHandler(logging.Handler):
     """A logging handler that writes the supervisor's records to the combined output."""
 
     def __init__(self, output: PrefixedOutput) -> None:
@@ -68,4 +68,4 @@ class OutputHandler(logging.Handler):
         self._output = output
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._output.write_notice(record.getMessage())
+        self._output.write_supervisor_message(record.getMessage())

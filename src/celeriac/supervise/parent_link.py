@@ -22,16 +22,16 @@ _sockets: list[socket.socket] = []
 _sleep = time.sleep
 
 
-def watch_supervisor() -> bool:
+def start_supervisor_death_watcher() -> bool:
     """Start a thread that stops this process if its supervisor dies. Return False if it has no supervisor."""
     setting = os.environ.pop(VARIABLE, None)  # removed, so that subprocesses of tasks do not inherit it
     if setting is None:
         return False
     descriptor, grace_s = setting.split(":")
-    end = socket.socket(fileno=int(descriptor))
-    end.set_inheritable(False)
-    _sockets.append(end)
-    arguments = (end.fileno(), float(grace_s), threading.main_thread().ident)
+    link_socket = socket.socket(fileno=int(descriptor))
+    link_socket.set_inheritable(False)
+    _sockets.append(link_socket)
+    arguments = (link_socket.fileno(), float(grace_s), threading.main_thread().ident)
     threading.Thread(target=_stop_when_supervisor_dies, args=arguments, daemon=True, name="lifeline").start()
     return True
 
@@ -44,9 +44,9 @@ def is_supervised() -> bool:
 def notify_ready() -> None:
     """Notify `celeriac up` or systemd, if either started this process, that it is ready."""
     _notify_systemd(b"READY=1")
-    for end in _sockets:
+    for link_socket in _sockets:
         try:
-            os.write(end.fileno(), b"ready\n")
+            os.write(link_socket.fileno(), b"ready\n")
         except OSError:
             return  # the supervisor has died, which the watcher thread handles
 
@@ -56,9 +56,9 @@ def _notify_systemd(state: bytes) -> None:
     address = os.environ.pop("NOTIFY_SOCKET", None)  # subprocesses of tasks must not notify systemd
     if not address:
         return
-    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as end:
-        end.connect(address.replace("@", "\0", 1) if address.startswith("@") else address)
-        end.send(state)
+    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as link_socket:
+        link_socket.connect(address.replace("@", "\0", 1) if address.startswith("@") else address)
+        link_socket.send(state)
 
 
 def _stop_when_supervisor_dies(descriptor: int, grace_s: float, main: int | None) -> None:

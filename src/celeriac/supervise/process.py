@@ -19,9 +19,9 @@ from celeriac.supervise.child import ChildProcess
 from celeriac.supervise.output import PrefixedOutput
 from celeriac.units import format_duration
 
-FIRST = timedelta(seconds=0.5)
-CAP = timedelta(seconds=30)
-HEALTHY = timedelta(seconds=30)
+FIRST_RESTART_DELAY = timedelta(seconds=0.5)
+MAX_RESTART_DELAY = timedelta(seconds=30)
+HEALTHY_RUN_DURATION = timedelta(seconds=30)
 
 
 #: The time between SIGQUIT, which cancels a worker's tasks after the grace period, and SIGKILL.
@@ -34,8 +34,9 @@ _LAST_LINES = 12
 _ERROR_CODE = re.compile(r"[A-Z]+-\d{3} ")
 
 
-class Backoff:
-    """Restart delays that double from `FIRST` to `CAP`, and reset after a run that lasts for `HEALTHY`.
+class RestartBackoff:
+    """Restart delays that double from `FIRST_RESTART_DELAY` to `MAX_RESTART_DELAY`, and reset after a run that lasts
+    for `HEALTHY_RUN_DURATION`.
 
     Attributes:
         failures: The number of consecutive short runs.
@@ -46,9 +47,9 @@ class Backoff:
 
     def next_delay(self, ran: timedelta) -> timedelta:
         """Return how long to wait after a run that lasted `ran`."""
-        self.failures = 1 if ran >= HEALTHY else self.failures + 1
+        self.failures = 1 if ran >= HEALTHY_RUN_DURATION else self.failures + 1
         doublings: int = min(self.failures - 1, 16)
-        return min(FIRST * (1 << doublings), CAP)
+        return min(FIRST_RESTART_DELAY * (1 << doublings), MAX_RESTART_DELAY)
 
 
 class SupervisedProcess:
@@ -85,7 +86,7 @@ class SupervisedProcess:
         self._folder = folder
         self._environ = {**environ, **process.env}
         self._output = output
-        self._changed = changed
+        self._on_state_change = changed
         self._hold = hold
         self._child: ChildProcess | None = None
         self._recent_lines: deque[str] = deque(maxlen=_LAST_LINES)
@@ -118,8 +119,8 @@ class SupervisedProcess:
     def recent_error_output(self) -> list[str]:
         """The output from the process's last Celeriac error onward, or else its last line."""
         lines = list(self._recent_lines)
-        coded = [number for number, line in enumerate(lines) if _ERROR_CODE.match(line)]
-        return lines[coded[-1] :] if coded else lines[-1:]
+        error_line_numbers = [number for number, line in enumerate(lines) if _ERROR_CODE.match(line)]
+        return lines[error_line_numbers[-1] :] if error_line_numbers else lines[-1:]
 
     def start(self) -> None:
         """Start the process, and restart it whenever it exits."""
@@ -135,17 +136,17 @@ class SupervisedProcess:
         """
         async with self._starting:
             self._stopping.set()
-        self._changed()
+        self._on_state_change()
         finished = True
         child = self._child
         if child is not None and child.exit_code is None:
             child.send_signal(signal.SIGTERM)
             if not await child.wait_for_exit(self.process.grace):
                 finished = False
-                await self._force_stop(child)
+                await self._force_stop_after_grace_period(child)
         if self._task is not None:
             await self._task
-        self._changed()
+        self._on_state_change()
         return finished
 
     def kill(self) -> None:
@@ -155,7 +156,7 @@ class SupervisedProcess:
         if self._child is not None:
             self._child.kill()
 
-    async def _force_stop(self, child: ChildProcess) -> None:
+    async def _force_stop_after_grace_period(self, child: ChildProcess) -> None:
         grace = format_duration(self.process.grace)
         if self.process.kind == "worker":
             emit("supervise", "process.overdue", name=self.process.name, grace=grace)
@@ -167,12 +168,12 @@ class SupervisedProcess:
         await child.wait_for_exit(None)
 
     async def _run_with_restarts(self) -> None:
-        backoff = Backoff()
+        backoff = RestartBackoff()
         while True:
             async with self._starting:
                 if self._stopping.is_set():
                     return
-                self._child = await self._start()
+                self._child = await self._spawn_child_process()
             if self._killed and self._child is not None:
                 self._child.kill()  # `kill` was called while the process was starting
             was_ready, ran = await self._wait_for_exit()
@@ -183,7 +184,7 @@ class SupervisedProcess:
             self.has_given_up = child is not None and child.exit_code == CANNOT_START
             if self.has_given_up and not self._hold:
                 emit("supervise", "process.given_up", name=self.process.name)
-                self._changed()
+                self._on_state_change()
                 await self._stopping.wait()
                 return
             delay = backoff.next_delay(ran)
@@ -192,7 +193,7 @@ class SupervisedProcess:
             await self._wait_before_restart(delay, held=self._hold and not was_ready)
             self.restarts += 1
 
-    async def _start(self) -> ChildProcess | None:
+    async def _spawn_child_process(self) -> ChildProcess | None:
         def write_output_lines(lines: list[str]) -> None:
             if lines := [line for line in lines if line]:
                 self._recent_lines.extend(lines)
@@ -215,13 +216,13 @@ class SupervisedProcess:
         child = self._child
         if child is None:
             return False, timedelta()
-        self._changed()
+        self._on_state_change()
         becoming_ready = asyncio.create_task(child.ready.wait())
         ending = asyncio.create_task(child.ended.wait())
         await asyncio.wait({becoming_ready, ending}, return_when=asyncio.FIRST_COMPLETED)
         if child.ready.is_set():
             self.ready.set()
-            self._changed()
+            self._on_state_change()
         await ending
         becoming_ready.cancel()
         self.ready.clear()
@@ -230,10 +231,10 @@ class SupervisedProcess:
                 "supervise",
                 "process.ended",
                 name=self.process.name,
-                how=describe_exit(child.exit_code),
+                how=describe_exit_code(child.exit_code),
                 ran=f"{child.run_duration.total_seconds():.1f}s",
             )
-        self._changed()
+        self._on_state_change()
         return child.ready.is_set(), child.run_duration
 
     async def _wait_before_restart(self, delay: timedelta, *, held: bool) -> None:
@@ -245,7 +246,7 @@ class SupervisedProcess:
             await asyncio.wait_for(self._stopping.wait(), None if held else delay.total_seconds())
 
 
-def describe_exit(code: int | None) -> str:
+def describe_exit_code(code: int | None) -> str:
     """Describe an exit code, as "exit code 1" or "killed by SIGKILL"."""
     if code is None or code >= 0:
         return f"exit code {code}"

@@ -58,7 +58,7 @@ class RestartStatus(msgspec.Struct, kw_only=True):
     error: str = ""
 
 
-class RestartFiles:
+class RestartRequestAndStatusFiles:
     """The request and status files in a project's state directory."""
 
     def __init__(self, folder: Path) -> None:
@@ -70,7 +70,7 @@ class RestartFiles:
 
     def write_status(self, status: RestartStatus) -> None:
         """Replace the status atomically."""
-        private_files.replace_file(self.folder / _STATUS, msgspec.json.encode(status))
+        private_files.replace_file_atomically(self.folder / _STATUS, msgspec.json.encode(status))
 
     def request_restart_and_wait(self, request: RestartRequest, on_progress: Callable[[str], object]) -> None:
         """Send a request and wait until the supervisor has carried it out.
@@ -83,7 +83,7 @@ class RestartFiles:
                 raise SuperviseError(
                     "UP-074", "another `celeriac restart` is in progress.", fix="wait for it to finish"
                 )
-            private_files.replace_file(self.folder / _REQUEST, msgspec.json.encode(request))
+            private_files.replace_file_atomically(self.folder / _REQUEST, msgspec.json.encode(request))
             try:
                 error = self._follow_restart_progress(request, on_progress)
             finally:

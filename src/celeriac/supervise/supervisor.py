@@ -17,12 +17,17 @@ from celeriac.control.processes import SupervisorState
 from celeriac.errors import CeleriacError, SuperviseError, redacted
 from celeriac.events import emit
 from celeriac.plan import Process
-from celeriac.supervise.autoscale import AutoscaledPool, PoolAutoscaler
-from celeriac.supervise.child import MAX_FAILED_STARTS, READY_POLL_INTERVAL, READY_TIMEOUT, CompanionCommand
+from celeriac.supervise.autoscale import AutoscaledPool, AutoscaledPoolGroup
+from celeriac.supervise.child import (
+    MAX_FAILED_STARTS,
+    READY_POLL_INTERVAL,
+    READY_TIMEOUT,
+    ForegroundUserCommand,
+)
 from celeriac.supervise.instance import SupervisorLock
 from celeriac.supervise.output import PrefixedOutput
 from celeriac.supervise.process import SupervisedProcess
-from celeriac.supervise.restart import POLL_S, RestartFiles, RestartRequest, RestartStatus
+from celeriac.supervise.restart import POLL_S, RestartRequest, RestartRequestAndStatusFiles, RestartStatus
 from celeriac_probe import heartbeats
 
 #: Stop producers first, the recorder after the workers' last dead letters, and monitoring last.
@@ -49,7 +54,7 @@ class ReloadSettings:
     processes: Callable[[], Sequence[Process]]
 
 
-def _no_autoscaler() -> PoolAutoscaler | None:
+def _no_autoscaler() -> AutoscaledPoolGroup | None:
     return None
 
 
@@ -79,8 +84,8 @@ class Supervisor:
         broker: str = "",
         environ: Mapping[str, str] | None = None,
         reload: ReloadSettings | None = None,
-        companion: CompanionCommand | None = None,
-        elastic: Callable[[], PoolAutoscaler | None] = _no_autoscaler,
+        companion: ForegroundUserCommand | None = None,
+        elastic: Callable[[], AutoscaledPoolGroup | None] = _no_autoscaler,
         worker: Callable[[str, int], Process] | None = None,
     ) -> None:
         self._processes = tuple(processes)
@@ -91,12 +96,12 @@ class Supervisor:
         self._environ = dict(os.environ if environ is None else environ)
         self._reload = reload
         self._companion = companion
-        self._elastic = elastic
+        self._get_autoscaler = elastic
         self._scaling: asyncio.Task[None] | None = None
         self._worker = worker
-        self._restart_files = RestartFiles(instance.folder)
+        self._restart_files = RestartRequestAndStatusFiles(instance.folder)
         #: Held during a reload or a restart, which must not overlap with each other or with scaling.
-        self._replacing = asyncio.Lock()
+        self._replacement_lock = asyncio.Lock()
         self._draining: dict[SupervisedProcess, asyncio.Task[None]] = {}
         self._since = time.time()
         self._supervised: list[SupervisedProcess] = []
@@ -122,12 +127,12 @@ class Supervisor:
             self._start_all_processes(self._processes)
             watchers = []
             if self._reload is not None:
-                watchers.append(asyncio.create_task(self._reload_on_edits(self._reload)))
+                watchers.append(asyncio.create_task(self._reload_on_file_changes(self._reload)))
             if self._worker is not None:
                 watchers.append(asyncio.create_task(self._handle_restart_requests()))
             companion_task = None
             if self._companion is not None:
-                companion_task = asyncio.create_task(self._run_companion_command(self._companion))
+                companion_task = asyncio.create_task(self._run_user_command_then_shut_down(self._companion))
             await self._stopping.wait()
             for watcher in watchers:
                 watcher.cancel()
@@ -158,17 +163,17 @@ class Supervisor:
             child.kill()
 
     def _start_all_processes(self, processes: Sequence[Process]) -> None:
-        self._output.register_names([process.name for process in processes])
+        self._output.register_process_names([process.name for process in processes])
         before = Counter(child.process.pool for child in self._supervised)
         self._supervised = [self._create_supervised_process(process) for process in processes]
-        elastic = self._elastic()
-        if elastic is not None:
-            for pool in elastic.pools:
+        autoscaler = self._get_autoscaler()
+        if autoscaler is not None:
+            for pool in autoscaler.pools:
                 # Keep the number of workers across a reload, because the backlog has not changed.
-                while len(self._active_workers(pool)) < min(before[pool.name], pool.most):
-                    self._add_worker(pool)
-            self._scaling = asyncio.create_task(self._run_autoscaling(elastic))
-        self._start_and_announce_readiness(self._supervised)
+                while len(self._non_draining_pool_workers(pool)) < min(before[pool.name], pool.most):
+                    self._add_worker_to_autoscaled_pool(pool)
+            self._scaling = asyncio.create_task(self._run_autoscaling(autoscaler))
+        self._start_processes_and_log_when_ready(self._supervised)
 
     def _create_supervised_process(self, process: Process) -> SupervisedProcess:
         return SupervisedProcess(
@@ -180,31 +185,31 @@ class Supervisor:
             hold=self._reload is not None,
         )
 
-    async def _run_autoscaling(self, elastic: PoolAutoscaler) -> None:
+    async def _run_autoscaling(self, autoscaler: AutoscaledPoolGroup) -> None:
         """Adjust the number of workers in the autoscaled pools every second, until cancelled."""
-        elastic.watcher.start()
+        autoscaler.watcher.start()
         try:
             while True:
                 await asyncio.sleep(_SCALE_EVERY_S)
-                for pool in elastic.pools:
-                    self._scale_pool(pool, elastic)
+                for pool in autoscaler.pools:
+                    self._scale_pool(pool, autoscaler)
         finally:
-            elastic.watcher.stop()
+            autoscaler.watcher.stop()
 
-    def _scale_pool(self, pool: AutoscaledPool, elastic: PoolAutoscaler) -> None:
-        if self._replacing.locked():
+    def _scale_pool(self, pool: AutoscaledPool, autoscaler: AutoscaledPoolGroup) -> None:
+        if self._replacement_lock.locked():
             return
-        workers = self._active_workers(pool)
-        decision = pool.desired_worker_count(elastic.watcher, [child.process.name for child in workers])
+        workers = self._non_draining_pool_workers(pool)
+        decision = pool.desired_worker_count(autoscaler.watcher, [child.process.name for child in workers])
         if decision is None:
             return
         # Draining workers count toward the maximum, because they still use the host's resources.
         leaving = sum(child.process.pool == pool.name for child in self._draining)
         target = min(decision.units, max(pool.most - leaving, len(workers)))
-        for child in [self._add_worker(pool) for _ in range(target - len(workers))]:
+        for child in [self._add_worker_to_autoscaled_pool(pool) for _ in range(target - len(workers))]:
             child.start()
         for child in workers[target:]:
-            self._draining[child] = asyncio.create_task(self._drain_and_remove(child))
+            self._draining[child] = asyncio.create_task(self._stop_worker_and_remove_it(child))
         if target != len(workers):
             emit(
                 "supervise",
@@ -216,7 +221,7 @@ class Supervisor:
             )
             self._write_state_file()
 
-    def _active_workers(self, pool: AutoscaledPool) -> list[SupervisedProcess]:
+    def _non_draining_pool_workers(self, pool: AutoscaledPool) -> list[SupervisedProcess]:
         """Return a pool's workers that are not draining, oldest first."""
         return [
             supervised
@@ -224,15 +229,15 @@ class Supervisor:
             if supervised.process.pool == pool.name and supervised not in self._draining
         ]
 
-    def _add_worker(self, pool: AutoscaledPool) -> SupervisedProcess:
+    def _add_worker_to_autoscaled_pool(self, pool: AutoscaledPool) -> SupervisedProcess:
         child = self._create_supervised_process(
-            pool.next_worker([supervised.process.name for supervised in self._supervised])
+            pool.next_free_worker_spec([supervised.process.name for supervised in self._supervised])
         )
-        self._output.register_names([child.process.name])
+        self._output.register_process_names([child.process.name])
         self._supervised.append(child)
         return child
 
-    async def _drain_and_remove(self, child: SupervisedProcess) -> None:
+    async def _stop_worker_and_remove_it(self, child: SupervisedProcess) -> None:
         try:
             await child.stop()
         finally:
@@ -240,20 +245,20 @@ class Supervisor:
             self._supervised.remove(child)
             self._write_state_file()
 
-    async def _stop_scaling(self) -> None:
+    async def _stop_autoscaling(self) -> None:
         if self._scaling is not None:
             self._scaling.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await self._scaling
             self._scaling = None
 
-    def _start_and_announce_readiness(self, children: Sequence[SupervisedProcess]) -> None:
+    def _start_processes_and_log_when_ready(self, children: Sequence[SupervisedProcess]) -> None:
         for child in children:
             child.start()
         self._write_state_file()
         if self._announcing is not None:
             self._announcing.cancel()
-        self._announcing = asyncio.create_task(self._announce_when_ready())
+        self._announcing = asyncio.create_task(self._log_when_all_processes_are_ready())
 
     def _write_state_file(self) -> None:
         states = tuple(child.state for child in self._supervised)
@@ -264,14 +269,14 @@ class Supervisor:
             # A full disk must not stop the processes. `celeriac status` shows stale data in the meantime.
             emit("supervise", "up.unpublished", error=error)
 
-    async def _announce_when_ready(self) -> None:
+    async def _log_when_all_processes_are_ready(self) -> None:
         started = time.monotonic()
         await asyncio.gather(*(child.ready.wait() for child in self._supervised))
         emit(
             "supervise", "up.ready", count=len(self._supervised), seconds=f"{time.monotonic() - started:.1f}"
         )
 
-    async def _run_companion_command(self, companion: CompanionCommand) -> None:
+    async def _run_user_command_then_shut_down(self, companion: ForegroundUserCommand) -> None:
         """Run the command of `celeriac up -- COMMAND` once all processes are ready, and shut down when it exits."""
         try:
             if await self._wait_until_all_ready():
@@ -294,11 +299,11 @@ class Supervisor:
                 child for child in waiting if child.restarts >= MAX_FAILED_STARTS or child.has_given_up
             ]
             if failing or time.monotonic() > deadline:
-                raise self._not_ready_error(failing or waiting)
+                raise self._processes_not_ready_error(failing or waiting)
             await asyncio.sleep(READY_POLL_INTERVAL.total_seconds())
         return not self._stopping.is_set()
 
-    def _not_ready_error(self, children: Sequence[SupervisedProcess]) -> SuperviseError:
+    def _processes_not_ready_error(self, children: Sequence[SupervisedProcess]) -> SuperviseError:
         names = ", ".join(child.process.name for child in children)
         reasons = [
             f"\n  {child.process.name} printed:"
@@ -319,13 +324,13 @@ class Supervisor:
         if self._announcing is not None:
             self._announcing.cancel()
         emit("supervise", "up.stopping")
-        await self._stop_scaling()
-        finished = await self._stop_in_drain_order(self._supervised)
+        await self._stop_autoscaling()
+        finished = await self._stop_processes_in_shutdown_order(self._supervised)
         code = FINISHED if finished and not self._forced else FORCED
         emit("supervise", "up.stopped", how="cleanly" if code == FINISHED else "by force")
         return code
 
-    async def _stop_in_drain_order(self, children: Sequence[SupervisedProcess]) -> bool:
+    async def _stop_processes_in_shutdown_order(self, children: Sequence[SupervisedProcess]) -> bool:
         """Stop processes in `DRAIN_ORDER`, and return whether all of them exited within their grace periods."""
         finished = True
         for kind in DRAIN_ORDER:
@@ -341,10 +346,10 @@ class Supervisor:
             finished = finished and all(ended)
         return finished
 
-    async def _reload_on_edits(self, reload: ReloadSettings) -> None:
-        from celeriac.supervise.reload import watch_changes  # noqa: PLC0415 - slow to import, and only needed for --reload
+    async def _reload_on_file_changes(self, reload: ReloadSettings) -> None:
+        from celeriac.supervise.reload import watch_code_and_plan_changes  # noqa: PLC0415 - slow to import, and only needed for --reload
 
-        async for edited in watch_changes(self._folder, reload.plan):
+        async for edited in watch_code_and_plan_changes(self._folder, reload.plan):
             processes: Sequence[Process] | None = None
             if edited == "plan":
                 try:
@@ -357,13 +362,13 @@ class Supervisor:
             await asyncio.shield(asyncio.create_task(self._reload_under_lock(processes)))
 
     async def _reload_under_lock(self, processes: Sequence[Process] | None) -> None:
-        async with self._replacing:
+        async with self._replacement_lock:
             await self._reload_processes(processes)
 
     async def _reload_processes(self, processes: Sequence[Process] | None) -> None:
         if processes is not None:
-            await self._stop_scaling()
-            await self._stop_in_drain_order(self._supervised)
+            await self._stop_autoscaling()
+            await self._stop_processes_in_shutdown_order(self._supervised)
             if not self._stopping.is_set():
                 self._start_all_processes(processes)
             return
@@ -375,9 +380,9 @@ class Supervisor:
             if supervised not in self._draining
             and (supervised.process.kind == "worker" or supervised.state.pid is None)
         ]
-        await self._stop_in_drain_order(affected)
+        await self._stop_processes_in_shutdown_order(affected)
         if not self._stopping.is_set():
-            self._start_and_announce_readiness(affected)
+            self._start_processes_and_log_when_ready(affected)
 
     async def _handle_restart_requests(self) -> None:
         last_id = None
@@ -388,14 +393,14 @@ class Supervisor:
                 continue
             last_id, status = request.id, RestartStatus(id=request.id)
             self._write_restart_status(status)
-            async with self._replacing:
-                status.error = await self._restart_workers(request, status)
+            async with self._replacement_lock:
+                status.error = await self._replace_workers_one_at_a_time(request, status)
             if status.error:
                 emit("supervise", "restart.failed", error=status.error)
             status.is_finished = True
             self._write_restart_status(status)
 
-    async def _restart_workers(self, request: RestartRequest, status: RestartStatus) -> str:
+    async def _replace_workers_one_at_a_time(self, request: RestartRequest, status: RestartStatus) -> str:
         """Replace the requested workers one at a time. Return the reason for a failure, or ""."""
         workers = [
             worker
@@ -414,7 +419,7 @@ class Supervisor:
             new.start()
             problem = await self._wait_until_worker_is_stable(new, request)
             leaving = new if problem else old
-            self._draining[leaving] = asyncio.create_task(self._drain_and_remove(leaving))
+            self._draining[leaving] = asyncio.create_task(self._stop_worker_and_remove_it(leaving))
             # If `up` is stopped now, it must wait for this drain instead of cancelling it.
             await asyncio.shield(self._draining[leaving])
             if problem:
@@ -433,7 +438,7 @@ class Supervisor:
         new = self._create_supervised_process(
             next(process for process in candidates if process.name not in taken)
         )
-        self._output.register_names([new.process.name])
+        self._output.register_process_names([new.process.name])
         self._supervised.append(new)
         return new
 

@@ -13,7 +13,7 @@ from celeriac.errors import AppError, WrongCall
 from celeriac.events import emit
 from celeriac.plan import Retry
 
-_ANNOUNCED = "celeriac_announced"
+_LOGGED_MARKER = "celeriac_announced"
 #: Every cap is reached after this many doublings, and more could overflow.
 _DOUBLINGS = 60
 
@@ -41,10 +41,10 @@ def exception_classes(names: tuple[str, ...]) -> tuple[type[BaseException], ...]
     Raises:
         AppError: If a name cannot be imported or is not an exception class.
     """
-    return tuple(_exception_class(name) for name in names)
+    return tuple(_import_exception_class(name) for name in names)
 
 
-def _exception_class(name: str) -> type[BaseException]:
+def _import_exception_class(name: str) -> type[BaseException]:
     try:
         found = symbol_by_name(name if "." in name else f"builtins.{name}")
     except (ImportError, AttributeError, ValueError) as error:
@@ -64,10 +64,10 @@ def _exception_class(name: str) -> type[BaseException]:
 
 def is_retry_logged(retry: Any) -> bool:
     """Return whether this `Retry` was raised by a policy, which has already logged it."""
-    return getattr(retry, _ANNOUNCED, False)
+    return getattr(retry, _LOGGED_MARKER, False)
 
 
-def retry_by_policy(task: Any, error: Exception) -> None:
+def retry_if_policy_allows(task: Any, error: Exception) -> None:
     """Raise Celery's `Retry` if the task's policy retries this error, and otherwise do nothing."""
     request = task.request
     policy: Retry | None = task.policy.retry if task.policy is not None else None
@@ -81,7 +81,7 @@ def retry_by_policy(task: Any, error: Exception) -> None:
     # Jitter does not need a cryptographic random number.
     delay = next_delay(attempt, policy, random())  # noqa: S311
     retry = task.retry(exc=error, countdown=delay.total_seconds(), throw=False)
-    setattr(retry, _ANNOUNCED, True)
+    setattr(retry, _LOGGED_MARKER, True)
     emit(
         "tasks",
         "task.retrying",

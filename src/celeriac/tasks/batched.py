@@ -37,7 +37,9 @@ def validate_batch_task(task: Any) -> None:
         )
 
 
-def single_call_argument(task: Any, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> Any:
+def require_single_call_argument(
+    task: Any, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
+) -> Any:
     """Return the only argument of a call.
 
     Raises:
@@ -57,7 +59,9 @@ def single_call_argument(task: Any, args: Sequence[Any] | None, kwargs: Mapping[
     )
 
 
-def batch_call_arguments(task: Any, args: Any, kwargs: Any) -> tuple[Sequence[Any], Mapping[str, Any]]:
+def resolve_batch_task_arguments(
+    task: Any, args: Any, kwargs: Any
+) -> tuple[Sequence[Any], Mapping[str, Any]]:
     """Return the arguments with which the running request calls the function of a batch task.
 
     Raises:
@@ -72,9 +76,12 @@ def batch_call_arguments(task: Any, args: Any, kwargs: Any) -> tuple[Sequence[An
         if not task.policy.pickle:
             return args, kwargs
         return (
-            [single_call_argument(task, *unpickle_arguments((argument,), {})) for argument in args[0]],
+            [
+                require_single_call_argument(task, *unpickle_arguments((argument,), {}))
+                for argument in args[0]
+            ],
         ), {}
-    argument = single_call_argument(task, args, kwargs)
+    argument = require_single_call_argument(task, args, kwargs)
     is_awaited = request.callbacks or request.errbacks or request.chord or request.chain
     if not (request.is_eager or is_awaited or wire.ALONE in headers or wire.UNMET in headers):
         # Its sender did not know the policy, could not reach the store, or sent it with a delay.

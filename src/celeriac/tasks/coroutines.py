@@ -62,7 +62,7 @@ async def _await_inside_context_manager(
         return await coroutine
 
 
-def in_event_loop() -> bool:
+def is_event_loop_running() -> bool:
     """Return whether an event loop is running in this thread."""
     try:
         asyncio.get_running_loop()

@@ -39,7 +39,7 @@ def run_in_process_loop(coroutine: AnyCoroutine) -> Any:
     raised.
     """
     if is_main_thread():
-        return _run_in_main_thread(coroutine)
+        return _run_coroutine_in_main_thread(coroutine)
     return _shared_loop.get().run(coroutine)
 
 
@@ -59,9 +59,9 @@ def _create_main_thread_runner() -> asyncio.Runner:
     return runner
 
 
-def _run_in_main_thread(coroutine: AnyCoroutine) -> Any:
+def _run_coroutine_in_main_thread(coroutine: AnyCoroutine) -> Any:
     if asyncio._get_running_loop() is not None:
-        raise _nested_call_error(coroutine)
+        raise _nested_event_loop_error(coroutine)
     loop = _main_runner.get().get_loop()
     task = loop.create_task(coroutine)
     task.add_done_callback(lambda _: loop.stop())
@@ -77,7 +77,7 @@ def _run_in_main_thread(coroutine: AnyCoroutine) -> Any:
     return task.result()
 
 
-def _nested_call_error(coroutine: AnyCoroutine) -> RuntimeError:
+def _nested_event_loop_error(coroutine: AnyCoroutine) -> RuntimeError:
     coroutine.close()
     return RuntimeError("An async task cannot be run synchronously inside a coroutine. Await it instead.")
 
@@ -104,7 +104,7 @@ class _BlockingQueue(Generic[T]):
         return self._items.popleft()
 
 
-class _WaitingCaller:
+class _CoroutineStepRunner:
     """A thread or greenlet that is waiting for a coroutine, and runs its steps in the meantime."""
 
     def __init__(self) -> None:
@@ -134,7 +134,7 @@ class _WaitingCaller:
         loop, hooks = asyncio.get_running_loop(), sys.get_asyncgen_hooks()
         task: Any = asyncio.current_task()
 
-        def step_as_current_task() -> Any:
+        def run_step_as_current_asyncio_task() -> Any:
             previous_hooks = sys.get_asyncgen_hooks()
             sys.set_asyncgen_hooks(*hooks)
             _set_current_asyncio_task(loop, task)
@@ -146,7 +146,7 @@ class _WaitingCaller:
 
         _clear_current_asyncio_task(loop, task)
         try:
-            self._steps.put(step_as_current_task)
+            self._steps.put(run_step_as_current_asyncio_task)
             value, error = self._outcomes.get()
         finally:
             _set_current_asyncio_task(loop, task)
@@ -165,13 +165,17 @@ def _clear_current_asyncio_task(loop: asyncio.AbstractEventLoop, task: asyncio.T
     asyncio._set_running_loop(None)
 
 
-_current_caller: contextvars.ContextVar[_WaitingCaller] = contextvars.ContextVar("celeriac-coroutine-caller")
+_current_caller: contextvars.ContextVar[_CoroutineStepRunner] = contextvars.ContextVar(
+    "celeriac-coroutine-caller"
+)
 
 
-class _DelegatedCoroutine(AnyCoroutine):
-    """Wraps a coroutine so that a `_WaitingCaller` runs its steps."""
+class _CoroutineSteppedInCallerThread(AnyCoroutine):
+    """Wraps a coroutine so that a `_CoroutineStepRunner` runs its steps."""
 
-    def __init__(self, coroutine: AnyCoroutine, caller: _WaitingCaller, context: contextvars.Context) -> None:
+    def __init__(
+        self, coroutine: AnyCoroutine, caller: _CoroutineStepRunner, context: contextvars.Context
+    ) -> None:
         self._coroutine = coroutine
         self._caller = caller
         self._context = context
@@ -195,7 +199,7 @@ class _DelegatedCoroutine(AnyCoroutine):
         return getattr(self._coroutine, name)
 
 
-def _create_task(
+def _create_task_stepped_in_caller_thread(
     loop: asyncio.AbstractEventLoop,
     coroutine: Any,
     *,
@@ -208,13 +212,13 @@ def _create_task(
     if caller is None or not caller.is_waiting:
         return asyncio.Task(coroutine, loop=loop, context=context, **options)
     # The loop's thread enters the task's context, and a context cannot be entered by two threads.
-    delegated = _DelegatedCoroutine(coroutine, caller, context)
+    delegated = _CoroutineSteppedInCallerThread(coroutine, caller, context)
     return asyncio.Task(delegated, loop=loop, context=context.copy(), **options)
 
 
-def _create_selector() -> selectors.BaseSelector:
+def _create_loop_hiding_selector() -> selectors.BaseSelector:
     # Look the class up now, because gevent and eventlet replace it.
-    class Selector(selectors.DefaultSelector):
+    class LoopHidingSelector(selectors.DefaultSelector):
         def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
             # Greenlets share an OS thread. Synchronous tasks that run during this wait must not see a running loop.
             loop = asyncio._get_running_loop()
@@ -224,15 +228,15 @@ def _create_selector() -> selectors.BaseSelector:
             finally:
                 asyncio._set_running_loop(loop)
 
-    return Selector()
+    return LoopHidingSelector()
 
 
-class _SharedLoop:
+class _SharedEventLoopThread:
     """An event loop in its own thread, shared by all threads or greenlets that run tasks."""
 
     def __init__(self) -> None:
-        self._loop = asyncio.SelectorEventLoop(_create_selector())
-        self._loop.set_task_factory(_create_task)
+        self._loop = asyncio.SelectorEventLoop(_create_loop_hiding_selector())
+        self._loop.set_task_factory(_create_task_stepped_in_caller_thread)
         # Debug mode rejects calls from other threads, even while the loop's own thread is waiting for them.
         self._loop.set_debug(False)
         self._greenlet: object = None
@@ -242,27 +246,27 @@ class _SharedLoop:
         outer_caller = _current_caller.get(None)
         is_inside_step = outer_caller is not None and outer_caller.greenlet is getcurrent()
         if is_inside_step or getcurrent() is self._greenlet:
-            raise _nested_call_error(coroutine)
-        caller, context = _WaitingCaller(), contextvars.copy_context()
+            raise _nested_event_loop_error(coroutine)
+        caller, context = _CoroutineStepRunner(), contextvars.copy_context()
         context.run(_current_caller.set, caller)
 
-        def start_task() -> None:
+        def start_asyncio_task() -> None:
             caller.task = self._loop.create_task(coroutine, context=context)
             caller.task.add_done_callback(caller.stop_running_steps)
 
-        def cancel_task() -> None:
+        def cancel_asyncio_task() -> None:
             assert caller.task is not None
             caller.task.add_done_callback(_mark_exception_retrieved)
             caller.task.cancel()
 
         interruption: BaseException | None = None
-        self._loop.call_soon_threadsafe(start_task)
+        self._loop.call_soon_threadsafe(start_asyncio_task)
         while caller.is_waiting:
             try:
                 caller.run_coroutine_steps()
             except BaseException as error:  # gevent's time limit, or a terminated task
                 interruption = error
-                self._loop.call_soon_threadsafe(cancel_task)
+                self._loop.call_soon_threadsafe(cancel_asyncio_task)
         if interruption is not None:
             raise interruption
         assert caller.task is not None
@@ -277,4 +281,4 @@ class _SharedLoop:
 
 
 _main_runner = ProcessLocal(_create_main_thread_runner)
-_shared_loop = ProcessLocal(_SharedLoop)
+_shared_loop = ProcessLocal(_SharedEventLoopThread)

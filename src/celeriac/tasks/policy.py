@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from celeriac.compat.celery import bound_tasks, forget_send_options
+from celeriac.compat.celery import clear_cached_send_options, tasks_bound_so_far
 from celeriac.errors import AppError, SecurityError
 from celeriac.flow.identity import require_key_argument
 from celeriac.flow.waiting import TELL_TASK, register_emit_event_task
@@ -27,7 +27,7 @@ from celeriac.units import parse_rate
 CELERY_REQUEST = "celery.worker.request:Request"
 CELERY_STRATEGY = "celery.worker.strategy:default"
 REQUEST = "celeriac.worker.request:Request"
-STRATEGY = "celeriac.worker.consumer:default"
+STRATEGY = "celeriac.worker.consumer:build_validating_task_strategy"
 
 
 def effective_policy(app: Any, name: str, declared: Policy | None) -> Policy:
@@ -37,7 +37,9 @@ def effective_policy(app: Any, name: str, declared: Policy | None) -> Policy:
         SecurityError: If the policy enables encryption and the plan has no keys.
     """
     plan = plan_with_app_policies(app)
-    policy = merge_policy(plan, name, declared) if plan is not None else declared or Policy()
+    policy = (
+        merge_declared_policy_with_plan(plan, name, declared) if plan is not None else declared or Policy()
+    )
     if policy.encrypt and message_guard_of(app) is None:
         raise SecurityError(
             "SEC-008",
@@ -48,7 +50,7 @@ def effective_policy(app: Any, name: str, declared: Policy | None) -> Policy:
     return policy
 
 
-def merge_policy(plan: Plan, name: str, declared: Policy | None) -> Policy:
+def merge_declared_policy_with_plan(plan: Plan, name: str, declared: Policy | None) -> Policy:
     """Return the policy `declared` in code, with the fields that the plan's entry sets overridden."""
     from_plan = Policy() if name == TELL_TASK else policy_for(plan, name)
     if declared is None:
@@ -117,7 +119,7 @@ def apply_policies(app: Any) -> None:
         if policy.breaker is not None:
             exception_classes(policy.breaker.on)
         if policy.rate is not None:
-            _validate_rate(task.name, policy.rate)
+            _validate_rate_limit(task.name, policy.rate)
         if policy.key is not None and not task.name.startswith("celery."):
             require_key_argument(task, policy.key)
         if is_batched(policy) and not task.name.startswith("celery."):
@@ -128,12 +130,12 @@ def apply_policies(app: Any) -> None:
 
 def apply_policy_to_bound_tasks(app: Any) -> None:
     """Apply the policies to tasks that were bound before the app was adopted, and wrap their `apply_async`."""
-    for task in bound_tasks(app):
+    for task in tasks_bound_so_far(app):
         wrap_apply_async(type(task))
         policy = effective_policy(app, task.name, getattr(task, "policy", None))
         if policy != Policy():
             apply_policy(task, policy)
-            forget_send_options(task)
+            clear_cached_send_options(task)
 
 
 def apply_policy_to_new_tasks(app: Any) -> None:
@@ -155,7 +157,7 @@ class _PolicyAnnotation:
         """Leave the attributes of all tasks to the app's own annotations."""
 
 
-def _validate_rate(task: str, text: str) -> None:
+def _validate_rate_limit(task: str, text: str) -> None:
     try:
         parse_rate(text)
     except ValueError as error:
@@ -185,7 +187,7 @@ def set_default_time_limit(worker: Any) -> None:
         worker.pool.options["timeout"] = TIME_LIMIT_S
 
 
-def adjust_soft_limit(task: Any, pool_soft_limit_s: float | None) -> None:
+def cap_soft_time_limit_at_hard_limit(task: Any, pool_soft_limit_s: float | None) -> None:
     """Cap a task's soft time limit at its hard limit.
 
     The pool enforces the hard limit only after the soft limit has passed. A pool's soft limit of 55 minutes would

@@ -4,8 +4,8 @@ The worker's main process has already verified and validated the message (`worke
 
 1. *asks the hooks* whether the task may run;
 2. *decodes* pickled and batched arguments;
-3. *acquires the limits*: dependencies, pauses, permits, breaker, rates and claim (`ExecutionGuard.guard_run`);
-4. *runs* the function, and its coroutine if it returns one;
+3. *acquires the limits*: dependencies, pauses, permits, breaker, rates and claim
+(`TaskRunLimitEnforcer.run_within_limits`); 4. *runs* the function, and its coroutine if it returns one;
 5. *releases* the limits, and *retries* the task after a failure or *defers* it after a refusal.
 
 Celery's tracer then stores the result. The main process writes the dead letter, if there is one, and acknowledges the
@@ -26,24 +26,24 @@ from celery import states
 from celery.exceptions import Reject, TaskPredicate
 
 from celeriac import wire
-from celeriac.compat.billiard import terminate_handler_fired
+from celeriac.compat.billiard import has_received_termination_signal
 from celeriac.errors import AppError, CoordinationError, NotNow, Unmet
 from celeriac.events import emit
 from celeriac.flow import FlowControl
 from celeriac.flow.exceptions import OUTAGE_WAIT, Deferred, Superseded, deferral_reason
-from celeriac.flow.identity import deduplication_key, digest, has_flow_control, policy_key_value
-from celeriac.flow.messages import epoch_seconds
+from celeriac.flow.identity import deduplication_key, digest, key_from_task_arguments, policy_has_flow_control
+from celeriac.flow.messages import time_header_to_epoch_seconds
 from celeriac.hooks import run_from_request
 from celeriac.plan import Policy
 from celeriac.runtime import Runtime
-from celeriac.tasks.backoff import retry_by_policy
-from celeriac.tasks.batched import batch_call_arguments
-from celeriac.tasks.coroutines import in_event_loop, is_coroutine, run_coroutine
+from celeriac.tasks.backoff import retry_if_policy_allows
+from celeriac.tasks.batched import resolve_batch_task_arguments
+from celeriac.tasks.coroutines import is_coroutine, is_event_loop_running, run_coroutine
 from celeriac.tasks.event_loops import is_main_thread
 from celeriac.tasks.pickled import unpickle_arguments
 from celeriac.tasks.sending import RUNNING_UNIQUE
 
-_GUARDED = "celeriac_guarded"
+_WRAPPED_MARKER = "celeriac_guarded"
 #: Marks a `NotNow` from an eager call. For the calling task, it is an ordinary error and not a deferral.
 _INLINE = "celeriac_inline"
 _NO_POLICY = Policy()
@@ -64,7 +64,7 @@ def wrap_task_run(task: Any) -> None:
     Celery's `autoretry_for` wraps the result. Eager runs retry eagerly, and direct calls only run the function.
     """
     function: Callable[..., Any] = task.run
-    if getattr(function, _GUARDED, False):
+    if getattr(function, _WRAPPED_MARKER, False):
         return
 
     @wraps(function)
@@ -79,28 +79,32 @@ def wrap_task_run(task: Any) -> None:
             if policy.pickle:
                 args, kwargs = unpickle_arguments(args, kwargs)
             positional, named = (
-                (args, kwargs) if policy.batch is None else batch_call_arguments(task, args, kwargs)
+                (args, kwargs) if policy.batch is None else resolve_batch_task_arguments(task, args, kwargs)
             )
-            with _acquire_limits(task, request, policy, flow, args, kwargs):
+            with _flow_control_context_for_run(task, request, policy, flow, args, kwargs):
                 returned = function(*positional, **named)
                 # A caller inside an event loop awaits the coroutine itself.
-                if is_coroutine(returned) and not (request.called_directly and in_event_loop()):
+                if is_coroutine(returned) and not (request.called_directly and is_event_loop_running()):
                     returned = run_coroutine(returned)
         except Superseded as superseded:
-            _record_superseded_by_newer_call(task, flow, superseded.args[0])
+            _mark_superseded_task_revoked(task, flow, superseded.args[0])
             raise
         except (TaskPredicate, Unmet):
             raise
         except Exception as error:
             if isinstance(error, NotNow) and not hasattr(error, _INLINE):
-                _defer_running_task(task, error, args, kwargs)
-            retry_by_policy(task, error)
+                _republish_task_for_later(task, error, args, kwargs)
+            retry_if_policy_allows(task, error)
             if isinstance(error, MemoryError) and _is_running_in_worker(request):
                 raise Died(repr(error), requeue=True) from error
             raise
         except SystemExit as error:
             # Celery's shutdown exceptions are subclasses, and a pool process that was terminated must exit.
-            if type(error) is SystemExit and _is_running_in_worker(request) and not terminate_handler_fired():
+            if (
+                type(error) is SystemExit
+                and _is_running_in_worker(request)
+                and not has_received_termination_signal()
+            ):
                 raise Died(repr(error), requeue=True) from error
             raise
         finally:
@@ -113,11 +117,11 @@ def wrap_task_run(task: Any) -> None:
             request.celeriac_next_step = request.chain[-1]
         return returned
 
-    setattr(run_with_policy, _GUARDED, True)
+    setattr(run_with_policy, _WRAPPED_MARKER, True)
     task.run = run_with_policy
 
 
-def _acquire_limits(
+def _flow_control_context_for_run(
     task: Any,
     request: Any,
     policy: Policy,
@@ -131,8 +135,8 @@ def _acquire_limits(
     is_plain = wire.KEY not in headers and wire.AFTER not in headers and wire.UNMET not in headers
     if (
         is_plain
-        and not has_flow_control(policy)
-        and (flow is None or flow.steering.matching_pause_target(task.name, "") is None)
+        and not policy_has_flow_control(policy)
+        and (flow is None or flow.steering.find_pause_target_for_task(task.name, "") is None)
     ):
         return _NO_LIMITS
     if flow is None:
@@ -142,11 +146,11 @@ def _acquire_limits(
             fix="create the app with celeriac.create_app(), or call celeriac.adopt(app)",
         )
     headers = _add_missing_flow_headers(task, flow, args, kwargs)
-    expires_at = epoch_seconds(request.expires)
+    expires_at = time_header_to_epoch_seconds(request.expires)
     expires_in = timedelta(seconds=max(expires_at - time.time(), 0)) if expires_at else None
     if request.is_eager and (held := _limits_held_by_calling_tasks(task.app, flow)) is not None:
-        return _wait_for_limits_inline(task, flow, policy, headers, held)
-    return flow.guard_task_run(policy, task.name, request.id, expires_in, headers)
+        return _wait_for_limits_in_eager_call(task, flow, policy, headers, held)
+    return flow.apply_limits_to_task_run(policy, task.name, request.id, expires_in, headers)
 
 
 def _add_missing_flow_headers(task: Any, flow: FlowControl, args: Any, kwargs: Any) -> dict[str, Any]:
@@ -154,11 +158,11 @@ def _add_missing_flow_headers(task: Any, flow: FlowControl, args: Any, kwargs: A
     policy, request = task.policy or _NO_POLICY, task.request
     headers: dict[str, Any] = dict(request.headers or {})
     if wire.KEY not in headers:
-        headers[wire.KEY] = policy_key_value(task, args, kwargs)
+        headers[wire.KEY] = key_from_task_arguments(task, args, kwargs)
     if policy.unique is not None and wire.EQUAL not in headers:
-        equality = deduplication_key(task, args, kwargs, headers[wire.KEY])
-        headers[wire.EQUAL] = equality + flow.context.application_headers.dedup_key_suffix(
-            task.name, equality, headers
+        dedup_key = deduplication_key(task, args, kwargs, headers[wire.KEY])
+        headers[wire.EQUAL] = dedup_key + flow.context.application_headers.dedup_key_suffix(
+            task.name, dedup_key, headers
         )
         headers[wire.CLAIM] = flow.rules.uniqueness_claim_name(policy, task.name, headers)
     request.headers = headers
@@ -179,14 +183,14 @@ def _limits_held_by_calling_tasks(app: Any, flow: FlowControl) -> list[str] | No
         name
         for task, request in running
         if request is not app.current_task.request
-        for name in flow.held_limit_names(
+        for name in flow.limit_names_held_by_task(
             getattr(task, "policy", None) or _NO_POLICY, task.name, request.headers or {}
         )
     ]
 
 
 @contextmanager
-def _wait_for_limits_inline(
+def _wait_for_limits_in_eager_call(
     task: Any, flow: FlowControl, policy: Policy, headers: dict[str, Any], held: Sequence[str]
 ) -> Iterator[None]:
     """Wait in place for the rate and the permits of a task that another task has called with `apply()`."""
@@ -196,7 +200,7 @@ def _wait_for_limits_inline(
                 # Place 0 skips the queue: the tasks that are parked there may be waiting for the caller's slot.
                 inline = {**headers, wire.PLACE: 0}
                 stack.enter_context(
-                    flow.guard_task_run(policy, task.name, task.request.id, None, inline, held)
+                    flow.apply_limits_to_task_run(policy, task.name, task.request.id, None, inline, held)
                 )
                 break
             except NotNow as refusal:
@@ -204,13 +208,13 @@ def _wait_for_limits_inline(
                     refusal.code == "FLOW-012" and deferral_reason(refusal) != "pause"
                 ):
                     raise
-                if refusal.code == "FLOW-012" and in_event_loop() and not is_main_thread():
+                if refusal.code == "FLOW-012" and is_event_loop_running() and not is_main_thread():
                     raise  # The permit's holder may need this event loop to finish.
                 time.sleep(max(refusal.wait.total_seconds(), _INLINE_POLL_S))
         yield
 
 
-def _defer_running_task(task: Any, refusal: NotNow, args: Any, kwargs: Any) -> NoReturn:
+def _republish_task_for_later(task: Any, refusal: NotNow, args: Any, kwargs: Any) -> NoReturn:
     """Republish the running task to run later. Its current message is acknowledged after the new one is accepted.
 
     Raises:
@@ -232,8 +236,8 @@ def _defer_running_task(task: Any, refusal: NotNow, args: Any, kwargs: Any) -> N
     previous = headers.get(wire.HELD)
     times = headers[wire.HELD] = previous + 1 if isinstance(previous, int) and previous > 0 else 1
     reason = headers[wire.BLOCKED] = deferral_reason(refusal)
-    if deaths := (request.delivery_info or {}).get("deliveries"):
-        headers[wire.DEATHS] = [wire.replay_generation_of(headers), request.retries, deaths]
+    if crash_count := (request.delivery_info or {}).get("deliveries"):
+        headers[wire.DEATHS] = [wire.replay_count_from_headers(headers), request.retries, crash_count]
     headers[wire.ONCE] = _deferral_dedup_key(request, headers)
     wait_s = refusal.wait.total_seconds()
 
@@ -284,13 +288,13 @@ def _record_success_for_dependents(task: Any, flow: FlowControl) -> None:
         )
 
 
-def _record_superseded_by_newer_call(task: Any, flow: FlowControl | None, newer_id: str) -> None:
+def _mark_superseded_task_revoked(task: Any, flow: FlowControl | None, newer_id: str) -> None:
     """Store REVOKED for a retried or redelivered call that must not overwrite the work of a newer call."""
     request = task.request
     if flow is None or newer_id == request.id:
         return
     emit("tasks", "task.superseded", task=task.name, task_id=request.id, newer_id=newer_id)
-    if flow.context.result_state(request.id) not in states.READY_STATES:
+    if flow.context.read_result_state(request.id) not in states.READY_STATES:
         stores_result = not (request.ignore_result or task.ignore_result)
         task.backend.mark_as_revoked(request.id, f"superseded by {newer_id}", request, stores_result)
         flow.outcomes.record_outcomes_now([request.id], states.REVOKED)

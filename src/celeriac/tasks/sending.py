@@ -1,13 +1,15 @@
 """The send path: what happens to a call between `apply_async` and the broker.
 
-1. *Apply the policy* (`_apply_policy`). A retry keeps its identity and returns to its own queue. Any other call loses
+1. *Apply the policy* (`_carry_over_or_clear_flow_headers`). A retry keeps its identity and returns to its own queue.
+Any other call loses
    the flow-control headers that it has copied from another task.
-2. *Add headers* (`_add_flow_headers`): the limit key, the dependencies and the deduplication key.
+2. *Add headers* (`_add_flow_control_headers`): the limit key, the dependencies and the deduplication key.
 3. *Build the message*. Celery routes it and sends `before_task_publish`, whose receivers may add headers.
-4. *Claim* (`Admission.add_headers_and_claim`). A unique or debounced call may be merged
+4. *Claim* (`FlowAdmissionProtocol.add_flow_headers_and_claim_uniqueness`). A unique or debounced call may be merged
    into another task.
 5. *Encode and protect* (`Publisher.publish`). From here on, only headers that start with "x-" may change.
-6. *Admit and publish* (`Admission.send`). The message goes to the broker, or is parked until its turn.
+6. *Admit and publish* (`FlowAdmissionProtocol.publish_or_park_messages`). The message goes to the broker, or is parked
+until its turn.
 
 A plain call, without flow control or headers, only takes steps 3 and 5 before it is published.
 """
@@ -25,18 +27,18 @@ from celery.result import EagerResult
 
 from celeriac import wire
 from celeriac.flow.identity import (
-    canonical_key,
+    canonical_limit_key,
     deduplication_key,
-    has_flow_control,
     is_unique_or_debounced,
-    policy_key_value,
+    key_from_task_arguments,
+    policy_has_flow_control,
 )
 from celeriac.flow.messages import CALL_HEADERS
 from celeriac.flow.waiting import dependency_headers, remove_inherited_after_option
 from celeriac.plan import Policy
-from celeriac.publish.outage import KEEPER
+from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
 from celeriac.publish.publisher import CallMerged
-from celeriac.tasks.batched import single_call_argument
+from celeriac.tasks.batched import require_single_call_argument
 from celeriac.tasks.pickled import pickle_arguments
 
 #: Builds and publishes the message for a call's args, kwargs and options, and returns its result.
@@ -70,13 +72,13 @@ class _OutgoingCall:
 
 
 def can_skip_send_policy(policy: Policy | None, options: Mapping[str, Any]) -> bool:
-    """Return whether a call can skip `send_call`."""
+    """Return whether a call can skip `send_with_policy`."""
     return _NOT_PLAIN.isdisjoint(options) and (
-        policy is None or not (policy.pickle or has_flow_control(policy))
+        policy is None or not (policy.pickle or policy_has_flow_control(policy))
     )
 
 
-def send_call(
+def send_with_policy(
     task: Any,
     send: Send,
     args: Any,
@@ -92,8 +94,8 @@ def send_call(
     call = _OutgoingCall(
         task, policy, args, kwargs, task_id, has_links, {**options, "headers": headers}, headers
     )
-    _apply_policy(call)
-    _add_flow_headers(call)
+    _carry_over_or_clear_flow_headers(call)
+    _add_flow_control_headers(call)
     if policy.pickle:
         call.options = {"argsrepr": repr(tuple(args or ())), "kwargsrepr": repr(kwargs or {}), **call.options}
         args, kwargs = pickle_arguments(args, kwargs)
@@ -116,11 +118,13 @@ def wrap_apply_async(task_class: Any) -> bool:
         return True
 
     @wraps(apply_async)
-    def wrapper(self: Any, args: Any = None, kwargs: Any = None, *positional: Any, **options: Any) -> Any:
+    def apply_async_with_policy(
+        self: Any, args: Any = None, kwargs: Any = None, *positional: Any, **options: Any
+    ) -> Any:
         if can_skip_send_policy(getattr(self, "policy", None), options):
             return apply_async(self, args, kwargs, *positional, **options)
 
-        def send_with_original(args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
+        def call_original_apply_async(args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
             return apply_async(self, args, kwargs, *positional, **options)
 
         named = {
@@ -128,17 +132,17 @@ def wrap_apply_async(task_class: Any) -> bool:
             **options,
         }
         has_links = bool(named.get("link") or named.get("link_error"))
-        return send_call(
-            self, send_with_original, args, kwargs, options, named.get("task_id"), has_links=has_links
+        return send_with_policy(
+            self, call_original_apply_async, args, kwargs, options, named.get("task_id"), has_links=has_links
         )
 
-    wrapper.has_send_path = True  # type: ignore[attr-defined]
+    apply_async_with_policy.has_send_path = True  # type: ignore[attr-defined]
     if task_class.__module__ != "celery.app.task":
-        task_class.apply_async = wrapper
+        task_class.apply_async = apply_async_with_policy
     return True
 
 
-def _apply_policy(call: _OutgoingCall) -> None:
+def _carry_over_or_clear_flow_headers(call: _OutgoingCall) -> None:
     headers, options = call.headers, call.options
     if not call.is_retry_or_deferral:
         parent = call.task.app.current_worker_task
@@ -160,15 +164,15 @@ def _apply_policy(call: _OutgoingCall) -> None:
 
 def _route_to_current_queue(options: dict[str, Any], delivery: Mapping[str, Any]) -> None:
     """Bypass the exchange, which would copy the task to every bound queue, unless the caller chose a new route."""
-    own = delivery.get("queue") or (None if delivery.get("exchange") else delivery.get("routing_key"))
+    own_queue = delivery.get("queue") or (None if delivery.get("exchange") else delivery.get("routing_key"))
     is_rerouted = any(
         options.get(name) not in (None, delivery.get(name)) for name in ("exchange", "routing_key")
     )
-    if own and options.get("queue") == own and not is_rerouted:
-        options.update(exchange="", exchange_type="direct", routing_key=own)
+    if own_queue and options.get("queue") == own_queue and not is_rerouted:
+        options.update(exchange="", exchange_type="direct", routing_key=own_queue)
 
 
-def _add_flow_headers(call: _OutgoingCall) -> None:
+def _add_flow_control_headers(call: _OutgoingCall) -> None:
     task, policy, headers, options = call.task, call.policy, call.headers, call.options
     key, after = options.pop("key", None), options.pop("after", None)
     if after is not None:
@@ -176,11 +180,13 @@ def _add_flow_headers(call: _OutgoingCall) -> None:
         remove_inherited_after_option(options, waits)
         headers.update(waits if waits[wire.AFTER] else {})
     if key is not None:
-        headers[wire.KEY] = canonical_key(task, key)
-    elif wire.KEY not in headers and (has_flow_control(policy) or wire.AFTER in headers):
-        headers[wire.KEY] = policy_key_value(task, call.args, call.kwargs) if policy.key is not None else ""
+        headers[wire.KEY] = canonical_limit_key(task, key)
+    elif wire.KEY not in headers and (policy_has_flow_control(policy) or wire.AFTER in headers):
+        headers[wire.KEY] = (
+            key_from_task_arguments(task, call.args, call.kwargs) if policy.key is not None else ""
+        )
     if policy.batch is not None and wire.CALLS not in headers:
-        single_call_argument(task, call.args, call.kwargs)
+        require_single_call_argument(task, call.args, call.kwargs)
         if call.has_follow_up_tasks:
             headers[wire.ALONE] = True
     if not is_unique_or_debounced(policy) or wire.EQUAL in headers or task.app.conf.task_always_eager:
@@ -189,7 +195,7 @@ def _add_flow_headers(call: _OutgoingCall) -> None:
         options["parent_id"] = RUNNING_UNIQUE.get()
     # Something waits for such a call by its own id, or it may never be sent.
     is_exclusive = call.task_id is not None or call.has_follow_up_tasks or bool(options.get("group_id"))
-    is_exclusive = is_exclusive or wire.AFTER in headers or KEEPER.get() is not None
+    is_exclusive = is_exclusive or wire.AFTER in headers or CURRENT_OUTBOX_BLOCK.get() is not None
     if policy.debounce is not None:
         if is_exclusive or options.get("eta") or options.get("countdown"):
             return

@@ -9,7 +9,7 @@ import celery
 from celeriac.plan import Policy
 from celeriac.tasks.policy import REQUEST, STRATEGY, apply_policy, effective_policy
 from celeriac.tasks.running import wrap_task_run
-from celeriac.tasks.sending import can_skip_send_policy, send_call
+from celeriac.tasks.sending import can_skip_send_policy, send_with_policy
 
 
 class Task(celery.Task):
@@ -58,16 +58,20 @@ class Task(celery.Task):
             The task's result. For a merged call of a unique or debounced task, the result of the task that runs.
         """
         if can_skip_send_policy(self.policy, options):
-            return self._send(args, kwargs, task_id, producer, link, link_error, shadow, options)
+            return self._send_fast_or_through_celery(
+                args, kwargs, task_id, producer, link, link_error, shadow, options
+            )
 
         def send_prepared_call(args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
-            return self._send(args, kwargs, task_id, producer, link, link_error, shadow, options)
+            return self._send_fast_or_through_celery(
+                args, kwargs, task_id, producer, link, link_error, shadow, options
+            )
 
-        return send_call(
+        return send_with_policy(
             self, send_prepared_call, args, kwargs, options, task_id, has_links=bool(link or link_error)
         )
 
-    def _send(
+    def _send_fast_or_through_celery(
         self,
         args: Any,
         kwargs: Any,

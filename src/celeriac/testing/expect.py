@@ -22,14 +22,14 @@ def wait_until(condition: Callable[[], Value], within: float, *, every: float = 
     """Call `condition` every `every` seconds until it is true or `within` seconds pass. Return its last result."""
     deadline = time.monotonic() + within
     while True:
-        answer = condition()
-        if answer or time.monotonic() >= deadline:
-            return answer
+        result = condition()
+        if result or time.monotonic() >= deadline:
+            return result
         time.sleep(every)
 
 
 Entry = TypeVar("Entry")
-_SHOWN_MAX = 20
+_MAX_ENTRIES_SHOWN = 20
 _VALUE_CHARS = 200
 
 
@@ -48,7 +48,7 @@ class Expect(Generic[Entry]):
 
     def all(self, task: Any = None, **expected: Any) -> list[Entry]:
         """Return the matching entries in order, without asserting anything."""
-        return [entry for entry in self._read() if _entry_matches(entry, task, expected)]
+        return [entry for entry in self._read() if _entry_matches_task_and_fields(entry, task, expected)]
 
     def one(self, task: Any = None, *, within: float | None = None, **expected: Any) -> Entry:
         """Assert that exactly one entry matches, and return it."""
@@ -63,7 +63,7 @@ class Expect(Generic[Entry]):
         wait_until(lambda: len(self.all(task, **expected)) >= count, timeout_s if count else 0)
         found = self.all(task, **expected)
         if len(found) != count:
-            raise AssertionError(self._failure_message(count, len(found), task, expected))
+            raise AssertionError(self._assertion_failure_message(count, len(found), task, expected))
         return found
 
     def none(self, task: Any = None, **expected: Any) -> None:
@@ -77,30 +77,32 @@ class Expect(Generic[Entry]):
     def __len__(self) -> int:
         return len(self._read())
 
-    def _failure_message(self, wanted: int, found: int, task: Any, expected: dict[str, Any]) -> str:
-        what = ", ".join(
+    def _assertion_failure_message(self, wanted: int, found: int, task: Any, expected: dict[str, Any]) -> str:
+        expectation = ", ".join(
             [_task_name(task) or "any task", *(f"{key}={value!r}" for key, value in expected.items())]
         )
         entries = self._read()
-        lines = [f"expected {wanted} {self._verb}, found {found}: {what}"]
+        lines = [f"expected {wanted} {self._verb}, found {found}: {expectation}"]
         lines.append(f"{len(entries)} {self._verb} in total:" if entries else f"nothing was {self._verb}")
-        for entry in entries[:_SHOWN_MAX]:
-            missed = [key for key, value in expected.items() if not _field_matches(entry, key, value)]
-            is_other = task is not None and not _is_for_task(entry, task)
-            why = "" if is_other or not missed else f"   <- differs in {', '.join(missed)}"
-            lines.append(f"  {_describe_entry(entry)}{why}")
-        if len(entries) > _SHOWN_MAX:
-            lines.append(f"  … and {len(entries) - _SHOWN_MAX} more")
+        for entry in entries[:_MAX_ENTRIES_SHOWN]:
+            missed = [
+                key for key, value in expected.items() if not _entry_field_equals_expected(entry, key, value)
+            ]
+            is_other = task is not None and not _entry_matches_task_name(entry, task)
+            difference_note = "" if is_other or not missed else f"   <- differs in {', '.join(missed)}"
+            lines.append(f"  {_format_entry_for_failure_message(entry)}{difference_note}")
+        if len(entries) > _MAX_ENTRIES_SHOWN:
+            lines.append(f"  … and {len(entries) - _MAX_ENTRIES_SHOWN} more")
         return "\n".join(lines)
 
 
-def _entry_matches(entry: Any, task: Any, expected: dict[str, Any]) -> bool:
-    return (task is None or _is_for_task(entry, task)) and all(
-        _field_matches(entry, *item) for item in expected.items()
+def _entry_matches_task_and_fields(entry: Any, task: Any, expected: dict[str, Any]) -> bool:
+    return (task is None or _entry_matches_task_name(entry, task)) and all(
+        _entry_field_equals_expected(entry, *item) for item in expected.items()
     )
 
 
-def _is_for_task(entry: Any, task: Any) -> bool:
+def _entry_matches_task_name(entry: Any, task: Any) -> bool:
     return fnmatchcase(entry.task or "", _task_name(task))
 
 
@@ -108,7 +110,7 @@ def _task_name(task: Any) -> str:
     return "" if task is None else str(getattr(task, "name", task))
 
 
-def _field_matches(entry: Any, key: str, wanted: Any) -> bool:
+def _entry_field_equals_expected(entry: Any, key: str, wanted: Any) -> bool:
     if key not in entry.__struct_fields__:
         raise TypeError(f'"{key}" is not a field; known: {", ".join(entry.__struct_fields__)}')
     value = getattr(entry, key)
@@ -125,7 +127,7 @@ def _json_round_trip(value: Any) -> Any:
         return value
 
 
-def _describe_entry(entry: Any) -> str:
+def _format_entry_for_failure_message(entry: Any) -> str:
     values = msgspec.structs.asdict(entry)
     shown = {
         key: value for key, value in values.items() if value not in (None, [], {}) and key not in _LONG_FIELDS
@@ -168,7 +170,7 @@ class ExpectLetters(Expect[DeadLetter]):
     """Assertions about dead letters, which are listed oldest first."""
 
     def __init__(self, letters: DeadLetterService, within: float, drain: Callable[[], None]) -> None:
-        super().__init__("dead-lettered", self._read_all_letters, within)
+        super().__init__("dead-lettered", self._read_all_dead_letters, within)
         self._letters = letters
         self._drain = drain
 
@@ -181,12 +183,12 @@ class ExpectLetters(Expect[DeadLetter]):
         self._drain()
         return len(outcome.done)
 
-    def _read_all_letters(self) -> list[DeadLetter]:
-        self._letters.catch_up()
+    def _read_all_dead_letters(self) -> list[DeadLetter]:
+        self._letters.record_queued_letters()
         ids = self._letters.matching(letter_filter(states=None))
-        return [self._read_letter(letter_id) for letter_id in ids]
+        return [self._read_dead_letter(letter_id) for letter_id in ids]
 
-    def _read_letter(self, letter_id: str) -> DeadLetter:
+    def _read_dead_letter(self, letter_id: str) -> DeadLetter:
         view = self._letters.show(letter_id)
         letter, call = view.letter, view.call
         return DeadLetter(
@@ -206,7 +208,7 @@ class ExpectLetters(Expect[DeadLetter]):
 
 
 @contextmanager
-def open_letter_assertions(
+def open_dead_letter_assertions(
     app: Celery, plan: Plan, within: float, drain: Callable[[], None]
 ) -> Iterator[ExpectLetters]:
     """Yield assertions about a test app's dead letters. The store is opened on first use."""

@@ -15,11 +15,11 @@ from celeriac.errors import TestingError
 from celeriac.plan import Plan
 from celeriac.runtime import runtime_of
 from celeriac.testing import inline
-from celeriac.testing.expect import Expect, ExpectLetters, open_letter_assertions
-from celeriac.testing.inline import running_inline
-from celeriac.testing.journal import Journal, RetriedTask, SentTask
-from celeriac.testing.process import running_worker_process
-from celeriac.testing.redirect import redirect_app
+from celeriac.testing.expect import Expect, ExpectLetters, open_dead_letter_assertions
+from celeriac.testing.inline import run_tasks_inline
+from celeriac.testing.journal import RetriedTask, SentAndRetriedTaskJournal, SentTask
+from celeriac.testing.process import run_worker_subprocess
+from celeriac.testing.redirect import redirect_app_to_temporary_stores
 
 Mode = Literal["inline", "worker", "process"]
 #: How long an assertion waits for a worker.
@@ -81,30 +81,32 @@ def bench(
             known=get_args(Mode),
             fix="use one of the known modes",
         )
-    own: Plan = project or runtime_of(app).plan
-    if pool is not None and (mode != "process" or pool not in own.pools):
+    project_plan: Plan = project or runtime_of(app).plan
+    if pool is not None and (mode != "process" or pool not in project_plan.pools):
         raise TestingError(
             "TEST-004",
             f'cannot run the pool "{pool}": it must be in the plan, and the mode must be "process".',
-            known=list(own.pools),
+            known=list(project_plan.pools),
             fix='write celeriac("process", pool="…") with a known pool',
         )
     with ExitStack() as stack:
         is_inline = mode == "inline"
         if is_inline:
             inline.clear_inline_broker()
-        plan = stack.enter_context(redirect_app(app, folder, inline.INLINE_URL if is_inline else None))
-        journal = Journal(folder / "journal")
+        plan = stack.enter_context(
+            redirect_app_to_temporary_stores(app, folder, inline.INLINE_URL if is_inline else None)
+        )
+        journal = SentAndRetriedTaskJournal(folder / "journal")
         stack.callback(journal.start_recording())
         within = 0.0 if is_inline else _TIMEOUT_S
         drain: Callable[[], None] = _do_nothing
         if is_inline:
-            drain = stack.enter_context(running_inline(app))
+            drain = stack.enter_context(run_tasks_inline(app))
         elif mode == "worker":
             stack.enter_context(start_worker(app, perform_ping_check=False, pool="solo"))
         else:
-            stack.enter_context(running_worker_process(own, app_path, folder, pool))
-        letters = stack.enter_context(open_letter_assertions(app, plan, within, drain))
+            stack.enter_context(run_worker_subprocess(project_plan, app_path, folder, pool))
+        letters = stack.enter_context(open_dead_letter_assertions(app, plan, within, drain))
         yield Harness(
             app=app,
             plan=plan,

@@ -23,8 +23,8 @@ from kombu.utils.imports import symbol_by_name
 
 from celeriac.flow import get_flow_control
 from celeriac.security import message_guard_of
-from celeriac.worker.check import validate_task_message
-from celeriac.worker.request import extend_request_classes
+from celeriac.worker.request import extend_custom_request_classes
+from celeriac.worker.validation import validate_task_message
 
 #: The value of CELERY_BROKER_URL during an inline test.
 INLINE_URL = "celeriac-inline://"
@@ -77,14 +77,14 @@ class InlineWorker:
         #: The first error in the worker itself, as opposed to a task.
         self.worker_error: Exception | None = None
         self._flow = get_flow_control(app)
-        extend_request_classes(app)
+        extend_custom_request_classes(app)
 
     def run_queued_tasks(self) -> None:
         """Run tasks until the queues are empty. A nested or concurrent call returns immediately."""
         if not self._lock.acquire(blocking=False):
             return
         try:
-            while (message := self._next_message()) is not None:
+            while (message := self._next_queued_message()) is not None:
                 self._execute_message(message)
         finally:
             self._lock.release()
@@ -93,7 +93,7 @@ class InlineWorker:
         """Close the connection."""
         self._connection.release()
 
-    def on_sent(self, routing_key: str, **_: Any) -> None:
+    def run_task_after_publish(self, routing_key: str, **_: Any) -> None:
         """Run the task that has just been sent."""
         self._queues_of_sent_tasks.append(routing_key)
         try:
@@ -103,13 +103,13 @@ class InlineWorker:
             self.worker_error = self.worker_error or error
             raise
 
-    def _next_message(self) -> Any:
+    def _next_queued_message(self) -> Any:
         while self._queues_of_sent_tasks:
             message = self._fetch_message(self._queues_of_sent_tasks.popleft())
             if message is not None:
                 return message
         # Replayed and requeued tasks arrive without a publish signal. Partial batches do not wait here.
-        self._flow.flush_batch_calls()
+        self._flow.publish_pending_batches_now()
         fetched = (self._fetch_message(queue) for queue in list(self._app.amqp.queues))
         return next((message for message in fetched if message is not None), None)
 
@@ -149,13 +149,13 @@ class InlineWorker:
 
 
 @contextmanager
-def running_inline(app: Celery) -> Iterator[Callable[[], None]]:
+def run_tasks_inline(app: Celery) -> Iterator[Callable[[], None]]:
     """Run tasks inline during the block, and yield a function that runs any tasks that are still queued.
 
     An error in the worker itself, as opposed to a task, is raised when the block ends.
     """
     worker = InlineWorker(app)
-    signals.after_task_publish.connect(worker.on_sent, weak=False, dispatch_uid=_UID)
+    signals.after_task_publish.connect(worker.run_task_after_publish, weak=False, dispatch_uid=_UID)
     try:
         yield worker.run_queued_tasks
     finally:

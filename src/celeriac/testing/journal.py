@@ -54,7 +54,7 @@ class RetriedTask(msgspec.Struct, frozen=True, kw_only=True):
     message: str
 
 
-class Journal:
+class SentAndRetriedTaskJournal:
     """A JSON Lines file that all processes of a test append to."""
 
     def __init__(self, path: Path) -> None:
@@ -72,9 +72,9 @@ class Journal:
     def start_recording(self) -> Callable[[], None]:
         """Start recording this process and its children. Return a function that stops the recording."""
         watched = (
-            (signals.before_task_publish, self._on_prepared),
-            (signals.after_task_publish, self._on_sent),
-            (signals.task_retry, self._on_retry),
+            (signals.before_task_publish, self._remember_priority_before_publish),
+            (signals.after_task_publish, self._record_sent_task),
+            (signals.task_retry, self._record_retry),
         )
         for signal, handler in watched:
             signal.connect(handler, weak=False, dispatch_uid=f"{_UID}.{id(self)}")
@@ -85,10 +85,10 @@ class Journal:
 
         return stop_recording
 
-    def _on_prepared(self, properties: Any = None, **_: Any) -> None:
+    def _remember_priority_before_publish(self, properties: Any = None, **_: Any) -> None:
         self._prepared.priority = (properties or {}).get("priority")
 
-    def _on_sent(self, sender: Any, headers: Any, body: Any, routing_key: Any, **_: Any) -> None:
+    def _record_sent_task(self, sender: Any, headers: Any, body: Any, routing_key: Any, **_: Any) -> None:
         if headers.get("retries") or wire.MERGED_INTO in headers:
             return
         self._append_entry(
@@ -103,7 +103,7 @@ class Journal:
             expires=headers.get("expires"),
         )
 
-    def _on_retry(self, sender: Any, request: Any, reason: Any, **_: Any) -> None:
+    def _record_retry(self, sender: Any, request: Any, reason: Any, **_: Any) -> None:
         error = getattr(reason, "exc", None) or reason
         self._append_entry(
             "retried",

@@ -60,13 +60,15 @@ def celeriac_app(
     Override this fixture to use another app. An app without a plan is adopted.
     """
     from celeriac.app import load_app
-    from celeriac.testing.redirect import relocate_plan
+    from celeriac.testing.redirect import plan_with_stores_in_folder
 
     folder = str(celeriac_plan.folder.absolute())
     if folder not in sys.path:
         sys.path.insert(0, folder)
     home = tmp_path_factory.mktemp("celeriac")
-    app = load_app(relocate_plan(celeriac_plan, home), pytestconfig.getini("celeriac_app") or None)
+    app = load_app(
+        plan_with_stores_in_folder(celeriac_plan, home), pytestconfig.getini("celeriac_app") or None
+    )
     app.loader.import_default_modules()
     return app
 
@@ -82,7 +84,7 @@ def celeriac_bench(
     from celeriac.tasks import Runtime
     from celeriac.testing.harness import bench
 
-    mode, pool = _read_marker(request.node)
+    mode, pool = _read_mode_and_pool_from_marker(request.node)
     app: Any = celeriac_app
     if not isinstance(getattr(app, "celeriac", None), Runtime):
         adopt(app, celeriac_plan)
@@ -120,7 +122,7 @@ def _celeriac_marked(request: pytest.FixtureRequest) -> None:
         request.getfixturevalue("celeriac_bench")
 
 
-def _read_marker(item: Any) -> tuple[str, str | None]:
+def _read_mode_and_pool_from_marker(item: Any) -> tuple[str, str | None]:
     """Return the mode and pool from a test's marker."""
     marker = item.get_closest_marker(_MARKER)
     if marker is None:

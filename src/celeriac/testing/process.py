@@ -21,12 +21,12 @@ from celeriac.app import load_app
 from celeriac.app.loading import run_worker
 from celeriac.errors import TestingError
 from celeriac.plan import Plan, Pool, celery_arguments, celery_environ, read_plan
-from celeriac.pools.choice import install_executor_choice
-from celeriac.stores.children import detached_child_options, kill_process_group
+from celeriac.pools.executor_choice import install_executor_selection_bootstep
+from celeriac.stores.children import kill_process_group, popen_options_for_detached_child
 from celeriac.supervise import parent_link
 from celeriac.testing.expect import wait_until
-from celeriac.testing.journal import Journal
-from celeriac.testing.redirect import redirect_app, relocate_plan
+from celeriac.testing.journal import SentAndRetriedTaskJournal
+from celeriac.testing.redirect import plan_with_stores_in_folder, redirect_app_to_temporary_stores
 
 _VARIABLE = "CELERIAC_TESTING"
 _START_TIMEOUT_S = 60.0
@@ -46,9 +46,7 @@ class WorkerOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @contextmanager
-def running_worker_process(
-    plan: Plan, app_path: str | None, folder: Path, pool: str | None
-) -> Iterator[None]:
+def run_worker_subprocess(plan: Plan, app_path: str | None, folder: Path, pool: str | None) -> Iterator[None]:
     """Run a worker for the project's plan until the `with` block ends.
 
     Raises:
@@ -75,7 +73,7 @@ def running_worker_process(
     with log.open("wb") as out, child_socket:
         process = subprocess.Popen(
             [sys.executable, "-m", "celeriac.testing.process"],
-            **detached_child_options(
+            **popen_options_for_detached_child(
                 options.project,
                 {
                     **os.environ,
@@ -108,39 +106,39 @@ def running_worker_process(
         parent_socket.close()
 
 
-def worker_plan_and_pool(plan: Plan, pool: str | None) -> tuple[Plan, str]:
+def plan_and_pool_for_test_worker(plan: Plan, pool: str | None) -> tuple[Plan, str]:
     """Return the plan and the pool to run. Without `pool`, the first pool is changed to consume every queue."""
     if pool is not None:
         return plan, pool
     pool = next(iter(plan.pools), "tests")
-    every = tuple(plan.queues) or (plan.default_queue,)
-    first = plan.pools.get(pool, Pool(queues=every, executor="solo"))
-    return replace(plan, pools={pool: replace(first, queues=every)}), pool
+    all_queues = tuple(plan.queues) or (plan.default_queue,)
+    first = plan.pools.get(pool, Pool(queues=all_queues, executor="solo"))
+    return replace(plan, pools={pool: replace(first, queues=all_queues)}), pool
 
 
 def _worker_environ(plan: Plan, pool: str | None) -> dict[str, str]:
-    plan, pool = worker_plan_and_pool(plan, pool)
+    plan, pool = plan_and_pool_for_test_worker(plan, pool)
     # The worker reports an unknown pool itself.
     return celery_environ(plan, pool) if pool in plan.pools else {}
 
 
 def _run_test_worker(options: WorkerOptions) -> None:
-    parent_link.watch_supervisor()
+    parent_link.start_supervisor_death_watcher()
     folder = Path(options.folder)
     sys.path[:] = [options.project, *(path for path in options.path if path not in sys.path), *sys.path]
     plan = read_plan(options.plan) if options.plan else Plan(folder=Path(options.project))
-    app: Celery = load_app(relocate_plan(plan, folder), options.app_path)
+    app: Celery = load_app(plan_with_stores_in_folder(plan, folder), options.app_path)
     with ExitStack() as stack:
-        here = stack.enter_context(redirect_app(app, folder))
-        stack.callback(Journal(folder / "journal").start_recording())
+        test_plan = stack.enter_context(redirect_app_to_temporary_stores(app, folder))
+        stack.callback(SentAndRetriedTaskJournal(folder / "journal").start_recording())
 
-        def notify_ready(**_: object) -> None:
+        def create_worker_ready_file(**_: object) -> None:
             (folder / "worker.ready").touch()
 
-        signals.worker_ready.connect(notify_ready, weak=False)
-        worker_plan, pool = worker_plan_and_pool(here, options.pool)
+        signals.worker_ready.connect(create_worker_ready_file, weak=False)
+        worker_plan, pool = plan_and_pool_for_test_worker(test_plan, options.pool)
         arguments = celery_arguments(worker_plan, pool)
-        install_executor_choice(app, worker_plan, pool)
+        install_executor_selection_bootstep(app, worker_plan, pool)
         run_worker(app, arguments[1:])
 
 

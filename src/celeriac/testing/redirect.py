@@ -11,8 +11,8 @@ from pathlib import Path
 from celery import Celery
 from msgspec.structs import replace
 
-from celeriac.app.settings import transport_options
-from celeriac.compat.celery import current_apps, disconnect_app, restore_apps
+from celeriac.app.settings import broker_transport_options_from_plan
+from celeriac.compat.celery import default_and_current_apps, disconnect_app, set_default_and_current_apps
 from celeriac.deadletters import LetterPublisher
 from celeriac.flow import FlowControl
 from celeriac.plan import Outbox, Plan
@@ -25,18 +25,18 @@ RESULTS_VARIABLE = "CELERY_RESULT_BACKEND"
 _BROKER, _RESULTS, _RECORDS = "broker.db?durability=relaxed", "results.db", "records.db"
 
 
-def embedded_broker_url(folder: Path) -> str:
+def temporary_sqlite_broker_url(folder: Path) -> str:
     """Return the URL of a test's SQLite broker."""
     return f"sqlite:///{folder / _BROKER}"
 
 
-def relocate_plan(plan: Plan, folder: Path, broker: str | None = None) -> Plan:
+def plan_with_stores_in_folder(plan: Plan, folder: Path, broker: str | None = None) -> Plan:
     """Return a copy of the plan that stores all of its data in `folder`. `broker` defaults to an SQLite file there."""
     # The outbox belongs to the application's transactions, so it stays in a PostgreSQL broker's database.
     outbox = None if plan.outbox_url is None else Outbox(database=plan.outbox_url)
     return replace(
         plan,
-        broker=broker or embedded_broker_url(folder),
+        broker=broker or temporary_sqlite_broker_url(folder),
         brokers=(),
         results=f"sqlite:///{folder / _RESULTS}",
         state=f"sqlite:///{folder / _RECORDS}",
@@ -48,23 +48,23 @@ def relocate_plan(plan: Plan, folder: Path, broker: str | None = None) -> Plan:
 
 
 @contextmanager
-def redirect_app(app: Celery, folder: Path, broker: str | None = None) -> Iterator[Plan]:
+def redirect_app_to_temporary_stores(app: Celery, folder: Path, broker: str | None = None) -> Iterator[Plan]:
     """Make the app, and any process started during the block, store its data in `folder`. Yield the relocated plan."""
     before = runtime_of(app)
-    plan = relocate_plan(before.plan, folder, broker)
+    plan = plan_with_stores_in_folder(before.plan, folder, broker)
     environ = {
-        **dict.fromkeys(BROKER_VARIABLES, broker or embedded_broker_url(folder)),
+        **dict.fromkeys(BROKER_VARIABLES, broker or temporary_sqlite_broker_url(folder)),
         RESULTS_VARIABLE: f"sqlite:///{folder / _RESULTS}",
     }
     settings = {
-        "broker_transport_options": {} if broker else transport_options(plan),
+        "broker_transport_options": {} if broker else broker_transport_options_from_plan(plan),
         "broker_transport": None,
         "broker_use_ssl": False,
         "task_always_eager": False,
     }
     saved_settings = {name: app.conf[name] for name in settings}
     saved_environ = {name: os.environ.get(name) for name in environ}
-    saved_apps = current_apps()
+    saved_apps = default_and_current_apps()
     sink = LetterPublisher(app, plan.letters.queue)
     os.environ.update(environ)
     app.conf.update(settings)
@@ -83,5 +83,5 @@ def redirect_app(app: Celery, folder: Path, broker: str | None = None) -> Iterat
                 os.environ[name] = value
         app.conf.update(saved_settings)
         attach_runtime(app, before)
-        restore_apps(*saved_apps)
+        set_default_and_current_apps(*saved_apps)
         disconnect_app(app)

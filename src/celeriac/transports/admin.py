@@ -20,7 +20,7 @@ MAILBOX_SUFFIX = ".celery.pidbox"
 REPLY_SUFFIX = f".reply{MAILBOX_SUFFIX}"
 
 
-class Deferrals(msgspec.Struct, frozen=True):
+class DeferredMessageCount(msgspec.Struct, frozen=True):
     """The number of a queue's tasks that workers have postponed because of a rate limit or a circuit breaker.
 
     Attributes:
@@ -51,7 +51,7 @@ class QueueState(msgspec.Struct, frozen=True, kw_only=True):
     ready: int
     delayed: int | None = None
     due: int = 0
-    deferred: tuple[Deferrals, ...] = ()
+    deferred: tuple[DeferredMessageCount, ...] = ()
     unacked: int | None = None
     oldest_age_s: float | None = None
     consumers: int | None = None
@@ -149,12 +149,12 @@ class BrokerAdmin(Protocol):
         """Close the connection."""
 
 
-def is_internal(queue: str) -> bool:
+def is_control_or_event_queue(queue: str) -> bool:
     """Return whether a queue carries Celery's remote control messages or events instead of tasks."""
     return queue.endswith(".pidbox") or queue.startswith("celeryev.")
 
 
-def with_worker_name(consumer: ConsumerState) -> ConsumerState:
+def name_consumer_after_its_worker(consumer: ConsumerState) -> ConsumerState:
     """Return a copy of the consumer that has its Celery worker's name and lists only task queues.
 
     The worker's name is taken from the remote control queue that the consumer reads.
@@ -164,7 +164,7 @@ def with_worker_name(consumer: ConsumerState) -> ConsumerState:
     return msgspec.structs.replace(
         consumer,
         name=names[0] if names else consumer.name,
-        queues=tuple(queue for queue in consumer.queues if not is_internal(queue)),
+        queues=tuple(queue for queue in consumer.queues if not is_control_or_event_queue(queue)),
     )
 
 

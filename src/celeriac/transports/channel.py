@@ -11,13 +11,13 @@ from typing import Any
 from celeriac.compat.transports import Channel
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
-from celeriac.transports.driver import ChannelFeatures
+from celeriac.transports.driver import ChannelExtensions
 from celeriac.transports.order import QueueOrder
 from celeriac.transports.payload import MalformedEnvelope
-from celeriac.transports.unacked import UnackedMessages
+from celeriac.transports.unacked import UnackedMessageTracker
 
 
-class LeasingChannel(ChannelFeatures, Channel):
+class LeasingChannel(ChannelExtensions, Channel):
     """A kombu channel mixin that holds fetched messages under a lease, so that they are requeued if the process dies.
 
     It must precede kombu's virtual channel in the list of base classes.
@@ -25,15 +25,15 @@ class LeasingChannel(ChannelFeatures, Channel):
     It extends AMQP with `mark_started` (see docs/architecture.md), and any thread may acknowledge or reject.
     """
 
-    settles_anywhere = True
-    QoS: Any = UnackedMessages
+    has_thread_safe_acks = True
+    QoS: Any = UnackedMessageTracker
 
     active_queues: Any
     _delivery: Any
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._unacked_only: set[str] = set()
+        self._no_ack_queues: set[str] = set()
 
     # Implemented by drivers.
 
@@ -46,15 +46,15 @@ class LeasingChannel(ChannelFeatures, Channel):
         """Dead-letter a malformed message."""
 
     @abstractmethod
-    def _dead_consumer_messages(self, consumer: str) -> Iterable[tuple[str, Any]]:
+    def _take_dead_consumer_messages(self, consumer: str) -> Iterable[tuple[str, Any]]:
         """Return a dead consumer's messages with their delivery tags, oldest first."""
 
     @abstractmethod
-    def renew_consumer(self, consumer: str) -> float:
+    def renew_other_consumer_lease(self, consumer: str) -> float:
         """Extend the lease of another process on this host, unless it has expired. Return its length in seconds."""
 
     @abstractmethod
-    def requeue_undelivered(self, undelivered: Sequence[tuple[str, str]]) -> None:
+    def requeue_other_consumer_prefetched(self, undelivered: Sequence[tuple[str, str]]) -> None:
         """Requeue another process's prefetched messages, by queue and delivery tag, if it still holds them."""
 
     # Consuming.
@@ -65,7 +65,7 @@ class LeasingChannel(ChannelFeatures, Channel):
         return self.connection.lease if self.connection is not None else None
 
     @cached_property
-    def order(self) -> QueueOrder:
+    def queue_order(self) -> QueueOrder:
         """The order in which this channel consumes its queues."""
         return QueueOrder(self.connection.client.transport_options or {})
 
@@ -74,7 +74,7 @@ class LeasingChannel(ChannelFeatures, Channel):
     ) -> None:
         super().basic_consume(queue, no_ack, callback, consumer_tag, **kwargs)
         if no_ack:
-            self._unacked_only.add(queue)
+            self._no_ack_queues.add(queue)
         self.connection.take_lease(self).register_queue(queue)
         self._delivery.request_fetch()
 
@@ -85,9 +85,9 @@ class LeasingChannel(ChannelFeatures, Channel):
             self._stop_consuming(queue)
 
     def _stop_consuming(self, queue: str) -> None:
-        self._delivery.drop_surplus_replies(queue)
-        self._delivery.requeue_all()
-        self._unacked_only.discard(queue)
+        self._delivery.drop_surplus_control_replies(queue)
+        self._delivery.requeue_all_prefetched()
+        self._no_ack_queues.discard(queue)
         if self.lease is not None:
             self.lease.unregister_queue(queue)
 
@@ -110,17 +110,17 @@ class LeasingChannel(ChannelFeatures, Channel):
             return None
         return None if payload is None else self.Message(payload, channel=self)
 
-    def consumed_queues(self) -> tuple[list[str], list[str]]:
+    def consumed_queues_by_ack_mode(self) -> tuple[list[str], list[str]]:
         """Return the queues that are consumed with acknowledgements, in fetch order, and those consumed without."""
-        queues = self.order.queues_in_fetch_order(self.active_queues)
+        queues = self.queue_order.queues_in_fetch_order(self.active_queues)
         return (
-            [queue for queue in queues if queue not in self._unacked_only],
-            [queue for queue in queues if queue in self._unacked_only],
+            [queue for queue in queues if queue not in self._no_ack_queues],
+            [queue for queue in queues if queue in self._no_ack_queues],
         )
 
-    def is_unacked_only(self) -> bool:
+    def has_only_no_ack_queues(self) -> bool:
         """Return whether all queues are consumed without acknowledgements."""
-        return bool(self._unacked_only) and self._unacked_only.issuperset(self.active_queues)
+        return bool(self._no_ack_queues) and self._no_ack_queues.issuperset(self.active_queues)
 
     # Called by the event loop.
 
@@ -128,7 +128,7 @@ class LeasingChannel(ChannelFeatures, Channel):
         """Deliver pub/sub broadcasts and return their number."""
         return 0
 
-    def deliver(self) -> int:
+    def deliver_available_messages(self) -> int:
         """Deliver the available messages and return their number."""
         return self._delivery.deliver_available() if self.consumed_queue_names else 0
 
@@ -137,19 +137,25 @@ class LeasingChannel(ChannelFeatures, Channel):
         self._delivery.request_fetch()
 
     def is_in_delivery_loop(self) -> bool:
-        """Return whether the calling thread will reach `deliver`, which writes the acknowledgements."""
-        return self._delivery.is_running or (
+        """Return whether the calling thread will reach `deliver_available_messages`, which writes the
+        acknowledgements.
+        """
+        return self._delivery.is_delivering_in_this_thread or (
             self.connection is not None and self.connection.loop_thread == threading.get_ident()
         )
 
     @property
-    def is_between_iterations(self) -> bool:
+    def will_next_fetch_send_acks(self) -> bool:
         """Whether pending acknowledgements will be sent with the event loop's next fetch, which saves a round trip."""
-        return self.has_loop and bool(self.consumed_queue_names) and not self._delivery.is_running
+        return (
+            self.has_event_loop
+            and bool(self.consumed_queue_names)
+            and not self._delivery.is_delivering_in_this_thread
+        )
 
     @property
-    def has_loop(self) -> bool:
-        """Whether an event loop calls `deliver`."""
+    def has_event_loop(self) -> bool:
+        """Whether an event loop calls `deliver_available_messages`."""
         return self.connection is not None and self.connection.loop_thread != 0
 
     def wake(self) -> None:
@@ -165,21 +171,21 @@ class LeasingChannel(ChannelFeatures, Channel):
     def poll_interval_s(self) -> float:
         return self._delivery.poll_interval_s
 
-    def run_maintenance(self) -> None:
+    def run_periodic_maintenance(self) -> None:
         """Requeue stalled prefetched messages and write acknowledgements. The lease thread calls this."""
-        self._delivery.requeue_stalled()
-        if self.held is not None:
-            self.held.write_acks()
+        self._delivery.requeue_stalled_prefetched()
+        if self.existing_qos is not None:
+            self.existing_qos.write_acks()
 
     # Called by a process that runs tasks in its event loop.
 
     @property
-    def undelivered_count(self) -> int:
+    def prefetched_count(self) -> int:
         """The number of messages that have been fetched but not yet passed to a consumer.
 
         They are the last messages of the latest batch.
         """
-        count: int = self._delivery.undelivered_count
+        count: int = self._delivery.prefetched_count
         return count
 
     @property
@@ -197,7 +203,7 @@ class LeasingChannel(ChannelFeatures, Channel):
         """
         self._delivery.on_batch = callback
 
-    def release_prefetched(self) -> None:
+    def requeue_prefetched_messages(self) -> None:
         """Requeue the prefetched messages without counting a crash against them, and reset the batch size to one."""
         try:
             self._delivery.requeue_and_reset_batch()
@@ -214,10 +220,10 @@ class LeasingChannel(ChannelFeatures, Channel):
         """Record that a message's task has started, so that a crash of this process counts towards its crash limit."""
         self.qos.mark_started(delivery_tag)
 
-    def before_acks(self) -> None:
+    def flush_results_before_acks(self) -> None:
         self.connection.before_acks.flush()
 
-    def take_over_messages(self, consumer: str, running: str) -> tuple[Any, list[Any]]:
+    def take_over_dead_consumer_messages(self, consumer: str, running: str) -> tuple[Any, list[Any]]:
         """Take over a dead consumer's messages, dead-lettering those that are malformed.
 
         Args:
@@ -230,7 +236,7 @@ class LeasingChannel(ChannelFeatures, Channel):
         """
         self.connection.take_lease(self)
         ran, others = None, []
-        for tag, item in self._dead_consumer_messages(consumer):
+        for tag, item in self._take_dead_consumer_messages(consumer):
             message = self._to_kombu_message(item)
             if message is None:
                 continue
@@ -245,11 +251,11 @@ class LeasingChannel(ChannelFeatures, Channel):
         """Cancel the consumers, write the acknowledgements and requeue the remaining messages."""
         if not self.closed:
             try:
-                self._delivery.requeue_all()
+                self._delivery.requeue_all_prefetched()
                 for consumer in self.consumer_tags:
                     self.basic_cancel(consumer)
-                if self.held is not None:
-                    self.held.restore_unacked_once()
+                if self.existing_qos is not None:
+                    self.existing_qos.restore_unacked_once()
             except BrokerUnavailable as error:
                 # The lease will expire, and another consumer will then requeue the messages.
                 emit("broker", "broker.trouble", error=error.message)

@@ -9,11 +9,11 @@ from typing import Any
 from kombu.connection import ConnectionPool, PooledConnection
 from kombu.utils.url import url_to_parts
 
-from celeriac.compat.connection import OpeningConnection
+from celeriac.compat.connection import ConnectionWithOpenHook
 from celeriac.compat.kombu import connection_parameters
 from celeriac.plan.brokers import REGISTRY
 from celeriac.redaction import redacted_url
-from celeriac.transports.location import resolve_url
+from celeriac.transports.location import to_kombu_url_and_transport
 
 #: Schemes by the name under which kombu knows their transport. The first scheme of a transport takes precedence.
 _SCHEMES = {
@@ -21,14 +21,14 @@ _SCHEMES = {
     **{scheme.alias.partition("+")[0]: scheme for scheme in REGISTRY if scheme.alias},
 }
 #: A failover strategy is an endless iterator that can repeat addresses, so the search for a new one is limited.
-_MAX_DRAWS = 100
+_MAX_FAILOVER_ATTEMPTS = 100
 
 
-class FailoverConnection(OpeningConnection):
+class FailoverConnection(ConnectionWithOpenHook):
     """A kombu connection that tries every address of a failover list."""
 
     @property
-    def has_failover(self) -> bool:
+    def has_failover_urls(self) -> bool:
         """Whether the URL lists alternative addresses to try when one is unavailable."""
         scheme = _SCHEMES.get(self.transport_cls)
         return bool(self.alt) and not (scheme is not None and scheme.discovers_servers)
@@ -38,7 +38,7 @@ class FailoverConnection(OpeningConnection):
 
         kombu changes address only between retries, so a caller that makes one attempt would never reach the second.
         """
-        if not self.has_failover:
+        if not self.has_failover_urls:
             return super().open_connection()
         failed = {url for url in self.alt if self._is_current_url(url)}
         while True:
@@ -46,7 +46,8 @@ class FailoverConnection(OpeningConnection):
                 return super().open_connection()
             except self.recoverable_connection_errors:
                 untried = next(
-                    (url for url in islice(self.cycle or (), _MAX_DRAWS) if url not in failed), None
+                    (url for url in islice(self.cycle or (), _MAX_FAILOVER_ATTEMPTS) if url not in failed),
+                    None,
                 )
                 if untried is None:
                     raise
@@ -55,7 +56,7 @@ class FailoverConnection(OpeningConnection):
 
     def channel(self) -> Any:
         """Open a channel. Connect first, because failing over replaces the transport that would own the channel."""
-        if self.has_failover:
+        if self.has_failover_urls:
             _ = self.connection
         return super().channel()
 
@@ -67,7 +68,7 @@ class FailoverConnection(OpeningConnection):
         if self.cycle and not getattr(self.transport, "reconnects", False):
             super().maybe_switch_next()
 
-    def would_fail_over(self) -> bool:
+    def is_only_failover_address_up(self) -> bool:
         """Return whether the current address is unavailable and another one responds."""
         candidate: Any = self.clone()
         try:
@@ -89,7 +90,7 @@ class FailoverConnection(OpeningConnection):
         if scheme is not None and scheme.discovers_servers and conn_str in self.alt:
             # The transport queries every address. Only the first URL specifies the database and the credentials.
             conn_str = self.alt[0]
-        location = None if scheme is None else resolve_url(conn_str)
+        location = None if scheme is None else to_kombu_url_and_transport(conn_str)
         super().switch(conn_str if location is None else location.url)
         if location is not None:
             self.transport_cls = location.transport
@@ -126,7 +127,7 @@ class Connection(FailoverConnection):
 
     def __init__(self, hostname: Any = "localhost", *args: Any, **kwargs: Any) -> None:
         # The URL is translated here because CELERY_BROKER_URL would override a translated setting.
-        location = resolve_url(hostname) if isinstance(hostname, str) else None
+        location = to_kombu_url_and_transport(hostname) if isinstance(hostname, str) else None
         if location is not None and kwargs.get("transport") == location.transport:
             hostname = location.url
         super().__init__(hostname, *args, **kwargs)

@@ -18,18 +18,18 @@ from collections.abc import Callable, Sequence
 from typing import Any, Generic, TypeVar
 
 from celeriac.clock import Clock
-from celeriac.compat.transports import consumer_callback
+from celeriac.compat.transports import consumer_callback_for_queue
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
 from celeriac.transports.admin import REPLY_SUFFIX
 from celeriac.transports.payload import MalformedEnvelope
-from celeriac.transports.unacked import ACK_COMPANY_S, AcksWait
+from celeriac.transports.unacked import ACK_BATCH_WINDOW_S, AcksBlockedByResults
 
 #: The maximum number of messages in one fetch.
 BATCH_MAX = 256
-_QUICK_S, _SLOW_S, _LATE_S = 0.025, 0.050, 0.100
+_FAST_BATCH_S, _SLOW_BATCH_S, _STALLED_BATCH_S = 0.025, 0.050, 0.100
 #: How long one iteration may deliver before it yields to the loop's other work.
-_TURN_S = 0.020
+_DELIVERY_SLICE_S = 0.020
 #: How long after a fetch the next one is delayed while lingering.
 _LINGER_S = 0.004
 #: How many fetches linger after that has paid off.
@@ -37,7 +37,7 @@ _LINGERING_FETCHES = 8
 #: Otherwise, lingering is tried during the first part of each period of the monotonic clock.
 _TRIAL_PERIOD_S, _TRIAL_S = 0.25, 0.005
 #: The polling interval in the absence of notifications.
-LOOK_EVERY_S = 1.0
+POLL_INTERVAL_S = 1.0
 
 Item = TypeVar("Item")
 
@@ -48,30 +48,30 @@ class MessageDeliverer(ABC, Generic[Item]):
     def __init__(self, channel: Any, clock: Clock) -> None:
         self._channel = channel
         self._clock = clock
-        self._waiting: deque[Item] = deque()
-        self._batch = 1
+        self._prefetched: deque[Item] = deque()
+        self._batch_size = 1
         self._fetched_at = 0.0
-        self._is_measured = True
-        self._looked_at = 0.0
+        self._is_batch_measured = True
+        self._polled_at = 0.0
         #: The number of fetches that will still linger.
         self._lingers_left = 0
-        self._should_look = True
+        self._should_fetch = True
         self._is_failing = False
-        self._has_left_acks = False
-        self._thread: int | None = None
+        self._has_postponed_acks = False
+        self._delivering_thread_id: int | None = None
         self._requeue_lock = threading.RLock()
         self.next_due_time: float | None = None
         #: Set by a consumer that is about to exit, so that its prefetched messages stay undelivered.
         self.is_stopped = False
         #: Called with the queue and the delivery tag of each message, for every batch of more than one. The
-        #: caller that sets it takes over `requeue_stalled` for as long as messages are being delivered.
+        #: caller that sets it takes over `requeue_stalled_prefetched` for as long as messages are being delivered.
         self.on_batch: Callable[[Sequence[tuple[str, str]]], None] | None = None
 
     # Implemented by drivers.
 
     @abstractmethod
     def _fetch_batch(self, wall: float) -> Sequence[Item]:
-        """Fetch up to `_fetch_capacity()` messages, write pending acknowledgements and update `next_due_time`.
+        """Fetch up to `_next_fetch_size()` messages, write pending acknowledgements and update `next_due_time`.
 
         Raises:
             BrokerUnavailable: If the broker is unavailable.
@@ -86,18 +86,18 @@ class MessageDeliverer(ABC, Generic[Item]):
         """
 
     @abstractmethod
-    def _queue_of_item(self, item: Item) -> str: ...
+    def _queue_of_message(self, item: Item) -> str: ...
 
     @abstractmethod
-    def _tag_of_item(self, item: Item) -> str:
+    def _delivery_tag_of_message(self, item: Item) -> str:
         """Return the delivery tag that the message has in `payload_if_deliverable`."""
 
     @abstractmethod
-    def _is_leased(self, item: Item) -> bool:
+    def _is_message_leased(self, item: Item) -> bool:
         """Return whether a message is leased. Those that are consumed without acknowledgements cannot be requeued."""
 
     @abstractmethod
-    def _requeue_items(self, items: Sequence[Item]) -> None:
+    def _requeue_messages(self, items: Sequence[Item]) -> None:
         """Requeue messages. If this raises `BrokerUnavailable`, the consumer still holds them."""
 
     # Called by the channel.
@@ -105,63 +105,69 @@ class MessageDeliverer(ABC, Generic[Item]):
     @property
     def undelivered_messages(self) -> Sequence[Item]:
         """The messages that have been fetched but not delivered."""
-        return tuple(self._waiting)
+        return tuple(self._prefetched)
 
     @property
-    def undelivered_count(self) -> int:
-        return len(self._waiting)
+    def prefetched_count(self) -> int:
+        return len(self._prefetched)
 
     @property
     def poll_interval_s(self) -> float:
-        return ACK_COMPANY_S if self._has_left_acks and self._channel.qos.has_buffered_acks else LOOK_EVERY_S
+        return (
+            ACK_BATCH_WINDOW_S
+            if self._has_postponed_acks and self._channel.qos.has_buffered_acks
+            else POLL_INTERVAL_S
+        )
 
     def request_fetch(self) -> None:
         """Fetch in the next iteration."""
-        self._should_look = True
+        self._should_fetch = True
         if self.next_due_time is not None and self.next_due_time <= self._clock.wall():
             # A full pool cannot fetch, so a due time in the past would wake the loop again at once.
             self.next_due_time = None
 
     @property
-    def is_running(self) -> bool:
+    def is_delivering_in_this_thread(self) -> bool:
         """Whether the calling thread is inside `deliver_available`."""
-        return self._thread == threading.get_ident()
+        return self._delivering_thread_id == threading.get_ident()
 
     def deliver_available(self) -> int:
         """Deliver the available messages for up to about 20 ms, and return their number."""
-        if self.is_running:
+        if self.is_delivering_in_this_thread:
             return 0
         channel, started, delivered = self._channel, time.monotonic(), 0
-        self._thread = threading.get_ident()
+        self._delivering_thread_id = threading.get_ident()
         try:
-            while not self.is_stopped and (channel.qos.can_consume() or channel.is_unacked_only()):
-                if not self._waiting and not self._refill_buffer():
+            while not self.is_stopped and (channel.qos.can_consume() or channel.has_only_no_ack_queues()):
+                if not self._prefetched and not self._fetch_next_batch_if_due():
                     break
                 try:
-                    item = self._waiting.popleft()
+                    item = self._prefetched.popleft()
                 except IndexError:
                     # The lease thread has just requeued it.
                     continue
-                self._deliver(item)
+                self._pass_message_to_consumer(item)
                 delivered += 1
                 # kombu counts the replies to a remote control command by its calls of `drain_events`.
-                if time.monotonic() - started > _TURN_S or self._queue_of_item(item).endswith(REPLY_SUFFIX):
+                if time.monotonic() - started > _DELIVERY_SLICE_S or self._queue_of_message(item).endswith(
+                    REPLY_SUFFIX
+                ):
                     channel.wake()
                     break
         finally:
-            self._thread = None
-            self._flush_acks()
+            self._delivering_thread_id = None
+            self._flush_acks_unless_pool_busy()
         return delivered
 
-    def _flush_acks(self) -> None:
+    def _flush_acks_unless_pool_busy(self) -> None:
         """Write pending acknowledgements, unless the pool is busy and the next fetch will soon carry them."""
         qos = self._channel.qos
-        is_busy = self._waiting and not qos.can_consume() and self._channel.has_loop
-        self._has_left_acks = bool(is_busy and qos.has_buffered_acks and not qos.should_flush_acks)
-        if not self._has_left_acks:
+        is_busy = self._prefetched and not qos.can_consume() and self._channel.has_event_loop
+        self._has_postponed_acks = bool(is_busy and qos.has_buffered_acks and not qos.should_flush_acks)
+        if not self._has_postponed_acks:
             qos.write_acks()
 
-    def _deliver(self, item: Item) -> None:
+    def _pass_message_to_consumer(self, item: Item) -> None:
         try:
             payload = self.payload_if_deliverable(item)
         except MalformedEnvelope as malformed:
@@ -169,32 +175,32 @@ class MessageDeliverer(ABC, Generic[Item]):
             return
         if payload is None:
             return
-        queue = self._queue_of_item(item)
-        callback = consumer_callback(self._channel.connection, queue)
+        queue = self._queue_of_message(item)
+        callback = consumer_callback_for_queue(self._channel.connection, queue)
         # The consumer was cancelled after the fetch.
         if callback is None:
-            self._requeue_undelivered_items([item])
+            self._requeue_leased_messages([item])
         else:
-            self._channel.order.record_delivery(queue)
+            self._channel.queue_order.record_round_robin_turn(queue)
             callback(payload)
 
-    def _refill_buffer(self) -> bool:
+    def _fetch_next_batch_if_due(self) -> bool:
         """Fetch the next batch, and return whether it has any messages."""
         now, wall = time.monotonic(), self._clock.wall()
         is_due = self.next_due_time is not None and self.next_due_time <= wall
-        if not (self._should_look or is_due or now - self._looked_at >= self.poll_interval_s):
+        if not (self._should_fetch or is_due or now - self._polled_at >= self.poll_interval_s):
             return False
-        if has_lingered := self._should_delay_fetch(now):
+        if has_lingered := self._should_delay_fetch_for_larger_batch(now):
             time.sleep(self._fetched_at + _LINGER_S - now)
             now = time.monotonic()
-        self._looked_at = now
+        self._polled_at = now
         # Clear the flag first, so that a notification during the fetch is not lost.
-        self._should_look = False
-        if not self._is_measured:
+        self._should_fetch = False
+        if not self._is_batch_measured:
             self._adapt_batch_size(now)
         try:
-            found = self._fetch_batch(wall)
-        except AcksWait:
+            messages = self._fetch_batch(wall)
+        except AcksBlockedByResults:
             return False
         except BrokerUnavailable as error:
             if not self._is_failing:
@@ -203,77 +209,81 @@ class MessageDeliverer(ABC, Generic[Item]):
             return False
         self._is_failing = False
         if has_lingered:
-            self._lingers_left = _LINGERING_FETCHES if len(found) > 1 else max(self._lingers_left - 1, 0)
-        if self.on_batch is not None and len(found) > 1:
-            self.on_batch([(self._queue_of_item(item), self._tag_of_item(item)) for item in found])
-        self._waiting.extend(found)
-        if found:
-            self._should_look = True
-            self._fetched_at, self._is_measured = time.monotonic(), False
-        return bool(found)
+            self._lingers_left = _LINGERING_FETCHES if len(messages) > 1 else max(self._lingers_left - 1, 0)
+        if self.on_batch is not None and len(messages) > 1:
+            self.on_batch(
+                [(self._queue_of_message(item), self._delivery_tag_of_message(item)) for item in messages]
+            )
+        self._prefetched.extend(messages)
+        if messages:
+            self._should_fetch = True
+            self._fetched_at, self._is_batch_measured = time.monotonic(), False
+        return bool(messages)
 
-    def _should_delay_fetch(self, now: float) -> bool:
+    def _should_delay_fetch_for_larger_batch(self, now: float) -> bool:
         """Return whether to linger: the last fetch was very recent, and all of its tasks have finished."""
-        if now - self._fetched_at >= _LINGER_S or self._channel.qos.holds_any:
+        if now - self._fetched_at >= _LINGER_S or self._channel.qos.has_unacked_messages:
             return False
         return self._lingers_left > 0 or now % _TRIAL_PERIOD_S < _TRIAL_S
 
-    def _fetch_capacity(self) -> int:
+    def _next_fetch_size(self) -> int:
         """Return the number of messages to fetch, which is 0 if the prefetch limit is reached."""
         capacity: int | None = self._channel.qos.can_consume_max_estimate()
-        return 0 if capacity == 0 else max(self._batch, capacity or BATCH_MAX)
+        return 0 if capacity == 0 else max(self._batch_size, capacity or BATCH_MAX)
 
     def _adapt_batch_size(self, now: float) -> None:
-        self._is_measured = True
+        self._is_batch_measured = True
         lasted_s = now - self._fetched_at
-        if lasted_s < _QUICK_S:
-            self._batch = min(self._batch * 2, BATCH_MAX)
-        elif lasted_s > _SLOW_S:
-            self._batch = max(self._batch // 2, 1)
+        if lasted_s < _FAST_BATCH_S:
+            self._batch_size = min(self._batch_size * 2, BATCH_MAX)
+        elif lasted_s > _SLOW_BATCH_S:
+            self._batch_size = max(self._batch_size // 2, 1)
 
     @property
     def is_batch_stalled(self) -> bool:
         """Whether the undelivered messages have waited too long."""
-        return bool(self._waiting) and time.monotonic() - self._fetched_at > _LATE_S
+        return bool(self._prefetched) and time.monotonic() - self._fetched_at > _STALLED_BATCH_S
 
-    def requeue_stalled(self) -> None:
+    def requeue_stalled_prefetched(self) -> None:
         """Requeue messages that have waited too long behind a slow task. The lease thread calls this."""
-        if self.is_batch_stalled and (self.on_batch is None or self._thread is None):
+        if self.is_batch_stalled and (self.on_batch is None or self._delivering_thread_id is None):
             self.requeue_and_reset_batch()
 
     def requeue_and_reset_batch(self) -> None:
         """Requeue the undelivered messages because of a slow task, and fetch single messages again."""
         # The shortened batch says nothing about the speed of the next one.
-        self._batch, self._is_measured = 1, True
-        self.requeue_all()
+        self._batch_size, self._is_batch_measured = 1, True
+        self.requeue_all_prefetched()
 
-    def drop_surplus_replies(self, queue: str) -> None:
+    def drop_surplus_control_replies(self, queue: str) -> None:
         """Discard surplus replies to a remote control command, which the next command would count as its own."""
         if queue.endswith(REPLY_SUFFIX):
-            self._waiting = deque(
-                item for item in self.undelivered_messages if self._queue_of_item(item) != queue
+            self._prefetched = deque(
+                item for item in self.undelivered_messages if self._queue_of_message(item) != queue
             )
 
-    def requeue_all(self) -> None:
+    def requeue_all_prefetched(self) -> None:
         """Requeue all messages that have been fetched but not delivered."""
-        waiting = []
+        prefetched = []
         # A caller that finds the buffer empty must still wait until another thread has requeued its messages.
         with self._requeue_lock:
-            while self._waiting:
+            while self._prefetched:
                 try:
-                    waiting.append(self._waiting.popleft())
+                    prefetched.append(self._prefetched.popleft())
                 except IndexError:
                     break
-            self._requeue_undelivered_items(waiting)
+            self._requeue_leased_messages(prefetched)
 
-    def _requeue_undelivered_items(self, waiting: list[Item]) -> None:
-        held = [item for item in waiting if self._is_leased(item)]
-        self._waiting.extendleft(item for item in reversed(waiting) if not self._is_leased(item))
-        if not held:
+    def _requeue_leased_messages(self, prefetched: list[Item]) -> None:
+        leased = [item for item in prefetched if self._is_message_leased(item)]
+        self._prefetched.extendleft(
+            item for item in reversed(prefetched) if not self._is_message_leased(item)
+        )
+        if not leased:
             return
         try:
-            self._requeue_items(held)
+            self._requeue_messages(leased)
         except BrokerUnavailable:
-            self._waiting.extendleft(reversed(held))
+            self._prefetched.extendleft(reversed(leased))
             raise
-        self._should_look = True
+        self._should_fetch = True

@@ -27,15 +27,15 @@ class Driver(Protocol):
         """
 
 
-class ChannelFeatures:
+class ChannelExtensions:
     """The base class of Celeriac's channels. The defaults describe a plain kombu channel.
 
     Attributes:
-        settles_anywhere: Whether any thread may acknowledge or reject a message at any time.
+        has_thread_safe_acks: Whether any thread may acknowledge or reject a message at any time.
         events_queue: The queue that collects task events on a broker without broadcasts.
     """
 
-    settles_anywhere: bool = False
+    has_thread_safe_acks: bool = False
     events_queue: str | None = None
 
     @property
@@ -44,19 +44,19 @@ class ChannelFeatures:
         return ""
 
     @property
-    def has_loop(self) -> bool:
+    def has_event_loop(self) -> bool:
         """Whether this channel has an event loop, which sends its buffered acknowledgements when it is woken."""
         return False
 
     @property
-    def is_between_iterations(self) -> bool:
+    def will_next_fetch_send_acks(self) -> bool:
         """Whether the next loop iteration will send pending acknowledgements together with its fetch."""
         return False
 
     def mark_started(self, delivery_tag: Any) -> None:
         """Record that a message's task has started, so that a crash of this process counts towards its crash limit."""
 
-    def length_for_max_length(self, queue: str) -> int | None:
+    def queue_length_for_limit_check(self, queue: str) -> int | None:
         """Return the queue length to compare with `max_length`, or None to use the size that a declaration reports."""
         return None
 
@@ -65,7 +65,7 @@ class ChannelFeatures:
         return delivery_tag
 
 
-class TransportFeatures:
+class TransportExtensions:
     """The base class of Celeriac's transports. The defaults describe a plain kombu transport."""
 
     @property
@@ -104,22 +104,22 @@ class EditableChannel(Protocol):
     def delete_hidden_messages(self, messages: Sequence[Any]) -> None:
         """Delete messages that `hide_and_revoke_matching` returned."""
 
-    def revoke_reserved(self, queues: Sequence[str], ids: Collection[str]) -> None:
+    def mark_reserved_tasks_revoked(self, queues: Sequence[str], ids: Collection[str]) -> None:
         """Mark reserved tasks as revoked, so that they do not run if they are redelivered."""
 
-    def promote_delayed(self, queue: str, at_most: int) -> int:
+    def make_delayed_messages_ready(self, queue: str, at_most: int) -> int:
         """Make delayed messages ready before their ETA, and return how many were changed."""
 
 
-_PLAIN_CHANNEL = ChannelFeatures()
-_PLAIN_TRANSPORT = TransportFeatures()
+_PLAIN_CHANNEL = ChannelExtensions()
+_PLAIN_TRANSPORT = TransportExtensions()
 
 
-def channel_features(channel: object) -> ChannelFeatures:
+def channel_extensions_or_default(channel: object) -> ChannelExtensions:
     """Return the channel if it has Celeriac's extra methods, or otherwise an object that has their defaults."""
-    return channel if isinstance(channel, ChannelFeatures) else _PLAIN_CHANNEL
+    return channel if isinstance(channel, ChannelExtensions) else _PLAIN_CHANNEL
 
 
-def transport_features(transport: object) -> TransportFeatures:
+def transport_extensions_or_default(transport: object) -> TransportExtensions:
     """Return the transport if it has Celeriac's extra methods, or otherwise an object that has their defaults."""
-    return transport if isinstance(transport, TransportFeatures) else _PLAIN_TRANSPORT
+    return transport if isinstance(transport, TransportExtensions) else _PLAIN_TRANSPORT

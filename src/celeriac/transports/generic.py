@@ -32,13 +32,13 @@ class GenericDriver(Driver):
     """A driver that uses only kombu's own interface."""
 
     def open_admin(self, settings: BrokerSettings) -> BrokerAdmin:
-        return CountingAdmin(settings)
+        return CountOnlyBrokerAdmin(settings)
 
     def check_writable(self, channel: Any) -> None:
         """Do nothing, because kombu has no way to test a write."""
 
 
-class CountingAdmin:
+class CountOnlyBrokerAdmin:
     """A `BrokerAdmin` that counts messages with passive queue declarations. Subclasses override `read_queues`."""
 
     is_searchable = False
@@ -52,7 +52,7 @@ class CountingAdmin:
             # The server may have closed an idle connection, so a failure here does not prove an outage.
             with suppress(BrokerUnavailable):
                 return self._connect_and_read_queues(only)
-        self._connection = self.settings.connection(_TIMEOUT_S)
+        self._connection = self.settings.create_connection(_TIMEOUT_S)
         return self._connect_and_read_queues(only)
 
     def _connect_and_read_queues(self, only: Collection[str] | None) -> list[QueueState]:
@@ -65,27 +65,27 @@ class CountingAdmin:
                 connection.collect(_TIMEOUT_S)
             if isinstance(error, QueueUnavailable):
                 raise
-            raise unreachable_error(self.settings.url, summarize_error(error)) from error
+            raise broker_unreachable_error(self.settings.url, summarize_error(error)) from error
 
     def read_queues(self, connection: Any, only: Collection[str] | None) -> list[QueueState]:
         """Read the state of the queues over an open connection."""
-        return [_declare_passively(connection, name) for name in self.queue_names(only)]
+        return [_read_queue_state_passively(connection, name) for name in self.queue_names(only)]
 
     def queue_names(self, only: Collection[str] | None) -> Collection[str]:
         """Return the queues to report."""
         return self.settings.queues if only is None else only
 
     def consumers(self) -> list[ConsumerState]:
-        raise not_searchable_error(self.settings.url)
+        raise inspection_unsupported_error(self.settings.url)
 
     def workers_without_lease(self) -> list[str]:
-        raise not_searchable_error(self.settings.url)
+        raise inspection_unsupported_error(self.settings.url)
 
     def find(self, task_id: str, queue: str | None = None) -> MessageLocation | None:
-        raise not_searchable_error(self.settings.url)
+        raise inspection_unsupported_error(self.settings.url)
 
     def search_messages(self, text: str, at_most: int = 100) -> list[MessageMatch]:
-        raise not_searchable_error(self.settings.url)
+        raise inspection_unsupported_error(self.settings.url)
 
     def close(self) -> None:
         connection, self._connection = self._connection, None
@@ -93,19 +93,19 @@ class CountingAdmin:
             connection.release()
 
 
-def _declare_passively(connection: Any, queue: str) -> QueueState:
+def _read_queue_state_passively(connection: Any, queue: str) -> QueueState:
     # Use one channel per queue, because AMQP closes the channel if the queue does not exist.
     with connection.channel() as channel:
         try:
             reply = channel.queue_declare(queue=queue, passive=True)
         except ChannelError as error:
-            if str(error.reply_code) != "404" or is_node_down(error):
+            if str(error.reply_code) != "404" or is_node_down_error(error):
                 raise
             return QueueState(name=queue, ready=0, consumers=0)
     return QueueState(name=queue, ready=int(reply.message_count), consumers=int(reply.consumer_count))
 
 
-def is_node_down(error: Exception) -> bool:
+def is_node_down_error(error: Exception) -> bool:
     """Return whether RabbitMQ's "not found" error is about a queue that exists on an unreachable node."""
     return any(phrase in str(error) for phrase in ("is down or inaccessible", "due to timeout"))
 
@@ -115,7 +115,7 @@ def summarize_error(error: BaseException) -> str:
     return str(error).strip().partition("\n")[0] or type(error).__name__
 
 
-def unreachable_error(url: str, reason: str) -> BrokerUnavailable:
+def broker_unreachable_error(url: str, reason: str) -> BrokerUnavailable:
     """Build the error for a broker that does not respond."""
     return BrokerUnavailable(
         "BROKER-013",
@@ -125,7 +125,7 @@ def unreachable_error(url: str, reason: str) -> BrokerUnavailable:
     )
 
 
-def not_searchable_error(url: str) -> UnsupportedOperation:
+def inspection_unsupported_error(url: str) -> UnsupportedOperation:
     """Build the error for a broker that cannot list its messages or consumers."""
     scheme = scheme_of(url)
     return UnsupportedOperation(

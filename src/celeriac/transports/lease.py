@@ -15,7 +15,7 @@ from celeriac.events import emit
 from celeriac.stores.loops import BackgroundLoop
 
 #: The interval of the lease thread.
-TICK_S = 0.25
+UPKEEP_INTERVAL_S = 0.25
 
 logger = logging.getLogger(__name__)
 
@@ -28,7 +28,7 @@ class Lease(ABC):
     Args:
         name: The consumer's display name. Defaults to the host and process id.
         lease_s: How long the consumer may be silent.
-        on_tick: Called by the lease thread every `TICK_S`.
+        on_tick: Called by the lease thread every `UPKEEP_INTERVAL_S`.
 
     Attributes:
         waker: Wakes this process's event loop.
@@ -44,11 +44,11 @@ class Lease(ABC):
         self._lease_s = lease_s
         self._on_tick = on_tick
         self._pid = os.getpid()
-        self._changing = threading.RLock()
+        self._state_lock = threading.RLock()
         self._is_closed = False
         self._renewal_lock = threading.Lock()
         self._is_suspended = False
-        interval_s = min(TICK_S, lease_s / 5)
+        interval_s = min(UPKEEP_INTERVAL_S, lease_s / 5)
         self._loop = BackgroundLoop(
             "lease",
             self._run_lease_upkeep,
@@ -66,11 +66,11 @@ class Lease(ABC):
         """Unregister as a consumer of a queue."""
 
     @abstractmethod
-    def _renew_if_due(self) -> None:
+    def _renew_and_reap_if_due(self) -> None:
         """Renew this lease, and requeue the messages of consumers whose lease has expired, if either is due."""
 
     @abstractmethod
-    def _release(self) -> None:
+    def _requeue_messages_and_end_lease(self) -> None:
         """Requeue the unacknowledged messages and end the lease."""
 
     @abstractmethod
@@ -84,7 +84,7 @@ class Lease(ABC):
         self._is_closed = True
         self._loop.stop(timeout_s=5.0)
         try:
-            self._release()
+            self._requeue_messages_and_end_lease()
         except BrokerError as error:
             # The lease will expire, and another consumer will then requeue the messages.
             logger.warning(
@@ -108,14 +108,14 @@ class Lease(ABC):
             with self._renewal_lock:
                 self._is_suspended = False
                 try:
-                    self._renew_if_due()
+                    self._renew_and_reap_if_due()
                 except BrokerError as error:
                     _report_lease_error(error)
 
     def _run_lease_upkeep(self) -> None:
         with self._renewal_lock:
             if not self._is_suspended:
-                self._renew_if_due()
+                self._renew_and_reap_if_due()
         self._on_tick()
 
 

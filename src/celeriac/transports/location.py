@@ -4,28 +4,28 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from celeriac.plan.brokers import capabilities_of, cluster_node_urls, find_scheme
+from celeriac.plan.brokers import capabilities_of, cluster_node_urls, find_broker_scheme
 
 
-class ConnectionTarget(NamedTuple):
+class KombuUrlAndTransport(NamedTuple):
     """A URL in the form that kombu parses, and the transport class as "module:name"."""
 
     url: str
     transport: str
 
 
-def resolve_url(url: str) -> ConnectionTarget | None:
+def to_kombu_url_and_transport(url: str) -> KombuUrlAndTransport | None:
     """Return the connection arguments for a URL, or None if kombu selects the right transport by itself."""
-    scheme = find_scheme(url)
+    scheme = find_broker_scheme(url)
     if scheme is None or scheme.transport is None:
         return None
     if servers := cluster_node_urls(url):
         url = ";".join(f"{scheme.alias}://{server}" for server in servers)
     elif scheme.alias and url.startswith(f"{scheme.name}://"):
         url = url.replace(f"{scheme.name}://", f"{scheme.alias}://")
-    return ConnectionTarget(url, scheme.transport)
+    return KombuUrlAndTransport(url, scheme.transport)
 
 
-def resolve_redis_url(url: str) -> ConnectionTarget | None:
+def to_kombu_url_and_transport_if_redis(url: str) -> KombuUrlAndTransport | None:
     """Return the connection arguments for Redis, Sentinel or Redis Cluster, and None for other brokers."""
-    return resolve_url(url) if capabilities_of(url).is_redis else None
+    return to_kombu_url_and_transport(url) if capabilities_of(url).is_redis else None

@@ -32,8 +32,8 @@ class QueueOrder:
     def __init__(self, options: Mapping[str, Any]) -> None:
         self._turns = count(1)
         self._last_turn: dict[str, int] = {}
-        self._strategy = _validated_option(options, "queue_order_strategy")
-        self.lowest_first = _validated_option(options, "priority_order") == "lowest_first"
+        self._strategy = _read_validated_order_option(options, "queue_order_strategy")
+        self.lowest_first = _read_validated_order_option(options, "priority_order") == "lowest_first"
 
     def queues_in_fetch_order(self, queues: Sequence[str]) -> Sequence[str]:
         """Return the queues in the order in which the next fetch visits them."""
@@ -43,7 +43,7 @@ class QueueOrder:
             return sorted(queues)
         return sorted(queues, key=lambda queue: self._last_turn.get(queue, 0))
 
-    def record_delivery(self, queue: str) -> None:
+    def record_round_robin_turn(self, queue: str) -> None:
         """Record that a message was delivered from a queue, which moves the queue to the end of the round-robin order.
 
         Messages that were only fetched do not count, because they may be requeued.
@@ -73,15 +73,15 @@ class QueueOrder:
         return sorted(items, key=delivery_position)
 
 
-def is_custom_strategy(strategy: object) -> bool:
+def is_custom_queue_order_strategy(strategy: object) -> bool:
     """Return whether a `queue_order_strategy` is a class or an import path, rather than a built-in name."""
     return not isinstance(strategy, str) or "." in strategy or ":" in strategy
 
 
-def _validated_option(options: Mapping[str, Any], option: str) -> str:
+def _read_validated_order_option(options: Mapping[str, Any], option: str) -> str:
     choices = _CHOICES[option]
     value = options.get(option) or choices[0]
-    if option == "queue_order_strategy" and is_custom_strategy(value):
+    if option == "queue_order_strategy" and is_custom_queue_order_strategy(value):
         problem = (
             f"the custom queue_order_strategy {value} is ignored, because it needs kombu's own transport"
         )

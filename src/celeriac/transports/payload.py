@@ -42,7 +42,7 @@ def decode_envelope(envelope: object) -> dict[str, Any]:
     return payload
 
 
-def future_eta(headers: Mapping[str, Any], now: float) -> float | None:
+def eta_if_in_future(headers: Mapping[str, Any], now: float) -> float | None:
     """Return a future `eta` in seconds since the epoch. Return None if it has passed, or is missing or invalid."""
     due = parse_timestamp(headers.get("eta"))
     return due if due is not None and due > now else None
@@ -101,7 +101,7 @@ def to_dead_letter(
     headers = payload["headers"]
     task_id = headers.get("id")
     letter = (
-        wire.letter_id(task_id, wire.replay_generation_of(headers))
+        wire.letter_id(task_id, wire.replay_count_from_headers(headers))
         if isinstance(task_id, str)
         else str(uuid5(NAMESPACE_OID, named_after))
     )

@@ -8,7 +8,7 @@ from typing import Any
 
 from kombu.utils.imports import symbol_by_name
 
-from celeriac.plan.brokers import Capabilities, connection_capabilities, split_failover_urls
+from celeriac.plan.brokers import BrokerCapabilities, connection_capabilities, split_failover_urls
 from celeriac.transports.admin import BrokerAdmin
 from celeriac.transports.driver import PROBE_QUEUE, Driver
 from celeriac.transports.generic import summarize_error
@@ -17,7 +17,7 @@ from celeriac.transports.settings import BrokerSettings
 PROBE_TIMEOUT_S = 2.0
 
 
-def load_driver(broker: Capabilities) -> Driver:
+def load_driver(broker: BrokerCapabilities) -> Driver:
     """Import the driver of a broker.
 
     Raises:
@@ -34,7 +34,7 @@ def open_admin(settings: BrokerSettings) -> BrokerAdmin:
 
 def check_writable(connection: Any) -> None:
     """Raise the error that publishing on a kombu connection would currently raise."""
-    _connect(connection)
+    _connect_with_one_retry(connection)
     load_driver(connection_capabilities(connection)).check_writable(connection.default_channel)
 
 
@@ -45,24 +45,24 @@ def probe_broker(settings: BrokerSettings, timeout_s: float = PROBE_TIMEOUT_S) -
         The reason for the failure, or None if the broker responds.
     """
     try:
-        connection = settings.connection(timeout_s)
+        connection = settings.create_connection(timeout_s)
         # Import the client library before the timeout starts. That takes seconds on a busy machine.
         connection.get_transport_cls()
     except Exception as error:
         return summarize_error(error)
     outcomes: list[str | None] = []
     # Client timeouts do not cover DNS lookups or every handshake, so wait for a thread instead.
-    attempt = Thread(target=lambda: outcomes.append(_probe_connection(connection)), daemon=True)
+    attempt = Thread(target=lambda: outcomes.append(_connect_and_describe_failure(connection)), daemon=True)
     attempt.start()
     total_s = timeout_s * len(split_failover_urls(settings.url))
     attempt.join(total_s)
     return outcomes[0] if outcomes else f"no answer within {total_s:g}s"
 
 
-def _probe_connection(connection: Any) -> str | None:
+def _connect_and_describe_failure(connection: Any) -> str | None:
     try:
         with connection:
-            _connect(connection)
+            _connect_with_one_retry(connection)
             # A file is only opened by the first request. "No such queue" counts as a response.
             with suppress(*connection.channel_errors):
                 connection.default_channel.queue_declare(PROBE_QUEUE, passive=True)
@@ -71,5 +71,5 @@ def _probe_connection(connection: Any) -> str | None:
     return None
 
 
-def _connect(connection: Any) -> None:
+def _connect_with_one_retry(connection: Any) -> None:
     connection.ensure_connection(max_retries=1, interval_start=0, interval_step=0, interval_max=0)

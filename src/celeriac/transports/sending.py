@@ -14,7 +14,7 @@ from celeriac import wire
 from celeriac.errors import BrokerError, QueueFull
 
 #: How long a sender waits for a full queue, unless the transport option `send_within` is set.
-ROOM_PATIENCE_S = 30.0
+FULL_QUEUE_TIMEOUT_S = 30.0
 
 Sent = TypeVar("Sent")
 
@@ -54,7 +54,7 @@ class OutgoingMessage(NamedTuple):
     type: str | None
 
     @property
-    def is_new_work(self) -> bool:
+    def is_subject_to_max_length(self) -> bool:
         """Whether a full queue may reject this message. Retries, dead letters and other follow-ups are accepted."""
         headers = self.message["headers"] or {}
         return not (
@@ -73,7 +73,7 @@ class OutgoingMessage(NamedTuple):
 _TOPICS = TopicExchange(None)
 
 
-def match_bindings(
+def find_queues_matching_bindings(
     message: OutgoingMessage, exchange_type: str, bound: Sequence[tuple[str, str]]
 ) -> list[str]:
     """Return the queues that a message is routed to, given its exchange's routing keys and queues.
@@ -100,7 +100,7 @@ class BlockingQueueFull(Exception):
         self.error = error
 
 
-def retry_while_full(store: Callable[[], Sent], timeout_s: float = ROOM_PATIENCE_S) -> Sent:
+def retry_while_queue_full(store: Callable[[], Sent], timeout_s: float = FULL_QUEUE_TIMEOUT_S) -> Sent:
     """Call `store`, and retry while it raises `BlockingQueueFull`.
 
     Raises:
@@ -133,22 +133,22 @@ class PublishBatch:
         self.channel = channel
         self._sender = sender
         self._max_size = max_size
-        self._waiting: list[OutgoingMessage] = []
+        self._unsent: list[OutgoingMessage] = []
 
     def publish(
         self, message: Mapping[str, Any], exchange: str = "", routing_key: str = "", **_: Any
     ) -> None:
-        self._waiting.append(self.channel.build_outgoing_message(message, exchange, routing_key))
-        if len(self._waiting) >= self._max_size:
+        self._unsent.append(self.channel.build_outgoing_message(message, exchange, routing_key))
+        if len(self._unsent) >= self._max_size:
             self.flush()
 
     def flush(self) -> None:
-        waiting, self._waiting = self._waiting, []
+        waiting, self._unsent = self._unsent, []
         if waiting:
             self._sender.send(waiting)
 
     def discard(self) -> None:
-        self._waiting.clear()
+        self._unsent.clear()
 
     def close(self) -> None:
-        self._waiting.clear()
+        self._unsent.clear()

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 from celeriac.errors import BrokerError
 from celeriac.plan import Plan
-from celeriac.plan.brokers import Capabilities, capabilities_of
-from celeriac.plan.effective import effective_settings
+from celeriac.plan.brokers import BrokerCapabilities, capabilities_of
+from celeriac.plan.effective import effective_celery_settings
 from celeriac.transports.connection import Connection
-from celeriac.transports.location import resolve_url
+from celeriac.transports.location import to_kombu_url_and_transport
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -54,29 +54,29 @@ class BrokerSettings:
     def from_plan(cls, plan: Plan) -> BrokerSettings:
         """Return the settings for the plan's broker, including connection options set in application code."""
         # A file has no connection options, so the app does not have to be imported.
-        celery = plan.celery if capabilities_of(plan.broker).is_file else effective_settings(plan)
-        return cls._build(plan, plan.broker, celery)
+        celery = plan.celery if capabilities_of(plan.broker).is_file else effective_celery_settings(plan)
+        return cls._from_plan_and_url(plan, plan.broker, celery)
 
     @classmethod
     def from_app(cls, app: Celery, plan: Plan) -> BrokerSettings:
         """Return the settings for the broker that an app consumes from, even if its plan specifies another."""
         conf: Any = app.conf
-        settings = cls._build(plan, conf.broker_read_url, conf)
+        settings = cls._from_plan_and_url(plan, conf.broker_read_url, conf)
         return replace(settings, queues=tuple(dict.fromkeys([*app.amqp.queues, *settings.queues])))
 
     @classmethod
-    def _build(cls, plan: Plan, url: str, celery: Mapping[str, Any]) -> BrokerSettings:
+    def _from_plan_and_url(cls, plan: Plan, url: str, celery: Mapping[str, Any]) -> BrokerSettings:
         queues = dict.fromkeys([*plan.queues, plan.letters.queue])
         api = plan.broker_api or (plan.flower.broker_api if plan.flower else "")
         return cls(url, plan.folder, celery, tuple(queues), api or None)
 
     @property
-    def capabilities(self) -> Capabilities:
+    def capabilities(self) -> BrokerCapabilities:
         """The features that this kind of broker supports."""
         return capabilities_of(self.url)
 
     @property
-    def absolute_url(self) -> str:
+    def url_with_absolute_path(self) -> str:
         """The URL, with a relative file path resolved against `folder`."""
         scheme, separator, rest = self.url.partition(":///")
         if not separator or not self.capabilities.is_file:
@@ -84,14 +84,14 @@ class BrokerSettings:
         path, mark, query = rest.partition("?")
         return f"{scheme}:///{self.folder.absolute() / path}{mark}{query}"
 
-    def connection(self, timeout_s: float) -> Connection:
+    def create_connection(self, timeout_s: float) -> Connection:
         """Return an unopened connection on which each network operation times out after `timeout_s`.
 
         Raises:
             BrokerError: If the URL is malformed.
         """
         arguments = {name: value for name, key in _ARGUMENTS.items() if (value := self.celery.get(key))}
-        if location := resolve_url(self.url):
+        if location := to_kombu_url_and_transport(self.url):
             # Celeriac's transport can inspect the queues of an app that uses kombu's.
             arguments["transport"] = location.transport
         options = {
@@ -100,7 +100,7 @@ class BrokerSettings:
         }
         try:
             return Connection(
-                self.absolute_url, connect_timeout=timeout_s, transport_options=options, **arguments
+                self.url_with_absolute_path, connect_timeout=timeout_s, transport_options=options, **arguments
             )
         except (ValueError, TypeError, KeyError):
             # The parser's own message can contain part of the password.

@@ -16,18 +16,18 @@ from celeriac.clock import SYSTEM, Clock
 from celeriac.errors import BrokerUnavailable
 from celeriac.polling import wait_until_readable
 from celeriac.transports.connection import FailoverConnection
-from celeriac.transports.driver import TransportFeatures
+from celeriac.transports.driver import TransportExtensions
 from celeriac.transports.lease import Lease
-from celeriac.transports.sending import ROOM_PATIENCE_S
-from celeriac.transports.unacked import PreAckBuffer, load_before_acks_buffer
+from celeriac.transports.sending import FULL_QUEUE_TIMEOUT_S
+from celeriac.transports.unacked import PreAckBuffer, load_pre_ack_buffer
 
 #: The longest that the loop sleeps, which limits the effect of a missed notification.
-SLEEP_S = 1.0
+MAX_LOOP_SLEEP_S = 1.0
 #: How often a consumer that cannot reach its server tries the other addresses of a failover list.
 _FAILOVER_CHECK_S = 5.0
 
 
-class DeliveringTransport(TransportFeatures, base.Transport):
+class EventLoopTransport(TransportExtensions, base.Transport):
     """A transport mixin that integrates a driver with kombu's event loop. It must precede kombu's transport."""
 
     channels: list[Any]
@@ -44,7 +44,7 @@ class DeliveringTransport(TransportFeatures, base.Transport):
         """Return the file descriptors to watch, each with the callback for when it is readable."""
 
     @abstractmethod
-    def _deliver_all(self) -> int:
+    def _deliver_available_messages(self) -> int:
         """Deliver the available messages and return their number."""
 
     @abstractmethod
@@ -53,7 +53,7 @@ class DeliveringTransport(TransportFeatures, base.Transport):
 
     def _seconds_until_poll(self) -> float:
         """Return the seconds until the next poll."""
-        return SLEEP_S
+        return MAX_LOOP_SLEEP_S
 
     def close_connection(self, connection: Any) -> None:
         self.unregister_from_event_loop(connection, self._loop)
@@ -69,31 +69,31 @@ class DeliveringTransport(TransportFeatures, base.Transport):
         """
         deadline = None if timeout is None else time.monotonic() + timeout
         self._wait_until_readable(0)
-        while not self._deliver_all():
-            left_s = SLEEP_S if deadline is None else deadline - time.monotonic()
+        while not self._deliver_available_messages():
+            left_s = MAX_LOOP_SLEEP_S if deadline is None else deadline - time.monotonic()
             if left_s <= 0:
                 raise socket.timeout  # noqa: UP041 - the name kombu's documentation promises
             self._wait_until_readable(min(left_s, self._seconds_until_poll()))
 
-    def _wait_until_readable(self, span_s: float) -> None:
-        sources = self._watched_descriptors()
-        if sources:
-            for descriptor in wait_until_readable(sources, span_s):
-                sources[descriptor]()
-        elif span_s:
-            time.sleep(span_s)
+    def _wait_until_readable(self, timeout_s: float) -> None:
+        callbacks = self._watched_descriptors()
+        if callbacks:
+            for descriptor in wait_until_readable(callbacks, timeout_s):
+                callbacks[descriptor]()
+        elif timeout_s:
+            time.sleep(timeout_s)
 
     # With kombu's event loop.
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         self._loop = loop
         self._update_watched_descriptors(loop)
-        loop.on_tick.add(self._on_loop_tick)
+        loop.on_tick.add(self._deliver_messages_on_loop_tick)
 
     def unregister_from_event_loop(self, connection: Any, loop: Any) -> None:
         if loop is None:
             return
-        loop.on_tick.discard(self._on_loop_tick)
+        loop.on_tick.discard(self._deliver_messages_on_loop_tick)
         self.loop_thread = 0
         for descriptor in list(self._watched):
             loop.remove_reader(descriptor)
@@ -102,32 +102,32 @@ class DeliveringTransport(TransportFeatures, base.Transport):
 
     def _update_watched_descriptors(self, loop: Any) -> None:
         """Update the loop's watched descriptors, which change when connections are replaced."""
-        sources = self._watched_descriptors()
-        if sources.keys() != self._watched.keys():
-            for descriptor in self._watched.keys() - sources.keys():
+        callbacks = self._watched_descriptors()
+        if callbacks.keys() != self._watched.keys():
+            for descriptor in self._watched.keys() - callbacks.keys():
                 loop.remove_reader(descriptor)
-            for descriptor in sources.keys() - self._watched.keys():
-                loop.add_reader(descriptor, sources[descriptor])
-            self._watched = sources
+            for descriptor in callbacks.keys() - self._watched.keys():
+                loop.add_reader(descriptor, callbacks[descriptor])
+            self._watched = callbacks
 
-    def _on_loop_tick(self) -> None:
+    def _deliver_messages_on_loop_tick(self) -> None:
         """Deliver messages before the loop sleeps."""
         self.loop_thread = threading.get_ident()
-        delivered = self._deliver_all()
-        has_new_alarm = self._set_due_timer()
+        delivered = self._deliver_available_messages()
+        has_new_timer = self._set_timer_for_next_fetch()
         if self._loop is not None:
             self._update_watched_descriptors(self._loop)
-        if delivered or has_new_alarm:
+        if delivered or has_new_timer:
             # The loop has already computed its sleep. It must not sleep, because Celery queues acknowledgements for the
             # next iteration, and only a new iteration sees the timer.
             self._request_immediate_iteration()
 
-    def _set_due_timer(self) -> bool:
+    def _set_timer_for_next_fetch(self) -> bool:
         """Set an event loop timer for when the next delayed message is due, and return whether the timer changed."""
         return False
 
 
-class LeasingTransport(DeliveringTransport):
+class LeasingTransport(EventLoopTransport):
     """A transport whose channels fetch messages under their process's lease.
 
     It accepts these transport options in addition to kombu's:
@@ -138,7 +138,8 @@ class LeasingTransport(DeliveringTransport):
     - `consumer_name`, `lease`, `clock`: The consumer's name, its lease in seconds, and the clock to use.
     - `before_acks`: The import path of a `PreAckBuffer`, which writes buffered results before acknowledgements.
     - `send_within`: How many seconds a send may wait for a full queue.
-    - `takes_early`: Deliver the delayed messages that `promote_delayed` made ready, with a unique `sent_as`.
+    - `takes_early`: Deliver the delayed messages that `make_delayed_messages_ready` made ready, with a unique
+    `sent_as`.
     """
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
@@ -146,16 +147,16 @@ class LeasingTransport(DeliveringTransport):
         options = self._options = client.transport_options
         self.clock: Clock = options.get("clock", SYSTEM)
         self.queue_bounds: dict[str, dict[str, Any]] = dict(options.get("queues", {}))
-        self.room_patience_s = float(options.get("send_within", ROOM_PATIENCE_S))
-        self.before_acks: PreAckBuffer = load_before_acks_buffer(options)
+        self.room_patience_s = float(options.get("send_within", FULL_QUEUE_TIMEOUT_S))
+        self.before_acks: PreAckBuffer = load_pre_ack_buffer(options)
         self.letters_queue: str = options.get("letters_queue", "celeriac.dead")
         self.letters_after: int = options.get("letters_after", 3)
         self.takes_early = bool(options.get("takes_early"))
         self.lease: Any = None
         self._lease_pid = 0
-        self._alarm: Any = None
-        self._alarm_at: float | None = None
-        self._has_failover = isinstance(client, FailoverConnection) and client.has_failover
+        self._fetch_timer: Any = None
+        self._fetch_timer_due_at: float | None = None
+        self._has_failover = isinstance(client, FailoverConnection) and client.has_failover_urls
         self._check_failover_at = 0.0
 
     @abstractmethod
@@ -177,19 +178,19 @@ class LeasingTransport(DeliveringTransport):
             lease.close()
             self.before_acks.end()
 
-    def _run_maintenance(self) -> None:
+    def _run_channel_maintenance(self) -> None:
         """Run the channels' periodic maintenance. The lease thread calls this."""
         for channel in list(self.channels):
-            channel.run_maintenance()
+            channel.run_periodic_maintenance()
 
     def _watched_descriptors(self) -> dict[int, Callable[[], Any]]:
-        return {} if self.lease is None else {self.lease.waker.fileno(): self._on_wake}
+        return {} if self.lease is None else {self.lease.waker.fileno(): self._request_fetch_after_wakeup}
 
-    def _on_wake(self) -> None:
+    def _request_fetch_after_wakeup(self) -> None:
         if self.lease is None or self.lease.waker.clear():
-            self._request_fetch()
+            self._request_fetch_on_all_channels()
 
-    def _request_fetch(self) -> None:
+    def _request_fetch_on_all_channels(self) -> None:
         for channel in self.channels:
             channel.request_fetch()
 
@@ -201,7 +202,7 @@ class LeasingTransport(DeliveringTransport):
         client: Any = self.client
         if time.monotonic() < self._check_failover_at:
             return
-        if client.would_fail_over():
+        if client.is_only_failover_address_up():
             raise BrokerUnavailable(
                 "BROKER-660",
                 "the broker is unavailable, and another address in its failover list responds.",
@@ -210,49 +211,55 @@ class LeasingTransport(DeliveringTransport):
             )
         self._check_failover_at = time.monotonic() + _FAILOVER_CHECK_S
 
-    def _deliver_all(self) -> int:
+    def _deliver_available_messages(self) -> int:
         if self._has_failover and not self.reaches_server:
             self._disconnect_if_failover_is_up()
         # Deliver broadcasts first, so that a task that was sent after its revocation cannot run before it.
-        channels = sorted(self.channels, key=lambda channel: not channel.is_unacked_only())
+        channels = sorted(self.channels, key=lambda channel: not channel.has_only_no_ack_queues())
         broadcasts = sum(channel.receive_broadcasts() for channel in channels)
-        return broadcasts + sum(channel.deliver() for channel in channels)
+        return broadcasts + sum(channel.deliver_available_messages() for channel in channels)
 
     def _request_immediate_iteration(self) -> None:
         if self.lease is not None:
             self.lease.waker.wake(is_news=False)
 
-    def _next_due_time(self) -> float | None:
+    def _earliest_delayed_due_time(self) -> float | None:
         return min(
             (channel.next_due_time for channel in self.channels if channel.next_due_time is not None),
             default=None,
         )
 
     def _seconds_until_poll(self) -> float:
-        poll_s = min((channel.poll_interval_s for channel in self.channels), default=SLEEP_S)
-        due = self._next_due_time()
+        poll_s = min((channel.poll_interval_s for channel in self.channels), default=MAX_LOOP_SLEEP_S)
+        due = self._earliest_delayed_due_time()
         return poll_s if due is None else min(max(due - self.clock.wall(), 0.0), poll_s)
 
-    def _set_due_timer(self) -> bool:
-        due = self._next_due_time()
+    def _set_timer_for_next_fetch(self) -> bool:
+        due = self._earliest_delayed_due_time()
         poll_s = self._seconds_until_poll()
-        if poll_s < SLEEP_S and (due is None or due > self.clock.wall() + poll_s):
+        if poll_s < MAX_LOOP_SLEEP_S and (due is None or due > self.clock.wall() + poll_s):
             # This broker sends no notifications.
             due = self.clock.wall() + poll_s
-        if due is None or self._loop is None or (self._alarm_at is not None and due >= self._alarm_at):
+        if (
+            due is None
+            or self._loop is None
+            or (self._fetch_timer_due_at is not None and due >= self._fetch_timer_due_at)
+        ):
             return False
-        if self._alarm is not None:
-            self._alarm.cancel()
-        self._alarm = self._loop.call_later(max(due - self.clock.wall(), 0.0), self._on_due_timer)
-        self._alarm_at = due
+        if self._fetch_timer is not None:
+            self._fetch_timer.cancel()
+        self._fetch_timer = self._loop.call_later(
+            max(due - self.clock.wall(), 0.0), self._request_fetch_after_timer
+        )
+        self._fetch_timer_due_at = due
         return True
 
-    def _on_due_timer(self) -> None:
-        self._alarm = self._alarm_at = None
-        self._request_fetch()
+    def _request_fetch_after_timer(self) -> None:
+        self._fetch_timer = self._fetch_timer_due_at = None
+        self._request_fetch_on_all_channels()
 
     def unregister_from_event_loop(self, connection: Any, loop: Any) -> None:
         super().unregister_from_event_loop(connection, loop)
-        if self._alarm is not None:
-            self._alarm.cancel()
-            self._alarm = self._alarm_at = None
+        if self._fetch_timer is not None:
+            self._fetch_timer.cancel()
+            self._fetch_timer = self._fetch_timer_due_at = None

@@ -42,7 +42,7 @@ class PreAckBuffer(Protocol):
         ...
 
 
-class NoAckBuffer:
+class NullPreAckBuffer:
     """A `PreAckBuffer` that buffers nothing."""
 
     def begin(self) -> None: ...
@@ -50,26 +50,26 @@ class NoAckBuffer:
     def end(self) -> None: ...
 
 
-def load_before_acks_buffer(options: Mapping[str, Any]) -> PreAckBuffer:
+def load_pre_ack_buffer(options: Mapping[str, Any]) -> PreAckBuffer:
     """Return the `PreAckBuffer` named in the transport options, or one that does nothing."""
-    named = options.get("before_acks")
-    found: PreAckBuffer = symbol_by_name(named) if named else NoAckBuffer()
-    return found
+    import_path = options.get("before_acks")
+    buffer: PreAckBuffer = symbol_by_name(import_path) if import_path else NullPreAckBuffer()
+    return buffer
 
 
 #: How long an ack may be buffered so that it can be batched with others.
-ACK_COMPANY_S = 0.020
+ACK_BATCH_WINDOW_S = 0.020
 
 
-class AcksWait(BrokerUnavailable):
+class AcksBlockedByResults(BrokerUnavailable):
     """The results of finished tasks cannot be stored. Until they can, no ack is sent and no message is fetched."""
 
 
-class UnackedMessages(QoS):
+class UnackedMessageTracker(QoS):
     """kombu's QoS for leased messages. It maps delivery tags to the channel's own references to held messages.
 
-    The channel must provide `held_message(tag)`, `remove_acked(acked)`, `requeue_rejected(held)`,
-    `return_to_queue(held)`, `set_started_mark(held)`, `clear_started_mark(held)`, `before_acks()`,
+    The channel must provide `held_message_for_tag(tag)`, `remove_acked(acked)`, `requeue_rejected(held)`,
+    `return_to_queue(held)`, `set_started_mark(held)`, `clear_started_mark(held)`, `flush_results_before_acks()`,
     `is_in_delivery_loop()` and `wake()`. `remove_acked` returns how many of the messages the consumer still held.
     """
 
@@ -78,17 +78,17 @@ class UnackedMessages(QoS):
         self._held: dict[str, Any] = {}
         self._acked: deque[Any] = deque()
         self._rejected: deque[Any] = deque()
-        self._written = time.monotonic()
-        self._writing = threading.Lock()
-        self._returning = threading.Lock()
-        #: Held while acks are moved between `_acked` and `_leaving`.
-        self._draining = threading.Lock()
+        self._acks_sent_at = time.monotonic()
+        self._send_lock = threading.Lock()
+        self._requeue_lock = threading.Lock()
+        #: Held while acks are moved between `_acked` and `_acks_in_flight`.
+        self._ack_buffer_lock = threading.Lock()
         #: The acks that are being sent, by the id of the sending thread.
-        self._leaving: dict[int, list[Any]] = {}
-        self.in_doubt = False
-        self._is_waiting = False
+        self._acks_in_flight: dict[int, list[Any]] = {}
+        self.has_unconfirmed_acks = False
+        self._is_waiting_for_results = False
         #: This many buffered acks are sent without waiting, because the broker delivers no more until it has them.
-        self.acks_enough = sys.maxsize
+        self.ack_flush_threshold = sys.maxsize
 
     # Called by kombu.
 
@@ -99,7 +99,7 @@ class UnackedMessages(QoS):
         return max(self.prefetch_count - len(self._held), 0) if self.prefetch_count else None
 
     def append(self, message: Any, delivery_tag: str) -> None:
-        self._held[delivery_tag] = self.channel.held_message(delivery_tag)
+        self._held[delivery_tag] = self.channel.held_message_for_tag(delivery_tag)
 
     def get(self, delivery_tag: str) -> Any:
         return self._held[delivery_tag]
@@ -112,16 +112,16 @@ class UnackedMessages(QoS):
         self._acked.append(held)
         self._held.pop(delivery_tag, None)
         self.channel.clear_started_mark(held)
-        in_turn = self.channel.is_in_delivery_loop()
-        if in_turn:
-            is_due = self.should_flush_acks and not getattr(self.channel, "is_between_iterations", False)
+        is_in_loop = self.channel.is_in_delivery_loop()
+        if is_in_loop:
+            is_due = self.should_flush_acks and not getattr(self.channel, "will_next_fetch_send_acks", False)
         else:
             # Let the loop send the acks with its next fetch. Thousands of short tasks can finish in other threads,
             # and one of those threads may be an event loop, which must not block on the broker.
-            is_due = not getattr(self.channel, "has_loop", False)
+            is_due = not getattr(self.channel, "has_event_loop", False)
         if is_due:
             self.write_acks()
-        if not in_turn:
+        if not is_in_loop:
             self.channel.wake()
 
     def reject(self, delivery_tag: str, requeue: bool = False) -> None:
@@ -138,7 +138,7 @@ class UnackedMessages(QoS):
 
     def _requeue_rejected(self) -> None:
         """Requeue the rejected messages. If the broker is unavailable, they stay buffered for the next attempt."""
-        with self._returning:
+        with self._requeue_lock:
             while self._rejected:
                 try:
                     self.channel.requeue_rejected(self._rejected[0])
@@ -167,15 +167,18 @@ class UnackedMessages(QoS):
     @property
     def should_flush_acks(self) -> bool:
         """Whether the buffered acks should be sent now, because there are enough or they have waited long enough."""
-        return len(self._acked) >= self.acks_enough or time.monotonic() - self._written > ACK_COMPANY_S
+        return (
+            len(self._acked) >= self.ack_flush_threshold
+            or time.monotonic() - self._acks_sent_at > ACK_BATCH_WINDOW_S
+        )
 
     @property
     def can_receive_before_ack_flush(self) -> bool:
         """Whether the broker can keep delivering before it receives the buffered acks."""
-        return len(self._held) + len(self._acked) < self.acks_enough
+        return len(self._held) + len(self._acked) < self.ack_flush_threshold
 
     @property
-    def holds_any(self) -> bool:
+    def has_unacked_messages(self) -> bool:
         """Whether any message is held that has not been acked or rejected."""
         return bool(self._held)
 
@@ -189,8 +192,12 @@ class UnackedMessages(QoS):
         """The held messages, and those whose ack or rejection has not reached the broker yet."""
         # Read the collections in the order that messages move through them, so that none is missed.
         held = [*self._held.values(), *self._rejected]
-        with self._draining:
-            return [*held, *self._acked, *(item for batch in tuple(self._leaving.values()) for item in batch)]
+        with self._ack_buffer_lock:
+            return [
+                *held,
+                *self._acked,
+                *(item for batch in tuple(self._acks_in_flight.values()) for item in batch),
+            ]
 
     def mark_started(self, delivery_tag: str) -> None:
         held = self._held.get(delivery_tag)
@@ -201,23 +208,24 @@ class UnackedMessages(QoS):
         """Flush the buffered results, and return the buffered acks for the caller to send.
 
         Raises:
-            AcksWait: If the results cannot be stored. The acks stay buffered, and the failure is logged once.
+            AcksBlockedByResults: If the results cannot be stored. The acks stay buffered, and the
+                failure is logged once.
         """
-        self._written = time.monotonic()
-        acked = self._leaving[threading.get_ident()] = []
-        with self._draining:
+        self._acks_sent_at = time.monotonic()
+        acked = self._acks_in_flight[threading.get_ident()] = []
+        with self._ack_buffer_lock:
             while self._acked:
                 acked.append(self._acked[0])
                 self._acked.popleft()
         if acked:
             try:
-                self.channel.before_acks()
+                self.channel.flush_results_before_acks()
             except Exception as error:
                 self.rebuffer_acks(acked)
-                if not self._is_waiting:
-                    self._is_waiting = True
+                if not self._is_waiting_for_results:
+                    self._is_waiting_for_results = True
                     emit("broker", "broker.acks_wait", error=str(error))
-                raise AcksWait(
+                raise AcksBlockedByResults(
                     "BROKER-018",
                     f"acks wait until the results of their tasks can be stored: {error}",
                     fix="check that the result backend is available",
@@ -225,24 +233,26 @@ class UnackedMessages(QoS):
             except BaseException:
                 self.rebuffer_acks(acked)
                 raise
-            self._is_waiting = False
+            self._is_waiting_for_results = False
         return acked
 
     def rebuffer_acks(self, acked: list[Any]) -> None:
         """Buffer acks again after they could not be sent."""
         if acked:
-            with self._draining:
+            with self._ack_buffer_lock:
                 self._acked.extendleft(reversed(acked))
-            leaving = self._leaving.pop(threading.get_ident(), [])
-            if len(leaving) > len(acked):
-                self._leaving[threading.get_ident()] = [held for held in leaving if held not in acked]
+            in_flight = self._acks_in_flight.pop(threading.get_ident(), [])
+            if len(in_flight) > len(acked):
+                self._acks_in_flight[threading.get_ident()] = [
+                    held for held in in_flight if held not in acked
+                ]
 
     def request_ack_flush(self) -> None:
         """Send the buffered acks now if called from the event loop. Otherwise, wake the loop so that it sends them."""
         if self.channel.is_in_delivery_loop():
             self.write_acks()
         else:
-            self._written = 0.0
+            self._acks_sent_at = 0.0
             self.channel.wake()
 
     def write_acks(self) -> None:
@@ -250,10 +260,10 @@ class UnackedMessages(QoS):
         self._requeue_rejected()
         if not self._acked:
             return
-        with self._writing:
+        with self._send_lock:
             try:
                 acked = self.take_buffered_acks()
-            except AcksWait:
+            except AcksBlockedByResults:
                 return
             if not acked:
                 return
@@ -261,19 +271,19 @@ class UnackedMessages(QoS):
                 removed = self.channel.remove_acked(acked)
             except BrokerUnavailable as error:
                 self.rebuffer_acks(acked)
-                self.in_doubt = True
+                self.has_unconfirmed_acks = True
                 emit("broker", "broker.trouble", error=error.message)
                 return
-        self.report_late_acks(len(acked) - removed)
+        self.log_acks_refused_by_broker(len(acked) - removed)
 
-    def report_late_acks(self, count: int) -> None:
+    def log_acks_refused_by_broker(self, count: int) -> None:
         """Log `count` acks that the broker ignored because this consumer's lease on the messages had expired.
 
         Nothing is logged after a request whose reply was lost, because that request may have applied the acks.
         """
-        self._leaving.pop(threading.get_ident(), None)
-        if self.in_doubt:
-            self.in_doubt = False
+        self._acks_in_flight.pop(threading.get_ident(), None)
+        if self.has_unconfirmed_acks:
+            self.has_unconfirmed_acks = False
             return
         for _ in range(count):
             emit("broker", "broker.ack_refused")

@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-_NEWS, _NO_NEWS = b"!", b"."
+_NEW_WORK, _NO_NEW_WORK = b"!", b"."
 
 
-class Waker:
+class EventLoopWaker:
     """A pipe that wakes an event loop from another thread. It stays readable from `wake` until `clear`.
 
     A new pipe is created unless the caller passes both ends of a non-blocking one.
@@ -34,14 +34,14 @@ class Waker:
         self._is_signalled = is_news
         # The pipe is already full, or has just been closed.
         with suppress(BlockingIOError, OSError):
-            os.write(self._writing, _NEWS if is_news else _NO_NEWS)
+            os.write(self._writing, _NEW_WORK if is_news else _NO_NEW_WORK)
 
     def clear(self) -> bool:
         """Drain the pipe, and return whether new work was signalled. Fetch after calling this, not before."""
         is_news = False
         with suppress(BlockingIOError):
             while woken := os.read(self._reading, 4096):
-                is_news = is_news or _NEWS in woken
+                is_news = is_news or _NEW_WORK in woken
                 if len(woken) < 4096:
                     break
         # Reset the flag last. A caller that skipped its write is then covered by the fetch that follows.

@@ -7,27 +7,27 @@ starts are stopped when it ends.
 
 from __future__ import annotations
 
-from celeriac.tutorial.processes import exit_on_signals
-from celeriac.tutorial.projects import existing_project, sample_project
-from celeriac.tutorial.roles import ROLES, TaskCall, TutorialTasks, read_tutorial_tasks
-from celeriac.tutorial.screen import EnterPrompt, NoPrompt, Prompt, Screen
-from celeriac.tutorial.session import Session
+from celeriac.tutorial.processes import install_exit_signal_handlers
+from celeriac.tutorial.projects import existing_project_session, sample_project_session
+from celeriac.tutorial.roles import ROLES, TaskCall, TutorialTasks, parse_tutorial_task_settings
+from celeriac.tutorial.screen import EnterPrompt, NonInteractivePrompt, Prompt, TutorialScreen
+from celeriac.tutorial.session import TutorialSession
 from celeriac.tutorial.tour import STEPS, run_steps, select_steps
 
 __all__ = [
     "ROLES",
     "STEPS",
     "EnterPrompt",
-    "NoPrompt",
+    "NonInteractivePrompt",
     "Prompt",
-    "Screen",
-    "Session",
     "TaskCall",
+    "TutorialScreen",
+    "TutorialSession",
     "TutorialTasks",
-    "existing_project",
-    "exit_on_signals",
-    "read_tutorial_tasks",
+    "existing_project_session",
+    "install_exit_signal_handlers",
+    "parse_tutorial_task_settings",
     "run_steps",
-    "sample_project",
+    "sample_project_session",
     "select_steps",
 ]

@@ -13,7 +13,7 @@ from celeriac.plan import Plan
 from celeriac.records import RunRecord
 
 
-class QueueCount(NamedTuple):
+class QueueMessageCounts(NamedTuple):
     """The current state of a queue. None means that the broker does not report the value.
 
     Attributes:
@@ -28,7 +28,7 @@ class QueueCount(NamedTuple):
     readers: int | None
 
 
-class TutorialCounts:
+class QueueAndTaskInspector:
     """Queries one project's broker, task history and result backend."""
 
     def __init__(self, plan: Plan, app: Celery) -> None:
@@ -36,10 +36,10 @@ class TutorialCounts:
         self._app = app
         self._history = History(plan)
 
-    def count_queues(self, names: tuple[str, ...]) -> list[QueueCount]:
+    def count_queues(self, names: tuple[str, ...]) -> list[QueueMessageCounts]:
         """Count the messages in these queues. If the broker is unavailable, its error is propagated."""
         found = self._read_queue_counts()
-        return [found.get(name, QueueCount(name, 0, 0, 0)) for name in names]
+        return [found.get(name, QueueMessageCounts(name, 0, 0, 0)) for name in names]
 
     def find_recorded_run(self, task_id: str) -> RunRecord | None:
         """Return a task's recorded run, or None if it is not in the history."""
@@ -53,7 +53,7 @@ class TutorialCounts:
         record = self.find_recorded_run(task_id)
         return record is not None and record.outcome.state == "succeeded"
 
-    def final_error(self, task_id: str) -> str | None:
+    def error_of_failed_task(self, task_id: str) -> str | None:
         """Return the error of a task that has failed permanently or was revoked, and otherwise None."""
         result = self._app.AsyncResult(task_id)
         return format_error(result.result) if result.state in ("FAILURE", "REVOKED") else None
@@ -62,9 +62,9 @@ class TutorialCounts:
         """Close the records database."""
         self._history.close()
 
-    def _read_queue_counts(self) -> dict[str, QueueCount]:
+    def _read_queue_counts(self) -> dict[str, QueueMessageCounts]:
         reports = queue_reports_without_dead_letter_counts(self._plan)
         return {
-            report.name: QueueCount(report.name, report.ready, report.unacked, report.consumers)
+            report.name: QueueMessageCounts(report.name, report.ready, report.unacked, report.consumers)
             for report in reports
         }

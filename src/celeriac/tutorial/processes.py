@@ -18,14 +18,14 @@ from celeriac.errors import TutorialError
 from celeriac.supervise.parent_link import VARIABLE
 
 #: The termination signals received so far, oldest first.
-_asked: list[int] = []
+_received_signals: list[int] = []
 
 
-def exit_on_signals() -> None:
+def install_exit_signal_handlers() -> None:
     """Install handlers that raise SystemExit on SIGTERM or SIGHUP, and KeyboardInterrupt on Ctrl-C."""
-    _asked.clear()
+    _received_signals.clear()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, _on_signal)
+        signal.signal(number, _record_signal_and_exit)
 
 
 def exit_if_signalled() -> None:
@@ -34,12 +34,12 @@ def exit_if_signalled() -> None:
     Python discards an exception that a signal handler raises during a destructor or a C callback. Call this
     function while waiting and before finishing, so that such a signal is not lost.
     """
-    if _asked:
-        _exit_for_signal(_asked[0])
+    if _received_signals:
+        _exit_for_signal(_received_signals[0])
 
 
-def _on_signal(number: int, _frame: FrameType | None) -> None:
-    _asked.append(number)
+def _record_signal_and_exit(number: int, _frame: FrameType | None) -> None:
+    _received_signals.append(number)
     _exit_for_signal(number)
 
 
@@ -49,9 +49,9 @@ def _exit_for_signal(number: int) -> NoReturn:
     sys.exit(128 + number)
 
 
-_READY_WITHIN_S = 60.0
+_READY_TIMEOUT_S = 60.0
 #: How long a worker has to finish its running tasks before it is killed.
-_STOPS_WITHIN_S = 15.0
+_STOP_TIMEOUT_S = 15.0
 _LAST_LINES = 12
 
 
@@ -63,7 +63,7 @@ class TutorialProcess:
         self.pid = process.pid
         self.log = log
         self._process = process
-        self._line = line
+        self._parent_socket = line
 
     @property
     def is_running(self) -> bool:
@@ -75,11 +75,11 @@ class TutorialProcess:
         Raises:
             TutorialError: If the process exits or is not ready in time (TUTOR-012).
         """
-        deadline = time.monotonic() + _READY_WITHIN_S
-        self._line.settimeout(0.1)
+        deadline = time.monotonic() + _READY_TIMEOUT_S
+        self._parent_socket.settimeout(0.1)
         while time.monotonic() < deadline:
             with contextlib.suppress(TimeoutError):
-                received = self._line.recv(64)
+                received = self._parent_socket.recv(64)
                 if b"ready" in received:
                     return
                 if not received:
@@ -109,7 +109,7 @@ class TutorialProcess:
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self.pid, signal.SIGKILL)
         self._process.wait()
-        self._line.close()
+        self._parent_socket.close()
 
     def wait_for_exit(self, deadline: float) -> None:
         """Wait for the process to exit, and kill it at `deadline`, a `time.monotonic()` value."""
@@ -118,7 +118,7 @@ class TutorialProcess:
         self.kill()
 
 
-class Processes:
+class TutorialProcessGroup:
     """The subprocesses of one tutorial run, by name."""
 
     def __init__(self, folder: Path, environ: Mapping[str, str], logs: Path) -> None:
@@ -126,18 +126,18 @@ class Processes:
         self._folder = folder
         self._environ = environ
         self._logs = logs
-        self._members: dict[str, TutorialProcess] = {}
+        self._children: dict[str, TutorialProcess] = {}
 
     def __contains__(self, name: object) -> bool:
-        return name in self._members
+        return name in self._children
 
     @property
     def names(self) -> tuple[str, ...]:
         """The process names, in the order in which they were started."""
-        return tuple(self._members)
+        return tuple(self._children)
 
     def __getitem__(self, name: str) -> TutorialProcess:
-        return self._members[name]
+        return self._children[name]
 
     def start(self, name: str, argv: Sequence[str]) -> TutorialProcess:
         """Start a Celeriac command and wait until it is ready. `argv` starts with "celeriac".
@@ -150,7 +150,7 @@ class Processes:
         # The child stops when this socket closes, which also happens if this process is killed.
         environ = {
             **self._environ,
-            VARIABLE: f"{child_end.fileno()}:{_STOPS_WITHIN_S:g}",
+            VARIABLE: f"{child_end.fileno()}:{_STOP_TIMEOUT_S:g}",
             "PYTHONUNBUFFERED": "1",
         }
         with child_end, log.open("ab") as out:
@@ -164,35 +164,35 @@ class Processes:
                 start_new_session=True,  # only the tutorial receives Ctrl-C, and it then stops the child
                 pass_fds=(child_end.fileno(),),
             )
-        member = self._members[name] = TutorialProcess(name, process, parent_end, log)
-        member.await_ready()
-        return member
+        child = self._children[name] = TutorialProcess(name, process, parent_end, log)
+        child.await_ready()
+        return child
 
     def kill(self, name: str) -> int:
         """Kill a process with SIGKILL and return its PID."""
-        member = self._members.pop(name)
-        member.kill()
-        return member.pid
+        child = self._children.pop(name)
+        child.kill()
+        return child.pid
 
     def stop(self, name: str) -> None:
         """Stop a process gracefully, as a deployment would."""
-        member = self._members.pop(name)
-        member.request_stop()
-        member.wait_for_exit(time.monotonic() + _STOPS_WITHIN_S)
+        child = self._children.pop(name)
+        child.request_stop()
+        child.wait_for_exit(time.monotonic() + _STOP_TIMEOUT_S)
 
     def output_tail(self) -> dict[str, str]:
         """Return the last lines of each process's output, by name."""
-        return {name: member.output_tail() for name, member in self._members.items()}
+        return {name: child.output_tail() for name, child in self._children.items()}
 
     def stop_all(self) -> None:
         """Stop all processes gracefully. Another Ctrl-C kills those that are still running."""
         try:
-            deadline = time.monotonic() + _STOPS_WITHIN_S
-            for member in self._members.values():
-                member.request_stop()
-            for member in self._members.values():
-                member.wait_for_exit(deadline)
+            deadline = time.monotonic() + _STOP_TIMEOUT_S
+            for child in self._children.values():
+                child.request_stop()
+            for child in self._children.values():
+                child.wait_for_exit(deadline)
         finally:
-            for member in self._members.values():
-                member.kill()
-            self._members.clear()
+            for child in self._children.values():
+                child.kill()
+            self._children.clear()

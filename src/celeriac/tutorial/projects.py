@@ -20,19 +20,19 @@ from celery import Celery
 from celeriac.app import create_app
 from celeriac.errors import TutorialError
 from celeriac.tutorial.roles import SERVICE, TaskCall, TutorialTasks
-from celeriac.tutorial.screen import Screen
-from celeriac.tutorial.session import Session
+from celeriac.tutorial.screen import TutorialScreen
+from celeriac.tutorial.session import TutorialSession
 
-_FAILS_AT_FIRST = 2
+_INITIAL_FAILURES = 2
 
 
-class FlakyService(ThreadingHTTPServer):
+class FlakyHttpServer(ThreadingHTTPServer):
     """An HTTP server that responds with 503 to the first requests and with 200 afterwards."""
 
     daemon_threads = True
 
     def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), _Handler)
+        super().__init__(("127.0.0.1", 0), _FlakyRequestHandler)
         self.asked = 0
 
     @property
@@ -40,15 +40,15 @@ class FlakyService(ThreadingHTTPServer):
         return f"http://127.0.0.1:{self.server_address[1]}/weather"
 
 
-class _Handler(BaseHTTPRequestHandler):
+class _FlakyRequestHandler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         service: Any = self.server
         service.asked += 1
-        status, words = (503, "out of order") if service.asked <= _FAILS_AT_FIRST else (200, "sunny")
+        status, body = (503, "out of order") if service.asked <= _INITIAL_FAILURES else (200, "sunny")
         self.send_response(status)
-        self.send_header("Content-Length", str(len(words)))
+        self.send_header("Content-Length", str(len(body)))
         self.end_headers()
-        self.wfile.write(words.encode())
+        self.wfile.write(body.encode())
 
     def do_POST(self) -> None:
         self.rfile.read(int(self.headers.get("Content-Length") or 0))
@@ -59,9 +59,9 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def flaky_service() -> Iterator[FlakyService]:
+def run_flaky_http_server() -> Iterator[FlakyHttpServer]:
     """Run the service on a free loopback port for the duration of the block."""
-    with FlakyService() as service:
+    with FlakyHttpServer() as service:
         serving = Thread(target=service.serve_forever, kwargs={"poll_interval": 0.05}, daemon=True)
         serving.start()
         try:
@@ -73,15 +73,15 @@ def flaky_service() -> Iterator[FlakyService]:
 
 _FILES = Path(__file__).parent / "project"
 #: Prefixes of environment variables in the user's shell that must not affect the sample project.
-_NOT_OURS = ("CELERY_", "CELERIAC_", "MAX_TASKS_PER_CHILD")
+_CLEARED_VARIABLE_PREFIXES = ("CELERY_", "CELERIAC_", "MAX_TASKS_PER_CHILD")
 #: The target durations of the heavy task, and of the task whose worker is killed.
 _HEAVY_S, _LONG_S = 0.15, 5.0
 #: How long child processes may take to exit after their parent.
-_ENDS_WITHIN_S = 5.0
+_REMOVAL_TIMEOUT_S = 5.0
 
 
 @contextmanager
-def sample_project(screen: Screen, folder: Path | None = None) -> Iterator[Session]:
+def sample_project_session(screen: TutorialScreen, folder: Path | None = None) -> Iterator[TutorialSession]:
     """Create the sample project and yield a session. On exit, stop its processes and delete its directory.
 
     Args:
@@ -91,34 +91,34 @@ def sample_project(screen: Screen, folder: Path | None = None) -> Iterator[Sessi
     Raises:
         TutorialError: If `folder` is not empty (TUTOR-003) or cannot be created (TUTOR-004).
     """
-    place = _create_project_folder(folder)
-    for name in [item for item in os.environ if item.startswith(_NOT_OURS)]:
+    project_folder = _create_project_folder(folder)
+    for name in [item for item in os.environ if item.startswith(_CLEARED_VARIABLE_PREFIXES)]:
         del os.environ[name]
     try:
         for file in _FILES.iterdir():
             if file.is_file():
-                shutil.copy(file, place)
-        app = create_app(place / "celeriac.toml")
-        sys.path.insert(0, str(place))
+                shutil.copy(file, project_folder)
+        app = create_app(project_folder / "celeriac.toml")
+        sys.path.insert(0, str(project_folder))
         app.set_current()
         app.loader.import_default_modules()
-        logs = place / "logs"
+        logs = project_folder / "logs"
         logs.mkdir()
-        with flaky_service() as service:
-            roles = _sample_task_roles(app.tasks["workshop.count_primes"], service)
+        with run_flaky_http_server() as service:
+            roles = _sample_project_tutorial_tasks(app.tasks["workshop.count_primes"], service)
             # A killed worker leaves temporary files behind, so put them where they will be deleted with the project.
             environ = {**os.environ, "TMPDIR": str(logs)}
-            with Session(app, roles, screen, environ=environ, logs=logs) as session:
+            with TutorialSession(app, roles, screen, environ=environ, logs=logs) as session:
                 yield session
     finally:
-        sys.path[:] = [item for item in sys.path if item != str(place)]
+        sys.path[:] = [item for item in sys.path if item != str(project_folder)]
         if folder is None:
-            _remove_folder(place)
+            _remove_folder(project_folder)
 
 
 def _remove_folder(folder: Path) -> None:
     """Delete a directory, retrying because an exiting process may still be writing to it."""
-    give_up_at = time.monotonic() + _ENDS_WITHIN_S
+    give_up_at = time.monotonic() + _REMOVAL_TIMEOUT_S
     while folder.exists() and time.monotonic() < give_up_at:
         shutil.rmtree(folder, ignore_errors=True)
         time.sleep(0.02)
@@ -144,12 +144,14 @@ def _create_project_folder(folder: Path | None) -> Path:
     return folder.resolve()
 
 
-def _sample_task_roles(count_primes: Any, service: FlakyService) -> TutorialTasks:
+def _sample_project_tutorial_tasks(count_primes: Any, service: FlakyHttpServer) -> TutorialTasks:
     return TutorialTasks(
         light=TaskCall("workshop.write_down", ("the first task",)),
-        heavy=TaskCall("workshop.count_primes", (_calibrate_prime_limit(count_primes, _HEAVY_S),)),
+        heavy=TaskCall(
+            "workshop.count_primes", (_estimate_prime_limit_for_duration(count_primes, _HEAVY_S),)
+        ),
         chains=24,
-        long=TaskCall("workshop.count_primes", (_calibrate_prime_limit(count_primes, _LONG_S),)),
+        long=TaskCall("workshop.count_primes", (_estimate_prime_limit_for_duration(count_primes, _LONG_S),)),
         flaky=TaskCall("workshop.ask", (service.url,)),
         asked=lambda: service.asked,
         failing=TaskCall("workshop.add_prices", (["9.99", "12,50"],)),
@@ -158,20 +160,20 @@ def _sample_task_roles(count_primes: Any, service: FlakyService) -> TutorialTask
     )
 
 
-def _calibrate_prime_limit(count_primes: Any, seconds: float) -> int:
+def _estimate_prime_limit_for_duration(count_primes: Any, seconds: float) -> int:
     """Estimate the argument for which `count_primes` takes `seconds` on this machine."""
-    tried = 20_000
-    began = time.perf_counter()
-    count_primes(tried)
-    took = max(time.perf_counter() - began, 1e-4)
+    sample_limit = 20_000
+    started_at = time.perf_counter()
+    count_primes(sample_limit)
+    elapsed_s = max(time.perf_counter() - started_at, 1e-4)
     # The running time grows as n ** 1.5. Round the result, because it is displayed.
-    return max(1000, int(round(tried * (seconds / took) ** (2 / 3), -3)))
+    return max(1000, int(round(sample_limit * (seconds / elapsed_s) ** (2 / 3), -3)))
 
 
 @contextmanager
-def existing_project(
-    app: Celery, roles: TutorialTasks, screen: Screen, environ: Mapping[str, str]
-) -> Iterator[Session]:
+def existing_project_session(
+    app: Celery, roles: TutorialTasks, screen: TutorialScreen, environ: Mapping[str, str]
+) -> Iterator[TutorialSession]:
     """Yield a session for the user's project. On exit, stop the session's processes and discard the session's dead
     letters.
 
@@ -187,18 +189,24 @@ def existing_project(
     logs = Path(tempfile.mkdtemp(prefix="celeriac-tutorial-"))
     try:
         with (
-            flaky_service() as service,
-            Session(app, _add_service_url(roles, service), screen, environ=environ, logs=logs) as session,
+            run_flaky_http_server() as service,
+            TutorialSession(
+                app,
+                _insert_service_url_into_flaky_task_args(roles, service),
+                screen,
+                environ=environ,
+                logs=logs,
+            ) as session,
         ):
             try:
                 yield session
             finally:
-                session.discard_own_letters()
+                session.discard_dead_letters_of_sent_tasks()
     finally:
         _remove_folder(logs)
 
 
-def _add_service_url(roles: TutorialTasks, service: FlakyService) -> TutorialTasks:
+def _insert_service_url_into_flaky_task_args(roles: TutorialTasks, service: FlakyHttpServer) -> TutorialTasks:
     """Replace the placeholder in the flaky task's arguments with the test server's URL."""
     if roles.flaky is None or SERVICE not in roles.flaky.args:
         return roles

@@ -10,7 +10,7 @@ from typing import Any
 from celery import Celery
 from celery.canvas import Signature
 
-from celeriac.compat.sending import argument_mismatch
+from celeriac.compat.sending import describe_argument_mismatch
 from celeriac.errors import TutorialError
 
 CHAINS_MAX = 500
@@ -77,7 +77,7 @@ class TutorialTasks:
     expires_s: float | None = None
 
 
-def read_tutorial_tasks(values: Mapping[str, Any], app: Celery, *, at: str) -> TutorialTasks:
+def parse_tutorial_task_settings(values: Mapping[str, Any], app: Celery, *, at: str) -> TutorialTasks:
     """Validate the settings that choose a project's tasks for the tutorial, and return those tasks.
 
     Args:
@@ -91,72 +91,74 @@ def read_tutorial_tasks(values: Mapping[str, Any], app: Celery, *, at: str) -> T
     """
     for key, value in values.items():
         if key not in ROLES:
-            raise _invalid_role_error(f'unknown role "{key}"', at, list(ROLES))
-        if ROLES[key][0] == "arguments" and not _is_list(value):
-            raise _invalid_role_error(f'"{key}" is a {type(value).__name__}', at, ["a list of arguments"])
+            raise _invalid_task_setting_error(f'unknown role "{key}"', at, list(ROLES))
+        if ROLES[key][0] == "arguments" and not _is_non_string_sequence(value):
+            raise _invalid_task_setting_error(
+                f'"{key}" is a {type(value).__name__}', at, ["a list of arguments"]
+            )
     chains = values.get("chains", 20)
     if not isinstance(chains, int) or not 1 <= chains <= CHAINS_MAX:
-        raise _invalid_role_error(f'"chains" is {chains!r}', at, [f"1 to {CHAINS_MAX}"])
+        raise _invalid_task_setting_error(f'"chains" is {chains!r}', at, [f"1 to {CHAINS_MAX}"])
 
-    def read_task_call(part: str, default: str | None) -> TaskCall | None:
-        name, args = values.get(part), values.get(f"{part}_args")
+    def parse_task_call_setting(role: str, default: str | None) -> TaskCall | None:
+        name, args = values.get(role), values.get(f"{role}_args")
         if name is None and (default is None or args is None):
             return None
-        task_call = TaskCall(_resolve_task_name(app, name or str(default), part, at), tuple(args or ()))
-        _require_valid_arguments(app, task_call.task, task_call.args, part, at)
+        task_call = TaskCall(_resolve_task_name(app, name or str(default), role, at), tuple(args or ()))
+        _require_task_accepts_arguments(app, task_call.task, task_call.args, role, at)
         return task_call
 
     light = _resolve_task_name(app, values.get("light", "light_task"), "light", at)
     heavy = _resolve_task_name(app, values.get("heavy", "heavy_task"), "heavy", at)
     light_args, heavy_args = values.get("light_args", ()), values.get("heavy_args", ())
-    _require_valid_arguments(app, light, light_args, "light", at)
-    _require_valid_arguments(app, heavy, heavy_args, "heavy", at)
+    _require_task_accepts_arguments(app, light, light_args, "light", at)
+    _require_task_accepts_arguments(app, heavy, heavy_args, "heavy", at)
     return TutorialTasks(
         light=TaskCall(light, tuple(light_args)),
         heavy=TaskCall(heavy, tuple(heavy_args)),
         chains=chains,
-        long=read_task_call("long", heavy),
-        flaky=read_task_call("flaky", None),
-        failing=read_task_call("failing", heavy),
+        long=parse_task_call_setting("long", heavy),
+        flaky=parse_task_call_setting("flaky", None),
+        failing=parse_task_call_setting("failing", heavy),
         mended=tuple(values["mended"]) if "mended" in values else None,
         schedule=values.get("schedule"),
         expires_s=900.0,
     )
 
 
-def _resolve_task_name(app: Celery, name: Any, part: str, at: str) -> str:
+def _resolve_task_name(app: Celery, name: Any, role: str, at: str) -> str:
     known = sorted(task for task in app.tasks if not task.startswith("celery."))
     if name in known:
         return str(name)
-    ending = [task for task in known if task.rpartition(".")[2] == name]
-    if len(ending) == 1:
-        return ending[0]
+    short_name_matches = [task for task in known if task.rpartition(".")[2] == name]
+    if len(short_name_matches) == 1:
+        return short_name_matches[0]
     raise TutorialError(
         "TUTOR-021",
-        f'the task "{name}" for the role {part} does not exist.'
-        if not ending
-        else f'the name "{name}" for the role {part} matches several tasks.',
+        f'the task "{name}" for the role {role} does not exist.'
+        if not short_name_matches
+        else f'the name "{name}" for the role {role} matches several tasks.',
         at=at,
-        known=ending or known,
-        fix=f'set "{part}" to the full name of a task',
+        known=short_name_matches or known,
+        fix=f'set "{role}" to the full name of a task',
     )
 
 
-def _require_valid_arguments(app: Celery, name: str, args: Sequence[Any], part: str, at: str) -> None:
+def _require_task_accepts_arguments(app: Celery, name: str, args: Sequence[Any], role: str, at: str) -> None:
     """Raise TutorialError if a task does not accept these arguments."""
-    why = argument_mismatch(app.tasks[name], args, {})
-    if why:
+    mismatch = describe_argument_mismatch(app.tasks[name], args, {})
+    if mismatch:
         raise TutorialError(
             "TUTOR-024",
-            f"task {name} does not accept the arguments {list(args)}: {why}.",
+            f"task {name} does not accept the arguments {list(args)}: {mismatch}.",
             at=at,
-            fix=f'set "{part}_args" to valid arguments',
+            fix=f'set "{role}_args" to valid arguments',
         )
 
 
-def _is_list(value: Any) -> bool:
+def _is_non_string_sequence(value: Any) -> bool:
     return isinstance(value, Sequence) and not isinstance(value, str | bytes)
 
 
-def _invalid_role_error(message: str, at: str, known: Sequence[str]) -> TutorialError:
+def _invalid_task_setting_error(message: str, at: str, known: Sequence[str]) -> TutorialError:
     return TutorialError("TUTOR-020", f"{message}.", at=at, known=known, fix="use one of the known values")

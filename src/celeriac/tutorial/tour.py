@@ -8,12 +8,12 @@ from difflib import get_close_matches
 
 from celeriac.errors import TutorialError
 from celeriac.tutorial.processes import exit_if_signalled
-from celeriac.tutorial.session import Session
+from celeriac.tutorial.session import TutorialSession
 from celeriac.tutorial.steps import failures, queues, schedules
 
 
 @dataclass(frozen=True)
-class Step:
+class TutorialStep:
     """One step of the tutorial.
 
     Attributes:
@@ -23,36 +23,48 @@ class Step:
 
     name: str
     title: str
-    play: Callable[[Session], None]
-    alone: Callable[[Session], None] = queues.start_skipped_processes
-    needs: Callable[[Session], str | None] = lambda _: None
+    play: Callable[[TutorialSession], None]
+    alone: Callable[[TutorialSession], None] = queues.start_processes_of_skipped_steps
+    needs: Callable[[TutorialSession], str | None] = lambda _: None
 
 
-STEPS: tuple[Step, ...] = (
-    Step("baseline", "Empty queues", queues.empty_queues_step, queues.no_setup),
-    Step("first", "Send a task with no worker running", queues.first_task_step, queues.no_setup),
-    Step("workers", "Start the workers", queues.start_workers_step, queues.no_setup),
-    Step("chain", "Run a chain", queues.chain_step),
-    Step("bulk", "Run many chains", queues.bulk_send_step),
-    Step("retry", "Retry a failing task", failures.retry_step, needs=failures.retry_skip_reason),
-    Step(
+STEPS: tuple[TutorialStep, ...] = (
+    TutorialStep("baseline", "Empty queues", queues.demonstrate_empty_queues, queues.skip_step_setup),
+    TutorialStep(
+        "first",
+        "Send a task with no worker running",
+        queues.demonstrate_sending_without_workers,
+        queues.skip_step_setup,
+    ),
+    TutorialStep("workers", "Start the workers", queues.demonstrate_starting_workers, queues.skip_step_setup),
+    TutorialStep("chain", "Run a chain", queues.demonstrate_task_chain),
+    TutorialStep("bulk", "Run many chains", queues.demonstrate_sending_many_chains),
+    TutorialStep(
+        "retry", "Retry a failing task", failures.demonstrate_retries, needs=failures.retry_skip_reason
+    ),
+    TutorialStep(
         "letter",
         "Edit and replay a dead letter",
-        failures.dead_letter_step,
+        failures.demonstrate_dead_letter_replay,
         needs=failures.dead_letter_skip_reason,
     ),
-    Step(
+    TutorialStep(
         "killed",
         "Kill a worker during a task",
-        failures.killed_worker_step,
+        failures.demonstrate_killed_worker_recovery,
         needs=failures.killed_worker_skip_reason,
     ),
-    Step("schedule", "Run a periodic task", schedules.schedule_step, needs=schedules.schedule_skip_reason),
-    Step("watch", "Monitor your tasks", queues.monitoring_step),
+    TutorialStep(
+        "schedule",
+        "Run a periodic task",
+        schedules.demonstrate_periodic_task,
+        needs=schedules.schedule_skip_reason,
+    ),
+    TutorialStep("watch", "Monitor your tasks", queues.show_monitoring_commands),
 )
 
 
-def select_steps(names: Sequence[str]) -> tuple[Step, ...]:
+def select_steps(names: Sequence[str]) -> tuple[TutorialStep, ...]:
     """Return the named steps in tutorial order, or all steps if `names` is empty.
 
     Raises:
@@ -72,22 +84,22 @@ def select_steps(names: Sequence[str]) -> tuple[Step, ...]:
     return tuple(step for step in STEPS if not names or step.name in names)
 
 
-def run_steps(session: Session, steps: Sequence[Step]) -> None:
+def run_steps(session: TutorialSession, steps: Sequence[TutorialStep]) -> None:
     """Run the steps.
 
     Raises:
         TutorialError: If a step's check fails.
     """
     queues.require_idle_broker(session)
-    before: Step | None = None
+    previous_step: TutorialStep | None = None
     for number, step in enumerate(steps, start=1):
         session.screen.print_step_heading(number, len(steps), step.title)
-        lacks = step.needs(session)
-        if lacks is not None:
-            session.screen.print_text(f"Skipped: {lacks}")
+        skip_reason = step.needs(session)
+        if skip_reason is not None:
+            session.screen.print_text(f"Skipped: {skip_reason}")
             continue
-        if before is None or STEPS.index(before) + 1 != STEPS.index(step):
+        if previous_step is None or STEPS.index(previous_step) + 1 != STEPS.index(step):
             step.alone(session)
         step.play(session)
         exit_if_signalled()
-        before = step
+        previous_step = step

@@ -21,29 +21,29 @@ from kombu.exceptions import ContentDisallowed, DecodeError, OperationalError
 
 from celeriac.backends.chords import ChordBackend
 from celeriac.compat.kombu import queue_of_delivery
-from celeriac.compat.strategy import build_fast_message_handler, direct_ack_handler_options
+from celeriac.compat.strategy import build_fast_message_handler, task_handler_options_for_direct_acks
 from celeriac.errors import MessageRefused
 from celeriac.events import emit
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.redaction import sanitize
-from celeriac.runtime import DelayScheduler, release_waiting_tasks, runtime_of
+from celeriac.runtime import DelayScheduler, release_tasks_waiting_on_ended_task, runtime_of
 from celeriac.security import message_guard_of
-from celeriac.tasks.policy import adjust_soft_limit, apply_policies, set_default_time_limit
+from celeriac.tasks.policy import apply_policies, cap_soft_time_limit_at_hard_limit, set_default_time_limit
 from celeriac.transports.connection import Connection
-from celeriac.transports.driver import channel_features, transport_features
+from celeriac.transports.driver import channel_extensions_or_default, transport_extensions_or_default
 from celeriac.transports.rabbitmq.alarms import ALARMS
-from celeriac.transports.rabbitmq.delays import RabbitMQDelays
+from celeriac.transports.rabbitmq.delays import RabbitMQTaskDelayer
 from celeriac.transports.rabbitmq.transport import Transport as RabbitMQTransport
 from celeriac.wire import REVOKED, crash_count_from_headers
-from celeriac.worker.check import (
+from celeriac.worker.crashes import unfinished_delivery_count
+from celeriac.worker.request import extend_custom_request_classes, source_queue_name
+from celeriac.worker.validation import (
     MalformedTask,
     PoisonTask,
-    backend_request_fields,
+    request_fields_for_result_backend,
     require_safe_header,
     validate_task_message,
 )
-from celeriac.worker.crashes import unfinished_delivery_count
-from celeriac.worker.request import extend_request_classes, source_queue
 
 _MALFORMED = (InvalidTaskError, ContentDisallowed, DecodeError)
 
@@ -72,18 +72,18 @@ class Consumer(CeleryConsumer):
     def connect(self) -> Any:
         """Open the connection from which the worker consumes."""
         connection = super().connect()
-        transport_features(connection.transport).prepare_worker(self)
+        transport_extensions_or_default(connection.transport).prepare_worker(self)
         delays = runtime_of(self.app).delays
-        if isinstance(delays, RabbitMQDelays) and connection_capabilities(connection).delays == "queues":
+        if isinstance(delays, RabbitMQTaskDelayer) and connection_capabilities(connection).delays == "queues":
             queues: Any = self.app.amqp.queues
-            delays.start_keep_alive(lambda: list(queues.consume_from.values()))
+            delays.start_preventing_queue_expiry(lambda: list(queues.consume_from.values()))
         return connection
 
     def connection_for_write(self, url: Any = None, heartbeat: Any = None) -> Any:
         """Open the connection on which the event loop publishes events."""
         connection = super().connection_for_write(url, heartbeat)
         if isinstance(connection.transport, RabbitMQTransport):
-            connection.transport.keep_connected()
+            connection.transport.enable_background_reconnection()
         if isinstance(connection, Connection):
             # After a failed publish, kombu would change address and close the channel that the dispatcher keeps.
             connection.cycle = None
@@ -91,8 +91,8 @@ class Consumer(CeleryConsumer):
 
     def shutdown(self) -> None:
         """Stop consuming and close the connection."""
-        if isinstance(delays := runtime_of(self.app).delays, RabbitMQDelays):
-            delays.stop_keep_alive()
+        if isinstance(delays := runtime_of(self.app).delays, RabbitMQTaskDelayer):
+            delays.stop_preventing_queue_expiry()
         super().shutdown()
 
     @property
@@ -111,14 +111,14 @@ class Consumer(CeleryConsumer):
 
     @property
     def _has_thread_safe_ack(self) -> bool:
-        return getattr(self.connection and self.connection.default_channel, "settles_anywhere", False)
+        return getattr(self.connection and self.connection.default_channel, "has_thread_safe_acks", False)
 
     def update_strategies(self) -> None:
         """Apply policies to newly registered tasks, then build the strategies of all tasks."""
         apply_policies(self.app)
-        extend_request_classes(self.app)
+        extend_custom_request_classes(self.app)
         for task in self.app.tasks.values():
-            adjust_soft_limit(task, self.controller.soft_time_limit)
+            cap_soft_time_limit_at_hard_limit(task, self.controller.soft_time_limit)
         super().update_strategies()
         if trace.build_tracer is not getattr(celery_consumer, "build_tracer", None):
             # Instrumentation such as Sentry patched `build_tracer` after Celery imported it, so rebuild the
@@ -135,68 +135,69 @@ class Consumer(CeleryConsumer):
     def create_task_handler(self, *args: Any, **kwargs: Any) -> Callable[[Any], None]:
         """Return the message handler. It raises only for a lost connection, and never for a bad message."""
         if self._has_thread_safe_ack and not args:
-            kwargs = direct_ack_handler_options(self) | kwargs
+            kwargs = task_handler_options_for_direct_acks(self) | kwargs
         handle = super().create_task_handler(*args, **kwargs)
         guard = message_guard_of(self.app)
-        is_ours_to_raise = (*self.connection_errors, *self.channel_errors, OperationalError)
+        connection_errors = (*self.connection_errors, *self.channel_errors, OperationalError)
 
         connection: Any = self.connection
-        is_plain = connection_capabilities(connection).delays == "queues"
+        is_rabbitmq = connection_capabilities(connection).delays == "queues"
         runtime = runtime_of(self.app)
-        delays, deaths = (runtime.delays, runtime.deaths) if is_plain else (None, None)
+        delays, crash_counter = (runtime.delays, runtime.deaths) if is_rabbitmq else (None, None)
 
         def on_task_received(message: Any) -> None:
             try:
-                if delays is not None and self._return_to_broker(message, delays):
+                if delays is not None and self._return_to_broker_if_not_due(message, delays):
                     return
-                if deaths is not None and message.delivery_info.get("redelivered"):
-                    message.delivery_info["deliveries"] = deaths.count(message)
-                    message.deaths = deaths
+                if crash_counter is not None and message.delivery_info.get("redelivered"):
+                    message.delivery_info["deliveries"] = crash_counter.count(message)
+                    message.deaths = crash_counter
                 if earlier := crash_count_from_headers(message.headers):
                     counted = message.delivery_info.get("deliveries", 0)
                     message.delivery_info["deliveries"] = counted + earlier
                 if guard is not None:
                     guard.unprotect_in_place(message)
                 handle(message)
-            except is_ours_to_raise:
+            except connection_errors:
                 raise
             except Exception as error:
                 self._on_unhandled_error(message, error)
 
         return on_task_received
 
-    def _return_to_broker(self, message: Any, delays: DelayScheduler) -> bool:
+    def _return_to_broker_if_not_due(self, message: Any, delays: DelayScheduler) -> bool:
         """Return a message to RabbitMQ if it must not run here yet, and report whether it was returned."""
         queue = queue_of_delivery(self.task_consumer, message)
         if queue is not None:
-            return delays.delay_until_due(message, queue)
+            return delays.republish_if_not_due(message, queue)
         # It arrived while this worker was cancelling the queue's consumer. Leave it to the other workers.
         message.reject_log_error(logger, self.connection_errors, requeue=True)
         return True
 
     def on_unknown_message(self, body: Any, message: Any) -> None:
         """Dead-letter a message that has no task name."""
-        self._dead_letter(message, "malformed", MalformedTask("the message names no task"))
+        self._dead_letter_and_ack(message, "malformed", MalformedTask("the message names no task"))
         signals.task_rejected.send(sender=self, message=message, exc=None)
 
     def on_invalid_task(self, body: Any, message: Any, exc: Exception) -> None:
         """Dead-letter a malformed or poison task message."""
         if isinstance(exc, PoisonTask):
-            self._store_failure(
-                backend_request_fields(message), WorkerLostError(f"Worker exited prematurely: {exc}.")
+            self._store_failure_result(
+                request_fields_for_result_backend(message),
+                WorkerLostError(f"Worker exited prematurely: {exc}."),
             )
-            self._dead_letter(message, "poison", exc)
+            self._dead_letter_and_ack(message, "poison", exc)
         else:
             if isinstance(exc, ContentDisallowed) and _has_task_headers(message):
                 # Only the serializer is wrong, so a real caller may be waiting for the result.
-                self._store_failure(message.headers, exc)
-                self._fail_canvas_of_unread_task(message.headers, exc)
-            self._dead_letter(message, "malformed", exc)
+                self._store_failure_result(message.headers, exc)
+                self._fail_canvas_of_undecodable_task(message.headers, exc)
+            self._dead_letter_and_ack(message, "malformed", exc)
         signals.task_rejected.send(sender=self, message=message, exc=exc)
 
     def on_decode_error(self, message: Any, exc: Exception) -> None:
         """Dead-letter a message whose body cannot be decoded."""
-        self._dead_letter(message, "malformed", exc)
+        self._dead_letter_and_ack(message, "malformed", exc)
 
     def on_unknown_task(self, body: Any, message: Any, exc: Exception) -> None:
         """Dead-letter an unregistered task, and store its failure so that callers stop waiting for it."""
@@ -205,15 +206,15 @@ class Consumer(CeleryConsumer):
         except _MALFORMED as malformed:
             self.on_invalid_task(body, message, malformed)
             return
-        headers = backend_request_fields(message)
+        headers = request_fields_for_result_backend(message)
         unknown = NotRegistered(headers["task"])
-        self._store_failure(headers, unknown)
-        self._dead_letter(message, "unknown-task", unknown)
+        self._store_failure_result(headers, unknown)
+        self._dead_letter_and_ack(message, "unknown-task", unknown)
         signals.task_unknown.send(
             sender=self, message=message, exc=exc, name=headers["task"], id=headers["id"]
         )
 
-    def _store_failure(self, headers: dict[str, Any], error: Exception) -> None:
+    def _store_failure_result(self, headers: dict[str, Any], error: Exception) -> None:
         """Store FAILURE for a task that will not run, and notify its errbacks, its chord and event listeners."""
         task_id, name = headers["id"], headers["task"]
         try:
@@ -224,7 +225,7 @@ class Consumer(CeleryConsumer):
         if self.event_dispatcher:
             self.event_dispatcher.send("task-failed", uuid=task_id, exception=sanitize(repr(error)))
 
-    def _fail_canvas_of_unread_task(self, headers: dict[str, Any], error: Exception) -> None:
+    def _fail_canvas_of_undecodable_task(self, headers: dict[str, Any], error: Exception) -> None:
         backend = self.app.backend
         try:
             if isinstance(backend, ChordBackend):
@@ -242,29 +243,29 @@ class Consumer(CeleryConsumer):
         """Handle an exception that escaped Celery's handler and would otherwise stop the worker."""
         if message.acknowledged or state.should_stop is not None or state.should_terminate is not None:
             # The message is already acked or will be requeued at shutdown, so only log the error.
-            emit("tasks", "task.stray_error", queue=source_queue(message), error=repr(error))
+            emit("tasks", "task.stray_error", queue=source_queue_name(message), error=repr(error))
         elif isinstance(error, MessageRefused):
             # Store no result. Otherwise, a forged message could mark another sender's task as failed.
-            self._dead_letter(message, error.reason, error)
+            self._dead_letter_and_ack(message, error.reason, error)
             signals.task_rejected.send(sender=self, message=message, exc=error)
         elif _lacks_task_name(message) or isinstance(error, _MALFORMED):
             self.on_invalid_task(None, message, error)
         else:
-            self._dead_letter(message, "failed", error)
+            self._dead_letter_and_ack(message, "failed", error)
 
-    def _dead_letter(self, message: Any, reason: str, error: Exception) -> None:
+    def _dead_letter_and_ack(self, message: Any, reason: str, error: Exception) -> None:
         """Write a dead letter and then ack the message. Requeue it if the dead letter cannot be written."""
         try:
             runtime_of(self.app).sink.publish_dead_letter(
                 message,
                 reason=reason,
-                queue=source_queue(message),
+                queue=source_queue_name(message),
                 exception=error,
                 traceback="".join(traceback_module.format_exception(error)),
                 deliveries=unfinished_delivery_count(message),
                 worker=self.hostname,
             )
-            release_waiting_tasks(self.app, message.headers, "failed")
+            release_tasks_waiting_on_ended_task(self.app, message.headers, "failed")
         except Exception as failure:
             emit(
                 "tasks", "letter.unwritten", task="?", task_id=_task_id_for_log(message), error=repr(failure)
@@ -272,10 +273,10 @@ class Consumer(CeleryConsumer):
             message.reject_log_error(logger, self.connection_errors, requeue=True)
         else:
             message.ack_log_error(logger, self.connection_errors)
-            deaths = getattr(message, "deaths", None)
-            if deaths is not None:
+            crash_counter = getattr(message, "deaths", None)
+            if crash_counter is not None:
                 # Reset the crash count, because a replay has the same id and must get all of its attempts.
-                deaths.forget(_task_id_for_log(message))
+                crash_counter.forget(_task_id_for_log(message))
 
 
 def _mingle_unless_broker_blocks(sync: Callable[[Any], None], consumer: Any) -> None:
@@ -308,7 +309,7 @@ def _task_id_for_log(message: Any) -> str:
     return task_id[:80] if isinstance(task_id, str) else "?"
 
 
-def default(task: Any, app: Any, consumer: Any, **options: Any) -> Callable[..., Any]:
+def build_validating_task_strategy(task: Any, app: Any, consumer: Any, **options: Any) -> Callable[..., Any]:
     """Return the message handler for `task`.
 
     The handler raises `MalformedTask` for an invalid message. It raises `PoisonTask` for a message that
@@ -317,9 +318,9 @@ def default(task: Any, app: Any, consumer: Any, **options: Any) -> Callable[...,
     Raises:
         AppError: At worker start-up, if the app has no plan.
     """
-    after = runtime_of(app).plan.letters.after
+    max_deliveries = runtime_of(app).plan.letters.after
     handle = celery_default(task, app, consumer, **options)
-    take = build_fast_message_handler(task, app, consumer)
+    fast_handler = build_fast_message_handler(task, app, consumer)
 
     def task_message_handler(
         message: Any, body: Any, ack: Any, reject: Any, callbacks: Any, **more: Any
@@ -330,13 +331,13 @@ def default(task: Any, app: Any, consumer: Any, **options: Any) -> Callable[...,
         # Use the count of deliveries that were started, as the embedded broker reports it. RabbitMQ's own count
         # also includes messages that a stopping worker had only prefetched.
         deliveries = message.delivery_info.get("deliveries", 0)
-        if deliveries >= after:
+        if deliveries >= max_deliveries:
             raise PoisonTask(f"its worker died {deliveries} times while running it")
-        if channel_features(message.channel).settles_anywhere:
+        if channel_extensions_or_default(message.channel).has_thread_safe_acks:
             # Celery defers acks to the next loop iteration, because most channels are not thread-safe. Acking
             # immediately frees a prefetch slot within the same iteration.
             ack, reject = message.ack_log_error, message.reject_log_error
-        if take is not None and body is None and take(message, ack, reject, callbacks):
+        if fast_handler is not None and body is None and fast_handler(message, ack, reject, callbacks):
             return None
         return handle(message, body, ack, reject, callbacks, **more)
 

@@ -12,7 +12,7 @@ from celery.exceptions import WorkerLostError
 from celeriac.tasks.retry import Died
 
 #: The maximum number of tracked tasks. The oldest are evicted first.
-_REMEMBERED = 10_000
+_MAX_TRACKED_TASKS = 10_000
 
 
 def unfinished_delivery_count(message: Any) -> int:
@@ -34,29 +34,29 @@ class LocalCrashCounter:
     """
 
     def __init__(self) -> None:
-        self._deaths: OrderedDict[str, int] = OrderedDict()
+        self._counts: OrderedDict[str, int] = OrderedDict()
         self._lock = Lock()
 
-    def add(self, task_id: str, reported: int) -> int:
+    def record_crash(self, task_id: str, reported: int) -> int:
         """Record a crash and return the task's total. `reported` is the broker's count of earlier crashes."""
         with self._lock:
-            deaths = max(self._deaths.pop(task_id, 0), reported) + 1
-            self._deaths[task_id] = deaths
-            if len(self._deaths) > _REMEMBERED:
-                self._deaths.popitem(last=False)
-            return deaths
+            count = max(self._counts.pop(task_id, 0), reported) + 1
+            self._counts[task_id] = count
+            if len(self._counts) > _MAX_TRACKED_TASKS:
+                self._counts.popitem(last=False)
+            return count
 
     def forget(self, task_id: str) -> None:
         """Drop the count of a finished task."""
-        if self._deaths:
+        if self._counts:
             with self._lock:
-                self._deaths.pop(task_id, None)
+                self._counts.pop(task_id, None)
 
 
-DEATHS = LocalCrashCounter()
+LOCAL_CRASH_COUNTS = LocalCrashCounter()
 
 
-def unwrap_exception(exc_info: ExceptionInfo) -> BaseException:
+def unwrap_pool_exception(exc_info: ExceptionInfo) -> BaseException:
     """Return the exception that a pool reported, without the wrapper used to pass it between processes."""
     error = exc_info.exception
     found: Any = error.exc if isinstance(error, ExceptionWithTraceback) else error

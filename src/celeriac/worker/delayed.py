@@ -8,7 +8,7 @@ from typing import Any
 from celery import Celery
 
 from celeriac.wire import RewrittenMessage
-from celeriac.worker.revoking import editable_channel, task_queue_names
+from celeriac.worker.revoking import open_channel_if_messages_removable, task_queue_names
 
 
 def rewrite_delayed_task(app: Celery, task_id: str, change: Callable[[Any], RewrittenMessage]) -> Any:
@@ -27,9 +27,11 @@ def rewrite_delayed_task(app: Celery, task_id: str, change: Callable[[Any], Rewr
     Raises:
         BrokerError: If the broker is unreachable. The task is then either unchanged or fully replaced.
     """
-    with editable_channel(app) as channel:
+    with open_channel_if_messages_removable(app) as channel:
         names = [] if channel is None else task_queue_names(app, channel, None)
-        while channel is not None and (message := channel.find_delayed(names, task_id)) is not None:
+        while (
+            channel is not None and (message := channel.find_delayed_task_message(names, task_id)) is not None
+        ):
             if channel.replace_delayed_message(message, change(message)):
                 return message
         return None

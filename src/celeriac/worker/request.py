@@ -33,8 +33,13 @@ from celeriac.publish.errors import NotSent
 from celeriac.redaction import redacted, sanitize
 from celeriac.runtime import CrashCounter, runtime_of
 from celeriac.tasks.running import Died
-from celeriac.transports.driver import channel_features
-from celeriac.worker.crashes import DEATHS, to_worker_lost_error, unfinished_delivery_count, unwrap_exception
+from celeriac.transports.driver import channel_extensions_or_default
+from celeriac.worker.crashes import (
+    LOCAL_CRASH_COUNTS,
+    to_worker_lost_error,
+    unfinished_delivery_count,
+    unwrap_pool_exception,
+)
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -50,7 +55,7 @@ class PermanentFailure(NamedTuple):
 
 
 #: Event fields that contain text produced by the task.
-_WORDED = ("result", "exception", "traceback")
+_TEXT_EVENT_FIELDS = ("result", "exception", "traceback")
 
 
 class Request(compat.Request):
@@ -60,7 +65,7 @@ class Request(compat.Request):
     number of earlier deliveries that ended without an outcome.
     """
 
-    _owed: PermanentFailure | None = None
+    _pending_dead_letter: PermanentFailure | None = None
     _has_succeeded = True
 
     def __init__(self, message: Any, *args: Any, **kwargs: Any) -> None:
@@ -70,19 +75,19 @@ class Request(compat.Request):
             # A retry must return to this queue only, and not to every queue that is bound to the exchange.
             self.delivery_info["queue"] = message.delivery_info["queue"]
         #: The crash counter for a redelivered message, on brokers that do not count crashes themselves.
-        self._deaths: CrashCounter | None = getattr(message, "deaths", None)
+        self._crash_counter: CrashCounter | None = getattr(message, "deaths", None)
 
     def on_accepted(self, pid: int, time_accepted: float) -> None:
         """Mark the message as started, so that a worker crash from now on counts against it."""
-        self._mark_started()
+        self._mark_delivery_started()
         super().on_accepted(pid, time_accepted)
-        if self.acknowledged and channel_features(self.message.channel).settles_anywhere:
+        if self.acknowledged and channel_extensions_or_default(self.message.channel).has_thread_safe_acks:
             # Flush the batched early ack. If the worker were killed before sending it, the task would run twice.
             self.message.channel.qos.request_ack_flush()
 
     def execute(self, loglevel: int | None = None, logfile: str | None = None) -> Any:
         """Run the task in this process, without a pool."""
-        self._mark_started()
+        self._mark_delivery_started()
         return super().execute(loglevel, logfile)
 
     def on_failure(
@@ -91,7 +96,9 @@ class Request(compat.Request):
         """Handle an unsuccessful run. `return_ok` is True if the pool process has already stored the outcome."""
         self._has_succeeded = False
         try:
-            self._finish_failed_task(unwrap_exception(exc_info), exc_info, send_failed_event, return_ok)
+            self._handle_failure_by_exception_type(
+                unwrap_pool_exception(exc_info), exc_info, send_failed_event, return_ok
+            )
         except Exception as error:
             self._requeue_after_error(error)
 
@@ -99,10 +106,10 @@ class Request(compat.Request):
         # Pools only log exceptions from their callbacks, so the message would stay unacknowledged forever.
         if self.acknowledged:
             raise error
-        emit("tasks", "task.stray_error", queue=source_queue(self.message), error=repr(error))
+        emit("tasks", "task.stray_error", queue=source_queue_name(self.message), error=repr(error))
         super().reject(requeue=True)
 
-    def _finish_failed_task(
+    def _handle_failure_by_exception_type(
         self, error: BaseException, exc_info: ExceptionInfo, send_failed_event: bool, return_ok: bool
     ) -> None:
         if isinstance(error, TimeLimitExceeded) and not return_ok:
@@ -144,11 +151,13 @@ class Request(compat.Request):
         """Handle an exceeded time limit of `timeout` seconds. At the hard limit, the pool process is killed."""
         if not soft:
             error = TimeLimitExceeded(timeout)
-            self._owed = self._owed or PermanentFailure("timeout", error, None)
+            self._pending_dead_letter = self._pending_dead_letter or PermanentFailure("timeout", error, None)
             self._has_succeeded = False
             if self.task.acks_late and not self.acknowledged and self.may_run_again_after_timeout():
                 # The app is configured to redeliver after a timeout, which is also capped by `letters.after`.
-                self._owed = None if self._count_delivery_and_check_limit(error) else self._owed
+                self._pending_dead_letter = (
+                    None if self._count_crash_and_allow_redelivery(error) else self._pending_dead_letter
+                )
         try:
             super().on_timeout(soft, timeout)
             if not soft:
@@ -174,14 +183,14 @@ class Request(compat.Request):
         groups = eventer and eventer.groups
         if groups and "task" not in groups:
             return  # Celery's dispatcher would drop the event anyway.
-        for name in _WORDED:
+        for name in _TEXT_EVENT_FIELDS:
             if name in fields and isinstance(fields[name], str):
                 fields[name] = sanitize(fields[name])
         super().send_event(type, **fields)
 
     def acknowledge(self) -> None:
         """Ack the message, after writing its dead letter if one is pending."""
-        if self._owed is not None and not self.acknowledged:
+        if self._pending_dead_letter is not None and not self.acknowledged:
             self._dead_letter_and_ack()
         else:
             self._ack_and_clean_up()
@@ -205,39 +214,41 @@ class Request(compat.Request):
     def _release_waiting_tasks(self, ending: Literal["failed", "revoked", "expired"]) -> None:
         flow = runtime_of(self.app).gate
         if flow is not None:
-            flow.release_tasks_waiting_for(self.message.headers, ending, _successor_ids(self.context))
+            flow.release_waiters_of_unsuccessful_task(
+                self.message.headers, ending, _ids_of_later_canvas_steps(self.context)
+            )
 
     def _ack_and_clean_up(self) -> None:
-        DEATHS.forget(self.id)
+        LOCAL_CRASH_COUNTS.forget(self.id)
         super().acknowledge()
         if self._has_succeeded and self.task.acks_late:
             flow = runtime_of(self.app).gate
             if flow is not None:
-                flow.release_dependents(self.message.headers)
-        if self._deaths is not None:
-            self._deaths.forget(self.id)
+                flow.release_dependents_of_succeeded_task(self.message.headers)
+        if self._crash_counter is not None:
+            self._crash_counter.forget(self.id)
 
     def reject(self, requeue: bool = False) -> None:
         """Requeue the message, or dead-letter it if `requeue` is false."""
         if self.acknowledged:
             return
-        if self._owed is None and not requeue:
-            self._owed = PermanentFailure("rejected", None, None)
-        if self._owed is not None:
+        if self._pending_dead_letter is None and not requeue:
+            self._pending_dead_letter = PermanentFailure("rejected", None, None)
+        if self._pending_dead_letter is not None:
             self._dead_letter_and_ack()
         else:
             super().reject(requeue=requeue)
 
-    def _mark_started(self) -> None:
+    def _mark_delivery_started(self) -> None:
         if self.task.acks_late and not self.acknowledged:
-            if self._deaths is not None:
-                self._deaths.add(self.id)
+            if self._crash_counter is not None:
+                self._crash_counter.add(self.id)
             else:
-                channel_features(self.message.channel).mark_started(self.message.delivery_tag)
-        if (self.delivery_info["deliveries"] or self._deaths is not None) and not self.ignore_result:
-            self._mark_redelivery_started()
+                channel_extensions_or_default(self.message.channel).mark_started(self.message.delivery_tag)
+        if (self.delivery_info["deliveries"] or self._crash_counter is not None) and not self.ignore_result:
+            self._store_started_state_for_redelivery()
 
-    def _mark_redelivery_started(self) -> None:
+    def _store_started_state_for_redelivery(self) -> None:
         """Store STARTED for a redelivery before it runs.
 
         The previous delivery's process may only be suspended. This fences off any result that it stores after
@@ -254,17 +265,17 @@ class Request(compat.Request):
     def _on_worker_lost(self, error: BaseException, exc_info: ExceptionInfo, send_failed_event: bool) -> None:
         if self.was_cancelled_by_worker:
             # This worker killed the process. The unacked message is requeued, uncounted, when the channel closes.
-            if self._deaths is not None:
-                self._deaths.undo_last(self.id)
+            if self._crash_counter is not None:
+                self._crash_counter.remove_latest_start_marker(self.id)
             state.task_ready(self)
             return
         if not isinstance(error, WorkerLostError):
             exc_info = to_worker_lost_error(error, exc_info)
-        if self.has_succeeded() or self.is_retried_when_lost():
+        if self.has_stored_success() or self.is_retried_when_worker_lost():
             super().on_failure(exc_info, send_failed_event=send_failed_event)
             return
         self._requeue_or_dead_letter(
-            unwrap_exception(exc_info), exc_info, may_requeue=self.task.reject_on_worker_lost
+            unwrap_pool_exception(exc_info), exc_info, may_requeue=self.task.reject_on_worker_lost
         )
 
     def _requeue_or_dead_letter(
@@ -281,40 +292,40 @@ class Request(compat.Request):
         if is_stopping and self.task.acks_late and not self.acknowledged and may_requeue:
             # The worker is stopping, perhaps by force, which is not the task's fault. The unacked message is
             # requeued, uncounted, when the channel closes.
-            if self._deaths is not None:
-                self._deaths.undo_last(self.id)
+            if self._crash_counter is not None:
+                self._crash_counter.remove_latest_start_marker(self.id)
             return
         if (
             may_requeue
             and self.task.acks_late
             and not self.acknowledged
-            and self._count_delivery_and_check_limit(error)
+            and self._count_crash_and_allow_redelivery(error)
         ):
             self.reject(requeue=True)
             return
         self._set_pending_dead_letter(reason, error, exc_info)
-        self._record_failure(error, exc_info)
+        self._store_failure_and_notify(error, exc_info)
         self._dead_letter_and_ack()
 
-    def _count_delivery_and_check_limit(self, error: BaseException | None = None) -> bool:
+    def _count_crash_and_allow_redelivery(self, error: BaseException | None = None) -> bool:
         """Count a delivery without an outcome, and return whether the plan allows another."""
-        after = runtime_of(self.app).plan.letters.after
-        deaths = DEATHS.add(self.id, self.delivery_info["deliveries"])
-        self.delivery_info["deliveries"] = deaths
-        if deaths < after:
+        max_deliveries = runtime_of(self.app).plan.letters.after
+        crash_count = LOCAL_CRASH_COUNTS.record_crash(self.id, self.delivery_info["deliveries"])
+        self.delivery_info["deliveries"] = crash_count
+        if crash_count < max_deliveries:
             emit(
                 "tasks",
                 "task.no_outcome",
                 task=self.name,
                 task_id=self.id,
-                delivery=deaths,
-                after=after,
+                delivery=crash_count,
+                after=max_deliveries,
                 error=safe_repr(error),
             )
             return True
         return False
 
-    def _record_failure(self, error: BaseException, exc_info: ExceptionInfo) -> None:
+    def _store_failure_and_notify(self, error: BaseException, exc_info: ExceptionInfo) -> None:
         """Store FAILURE and notify errbacks, the chord, signals and events, as Celery does for a lost worker."""
         context = self.context
         try:
@@ -356,26 +367,28 @@ class Request(compat.Request):
         exception = get_pickled_exception(error)
         # An unpicklable exception arrives as its nearest picklable base, but `exc_info` may have the real class.
         raised = exc_info.type
-        is_more = isinstance(raised, type) and issubclass(raised, type(exception))
-        self._owed = PermanentFailure(reason, exception, exc_info.traceback, raised if is_more else None)
+        is_subclass = isinstance(raised, type) and issubclass(raised, type(exception))
+        self._pending_dead_letter = PermanentFailure(
+            reason, exception, exc_info.traceback, raised if is_subclass else None
+        )
 
     def _dead_letter_if_acked_early(self) -> None:
-        if self._owed is not None and self.acknowledged:
+        if self._pending_dead_letter is not None and self.acknowledged:
             self._dead_letter_and_ack()
 
     def _dead_letter_and_ack(self) -> None:
         """Write the pending dead letter and then ack. Requeue the message if the dead letter cannot be written."""
-        death, self._owed = self._owed, None
-        assert death is not None
+        failure, self._pending_dead_letter = self._pending_dead_letter, None
+        assert failure is not None
         try:
-            if self._should_become_dead_letter(death):
+            if self._should_become_dead_letter(failure):
                 runtime_of(self.app).sink.publish_dead_letter(
                     self.message,
-                    reason=death.reason,
-                    queue=source_queue(self.message),
-                    exception=death.exception,
-                    kind=death.kind,
-                    traceback=death.traceback,
+                    reason=failure.reason,
+                    queue=source_queue_name(self.message),
+                    exception=failure.exception,
+                    kind=failure.kind,
+                    traceback=failure.traceback,
                     attempts=(self.request_dict.get("retries") or 0) + 1,
                     deliveries=self.delivery_info["deliveries"],
                     worker=self.hostname,
@@ -388,17 +401,17 @@ class Request(compat.Request):
         else:
             self._ack_and_clean_up()
 
-    def _should_become_dead_letter(self, death: PermanentFailure) -> bool:
-        if death.reason == "poison":
+    def _should_become_dead_letter(self, failure: PermanentFailure) -> bool:
+        if failure.reason == "poison":
             return True
         policy: Policy | None = getattr(self.task, "policy", None)
         if policy is not None and policy.dead_letter is not None:
             return policy.dead_letter
-        raised = death.kind or type(death.exception)
-        return death.reason != "failed" or not issubclass(raised, tuple(self.task.throws))
+        raised = failure.kind or type(failure.exception)
+        return failure.reason != "failed" or not issubclass(raised, tuple(self.task.throws))
 
 
-def _successor_ids(context: Any) -> list[str]:
+def _ids_of_later_canvas_steps(context: Any) -> list[str]:
     """Return the ids of the chain steps and chord bodies that can no longer run if a task does not succeed."""
     ids: list[str] = []
     pending = [context.chord, *(context.chain or ())]
@@ -411,20 +424,24 @@ def _successor_ids(context: Any) -> list[str]:
     return ids
 
 
-def source_queue(message: Any) -> str:
+def source_queue_name(message: Any) -> str:
     """Return the queue that a message came from, or its routing key if the broker does not report the queue."""
     info = message.delivery_info or {}
     return str(info.get("queue") or info.get("routing_key") or "")
 
 
-def extend_request_classes(app: Celery) -> None:
+def extend_custom_request_classes(app: Celery) -> None:
     """Replace each task's custom Request class with one that inherits from both it and Celeriac's."""
     for task in app.tasks.values():
-        own = symbol_by_name(task.Request)
-        if not issubclass(own, Request):
-            task.Request = _combined_request_class(own)
+        custom_class = symbol_by_name(task.Request)
+        if not issubclass(custom_class, Request):
+            task.Request = _combined_request_class(custom_class)
 
 
 @cache
-def _combined_request_class(own: type) -> type:
-    return type(own.__name__, (Request, own), {"__module__": own.__module__, "__doc__": own.__doc__})
+def _combined_request_class(custom_class: type) -> type:
+    return type(
+        custom_class.__name__,
+        (Request, custom_class),
+        {"__module__": custom_class.__module__, "__doc__": custom_class.__doc__},
+    )

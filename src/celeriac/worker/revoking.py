@@ -21,16 +21,16 @@ from kombu.message import Message
 from kombu.serialization import prepare_accept_content
 
 from celeriac.events import emit
-from celeriac.flow.pending import BlockedTasks
+from celeriac.flow.pending import BlockedTaskStore
 from celeriac.pending import StoredMessage
 from celeriac.plan.brokers import connection_capabilities
-from celeriac.runtime import release_waiting_tasks, runtime_of
+from celeriac.runtime import release_tasks_waiting_on_ended_task, runtime_of
 from celeriac.security import message_guard_of
-from celeriac.wire import MessageFilter, crash_count_from_headers, replay_generation_of
-from celeriac.worker.check import backend_request_fields, validate_task_message
+from celeriac.wire import MessageFilter, crash_count_from_headers, replay_count_from_headers
+from celeriac.worker.validation import request_fields_for_result_backend, validate_task_message
 
 #: How long a marked message is hidden from workers while its revocation is recorded.
-_HELD_BACK_S = 30.0
+_HIDE_FOR_S = 30.0
 #: The suffix of remote control queues.
 _MAILBOX = ".pidbox"
 
@@ -74,29 +74,30 @@ def revoke_queued_tasks(
     Raises:
         BrokerError: If the broker is unreachable.
     """
-    with editable_channel(app) as channel:
+    with open_channel_if_messages_removable(app) as channel:
         if channel is None:
             return
         names = task_queue_names(app, channel, queues)
-        for messages in channel.hide_and_revoke_matching(names, choice, time.time() + _HELD_BACK_S):
+        for messages in channel.hide_and_revoke_matching(names, choice, time.time() + _HIDE_FOR_S):
             if messages:
-                channel.delete_hidden_messages(record_revoked(app, messages))
+                channel.delete_hidden_messages(record_messages_as_revoked(app, messages))
                 yield [message.headers["id"] for message in messages]
 
 
 def _revoke_blocked_tasks(app: Celery, ids: Sequence[str]) -> None:
     """Revoke those of the tasks that are in the coordination store."""
     flow = runtime_of(app).gate if hasattr(app, "celeriac") else None
-    if flow is None or not flow.store_exists():
+    if flow is None or not flow.coordination_store_exists():
         return
 
     def record_tasks_as_revoked(messages: Sequence[StoredMessage]) -> list[str]:
         return [
-            message.headers["id"] for message in record_revoked(app, list(map(_to_kombu_message, messages)))
+            message.headers["id"]
+            for message in record_messages_as_revoked(app, list(map(_to_kombu_message, messages)))
         ]
 
     flow.record_revoked(ids)
-    with closing(BlockedTasks(flow.context.plan, lambda: app)) as blocked:
+    with closing(BlockedTaskStore(flow.context.plan, lambda: app)) as blocked:
         for _ in blocked.remove(MessageFilter(ids=frozenset(ids)), None, record_tasks_as_revoked):
             pass
 
@@ -114,13 +115,13 @@ def _to_kombu_message(stored: StoredMessage) -> Message:
 
 def _revoke_reserved_tasks(app: Celery, ids: Collection[str]) -> None:
     """Mark reserved tasks as revoked, so that the next worker skips them if their current worker crashes."""
-    with editable_channel(app) as channel:
+    with open_channel_if_messages_removable(app) as channel:
         if channel is not None:
-            channel.revoke_reserved(task_queue_names(app, channel, None), ids)
+            channel.mark_reserved_tasks_revoked(task_queue_names(app, channel, None), ids)
 
 
 @contextmanager
-def editable_channel(app: Celery) -> Iterator[Any]:
+def open_channel_if_messages_removable(app: Celery) -> Iterator[Any]:
     """Yield a channel that can remove individual messages, or None if the broker does not support that."""
     if not can_remove_queued_messages(app):
         yield None
@@ -131,12 +132,12 @@ def editable_channel(app: Celery) -> Iterator[Any]:
 
 def task_queue_names(app: Any, channel: Any, queues: Collection[str] | None) -> list[str]:
     """Return the task queues among `queues`, or among all known queues if it is None."""
-    letters = app.celeriac.plan.letters.queue
+    dead_letter_queue = app.celeriac.plan.letters.queue
     names = dict.fromkeys([*channel.queue_names(), *app.amqp.queues]) if queues is None else queues
-    return [name for name in names if name != letters and not name.endswith(_MAILBOX)]
+    return [name for name in names if name != dead_letter_queue and not name.endswith(_MAILBOX)]
 
 
-def record_revoked(app: Celery, messages: Sequence[Any]) -> list[Any]:
+def record_messages_as_revoked(app: Celery, messages: Sequence[Any]) -> list[Any]:
     """Record tasks as revoked and return their messages. Messages that cannot be decoded here are skipped."""
     if any(message.headers["task"] not in app.tasks for message in messages):
         # `celery control` does not import task modules. Importing them sets up Django, which may store the results.
@@ -144,7 +145,7 @@ def record_revoked(app: Celery, messages: Sequence[Any]) -> list[Any]:
         with suppress(ImportError):
             app.loader.import_default_modules()
     guard, accept = message_guard_of(app), prepare_accept_content(app.conf.accept_content)
-    ended = []
+    revoked = []
     with app.events.default_dispatcher(enabled=bool(app.conf.worker_send_task_events)) as dispatcher:
         for message in messages:
             message.accept = accept
@@ -155,27 +156,27 @@ def record_revoked(app: Celery, messages: Sequence[Any]) -> list[Any]:
             except Exception as unreadable:  # A worker may have the key that this process lacks.
                 emit("tasks", "task.revoke_left", task_id=message.headers["id"], error=repr(unreadable))
                 continue
-            _announce_revoked(app, message, dispatcher)
-            ended.append(message)
-    return ended
+            _store_and_announce_revocation(app, message, dispatcher)
+            revoked.append(message)
+    return revoked
 
 
-def _announce_revoked(app: Celery, message: Any, dispatcher: Any) -> None:
-    headers = backend_request_fields(message)
+def _store_and_announce_revocation(app: Celery, message: Any, dispatcher: Any) -> None:
+    headers = request_fields_for_result_backend(message)
     # A redelivery that was deferred has stored STARTED, which only an attempt with the same count may overwrite.
     deliveries = message.delivery_info.get("deliveries", 0) + crash_count_from_headers(headers)
     request = Context(headers, delivery_info={**message.delivery_info, "deliveries": deliveries})
     app.backend.mark_as_revoked(
         headers["id"], "revoked", request=request, store_result=not headers.get("ignore_result")
     )
-    release_waiting_tasks(app, message.headers, "revoked")
+    release_tasks_waiting_on_ended_task(app, message.headers, "revoked")
     dispatcher.send(
         "task-revoked",
         uuid=headers["id"],
         name=headers["task"],
         queue=message.delivery_info.get("routing_key"),
         retries=headers.get("retries") or 0,
-        generation=replay_generation_of(headers),
+        generation=replay_count_from_headers(headers),
         terminated=False,
         signum=None,
         expired=False,

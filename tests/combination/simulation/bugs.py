@@ -36,7 +36,9 @@ class Bug:
 
 
 def _confirm_before_publishing(hand_off: Any, dispatcher: Any, batch: Any) -> Any:
-    following = dispatcher._context.permits.confirm_handoffs([(handoff, timedelta()) for handoff, _ in batch])
+    following = dispatcher._context.permits.confirm_released_tasks_published(
+        [(handoff, timedelta()) for handoff, _ in batch]
+    )
     return following + hand_off(dispatcher, batch)
 
 
@@ -50,7 +52,7 @@ def _allow_one_more(limits_of: Any, *args: Any) -> Any:
 
 BUGS = {
     "delete-before-copy": Bug(
-        "celeriac.flow.dispatcher:PermitDispatcher._publish_handoff_batch",
+        "celeriac.flow.dispatcher:PermitDispatcher._publish_released_task_batch",
         _confirm_before_publishing,
         "unfinished",
         tuple(f"concurrency+limit/crash after/{hand_off}" for hand_off in range(18, 45)),
@@ -59,13 +61,18 @@ BUGS = {
         "celeriac.transports.sqlite.messages:insert_message", _deduplicate_by_task_id, "unfinished", ("0-29",)
     ),
     "capacity-off-by-one": Bug(
-        "celeriac.flow.rules:LimitRules.concurrency_limits_for", _allow_one_more, "concurrency", ("1-29",)
+        "celeriac.flow.rules:TaskLimitResolver.concurrency_limits_for",
+        _allow_one_more,
+        "concurrency",
+        ("1-29",),
     ),
     "tenants-merged": Bug(
-        "celeriac.flow.identity:ApplicationHeaders.dedup_key_suffix",
+        "celeriac.flow.identity:CustomHeaderFingerprinter.dedup_key_suffix",
         lambda *_: "",
         "unfinished",
         ("119", "43", "5"),
     ),
-    "blocked-not-counted": Bug("celeriac.flow.pending:BlockedTasks.count", lambda *_: [], "count", ("1-29",)),
+    "blocked-not-counted": Bug(
+        "celeriac.flow.pending:BlockedTaskStore.count", lambda *_: [], "count", ("1-29",)
+    ),
 }

@@ -32,7 +32,7 @@ from celeriac.stores import redis as redis_store
 from celeriac.stores import sql as sql_store
 from celeriac.transports.postgres import database as postgres_database
 from celeriac.transports.sqlite import group_commit
-from celeriac.worker.crashes import DEATHS
+from celeriac.worker.crashes import LOCAL_CRASH_COUNTS
 from simulation.history import Observation
 from simulation.scenario import UNIQUE, Scenario
 from simulation.scheduler import SCHEDULER, ProcessVariable
@@ -63,7 +63,7 @@ def install() -> None:
         importlib.import_module(name)
     # These timeouts run in real time, so a stall of the machine would be a fault that no scenario has planned.
     redis_store.CONNECT_TIMEOUT_S = redis_store.ANSWER_TIMEOUT_S = sql_store.CONNECT_TIMEOUT_S = 120
-    tables._BOUND_WAITS = "SET LOCAL lock_timeout = '20s'"
+    tables._SET_TIMEOUTS = "SET LOCAL lock_timeout = '20s'"
 
     def attribute(owner: Any, name: str, create: Callable[[], Any] = lambda: None) -> ProcessVariable:
         return ProcessVariable(
@@ -79,7 +79,7 @@ def install() -> None:
     request_sets = ("revoked", "active_requests", "reserved_requests", "scheduled_requests")
     SCHEDULER.variables += [
         *(instance(getattr(state, name)) for name in request_sets if hasattr(state, name)),
-        *map(instance, (BUFFER, DEATHS)),
+        *map(instance, (BUFFER, LOCAL_CRASH_COUNTS)),
         *map(receivers, (signals.worker_init, signals.worker_ready, signals.worker_shutdown)),
         ProcessVariable(
             state.requests.copy, lambda own: (state.requests.clear(), state.requests.update(own)), dict
@@ -269,7 +269,7 @@ class Node:
 
     def dead_letters(self) -> list[Any]:
         with closing(letters.DeadLetterService(self.plan, lambda: self.app)) as service:
-            service.catch_up()
+            service.record_queued_letters()
             return service.page(letters.letter_filter())
 
     def replay(self, letter_id: str) -> bool:

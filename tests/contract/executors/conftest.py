@@ -218,7 +218,7 @@ class Shop:
         self.project.close()
         # Without the fast paths, a result that is collected after Redis has stopped would try to unsubscribe.
         consumer = getattr(self.app.backend, "result_consumer", None)
-        if consumer is not None and (subscription := consumer.detach()) is not None:
+        if consumer is not None and (subscription := consumer.detach_subscription()) is not None:
             subscription.close()
         self.app.close()
 

@@ -9,8 +9,8 @@ from rich.console import Console
 
 from celeriac.errors import PlanError
 from celeriac.plan import read_plan
-from celeriac.tutorial import Screen
-from celeriac.tutorial.counts import QueueCount
+from celeriac.tutorial import TutorialScreen
+from celeriac.tutorial.counts import QueueMessageCounts
 
 
 def test_task_option_without_a_plan_key_points_to_its_celery_setting(tmp_path):
@@ -21,6 +21,6 @@ def test_task_option_without_a_plan_key_points_to_its_celery_setting(tmp_path):
 
 def test_tutorial_omits_a_count_that_the_broker_does_not_report():
     output = io.StringIO()
-    Screen(Console(file=output, width=80)).print_queues([QueueCount("light", 3, None, 2)])
+    TutorialScreen(Console(file=output, width=80)).print_queues([QueueMessageCounts("light", 3, None, 2)])
     heading, row = [line.split() for line in output.getvalue().splitlines() if line.strip()]
     assert (heading, row[-2:]) == (["queue", "waiting", "workers"], ["3", "2"])

@@ -10,7 +10,7 @@ from kombu import Queue
 from redis import Redis
 
 import celeriac
-from celeriac.compat.celery import current_apps, restore_apps
+from celeriac.compat.celery import default_and_current_apps, set_default_and_current_apps
 from celeriac.plan import check
 
 PLAN = """\
@@ -33,9 +33,9 @@ expires = "1h"
 
 @pytest.fixture(autouse=True)
 def restore_current_app() -> Iterator[None]:
-    apps = current_apps()
+    apps = default_and_current_apps()
     yield
-    restore_apps(*apps)
+    set_default_and_current_apps(*apps)
 
 
 @pytest.mark.parametrize("is_finalized", [False, True])

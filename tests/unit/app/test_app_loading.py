@@ -10,7 +10,7 @@ import pytest
 
 import celeriac
 from celeriac.app import load_app
-from celeriac.app.loading import hide_optional_package
+from celeriac.app.loading import block_package_import_temporarily
 from celeriac.errors import AppError
 
 
@@ -75,10 +75,10 @@ def test_load_error_names_the_missing_app(folder, path, code, said):
 
 def test_package_is_hidden_only_inside_the_block(monkeypatch):
     monkeypatch.delitem(sys.modules, "colorsys", raising=False)
-    with hide_optional_package("colorsys"), pytest.raises(ImportError):
+    with block_package_import_temporarily("colorsys"), pytest.raises(ImportError):
         import colorsys
     import colorsys
 
-    with hide_optional_package("colorsys"):
+    with block_package_import_temporarily("colorsys"):
         assert sys.modules["colorsys"] is colorsys
     assert sys.modules["colorsys"] is colorsys

@@ -23,7 +23,7 @@ def a_fresh_process(monkeypatch):
     """Forget what this process chose and holds, before and after."""
 
     def forget():
-        brokers._made.clear()
+        brokers._selections.clear()
         for descriptor in choice._lock_descriptors.values():
             os.close(descriptor)
         choice._lock_descriptors.clear()
@@ -104,7 +104,7 @@ def test_error_lists_every_unreachable_broker(tmp_path, nobody):
 
 def test_app_without_a_reachable_broker_fails_on_the_first(tmp_path, nobody, caplog):
     plan = plan_of(tmp_path, nobody, f"redis://127.0.0.1:{free_port()}/1")
-    assert brokers.select_broker_or_first(plan).broker == nobody
+    assert brokers.select_reachable_broker_or_first_listed(plan).broker == nobody
     assert [it.event for it in caplog.records] == ["broker.none"]
 
 
@@ -145,7 +145,7 @@ def test_a_process_stays_with_its_choice(tmp_path):
     assert brokers.select_broker(plan).broker == FILE
     in_the_way.unlink()
     assert brokers.select_broker(plan).broker == FILE
-    brokers._made.clear()
+    brokers._selections.clear()
     assert brokers.select_broker(plan).broker == "sqlite:///data/broker.db", (
         "another process would choose the first"
     )
@@ -157,9 +157,9 @@ def test_others_follow_the_choice_while_its_holder_lives(tmp_path, redis_server,
     assert holder.stdout.readline().strip() == redis_server.url
     # The first of ours answers, yet the holder's is in force.
     assert brokers.select_broker(plan_of(tmp_path, FILE, redis_server.url)).broker == redis_server.url
-    brokers._made.clear()
+    brokers._selections.clear()
     holder.communicate("")
-    assert choice.active_broker_selection(folder) is None
+    assert choice.read_active_broker_selection(folder) is None
     assert brokers.select_broker(plan_of(tmp_path, FILE, redis_server.url)).broker == FILE
 
 

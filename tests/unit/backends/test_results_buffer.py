@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from celeriac.backends.buffer import Outcome, ResultBuffer
-from celeriac.backends.order import NO_RUN
+from celeriac.backends.buffer import PendingResultWrite, ResultBuffer
+from celeriac.backends.order import NO_ATTEMPT
 
 
 class Store:
@@ -27,7 +27,7 @@ class Store:
         self.open = threading.Event()
         self.open.set()
 
-    def write(self, outcomes: list[Outcome]) -> None:
+    def write(self, outcomes: list[PendingResultWrite]) -> None:
         self.open.wait(60)
         if self.is_away:
             raise ConnectionError("away")
@@ -37,12 +37,14 @@ class Store:
             raise ValueError("not of a kind to be kept")
         self.calls.append([each.task_id for each in outcomes])
 
-    def substitute_for_unstorable(self, outcome: Outcome, refusal: Exception) -> Outcome:
+    def substitute_for_unstorable(
+        self, outcome: PendingResultWrite, refusal: Exception
+    ) -> PendingResultWrite:
         return outcome._replace(payload=b"refused")
 
 
-def result(task_id: str, state: str = "SUCCESS") -> Outcome:
-    return Outcome(task_id, state, b"", NO_RUN, None)
+def result(task_id: str, state: str = "SUCCESS") -> PendingResultWrite:
+    return PendingResultWrite(task_id, state, b"", NO_ATTEMPT, None)
 
 
 @pytest.fixture
@@ -92,9 +94,9 @@ def test_flush_task_writes_only_if_that_task_has_a_buffered_result(
     buffer.begin()
     buffer.put(store, result("a"))
     buffer.put(store, result("b", "RETRY"))
-    buffer.flush_task("c")
+    buffer.flush_if_task_is_buffered("c")
     assert store.calls == []
-    buffer.flush_task("b")
+    buffer.flush_if_task_is_buffered("b")
     assert store.calls == [["a", "b"]]
 
 
@@ -105,8 +107,8 @@ def test_try_write_task_leaves_other_results_and_syncs_for_the_flush(
     buffer.begin()
     buffer.put(store, result("a"))
     buffer.put(store, result("part"))
-    buffer.sync_before_flush(lambda: synced.append(True))
-    buffer.try_write_task("part")
+    buffer.register_disk_sync_before_flush(lambda: synced.append(True))
+    buffer.try_flush_results_of_task("part")
     assert (store.calls, synced) == ([["part"]], [])
     buffer.flush()
     assert (store.calls, synced) == ([["part"], ["a"]], [True])
@@ -116,7 +118,7 @@ def test_try_write_task_keeps_the_result_if_the_store_fails(buffer: ResultBuffer
     buffer.begin()
     buffer.put(store, result("part"))
     store.is_away = True
-    buffer.try_write_task("part")
+    buffer.try_flush_results_of_task("part")
     store.is_away = False
     buffer.flush()
     assert store.calls == [["part"]]
@@ -141,7 +143,7 @@ def test_put_does_not_retry_an_unavailable_store(
     tried: list[str] = []
     write = store.write
 
-    def count(outcomes: list[Outcome]) -> None:
+    def count(outcomes: list[PendingResultWrite]) -> None:
         tried.append("".join(each.task_id for each in outcomes))
         write(outcomes)
 
@@ -172,7 +174,7 @@ def test_flush_waits_for_a_concurrent_flush_of_earlier_results(
     buffer.put(store, result("a"))
     first, second = threading.Thread(target=buffer.flush), threading.Thread(target=buffer.flush)
     first.start()
-    eventually(lambda: not buffer._waiting)
+    eventually(lambda: not buffer._buffered)
     second.start()
     second.join(0.1)
     assert second.is_alive(), "the ack of a must not go before its result"
@@ -209,7 +211,7 @@ def test_forked_child_leaves_buffered_results_to_its_parent(buffer: ResultBuffer
     buffer.put(store, result("a"))
     child = os.fork()
     if child == 0:
-        buffer.reset()
+        buffer.reset_after_fork()
         buffer.put(store, result("b"))
         os._exit(0 if store.calls == [["b"]] else 1)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0

@@ -14,7 +14,7 @@ from celery.backends.base import pending_results_t
 from hypothesis import given
 from hypothesis import strategies as st
 
-from celeriac.compat.redis_results import FewWaiters, SingleResultRef
+from celeriac.compat.redis_results import LightweightPendingResultsMixin, SingleResultWeakMapping
 
 pytestmark = pytest.mark.skipif(celery.__version__ < "5.7", reason="Celery 5.6 notes by itself who waits")
 
@@ -45,7 +45,7 @@ class Stock(AsyncBackendMixin):
         self.result_consumer = Consumer()
 
 
-class Ours(FewWaiters, Stock):
+class Ours(LightweightPendingResultsMixin, Stock):
     """A backend of ours, as far as it notes who waits."""
 
 
@@ -109,7 +109,7 @@ def test_pending_result_costs_one_object_until_it_is_removed() -> None:
         if (created := len(gc.get_objects()) - before) <= 110:
             break
     assert created <= 110
-    assert isinstance(backend._pending_results.weak["0"], SingleResultRef)
+    assert isinstance(backend._pending_results.weak["0"], SingleResultWeakMapping)
     for result in results:
         backend.remove_pending_result(result)
     assert not backend._pending_results.weak

@@ -11,22 +11,27 @@ from celery.app.task import Context
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from celeriac.backends.buffer import Outcome
-from celeriac.backends.order import NO_RUN, Attempt, attempt_of_request
-from celeriac.backends.sql_tables import schema_statements, write_decision_parameters, write_decision_query
-from celeriac.backends.sqlite_file import SQLITE, write_if_accepted
+from celeriac.backends.buffer import PendingResultWrite
+from celeriac.backends.order import NO_ATTEMPT, TaskAttempt, attempt_of_request
+from celeriac.backends.sql_tables import (
+    schema_statements,
+    stored_result_and_superseded_query,
+    write_decision_parameters,
+)
+from celeriac.backends.sqlite_file import SQLITE, write_result_unless_superseded
 from celeriac.stores.sqlite import Connection
 
 STATES = ["STARTED", "PROGRESS", "RETRY", "FAILURE", "REVOKED", "SUCCESS"]
 
 counts = st.integers(0, 2)
 runs = st.one_of(
-    st.just(NO_RUN), st.builds(Attempt, st.sampled_from(["a:0", "b:0", "a:1"]), counts, counts, counts)
+    st.just(NO_ATTEMPT),
+    st.builds(TaskAttempt, st.sampled_from(["a:0", "b:0", "a:1"]), counts, counts, counts),
 )
 
 
-def _put(connection: Connection, state: str, run: Attempt, *, keep_s: float = 100.0) -> bool:
-    return write_if_accepted(connection, Outcome("t", state, b"", run, keep_s))
+def _put(connection: Connection, state: str, run: TaskAttempt, *, keep_s: float = 100.0) -> bool:
+    return write_result_unless_superseded(connection, PendingResultWrite("t", state, b"", run, keep_s))
 
 
 def _tables() -> Connection:
@@ -37,9 +42,9 @@ def _tables() -> Connection:
 
 @settings(max_examples=150, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(STATES), runs), min_size=1, max_size=8))
-def test_the_statement_follows_the_three_rules(writes: list[tuple[str, Attempt]]) -> None:
+def test_the_statement_follows_the_three_rules(writes: list[tuple[str, TaskAttempt]]) -> None:
     connection = _tables()
-    record: tuple[str, Attempt] | None = None
+    record: tuple[str, TaskAttempt] | None = None
     for state, run in writes:
         if record is None:
             stands = True
@@ -48,22 +53,24 @@ def test_the_statement_follows_the_three_rules(writes: list[tuple[str, Attempt]]
         else:
             comparable = run.line is not None and run.line == record[1].line
             stands = not (comparable and run[1:] < record[1][1:])
-        row = connection.execute(write_decision_query(SQLITE), write_decision_parameters("t", run)).fetchone()
+        row = connection.execute(
+            stored_result_and_superseded_query(SQLITE), write_decision_parameters("t", run)
+        ).fetchone()
         would = row is None or (row[0] != "SUCCESS" and not row[2])
         assert would == stands
         assert _put(connection, state, run) == stands
         if stands:
-            keeps_run = record is not None and run == NO_RUN
+            keeps_run = record is not None and run == NO_ATTEMPT
             record = (state, record[1] if keeps_run and record else run)
     connection.close()
 
 
 def test_expired_success_does_not_block_a_write() -> None:
     connection = _tables()
-    assert _put(connection, "SUCCESS", NO_RUN)
-    assert not _put(connection, "FAILURE", NO_RUN)
+    assert _put(connection, "SUCCESS", NO_ATTEMPT)
+    assert not _put(connection, "FAILURE", NO_ATTEMPT)
     connection.execute("UPDATE results SET expires_at = 1")
-    assert _put(connection, "FAILURE", NO_RUN)
+    assert _put(connection, "FAILURE", NO_ATTEMPT)
     connection.close()
 
 
@@ -78,16 +85,16 @@ def test_a_run_is_read_from_the_request_of_its_own_task_only() -> None:
             "celeriac-replay": 1,
         }
     )
-    assert attempt_of_request("t", request) == Attempt("p:1", 1, 2, 3)
-    assert attempt_of_request("another", request) == NO_RUN
-    assert attempt_of_request("t", None) == NO_RUN
+    assert attempt_of_request("t", request) == TaskAttempt("p:1", 1, 2, 3)
+    assert attempt_of_request("another", request) == NO_ATTEMPT
+    assert attempt_of_request("t", None) == NO_ATTEMPT
 
 
 def test_first_attempt_is_equal_for_any_request_type() -> None:
     assert (
         attempt_of_request("t", Context(id="t"))
         == attempt_of_request("t", SimpleNamespace(id="t"))
-        == Attempt(":0", 0, 0, 0)
+        == TaskAttempt(":0", 0, 0, 0)
     )
 
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from celeriac.backends.sqlite import LONGEST_S, SHORTEST_S, poll_interval_s
+from celeriac.backends.sqlite import MAX_POLL_INTERVAL_S, MIN_POLL_INTERVAL_S, poll_interval_s
 from celeriac.backends.waiting import max_poll_pause_s
 
 
 def test_pauses_grow_with_the_wait_between_their_bounds() -> None:
-    assert poll_interval_s(0.0, 0.0) == SHORTEST_S
+    assert poll_interval_s(0.0, 0.0) == MIN_POLL_INTERVAL_S
     assert poll_interval_s(0.4, 0.0) == 0.02
-    assert poll_interval_s(3600.0, 0.0) == LONGEST_S
+    assert poll_interval_s(3600.0, 0.0) == MAX_POLL_INTERVAL_S
 
 
 def test_the_caller_may_ask_for_shorter_pauses_but_not_for_a_busy_loop() -> None:

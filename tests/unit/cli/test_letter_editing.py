@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import click
 import pytest
 
-from celeriac.cli.letters import edit_interactively
+from celeriac.cli.letters import edit_call_in_editor
 from celeriac.errors import LetterError
 
 EDITS = """\
@@ -53,14 +53,17 @@ def edit(tmp_path, monkeypatch):
 @pytest.mark.parametrize("ends", ["\n", "\r\n"])
 def test_edited_file_is_read_in_any_encoding(letters, edit, tmp_path, encoding, mark, ends):
     edit(encoding, mark, ends)
-    with edit_interactively(letters, "0123456789") as change:
+    with edit_call_in_editor(letters, "0123456789") as change:
         assert change.kwargs == {"note": "Preis in €, größer"}
     assert list(tmp_path.glob("letter-*")) == [], "it is deleted once the letter is mended"
 
 
 def test_invalid_or_outdated_edit_is_kept_and_its_file_is_named(letters, edit, tmp_path, capsys):
     edit(text="import sys\nopen(sys.argv[1], 'a').write('oops')\n")
-    with pytest.raises(click.UsageError, match="not a valid call"), edit_interactively(letters, "0123456789"):
+    with (
+        pytest.raises(click.UsageError, match="not a valid call"),
+        edit_call_in_editor(letters, "0123456789"),
+    ):
         pass
     [kept] = tmp_path.glob("letter-*")
     assert str(kept) in capsys.readouterr().err
@@ -68,7 +71,7 @@ def test_invalid_or_outdated_edit_is_kept_and_its_file_is_named(letters, edit, t
     kept.unlink()
 
     edit()
-    with pytest.raises(LetterError), edit_interactively(letters, "0123456789"):
+    with pytest.raises(LetterError), edit_call_in_editor(letters, "0123456789"):
         raise LetterError("LETTER-016", "changed meanwhile")
     [kept] = tmp_path.glob("letter-*")
     assert "größer" in kept.read_text()
@@ -76,6 +79,6 @@ def test_invalid_or_outdated_edit_is_kept_and_its_file_is_named(letters, edit, t
 
 def test_unchanged_file_changes_nothing_and_is_deleted(letters, edit, tmp_path):
     edit(text="")
-    with edit_interactively(letters, "0123456789") as change:
+    with edit_call_in_editor(letters, "0123456789") as change:
         assert change is None
     assert list(tmp_path.glob("letter-*")) == []

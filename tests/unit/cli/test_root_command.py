@@ -10,7 +10,7 @@ import pytest
 from celeriac.cli import main
 from celeriac.errors import (
     CANNOT_START,
-    LASTING,
+    PERMANENT_ERROR_CODES,
     AlreadyRunning,
     BrokerError,
     CommandError,
@@ -110,7 +110,7 @@ def test_env_option_applies_the_environment_overrides(tmp_path, monkeypatch, cap
 
 def test_missing_package_has_its_own_exit_code():
     documented = (Path(__file__).parents[3] / "docs" / "reference" / "errors.md").read_text()
-    assert [code for code in LASTING if f"**{code}**" not in documented] == []
+    assert [code for code in PERMANENT_ERROR_CODES if f"**{code}**" not in documented] == []
     assert main.exit_code_for_error(RecordsError("RECORD-005", "there is no driver")) == CANNOT_START
     assert main.exit_code_for_error(RecordsError("RECORD-007", "the disk is full")) == 1
 

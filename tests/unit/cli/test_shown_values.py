@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.cli.output import closest_match, format_age, print_json, print_table
+from celeriac.cli.output import closest_match, format_elapsed_seconds, print_json, print_table
 from celeriac.cli.send import parse_json_or_text, parse_kwargs
 from celeriac.errors import CommandError
 from celeriac.plan import Queue
@@ -27,7 +27,7 @@ from celeriac.plan import Queue
     ],
 )
 def test_ages_are_formatted_for_people(seconds, said):
-    assert format_age(seconds) == said
+    assert format_elapsed_seconds(seconds) == said
 
 
 def test_json_writes_durations_as_the_plan_does(capsys):

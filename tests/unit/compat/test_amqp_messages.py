@@ -12,7 +12,7 @@ from amqp.basic_message import Message
 from amqp.method_framing import frame_handler, frame_writer
 from amqp.serialization import dumps, loads
 
-from celeriac.compat.amqp_messages import decode_delivery, encode_publish
+from celeriac.compat.amqp_messages import decode_delivery, encode_publish_frames
 
 HEADERS = {
     "lang": "py",
@@ -97,7 +97,7 @@ def test_a_delivery_is_read_as_amqp_reads_it(body: bytes) -> None:
 @pytest.mark.parametrize("given", RARE)
 def test_unusual_properties_fall_back_to_amqp(given: str) -> None:
     message = Message(b"{}", **RARE[given])
-    assert encode_publish(7, message, "", "default", 0, 1000) is None
+    assert encode_publish_frames(7, message, "", "default", 0, 1000) is None
     assert decode_delivery(delivered(message), 0) is None
 
 
@@ -118,9 +118,9 @@ def test_another_frame_is_left_to_amqp() -> None:
 @pytest.mark.parametrize("body", [b"", "[['żółw'], {}, null]", b"x" * 300])
 def test_a_message_is_written_as_amqp_writes_it(body: Any) -> None:
     arguments = dumps("Bssbb", (0, "shop", "default", True, False))
-    ours = encode_publish(7, Message(body, **PROPERTIES), "shop", "default", 1, 1000)
+    ours = encode_publish_frames(7, Message(body, **PROPERTIES), "shop", "default", 1, 1000)
     assert ours == by_amqp(Message(body, **PROPERTIES), (60, 40), arguments)
 
 
 def test_a_message_of_many_frames_is_left_to_amqp() -> None:
-    assert encode_publish(7, Message(b"x" * 1000), "", "default", 0, 1000) is None
+    assert encode_publish_frames(7, Message(b"x" * 1000), "", "default", 0, 1000) is None

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from celeriac.compat import amqp_tables
-from celeriac.compat.amqp_tables import TableLayout, encode_table, read_table
+from celeriac.compat.amqp_tables import CachedFieldTableLayout, decode_table_with_cached_layout, encode_table
 
 HEADERS = {
     "id": "a1",
@@ -32,13 +32,13 @@ VALUES = st.recursive(SINGLE, lambda it: st.lists(it, max_size=2) | st.dictionar
 
 @pytest.fixture(autouse=True)
 def each_table_is_learned(monkeypatch):
-    monkeypatch.setattr(amqp_tables, "_LEARNS_EVERY", 1)
+    monkeypatch.setattr(amqp_tables, "_MISSES_PER_NEW_LAYOUT", 1)
     monkeypatch.setattr(amqp_tables, "_layouts", {})
 
 
 def read(table):
     fields = encode_table(table)
-    return read_table(b"before" + fields + b"after", 6, 6 + len(fields))
+    return decode_table_with_cached_layout(b"before" + fields + b"after", 6, 6 + len(fields))
 
 
 def by_amqp(fields):
@@ -54,11 +54,11 @@ def test_any_table_is_read_as_amqp_reads_it_whatever_came_before(tables):
 
 def test_a_layout_reads_other_texts_and_numbers():
     other = {**HEADERS, "id": "ż", "retries": -3, "sent": 7.25}
-    assert repr(TableLayout(HEADERS).read(encode_table(other), 0)) == repr(other)
+    assert repr(CachedFieldTableLayout(HEADERS).read(encode_table(other), 0)) == repr(other)
 
 
 def test_no_changed_byte_is_overlooked():
-    layout, fields = TableLayout(HEADERS), encode_table(HEADERS)
+    layout, fields = CachedFieldTableLayout(HEADERS), encode_table(HEADERS)
     for place in range(len(fields)):
         changed = fields[:place] + bytes([fields[place] ^ 1]) + fields[place + 1 :]
         found = layout.read(changed, 0)

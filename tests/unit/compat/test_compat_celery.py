@@ -7,25 +7,32 @@ import threading
 from celery import Celery, chain, chord, group
 from celery.schedules import crontab
 
-from celeriac.compat.celery import CHAIN, CHORD, OLD_SETTINGS, crontab_fields, current_apps, restore_apps
+from celeriac.compat.celery import (
+    CHAIN,
+    CHORD,
+    OLD_SETTINGS,
+    default_and_current_apps,
+    original_crontab_fields,
+    set_default_and_current_apps,
+)
 
 
 def test_the_apps_of_a_process_can_be_looked_at_and_put_back():
-    before = current_apps()
+    before = default_and_current_apps()
     try:
         app = Celery("looked-at", set_as_current=False)
         app.set_current()
         app.set_default()
-        assert current_apps() == (app, app)
+        assert default_and_current_apps() == (app, app)
         seen = []
-        thread = threading.Thread(target=lambda: seen.append(current_apps()))
+        thread = threading.Thread(target=lambda: seen.append(default_and_current_apps()))
         thread.start()
         thread.join()
         assert seen == [(app, None)]
-        restore_apps(None, None)
-        assert current_apps() == (None, None)
+        set_default_and_current_apps(None, None)
+        assert default_and_current_apps() == (None, None)
     finally:
-        restore_apps(*before)
+        set_default_and_current_apps(*before)
 
 
 def test_canvas_classes_are_recognised():
@@ -41,4 +48,4 @@ def test_settings_of_celery_3_are_known():
 
 def test_a_crontab_gives_its_fields_as_they_were_written():
     cron = crontab("*/5", "1,2", day_of_week="mon", day_of_month="1-7", month_of_year="*/2")
-    assert crontab_fields(cron) == ("*/5", "1,2", "1-7", "*/2", "mon")
+    assert original_crontab_fields(cron) == ("*/5", "1,2", "1-7", "*/2", "mon")

@@ -8,8 +8,8 @@ from importlib import import_module
 import celery
 import pytest
 
-from celeriac.compat import sources
-from celeriac.compat.sources import changed_functions, may_be_fast, source_digest
+from celeriac.compat import source_digests
+from celeriac.compat.source_digests import functions_with_changed_source, is_fast_path_enabled, source_digest
 
 COPIES = (
     "amqp_messages",
@@ -25,7 +25,7 @@ SEND = "celery.app.base:Celery.send_task"
 
 @pytest.fixture(autouse=True)
 def nothing_looked_into(monkeypatch):
-    monkeypatch.setattr(sources, "_answers", {})
+    monkeypatch.setattr(source_digests, "_enabled_by_path", {})
 
 
 @pytest.mark.parametrize("copy", COPIES)
@@ -33,19 +33,19 @@ def test_each_copy_was_compared_with_the_installed_celery(copy):
     if celery.__version__ < "5.7":
         pytest.skip("copies are made from the newest Celery; an older one may run its own code")
     module = import_module(f"celeriac.compat.{copy}")
-    assert changed_functions(module.COPIED) == {}, (
+    assert functions_with_changed_source(module.COPIED) == {}, (
         "compare the copy with these functions, then add their digests to COPIED"
     )
 
 
 def test_fast_path_is_used_for_unchanged_code(monkeypatch):
-    monkeypatch.delenv(sources.VARIABLE, raising=False)
-    assert may_be_fast("any", {SEND: ("another", source_digest(SEND))})
+    monkeypatch.delenv(source_digests.VARIABLE, raising=False)
+    assert is_fast_path_enabled("any", {SEND: ("another", source_digest(SEND))})
 
 
 def test_fast_path_is_disabled_for_changed_code():
-    assert changed_functions({SEND: ("another",)}) == {SEND: source_digest(SEND)}
-    assert not may_be_fast("any", {SEND: ("another",)})
+    assert functions_with_changed_source({SEND: ("another",)}) == {SEND: source_digest(SEND)}
+    assert not is_fast_path_enabled("any", {SEND: ("another",)})
 
 
 @pytest.mark.parametrize(
@@ -53,17 +53,17 @@ def test_fast_path_is_disabled_for_changed_code():
 )
 def test_code_that_cannot_be_read_has_no_copy(name):
     assert source_digest(name) == ""
-    assert not may_be_fast("any", {name: ("another",)})
+    assert not is_fast_path_enabled("any", {name: ("another",)})
 
 
 def test_fast_path_is_disabled_for_wrapped_code(monkeypatch):
     known = source_digest(SEND)
     own = celery.Celery.send_task
     monkeypatch.setattr(celery.Celery, "send_task", functools.partial(own))
-    assert not may_be_fast("any", {SEND: (known,)})
+    assert not is_fast_path_enabled("any", {SEND: (known,)})
 
 
 @pytest.mark.parametrize("slow", ["one,any", "all"])
 def test_a_fast_path_can_be_ruled_out(monkeypatch, slow):
-    monkeypatch.setenv(sources.VARIABLE, slow)
-    assert not may_be_fast("any", {SEND: (source_digest(SEND),)})
+    monkeypatch.setenv(source_digests.VARIABLE, slow)
+    assert not is_fast_path_enabled("any", {SEND: (source_digest(SEND),)})

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from kombu.utils.json import dumps
 
 from celeriac.compat import reprs
-from celeriac.compat.json import decode_json, encode_json
-from celeriac.compat.reprs import describe_value
+from celeriac.compat.json import decode_json, try_fast_json_encode
+from celeriac.compat.reprs import fast_saferepr
 from celeriac.publish.amqp import AMQP
 
 texts = st.text(alphabet="ab '\"\\\né", max_size=12)
@@ -31,30 +31,30 @@ values = st.recursive(
 @given(values, st.none() | st.integers(0, 80), st.none() | st.integers(0, 4))
 @settings(max_examples=200, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 def test_description_equals_saferepr(value, max_chars, levels):
-    assert describe_value(value, max_chars, levels) == saferepr(value, max_chars, levels)
+    assert fast_saferepr(value, max_chars, levels) == saferepr(value, max_chars, levels)
 
 
 def test_description_equals_saferepr_at_every_length_limit():
     value = ({"name": "it's a b", "rows": [{"deep": 1}, (), (2,), 1.5]}, [None])
     for max_chars in range(100):
-        assert describe_value(value, max_chars) == saferepr(value, max_chars)
+        assert fast_saferepr(value, max_chars) == saferepr(value, max_chars)
 
 
 @pytest.mark.parametrize("value", [{1: 2}, {"a"}, b"bytes", Decimal(1), OrderedDict(a=1), list(range(5000))])
 def test_unsupported_values_are_described_by_celery(value):
-    assert describe_value((value,), 1024) == saferepr((value,), 1024)
+    assert fast_saferepr((value,), 1024) == saferepr((value,), 1024)
 
 
 def test_value_that_contains_itself_is_described_by_celery():
     value = []
     value.append(value)
-    assert describe_value(value, 1024) == saferepr(value, 1024)
+    assert fast_saferepr(value, 1024) == saferepr(value, 1024)
 
 
 def test_nested_json_does_not_need_celery(monkeypatch):
-    monkeypatch.setattr(reprs, "may_be_fast", lambda *_: True)
+    monkeypatch.setattr(reprs, "is_fast_path_enabled", lambda *_: True)
     monkeypatch.delattr(reprs, "saferepr")
-    assert describe_value(({"lines": [{"sku": 1}]},), 1024) == "({'lines': [{...}]},)"
+    assert fast_saferepr(({"lines": [{"sku": 1}]},), 1024) == "({'lines': [{...}]},)"
 
 
 def test_headers_follow_the_length_and_depth_settings():
@@ -70,7 +70,7 @@ def test_headers_follow_the_length_and_depth_settings():
 def test_signatures_are_encoded_as_kombu_encodes_them():
     step = signature("add", (1, 2.5), {"unit": "kg"}, queue="sums")
     body = ((), {}, {"chain": [step, chain(step, step)], "chord": chord([step], step)})
-    assert encode_json(body) == dumps(body)
+    assert try_fast_json_encode(body) == dumps(body)
 
 
 def test_signature_with_its_own_items_is_left_to_kombu():
@@ -78,7 +78,7 @@ def test_signature_with_its_own_items_is_left_to_kombu():
         def items(self):
             return [("task", self["task"])]
 
-    assert encode_json([Filtered("add")]) is None
+    assert try_fast_json_encode([Filtered("add")]) is None
 
 
 @pytest.mark.parametrize("before", [{}, {"a_b": 1}, {"text": "x" * 1000}])

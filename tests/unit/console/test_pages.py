@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 from celeriac.console.pages import SECTIONS
 from celeriac.control.broker import open_searchable_admin
-from celeriac.control.tracebacks import parse_frames
+from celeriac.control.tracebacks import parse_traceback_frames
 from celeriac.plan import Records as RecordsTable
 from celeriac.plan import Schedule
 from celeriac.records import DeadLetterStore, Description, LetterFilter, Run, RunEvent, RunStore
@@ -158,7 +158,7 @@ def test_invalid_input_is_rejected_with_an_error_code(console):
 
 
 def test_project_frames_come_first_in_a_traceback():
-    last, first = parse_frames(TRACEBACK)
+    last, first = parse_traceback_frames(TRACEBACK)
     assert (last.file, last.line, last.function, last.is_own) == (
         "/srv/shop/shop/imports.py",
         48,
@@ -167,7 +167,7 @@ def test_project_frames_come_first_in_a_traceback():
     )
     assert last.code == 'product = products[row["sku"]]'
     assert not first.is_own
-    assert parse_frames(None) == parse_frames('  File "x", line 1')[1:] == ()
+    assert parse_traceback_frames(None) == parse_traceback_frames('  File "x", line 1')[1:] == ()
 
 
 def test_every_page_loads_for_an_unused_system(console):

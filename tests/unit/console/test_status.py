@@ -46,7 +46,7 @@ def test_only_workers_are_listed_as_workers(console, monkeypatch):
             ("web-1@host", ("default",)),
         )
     ]
-    monkeypatch.setattr("celeriac.control.workers.consumers", lambda *_: consumers)
+    monkeypatch.setattr("celeriac.control.workers.list_live_consumers", lambda *_: consumers)
     workers = console().get("/workers", headers=JSON).json()["workers"]
     assert [worker["name"] for worker in workers] == ["paused-1@host", "web-1@host"]
 

@@ -3,7 +3,7 @@
 import pytest
 
 from celeriac.clock import Clock
-from celeriac.console.trends import QueueTrends
+from celeriac.console.trends import QueueDrainEstimator
 from celeriac.control.broker import QueueReport
 
 
@@ -27,8 +27,8 @@ def queue(ready: int) -> QueueReport:
 )
 def test_shrinking_queue_has_an_estimated_time_to_empty(lengths, empty_in_s):
     now = [0.0]
-    trends = QueueTrends(Clock(steady=lambda: now[0]))
+    trends = QueueDrainEstimator(Clock(steady=lambda: now[0]))
     for length in lengths:
         now[0] += 10
-        trends.record_lengths([queue(length)])
-    assert trends.empty_in_s(queue(lengths[-1])) == empty_in_s
+        trends.record_queue_lengths([queue(length)])
+    assert trends.estimate_seconds_until_empty(queue(lengths[-1])) == empty_in_s

@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from celeriac.app.pending.broker import BrokerStore
+from celeriac.app.pending.broker import BrokerPendingStore
 from celeriac.control.why import explain
 from celeriac.pending import UnsupportedOperation
 from celeriac.plan import Policy, Records, Retry
@@ -110,7 +110,7 @@ def test_broker_that_cannot_be_searched_is_not_reported_as_empty(console, monkey
         raise UnsupportedOperation("BROKER-641", "This broker provides no way to search its queues.")
 
     for method in ("find", "scan"):
-        monkeypatch.setattr(BrokerStore, method, unsupported)
+        monkeypatch.setattr(BrokerPendingStore, method, unsupported)
     client, now = console(records=Records()), time.time()
     steps = EventDetail(steps=(PlannedStep(0, "shop.second", "second"), PlannedStep(1, "shop.last", "last")))
     first = (RunEvent(now, "received", detail=steps), RunEvent(now + 1, "succeeded"))
@@ -138,7 +138,9 @@ def test_page_names_the_next_retry_and_the_user_who_cancelled(console):
 
 
 def test_task_in_a_shrinking_queue_has_an_estimated_start(console, monkeypatch):
-    monkeypatch.setattr("celeriac.console.trends.QueueTrends.empty_in_s", lambda *_: 40.0)
+    monkeypatch.setattr(
+        "celeriac.console.trends.QueueDrainEstimator.estimate_seconds_until_empty", lambda *_: 40.0
+    )
     client = console()
     app = app_of(client.plan)
     ids = [app.send_task("shop.other").id for _ in range(4)]

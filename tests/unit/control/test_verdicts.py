@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from celeriac.control.broker import called, is_alive, is_internal, queue_consumer_count
+from celeriac.control.broker import called, is_consumer_alive, is_control_or_event_queue, queue_consumer_count
 from celeriac.control.results import BackendResult
 from celeriac.control.verdict import (
     describe_blocked_task,
@@ -200,15 +200,15 @@ def test_a_consumer_is_called_by_its_mailbox_and_the_mailbox_is_not_shown():
 
 
 def test_consumer_on_another_host_is_assumed_alive(dead_pid):
-    assert is_alive(consumer(pid=dead_pid, host="elsewhere"))
-    assert not is_alive(consumer(pid=dead_pid))
-    assert is_alive(consumer())
+    assert is_consumer_alive(consumer(pid=dead_pid, host="elsewhere"))
+    assert not is_consumer_alive(consumer(pid=dead_pid))
+    assert is_consumer_alive(consumer())
 
 
 def test_internal_queues_are_recognized():
-    assert is_internal("web-1@box.celery.pidbox")
-    assert is_internal("celeryev.1234")
-    assert not is_internal("default")
+    assert is_control_or_event_queue("web-1@box.celery.pidbox")
+    assert is_control_or_event_queue("celeryev.1234")
+    assert not is_control_or_event_queue("default")
 
 
 @pytest.mark.parametrize("done", ["2026-11-21T01:39:05.875255+00:00", "2026-11-21T01:39:05.875255"])

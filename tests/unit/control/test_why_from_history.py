@@ -171,7 +171,7 @@ def test_follow_yields_only_new_changes(plan, monkeypatch):
 
     monkeypatch.setattr("celeriac.control.runs.time", SimpleNamespace(sleep=record_between_polls))
     with closing(History(plan)) as history:
-        found = next(history.follow(run_filter()))
+        found = next(history.follow_run_updates(run_filter()))
     assert found.run.task_id == "new", "it is found although its worker's clock is behind"
 
 

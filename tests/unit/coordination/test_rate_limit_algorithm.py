@@ -13,7 +13,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from celeriac.coordination.rate_limit import RUN, RateSpec, RateState, decide_rate_request, to_microseconds
+from celeriac.coordination.rate_limit import (
+    SPARE_SLOT_EVERY,
+    RateLimitState,
+    RateSpec,
+    decide_rate_request,
+    to_microseconds,
+)
 from celeriac.flow.rates import rate_to_spec
 from celeriac.units import parse_rate
 
@@ -26,7 +32,7 @@ class Store:
 
     def __init__(self, pace: RateSpec) -> None:
         self.pace = pace
-        self.line = RateState()
+        self.line = RateLimitState()
         self.places: dict[int, int] = {}
 
     def ask(self, who: int, now: int, patience: timedelta | None = None) -> int:
@@ -95,9 +101,9 @@ def test_burst_of_ten_thousand_runs_in_order_with_one_deferral_each(said: str) -
         "in their order"
     )
     # One place in 51 is left free.
-    assert max(began) - START <= 10_000 * (RUN + 1) / RUN * to_microseconds(pace.apart) + to_microseconds(
-        pace.slack
-    )
+    assert max(began) - START <= 10_000 * (SPARE_SLOT_EVERY + 1) / SPARE_SLOT_EVERY * to_microseconds(
+        pace.apart
+    ) + to_microseconds(pace.slack)
 
 
 def test_after_an_hour_without_workers_all_that_is_overdue_runs_at_the_rate_and_no_closer() -> None:

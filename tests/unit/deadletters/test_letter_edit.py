@@ -8,7 +8,7 @@ from celery import chain
 from kombu.serialization import loads
 from msgspec.structs import replace
 
-from celeriac.deadletters import CallEdit, edit_letter_call, parse_assignments
+from celeriac.deadletters import CallEdit, edit_letter_call, parse_path_value_pairs
 from celeriac.deadletters.call import Unreadable, decode_call
 from celeriac.errors import LetterError
 
@@ -22,7 +22,7 @@ def body_of(letter):
 def test_values_are_set_at_their_paths_and_the_rest_stays(bench):
     letter = bench.letter({"rows": [{"price": "x"}, 2]}, kwargs={"a": 1})
     change = CallEdit(
-        values=parse_assignments(
+        values=parse_path_value_pairs(
             ["args.0.rows.0.price=12", "args.0.rows.2=new", "kwargs.b=text", 'kwargs.c="3"']
         )
     )
@@ -60,7 +60,9 @@ def test_dates_in_arguments_that_were_not_touched_stay_dates(bench):
 
     when = datetime(2026, 1, 2, tzinfo=UTC)
     mended = edit_letter_call(
-        bench.letter(when, kwargs={"y": "x"}), CallEdit(values=parse_assignments(["kwargs.y=1"])), bench.app
+        bench.letter(when, kwargs={"y": "x"}),
+        CallEdit(values=parse_path_value_pairs(["kwargs.y=1"])),
+        bench.app,
     )
     args, kwargs, _ = loads(mended.body, mended.content_type, mended.content_encoding)
     assert (args, kwargs) == ([when], {"y": 1})
@@ -74,7 +76,7 @@ def test_a_path_that_leads_nowhere_is_refused(bench, path):
 
 def test_a_pair_without_an_equals_sign_is_refused():
     with pytest.raises(LetterError, match="LETTER-014"):
-        parse_assignments(["args.0"])
+        parse_path_value_pairs(["args.0"])
 
 
 def test_unreadable_message_can_be_repaired(bench):

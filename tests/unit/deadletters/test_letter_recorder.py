@@ -67,7 +67,7 @@ def test_a_letter_that_was_recorded_but_not_acked_is_still_one(bench, monkeypatc
     def killed(_batch):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(bench.recorder, "_ack", killed)
+    monkeypatch.setattr(bench.recorder, "_ack_and_clear_batch", killed)
     with pytest.raises(KeyboardInterrupt):
         bench.recorder.record_queued_letters()
     assert bench.records.get(letter_id) is not None

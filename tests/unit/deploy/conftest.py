@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.deploy.targets import read_plan_as_written
+from celeriac.deploy.targets import read_plan_with_variable_defaults
 from celeriac.origin import InstallSource
 from celeriac.plan import Plan
 
@@ -34,4 +34,4 @@ def assistant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Plan:
     folder.mkdir()
     shutil.copy(HERE / "assistant.toml", folder / "celeriac.toml")
     (folder / "requirements.txt").write_text("celeriac[redis]\n")
-    return read_plan_as_written(folder / "celeriac.toml")
+    return read_plan_with_variable_defaults(folder / "celeriac.toml")

@@ -11,9 +11,9 @@ from ruamel.yaml import YAML
 from celeriac.deploy.grafana.dashboards import dashboard_uid
 from celeriac.deploy.systemd import system_user_name
 from celeriac.deploy.targets import render
-from celeriac.deploy.units import container_image, volume_names
+from celeriac.deploy.units import assign_volume_names_to_folders, container_image_name
 from celeriac.errors import DeployError
-from celeriac.plan import Beat, Deploy, Metrics, Plan, Pool, Queue, Replicas, check_targets
+from celeriac.plan import Beat, Deploy, Metrics, Plan, Pool, Queue, Replicas, check_container_readiness
 from celeriac.plan.topology import to_dns_label
 
 A = Pool(queues=("a",))
@@ -56,7 +56,7 @@ def test_colliding_pool_names_are_rejected_with_a_working_fix(target):
 
 
 def test_check_warns_about_colliding_names():
-    [warning] = check_targets(plan({"Web_Big": A, "web-big": A}))
+    [warning] = check_container_readiness(plan({"Web_Big": A, "web-big": A}))
     assert (warning.code, warning.severity) == ("PLAN-115", "warning")
 
 
@@ -104,17 +104,19 @@ def test_long_names_are_truncated_for_kubernetes_and_stay_distinct():
 
 def test_colliding_directories_get_distinct_volumes():
     folders = ("data/in", "data-in", "data_in", "state")
-    named = volume_names(plan({}, deploy=Deploy(writable=folders)), taken=("state",))
+    named = assign_volume_names_to_folders(plan({}, deploy=Deploy(writable=folders)), taken=("state",))
     assert named["data-in"] == "data-in"
     assert len({*named.values(), "state"}) == 5
-    assert named == volume_names(plan({}, deploy=Deploy(writable=folders[::-1])), taken=("state",))
+    assert named == assign_volume_names_to_folders(
+        plan({}, deploy=Deploy(writable=folders[::-1])), taken=("state",)
+    )
 
 
 @pytest.mark.parametrize("name", ["shop", "3d", "x" * 100, "Shop.", "a.-b", "a_b"])
 def test_users_images_and_dashboards_get_valid_names(name):
     made = plan({}, name=name)
     assert re.fullmatch(r"[a-z_][a-z0-9_-]{0,31}", system_user_name(made))
-    assert re.fullmatch(r"[a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*:latest", container_image(made))
+    assert re.fullmatch(r"[a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*:latest", container_image_name(made))
     assert len(dashboard_uid(made, "overview")) <= 40
     assert len(to_dns_label(name)) <= 63
 

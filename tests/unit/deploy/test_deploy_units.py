@@ -5,7 +5,18 @@ from __future__ import annotations
 from datetime import timedelta
 
 from celeriac.deploy.units import deployment_units
-from celeriac.plan import Beat, Deploy, Flower, Plan, Policy, Pool, Queue, Replicas, Schedule, topology
+from celeriac.plan import (
+    Beat,
+    Deploy,
+    Flower,
+    Plan,
+    Policy,
+    Pool,
+    Queue,
+    Replicas,
+    Schedule,
+    list_plan_processes,
+)
 
 SECOND = timedelta(seconds=1)
 
@@ -19,7 +30,7 @@ def one(given: Plan, name: str = "web"):
 
 
 def test_every_process_of_the_topology_has_its_unit(assistant):
-    named = {process.pool or process.name for process in topology(assistant)}
+    named = {process.pool or process.name for process in list_plan_processes(assistant)}
     # A pool with no workers now has a unit too: something may start them.
     assert {unit.name for unit in deployment_units(assistant)} == named | {"low"}
 

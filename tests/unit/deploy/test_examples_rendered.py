@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from celeriac.deploy.folder import LEDGER, RenderedFolder
-from celeriac.deploy.targets import read_plan_as_written, render
+from celeriac.deploy.folder import CHECKSUMS_FILE, RenderedFolder
+from celeriac.deploy.targets import read_plan_with_variable_defaults, render
 from celeriac.plan.extras import required_extras
 
 EXAMPLES = Path(__file__).resolve().parents[3] / "examples"
-RENDERED = sorted(ledger.parent for ledger in EXAMPLES.glob(f"*/deploy/*/{LEDGER}"))
+RENDERED = sorted(ledger.parent for ledger in EXAMPLES.glob(f"*/deploy/*/{CHECKSUMS_FILE}"))
 
 
 def test_examples_carry_rendered_files():
@@ -23,7 +23,7 @@ def test_examples_carry_rendered_files():
 
 @pytest.mark.parametrize("folder", RENDERED, ids=lambda folder: str(folder.relative_to(EXAMPLES)))
 def test_rendered_files_of_an_example_are_current(folder: Path):
-    plan = read_plan_as_written(folder.parents[1] / "celeriac.toml", "production")
+    plan = read_plan_with_variable_defaults(folder.parents[1] / "celeriac.toml", "production")
     differences = list(RenderedFolder(folder, folder.name).diff_lines(render(plan, folder.name)))
     assert differences == []
 
@@ -32,7 +32,7 @@ def test_command_in_the_compose_header_generates_every_required_variable():
     example = EXAMPLES / "portfolio"
     text = (example / "deploy" / "compose" / "compose.yaml").read_text()
     [environment] = re.findall(r"celeriac(?: --env (\w+))? render env > .env", text)
-    asked = render(read_plan_as_written(example / "celeriac.toml", environment or None), "env")[
+    asked = render(read_plan_with_variable_defaults(example / "celeriac.toml", environment or None), "env")[
         ".env.example"
     ]
     assert set(re.findall(r"\$\{(\w+):\?", text)) <= set(re.findall(r"^(\w+)=", asked, re.MULTILINE))
@@ -45,7 +45,8 @@ def test_example_installs_the_extras_of_its_production_plan(folder: Path):
         tomllib.loads((folder / "pyproject.toml").read_text()).get("project", {}).get("dependencies", [])
     )
     needed = {
-        need.extra for need in required_extras(read_plan_as_written(folder / "celeriac.toml", "production"))
+        need.extra
+        for need in required_extras(read_plan_with_variable_defaults(folder / "celeriac.toml", "production"))
     }
     # The rendered image brings Celeriac itself, so a project need not name it.
     assert all(needed <= Requirement(line).extras for line in listed if line.startswith("celeriac"))

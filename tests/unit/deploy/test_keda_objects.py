@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from celeriac.deploy.keda import objects_by_file, render
-from celeriac.deploy.targets import read_plan_as_written
+from celeriac.deploy.keda import keda_objects_by_file_name, render
+from celeriac.deploy.targets import read_plan_with_variable_defaults
 from celeriac.deploy.yaml import strip_comments_and_anchors
 from celeriac.errors import DeployError
 
@@ -47,10 +47,10 @@ def scaled(tmp_path: Path):
             **parts,
         }
         (tmp_path / "celeriac.toml").write_text(PLAN.format(**given).replace("min = 0", f"min = {least}"))
-        plan = read_plan_as_written(tmp_path / "celeriac.toml")
+        plan = read_plan_with_variable_defaults(tmp_path / "celeriac.toml")
         return {
             each["kind"]: strip_comments_and_anchors(each)
-            for file in objects_by_file(plan).values()
+            for file in keda_objects_by_file_name(plan).values()
             for each in file
         }
 
@@ -201,7 +201,7 @@ def test_the_head_names_the_keys_a_secret_must_have(tmp_path):
             deploy="",
         )
     )
-    files = render(read_plan_as_written(tmp_path / "celeriac.toml"))
+    files = render(read_plan_with_variable_defaults(tmp_path / "celeriac.toml"))
     assert "KEDA reads these keys of the secret shop-environment: METRICS_AUTH" in files["kustomization.yaml"]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.deploy.folder import LEDGER, RenderedFolder, WriteResult
+from celeriac.deploy.folder import CHECKSUMS_FILE, RenderedFolder, WriteResult
 from celeriac.errors import DeployError
 
 FILES = {"a.yaml": "a: 1\n", "sub/b.yaml": "b: 1\n"}
@@ -86,7 +86,7 @@ def test_differences_are_shown_as_a_diff(rendered):
 
 
 def test_unreadable_ledger_is_reported(rendered):
-    (rendered / LEDGER).write_text("{")
+    (rendered / CHECKSUMS_FILE).write_text("{")
     with pytest.raises(DeployError, match="DEPLOY-005"):
         folder(rendered)
 

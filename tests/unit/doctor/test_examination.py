@@ -12,14 +12,14 @@ import pytest
 
 from celeriac.doctor import Rule, run_rules, select_rules
 from celeriac.doctor.rules import RULES
-from celeriac.doctor.snapshot import LazyReading, ReadingUnavailable
+from celeriac.doctor.snapshot import LazyBackgroundReading, ReadingUnavailable
 from celeriac.errors import CommandError
 from celeriac.plan import Plan
 
 
 def test_hanging_reading_times_out(time_budget):
     never = threading.Event()
-    look = LazyReading("frozen", never.wait, within_s=0.2)
+    look = LazyBackgroundReading("frozen", never.wait, within_s=0.2)
     began = time.monotonic()
     with pytest.raises(ReadingUnavailable, match="frozen") as gap:
         look.result()
@@ -30,14 +30,14 @@ def test_hanging_reading_times_out(time_budget):
 
 def test_reading_is_cached_and_its_error_is_redacted():
     taken = []
-    look = LazyReading("once", lambda: taken.append(1) or len(taken), within_s=60)
+    look = LazyBackgroundReading("once", lambda: taken.append(1) or len(taken), within_s=60)
     assert (look.result(), look.result()) == (1, 1)
 
     def refused():
         raise OSError("cannot reach redis://ann:secret@host")
 
     with pytest.raises(ReadingUnavailable) as gap:
-        LazyReading("refused", refused, within_s=60).result()
+        LazyBackgroundReading("refused", refused, within_s=60).result()
     assert gap.value.why == "cannot reach redis://ann:***@host"
 
 

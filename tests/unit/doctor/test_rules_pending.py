@@ -11,8 +11,8 @@ from kombu import Connection
 from msgspec.structs import replace
 
 import celeriac
-from celeriac.app.pending.siblings import app_for_other_broker, plan_for_broker
-from celeriac.compat import sources
+from celeriac.app.pending.siblings import copy_plan_with_single_broker, create_app_for_other_broker
+from celeriac.compat import source_digests
 from celeriac.doctor import fast_paths, run_rules, select_rules, stalls
 from celeriac.errors import AppError
 from celeriac.plan import Pool, Queue
@@ -42,14 +42,14 @@ def test_queue_that_shrinks_between_the_samples_is_not_stalled(system, monkeypat
     shop.read("default")
     for _ in range(2):
         shop.send("shop.add", "default")
-    find_stalls = stalls.find_stalls
+    find_stalls = stalls.find_stalled_queues
 
     def take_one_first(first, resample):
         with shop.app.connection_for_read() as connection:
             connection.default_channel.basic_get("default", no_ack=True)
         return find_stalls(first, resample)
 
-    monkeypatch.setattr(stalls, "find_stalls", take_one_first)
+    monkeypatch.setattr(stalls, "find_stalled_queues", take_one_first)
     assert shop.found("queue-stalled") == []
 
 
@@ -57,7 +57,9 @@ def test_task_in_an_inactive_broker_is_reported_with_the_move_command(system):
     brokers = ("sqlite:///first.db", "sqlite:///second.db")
     shop = system(**FIELDS, broker=brokers[0], brokers=brokers, because="selected by the test")
     assert shop.found("fallback-waiting") == []
-    app_for_other_broker(shop.app, plan_for_broker(shop.plan, brokers[1])).send_task("shop.add")
+    create_app_for_other_broker(shop.app, copy_plan_with_single_broker(shop.plan, brokers[1])).send_task(
+        "shop.add"
+    )
     (finding,) = shop.found("fallback-waiting")
     assert finding.fix == "celeriac move --from sqlite:///second.db --to sqlite:///first.db"
 
@@ -84,8 +86,8 @@ def test_cluster_master_without_a_replica_is_reported(system, redis_cluster):
 
 
 def test_inactive_fast_paths_are_reported_with_the_reason(system, monkeypatch):
-    monkeypatch.setattr(sources, "_answers", {})
-    monkeypatch.setenv(sources.VARIABLE, "tracer")
+    monkeypatch.setattr(source_digests, "_enabled_by_path", {})
+    monkeypatch.setenv(source_digests.VARIABLE, "tracer")
     monkeypatch.setattr("celeriac.compat.sending.COPIED", {"celery.canvas:group.freeze": ("another digest",)})
     (finding,) = system().found("fast-path-inactive")
     assert finding.level == "advice"
@@ -95,7 +97,7 @@ def test_inactive_fast_paths_are_reported_with_the_reason(system, monkeypatch):
 
 def test_every_fast_path_is_listed():
     source = "".join(path.read_text() for path in Path(celeriac.__file__).parent.rglob("*.py"))
-    assert set(re.findall(r'may_be_fast\("([\w-]+)"', source)) == set(fast_paths.MODULES)
+    assert set(re.findall(r'is_fast_path_enabled\("([\w-]+)"', source)) == set(fast_paths.MODULES)
 
 
 def test_backend_cleanup_alone_does_not_need_a_beat(system):

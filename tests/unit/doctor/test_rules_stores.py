@@ -20,9 +20,9 @@ from celeriac.errors import AppError
 from celeriac.flow import SharedBreaker
 from celeriac.plan import Breaker, Outbox, Policy, Pool, Queue, Schedule, Sending, Spool, check
 from celeriac.records import DeadLetterStore, Letter
-from celeriac.schedule.leadership import lease_name
+from celeriac.schedule.leadership import beat_lease_name
 from celeriac.schedule.ledger import LedgerEntry, ScheduleLedger, ScheduleState
-from celeriac.schedule.planned import times_from_plan
+from celeriac.schedule.planned import times_from_plan_schedule
 from servers.redis_server import free_port
 from servers.waiting import eventually
 
@@ -52,7 +52,7 @@ def lead(shop, pid):
     """Hold the lease of the beat as a process of this host."""
     with closing(open_coordination(shop.plan.coordination, shop.plan.folder)) as store:
         holder = f"{socket.gethostname()}:{pid}:one"
-        assert store.acquire(lease_name(shop.plan.name), holder, timedelta(minutes=1))
+        assert store.acquire(beat_lease_name(shop.plan.name), holder, timedelta(minutes=1))
 
 
 def ended_process():
@@ -125,12 +125,12 @@ def test_a_slot_that_a_leading_beat_has_not_sent_is_late(system):
     lead(shop, os.getpid())
     with closing(open_coordination(shop.plan.coordination, shop.plan.folder)) as store:
         ledger = ScheduleLedger(store, shop.plan.name)
-        first = ScheduleState(text=times_from_plan(SCHEDULE).text, settled=time.time())
+        first = ScheduleState(text=times_from_plan_schedule(SCHEDULE).text, settled=time.time())
         page = ledger.write(LedgerEntry("report", first, ABSENT), first)
         assert page is not None
         assert shop.found("schedule-late") == []
         assert ledger.write(
-            page, ScheduleState(text=times_from_plan(SCHEDULE).text, settled=time.time() - 3600)
+            page, ScheduleState(text=times_from_plan_schedule(SCHEDULE).text, settled=time.time() - 3600)
         )
     (found,) = shop.found("schedule-late")
     assert (found.level, found.at) == ("trouble", "schedule report")

@@ -14,7 +14,7 @@ from celery import chain, chord, group
 from celeriac import Batch, Debounce, Plan, Policy, create_app, send_many
 from celeriac.control.cancelling import cancel
 from celeriac.control.why import explain
-from celeriac.coordination.permits_sql import SqlPermits
+from celeriac.coordination.permits_sql import SqlPermitStore
 from celeriac.errors import AppError, CoordinationUnavailable, WrongCall
 from celeriac.plan import Security, Sending
 from celeriac.security import message_guard_of
@@ -133,7 +133,7 @@ def test_call_goes_to_its_queue_if_the_store_is_unavailable(
         raise CoordinationUnavailable("COORD-006", "the coordination store is unavailable.")
 
     with monkeypatch.context() as patched:
-        patched.setattr(SqlPermits, "park_tasks", park)
+        patched.setattr(SqlPermitStore, "park_tasks", park)
         call = app.tasks["save"].delay(1)
     (message,) = take_all(app)
     assert message.headers["id"] == call.id
@@ -147,13 +147,13 @@ def test_a_batch_that_cannot_be_sent_now_is_left_to_a_worker(
         raise CoordinationUnavailable("COORD-006", "the coordination store is unavailable.")
 
     with monkeypatch.context() as patched:
-        patched.setattr(SqlPermits, "transfer_parked_tasks", transfer)
+        patched.setattr(SqlPermitStore, "transfer_parked_tasks", transfer)
         for number in range(4):
             app.tasks["save"].delay(number)
     assert not take_all(app)
-    app.celeriac.gate.flush_batch_calls()
+    app.celeriac.gate.publish_pending_batches_now()
     assert lists(app) == [[0, 1, 2]]
-    app.celeriac.gate.flush_batch_calls()
+    app.celeriac.gate.publish_pending_batches_now()
     assert lists(app) == [[3]]
 
 
@@ -171,7 +171,7 @@ def test_expired_call_is_left_for_a_worker_to_revoke(app: Any) -> None:
     time.sleep(0.02)
     save.apply_async((2,), expires=100)
     save.apply_async((3,), expires=200)
-    app.celeriac.gate.flush_batch_calls()
+    app.celeriac.gate.publish_pending_batches_now()
     alone, batch = take_all(app)
     assert alone.headers["id"] == late.id
     assert batch.payload[0] == [[2, 3]]

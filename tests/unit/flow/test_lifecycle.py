@@ -44,15 +44,15 @@ from celeriac.control.why import explain
 from celeriac.coordination.permits import LimitDueForSweep
 from celeriac.errors import CommandError, CoordinationUnavailable, QueueFull
 from celeriac.flow import export, get_flow_control, sweeper
-from celeriac.flow.deadline import StoreDeadline
-from celeriac.flow.overrides import LimitOverride, OverrideStore
-from celeriac.flow.pending import BlockedTasks
+from celeriac.flow.overrides import LimitOverride, PauseAndOverrideStore
+from celeriac.flow.pending import BlockedTaskStore
+from celeriac.flow.store_timeout import StoreTimeoutRunner
 from celeriac.observe.metrics.counting import TaskMetrics
 from celeriac.pending import TaskFilter
 from celeriac.plan import Queue, Security, Sending, SharedLimit, Spool
 from celeriac.publish import NotSent
 from celeriac.publish.errors import PartlySent
-from celeriac.publish.outage import OutageFallback
+from celeriac.publish.fallback import SpoolOrRaiseFallback
 from celeriac.publish.publisher import BrokerSendAttempt
 from celeriac.security.encryption import new_key
 from celeriac.tasks.policy import apply_policies
@@ -118,7 +118,7 @@ class Shop:
         return self.ran
 
     def blocked(self) -> list[str]:
-        with closing(BlockedTasks(self.plan, lambda: self.app)) as blocked:
+        with closing(BlockedTaskStore(self.plan, lambda: self.app)) as blocked:
             return [task.id for task in blocked.scan(TaskFilter())]
 
 
@@ -175,7 +175,7 @@ def test_a_removed_limit_releases_its_whole_backlog_in_one_sweep(make: MakeShop)
 
 def test_a_limit_stays_while_a_worker_of_the_old_plan_is_alive(make: MakeShop) -> None:
     before = make(ONE_AT_A_TIME)
-    before.flow.sweeper.exchange_limit_declarations()
+    before.flow.sweeper.announce_own_limits_and_read_others()
     for number in range(3):
         before.a.delay(number)
     after = make()
@@ -244,7 +244,7 @@ def test_arguments_that_only_print_alike_are_different_calls(make: MakeShop) -> 
 def test_a_key_is_paused_by_its_text(make: MakeShop, is_encrypted: bool) -> None:
     security = Security(keys=new_key(), encrypt=True) if is_encrypted else Security()
     shop, account = make(Policy(key="key", concurrency=5), security=security), uuid4()
-    OverrideStore(shop.plan.name, shop.flow.store).pause(f"key:{account}")
+    PauseAndOverrideStore(shop.plan.name, shop.flow.store).pause(f"key:{account}")
     for value, key in enumerate((account, str(account), uuid4())):
         shop.a.delay(value, key=key)
     assert shop.work() == [2]
@@ -279,11 +279,11 @@ def test_a_retry_with_changed_arguments_still_ends_its_claim(make: MakeShop) -> 
 def test_a_retry_or_deferral_returns_to_its_own_queue_and_not_to_the_topic(make: MakeShop) -> None:
     shop = make(tasks={"notify": Policy(rate="10/s")})
     topic = Exchange("events", "topic")
-    shop.app.conf.task_queues = [
+    shop.app.conf.consumed_task_queue_names = [
         BrokerQueue(name, topic, routing_key="order.#") for name in ("celery", "audit")
     ]
     with shop.app.connection() as connection:
-        for queue in shop.app.conf.task_queues:
+        for queue in shop.app.conf.consumed_task_queue_names:
             queue(connection.default_channel).declare()
 
     def notify(self: Any) -> None:
@@ -428,7 +428,7 @@ def test_tasks_that_cannot_run_do_not_use_up_a_shared_limit(make: MakeShop, caus
         shop.a.delay(number, fails=True)
     shop.b.delay("other")
     if cause == "pause":
-        OverrideStore(shop.plan.name, shop.flow.store).pause("task:a")
+        PauseAndOverrideStore(shop.plan.name, shop.flow.store).pause("task:a")
         shop.flow.steering.refresh()
     assert shop.work() == (["other"] if cause == "pause" else [0, "other"])
 
@@ -458,15 +458,15 @@ def test_a_sender_parks_nothing_in_a_file_that_no_worker_reads(
     for number in range(3):
         shop.a.delay(number)
     assert len(take_all(shop.app, queue)) == 3
-    shop.flow.sweeper.exchange_limit_declarations()
+    shop.flow.sweeper.announce_own_limits_and_read_others()
     for number in range(3):
         shop.a.delay(number)
     assert len(take_all(shop.app, queue)) == 1
 
 
 def test_an_unresponsive_store_is_given_up_and_then_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("celeriac.flow.deadline._SKIP_S", 3600)
-    deadline, responds, calls = StoreDeadline(0.05), threading.Event(), []
+    monkeypatch.setattr("celeriac.flow.store_timeout._SKIP_S", 3600)
+    deadline, responds, calls = StoreTimeoutRunner(0.05), threading.Event(), []
     with pytest.raises(CoordinationUnavailable, match="did not respond"):
         deadline.run_with_timeout(responds.wait)
     with pytest.raises(CoordinationUnavailable):
@@ -511,7 +511,7 @@ def test_a_merged_call_sends_both_publish_signals(make: MakeShop) -> None:
 
 def test_a_merged_call_is_not_counted_as_a_submission(make: MakeShop) -> None:
     shop, counts = make(Policy(unique=Unique())), Mock()
-    count_submission = TaskMetrics(shop.app, counts).on_published
+    count_submission = TaskMetrics(shop.app, counts).count_submitted_task
     signals.after_task_publish.connect(count_submission)
     try:
         assert shop.a.delay().id == shop.a.delay().id
@@ -597,7 +597,7 @@ def test_a_repeated_move_releases_tasks_whose_wait_ended_in_the_old_store(make_p
     move(old, new)
     assert new.work() == []
     tell("paid", app=old.app)
-    old.flow.dependencies.record_outcomes({"load": "SUCCESS"})
+    old.flow.dependencies.record_outcomes_and_release_dependents({"load": "SUCCESS"})
     move(old, new)
     assert sorted(new.work()) == ["published", "shipped"]
 
@@ -619,9 +619,9 @@ def test_replaced_arguments_stay_outdated_after_a_move(make_pair) -> None:
 
 def test_a_repeated_move_does_not_undo_a_resume(make_pair) -> None:
     old, new = make_pair()
-    OverrideStore(old.plan.name, old.flow.store).pause("task:a")
+    PauseAndOverrideStore(old.plan.name, old.flow.store).pause("task:a")
     move(old, new)
-    assert OverrideStore(new.plan.name, new.flow.store).resume("task:a")
+    assert PauseAndOverrideStore(new.plan.name, new.flow.store).resume("task:a")
     move(old, new)
     new.a.delay("resumed")
     assert new.work() == ["resumed"]
@@ -629,7 +629,9 @@ def test_a_repeated_move_does_not_undo_a_resume(make_pair) -> None:
 
 def test_a_repeated_move_does_not_restore_an_override_that_was_reset(make_pair) -> None:
     old, new = make_pair(ONE_AT_A_TIME)
-    old_steering, new_steering = (OverrideStore(shop.plan.name, shop.flow.store) for shop in (old, new))
+    old_steering, new_steering = (
+        PauseAndOverrideStore(shop.plan.name, shop.flow.store) for shop in (old, new)
+    )
     old_steering.override_limit("a", LimitOverride(concurrency=5, instead_of=(1, None)))
     move(old, new)
     assert new_steering.override_limit("a", None)
@@ -649,13 +651,15 @@ def test_a_move_keeps_the_order_of_a_concurrency_of_one(make_pair) -> None:
 def test_a_move_waits_for_limited_tasks_and_keeps_old_workers_from_starting_more(
     make_pair, monkeypatch
 ) -> None:
-    monkeypatch.setattr(export, "_PAUSE_TAKES_S", 0)
-    monkeypatch.setattr("celeriac.flow.declarations._TTL_S", 3600)
+    monkeypatch.setattr(export, "_PAUSE_PROPAGATION_S", 0)
+    monkeypatch.setattr("celeriac.flow.worker_limits._TTL_S", 3600)
     old, new = make_pair(ONE_AT_A_TIME)
-    stopped = partial(export.suspend_limited_tasks, old.flow.context, new.flow.context, timeout_s=0)
-    old.flow.sweeper.exchange_limit_declarations()
+    stopped = partial(
+        export.pause_limited_tasks_during_export, old.flow.context, new.flow.context, timeout_s=0
+    )
+    old.flow.sweeper.announce_own_limits_and_read_others()
     with (
-        old.flow.guard_task_run(ONE_AT_A_TIME, "a", "running"),
+        old.flow.apply_limits_to_task_run(ONE_AT_A_TIME, "a", "running"),
         pytest.raises(CommandError, match="UP-081"),
         stopped(),
     ):
@@ -690,7 +694,7 @@ def test_plain_tasks_count_the_blocked_tasks_of_their_queue(make: MakeShop) -> N
 def test_plain_tasks_in_a_bounded_queue_do_not_create_the_coordination_store(make: MakeShop) -> None:
     shop = make(Policy(queue="small"), queues=bounded())
     shop.a.delay(0)
-    assert not shop.flow.store_exists()
+    assert not shop.flow.coordination_store_exists()
 
 
 def test_a_reserved_task_counts_against_max_length_on_sqlite(make: MakeShop) -> None:
@@ -710,7 +714,7 @@ def test_a_send_that_fails_after_holding_a_call_reports_that_call_as_sent(
     shop = make(Policy(key="key", unique=Unique(on_conflict="again")))
     shop.a.delay("first", key="held")
     ending = shop.a.delay("second", key="ended")
-    hold, publish = shop.flow.unique.store_call_in_claim, BrokerSendAttempt.publish
+    hold, publish = shop.flow.unique.store_duplicate_call_in_claim, BrokerSendAttempt.publish
 
     def end_claim_and_hold(message: Any) -> bool:
         if message.headers[wire.KEY] == "ended":
@@ -721,13 +725,13 @@ def test_a_send_that_fails_after_holding_a_call_reports_that_call_as_sent(
         if messages:
             # What a later attempt reports does not settle the doubt about an earlier one.
             refusal = ConnectionError("Nothing was sent." if in_doubt else "the broker is down")
-            OutageFallback(shop.app, None, True).handle_unsent(
+            SpoolOrRaiseFallback(shop.app, None, True).handle_unsent(
                 refusal, sent=[], left=[messages], in_doubt=in_doubt
             )
         publish(delivery, messages, **options)
 
     with monkeypatch.context() as patched:
-        patched.setattr(shop.flow.unique, "store_call_in_claim", end_claim_and_hold)
+        patched.setattr(shop.flow.unique, "store_duplicate_call_in_claim", end_claim_and_hold)
         patched.setattr(BrokerSendAttempt, "publish", refuse)
         with pytest.raises(PartlySent) as raised:
             send_many([shop.a.s("held", key="held"), shop.a.s("rejected", key="ended")])
@@ -771,7 +775,7 @@ def search_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def is_gone(shop: Shop, task_id: str, awaited_since: float = 0.0, *, was_sent: bool = True) -> bool:
-    search, awaited_since = predecessors.AwaitedTaskSearch(shop.app), awaited_since or time.time() - 60
+    search, awaited_since = predecessors.LostDependencyDetector(shop.app), awaited_since or time.time() - 60
     return any(search.is_task_lost(task_id, awaited_since, was_sent) for _ in range(2))
 
 
@@ -781,7 +785,7 @@ def test_the_dependent_of_a_task_that_left_no_outcome_fails(
 ) -> None:
     monkeypatch.setattr(sweeper, "_SEARCH_AFTER", timedelta())
     shop = make()
-    shop.flow.sweeper.is_gone = predecessors.AwaitedTaskSearch(shop.app).is_task_lost
+    shop.flow.sweeper.is_gone = predecessors.LostDependencyDetector(shop.app).is_task_lost
     forgotten = shop.app.AsyncResult("forgotten")
     forgotten.ignored = True
     dependent = shop.b.apply_async(("never",), after=[forgotten])
@@ -803,7 +807,7 @@ def test_a_dependent_keeps_waiting_for_an_id_that_is_sent_later(
 ) -> None:
     monkeypatch.setattr(sweeper, "_SEARCH_AFTER", timedelta())
     shop = make()
-    shop.flow.sweeper.is_gone = predecessors.AwaitedTaskSearch(shop.app).is_task_lost
+    shop.flow.sweeper.is_gone = predecessors.LostDependencyDetector(shop.app).is_task_lost
     dependent = shop.b.apply_async(("second",), after=["later"])
     due = LimitDueForSweep(shop.flow.context.names.permit_queue_name("after", "later"), "", 0, False, None)
     with monkeypatch.context() as patch:
@@ -883,13 +887,13 @@ def test_very_many_waiting_keys_are_checked_less_often(
     shop = make()
     wait_for("paid", then=shop.a.s())
     permits, delays = shop.flow.context.permits, {}
-    assert permits.count_limits() == 1
+    assert permits.count_active_limits() == 1
     due = LimitDueForSweep(
         shop.flow.context.names.permit_queue_name("event", "paid"), "", int(time.time() * 1e6), False, None
     )
     monkeypatch.setattr(type(permits), "limits_due_for_sweep", lambda *_: [due])
     monkeypatch.setattr(type(permits), "postpone_sweeps", lambda _, postponed: delays.update(postponed))
-    monkeypatch.setattr(type(permits), "count_limits", lambda _: 100_000)
+    monkeypatch.setattr(type(permits), "count_active_limits", lambda _: 100_000)
     monkeypatch.setattr(sweeper, "random", lambda: 0.5)
     shop.flow.sweeper.sweep_due_limits()
     assert delays[due.limit] > HOUR

@@ -46,7 +46,7 @@ def refusal(
     made: FlowControl, policy: Policy, task: str, task_id: str, patience: timedelta | None = None
 ) -> NotNow | None:
     try:
-        with made.guard_task_run(policy, task, task_id, patience):
+        with made.apply_limits_to_task_run(policy, task, task_id, patience):
             return None
     except NotNow as refused:
         return refused
@@ -129,7 +129,7 @@ def test_tasks_are_deferred_briefly_while_the_store_is_unavailable(tmp_path):
         port = probe.getsockname()[1]
     made = FlowControl(Plan(coordination=f"redis://127.0.0.1:{port}/0", folder=tmp_path))
     told = []
-    events.listen("test", lambda room, event, fields: told.append((room, event, fields["task"])))
+    events.add_listener("test", lambda room, event, fields: told.append((room, event, fields["task"])))
     try:
         refused = refusal(made, HOURLY, "search", "1")
     finally:

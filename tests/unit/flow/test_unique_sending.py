@@ -71,7 +71,11 @@ def test_call_that_is_awaited_by_id_is_always_sent(app: Any) -> None:
 def test_a_call_that_was_not_sent_leaves_no_claim(app: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     sync = app.tasks["sync"]
     with monkeypatch.context() as patched:
-        patched.setattr(sync, "_send", lambda *_: (_ for _ in ()).throw(NotSent("SEND-001", "away")))
+        patched.setattr(
+            sync,
+            "_send_fast_or_through_celery",
+            lambda *_: (_ for _ in ()).throw(NotSent("SEND-001", "away")),
+        )
         with pytest.raises(NotSent):
             sync.delay(1)
     sync.delay(1)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celeriac.errors import IntegrationError, PlanError
-from celeriac.integrations.project import configured_plan, project_environment
+from celeriac.integrations.project import celeriac_subprocess_environment, load_plan_from_framework_settings
 from celeriac.plan import Plan, Queue
 
 
@@ -16,7 +16,7 @@ def _nothing_told(monkeypatch):
 
 
 def asked(folder, path=None, values=None):
-    return configured_plan(path, values, folder, at="the settings")
+    return load_plan_from_framework_settings(path, values, folder, at="the settings")
 
 
 def test_a_path_is_taken_from_the_projects_folder(tmp_path):
@@ -67,12 +67,17 @@ def test_a_missing_file_is_a_problem_of_the_plan(tmp_path):
 
 def test_command_options_also_reach_the_framework(tmp_path):
     plan = Plan(source=tmp_path / "celeriac.toml")
-    told = project_environment(["--env", "staging", "status"], plan, "proj.celery:app", FLASK_APP="shop")
+    told = celeriac_subprocess_environment(
+        ["--env", "staging", "status"], plan, "proj.celery:app", FLASK_APP="shop"
+    )
     assert (told["CELERIAC_ENV"], told["CELERIAC_APP"], told["FLASK_APP"]) == (
         "staging",
         "proj.celery:app",
         "shop",
     )
     assert told["CELERIAC_PLAN"] == str(tmp_path / "celeriac.toml")
-    assert project_environment(["up", "--plan=other.toml"], plan, "proj")["CELERIAC_PLAN"] == "other.toml"
-    assert project_environment(["up"], Plan(app="own:app"), "proj")["CELERIAC_APP"] == "own:app"
+    assert (
+        celeriac_subprocess_environment(["up", "--plan=other.toml"], plan, "proj")["CELERIAC_PLAN"]
+        == "other.toml"
+    )
+    assert celeriac_subprocess_environment(["up"], Plan(app="own:app"), "proj")["CELERIAC_APP"] == "own:app"

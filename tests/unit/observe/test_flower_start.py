@@ -7,7 +7,12 @@ import pytest
 import celeriac
 from celeriac.errors import AppError
 from celeriac.observe import flower as room
-from celeriac.observe.flower import FlowerPoolFilter, flower_arguments, normalize_api_url, run_flower
+from celeriac.observe.flower import (
+    FlowerPoolFilter,
+    flower_command_line_options,
+    normalize_management_api_url,
+    run_flower,
+)
 from celeriac.plan import Flower, Plan, Pool, Queue
 
 PLAN = Plan(
@@ -21,22 +26,23 @@ def test_secrets_are_not_passed_as_arguments():
     flower = Flower(
         address="127.0.0.1:5001", auth="ada:secret", url_prefix="/ops/flower/", broker_api="http://u:p@h"
     )
-    told = flower_arguments(flower, Path("/kept"))
+    told = flower_command_line_options(flower, Path("/kept"))
     assert told == ["--address=127.0.0.1", "--port=5001", "--url_prefix=ops/flower"]
 
 
 def test_each_flower_has_its_own_history_file():
     kept = [
-        flower_arguments(Flower(address=f"[::1]:{port}", keep_history=True), Path("/kept")) for port in (1, 2)
+        flower_command_line_options(Flower(address=f"[::1]:{port}", keep_history=True), Path("/kept"))
+        for port in (1, 2)
     ]
     assert [each[3] for each in kept] == ["--db=/kept/flower-1.db", "--db=/kept/flower-2.db"]
 
 
 @pytest.mark.parametrize("said", ["", "/", "/api", "/api/"])
 def test_management_api_url_may_omit_its_path(said):
-    assert normalize_api_url(f"http://u:p@h:15672{said}") == "http://u:p@h:15672/api/"
-    assert normalize_api_url(f"https://h/rabbit{said or '/'}").startswith("https://h/rabbit/")
-    assert normalize_api_url("") == ""
+    assert normalize_management_api_url(f"http://u:p@h:15672{said}") == "http://u:p@h:15672/api/"
+    assert normalize_management_api_url(f"https://h/rabbit{said or '/'}").startswith("https://h/rabbit/")
+    assert normalize_management_api_url("") == ""
 
 
 def test_pool_filter_matches_its_workers_and_tasks_sent_to_its_queues():

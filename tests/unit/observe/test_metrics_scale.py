@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from prometheus_client import CollectorRegistry
 
-from celeriac.observe.metrics.exposition import ScrapeSources
-from celeriac.observe.metrics.scaling import PoolSizeCalculator, WorkloadReading
-from celeriac.observe.metrics.server import Endpoints
+from celeriac.observe.metrics.exposition import LiveMetricSources
+from celeriac.observe.metrics.scaling import PoolSizeCalculator, ReadyAndRunningTaskCounts
+from celeriac.observe.metrics.server import MetricsAndHealthEndpoints
 from celeriac.plan import Plan, Pool, Queue, Resources
 
 PLAN = Plan(
@@ -25,11 +25,11 @@ PLAN = Plan(
 )
 
 
-def work() -> WorkloadReading:
-    return WorkloadReading(ready={"chat": 5, "mail": 2, "bulk": 0}, running={"high": 3, "": 9})
+def work() -> ReadyAndRunningTaskCounts:
+    return ReadyAndRunningTaskCounts(ready={"chat": 5, "mail": 2, "bulk": 0}, running={"high": 3, "": 9})
 
 
-def away() -> WorkloadReading:
+def away() -> ReadyAndRunningTaskCounts:
     raise ConnectionError("no broker")
 
 
@@ -40,7 +40,9 @@ def ask(tmp_path: Path) -> Callable[..., tuple[HTTPStatus, str]]:
     def asked(
         path: str, *, source=work, auth: str = "", given: str = "", plan: Plan = PLAN
     ) -> tuple[HTTPStatus, str]:
-        pages = Endpoints(CollectorRegistry(), ScrapeSources(plan), auth, PoolSizeCalculator(plan, source))
+        pages = MetricsAndHealthEndpoints(
+            CollectorRegistry(), LiveMetricSources(plan), auth, PoolSizeCalculator(plan, source)
+        )
         _, status, body = pages.respond(path, authorization=given)
         return status, body.decode()
 
@@ -98,7 +100,7 @@ def test_password_is_accepted_as_a_pair_or_as_the_whole_variable(ask, given):
 
 
 def test_scale_endpoint_is_absent_without_a_broker():
-    pages = Endpoints(CollectorRegistry(), ScrapeSources(PLAN))
+    pages = MetricsAndHealthEndpoints(CollectorRegistry(), LiveMetricSources(PLAN))
     _, status, body = pages.respond("/scale/high")
     assert status == HTTPStatus.NOT_FOUND
     assert b"/scale" not in body

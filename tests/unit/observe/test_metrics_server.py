@@ -11,7 +11,7 @@ from http import HTTPStatus
 
 import pytest
 
-from celeriac.observe.metrics.server import Answer, MetricsServer
+from celeriac.observe.metrics.server import HttpResponse, MetricsServer
 
 
 class SlowPages:
@@ -20,7 +20,7 @@ class SlowPages:
     def __init__(self) -> None:
         self.asked, self.go = threading.Event(), threading.Event()
 
-    def respond(self, path: str, accept: str = "", authorization: str = "") -> Answer:
+    def respond(self, path: str, accept: str = "", authorization: str = "") -> HttpResponse:
         self.asked.set()
         assert self.go.wait(30)
         return "text/plain", HTTPStatus.OK, b"x" * 4_000_000

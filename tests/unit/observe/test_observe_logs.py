@@ -13,13 +13,13 @@ from typing import Any
 import pytest
 from celery import Celery
 
-from celeriac.observe.log_files import SharedLogFile
+from celeriac.observe.log_files import MultiprocessRotatingFileHandler
 from celeriac.observe.logs import (
-    ATTRIBUTE,
+    TASK_ATTRIBUTE,
     HumanFormatter,
     JsonFormatter,
     LogTaskContext,
-    install_record_factory,
+    install_log_record_factory,
     set_up_logs,
 )
 from celeriac.plan import LogFile, Logs, Plan
@@ -44,7 +44,7 @@ def as_before() -> Iterator[None]:
 @pytest.fixture
 def heard(as_before: None) -> Iterator[Callable[..., logging.LogRecord]]:
     """Log one record and give it as a handler sees it."""
-    install_record_factory()
+    install_log_record_factory()
     records: list[logging.LogRecord] = []
     logger = logging.getLogger("shop.test")
     handler = logging.Handler()
@@ -100,7 +100,7 @@ def test_record_without_credentials_is_unchanged(heard: Callable[..., logging.Lo
 
 
 def test_a_wrong_format_string_is_left_to_logging(as_before: None) -> None:
-    install_record_factory()
+    install_log_record_factory()
     record = logging.getLogRecordFactory()("shop", logging.ERROR, "", 1, "two %s %s", (SECRET,), None)
     assert record.msg == "two %s %s"
 
@@ -116,12 +116,12 @@ def test_every_record_inside_a_task_identifies_its_run(heard: Callable[..., logg
 
     noted.apply(task_id="t-1", retries=2, routing_key="low")
     (record,) = seen
-    assert getattr(record, ATTRIBUTE) == LogTaskContext("shop.noted", "t-1", "low", 3)
+    assert getattr(record, TASK_ATTRIBUTE) == LogTaskContext("shop.noted", "t-1", "low", 3)
     said = json.loads(JsonFormatter().format(record))
     assert (said["task"], said["task_id"], said["queue"], said["attempt"]) == ("shop.noted", "t-1", "low", 3)
     assert said["extra"] == {"task_id": "mine", "queue": "mine"}
     assert "shop.noted[t-1] queue=low attempt=3 | inside" in HumanFormatter().format(record)
-    assert getattr(heard("outside"), ATTRIBUTE) is None
+    assert getattr(heard("outside"), TASK_ATTRIBUTE) is None
 
 
 @pytest.mark.parametrize(
@@ -199,7 +199,7 @@ def test_no_line_is_lost_or_torn_when_many_processes_write_and_rotate(tmp_path: 
     processes, lines = 4, 400
 
     def write(writer: int) -> None:
-        handler = SharedLogFile(tmp_path / "all.log", max_bytes=8_000, keep=200)
+        handler = MultiprocessRotatingFileHandler(tmp_path / "all.log", max_bytes=8_000, keep=200)
         for number in range(lines):
             handler.handle(logging.makeLogRecord({"msg": f"{writer}-{number}-" + "x" * 40}))
         handler.close()
@@ -223,7 +223,7 @@ def test_no_line_is_lost_or_torn_when_many_processes_write_and_rotate(tmp_path: 
 
 @pytest.mark.parametrize("keep", [0, 1, 3])
 def test_number_of_rotated_files_follows_the_plan(tmp_path: Path, keep: int) -> None:
-    handler = SharedLogFile(tmp_path / "all.log", max_bytes=1_000, keep=keep)
+    handler = MultiprocessRotatingFileHandler(tmp_path / "all.log", max_bytes=1_000, keep=keep)
     for number in range(200):
         handler.handle(logging.makeLogRecord({"msg": f"{number:03d} " + "x" * 60}))
     handler.close()
@@ -232,7 +232,7 @@ def test_number_of_rotated_files_follows_the_plan(tmp_path: Path, keep: int) -> 
 
 
 def test_deleted_log_file_is_recreated(tmp_path: Path) -> None:
-    handler = SharedLogFile(tmp_path / "all.log", max_bytes=1_000_000, keep=1)
+    handler = MultiprocessRotatingFileHandler(tmp_path / "all.log", max_bytes=1_000_000, keep=1)
     handler.handle(logging.makeLogRecord({"msg": "before"}))
     (tmp_path / "all.log").rename(tmp_path / "elsewhere")
     handler.handle(logging.makeLogRecord({"msg": "after"}))

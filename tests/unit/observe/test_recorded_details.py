@@ -53,7 +53,7 @@ def test_worker_sends_logs_only_with_full_arguments(monkeypatch, arguments, is_e
     ],
 )
 def test_tags_are_normalized_and_bounded(header, tags):
-    assert wire.preview_from_headers({wire.TAGS: header, "argsrepr": 5}) == wire.Preview(tags=tags)
+    assert wire.task_preview_from_headers({wire.TAGS: header, "argsrepr": 5}) == wire.Preview(tags=tags)
 
 
 def test_cpu_wait_is_read_again_after_a_context_switch(monkeypatch):
@@ -72,8 +72,8 @@ def test_cpu_wait_is_read_again_after_a_context_switch(monkeypatch):
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def test_memory_is_measured_again_after_a_task_has_closed_the_proc_file(monkeypatch):
     monkeypatch.setattr(usage, "_proc_files", {})
-    assert usage._resident_bytes() > 0
+    assert usage._resident_memory_bytes() > 0
     os.close(*usage._proc_files.values())
-    assert usage._resident_bytes() == 0
-    assert usage._resident_bytes() > 0
+    assert usage._resident_memory_bytes() == 0
+    assert usage._resident_memory_bytes() > 0
     os.close(*usage._proc_files.values())

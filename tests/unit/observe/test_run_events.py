@@ -12,10 +12,10 @@ from celeriac.observe.runs import (
     CHARS_MAX,
     TRACEBACK_CHARS_MAX,
     UnreadableEvent,
-    arguments_to_store,
+    decode_event_batch,
+    mask_arguments_for_storage,
     redacted_arguments,
     run_from_event,
-    unpack_events,
 )
 from celeriac.records import Run, RunFilter, RunStore
 
@@ -147,13 +147,13 @@ def kept_runs(tmp_path_factory):
     ],
 )
 def test_invalid_text_does_not_affect_other_events_in_the_message(body):
-    assert [event["type"] for event in unpack_events(body)] == ["a", "b"]
+    assert [event["type"] for event in decode_event_batch(body)] == ["a", "b"]
 
 
 @pytest.mark.parametrize("body", [b"", b"{", b"\x80\x04", b"[" * 100_000, json.dumps("x" * 10)[:-1]])
 def test_non_json_message_is_rejected(body):
     with pytest.raises(UnreadableEvent, match="it is not JSON"):
-        list(unpack_events(body))
+        list(decode_event_batch(body))
 
 
 @pytest.mark.parametrize(
@@ -191,7 +191,7 @@ def test_no_text_is_left_wherever_the_arguments_were_cut_off(secret, end):
 
 
 def test_arguments_are_stored_as_the_plan_specifies():
-    assert arguments_to_store("('a',)", "none") is None
-    assert arguments_to_store("('a',)", "redacted") == "('…1',)"
-    assert arguments_to_store("('a',)", "full") == "('a',)"
-    assert arguments_to_store(None, "full") is None
+    assert mask_arguments_for_storage("('a',)", "none") is None
+    assert mask_arguments_for_storage("('a',)", "redacted") == "('…1',)"
+    assert mask_arguments_for_storage("('a',)", "full") == "('a',)"
+    assert mask_arguments_for_storage(None, "full") is None

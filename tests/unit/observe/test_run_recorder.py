@@ -22,9 +22,9 @@ from celeriac.stores import sqlite
 @pytest.fixture
 def said():
     told = []
-    events.listen("test", lambda _room, event, fields: told.append((event, dict(fields))))
+    events.add_listener("test", lambda _room, event, fields: told.append((event, dict(fields))))
     yield told
-    events.listen("test", lambda *_: None)
+    events.add_listener("test", lambda *_: None)
 
 
 @pytest.fixture

@@ -6,16 +6,16 @@ import time
 from pathlib import Path
 
 from celeriac.observe.metrics import names
-from celeriac.observe.metrics.exposition import ScrapeSources
-from celeriac.observe.metrics.sources import BrokerReading, ScheduleReading
+from celeriac.observe.metrics.exposition import LiveMetricSources
+from celeriac.observe.metrics.sources import BrokerQueueStates, ScheduleReading
 from celeriac.plan import Plan
 
 
 def read(folder: Path, **schedules: ScheduleReading) -> dict[str, dict[str, float]]:
     """Give metric -> schedule -> value."""
-    sources = ScrapeSources(
+    sources = LiveMetricSources(
         Plan(folder=folder),
-        broker=lambda: BrokerReading(queues=()),
+        broker=lambda: BrokerQueueStates(queues=()),
         letters=dict,
         schedules=lambda: schedules,
     )

@@ -5,12 +5,12 @@ import tomllib
 import pytest
 
 from celeriac.observe.sizing import MIB, recommend_pool_settings
-from celeriac.records.tally import Attempt, AttemptTotals, Histogram
+from celeriac.records.tally import AttemptMeasurements, AttemptTotals, Histogram
 
 
 def tally_of(**measurements):
     tally = AttemptTotals()
-    tally.add(Attempt("succeeded", **measurements))
+    tally.add(AttemptMeasurements("succeeded", **measurements))
     return tally
 
 

@@ -124,7 +124,7 @@ def test_unsent_events_are_buffered_up_to_a_limit(worker, heard, monkeypatch):
 
 def test_unsent_events_are_retried_without_waiting_for_another_event(app, heard, monkeypatch, eventually):
     monkeypatch.setattr(dispatching, "GATHER_S", 0.05)
-    monkeypatch.setattr(dispatching, "AGAIN_S", 0.05)
+    monkeypatch.setattr(dispatching, "RETRY_DELAY_S", 0.05)
     with app.connection_for_write() as connection:
         worker = app.events.Dispatcher(connection, hostname="web-1@h")
         publisher, refused = worker.publisher, []

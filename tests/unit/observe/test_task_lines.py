@@ -12,14 +12,14 @@ from celeriac.observe import logs, task_lines
 def kept(monkeypatch):
     monkeypatch.setattr(task_lines, "_files", ())
     monkeypatch.setattr(task_lines, "_BYTES_MAX", 2000)
-    task_lines.start_buffering()
+    task_lines.start_buffering_log_lines()
     yield
     for file in task_lines._files:
         file.close()
 
 
 def log(task_id, said):
-    task_lines.buffer_record(task_id, logging.makeLogRecord({"msg": said, "levelname": "INFO"}))
+    task_lines.buffer_log_record(task_id, logging.makeLogRecord({"msg": said, "levelname": "INFO"}))
 
 
 def said(task_id):
@@ -43,9 +43,11 @@ def test_only_the_newest_lines_are_kept(kept):
 
 
 def test_success_line_is_not_buffered(kept, monkeypatch):
-    monkeypatch.setattr(logs, "current_log_task", lambda: logs.LogTaskContext("add", "one", "default", 1))
+    monkeypatch.setattr(
+        logs, "current_task_log_context", lambda: logs.LogTaskContext("add", "one", "default", 1)
+    )
     factory = logging.getLogRecordFactory()
-    logs.install_record_factory()
+    logs.install_log_record_factory()
     try:
         about = {"name": "add", "id": "one", "runtime": 1, "return_value": 2}
         for message, arguments in (("working", ()), (LOG_SUCCESS, (about,))):

@@ -11,13 +11,13 @@ from celeriac.plan.brokers import (
     connection_capabilities,
     is_host_local_store,
 )
-from celeriac.transports.location import resolve_url
+from celeriac.transports.location import to_kombu_url_and_transport
 
 
 @pytest.mark.parametrize("scheme", BROKERS)
 def test_connection_has_the_capabilities_of_its_url(scheme):
     url = f"{scheme}:///broker.db" if scheme == "sqlite" else f"{scheme}://localhost"
-    located = resolve_url(url)
+    located = to_kombu_url_and_transport(url)
     connection = (
         Connection(located.url, transport=located.transport)
         if located

@@ -8,7 +8,7 @@ from importlib.metadata import distribution
 import pytest
 
 from celeriac.plan import Plan, Policy, Pool, Queue, Schedule, Security, Sentry, Tracing, check, read_plan
-from celeriac.plan.extras import MODULES, is_installed, required_extras
+from celeriac.plan.extras import MODULES, is_extra_installed, required_extras
 
 A, QUEUES = "a", {"a": Queue()}
 
@@ -44,7 +44,7 @@ def test_plan_requires_the_extras_of_its_features(fields, extras):
 
 def test_every_extra_is_one_that_celeriac_declares():
     assert set(MODULES) <= set(distribution("celeriac").metadata.get_all("Provides-Extra"))
-    assert all(map(is_installed, MODULES)), "a module by which an extra is found is called otherwise"
+    assert all(map(is_extra_installed, MODULES)), "a module by which an extra is found is called otherwise"
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import pytest
 from celeriac.backends import BACKENDS
 from celeriac.errors import PlanError
 from celeriac.plan import Batch, Debounce, Plan, Policy, Unique, check, read_plan
-from celeriac.plan.rules.batches import OWN_RESULTS
+from celeriac.plan.rules.batches import BATCH_RESULT_BACKEND_SCHEMES
 
 HOUR = timedelta(hours=1)
 BATCH = Batch(size=10, wait=HOUR)
@@ -60,4 +60,4 @@ def test_limited_broker_or_backend_gets_a_warning():
 
 
 def test_known_result_backends_are_those_that_celeriac_implements():
-    assert {*OWN_RESULTS} == {"sqlite", *BACKENDS}
+    assert {*BATCH_RESULT_BACKEND_SCHEMES} == {"sqlite", *BACKENDS}

@@ -5,7 +5,17 @@ from __future__ import annotations
 import pytest
 
 from celeriac.errors import PlanError
-from celeriac.plan import Plan, Pool, Queue, Replicas, Resources, Variable, check, read_plan, topology
+from celeriac.plan import (
+    Plan,
+    Pool,
+    Queue,
+    Replicas,
+    Resources,
+    Variable,
+    check,
+    list_plan_processes,
+    read_plan,
+)
 
 PLAN = """
 [celeriac]
@@ -42,7 +52,9 @@ def test_replicas_are_a_number_or_two_bounds(tmp_path):
 
 def test_up_runs_as_many_workers_as_the_lower_bound():
     pool = Pool(queues=("a",), replicas=Replicas(min=2, max=5))
-    names = [process.name for process in topology(Plan(queues={"a": Queue()}, pools={"web": pool}))]
+    names = [
+        process.name for process in list_plan_processes(Plan(queues={"a": Queue()}, pools={"web": pool}))
+    ]
     assert names == ["web-1", "web-2", "recorder"]
 
 

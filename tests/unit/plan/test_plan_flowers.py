@@ -3,9 +3,9 @@
 import pytest
 
 from celeriac.errors import PlanError
-from celeriac.plan import Flower, Plan, Pool, Queue, check, read_plan, topology
+from celeriac.plan import Flower, Plan, Pool, Queue, check, list_plan_processes, read_plan
 from celeriac.plan.tables.observing import Metrics
-from celeriac.plan.topology import host_and_port
+from celeriac.plan.topology import parse_host_and_port
 
 BASE = {"queues": {"default": Queue()}, "pools": {"web": Pool(queues=("default",))}}
 
@@ -22,7 +22,7 @@ def written(tmp_path, flower: str, **environ: str) -> Plan:
 
 def test_each_flower_is_a_process_of_its_own():
     plan = Plan(**BASE, flower=Flower(), flowers={"heavy": Flower(address="127.0.0.1:5001", pools=("web",))})
-    lines = {it.name: it.argv for it in topology(plan) if it.kind == "flower"}
+    lines = {it.name: it.argv for it in list_plan_processes(plan) if it.kind == "flower"}
     assert lines == {
         "flower": ("celeriac", "flower"),
         "flower-heavy": ("celeriac", "flower", "heavy"),
@@ -87,4 +87,4 @@ def test_two_flowers_do_not_share_an_address_and_have_names():
     ],
 )
 def test_an_address_is_a_host_and_a_port(address, parts):
-    assert host_and_port(address) == parts
+    assert parse_host_and_port(address) == parts

@@ -7,7 +7,7 @@ import tomllib
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from celeriac.plan.lines import locate_keys, measure_nesting
+from celeriac.plan.lines import find_toml_key_line_numbers, measure_toml_nesting_depth
 
 TEXT = '''\
 # a comment with [brackets] and = "quotes"
@@ -35,7 +35,7 @@ m = 3
 
 
 def test_each_key_table_and_item_has_its_line():
-    lines = locate_keys(TEXT)
+    lines = find_toml_key_line_numbers(TEXT)
     expected = {
         ("top",): 2,
         ("a",): 3,
@@ -105,17 +105,17 @@ def test_every_key_that_tomllib_reads_is_found_on_the_line_it_was_written(docume
             starts[(table, key)] = len(written) + 1
             written += f"{quoted(key)} = {toml(value)}".split("\n")
     text = "\n".join(written)
-    lines = locate_keys(text)
+    lines = find_toml_key_line_numbers(text)
     assert set(paths_of(tomllib.loads(text))) <= set(lines)
     assert {path: lines[path] for path in starts} == starts
 
 
 @given(st.text("[]{}=,.\"'\\#\n ab1", max_size=40))
 def test_any_text_is_located_and_measured_without_failing(text):
-    assert all(1 <= line <= text.count("\n") + 1 for line in locate_keys(text).values())
-    assert min(measure_nesting(text)) >= 0
+    assert all(1 <= line <= text.count("\n") + 1 for line in find_toml_key_line_numbers(text).values())
+    assert min(measure_toml_nesting_depth(text)) >= 0
 
 
 def test_brackets_in_strings_and_comments_do_not_nest():
-    assert measure_nesting('a = "[[[[" # {{{{\nb = \'[[\'\nc = """[[["""\n') == (0, 0)
-    assert measure_nesting("a.b.c = [[{d = [1.5]}]]") == (4, 2)
+    assert measure_toml_nesting_depth('a = "[[[[" # {{{{\nb = \'[[\'\nc = """[[["""\n') == (0, 0)
+    assert measure_toml_nesting_depth("a.b.c = [[{d = [1.5]}]]") == (4, 2)

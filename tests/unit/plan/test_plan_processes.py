@@ -18,9 +18,9 @@ from celeriac.plan import (
     Schedule,
     celery_arguments,
     celery_environ,
-    effective,
+    list_plan_processes,
+    pool_with_profile_defaults,
     read_plan,
-    topology,
 )
 from celeriac.plan.workers import cpu_count
 
@@ -47,37 +47,40 @@ def arguments(pool: str, **environ: str) -> tuple[str, ...]:
 
 
 def test_profile_provides_defaults_for_omitted_settings():
-    io = effective(Pool(queues=("a",), profile="io"))
+    io = pool_with_profile_defaults(Pool(queues=("a",), profile="io"))
     assert (io.executor, io.concurrency, io.prefetch) == ("threads", 20, 4)
-    cpu = effective(Pool(queues=("a",), profile="cpu", prefetch=7))
+    cpu = pool_with_profile_defaults(Pool(queues=("a",), profile="cpu", prefetch=7))
     assert (cpu.executor, cpu.concurrency, cpu.prefetch) == ("prefork", cpu_count(), 7)
-    ram = effective(Pool(queues=("a",), profile="ram"))
+    ram = pool_with_profile_defaults(Pool(queues=("a",), profile="ram"))
     assert (ram.concurrency, ram.max_tasks_per_child, ram.max_memory_per_child) == (1, 100, 2**30)
 
 
 def test_processes_executor_supports_the_same_limits_as_prefork():
     pool = Pool(queues=("a",), profile="ram", executor="processes")
-    assert (effective(pool).max_tasks_per_child, effective(pool).max_memory_per_child) == (100, 2**30)
+    assert (
+        pool_with_profile_defaults(pool).max_tasks_per_child,
+        pool_with_profile_defaults(pool).max_memory_per_child,
+    ) == (100, 2**30)
     plan = Plan(queues=QUEUES, pools={"fast": msgspec.structs.replace(POOLS["batch"], executor="processes")})
     assert celery_arguments(plan, "fast", 1, {"MAX_TASKS_PER_CHILD": "9"})[3:5] == ("-P", "custom")
     assert celery_environ(plan, "fast") == {"CELERY_CUSTOM_WORKER_POOL": "celeriac.pools.processes:TaskPool"}
 
 
 def test_the_custom_profile_leaves_the_rest_to_the_app():
-    custom = effective(Pool(queues=("a",)))
+    custom = pool_with_profile_defaults(Pool(queues=("a",)))
     assert custom.executor == "prefork"
     assert (custom.concurrency, custom.prefetch, custom.max_tasks_per_child) == (None, None, None)
 
 
 def test_profile_sets_nothing_that_the_executor_cannot_enforce():
-    threads = effective(Pool(queues=("a",), profile="ram", executor="threads"))
+    threads = pool_with_profile_defaults(Pool(queues=("a",), profile="ram", executor="threads"))
     assert (threads.max_tasks_per_child, threads.max_memory_per_child) == (None, None)
-    assert effective(Pool(queues=("a",), profile="io", executor="solo")).concurrency == 1
-    assert effective(POOLS["batch"]).concurrency is None
+    assert pool_with_profile_defaults(Pool(queues=("a",), profile="io", executor="solo")).concurrency == 1
+    assert pool_with_profile_defaults(POOLS["batch"]).concurrency is None
 
 
 def test_the_topology_is_every_worker_and_one_recorder():
-    processes = topology(PLAN)
+    processes = list_plan_processes(PLAN)
     assert [process.name for process in processes] == [
         "web-1",
         "web-2",
@@ -107,26 +110,29 @@ def test_number_of_beats_follows_the_plan():
         ({"s": one}, 3, ["beat-1", "beat-2", "beat-3"]),
     ):
         plan = Plan(schedules=schedules, beat=Beat(replicas=replicas))
-        assert [each.name for each in topology(plan) if each.kind == "beat"] == expected
+        assert [each.name for each in list_plan_processes(plan) if each.kind == "beat"] == expected
 
 
 def test_a_plan_with_schedules_has_one_beat():
     plan = Plan(schedules={"a": Schedule(task="t", every=timedelta(seconds=1))})
-    assert [(process.name, process.argv) for process in topology(plan)][-1] == ("beat", ("celeriac", "beat"))
+    assert [(process.name, process.argv) for process in list_plan_processes(plan)][-1] == (
+        "beat",
+        ("celeriac", "beat"),
+    )
 
 
 def test_each_process_reads_the_same_file_and_environment(tmp_path):
     file = tmp_path / "celeriac.toml"
     file.write_text('[queues.a]\n[pools.p]\nqueues = ["a"]\n[environments.live.letters]\nafter = 5\n')
-    for process in topology(read_plan(file, env="live", environ={})):
+    for process in list_plan_processes(read_plan(file, env="live", environ={})):
         assert process.argv[-2:] == ("--plan", str(file))
         assert process.env == {"CELERIAC_ENV": "live"}
 
 
 def test_a_pool_with_no_replicas_has_no_worker():
-    assert [process.name for process in topology(Plan(pools={"web": Pool(queues=("a",), replicas=0)}))] == [
-        "recorder"
-    ]
+    assert [
+        process.name for process in list_plan_processes(Plan(pools={"web": Pool(queues=("a",), replicas=0)}))
+    ] == ["recorder"]
 
 
 def test_command_line_reflects_the_pool_settings():

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from celeriac.plan import json_schema, read_plan
-from celeriac.plan.tables import ByteSizeMarker, OneOrMore, SecretMarker
+from celeriac.plan.tables import AcceptsListMarker, ByteSizeMarker, SecretMarker
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGE = (ROOT / "docs" / "reference" / "plan.md").read_text()
@@ -128,4 +128,4 @@ def test_schema_accepts_the_plans_that_the_reader_accepts(tmp_path, line):
 
 def test_field_marks_are_distinguishable():
     # `Annotated` is cached by equality on early Python 3.11, where a secret was then read as an ordinary string.
-    assert len({SecretMarker(), OneOrMore(), ByteSizeMarker()}) == 3
+    assert len({SecretMarker(), AcceptsListMarker(), ByteSizeMarker()}) == 3

@@ -16,8 +16,8 @@ from celeriac.plan import (
     Schedule,
     celery_arguments,
     check,
+    list_plan_processes,
     policy_for,
-    topology,
 )
 
 ANYTHING = (
@@ -65,6 +65,6 @@ def test_any_plan_is_judged_and_a_sound_one_runs(plan):
     assert all(str(problem) and problem.at.startswith("Plan") for problem in problems)
     if not problems:
         policy_for(plan, "x")
-        for process in topology(plan):
+        for process in list_plan_processes(plan):
             if process.pool:
                 celery_arguments(plan, process.pool, 1, {})

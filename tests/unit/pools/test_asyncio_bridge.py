@@ -11,7 +11,7 @@ import pytest
 from greenlet import getcurrent
 
 from celeriac.errors import TaskError
-from celeriac.pools.asyncio.job import GreenletCall
+from celeriac.pools.asyncio.job import AwaitableGreenletCall
 from celeriac.tasks.coroutines import run_coroutine
 
 WHO = contextvars.ContextVar("WHO", default="nobody")
@@ -21,7 +21,7 @@ def cross(function, translate=lambda error: error):
     """Run blocking code on the bridge, as the pool does."""
 
     async def crossing():
-        return await GreenletCall(function, translate)
+        return await AwaitableGreenletCall(function, translate)
 
     return crossing()
 

@@ -9,41 +9,41 @@ from hypothesis import strategies as st
 
 from celeriac.pools.autoscale import (
     ArrivalRateAndDuration,
-    Backlog,
-    Demand,
-    RateEstimator,
+    ArrivalRateAndDurationEstimator,
+    QueueBacklog,
     ScalingBounds,
     ScalingDecision,
     ScalingState,
     ScalingTiming,
+    WorkloadDemand,
     decide_scaling,
 )
 
 BOUNDS = ScalingBounds(2, 8)
 PACE = ScalingTiming.from_max_waits([2.0])
-IDLE = Demand(lines=(Backlog(messages=0, max_wait_s=2.0),), running=0)
+IDLE = WorkloadDemand(lines=(QueueBacklog(messages=0, max_wait_s=2.0),), running=0)
 
 
 def waiting(
     messages: float, age_s: float = 0.0, *, running: int = 0, task_s: float | None = None, per_s: float = 0.0
-) -> Demand:
+) -> WorkloadDemand:
     rates = (
         ArrivalRateAndDuration()
         if task_s is None
         else ArrivalRateAndDuration(arrivals_per_s=per_s, task_s=task_s)
     )
-    line = Backlog(messages=messages, oldest_age_s=age_s if messages else None, max_wait_s=2.0)
-    return Demand(lines=(line,), running=running, rates=rates)
+    line = QueueBacklog(messages=messages, oldest_age_s=age_s if messages else None, max_wait_s=2.0)
+    return WorkloadDemand(lines=(line,), running=running, rates=rates)
 
 
-def once(demand: Demand, *, units: int, bounds: ScalingBounds = BOUNDS, slots_each: int = 1) -> int:
+def once(demand: WorkloadDemand, *, units: int, bounds: ScalingBounds = BOUNDS, slots_each: int = 1) -> int:
     return decide_scaling(
         bounds, PACE, ScalingState(), demand, units=units, now=1000.0, slots_each=slots_each
     ).units
 
 
 def follow(
-    demands: list[Demand],
+    demands: list[WorkloadDemand],
     *,
     bounds: ScalingBounds = BOUNDS,
     units: int = 2,
@@ -96,8 +96,10 @@ def test_a_worker_of_many_slots_is_counted_by_its_slots() -> None:
 
 
 def test_a_queue_without_an_objective_counts_by_its_messages() -> None:
-    demand = Demand(
-        lines=(Backlog(messages=4),), running=0, rates=ArrivalRateAndDuration(arrivals_per_s=0.0, task_s=0.01)
+    demand = WorkloadDemand(
+        lines=(QueueBacklog(messages=4),),
+        running=0,
+        rates=ArrivalRateAndDuration(arrivals_per_s=0.0, task_s=0.01),
     )
     assert once(demand, units=3) == 4
 
@@ -146,7 +148,7 @@ def test_the_pace_follows_the_strictest_objective() -> None:
 
 
 def test_the_meter_measures_arrivals_and_run_time() -> None:
-    meter, ended = RateEstimator(), 0
+    meter, ended = ArrivalRateAndDurationEstimator(), 0
     for second in range(60):
         ended += 4  # four slots, always busy with tasks of a second; a message more waits each second
         rates = meter.add_sample(float(second), ended=ended, running=4, waiting=second)
@@ -155,13 +157,13 @@ def test_the_meter_measures_arrivals_and_run_time() -> None:
 
 
 def test_rate_estimator_has_no_estimate_before_a_task_has_ended() -> None:
-    meter = RateEstimator()
+    meter = ArrivalRateAndDurationEstimator()
     for second in range(9):
         assert meter.add_sample(float(second), ended=0, running=4, waiting=9) == ArrivalRateAndDuration()
 
 
 lines = st.builds(
-    Backlog,
+    QueueBacklog,
     messages=st.floats(0, 10_000),
     oldest_age_s=st.none() | st.floats(0, 10_000),
     max_wait_s=st.none() | st.floats(0.1, 10_000),
@@ -172,7 +174,7 @@ rates = st.builds(
     task_s=st.none() | st.floats(0, 10_000),
 )
 demands = st.builds(
-    Demand, lines=st.lists(lines, max_size=4).map(tuple), running=st.integers(0, 1000), rates=rates
+    WorkloadDemand, lines=st.lists(lines, max_size=4).map(tuple), running=st.integers(0, 1000), rates=rates
 )
 bounds_ = st.tuples(st.integers(0, 50), st.integers(1, 50)).map(lambda it: ScalingBounds(min(it), max(it)))
 
@@ -223,9 +225,9 @@ def test_overload_scales_to_the_maximum_and_idleness_to_the_minimum(
     bounds: ScalingBounds, max_wait_s: float, step_s: float
 ) -> None:
     pace = ScalingTiming.from_max_waits([max_wait_s])
-    late = Backlog(messages=1000, oldest_age_s=max_wait_s * 2, max_wait_s=max_wait_s)
-    busy = [Demand(lines=(late,), running=bounds.most)] * int(40 / step_s + 12)
-    idle = [Demand(lines=(), running=0)] * int(((bounds.most + 2) * 60 + 700) / step_s)
+    late = QueueBacklog(messages=1000, oldest_age_s=max_wait_s * 2, max_wait_s=max_wait_s)
+    busy = [WorkloadDemand(lines=(late,), running=bounds.most)] * int(40 / step_s + 12)
+    idle = [WorkloadDemand(lines=(), running=0)] * int(((bounds.most + 2) * 60 + 700) / step_s)
     up = follow(busy, bounds=bounds, units=bounds.least, step_s=step_s, pace=pace)
     assert up[-1][1] == bounds.most
     assert (

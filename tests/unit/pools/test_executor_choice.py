@@ -12,8 +12,8 @@ from kombu.common import Broadcast
 
 import celeriac
 from celeriac.plan import Autoscale, Plan, Pool, Queue
-from celeriac.pools import choice
-from celeriac.pools.choice import choose_executor
+from celeriac.pools import executor_choice
+from celeriac.pools.executor_choice import choose_executor
 
 
 class OwnStep(bootsteps.Step):
@@ -31,8 +31,8 @@ def own_function(**_):
 @pytest.fixture
 def choose(tmp_path, monkeypatch):
     """Return a function that builds an app and chooses its executor, unaffected by other tests' handlers."""
-    monkeypatch.setattr(choice, "sys", SimpleNamespace(platform="linux"))
-    monkeypatch.setattr(choice, "cpu_count", lambda: 4)
+    monkeypatch.setattr(executor_choice, "sys", SimpleNamespace(platform="linux"))
+    monkeypatch.setattr(executor_choice, "cpu_count", lambda: 4)
     monkeypatch.setattr(Panel, "data", {})
     for name in ("task_received", "task_revoked", "task_rejected", "task_unknown"):
         monkeypatch.setattr(getattr(signals, name), "receivers", [])
@@ -133,5 +133,5 @@ def test_code_for_the_main_process_requires_prefork(choose, prepare, reason):
 
 
 def test_macos_uses_prefork(choose, monkeypatch):
-    monkeypatch.setattr(choice, "sys", SimpleNamespace(platform="darwin"))
+    monkeypatch.setattr(executor_choice, "sys", SimpleNamespace(platform="darwin"))
     assert choose()[:2] == ("prefork", "processes is the default only on Linux")

@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from celeriac.pools.processes.messages import InheritedConnection
+from celeriac.pools.processes.dead_slot_messages import DuplicatedRabbitMQSocket
 
 CLOSE_OK = bytes.fromhex("01 0001 00000004 0014 0029 ce")
 
@@ -15,7 +15,7 @@ def test_an_ack_waits_until_the_channel_is_closed():
     acked = threading.Event()
 
     def ack():
-        InheritedConnection(ours.detach()).channel(1).basic_ack(7)
+        DuplicatedRabbitMQSocket(ours.detach()).channel(1).basic_ack(7)
         acked.set()
 
     threading.Thread(target=ack, daemon=True).start()
@@ -32,4 +32,4 @@ def test_undelivered_ack_raises():
     ours, theirs = socket.socketpair()
     theirs.close()
     with pytest.raises(OSError):
-        InheritedConnection(ours.detach()).channel(1).basic_ack(7)
+        DuplicatedRabbitMQSocket(ours.detach()).channel(1).basic_ack(7)

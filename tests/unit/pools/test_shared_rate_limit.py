@@ -5,13 +5,13 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from celeriac.pools.processes import rate_limits
-from celeriac.pools.processes.rate_limits import RateLimitFile, SharedTokenBucket
+from celeriac.pools.processes.rate_limits import SharedRateLimitFile, SharedTokenBucket
 
 
 def test_slots_start_in_the_order_in_which_they_asked_and_never_too_close_together(monkeypatch):
     clock = SimpleNamespace(now=100.0)
     monkeypatch.setattr(rate_limits, "time", SimpleNamespace(monotonic=lambda: clock.now))
-    starts = RateLimitFile()
+    starts = SharedRateLimitFile()
     first, second = (SharedTokenBucket(starts, "shop.work", 1.0) for _ in range(2))
     assert first.can_consume()
     assert not second.can_consume()

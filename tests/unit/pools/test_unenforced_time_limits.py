@@ -6,7 +6,7 @@ import pytest
 from celery import Celery
 
 from celeriac.plan import Plan, Pool, Queue
-from celeriac.pools.time_limits import check_time_limits
+from celeriac.pools.time_limits import find_time_limits_ignored_by_pools
 
 
 def warnings_for(executor, *, is_async=False, settings=None, **options):
@@ -29,7 +29,7 @@ def warnings_for(executor, *, is_async=False, settings=None, **options):
     # Tasks that other tests declared with `shared_task` belong to every app.
     for name in set(app.tasks) - {"shop.slow"}:
         del app.tasks[name]
-    return [warning.message for warning in check_time_limits(plan, app)]
+    return [warning.message for warning in find_time_limits_ignored_by_pools(plan, app)]
 
 
 @pytest.mark.parametrize(

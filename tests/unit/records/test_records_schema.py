@@ -59,7 +59,7 @@ def test_alembic_is_not_even_imported_when_there_is_nothing_to_migrate(tmp_path)
 
 def test_the_migrations_leave_exactly_the_tables_that_the_code_uses(tmp_path):
     engine = open_engine("sqlite:///records.db", tmp_path)
-    upgrading.upgrade(engine)
+    upgrading.upgrade_schema(engine)
     with engine.connect() as connection:
         assert compare_metadata(MigrationContext.configure(connection), metadata) == []
     engine.dispose()
@@ -72,7 +72,7 @@ def test_the_head_named_in_code_is_the_newest_migration(tmp_path):
 
 def test_records_of_a_newer_release_are_rejected_and_not_modified(tmp_path):
     engine = open_engine("sqlite:///records.db", tmp_path)
-    upgrading.upgrade(engine)
+    upgrading.upgrade_schema(engine)
     with engine.begin() as connection:
         connection.execute(text("UPDATE alembic_version SET version_num = '9999'"))
     with pytest.raises(RecordsError, match="RECORD-006") as refused:

@@ -15,19 +15,19 @@ from celeriac.deploy import compose
 from celeriac.deploy.units import writable_folders
 from celeriac.errors import ScaffoldError
 from celeriac.origin import InstallSource
-from celeriac.plan import check, check_targets, read_plan
+from celeriac.plan import check, check_container_readiness, read_plan
 from celeriac.plan.extras import required_extras
 from celeriac.scaffold import (
     BROKERS,
     TEMPLATES,
     TemplateOptions,
-    check_answers,
-    default_requirement,
-    generate_project,
-    read_answers,
+    default_celeriac_requirement,
+    generate_project_from_template,
+    read_copier_answers_file,
+    validate_template_options,
 )
 from celeriac.scaffold import answers as catalogue
-from celeriac.scaffold.answers import WORKERS
+from celeriac.scaffold.answers import WORKER_TEMPLATES
 from celeriac.scaffold.files import TEMPLATES_FOLDER, render_project_files
 
 EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "worker-celery-etl"
@@ -37,13 +37,13 @@ EVERY = [(template, broker) for template in TEMPLATES for broker in BROKERS]
 def answers(
     template: str = "etl", broker: str = "sqlite", name: str | None = None, **more: str
 ) -> TemplateOptions:
-    called = name or (f"worker-celery-{template}" if template in WORKERS else "shop")
+    called = name or (f"worker-celery-{template}" if template in WORKER_TEMPLATES else "shop")
     return TemplateOptions(name=called, template=template, broker=broker, **more)
 
 
 @pytest.mark.parametrize(("template", "broker"), EVERY)
 def test_generated_project_has_valid_python_toml_and_plan(template, broker, tmp_path):
-    files = generate_project(tmp_path / "project", answers(template, broker))
+    files = generate_project_from_template(tmp_path / "project", answers(template, broker))
     for path in files:
         text = (tmp_path / "project" / path).read_text()
         assert "{%" not in text
@@ -89,7 +89,7 @@ def test_celeriac_requirement_has_the_requested_source_and_project_extras(celeri
 @pytest.mark.parametrize("broker", BROKERS)
 @pytest.mark.parametrize("template", TEMPLATES)
 def test_project_installs_the_extras_for_its_env_example(template, broker, tmp_path):
-    generate_project(tmp_path, answers(template, broker))
+    generate_project_from_template(tmp_path, answers(template, broker))
     offered = re.findall(r"^#?([A-Z_]+)=(\S+)", (tmp_path / ".env.example").read_text(), re.MULTILINE)
     requirement = Requirement((tmp_path / "requirements.txt").read_text().splitlines()[0])
     for name, value in offered:
@@ -99,7 +99,7 @@ def test_project_installs_the_extras_for_its_env_example(template, broker, tmp_p
 
 @pytest.mark.parametrize("template", TEMPLATES)
 def test_sqs_project_uses_no_setting_that_sqs_lacks(template, tmp_path):
-    files = generate_project(tmp_path, answers(template, "sqs"))
+    files = generate_project_from_template(tmp_path, answers(template, "sqs"))
     environ = {
         "CELERY_BROKER_URL": "sqs://",
         "CELERY_RESULT_BACKEND": "redis://h/1",
@@ -122,7 +122,7 @@ def test_a_checkout_is_installed_by_make_alone_so_that_an_image_needs_none():
 
 @pytest.mark.parametrize("template", TEMPLATES)
 def test_wheel_that_must_be_committed_is_not_ignored(template, tmp_path):
-    generate_project(tmp_path, answers(template, celeriac="/srv/celeriac"))
+    generate_project_from_template(tmp_path, answers(template, celeriac="/srv/celeriac"))
     assert "commit its wheel" in (tmp_path / "Makefile").read_text()
     subprocess.run(["git", "init", "--quiet"], cwd=tmp_path, check=True)
     asked = ["git", "check-ignore", "wheels/celeriac-0.1.0-py3-none-any.whl"]
@@ -131,7 +131,7 @@ def test_wheel_that_must_be_committed_is_not_ignored(template, tmp_path):
 
 @pytest.mark.parametrize("template", TEMPLATES)
 def test_stopping_make_stops_its_command(template, tmp_path):
-    generate_project(tmp_path, answers(template))
+    generate_project_from_template(tmp_path, answers(template))
     python = tmp_path / "python"
     python.write_text('#!/bin/sh\necho "$@: $PPID"\n')
     python.chmod(0o755)
@@ -156,7 +156,7 @@ def test_an_image_has_git_where_celeriac_comes_from_a_repository():
 
 @pytest.mark.parametrize("template", TEMPLATES)
 def test_the_image_has_every_folder_that_its_plan_lets_containers_write_to(template, tmp_path):
-    generate_project(tmp_path, answers(template, "redis"))
+    generate_project_from_template(tmp_path, answers(template, "redis"))
     plan = read_plan(tmp_path / "celeriac.toml", environ={})
     made = (tmp_path / "Dockerfile").read_text()
     assert "ENTRYPOINT" not in made  # the commands that are rendered begin with celeriac
@@ -165,7 +165,7 @@ def test_the_image_has_every_folder_that_its_plan_lets_containers_write_to(templ
 
 
 def test_the_etl_worker_is_rendered_for_compose_under_the_names_people_know(tmp_path):
-    generate_project(tmp_path, answers("etl", "redis"))
+    generate_project_from_template(tmp_path, answers("etl", "redis"))
     text = compose.render(read_plan(tmp_path / "celeriac.toml", env="production", environ={}))
     services = YAML(typ="safe").load(text["compose.yaml"])["services"]
     assert {"worker", "worker-etl", "worker-api", "worker-ml", "beat", "flower", "redis"} <= services.keys()
@@ -177,12 +177,12 @@ def test_the_etl_worker_is_rendered_for_compose_under_the_names_people_know(tmp_
 
 @pytest.mark.parametrize(("template", "broker"), EVERY)
 def test_variables_of_the_project_code_reach_its_containers(template, broker, tmp_path):
-    generate_project(tmp_path, answers(template, broker))
+    generate_project_from_template(tmp_path, answers(template, broker))
     environment = (
         "production" if "environments.production" in (tmp_path / "celeriac.toml").read_text() else None
     )
     plan = read_plan(tmp_path / "celeriac.toml", env=environment, environ={})
-    assert check_targets(plan) == []
+    assert check_container_readiness(plan) == []
 
 
 def test_example_matches_its_template():
@@ -196,7 +196,7 @@ def test_example_matches_its_template():
     ).stdout.splitlines()
     files = [path for path in tracked if not path.startswith("deploy/")]
     assert {path: (EXAMPLE / path).read_text() for path in files} == render_project_files(
-        read_answers(EXAMPLE)[0]
+        read_copier_answers_file(EXAMPLE)[0]
     )
 
 
@@ -228,7 +228,7 @@ def test_the_etl_template_has_the_layout_that_people_know():
 )
 def test_a_wrong_answer_is_refused_with_its_code_and_the_remedy(wrong, code, fix):
     with pytest.raises(ScaffoldError) as refused:
-        check_answers(wrong)
+        validate_template_options(wrong)
     assert refused.value.code == code
     assert fix is None or refused.value.fix == fix
 
@@ -237,7 +237,7 @@ def test_nonempty_folder_is_not_modified(tmp_path):
     (tmp_path / "mine.txt").write_text("mine")
     for folder in (tmp_path, tmp_path / "mine.txt"):
         with pytest.raises(ScaffoldError) as refused:
-            generate_project(folder, answers())
+            generate_project_from_template(folder, answers())
         assert refused.value.code == "NEW-006"
     assert [path.name for path in tmp_path.iterdir()] == ["mine.txt"]
 
@@ -245,14 +245,14 @@ def test_nonempty_folder_is_not_modified(tmp_path):
 def test_folder_that_cannot_be_created_is_reported(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(ScaffoldError) as refused:
-        generate_project(tmp_path / "file" / "project", answers())
+        generate_project_from_template(tmp_path / "file" / "project", answers())
     assert refused.value.code == "NEW-007"
 
 
 def test_the_answers_can_be_read_back(tmp_path):
-    said = answers("etl", "redis", celeriac=default_requirement())
-    files = generate_project(tmp_path, said)
-    read, digests = read_answers(tmp_path)
+    said = answers("etl", "redis", celeriac=default_celeriac_requirement())
+    files = generate_project_from_template(tmp_path, said)
+    read, digests = read_copier_answers_file(tmp_path)
     assert read == said
     assert sorted([*digests, ".copier-answers.yml"]) == files
 
@@ -274,7 +274,7 @@ def test_command_creates_a_project_and_prints_the_next_steps(tmp_path):
     ended = new("worker-celery-sales", "--template", "etl", "--broker", "redis", folder=tmp_path)
     assert ended.returncode == 0, ended.stderr
     assert "cd worker-celery-sales\n  make demo" in ended.stdout
-    assert read_answers(tmp_path / "worker-celery-sales")[0].broker == "redis"
+    assert read_copier_answers_file(tmp_path / "worker-celery-sales")[0].broker == "redis"
 
 
 def test_command_lists_the_templates_if_none_is_given(tmp_path):
@@ -305,4 +305,4 @@ def test_a_wrong_name_ends_the_command_with_its_code(tmp_path):
 )
 def test_a_project_installs_the_celeriac_that_made_it(found, required, monkeypatch):
     monkeypatch.setattr(catalogue, "read_install_source", lambda: found)
-    assert default_requirement() == required
+    assert default_celeriac_requirement() == required

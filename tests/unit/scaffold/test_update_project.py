@@ -7,7 +7,12 @@ from pathlib import Path
 import pytest
 
 from celeriac.errors import ScaffoldError
-from celeriac.scaffold import ANSWERS_FILE, TemplateOptions, generate_project, update_project
+from celeriac.scaffold import (
+    ANSWERS_FILE,
+    TemplateOptions,
+    generate_project_from_template,
+    update_project_from_template,
+)
 from celeriac.scaffold import files as rendering
 
 ANSWERS = TemplateOptions(name="worker-celery-etl", template="etl")
@@ -27,7 +32,7 @@ def templates(tmp_path, monkeypatch) -> Path:
 
 @pytest.fixture
 def project(templates, tmp_path) -> Path:
-    generate_project(tmp_path / "worker-celery-etl", ANSWERS)
+    generate_project_from_template(tmp_path / "worker-celery-etl", ANSWERS)
     return tmp_path / "worker-celery-etl"
 
 
@@ -48,7 +53,7 @@ def edit(path: Path, before: str, after: str) -> None:
 
 
 def outcomes(folder: Path) -> dict[str, str]:
-    return {change.path: change.outcome for change in update_project(folder)}
+    return {change.path: change.outcome for change in update_project_from_template(folder)}
 
 
 def test_without_a_new_version_nothing_changes(project):
@@ -100,7 +105,7 @@ def test_a_folder_that_was_not_generated_is_not_updated(tmp_path, content):
     if content is not None:
         (tmp_path / ANSWERS_FILE).write_text(content)
     with pytest.raises(ScaffoldError) as refused:
-        update_project(tmp_path)
+        update_project_from_template(tmp_path)
     assert refused.value.code == "NEW-010"
 
 

@@ -16,10 +16,10 @@ from celeriac.coordination import ABSENT
 from celeriac.coordination.sql import SqlCoordination
 from celeriac.errors import CoordinationUnavailable
 from celeriac.plan import Beat, Plan, Pool, Queue, Schedule
-from celeriac.schedule.dispatch import WAITING_MAX, ScheduleDispatcher
+from celeriac.schedule.dispatch import MAX_QUEUED_OCCURRENCES, ScheduleDispatcher
 from celeriac.schedule.leadership import LeaderElection
 from celeriac.schedule.ledger import LedgerEntry, ScheduleLedger, ScheduleState
-from celeriac.schedule.planned import times_from_plan
+from celeriac.schedule.planned import times_from_plan_schedule
 from celeriac.schedule.sending import SchedulePublisher
 from celeriac.schedule.slots import DeclaredSchedule, OneOffTime
 from servers.messages import take_all
@@ -62,17 +62,17 @@ class Leader:
     def lead(self) -> None:
         """Renew the term or, where the test's clock has jumped past it, begin another, as a beat's ticks do."""
         before = self.leadership.acquire_or_renew_lease()
-        self.leadership.force_renewal()
+        self.leadership.make_lease_renewal_due_now()
         term = self.leadership.acquire_or_renew_lease()
         assert term is not None, "somebody else leads"
         if before is None:
-            self.dispatcher.on_became_leader()
+            self.dispatcher.reset_publish_backoff()
 
     def process_due(self, declared: DeclaredSchedule) -> float:
         """Attend until nothing is due; give how long it will be so."""
         self.lead()
         for _ in range(100):
-            ((_, moment),) = self.dispatcher.process_due([declared])
+            ((_, moment),) = self.dispatcher.dispatch_due_schedules([declared])
             if moment > self.dispatcher._clock.wall():
                 return round(moment - self.dispatcher._clock.wall(), 6)
         return 0.0
@@ -152,7 +152,7 @@ def bench(tmp_path: Path) -> Iterator[Bench]:
 
 
 def every(seconds: float, **others: Any) -> DeclaredSchedule:
-    slots = times_from_plan(Schedule(task="shop.report", every=timedelta(seconds=seconds)))
+    slots = times_from_plan_schedule(Schedule(task="shop.report", every=timedelta(seconds=seconds)))
     return DeclaredSchedule(name="s", task="shop.report", slots=slots, **others)
 
 
@@ -203,7 +203,7 @@ def test_leader_with_an_uncertain_lease_sends_nothing(bench: Bench) -> None:
     leader = bench.leader()
     leader.process_due(every(3))
     bench.time.to(8.5)  # past four fifths of the lease: the store would still count it, we do not
-    assert leader.dispatcher.process_due([every(3)]) == [(every(3), 0.0)]
+    assert leader.dispatcher.dispatch_due_schedules([every(3)]) == [(every(3), 0.0)]
     assert bench.sent() == []
 
 
@@ -352,7 +352,7 @@ def test_occurrence_is_marked_sent_even_if_the_term_ends_meanwhile(
 
     monkeypatch.setattr(leader.sender, "send", slowly)
     leader.lead()
-    leader.dispatcher.process_due([every(300)])
+    leader.dispatcher.dispatch_due_schedules([every(300)])
     assert leader.entry().sent == 1
     bench.lose(leader).process_due(every(300))
     assert bench.sent() == [300]
@@ -422,9 +422,9 @@ def test_occurrences_queue_up_while_the_previous_run_is_unfinished(bench: Bench)
 def test_number_of_queued_occurrences_is_limited(bench: Bench) -> None:
     leader, declared = bench.leader(), every(1, overlap="queue", catch_up="all")
     leader.process_due(declared)
-    bench.time.to(WAITING_MAX + 11)
+    bench.time.to(MAX_QUEUED_OCCURRENCES + 11)
     leader.process_due(declared)
-    assert len(leader.entry().waiting) == WAITING_MAX
+    assert len(leader.entry().waiting) == MAX_QUEUED_OCCURRENCES
     assert leader.entry().skipped == 10
     assert bench.sent() == [1]
 

@@ -141,5 +141,5 @@ def test_rejected_write_makes_the_leader_recheck_its_lease(
     assert term is not None
     store.release(term)
     assert a.acquire_or_renew_lease() == term, "it cannot know"
-    a.force_renewal()
+    a.make_lease_renewal_due_now()
     assert a.acquire_or_renew_lease() is None

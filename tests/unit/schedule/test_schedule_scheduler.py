@@ -16,7 +16,7 @@ from celery.schedules import crontab
 import celeriac
 from celeriac.plan import Beat, Plan, Schedule
 from celeriac.schedule.reading import read_enabled_schedules
-from celeriac.schedule.scheduler import OURS, Scheduler, scheduler_class
+from celeriac.schedule.scheduler import CELERIAC_SCHEDULER, Scheduler, scheduler_class
 from servers.messages import take_all
 
 
@@ -133,9 +133,9 @@ def test_schedules_of_plan_and_code_are_read_together(make: Callable[..., Celery
 @pytest.mark.parametrize(
     ("chosen", "expected"),
     [
-        (None, OURS),
-        ("celery.beat.PersistentScheduler", OURS),
-        ("django_celery_beat.schedulers.DatabaseScheduler", OURS),
+        (None, CELERIAC_SCHEDULER),
+        ("celery.beat.PersistentScheduler", CELERIAC_SCHEDULER),
+        ("django_celery_beat.schedulers.DatabaseScheduler", CELERIAC_SCHEDULER),
         ("shop.beat:Mine", "shop.beat:Mine"),
     ],
 )
@@ -145,4 +145,4 @@ def test_custom_scheduler_class_is_kept(
     app = make({}, **({"beat_scheduler": chosen} if chosen else {}))
     with caplog.at_level(logging.WARNING):
         assert scheduler_class(app) == expected
-    assert bool(caplog.records) == (expected != OURS)
+    assert bool(caplog.records) == (expected != CELERIAC_SCHEDULER)

@@ -14,14 +14,19 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from celeriac.plan import Schedule
-from celeriac.schedule.planned import CustomScheduleTimes, PlannedSchedule, times_from_celery, times_from_plan
+from celeriac.schedule.planned import (
+    CustomScheduleTimes,
+    PlannedSchedule,
+    times_from_celery_schedule,
+    times_from_plan_schedule,
+)
 from celeriac.schedule.slots import ScheduleTimes
 
 BERLIN, NEW_YORK = "Europe/Berlin", "America/New_York"
 
 
 def slots(**declared: Any) -> ScheduleTimes:
-    return times_from_plan(Schedule(task="t", **declared))
+    return times_from_plan_schedule(Schedule(task="t", **declared))
 
 
 def between(found: ScheduleTimes, begin: str, end: str) -> list[str]:
@@ -177,10 +182,10 @@ def app() -> Any:
 
 
 def test_schedules_of_celery_have_the_same_slots(app: Celery) -> None:
-    of_cron = times_from_celery(crontab("30", "2", app=app))
+    of_cron = times_from_celery_schedule(crontab("30", "2", app=app))
     assert of_cron.text == slots(cron="30 2 * * *", timezone=BERLIN).text
-    assert times_from_celery(schedule(timedelta(seconds=90), app=app)).text == "every 90s"
-    assert times_from_celery(solar("sunset", 52.52, 13.4, app=app)).text == "sunset at 52.52, 13.4"
+    assert times_from_celery_schedule(schedule(timedelta(seconds=90), app=app)).text == "every 90s"
+    assert times_from_celery_schedule(solar("sunset", 52.52, 13.4, app=app)).text == "sunset at 52.52, 13.4"
 
 
 def test_custom_schedule_class_computes_its_own_times(app: Celery) -> None:
@@ -193,7 +198,7 @@ def test_custom_schedule_class_computes_its_own_times(app: Celery) -> None:
                 following += timedelta(minutes=1)
             return following - self.now()
 
-    found = times_from_celery(Odd(app=app))
+    found = times_from_celery_schedule(Odd(app=app))
     assert isinstance(found, CustomScheduleTimes)
     assert between(found, "2026-01-01T10:02", "2026-01-01T10:06") == ["01 10:03", "01 10:05"]
     assert found.latest_occurrence_in_range(utc("2026-01-01T10:06"), after=utc("2026-01-01T10:00")) == utc(
@@ -206,7 +211,7 @@ def test_crontab_subclass_that_overrides_timing_computes_its_own_times(app: Cele
         def remaining_estimate(self, last_run_at: datetime) -> timedelta:
             return super().remaining_estimate(last_run_at) + timedelta(seconds=5)
 
-    assert isinstance(times_from_celery(Later("0", "9", app=app)), CustomScheduleTimes)
+    assert isinstance(times_from_celery_schedule(Later("0", "9", app=app)), CustomScheduleTimes)
 
 
 def test_celerys_own_beat_can_read_a_schedule_of_the_plan(app: Celery) -> None:

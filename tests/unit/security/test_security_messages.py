@@ -16,7 +16,13 @@ import celeriac
 from celeriac import wire
 from celeriac.errors import MessageRefused, SecurityError
 from celeriac.plan import Plan, Policy, Security, Sender
-from celeriac.security import MessageGuard, message_guard_of, new_key, new_signing_pair, original_message
+from celeriac.security import (
+    MessageGuard,
+    message_before_decryption,
+    message_guard_of,
+    new_key,
+    new_signing_pair,
+)
 from celeriac.security.guard import task_names_in_message
 
 OLD, NEW = new_key(), new_key()
@@ -76,7 +82,7 @@ def test_encrypted_message_decrypts_to_its_arguments_without_security_headers():
     guard().unprotect_in_place(message)
     assert message.payload == [[1, 2], {}, NOTHING]
     assert wire.SEALED not in message.headers
-    assert wire.SEALED in original_message(message).headers
+    assert wire.SEALED in message_before_decryption(message).headers
 
 
 def test_ciphertext_hides_the_arguments_and_never_repeats():

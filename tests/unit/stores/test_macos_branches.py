@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 
 from celeriac.stores.sqlite import Connection
-from celeriac.transports.sqlite.consumers import LivenessLock, consumer_file_path
+from celeriac.transports.sqlite.consumers import ConsumerKeepAliveLock, running_ids_file_path
 
 
 @pytest.mark.parametrize(("platform", "expected"), [("darwin", 1), ("linux", 0)])
@@ -23,11 +23,11 @@ def test_sqlite_flushes_the_drive_cache_on_macos(tmp_path, monkeypatch, platform
 
 def test_consumer_guard_takes_no_linux_lock_on_macos(tmp_path, monkeypatch):
     # Python defines F_OFD_SETLK on macOS too, but the lock structure has another layout there.
-    consumer_file_path(tmp_path, 1).touch()
+    running_ids_file_path(tmp_path, 1).touch()
     calls = []
     with monkeypatch.context() as patch:
         patch.setattr(sys, "platform", "darwin")
         patch.setattr(fcntl, "fcntl", lambda *arguments: calls.append(arguments))
-        guard = LivenessLock(tmp_path, 1)
+        guard = ConsumerKeepAliveLock(tmp_path, 1)
     os.close(guard.fileno())
     assert calls == []

@@ -7,7 +7,7 @@ import signal
 import threading
 from pathlib import Path
 
-from celeriac.backends.sqlite_file import ResultsFile
+from celeriac.backends.sqlite_file import SQLiteResultsDatabase
 
 FORKS = 20
 #: much of SQLite's own memory, taken and given back, which its locks guard
@@ -18,7 +18,7 @@ BUSY = """
 
 
 def test_a_child_forked_while_other_threads_are_inside_sqlite_can_use_the_file(tmp_path: Path) -> None:
-    results = ResultsFile(tmp_path / "results.db")
+    results = SQLiteResultsDatabase(tmp_path / "results.db")
     over = threading.Event()
 
     def work() -> None:
@@ -41,13 +41,13 @@ def test_a_child_forked_while_other_threads_are_inside_sqlite_can_use_the_file(t
 
 
 def test_process_can_fork_inside_its_own_statement(tmp_path: Path) -> None:
-    results = ResultsFile(tmp_path / "results.db")
+    results = SQLiteResultsDatabase(tmp_path / "results.db")
     with results.autocommit_executor():
         assert _fork_and_read(results, forks=1) == 0
     results.close()
 
 
-def _fork_and_read(results: ResultsFile, forks: int = 0) -> int:
+def _fork_and_read(results: SQLiteResultsDatabase, forks: int = 0) -> int:
     """Read in a child that gives up after a minute, and has children of its own; say how it ended."""
     child = os.fork()
     if child == 0:

@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from celeriac.observe.heartbeat import HeartbeatFile
-from celeriac.stores.loops import BackgroundLoop, loop_failures
+from celeriac.stores.loops import BackgroundLoop, describe_dead_or_stalled_loops
 from celeriac_probe import heartbeats, probe
 
 
@@ -32,7 +32,7 @@ def test_loop_survives_errors_and_reports_each_kind_once():
     )
     loop.start()
     assert [reports.get(timeout=30) for _ in range(4)] == [OSError, KeyError, "recovered", "stopped"]
-    assert loop.describe_failure() is None
+    assert loop.describe_if_dead_or_stalled() is None
 
 
 def test_wake_skips_the_delay_and_start_is_idempotent():
@@ -57,7 +57,7 @@ def test_stuck_iteration_is_a_failure():
     loop = BackgroundLoop("slow", step, 3600, stall_after_s=0)
     loop.start()
     barrier.wait()
-    failures = loop_failures()
+    failures = describe_dead_or_stalled_loops()
     barrier.wait()
     loop.stop(30)
     assert any('"slow" has been stuck' in failure for failure in failures)

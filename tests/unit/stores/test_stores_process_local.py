@@ -9,7 +9,7 @@ import pytest
 PRELUDE = """
 import ctypes, os, signal, threading, time
 from celeriac.stores import forks
-from celeriac.stores.loops import BackgroundLoop, loop_failures
+from celeriac.stores.loops import BackgroundLoop, describe_dead_or_stalled_loops
 
 fork_without_hooks = ctypes.PyDLL(None).fork
 entered = threading.Event()
@@ -61,7 +61,7 @@ def test_fork_waits_for_the_iteration_and_child_can_restart_the_loop(run):
                 entered.set()
                 time.sleep(0.1)
         def restart():
-            assert not lock.locked() and not loop.is_running and not loop_failures()
+            assert not lock.locked() and not loop.is_running and not describe_dead_or_stalled_loops()
             entered.clear()
             loop.start()
             return entered.wait()

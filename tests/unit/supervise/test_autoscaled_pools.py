@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from celeriac.plan import Autoscale, Plan, Pool, Queue, Replicas
-from celeriac.supervise.autoscale import autoscaled_pools, create_autoscaler
+from celeriac.supervise.autoscale import autoscaled_pool_names, set_up_pool_autoscaling
 from servers.project import Project, Running
 
 #: the number of workers that is wanted stands in a file
@@ -22,9 +22,9 @@ from pathlib import Path
 from celeriac.plan import Process
 from celeriac.pools.autoscale import ScalingDecision, ScalingState
 from celeriac.supervise import supervisor
-from celeriac.supervise.autoscale import PoolAutoscaler
+from celeriac.supervise.autoscale import AutoscaledPoolGroup
 from celeriac.supervise.instance import SupervisorLock
-from celeriac.supervise.output import PrefixedOutput, OutputHandler
+from celeriac.supervise.output import PrefixedOutput, SupervisorLogHandler
 from celeriac.supervise.supervisor import ReloadSettings, Supervisor
 
 here = Path.cwd()
@@ -41,7 +41,7 @@ class Pool:
         wanted = (here / "wanted").read_text().strip()
         return ScalingDecision(units=int(wanted), memory=ScalingState(), because="the file says so") if wanted else None
 
-    def next_worker(self, taken):
+    def next_free_worker_spec(self, taken):
         name = next(f"web-{number}" for number in range(1, 9) if f"web-{number}" not in taken)
         return Process(name=name, kind="worker", pool="web", argv=(sys.executable, "busy.py"),
                        grace=timedelta(seconds=60))
@@ -49,13 +49,13 @@ class Pool:
 async def main():
     output = PrefixedOutput(sys.stdout)
     logger = logging.getLogger("celeriac.supervise")
-    logger.addHandler(OutputHandler(output))
+    logger.addHandler(SupervisorLogHandler(output))
     logger.setLevel(logging.INFO)
     reload = ReloadSettings(plan=here / "plan", processes=tuple) if "--reload" in sys.argv else None
     with SupervisorLock(here / ".celeriac") as instance:
         return await Supervisor(
             (), folder=here, instance=instance, output=output, reload=reload,
-            elastic=lambda: PoolAutoscaler([Pool()], QueueWatcher()),
+            elastic=lambda: AutoscaledPoolGroup([Pool()], QueueWatcher()),
         ).run()
 
 sys.exit(asyncio.run(main()))
@@ -64,11 +64,11 @@ sys.exit(asyncio.run(main()))
 #: once asked to stop it works on until it finds the file "done"; asked twice it says so
 BUSY = """\
 import os, signal, sys, time
-from celeriac.supervise.parent_link import watch_supervisor, notify_ready
+from celeriac.supervise.parent_link import start_supervisor_death_watcher, notify_ready
 
 asked = []
 signal.signal(signal.SIGTERM, lambda *_: asked.append(print("asked", flush=True)))
-watch_supervisor()
+start_supervisor_death_watcher()
 notify_ready()
 while not (asked and os.path.exists("done")):
     time.sleep(0.05)
@@ -176,11 +176,11 @@ def test_only_pools_with_a_replica_range_are_autoscaled() -> None:
             ),
         },
     )
-    assert autoscaled_pools(plan) == ["many"]
-    assert create_autoscaler(plan, []) is None
-    elastic = create_autoscaler(plan, ["many"])
+    assert autoscaled_pool_names(plan) == ["many"]
+    assert set_up_pool_autoscaling(plan, []) is None
+    elastic = set_up_pool_autoscaling(plan, ["many"])
     assert elastic is not None
     (many,) = elastic.pools
     assert (many.least, many.most) == (0, 3)
-    another = many.next_worker({"many-1", "many-3"})
+    another = many.next_free_worker_spec({"many-1", "many-3"})
     assert (another.name, another.replica, another.pool) == ("many-2", 2, "many")

@@ -13,7 +13,7 @@ class Terminal(io.StringIO):
 def test_names_are_padded_to_the_longest():
     stream = io.StringIO()
     output = PrefixedOutput(stream)
-    output.register_names(["web-1", "recorder"])
+    output.register_process_names(["web-1", "recorder"])
     output.write("web-1", "hello")
     output.write("recorder", "there")
     assert stream.getvalue() == "web-1    | hello\nrecorder | there\n"
@@ -29,7 +29,7 @@ def test_a_terminal_gets_a_colour_per_process(monkeypatch):
     monkeypatch.delenv("NO_COLOR", raising=False)
     stream = Terminal()
     output = PrefixedOutput(stream)
-    output.register_names(["a", "b"])
+    output.register_process_names(["a", "b"])
     output.write("a", "x")
     output.write("b", "y")
     first, second = stream.getvalue().splitlines()
@@ -49,4 +49,4 @@ def test_a_reader_that_has_gone_does_not_stop_the_work():
     output = PrefixedOutput(stream)
     stream.close()
     output.write("a", "x")
-    output.write_notice("y")
+    output.write_supervisor_message("y")

@@ -23,11 +23,11 @@ from celeriac.errors import PlanError
 from celeriac.plan import Process
 from celeriac.supervise import process
 from celeriac.supervise.instance import SupervisorLock
-from celeriac.supervise.output import PrefixedOutput, OutputHandler
+from celeriac.supervise.output import PrefixedOutput, SupervisorLogHandler
 from celeriac.supervise.supervisor import ReloadSettings, Supervisor
 
 here = Path.cwd()
-process.CAP, process.KILL_DELAY = timedelta(seconds=0.5), timedelta(seconds=0.5)
+process.MAX_RESTART_DELAY, process.KILL_DELAY = timedelta(seconds=0.5), timedelta(seconds=0.5)
 
 def processes():
     text = (here / "processes.json").read_text()
@@ -42,7 +42,7 @@ def processes():
 async def main():
     output = PrefixedOutput(sys.stdout)
     logger = logging.getLogger("celeriac.supervise")
-    logger.addHandler(OutputHandler(output))
+    logger.addHandler(SupervisorLogHandler(output))
     logger.setLevel(logging.INFO)
     reload = ReloadSettings(plan=here / "processes.json", processes=processes) if "--reload" in sys.argv else None
     with SupervisorLock(here / ".celeriac") as instance:
@@ -56,14 +56,14 @@ sys.exit(asyncio.run(main()))
 #: says ready, then that it stops when asked to
 POLITE = """\
 import signal, sys, time
-from celeriac.supervise.parent_link import watch_supervisor, notify_ready
+from celeriac.supervise.parent_link import start_supervisor_death_watcher, notify_ready
 
 def stop(*_):
     print("stopping", flush=True)
     sys.exit(0)
 
 signal.signal(signal.SIGTERM, stop)
-watch_supervisor()
+start_supervisor_death_watcher()
 notify_ready()
 print("working", flush=True)
 while True:
@@ -73,11 +73,11 @@ while True:
 #: ignores every polite signal
 STUBBORN = """\
 import signal, time
-from celeriac.supervise.parent_link import watch_supervisor, notify_ready
+from celeriac.supervise.parent_link import start_supervisor_death_watcher, notify_ready
 
 for number in (signal.SIGTERM, signal.SIGQUIT, signal.SIGINT):
     signal.signal(number, signal.SIG_IGN)
-watch_supervisor()
+start_supervisor_death_watcher()
 notify_ready()
 print("working", flush=True)
 while True:
@@ -93,10 +93,10 @@ sys.exit(7)
 #: starts a child in its own group and one in a session of its own
 PARENT = """\
 import signal, subprocess, sys, time
-from celeriac.supervise.parent_link import watch_supervisor, notify_ready
+from celeriac.supervise.parent_link import start_supervisor_death_watcher, notify_ready
 
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
-watch_supervisor()
+start_supervisor_death_watcher()
 sleeper = [sys.executable, "-c", "import time; time.sleep(600)"]
 near = subprocess.Popen(sleeper)
 far = subprocess.Popen(sleeper, start_new_session=True)

@@ -17,26 +17,26 @@ def test_delivery_count_is_read_from_the_brokers_header():
 
 def test_crashes_are_counted_locally_if_the_broker_does_not_count():
     count = LocalCrashCounter()
-    assert [count.add("a", 0) for _ in range(3)] == [1, 2, 3]
-    assert count.add("b", 0) == 1
+    assert [count.record_crash("a", 0) for _ in range(3)] == [1, 2, 3]
+    assert count.record_crash("b", 0) == 1
 
 
 def test_higher_of_the_two_counts_applies():
     count = LocalCrashCounter()
-    assert count.add("a", 4) == 5
-    assert count.add("a", 0) == 6
+    assert count.record_crash("a", 4) == 5
+    assert count.record_crash("a", 0) == 6
 
 
 def test_crash_count_is_reset_when_a_task_ends():
     count = LocalCrashCounter()
-    count.add("a", 0)
+    count.record_crash("a", 0)
     count.forget("a")
-    assert count.add("a", 0) == 1
+    assert count.record_crash("a", 0) == 1
 
 
 def test_number_of_remembered_tasks_is_limited(monkeypatch):
-    monkeypatch.setattr(crashes, "_REMEMBERED", 2)
+    monkeypatch.setattr(crashes, "_MAX_TRACKED_TASKS", 2)
     count = LocalCrashCounter()
     for name in "abc":
-        count.add(name, 0)
-    assert [count.add(name, 0) for name in "ca"] == [2, 1]
+        count.record_crash(name, 0)
+    assert [count.record_crash(name, 0) for name in "ca"] == [2, 1]

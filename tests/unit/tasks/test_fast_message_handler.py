@@ -14,11 +14,11 @@ from celery.concurrency.solo import TaskPool as Solo
 from celery.worker import state
 
 import celeriac
-from celeriac.compat import sources, strategy
-from celeriac.worker.consumer import default
+from celeriac.compat import source_digests, strategy
+from celeriac.worker.consumer import build_validating_task_strategy
 
 fast_path_only = pytest.mark.skipif(
-    bool(sources.changed_functions(strategy.COPIED)),
+    bool(source_digests.functions_with_changed_source(strategy.COPIED)),
     reason="the fast path is off with this version of Celery",
 )
 
@@ -96,7 +96,9 @@ def deliver(app: Celery) -> Deliver:
             sent = task.apply_async((4,), headers=headers, connection=connection)
             message = queue.get(timeout=60)
         message.headers.update(headers)
-        default(task, app, consumer)(message, None, message.ack_log_error, message.reject_log_error, [])
+        build_validating_task_strategy(task, app, consumer)(
+            message, None, message.ack_log_error, message.reject_log_error, []
+        )
         state.requests.pop(sent.id, None)
         return requests
 
@@ -131,7 +133,7 @@ def test_fast_path_sends_the_same_events_as_celery(
     ours, celerys = Eventer(*groups), Eventer(*groups)
     about = {"id": "same", "root_id": "same", "expires": "2999-01-01T00:00:00+00:00", "retries": 2}
     deliver(eventer=ours, **about)
-    monkeypatch.setitem(sources._answers, "strategy", False)
+    monkeypatch.setitem(source_digests._enabled_by_path, "strategy", False)
     deliver(eventer=celerys, **about)
     assert [kind for kind, _ in ours.sent] == ["task-received"]
     assert ours.sent == celerys.sent

@@ -12,7 +12,7 @@ from celery.exceptions import QueueNotFound
 from kombu import Queue
 
 from celeriac import Plan, Policy, create_app
-from celeriac.compat.sending import FastSender, SettingReader
+from celeriac.compat.sending import FastSettingReader, FastTaskSender
 from celeriac.plan import Queue as PlannedQueue
 
 needs_the_short_way = pytest.mark.skipif(
@@ -45,7 +45,7 @@ def _sent(app: Celery, *args: Any, **options: Any) -> list[tuple[Any, str, str]]
 
 def _ways(app: Celery, **options: Any) -> int:
     """Count how many of one call take the short way."""
-    with mock.patch.object(FastSender, "send", autospec=True, side_effect=FastSender.send) as way:
+    with mock.patch.object(FastTaskSender, "send", autospec=True, side_effect=FastTaskSender.send) as way:
         _sent(app, 1, **options)
     return way.call_count
 
@@ -125,11 +125,11 @@ def test_eager_is_heeded_from_the_next_call_on(app: Celery) -> None:
 def test_a_setting_is_read_under_each_of_its_names() -> None:
     app = Celery("live", set_as_current=False)
     app.config_from_object({"CELERY_ALWAYS_EAGER": True})
-    assert SettingReader(app, "task_always_eager")() is True
+    assert FastSettingReader(app, "task_always_eager")() is True
     source = type("Source", (), {"MY_TASK_ALWAYS_EAGER": False})
     app = Celery("live", set_as_current=False)
     app.config_from_object(source, namespace="MY")
-    read = SettingReader(app, "task_always_eager")
+    read = FastSettingReader(app, "task_always_eager")
     assert read() is False
     source.MY_TASK_ALWAYS_EAGER = True  # type: ignore[attr-defined]
     assert read() is app.conf.task_always_eager is True

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from kombu import Exchange, Queue
 
 from celeriac import Plan, create_app
-from celeriac.compat.reprs import with_fast_reprs
+from celeriac.compat.reprs import wrap_message_factory_with_fast_reprs
 from celeriac.publish.publisher import Publisher
 
 NOW = datetime(2026, 11, 21, 12, 0, tzinfo=UTC)
@@ -154,7 +154,7 @@ def test_any_call_produces_the_same_message_as_stock_celery(
 @settings(max_examples=80, deadline=None)
 def test_arguments_are_written_in_headers_as_celery_writes_them(args: Any, kwargs: dict[str, Any]) -> None:
     amqp = _REPRS.amqp
-    ours = with_fast_reprs(amqp.as_task_v2, lambda: 3)("id", "name", args, kwargs)
+    ours = wrap_message_factory_with_fast_reprs(amqp.as_task_v2, lambda: 3)("id", "name", args, kwargs)
     assert ours.headers == amqp.as_task_v2("id", "name", args, kwargs).headers
 
 

@@ -13,8 +13,8 @@ from kombu.exceptions import EncodeError
 
 from celeriac import Plan, create_app, send_many, wire
 from celeriac.plan import Queue, Sending
-from celeriac.publish.bounds import Unsendable
 from celeriac.publish.shared import SharedPublisher
+from celeriac.publish.validation import Unsendable
 
 LARGE = "x" * 5000
 

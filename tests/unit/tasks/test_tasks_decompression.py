@@ -8,14 +8,14 @@ import pytest
 from kombu import compression
 from kombu.message import Message
 
-from celeriac.worker.check import limit_decompression
+from celeriac.worker.validation import install_size_limited_decompressors
 
 
 @pytest.fixture(autouse=True)
 def bounded() -> Iterator[None]:
-    limit_decompression(1000)
+    install_size_limited_decompressors(1000)
     yield
-    limit_decompression()
+    install_size_limited_decompressors()
 
 
 @pytest.mark.parametrize("name", ["gzip", "bzip2", "lzma"])

@@ -11,7 +11,7 @@ from celery import Celery
 import celeriac
 from celeriac import Policy
 from celeriac.errors import AppError
-from celeriac.tasks.policy import REQUEST, STRATEGY, apply_policies, merge_policy
+from celeriac.tasks.policy import REQUEST, STRATEGY, apply_policies, merge_declared_policy_with_plan
 
 
 def shop(**tasks: Policy) -> Celery:
@@ -22,7 +22,7 @@ def shop(**tasks: Policy) -> Celery:
 def test_the_plan_wins_over_the_decorator_field_by_field():
     plan = celeriac.Plan(tasks={"shop.*": Policy(priority=9, expires=timedelta(hours=1))})
     declared = Policy(priority=1, time_limit=timedelta(seconds=30))
-    assert merge_policy(plan, "shop.add", declared) == Policy(
+    assert merge_declared_policy_with_plan(plan, "shop.add", declared) == Policy(
         priority=9, expires=timedelta(hours=1), time_limit=timedelta(seconds=30)
     )
 
@@ -88,7 +88,7 @@ def test_applying_policies_again_changes_nothing():
 def test_custom_request_class_is_combined_with_celeriacs():
     from celery.worker.request import Request as CeleryRequest
 
-    from celeriac.worker.request import Request, extend_request_classes
+    from celeriac.worker.request import Request, extend_custom_request_classes
 
     class Own(CeleryRequest):
         def on_success(self, failed__retval__runtime, **kwargs):
@@ -101,7 +101,7 @@ def test_custom_request_class_is_combined_with_celeriacs():
         pass
 
     app.finalize()
-    extend_request_classes(app)
+    extend_custom_request_classes(app)
     assert issubclass(add.Request, Own)
     assert issubclass(add.Request, Request)
 

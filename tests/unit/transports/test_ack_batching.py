@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from celeriac.clock import SYSTEM
-from celeriac.transports.delivery import LOOK_EVERY_S, MessageDeliverer
-from celeriac.transports.unacked import ACK_COMPANY_S, UnackedMessages
+from celeriac.transports.delivery import POLL_INTERVAL_S, MessageDeliverer
+from celeriac.transports.unacked import ACK_BATCH_WINDOW_S, UnackedMessageTracker
 
 
 @pytest.fixture(autouse=True)
@@ -25,11 +25,11 @@ class Channel:
     """A channel of a worker, whose pool ends tasks in other threads than its loop's."""
 
     def __init__(self, *, has_loop: bool) -> None:
-        self.has_loop = has_loop
+        self.has_event_loop = has_loop
         self.written: list[list[str]] = []
         self.rings = 0
 
-    def held_message(self, tag: str) -> str:
+    def held_message_for_tag(self, tag: str) -> str:
         return tag
 
     def remove_acked(self, acked: list[str]) -> int:
@@ -42,13 +42,13 @@ class Channel:
     def wake(self) -> None:
         self.rings += 1
 
-    def before_acks(self) -> None: ...
+    def flush_results_before_acks(self) -> None: ...
     def clear_started_mark(self, held: str) -> None: ...
 
 
-def _acked_elsewhere(channel: Channel) -> UnackedMessages:
-    holding = UnackedMessages(channel)
-    holding._written = time.monotonic() + 3600  # acks were written this very moment
+def _acked_elsewhere(channel: Channel) -> UnackedMessageTracker:
+    holding = UnackedMessageTracker(channel)
+    holding._acks_sent_at = time.monotonic() + 3600  # acks were written this very moment
     for tag in ("1", "2", "3"):
         holding.append("message", tag)
     thread = threading.Thread(target=lambda: [holding.ack(tag) for tag in ("1", "2", "3")])
@@ -73,8 +73,8 @@ def test_acks_are_written_immediately_without_an_event_loop() -> None:
 
 def test_an_event_loop_in_another_thread_never_waits_for_an_ack() -> None:
     channel = Channel(has_loop=True)
-    holding = UnackedMessages(channel)
-    holding._written = time.monotonic() - 3600
+    holding = UnackedMessageTracker(channel)
+    holding._acks_sent_at = time.monotonic() - 3600
     holding.append("message", "1")
     holding.ack("1")
     assert (channel.written, channel.rings) == ([], 1)
@@ -82,27 +82,27 @@ def test_an_event_loop_in_another_thread_never_waits_for_an_ack() -> None:
 
 def test_an_ack_between_two_turns_of_the_loop_travels_with_the_next_fetch() -> None:
     class Turning(Channel):
-        is_between_iterations = True
+        will_next_fetch_send_acks = True
 
         def is_in_delivery_loop(self) -> bool:
             return True
 
     channel = Turning(has_loop=True)
-    holding = UnackedMessages(channel)
-    holding._written = time.monotonic() - 3600
+    holding = UnackedMessageTracker(channel)
+    holding._acks_sent_at = time.monotonic() - 3600
     holding.append("message", "1")
     holding.ack("1")
     assert (channel.written, channel.rings) == ([], 0)
-    channel.is_between_iterations = False
+    channel.will_next_fetch_send_acks = False
     holding.append("message", "2")
     holding.ack("2")
     assert channel.written == [["1", "2"]], "a long turn does not keep them"
 
 
 def test_a_broker_that_cannot_send_many_more_gets_the_acks_soon() -> None:
-    holding = UnackedMessages(Channel(has_loop=True))
-    holding._written = time.monotonic() + 3600
-    holding.acks_enough = 2
+    holding = UnackedMessageTracker(Channel(has_loop=True))
+    holding._acks_sent_at = time.monotonic() + 3600
+    holding.ack_flush_threshold = 2
     holding.append("message", "1")
     holding.append("message", "2")
     assert not holding.can_receive_before_ack_flush
@@ -117,26 +117,26 @@ class OneSlot(MessageDeliverer[str]):
 
     def __init__(self) -> None:
         self.channel = Channel(has_loop=True)
-        self.channel.is_unacked_only = bool
-        self.qos = self.channel.qos = UnackedMessages(self.channel, prefetch_count=1)
-        self.qos._written = time.monotonic() + 3600
+        self.channel.has_only_no_ack_queues = bool
+        self.qos = self.channel.qos = UnackedMessageTracker(self.channel, prefetch_count=1)
+        self.qos._acks_sent_at = time.monotonic() + 3600
         super().__init__(self.channel, SYSTEM)
-        self._waiting.extend("1234")
+        self._prefetched.extend("1234")
         self.deliver_available()
 
     def end(self, tag: str) -> None:
         self.qos.ack(tag)
         self.deliver_available()
 
-    def _deliver(self, item: str) -> None:
+    def _pass_message_to_consumer(self, item: str) -> None:
         self.qos.append("message", item)
 
-    _fetch_batch = payload_if_deliverable = _is_leased = _requeue_items = None
+    _fetch_batch = payload_if_deliverable = _is_message_leased = _requeue_messages = None
 
-    def _tag_of_item(self, item: str) -> str:
+    def _delivery_tag_of_message(self, item: str) -> str:
         return str(item)
 
-    def _queue_of_item(self, item: str) -> str:
+    def _queue_of_message(self, item: str) -> str:
         return "default"
 
 
@@ -144,9 +144,9 @@ def test_a_pool_that_quick_tasks_keep_full_writes_their_acks_together() -> None:
     pool = OneSlot()
     pool.end("1")
     pool.end("2")
-    assert (pool.channel.written, pool.poll_interval_s) == ([], ACK_COMPANY_S)
+    assert (pool.channel.written, pool.poll_interval_s) == ([], ACK_BATCH_WINDOW_S)
     pool.end("3")
-    assert (pool.channel.written, pool.poll_interval_s) == ([["1", "2", "3"]], LOOK_EVERY_S)
+    assert (pool.channel.written, pool.poll_interval_s) == ([["1", "2", "3"]], POLL_INTERVAL_S)
 
 
 def test_an_early_ack_waits_for_no_others_in_a_full_pool() -> None:

@@ -30,14 +30,14 @@ class Time:
 class Arrivals(delivery.MessageDeliverer[int]):
     """Messages that come one by one, every so many seconds; each takes 0.1 ms to run."""
 
-    def __init__(self, time: Time, every_s: float, *, holds_any: bool = False) -> None:
+    def __init__(self, time: Time, every_s: float, *, has_unacked_messages: bool = False) -> None:
         qos = SimpleNamespace(
             can_consume=lambda: True,
             can_consume_max_estimate=lambda: 100,
             write_acks=lambda: None,
-            holds_any=holds_any,
+            has_unacked_messages=has_unacked_messages,
         )
-        super().__init__(SimpleNamespace(qos=qos, is_unacked_only=bool, wake=lambda: None), SYSTEM)
+        super().__init__(SimpleNamespace(qos=qos, has_only_no_ack_queues=bool, wake=lambda: None), SYSTEM)
         self._time, self._every_s, self._next = time, every_s, time.now
         self.fetches = self.ran = 0
 
@@ -49,7 +49,7 @@ class Arrivals(delivery.MessageDeliverer[int]):
             self._next += self._every_s
         return found
 
-    def _deliver(self, item: int) -> None:
+    def _pass_message_to_consumer(self, item: int) -> None:
         self._time.now += 0.0001
         self.ran += 1
 
@@ -59,14 +59,14 @@ class Arrivals(delivery.MessageDeliverer[int]):
         self.request_fetch()
 
     def payload_if_deliverable(self, item: int) -> dict[str, Any] | None: ...
-    def _tag_of_item(self, item: int) -> str:
+    def _delivery_tag_of_message(self, item: int) -> str:
         return str(item)
 
-    def _queue_of_item(self, item: int) -> str:
+    def _queue_of_message(self, item: int) -> str:
         return "default"
 
-    def _is_leased(self, item: int) -> bool: ...
-    def _requeue_items(self, items: Any) -> None: ...
+    def _is_message_leased(self, item: int) -> bool: ...
+    def _requeue_messages(self, items: Any) -> None: ...
 
 
 @pytest.fixture
@@ -95,5 +95,5 @@ def test_single_message_is_fetched_immediately(time):
 
 
 def test_fetches_are_not_delayed_while_tasks_are_in_flight(time):
-    run(Arrivals(time, every_s=0.0005, holds_any=True), 1000)
+    run(Arrivals(time, every_s=0.0005, has_unacked_messages=True), 1000)
     assert time.slept == 0

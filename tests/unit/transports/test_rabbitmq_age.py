@@ -36,7 +36,7 @@ def queue(held, ready, acked=None, step_s=5):
     ],
 )
 def test_oldest_message_age_is_derived_from_the_publish_and_delivery_counts(monkeypatch, answer, age_s):
-    monkeypatch.setattr(management, "get_json", lambda api, path: answer)
+    monkeypatch.setattr(management, "get_api_json", lambda api, path: answer)
     assert management.oldest_message_age_s("http://broker", "/", "default") == age_s
 
 
@@ -49,18 +49,18 @@ def test_age_over_ten_minutes_uses_per_minute_samples(monkeypatch):
         counts = [3] * 120 if is_recent else [0] * 30 + [3] * 30
         return queue(counts, counts, step_s=5 if is_recent else 60)
 
-    monkeypatch.setattr(management, "get_json", ask)
+    monkeypatch.setattr(management, "get_api_json", ask)
     assert management.oldest_message_age_s("http://broker", "shop/one", "a b") == 29 * 60
     assert all(path.startswith("queues/shop%2Fone/a%20b?") for path in asked)
 
 
 def test_message_older_than_all_samples_has_an_age_of_one_hour(monkeypatch):
-    monkeypatch.setattr(management, "get_json", lambda api, path: queue([3] * 60, [3] * 60, step_s=60))
+    monkeypatch.setattr(management, "get_api_json", lambda api, path: queue([3] * 60, [3] * 60, step_s=60))
     assert management.oldest_message_age_s("http://broker", "/", "default") == 3600
 
 
 def test_acks_may_have_been_counted_a_moment_earlier_than_messages(monkeypatch):
     answer = queue([0, 4, 8, 6, 6], [0, 4, 8, 6, 6], acked=[0, 0, 0, 2, 2])
     del answer["message_stats"]["ack_details"]["samples"][0]
-    monkeypatch.setattr(management, "get_json", lambda api, path: answer)
+    monkeypatch.setattr(management, "get_api_json", lambda api, path: answer)
     assert management.oldest_message_age_s("http://broker", "/", "default") == 15

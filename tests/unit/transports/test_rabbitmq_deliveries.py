@@ -7,8 +7,8 @@ from celeriac.transports.rabbitmq.deliveries import DeliveryTracker, RedeliveryK
 
 def test_the_copy_of_an_ended_task_is_known_however_often_its_ack_is_lost() -> None:
     deliveries = DeliveryTracker()
-    deliveries.remove(deliveries.add(1, ("ended",)))
+    deliveries.remove_delivery(deliveries.record_delivery(1, ("ended",)))
     for _ in range(3):
-        deliveries.reset()
+        deliveries.invalidate_tags_after_channel_close()
         assert deliveries.classify_redelivery(1, ("ended",)) is RedeliveryKind.ACKED
         assert deliveries.classify_redelivery(2, ("another",)) is RedeliveryKind.UNKNOWN

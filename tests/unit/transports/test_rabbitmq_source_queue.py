@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from kombu import Exchange, Queue
 
-from celeriac.transports.rabbitmq.delays import RabbitMQDelays
+from celeriac.transports.rabbitmq.delays import RabbitMQTaskDelayer
 
 LOW = Queue("low", Exchange("low"), "low")
 
@@ -28,5 +28,5 @@ def test_a_retry_goes_to_the_queue_itself_unless_the_sender_chose_an_exchange(
     info: dict[str, Any] = dict(zip(("exchange", "routing_key"), came_by, strict=True))
     message = SimpleNamespace(headers={}, delivery_info=info)
     nothing: Any = None
-    assert not RabbitMQDelays(nothing, nothing, nothing).delay_until_due(message, LOW)
+    assert not RabbitMQTaskDelayer(nothing, nothing, nothing).republish_if_not_due(message, LOW)
     assert (info["exchange"], info["routing_key"]) == said

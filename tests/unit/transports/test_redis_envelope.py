@@ -16,8 +16,8 @@ from kombu.transport import virtual
 from kombu.utils.json import dumps
 
 from celeriac.transports.payload import MalformedEnvelope
-from celeriac.transports.redis.delivery import FetchedMessage, HeldMessage, to_payload
-from celeriac.transports.redis.envelope import encode
+from celeriac.transports.redis.delivery import FetchedMessage, UnackedMessageRef, to_kombu_payload
+from celeriac.transports.redis.envelope import encode_kombu_envelope
 from celeriac.transports.sending import OutgoingMessage
 
 odd = (
@@ -47,7 +47,9 @@ def _encoded(body: Any, headers: dict[str, Any], properties: dict[str, Any]) -> 
         "headers": headers,
         "properties": properties,
     }
-    return encode(message, headers, "jobs", "1.a.2.3", OutgoingMessage(message, "", "jobs", None))
+    return encode_kombu_envelope(
+        message, headers, "jobs", "1.a.2.3", OutgoingMessage(message, "", "jobs", None)
+    )
 
 
 @given(
@@ -84,7 +86,9 @@ def test_a_body_comes_back_byte_for_byte(size: int) -> None:
     body = bytes(number % 256 for number in range(size))
     raw = _encoded(body, {}, {"when": date(2026, 1, 1), "much": Decimal("1.50"), "at": datetime.now(UTC)})
     for each in (raw, _encoded(body, {}, {})):
-        assert to_payload(FetchedMessage(HeldMessage("jobs", 1, "me"), 0, None, each))["body"] in (
+        assert to_kombu_payload(FetchedMessage(UnackedMessageRef("jobs", 1, "me"), 0, None, each))[
+            "body"
+        ] in (
             body,
             body or "",
         )
@@ -92,18 +96,18 @@ def test_a_body_comes_back_byte_for_byte(size: int) -> None:
 
 @pytest.mark.parametrize(("body", "read"), [("TQ==", b"M"), ("", "")])
 def test_foreign_base64_is_decoded_as_python_does(body: str, read: bytes | str) -> None:
-    assert to_payload(_fetched(body))["body"] == read
+    assert to_kombu_payload(_fetched(body))["body"] == read
 
 
 @pytest.mark.parametrize("body", ["TQ", "T Q==", "T\nQ==", "Té==", "====", "T"])
 def test_invalid_base64_is_malformed(body: str) -> None:
     with pytest.raises(MalformedEnvelope, match="base64"):
-        to_payload(_fetched(body))
+        to_kombu_payload(_fetched(body))
 
 
 def _fetched(body: str) -> FetchedMessage:
     raw = json.dumps({"body": body, "headers": {}, "properties": {"body_encoding": "base64"}}).encode()
-    return FetchedMessage(HeldMessage("jobs", 1, "me"), 0, None, raw)
+    return FetchedMessage(UnackedMessageRef("jobs", 1, "me"), 0, None, raw)
 
 
 @pytest.mark.parametrize("letter", ["x", '"', "д", "\\"])
@@ -114,12 +118,16 @@ def test_a_long_text_is_written_as_it_is_and_read_by_stock_kombu(letter: str) ->
         stock = virtual.Message(json.loads(raw), channel=virtual.Channel(Connection("memory://").transport))
         assert stock.properties["body_encoding"] == "utf-8"
         assert stock.body == said.encode()
-        assert to_payload(FetchedMessage(HeldMessage("jobs", 1, "c"), 0, None, raw))["body"] == said
+        assert (
+            to_kombu_payload(FetchedMessage(UnackedMessageRef("jobs", 1, "c"), 0, None, raw))["body"] == said
+        )
 
 
 def test_long_octets_are_written_in_base64() -> None:
     said = b"\xff\x00" * 20_000
     assert (
-        to_payload(FetchedMessage(HeldMessage("jobs", 1, "c"), 0, None, _encoded(said, {}, {})))["body"]
+        to_kombu_payload(FetchedMessage(UnackedMessageRef("jobs", 1, "c"), 0, None, _encoded(said, {}, {})))[
+            "body"
+        ]
         == said
     )

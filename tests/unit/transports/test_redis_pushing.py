@@ -8,9 +8,9 @@ import pytest
 from redis import ConnectionPool, Redis
 
 from celeriac.errors import BrokerError
-from celeriac.transports.redis.keys import Keys
-from celeriac.transports.redis.pushing import PushingClient
-from celeriac.transports.redis.sending import MessageStore, QueuedMessage
+from celeriac.transports.redis.keys import KeyNames
+from celeriac.transports.redis.pushing import FastPublishClient
+from celeriac.transports.redis.sending import EncodedMessage, MessageInserter
 
 
 @pytest.fixture
@@ -21,27 +21,29 @@ def server(redis_server: Any) -> Any:
         yield client
 
 
-class Counting(PushingClient):
+class Counting(FastPublishClient):
     """Counts the scripts that it runs: the server's own figures are also those of whom earlier tests left there."""
 
     scripts = 0
 
-    def run(self, *args: Any, **options: Any) -> Any:
+    def run_script(self, *args: Any, **options: Any) -> Any:
         self.scripts += 1
-        return super().run(*args, **options)
+        return super().run_script(*args, **options)
 
 
-def storing(redis_server: Any, **user: str) -> MessageStore:
+def storing(redis_server: Any, **user: str) -> MessageInserter:
     pool = ConnectionPool(host="127.0.0.1", port=redis_server.port, protocol=2, **user)
-    return MessageStore(Counting(pool, "here"), Keys())
+    return MessageInserter(Counting(pool, "here"), KeyNames())
 
 
-def send(by: MessageStore, number: int, *, sender: str = "a", is_new: bool = True, raw: bytes = b"") -> str:
-    said = by.store(sender, number, [QueuedMessage("q", 0, raw or b"%d" % number)], is_new=is_new)
+def send(
+    by: MessageInserter, number: int, *, sender: str = "a", is_new: bool = True, raw: bytes = b""
+) -> str:
+    said = by.insert_messages(sender, number, [EncodedMessage("q", 0, raw or b"%d" % number)], is_new=is_new)
     return str(said[0], "ascii")
 
 
-def scripts_run(by: MessageStore) -> int:
+def scripts_run(by: MessageInserter) -> int:
     return by._server.scripts  # type: ignore[attr-defined,no-any-return]
 
 
@@ -64,9 +66,9 @@ def test_large_messages_are_pushed_intact_without_a_script(redis_server: Any, se
 def test_a_batch_arrives_in_its_order_and_once(redis_server: Any, server: Any) -> None:
     sends, again = storing(redis_server), storing(redis_server)
     for number in range(3):
-        batch = [QueuedMessage("q", 0, b"%d" % (number * 1000 + place)) for place in range(1000)]
-        sends.store("a", number + 1, batch, is_new=True)
-    again.store("a", 3, batch)
+        batch = [EncodedMessage("q", 0, b"%d" % (number * 1000 + place)) for place in range(1000)]
+        sends.insert_messages("a", number + 1, batch, is_new=True)
+    again.insert_messages("a", 3, batch)
     assert [int(each) for each in server.lrange("q", 0, -1)] == list(range(2999, -1, -1))
     assert scripts_run(sends) <= 2
 
@@ -95,7 +97,9 @@ def test_messages_between_others_that_need_the_script_arrive_once(redis_server: 
         if number % 4:
             send(sends, number)
         else:
-            sends.store("a", number, [QueuedMessage("q", 0, b"%d" % number, once=f"o{number}")], is_new=True)
+            sends.insert_messages(
+                "a", number, [EncodedMessage("q", 0, b"%d" % number, once=f"o{number}")], is_new=True
+            )
     assert sorted(map(int, server.lrange("q", 0, -1))) == list(range(1, 13))
 
 

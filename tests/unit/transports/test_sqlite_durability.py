@@ -25,8 +25,8 @@ from celeriac.errors import BrokerUnavailable
 from celeriac.stores import wal
 from celeriac.stores.space import SPARE_BYTES
 from celeriac.tasks.policy import apply_policies
-from celeriac.transports.sqlite.location import BrokerUrl
-from celeriac.transports.sqlite.store import Store
+from celeriac.transports.sqlite.location import ParsedBrokerUrl
+from celeriac.transports.sqlite.store import BrokerFileConnection
 
 PLAN = '[celeriac]\nbroker = "sqlite:///broker.db"\nresults = "sqlite:///results.db"\n[queues.default]\n'
 
@@ -188,7 +188,9 @@ def test_failed_sync_holds_back_the_results_and_is_repeated(app, disk, buffer, m
 
 
 def test_other_writers_are_not_locked_out_during_a_sync(tmp_path, monkeypatch):
-    store, other = (Store(BrokerUrl(tmp_path / "broker.db"), timeout_s=0.1) for _ in range(2))
+    store, other = (
+        BrokerFileConnection(ParsedBrokerUrl(tmp_path / "broker.db"), timeout_s=0.1) for _ in range(2)
+    )
 
     def write_meanwhile(descriptor):
         with other.write_transaction() as db:
@@ -203,7 +205,7 @@ def test_other_writers_are_not_locked_out_during_a_sync(tmp_path, monkeypatch):
 
 def test_relaxed_durability_syncs_nothing(tmp_path, disk):
     with (
-        closing(Store(BrokerUrl(tmp_path / "broker.db", "relaxed"))) as store,
+        closing(BrokerFileConnection(ParsedBrokerUrl(tmp_path / "broker.db", "relaxed"))) as store,
         store.write_transaction(synced=True) as db,
     ):
         db.execute("INSERT INTO receipts VALUES ('key', 0)")
@@ -217,7 +219,7 @@ def test_file_without_a_log_is_synced_by_sqlite(tmp_path):
 
 
 def test_log_restarts_when_automatic_checkpoints_do_not_keep_up(tmp_path):
-    with closing(Store(BrokerUrl(tmp_path / "broker.db"))) as store:
+    with closing(BrokerFileConnection(ParsedBrokerUrl(tmp_path / "broker.db"))) as store:
         with store.read_connection() as db:
             db.execute("PRAGMA wal_autocheckpoint = 0")
         for number in range(30):

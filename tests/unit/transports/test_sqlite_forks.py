@@ -9,18 +9,18 @@ from collections.abc import Callable
 from pathlib import Path
 
 from celeriac.transports.sqlite.consumers import (
-    StartedMessages,
+    RunningMessageIdsFile,
     has_consumer_process_exited,
-    started_message_ids,
+    read_running_message_ids,
 )
-from celeriac.transports.sqlite.location import BrokerUrl
-from celeriac.transports.sqlite.store import Store
+from celeriac.transports.sqlite.location import ParsedBrokerUrl
+from celeriac.transports.sqlite.store import BrokerFileConnection
 
 FORKS = 20
 
 
 def test_a_child_forked_in_the_middle_of_a_write_can_use_the_file(tmp_path: Path) -> None:
-    store = Store(BrokerUrl(tmp_path / "broker.db", "relaxed"))
+    store = BrokerFileConnection(ParsedBrokerUrl(tmp_path / "broker.db", "relaxed"))
     over = threading.Event()
 
     def write() -> None:
@@ -40,14 +40,14 @@ def test_a_child_forked_in_the_middle_of_a_write_can_use_the_file(tmp_path: Path
 
 
 def test_inspecting_the_broker_keeps_the_lease_of_the_same_process(tmp_path: Path) -> None:
-    page = StartedMessages(tmp_path, 7)
+    page = RunningMessageIdsFile(tmp_path, 7)
     assert _fork_and_ask(lambda: has_consumer_process_exited(tmp_path, 7)) is False
     page.mark_started(3)
-    assert started_message_ids(tmp_path, 7) == {3}
+    assert read_running_message_ids(tmp_path, 7) == {3}
     assert _fork_and_ask(lambda: has_consumer_process_exited(tmp_path, 7)) is False
-    assert _fork_and_ask(lambda: started_message_ids(tmp_path, 7) == {3}) is True
+    assert _fork_and_ask(lambda: read_running_message_ids(tmp_path, 7) == {3}) is True
     page.close()
-    assert started_message_ids(tmp_path, 7) == set()
+    assert read_running_message_ids(tmp_path, 7) == set()
 
 
 def _fork_and_ask(question: Callable[[], bool]) -> bool:
@@ -57,7 +57,7 @@ def _fork_and_ask(question: Callable[[], bool]) -> bool:
     return bool(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 
 
-def _fork_and_read(store: Store) -> int:
+def _fork_and_read(store: BrokerFileConnection) -> int:
     """Read in a child that gives up after a minute; say how it ended."""
     child = os.fork()
     if child == 0:

@@ -14,20 +14,20 @@ import pytest
 from celeriac.errors import BrokerUnavailable
 from celeriac.transports.sending import BlockingQueueFull, OutgoingMessage, queue_full_error
 from celeriac.transports.sqlite.group_commit import GroupCommit
-from celeriac.transports.sqlite.location import BrokerUrl
-from celeriac.transports.sqlite.store import Store
+from celeriac.transports.sqlite.location import ParsedBrokerUrl
+from celeriac.transports.sqlite.store import BrokerFileConnection
 from servers.waiting import eventually
 
 OTHERS = 8
 
 
-class Counting(Store):
+class Counting(BrokerFileConnection):
     """Counts its transactions; the first waits until `may_go`, and the next fails if `is_away`."""
 
     commits = 0
     is_away = False
 
-    def __init__(self, location: BrokerUrl) -> None:
+    def __init__(self, location: ParsedBrokerUrl) -> None:
         super().__init__(location)
         self.may_go = threading.Event()
 
@@ -43,7 +43,7 @@ class Counting(Store):
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Counting]:
-    store = Counting(BrokerUrl(tmp_path / "broker.db"))
+    store = Counting(ParsedBrokerUrl(tmp_path / "broker.db"))
     yield store
     store.close()
 
@@ -70,7 +70,7 @@ def send(store: Counting, numbers: Sequence[int]) -> list[Future[set[str]]]:
     return [first, *others]
 
 
-def sent(store: Store) -> set[int]:
+def sent(store: BrokerFileConnection) -> set[int]:
     with store.read_connection() as db:
         return {int(key) for (key,) in db.execute("SELECT key FROM meta WHERE value = 'sent'")}
 

@@ -7,16 +7,16 @@ from pathlib import Path
 import pytest
 
 from celeriac.errors import BrokerError
-from celeriac.transports.sqlite.location import BrokerUrl, parse_url
+from celeriac.transports.sqlite.location import ParsedBrokerUrl, parse_url
 
 
 def test_three_slashes_are_relative_and_four_absolute() -> None:
     assert parse_url("sqlite:///a/b.db").path == Path.cwd() / "a/b.db"
-    assert parse_url("sqlite:////a/b.db") == BrokerUrl(Path("/a/b.db"), "full", 10.0)
+    assert parse_url("sqlite:////a/b.db") == ParsedBrokerUrl(Path("/a/b.db"), "full", 10.0)
 
 
 def test_url_options_set_durability_and_lease() -> None:
-    assert parse_url("sqlite:////b.db?durability=relaxed&lease=30s") == BrokerUrl(
+    assert parse_url("sqlite:////b.db?durability=relaxed&lease=30s") == ParsedBrokerUrl(
         Path("/b.db"), "relaxed", 30.0
     )
 

@@ -13,11 +13,11 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from celeriac.clock import Clock
 from celeriac.transports.sqlite import consumers, messages, queues
-from celeriac.transports.sqlite.consumers import StartedMessages
-from celeriac.transports.sqlite.envelope import to_row
-from celeriac.transports.sqlite.location import BrokerUrl
-from celeriac.transports.sqlite.messages import DeadLetterRule
-from celeriac.transports.sqlite.store import Store
+from celeriac.transports.sqlite.consumers import RunningMessageIdsFile
+from celeriac.transports.sqlite.envelope import payload_to_message_row
+from celeriac.transports.sqlite.location import ParsedBrokerUrl
+from celeriac.transports.sqlite.messages import DeadLetterPolicy
+from celeriac.transports.sqlite.store import BrokerFileConnection
 
 QUEUES = ("a", "b")
 LEASE_S = 10.0
@@ -37,7 +37,7 @@ class BrokerAgainstModel(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.folder = tempfile.TemporaryDirectory()
-        self.store = Store(BrokerUrl(Path(self.folder.name) / "broker.db", "relaxed"))
+        self.store = BrokerFileConnection(ParsedBrokerUrl(Path(self.folder.name) / "broker.db", "relaxed"))
         self.now = 1_000_000.0
         self.steady = 1_000.0
         self.clock = Clock(wall=lambda: self.now, steady=lambda: self.steady)
@@ -45,13 +45,13 @@ class BrokerAgainstModel(RuleBasedStateMachine):
         self.letters = 0
         self.ended = 0  # acked, dropped, expired or merged by a key
         self.sent = 0
-        self.pages: dict[int, StartedMessages] = {}
+        self.pages: dict[int, RunningMessageIdsFile] = {}
         self.renewed: dict[int, float] = {}
         self.once: set[str] = set()
 
     @initialize()
     def open(self) -> None:
-        self.rule = DeadLetterRule("celeriac.dead", AFTER, self.store.broker_file_id())
+        self.rule = DeadLetterPolicy("celeriac.dead", AFTER, self.store.broker_file_id())
 
     def teardown(self) -> None:
         for opened in self.pages.values():
@@ -81,7 +81,7 @@ class BrokerAgainstModel(RuleBasedStateMachine):
             "headers": headers,
             "properties": {"priority": priority},
         }
-        row = to_row(message, queue, self.now, ttl)
+        row = payload_to_message_row(message, queue, self.now, ttl)
         due = self.now + delay if delay else None
         with self.store.write_transaction() as db:
             stored = messages.insert_message(db, _with_due(row, due))
@@ -98,7 +98,7 @@ class BrokerAgainstModel(RuleBasedStateMachine):
     def enroll(self) -> None:
         with self.store.write_transaction() as db:
             number = consumers.register_consumer(db, name="c", host="h", lease_s=LEASE_S, clock=self.clock)
-        self.pages[number] = StartedMessages(self.store.location.folder, number)
+        self.pages[number] = RunningMessageIdsFile(self.store.location.folder, number)
         self.renewed[number] = self.steady
 
     @rule(data=st.data(), limit=st.integers(1, 5))
@@ -107,7 +107,7 @@ class BrokerAgainstModel(RuleBasedStateMachine):
         owner = data.draw(st.sampled_from(sorted(self.pages)))
         with self.store.write_transaction() as db:
             messages.promote_due_messages(db, self.now)
-            got = messages.fetch(db, owner, QUEUES, limit, self.now)
+            got = messages.lease_ready_messages(db, owner, QUEUES, limit, self.now)
         for each in self.expected.values():
             if each.due is not None and each.due <= self.now:
                 each.due = None
@@ -141,8 +141,8 @@ class BrokerAgainstModel(RuleBasedStateMachine):
         owner = self.expected.pop(number).owner or 0
         self.pages[owner].mark_finished(number)
         with self.store.write_transaction() as db:
-            assert messages.ack(db, [(owner, number)]) == 1
-            assert messages.ack(db, [(owner, number)]) == 0
+            assert messages.delete_acked_messages(db, [(owner, number)]) == 1
+            assert messages.delete_acked_messages(db, [(owner, number)]) == 0
         self.ended += 1
 
     @rule(data=st.data())
@@ -189,12 +189,17 @@ class BrokerAgainstModel(RuleBasedStateMachine):
             gone = consumers.find_dead_consumers(db, self.store.location.folder, self.clock)
             assert set(gone) == lapsed
             for owner in gone:
-                started = consumers.started_message_ids(self.store.location.folder, owner)
-                reaped = consumers.reap_consumer(db, self.store.location.folder, owner, self.rule, self.now)
+                started = consumers.read_running_message_ids(self.store.location.folder, owner)
+                reaped = consumers.remove_dead_consumer_and_requeue(
+                    db, self.store.location.folder, owner, self.rule, self.now
+                )
                 assert reaped is not None
                 self._expect_reaped(owner, started)
                 assert not consumers.renew_lease(db, owner, self.clock)
-                assert messages.ack(db, ((owner, number) for number in list(self.expected))) == 0
+                assert (
+                    messages.delete_acked_messages(db, ((owner, number) for number in list(self.expected)))
+                    == 0
+                )
         for owner in gone:
             self._forget(owner)
 
@@ -241,7 +246,7 @@ class BrokerAgainstModel(RuleBasedStateMachine):
             }
             assert sum(row[1] == "celeriac.dead" for row in rows) == self.letters
             assert _lengths(db) == {name: sum(row[1] == name for row in rows) for name in _lengths(db)}
-            assert queues.count_waiting(db, "a") == sum(
+            assert queues.count_ready_and_delayed(db, "a") == sum(
                 each.queue == "a" and each.owner is None for each in self.expected.values()
             )
 

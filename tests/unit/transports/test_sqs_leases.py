@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from botocore.exceptions import ClientError, EndpointConnectionError
 
-from celeriac.transports.sqs.leases import VisibilityLeases
-from celeriac.transports.sqs.queues import delay_seconds, visibility_timeout_for
+from celeriac.transports.sqs.leases import VisibilityTimeoutRenewer
+from celeriac.transports.sqs.queues import sqs_delay_for_eta, visibility_timeout_until_eta
 from servers.waiting import eventually
 
 JOBS, MAIL = "http://sqs/1/jobs", "http://sqs/1/mail"
@@ -56,7 +56,7 @@ def client() -> Client:
     return Client()
 
 
-MakeLeases = Callable[..., VisibilityLeases]
+MakeLeases = Callable[..., VisibilityTimeoutRenewer]
 
 
 @pytest.fixture
@@ -64,8 +64,10 @@ def leases(client: Client) -> Iterator[MakeLeases]:
     """Create `Leases` whose renewal thread ends with the test."""
     with ExitStack() as opened:
 
-        def make(limit: int = 0, lease_s: int = 600) -> VisibilityLeases:
-            return opened.enter_context(closing(VisibilityLeases(lambda url: client, lambda: limit, lease_s)))
+        def make(limit: int = 0, lease_s: int = 600) -> VisibilityTimeoutRenewer:
+            return opened.enter_context(
+                closing(VisibilityTimeoutRenewer(lambda url: client, lambda: limit, lease_s))
+            )
 
         yield make
 
@@ -73,16 +75,16 @@ def leases(client: Client) -> Iterator[MakeLeases]:
 def test_capacity_is_the_limit_minus_held_and_claimed_messages(client: Client, leases: MakeLeases) -> None:
     held = leases(limit=4)
     held.start_renewing(JOBS, ["a"])
-    assert held.capacity() == 3
+    assert held.free_prefetch_capacity() == 3
     assert held.reserve_capacity(0) == 3
-    assert (held.capacity(), held.reserve_capacity(0)) == (0, 0)
+    assert (held.free_prefetch_capacity(), held.reserve_capacity(0)) == (0, 0)
     held.release_capacity(3)
     held.delete_message(JOBS, "a")
-    assert held.capacity() == 4
+    assert held.free_prefetch_capacity() == 4
 
 
 def test_sqs_gives_ten_at_most_however_many_may_be_held(client: Client, leases: MakeLeases) -> None:
-    assert leases(limit=0).capacity() == leases(limit=50).capacity() == 10
+    assert leases(limit=0).free_prefetch_capacity() == leases(limit=50).free_prefetch_capacity() == 10
 
 
 def test_settling_a_message_wakes_a_waiting_receiver(client: Client, leases: MakeLeases) -> None:
@@ -110,7 +112,7 @@ def test_leases_are_renewed_ten_at_a_time_and_each_queue_by_itself(
 def test_released_message_is_not_hidden_again(client: Client, leases: MakeLeases) -> None:
     held = leases()
     held.start_renewing(JOBS, ["a", "b"])
-    held.release_with_delay(JOBS, "a", 0)
+    held.make_visible_after_delay(JOBS, "a", 0)
     held.renew()
     assert (client.shown, client.renewed) == ([("a", 0)], [(JOBS, ["b"])])
 
@@ -122,7 +124,7 @@ def test_an_ack_that_sqs_did_not_take_stays_hidden_and_is_tried_again(
     held.start_renewing(JOBS, ["a"])
     client.trouble = AWAY
     held.delete_message(JOBS, "a")
-    assert held.capacity() == 1
+    assert held.free_prefetch_capacity() == 1
     client.trouble = None
     held.renew()
     assert client.renewed == [(JOBS, ["a"])]
@@ -171,13 +173,13 @@ def test_a_task_waits_at_sqs_for_as_long_as_sqs_can(
     now = datetime.now(UTC)
     monkeypatch.setattr("celeriac.transports.sqs.queues.time", SimpleNamespace(time=now.timestamp))
     headers = {"eta": (now + timedelta(seconds=due_in)).isoformat()}
-    assert delay_seconds(headers) == delay
-    assert visibility_timeout_for(headers) == hiding
+    assert sqs_delay_for_eta(headers) == delay
+    assert visibility_timeout_until_eta(headers) == hiding
 
 
 @pytest.mark.parametrize("eta", [None, "", "soon", 5, [], "2026-13-01"])
 def test_a_time_that_cannot_be_read_delays_nothing(eta: object) -> None:
-    assert delay_seconds({"eta": eta}) is visibility_timeout_for({"eta": eta}) is None
+    assert sqs_delay_for_eta({"eta": eta}) is visibility_timeout_until_eta({"eta": eta}) is None
 
 
 def test_renewal_thread_survives_an_unexpected_error(client: Client, leases: MakeLeases) -> None:

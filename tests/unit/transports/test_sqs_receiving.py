@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from celeriac.transports.sqs.leases import VisibilityLeases
-from celeriac.transports.sqs.receiving import Receiver
+from celeriac.transports.sqs.leases import VisibilityTimeoutRenewer
+from celeriac.transports.sqs.receiving import QueuePollingThread
 from servers.waiting import eventually
 
 URL = "http://sqs/1/jobs"
@@ -48,17 +48,19 @@ def queue() -> Queue:
 
 
 @pytest.fixture
-def leases(queue: Queue) -> VisibilityLeases:
-    return VisibilityLeases(lambda url: queue, lambda: 2, 600)
+def leases(queue: Queue) -> VisibilityTimeoutRenewer:
+    return VisibilityTimeoutRenewer(lambda url: queue, lambda: 2, 600)
 
 
 @pytest.fixture
-def receiver(queue: Queue, leases: VisibilityLeases) -> Iterator[Any]:
-    made: list[Receiver] = []
+def receiver(queue: Queue, leases: VisibilityTimeoutRenewer) -> Iterator[Any]:
+    made: list[QueuePollingThread] = []
 
-    def start() -> Receiver:
+    def start() -> QueuePollingThread:
         made.append(
-            Receiver("jobs", url=lambda: URL, receive=queue.receive, take=queue.take, leases=leases, wait_s=1)
+            QueuePollingThread(
+                "jobs", url=lambda: URL, receive=queue.receive, take=queue.take, leases=leases, wait_s=1
+            )
         )
         return made[-1]
 
@@ -70,7 +72,7 @@ def receiver(queue: Queue, leases: VisibilityLeases) -> Iterator[Any]:
 
 
 def test_receiver_long_polls_an_empty_queue_and_polls_immediately_under_load(
-    queue: Queue, leases: VisibilityLeases, receiver: Any
+    queue: Queue, leases: VisibilityTimeoutRenewer, receiver: Any
 ) -> None:
     queue.answers = [["a"], ["b"]]
     receiver()
@@ -79,7 +81,7 @@ def test_receiver_long_polls_an_empty_queue_and_polls_immediately_under_load(
 
 
 def test_receiver_does_not_poll_without_capacity(
-    queue: Queue, leases: VisibilityLeases, receiver: Any
+    queue: Queue, leases: VisibilityTimeoutRenewer, receiver: Any
 ) -> None:
     leases.start_renewing(URL, ["x", "y"])
     queue.answers = [["a"]]
@@ -90,7 +92,7 @@ def test_receiver_does_not_poll_without_capacity(
 
 
 def test_messages_beyond_the_capacity_are_requeued(
-    queue: Queue, leases: VisibilityLeases, receiver: Any
+    queue: Queue, leases: VisibilityTimeoutRenewer, receiver: Any
 ) -> None:
     def fill(url: str, count: int, wait_s: int) -> list[dict[str, Any]]:
         # Another queue's messages came while this one was waited for.
@@ -116,7 +118,7 @@ def test_receiver_continues_after_any_error(
 
 
 def test_unacceptable_message_is_left_at_sqs_and_the_next_is_accepted(
-    queue: Queue, leases: VisibilityLeases, receiver: Any
+    queue: Queue, leases: VisibilityTimeoutRenewer, receiver: Any
 ) -> None:
     def take(url: str, message: dict[str, Any]) -> None:
         if message["ReceiptHandle"] == "bad":
@@ -127,7 +129,7 @@ def test_unacceptable_message_is_left_at_sqs_and_the_next_is_accepted(
     queue.answers = [["bad", "good"]]
     receiver()
     eventually(lambda: queue.taken == ["good"])
-    eventually(lambda: leases.capacity() == 1)
+    eventually(lambda: leases.free_prefetch_capacity() == 1)
 
 
 def test_messages_in_flight_at_stop_are_requeued(queue: Queue, receiver: Any) -> None:

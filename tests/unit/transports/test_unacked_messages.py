@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from celeriac.errors import BrokerUnavailable, ResultsUnavailable
-from celeriac.transports.unacked import AcksWait, UnackedMessages
+from celeriac.transports.unacked import AcksBlockedByResults, UnackedMessageTracker
 from servers.waiting import eventually
 
 
@@ -23,7 +23,7 @@ class Channel:
         self.returned: list[str] = []
         self.results_are_away = False
 
-    def held_message(self, tag: str) -> str:
+    def held_message_for_tag(self, tag: str) -> str:
         return tag
 
     def remove_acked(self, acked: list[str]) -> int:
@@ -42,7 +42,7 @@ class Channel:
             raise BrokerUnavailable("BROKER-020", "away")
         self.returned.append(held)
 
-    def before_acks(self) -> None:
+    def flush_results_before_acks(self) -> None:
         if self.results_are_away:
             raise ResultsUnavailable("RESULT-020", "away")
 
@@ -52,7 +52,7 @@ class Channel:
 
 def test_message_is_unsettled_while_its_ack_is_in_flight() -> None:
     channel = Channel()
-    holding = UnackedMessages(channel)
+    holding = UnackedMessageTracker(channel)
     holding.append("message", "1")
     writing = threading.Thread(target=holding.ack, args=("1",))
     writing.start()
@@ -65,7 +65,7 @@ def test_message_is_unsettled_while_its_ack_is_in_flight() -> None:
 
 def test_an_ack_that_could_not_be_written_is_held_once_and_written_later() -> None:
     channel = Channel()
-    holding = UnackedMessages(channel)
+    holding = UnackedMessageTracker(channel)
     channel.is_away = True
     channel.answer.set()
     for tag in ("1", "2"):
@@ -79,7 +79,7 @@ def test_an_ack_that_could_not_be_written_is_held_once_and_written_later() -> No
 
 def test_failed_requeue_is_retried() -> None:
     channel = Channel()
-    holding = UnackedMessages(channel)
+    holding = UnackedMessageTracker(channel)
     channel.is_away = True
     holding.append("message", "1")
     holding.reject("1", requeue=True)
@@ -93,7 +93,7 @@ def test_message_is_unsettled_while_its_requeue_is_in_flight(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     channel = Channel()
-    holding = UnackedMessages(channel)
+    holding = UnackedMessageTracker(channel)
     seen: list[list[str]] = []
     monkeypatch.setattr(channel, "requeue_rejected", lambda held: seen.append(holding.unsettled_messages))
     holding.append("message", "1")
@@ -106,10 +106,10 @@ def test_nothing_is_fetched_nor_acked_while_results_cannot_be_stored() -> None:
     channel = Channel()
     channel.answer.set()
     channel.results_are_away = True
-    holding = UnackedMessages(channel)
+    holding = UnackedMessageTracker(channel)
     holding.append("message", "1")
     holding.ack("1")
-    with pytest.raises(AcksWait):
+    with pytest.raises(AcksBlockedByResults):
         holding.take_buffered_acks()
     assert (holding.unsettled_messages, channel.removed) == (["1"], [])
     channel.results_are_away = False

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from celeriac.polling import wait_until_readable
-from celeriac.transports.waker import Waker
+from celeriac.transports.waker import EventLoopWaker
 
 HIGH = 1500
 
@@ -57,7 +57,7 @@ def test_an_end_that_was_hung_up_counts_as_readable() -> None:
 def test_repeated_wakes_before_an_iteration_wake_the_loop_once() -> None:
     reading, writing = os.pipe()
     os.set_blocking(reading, False)
-    waker = Waker(reading, writing)
+    waker = EventLoopWaker(reading, writing)
     for _ in range(10):
         waker.wake()
     assert os.read(reading, 100) == b"!"
@@ -68,7 +68,7 @@ def test_repeated_wakes_before_an_iteration_wake_the_loop_once() -> None:
 
 
 def test_news_is_reported_after_an_earlier_plain_wakeup() -> None:
-    waker = Waker()
+    waker = EventLoopWaker()
     waker.wake(is_news=False)
     waker.wake()
     assert waker.clear()

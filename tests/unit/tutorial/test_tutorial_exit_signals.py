@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from celeriac.tutorial.processes import exit_if_signalled, exit_on_signals
+from celeriac.tutorial.processes import exit_if_signalled, install_exit_signal_handlers
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -16,9 +16,9 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 @pytest.fixture(autouse=True)
 def door() -> Iterator[None]:
     before = {number: signal.getsignal(number) for number in SIGNALS}
-    exit_on_signals()
+    install_exit_signal_handlers()
     yield
-    exit_on_signals()
+    install_exit_signal_handlers()
     for number, handler in before.items():
         signal.signal(number, handler)
 

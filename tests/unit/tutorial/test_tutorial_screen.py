@@ -5,31 +5,31 @@ import io
 import pytest
 from rich.console import Console
 
-from celeriac.tutorial.counts import QueueCount
-from celeriac.tutorial.screen import Screen
+from celeriac.tutorial.counts import QueueMessageCounts
+from celeriac.tutorial.screen import TutorialScreen
 
 FIGURES = [
-    QueueCount("light", 3, 1, 2),
-    QueueCount("a-queue-with-a-very-long-name-indeed", 12345, None, None),
+    QueueMessageCounts("light", 3, 1, 2),
+    QueueMessageCounts("a-queue-with-a-very-long-name-indeed", 12345, None, None),
 ]
 
 
 def drawn(width: int, **options: object) -> str:
     paper = io.StringIO()
-    screen = Screen(Console(file=paper, width=width, highlight=False, **options))
+    screen = TutorialScreen(Console(file=paper, width=width, highlight=False, **options))
     screen.print_title("Celeriac in ten minutes")
     screen.print_step_heading(3, 10, "Workers, one by one, and a title that is longer than a narrow terminal")
     screen.print_text(
         "A long text that does not fit into one line of a narrow terminal, so it is folded at words."
     )
     screen.print_command('celeriac dead edit 12345678 --args \'[["9.99", "12.50"]]\' and so on and so forth')
-    screen.print_output(
+    screen.print_command_output(
         "celeriac runs", ["a line that is very long and is cut off where the terminal ends, at last"]
     )
     screen.print_hint("the numbers in the columns")
     screen.print_queues(FIGURES)
-    screen.print_passed("a claim with figures, long enough to be folded: 48 tasks ended well")
-    screen.print_failed("a claim that does not hold")
+    screen.print_passed_check("a claim with figures, long enough to be folded: 48 tasks ended well")
+    screen.print_failed_check("a claim that does not hold")
     screen.print_closing_message("Go on.")
     return paper.getvalue()
 
@@ -49,9 +49,9 @@ def test_every_number_stays_readable(width):
 def test_without_unicode_plain_letters_do():
     text = drawn(80, legacy_windows=False, _environ={"TERM": "dumb"})
     paper = io.TextIOWrapper(io.BytesIO(), encoding="ascii", errors="strict")
-    screen = Screen(Console(file=paper, width=80))
+    screen = TutorialScreen(Console(file=paper, width=80))
     screen.print_queues(FIGURES)
-    screen.print_passed("it holds")
+    screen.print_passed_check("it holds")
     paper.seek(0)
     plain = paper.read()
     assert "#" in plain
@@ -63,10 +63,10 @@ def test_queue_progress_is_printed_as_a_few_lines_without_a_terminal(monkeypatch
     paper = io.StringIO()
     now = [100.0]
     monkeypatch.setattr("time.monotonic", lambda: now[0])
-    with Screen(Console(file=paper, width=80)).show_live_queues() as drawing:
+    with TutorialScreen(Console(file=paper, width=80)).show_live_queues() as drawing:
         for ready in range(500):
             now[0] += 0.1
-            drawing.redraw([QueueCount("light", ready, 0, 1)])
+            drawing.redraw([QueueMessageCounts("light", ready, 0, 1)])
     lines = paper.getvalue().splitlines()
     assert 3 <= len(lines) <= 12
     assert "light 0 waiting" in lines[0]

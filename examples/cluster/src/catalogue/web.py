@@ -15,7 +15,7 @@ from starlette.routing import Mount, Route
 
 from catalogue.rows import folder, reviews, rows
 from celeriac import create_app
-from celeriac.integrations.asgi import health
+from celeriac.integrations.asgi import health_check_app
 
 
 def catalogue(_: Request) -> JSONResponse:
@@ -32,5 +32,5 @@ def review(_: Request) -> JSONResponse:
 
 
 app = Starlette(
-    routes=[Route("/", catalogue), Route("/review", review), Mount("/health", health(create_app()))]
+    routes=[Route("/", catalogue), Route("/review", review), Mount("/health", health_check_app(create_app()))]
 )

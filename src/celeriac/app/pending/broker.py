@@ -13,8 +13,8 @@ from kombu.exceptions import KombuError
 from msgspec.structs import replace
 
 from celeriac import wire
-from celeriac.app.pending.revoking import FetchedMessage
-from celeriac.app.pending.transfer import transfer_messages
+from celeriac.app.pending.revoking import FetchedKombuMessage
+from celeriac.app.pending.transfer import move_messages_between_brokers
 from celeriac.errors import CeleriacError
 from celeriac.pending import (
     PendingCount,
@@ -32,13 +32,13 @@ from celeriac.transports.admin import (
     DELAYED,
     BrokerAdmin,
     DeferralReason,
-    Deferrals,
+    DeferredMessageCount,
     QueueState,
-    is_internal,
-    with_worker_name,
+    is_control_or_event_queue,
+    name_consumer_after_its_worker,
 )
-from celeriac.transports.generic import summarize_error, unreachable_error
-from celeriac.transports.payload import future_eta
+from celeriac.transports.generic import broker_unreachable_error, summarize_error
+from celeriac.transports.payload import eta_if_in_future
 from celeriac.transports.redis.envelope import sent_time_from_tag
 from celeriac.transports.registry import open_admin
 from celeriac.transports.settings import BrokerSettings
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 
 _TIMEOUT_S = 10.0
 #: How long a message that is marked as revoked stays hidden from workers while its result is stored.
-_HIDDEN_S = 30.0
+_HIDE_REVOKED_FOR_S = 30.0
 _FETCH_SIZE = 100
 _STATES: dict[str, PendingState] = {
     "ready": "ready",
@@ -58,7 +58,7 @@ _STATES: dict[str, PendingState] = {
 }
 
 
-class BrokerStore:
+class BrokerPendingStore:
     """The task queues of a broker. Only `export` includes the queue of unrecorded dead letters.
 
     Attributes:
@@ -71,8 +71,8 @@ class BrokerStore:
 
     def __init__(self, plan: Plan, load: Callable[[], Celery]) -> None:
         self._plan = plan
-        self._load = load
-        self._broker = capabilities_of(plan.broker)
+        self._load_app = load
+        self._capabilities = capabilities_of(plan.broker)
         self._admin: BrokerAdmin | None = None
         self.queue_states: dict[str, QueueState] = {}
 
@@ -84,9 +84,9 @@ class BrokerStore:
         return self._admin
 
     @property
-    def lists_deferred_tasks(self) -> bool:
+    def can_identify_deferred_tasks(self) -> bool:
         """Whether the broker distinguishes tasks deferred by a rate limit or circuit breaker from ETA tasks."""
-        return self._broker.withdraws
+        return self._capabilities.withdraws
 
     def close(self) -> None:
         admin, self._admin = self._admin, None
@@ -95,7 +95,7 @@ class BrokerStore:
 
     def count(self) -> Sequence[PendingCount]:
         self.queue_states = {
-            name: _subtract_deferred_from_delayed(item) for name, item in self._read_queues().items()
+            name: _subtract_deferred_from_delayed(item) for name, item in self._read_queue_states().items()
         }
         counts = []
         for name, queue in self.queue_states.items():
@@ -114,11 +114,11 @@ class BrokerStore:
 
     def find(self, task_id: str) -> PendingTask | None:
         if not self.admin.is_searchable:
-            raise self._unsupported_error("search its queues")
+            raise self._unsupported_operation_error("search its queues")
         location = self.admin.find(task_id)
         if location is None or location.queue == self._plan.letters.queue:
             return None
-        consumer = location.consumer and with_worker_name(location.consumer)
+        consumer = location.consumer and name_consumer_after_its_worker(location.consumer)
         is_waiting = location.state == "delayed" and (location.due_at or 0) > time.time()
         reason = _deferral_reason_from_header(location.deferred_by) if is_waiting else None
         return PendingTask(
@@ -142,18 +142,20 @@ class BrokerStore:
     def scan(
         self, selection: TaskFilter, queue: str | None = None, states: Collection[PendingState] | None = None
     ) -> Iterator[PendingTask]:
-        if not self._broker.withdraws:
-            raise self._unsupported_error("search its queues")
+        if not self._capabilities.withdraws:
+            raise self._unsupported_operation_error("search its queues")
         only_delayed = states is not None and "ready" not in states
         only_blocked = only_delayed and "scheduled" not in (states or ())
-        occupied = self._nonempty_queues(None if only_blocked else queue)
-        occupied = [
-            item for item in occupied if queue in (None, item.name) and (item.deferred or not only_blocked)
+        nonempty_queues = self._nonempty_queues(None if only_blocked else queue)
+        nonempty_queues = [
+            item
+            for item in nonempty_queues
+            if queue in (None, item.name) and (item.deferred or not only_blocked)
         ]
-        if not occupied:
+        if not nonempty_queues:
             return
         with self._open_channel(BrokerSettings.from_plan(self._plan)) as channel:
-            for state in occupied:
+            for state in nonempty_queues:
                 tasks: Iterator[PendingTask] = (
                     self._to_pending_task(message)
                     for messages in channel.hide_and_revoke_matching([state.name], selection, None)
@@ -171,18 +173,20 @@ class BrokerStore:
                 yield from tasks
 
     def remove(self, selection: TaskFilter, queue: str | None, revoke: Revoke) -> Iterator[Sequence[str]]:
-        if not self._broker.withdraws:
-            yield from self._remove_by_fetching(selection, queue, revoke)
+        if not self._capabilities.withdraws:
+            yield from self._remove_tasks_by_consuming_queue(selection, queue, revoke)
             return
         names = [state.name for state in self._nonempty_queues(queue)]
         if not names:
             return
-        with self._open_channel(BrokerSettings.from_app(self._load(), self._plan)) as channel:
-            for messages in channel.hide_and_revoke_matching(names, selection, time.time() + _HIDDEN_S):
+        with self._open_channel(BrokerSettings.from_app(self._load_app(), self._plan)) as channel:
+            for messages in channel.hide_and_revoke_matching(
+                names, selection, time.time() + _HIDE_REVOKED_FOR_S
+            ):
                 if messages:
                     revoked = revoke(
                         [
-                            FetchedMessage(message, message.delivery_info["routing_key"])
+                            FetchedKombuMessage(message, message.delivery_info["routing_key"])
                             for message in messages
                         ]
                     )
@@ -196,7 +200,7 @@ class BrokerStore:
         target_plan = runtime_of(target).plan
         if _absolute_broker_url(target_plan) == _absolute_broker_url(self._plan):
             return
-        queues = self._read_queues().values()
+        queues = self._read_queue_states().values()
         # Consuming from a queue also recovers the messages that dead workers have left reserved.
         names = [
             queue.name
@@ -204,9 +208,9 @@ class BrokerStore:
             if queue.name != DELAYED and (queue.ready or queue.delayed or queue.unacked)
         ]
         if names:
-            yield from transfer_messages(self._load(), target, names)
+            yield from move_messages_between_brokers(self._load_app(), target, names)
 
-    def discard(self, queue: str) -> int:
+    def purge_queue(self, queue: str) -> int:
         """Delete a queue's remaining messages without recording anything, and return their number.
 
         This is for messages that `remove` leaves: those that are not tasks, those that this process cannot
@@ -215,24 +219,28 @@ class BrokerStore:
         remaining = sum(state.ready + (state.delayed or 0) for state in self._nonempty_queues(queue))
         if not remaining:
             return 0
-        with self._open_channel(BrokerSettings.from_app(self._load(), self._plan)) as channel:
+        with self._open_channel(BrokerSettings.from_app(self._load_app(), self._plan)) as channel:
             # For SQS, kombu returns the sum of ten counts.
             return min(int(channel.queue_purge(queue) or 0), remaining)
 
-    def _remove_by_fetching(
+    def _remove_tasks_by_consuming_queue(
         self, selection: TaskFilter, queue: str | None, revoke: Revoke
     ) -> Iterator[Sequence[str]]:
         """Remove tasks by fetching them. This cannot filter, because requeueing counts as a failed delivery."""
-        if selection != TaskFilter() or not self._broker.hands_out:
-            raise self._unsupported_error("remove individual tasks from its queues")
+        if selection != TaskFilter() or not self._capabilities.hands_out:
+            raise self._unsupported_operation_error("remove individual tasks from its queues")
         for state in self._nonempty_queues(queue):
-            with self._open_channel(BrokerSettings.from_app(self._load(), self._plan)) as channel:
-                yield from _drain_queue(Queue(state.name, channel=channel), state.ready, revoke)
-        if DELAYED in self._read_queues():
-            raise self._unsupported_error("remove scheduled tasks")
+            with self._open_channel(BrokerSettings.from_app(self._load_app(), self._plan)) as channel:
+                yield from _fetch_and_revoke_queued_tasks(
+                    Queue(state.name, channel=channel), state.ready, revoke
+                )
+        if DELAYED in self._read_queue_states():
+            raise self._unsupported_operation_error("remove scheduled tasks")
 
-    def _read_queues(self) -> dict[str, QueueState]:
-        return {state.name: state for state in self.admin.queues() if not is_internal(state.name)}
+    def _read_queue_states(self) -> dict[str, QueueState]:
+        return {
+            state.name: state for state in self.admin.queues() if not is_control_or_event_queue(state.name)
+        }
 
     def _nonempty_queues(self, queue: str | None) -> list[QueueState]:
         """Return the task queues that contain unreserved messages."""
@@ -242,12 +250,12 @@ class BrokerStore:
             for state in states
             if (state.ready or state.delayed)
             and state.name not in (self._plan.letters.queue, DELAYED)
-            and not is_internal(state.name)
+            and not is_control_or_event_queue(state.name)
         ]
 
     def _to_pending_task(self, message: Any) -> PendingTask:
         headers = message.headers
-        due = future_eta(headers, time.time())
+        due = eta_if_in_future(headers, time.time())
         # The header is optional. Celeriac's Redis transport always puts the time into the delivery tag.
         sent = headers.get(wire.SENT) or sent_time_from_tag(message.delivery_tag)
         reason = None if due is None else _deferral_reason_from_header(headers.get(wire.BLOCKED))
@@ -261,12 +269,12 @@ class BrokerStore:
             sent_at=float(sent) if isinstance(sent, int | float) else None,
             due_at=due,
             key=str(headers.get(wire.KEY) or ""),
-            preview=wire.preview_from_headers(headers),
+            preview=wire.task_preview_from_headers(headers),
         )
 
     @contextmanager
     def _open_channel(self, settings: BrokerSettings) -> Iterator[Any]:
-        connection: Any = settings.connection(_TIMEOUT_S)
+        connection: Any = settings.create_connection(_TIMEOUT_S)
         errors = (KombuError, OSError, *connection.connection_errors, *connection.channel_errors)
         try:
             connection.ensure_connection(max_retries=0)
@@ -277,12 +285,12 @@ class BrokerStore:
         except errors as error:
             with suppress(*errors):
                 connection.collect(_TIMEOUT_S)
-            raise unreachable_error(self._plan.broker, summarize_error(error)) from error
+            raise broker_unreachable_error(self._plan.broker, summarize_error(error)) from error
 
-    def _unsupported_error(self, action: str) -> UnsupportedOperation:
+    def _unsupported_operation_error(self, action: str) -> UnsupportedOperation:
         return UnsupportedOperation(
             "BROKER-641",
-            f"{self._broker.name} provides no way to {action}.",
+            f"{self._capabilities.name} provides no way to {action}.",
             fix="cancel tasks by id, or empty a queue with `celeriac purge`",
         )
 
@@ -296,7 +304,7 @@ def _subtract_deferred_from_delayed(queue: QueueState) -> QueueState:
     return replace(queue, delayed=max((queue.delayed or 0) - deferred, 0)) if deferred else queue
 
 
-def _deferrals_to_pending_count(queue: str, deferrals: Deferrals) -> PendingCount:
+def _deferrals_to_pending_count(queue: str, deferrals: DeferredMessageCount) -> PendingCount:
     sent_at = deferrals.first_sent_at
     age_s = None if sent_at is None else max(time.time() - sent_at, 0.0)
     return PendingCount(
@@ -305,16 +313,16 @@ def _deferrals_to_pending_count(queue: str, deferrals: Deferrals) -> PendingCoun
 
 
 def _absolute_broker_url(plan: Plan) -> str:
-    return BrokerSettings(plan.broker, plan.folder).absolute_url
+    return BrokerSettings(plan.broker, plan.folder).url_with_absolute_path
 
 
-def _drain_queue(queue: Any, limit: int, revoke: Revoke) -> Iterator[Sequence[str]]:
+def _fetch_and_revoke_queued_tasks(queue: Any, limit: int, revoke: Revoke) -> Iterator[Sequence[str]]:
     skipped = []
     for start in range(0, limit, _FETCH_SIZE):
         replies = [queue.get() for _ in range(min(_FETCH_SIZE, limit - start))]
         messages = [message for message in replies if message is not None]
         tasks = [message for message in messages if _is_task_message(message)]
-        revoked = revoke([FetchedMessage(message, queue.name) for message in tasks])
+        revoked = revoke([FetchedKombuMessage(message, queue.name) for message in tasks])
         for message in messages:
             if _is_task_message(message) and message.headers["id"] in revoked:
                 message.ack()

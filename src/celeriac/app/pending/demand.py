@@ -7,21 +7,21 @@ from contextlib import closing
 
 from celeriac.coordination import open_document_reader
 from celeriac.errors import CeleriacError
-from celeriac.flow.overrides import Pause, active_pauses, pauses_by_queue, pauses_key
+from celeriac.flow.overrides import Pause, active_pauses, pauses_by_queue, pauses_document_key
 from celeriac.pending import PendingCounts
 from celeriac.plan import Plan
 
 
-def paused_queues(plan: Plan) -> dict[str, Pause] | None:
+def read_paused_queues(plan: Plan) -> dict[str, Pause] | None:
     """Return the queues that are currently paused, or None if the coordination store is unavailable."""
     try:
         with closing(open_document_reader(plan.coordination, plan.folder)) as reader:
-            return pauses_by_queue(active_pauses(reader.read(pauses_key(plan.name))))
+            return pauses_by_queue(active_pauses(reader.read(pauses_document_key(plan.name))))
     except CeleriacError:
         return None
 
 
-def count_runnable_tasks(plan: Plan, census: PendingCounts) -> dict[str, int]:
+def count_runnable_tasks(plan: Plan, counts: PendingCounts) -> dict[str, int]:
     """Return the number of ready and due tasks for each queue that is not paused.
 
     Stores other than the broker may be unavailable, because workers could not get tasks from them either.
@@ -29,13 +29,15 @@ def count_runnable_tasks(plan: Plan, census: PendingCounts) -> dict[str, int]:
     Raises:
         CeleriacError: If the number of ready tasks is unknown. Scaling on a guess could stop busy workers.
     """
-    for gap in census.gaps:
+    for gap in counts.gaps:
         if "ready" in gap.states:
             raise gap.error
-    return zero_paused_queues(plan, {queue: census.runnable_count(queue) for queue in census.queues})
+    return zero_counts_of_paused_queues(
+        plan, {queue: counts.runnable_count(queue) for queue in counts.queues}
+    )
 
 
-def zero_paused_queues(plan: Plan, runnable: Mapping[str, int]) -> dict[str, int]:
+def zero_counts_of_paused_queues(plan: Plan, runnable: Mapping[str, int]) -> dict[str, int]:
     """Return a copy of the counts in which each paused queue has 0."""
-    paused = (paused_queues(plan) or {}) if any(runnable.values()) else {}
+    paused = (read_paused_queues(plan) or {}) if any(runnable.values()) else {}
     return {queue: 0 if queue in paused else count for queue, count in runnable.items()}

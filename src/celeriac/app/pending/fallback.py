@@ -10,11 +10,15 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from celeriac.alive import may_be_alive
-from celeriac.app.pending.broker import BrokerStore
-from celeriac.app.pending.siblings import app_for_other_broker, count_unfinished_chords, plan_for_broker
+from celeriac.alive import process_may_be_alive
+from celeriac.app.pending.broker import BrokerPendingStore
+from celeriac.app.pending.siblings import (
+    copy_plan_with_single_broker,
+    count_unfinished_chords,
+    create_app_for_other_broker,
+)
 from celeriac.errors import BrokerUnavailable
-from celeriac.flow.pending import BlockedTasks
+from celeriac.flow.pending import BlockedTaskStore
 from celeriac.pending import PendingCount, PendingState, PendingStore, PendingTask, Revoke, TaskFilter
 from celeriac.plan import Plan
 from celeriac.redaction import redacted
@@ -26,12 +30,12 @@ if TYPE_CHECKING:
 _RETRY_AFTER_S = 30.0
 
 
-def fallback_store_name(url: str) -> str:
+def inactive_broker_store_name(url: str) -> str:
     """Return the name of the store for the inactive broker at a URL."""
     return f"inactive broker {redacted(url)}"
 
 
-class FallbackStore:
+class InactiveBrokerStore:
     """The tasks that were sent while another of the plan's brokers was in use.
 
     No worker of the current broker can receive them, so they are reported as staged. This includes the tasks
@@ -47,16 +51,16 @@ class FallbackStore:
 
     def __init__(self, plan: Plan, url: str, load: Callable[[], Celery]) -> None:
         self.url = url
-        self.name = fallback_store_name(url)
-        other_plan = plan_for_broker(plan, url)
+        self.name = inactive_broker_store_name(url)
+        other_plan = copy_plan_with_single_broker(plan, url)
         self._is_less_preferred = plan.brokers.index(url) > plan.brokers.index(plan.broker)
         self._shares_results = other_plan.results == plan.results
-        self._load_other = cache(lambda: app_for_other_broker(load(), other_plan))
-        self.broker = BrokerStore(other_plan, self._load_other)
+        self._load_other = cache(lambda: create_app_for_other_broker(load(), other_plan))
+        self.broker = BrokerPendingStore(other_plan, self._load_other)
         self._outage: tuple[float, BrokerUnavailable] | None = None
         self._stores: list[PendingStore] = [self.broker]
         if other_plan.coordination != plan.coordination:
-            self._stores.insert(0, BlockedTasks(other_plan, self._load_other))
+            self._stores.insert(0, BlockedTaskStore(other_plan, self._load_other))
 
     def count(self) -> Sequence[PendingCount]:
         if self._outage is not None and time.monotonic() < self._outage[0]:
@@ -74,7 +78,7 @@ class FallbackStore:
             if count.count
         ]
 
-    def can_forward(self) -> bool:
+    def can_move_tasks_to_active_broker(self) -> bool:
         """Return whether this broker has tasks that workers may move to the active broker automatically.
 
         Tasks only move to a broker that the plan prefers, so that two groups of workers cannot pass them back and
@@ -85,7 +89,9 @@ class FallbackStore:
             return False
         admin = self.broker.admin
         if admin.is_searchable:
-            has_workers = any(may_be_alive(consumer.host, consumer.pid) for consumer in admin.consumers())
+            has_workers = any(
+                process_may_be_alive(consumer.host, consumer.pid) for consumer in admin.consumers()
+            )
         else:
             has_workers = any(queue.consumers for queue in self.broker.queue_states.values())
         return not has_workers and (self._shares_results or not count_unfinished_chords(self._load_other()))

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from celery import bootsteps
 
-from celeriac.app.pending.fallback import FallbackStore
+from celeriac.app.pending.fallback import InactiveBrokerStore
 from celeriac.app.pending.registry import PendingTasks
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
@@ -20,19 +20,19 @@ if TYPE_CHECKING:
 _INTERVAL_S = 5.0
 
 
-def forward_fallback_tasks(pending: PendingTasks, app: Celery) -> None:
+def move_tasks_from_fallback_brokers(pending: PendingTasks, app: Celery) -> None:
     """Move the tasks of each fallback broker that allows it to the app's broker."""
     for store in pending.stores:
         # A fallback broker does not have to be running. `status` and `doctor` report it.
         with suppress(BrokerUnavailable):
-            if isinstance(store, FallbackStore) and store.can_forward():
+            if isinstance(store, InactiveBrokerStore) and store.can_move_tasks_to_active_broker():
                 count = sum(sum(batch.values()) for batch in store.export(app))
                 if count:
                     emit("app", "broker.forwarded", count=count, broker=redacted(store.url))
 
 
 class ForwardingStep(bootsteps.StartStopStep):
-    """The worker step that calls `forward_fallback_tasks` every few seconds."""
+    """The worker step that calls `move_tasks_from_fallback_brokers` every few seconds."""
 
     def __init__(self, worker: Any, **options: Any) -> None:
         super().__init__(worker, **options)
@@ -51,7 +51,7 @@ class ForwardingStep(bootsteps.StartStopStep):
 
     def _forward_fallback_tasks(self) -> None:
         try:
-            forward_fallback_tasks(self._pending, self._app)
+            move_tasks_from_fallback_brokers(self._pending, self._app)
         finally:
             # Hold no connection while the pool may fork.
             self._pending.close()

@@ -19,7 +19,7 @@ from celeriac import wire
 from celeriac.app.pending.registry import PendingTasks
 from celeriac.errors import CeleriacError
 from celeriac.flow import get_flow_control
-from celeriac.flow.batches import batch_id_of
+from celeriac.flow.batches import find_batch_id_of_call
 from celeriac.flow.dependencies import OUTCOME_TTL
 from celeriac.flow.messages import decode_stored_message
 from celeriac.publish.batching import EncodedMessage
@@ -38,7 +38,7 @@ _SIGNATURE_MARK = b"task_id"
 _OPAQUE_HEADERS = (wire.SEALED, "compression")
 
 
-class _SearchResult(NamedTuple):
+class _PendingTaskSearchResult(NamedTuple):
     """The pending tasks that one search of all stores found.
 
     Attributes:
@@ -53,13 +53,13 @@ class _SearchResult(NamedTuple):
     is_complete: bool = False
 
 
-class AwaitedTaskSearch:
+class LostDependencyDetector:
     """Detects awaited tasks that are in none of an app's stores. Use it from one thread at a time."""
 
     def __init__(self, app: Celery) -> None:
         self._app: Any = app
         self._context = get_flow_control(app).context
-        self._searches: deque[_SearchResult] = deque(maxlen=2)
+        self._searches: deque[_PendingTaskSearchResult] = deque(maxlen=2)
 
     def is_task_lost(self, task_id: str, awaited_since: float, was_sent: bool) -> bool:
         """Return whether a task is lost: two complete searches since `awaited_since` have not found it.
@@ -71,8 +71,8 @@ class AwaitedTaskSearch:
         if not (was_sent or is_overdue):
             return False
         if not self._searches or time.time() - self._searches[-1].at >= _SEARCH_EVERY_S:
-            self._searches.append(self._search_stores())
-        ids = {task_id, batch_id_of(self._context.store, task_id)}
+            self._searches.append(self._collect_pending_task_ids())
+        ids = {task_id, find_batch_id_of_call(self._context.store, task_id)}
         if any(
             ids & item.ids or task_id.encode(errors="replace") in item.canvases for item in self._searches
         ):
@@ -84,36 +84,36 @@ class AwaitedTaskSearch:
         misses = sum(item.is_complete and item.at >= awaited_since for item in self._searches)
         return misses == self._searches.maxlen
 
-    def _search_stores(self) -> _SearchResult:
+    def _collect_pending_task_ids(self) -> _PendingTaskSearchResult:
         at = time.time()
         with PendingTasks.of(self._app) as pending, suppress(CeleriacError):
             admin = pending.broker.admin
             if not admin.is_searchable:
-                return _SearchResult(at)
-            census = pending.count()
-            if census.known_task_count() > _MAX_MESSAGES:
-                return _SearchResult(at)
-            blocked = list(self._blocked_messages())
+                return _PendingTaskSearchResult(at)
+            counts = pending.count()
+            if counts.known_task_count() > _MAX_MESSAGES:
+                return _PendingTaskSearchResult(at)
+            blocked = list(self._iter_messages_blocked_by_flow_control())
             queued = admin.search_messages("", 2 * _MAX_MESSAGES)
             bodies = [*(_as_bytes(item.body) for item in blocked), *(item.body for item in queued)]
             is_complete = not (
-                census.gaps
-                or census.known_task_count(state="staged")
+                counts.gaps
+                or counts.known_task_count(state="staged")
                 or len(queued) == 2 * _MAX_MESSAGES
                 or self._any_task_acks_early()
                 or admin.workers_without_lease()
                 or any(admin.search_messages(f'"{name}"', 1) for name in _OPAQUE_HEADERS)
                 or any(item.headers.get(name) for item in blocked for name in _OPAQUE_HEADERS)
             )
-            return _SearchResult(
+            return _PendingTaskSearchResult(
                 at,
                 frozenset([*(item.headers["id"] for item in blocked), *(item.task_id for item in queued)]),
                 b"\0".join(body for body in bodies if _SIGNATURE_MARK in body),
                 is_complete,
             )
-        return _SearchResult(at)
+        return _PendingTaskSearchResult(at)
 
-    def _blocked_messages(self) -> Iterator[EncodedMessage]:
+    def _iter_messages_blocked_by_flow_control(self) -> Iterator[EncodedMessage]:
         permits, prefix = self._context.permits, self._context.names.prefix
         for stored in chain(permits.iter_parked_messages(prefix), permits.handoffs(prefix)):
             with suppress(ValueError):
@@ -135,4 +135,4 @@ class PredecessorStep(bootsteps.Step):
     def __init__(self, worker: Any, **options: Any) -> None:
         super().__init__(worker, **options)
         if (flow := runtime_of(worker.app).gate) is not None:
-            flow.sweeper.is_gone = AwaitedTaskSearch(worker.app).is_task_lost
+            flow.sweeper.is_gone = LostDependencyDetector(worker.app).is_task_lost

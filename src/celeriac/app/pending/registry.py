@@ -8,23 +8,23 @@ from contextlib import ExitStack, contextmanager
 from functools import cache
 from typing import TYPE_CHECKING, Self
 
-from celeriac.app.pending.broker import BrokerStore
-from celeriac.app.pending.fallback import FallbackStore
+from celeriac.app.pending.broker import BrokerPendingStore
+from celeriac.app.pending.fallback import InactiveBrokerStore
 from celeriac.app.pending.revoking import make_revoke_callback
-from celeriac.app.pending.staged import OutboxStore, SpoolStore
+from celeriac.app.pending.staged import OutboxPendingStore, SpoolPendingStore
 from celeriac.errors import CeleriacError
-from celeriac.flow.pending import BlockedTasks
+from celeriac.flow.pending import BlockedTaskStore
 from celeriac.pending import (
-    ExportResult,
-    LookupResult,
     PendingCount,
     PendingCounts,
     PendingState,
     PendingStore,
     PendingTask,
-    RemovalResult,
-    ScanResult,
+    TaskExportResult,
     TaskFilter,
+    TaskLookupResult,
+    TaskRemovalResult,
+    TaskScanResult,
     UnavailableStore,
 )
 from celeriac.plan import Plan
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 _MAX_REMOVAL_PASSES = 3
 
 
-def _ignore_progress(count: int) -> None:
+def _noop_progress_callback(count: int) -> None:
     return None
 
 
@@ -59,15 +59,17 @@ class PendingTasks:
 
     def __init__(self, plan: Plan, load: Callable[[], Celery]) -> None:
         self._load = cache(load)
-        self.broker = BrokerStore(plan, self._load)
+        self.broker = BrokerPendingStore(plan, self._load)
         stores: list[PendingStore] = []
         if plan.outbox_url is not None:
-            stores.append(OutboxStore(plan, self._load))
+            stores.append(OutboxPendingStore(plan, self._load))
         if plan.sending.spool is not None:
-            stores.append(SpoolStore(plan))
+            stores.append(SpoolPendingStore(plan))
         if plan.broker in plan.brokers:
-            stores += [FallbackStore(plan, url, self._load) for url in plan.brokers if url != plan.broker]
-        self.stores: tuple[PendingStore, ...] = (*stores, BlockedTasks(plan, self._load), self.broker)
+            stores += [
+                InactiveBrokerStore(plan, url, self._load) for url in plan.brokers if url != plan.broker
+            ]
+        self.stores: tuple[PendingStore, ...] = (*stores, BlockedTaskStore(plan, self._load), self.broker)
 
     @classmethod
     def of(cls, app: Celery) -> Self:
@@ -99,27 +101,27 @@ class PendingTasks:
         """
         counts: dict[str, Sequence[PendingCount]] = {}
         gaps: dict[str, UnavailableStore] = {}
-        for store in self._stores_with_states(states):
+        for store in self._stores_holding_task_states(states):
             if with_broker or store is not self.broker:
-                with _catch_store_outage(store, gaps):
+                with _record_store_as_unavailable_on_error(store, gaps):
                     counts[store.name] = store.count()
         # An unavailable broker is reported by its own states, and does not hide the other blocked tasks.
         relevant = (gap for gap in gaps.values() if states is None or set(states) & set(gap.states))
         return PendingCounts(counts, tuple(relevant))
 
-    def find(self, task_id: str) -> LookupResult:
+    def find(self, task_id: str) -> TaskLookupResult:
         """Search all stores for a task."""
         searched: dict[str, None] = {}
         gaps: dict[str, UnavailableStore] = {}
         # A worker can hand a task back from the broker to a store that has already been searched.
         for store in (*self.stores, *(item for item in self.stores if "blocked" in item.states)):
             if store.name not in gaps:
-                with _catch_store_outage(store, gaps):
+                with _record_store_as_unavailable_on_error(store, gaps):
                     task = store.find(task_id)
                     searched[store.name] = None
                     if task is not None:
-                        return LookupResult(task, tuple(searched), tuple(gaps.values()))
-        return LookupResult(None, tuple(searched), tuple(gaps.values()))
+                        return TaskLookupResult(task, tuple(searched), tuple(gaps.values()))
+        return TaskLookupResult(None, tuple(searched), tuple(gaps.values()))
 
     def scan(
         self,
@@ -128,7 +130,7 @@ class PendingTasks:
         *,
         limit: int | None = None,
         states: Collection[PendingState] | None = None,
-    ) -> ScanResult:
+    ) -> TaskScanResult:
         """List the unreserved tasks that match a filter, without duplicate ids.
 
         Args:
@@ -139,8 +141,8 @@ class PendingTasks:
         """
         tasks: dict[str, PendingTask] = {}
         gaps: dict[str, UnavailableStore] = {}
-        for store in self._stores_with_states(states):
-            with _catch_store_outage(store, gaps):
+        for store in self._stores_holding_task_states(states):
+            with _record_store_as_unavailable_on_error(store, gaps):
                 # The broker can hold very many ready tasks, so let it skip the states that are not wanted.
                 found = (
                     self.broker.scan(selection, queue, states)
@@ -151,16 +153,16 @@ class PendingTasks:
                     if task.id in tasks or (states is not None and task.state not in states):
                         continue
                     if len(tasks) == limit:
-                        return ScanResult(tuple(tasks.values()), tuple(gaps.values()), is_truncated=True)
+                        return TaskScanResult(tuple(tasks.values()), tuple(gaps.values()), is_truncated=True)
                     tasks[task.id] = task
-        return ScanResult(tuple(tasks.values()), tuple(gaps.values()))
+        return TaskScanResult(tuple(tasks.values()), tuple(gaps.values()))
 
     def remove(
         self,
         selection: TaskFilter,
         queue: str | None = None,
-        on_progress: Callable[[int], object] = _ignore_progress,
-    ) -> RemovalResult:
+        on_progress: Callable[[int], object] = _noop_progress_callback,
+    ) -> TaskRemovalResult:
         """Revoke and delete the tasks that `scan` would list.
 
         Args:
@@ -176,16 +178,18 @@ class PendingTasks:
             for store in self.stores:
                 if store.name in gaps and not gaps[store.name].is_unsupported:
                     continue
-                with _catch_store_outage(store, gaps):
+                with _record_store_as_unavailable_on_error(store, gaps):
                     for ids in store.remove(selection, queue, revoke):
                         new_ids = dict.fromkeys(task_id for task_id in ids if task_id not in removed)
                         removed |= new_ids
                         on_progress(len(new_ids))
             if len(removed) == count_before:
                 break
-        return RemovalResult(tuple(removed), tuple(gaps.values()))
+        return TaskRemovalResult(tuple(removed), tuple(gaps.values()))
 
-    def export(self, target: Celery, on_progress: Callable[[int], object] = _ignore_progress) -> ExportResult:
+    def export(
+        self, target: Celery, on_progress: Callable[[int], object] = _noop_progress_callback
+    ) -> TaskExportResult:
         """Move all unreserved tasks and unrecorded dead letters to the broker of the app `target`.
 
         Args:
@@ -195,16 +199,16 @@ class PendingTasks:
         queues: Counter[str] = Counter()
         gaps: dict[str, UnavailableStore] = {}
         for store in self.stores:
-            with _catch_store_outage(store, gaps):
+            with _record_store_as_unavailable_on_error(store, gaps):
                 for batch in store.export(target):
                     queues.update(batch)
                     on_progress(sum(batch.values()))
-        return ExportResult(dict(+queues), tuple(gaps.values()))
+        return TaskExportResult(dict(+queues), tuple(gaps.values()))
 
-    def _stores_with_states(self, states: Collection[PendingState] | None) -> list[PendingStore]:
+    def _stores_holding_task_states(self, states: Collection[PendingState] | None) -> list[PendingStore]:
         if states is None:
             return list(self.stores)
-        needs_broker = "blocked" in states and self.broker.lists_deferred_tasks
+        needs_broker = "blocked" in states and self.broker.can_identify_deferred_tasks
         return [
             item
             for item in self.stores
@@ -213,7 +217,9 @@ class PendingTasks:
 
 
 @contextmanager
-def _catch_store_outage(store: PendingStore, gaps: dict[str, UnavailableStore]) -> Iterator[None]:
+def _record_store_as_unavailable_on_error(
+    store: PendingStore, gaps: dict[str, UnavailableStore]
+) -> Iterator[None]:
     try:
         yield
     except CeleriacError as error:

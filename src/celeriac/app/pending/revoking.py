@@ -11,14 +11,14 @@ from kombu.message import Message
 from celeriac.errors import CeleriacError, ResultsUnavailable
 from celeriac.pending import Revoke, StoredMessage
 from celeriac.transports.generic import summarize_error
-from celeriac.worker.revoking import record_revoked
+from celeriac.worker.revoking import record_messages_as_revoked
 
 if TYPE_CHECKING:
     from celery import Celery
 
 
 @dataclass(frozen=True)
-class FetchedMessage:
+class FetchedKombuMessage:
     """A `StoredMessage` for a message that kombu has received, and has therefore already decompressed."""
 
     message: Any
@@ -51,7 +51,7 @@ def make_revoke_callback(app: Celery) -> Revoke:
     def record_tasks_as_revoked(stored: Sequence[StoredMessage]) -> Collection[str]:
         messages = [_to_kombu_message(message) for message in stored]
         try:
-            return {message.headers["id"] for message in record_revoked(app, messages)}
+            return {message.headers["id"] for message in record_messages_as_revoked(app, messages)}
         except CeleriacError:
             raise
         except Exception as error:  # Each result backend has its own exception classes.
@@ -66,7 +66,7 @@ def make_revoke_callback(app: Celery) -> Revoke:
 
 
 def _to_kombu_message(stored: StoredMessage) -> Any:
-    if isinstance(stored, FetchedMessage):
+    if isinstance(stored, FetchedKombuMessage):
         return stored.message
     return Message(
         body=stored.body,

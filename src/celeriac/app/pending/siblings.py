@@ -8,7 +8,7 @@ from celery import Celery
 from msgspec.structs import replace
 
 from celeriac.app.factory import adopt
-from celeriac.app.settings import absolute_url, transport_options
+from celeriac.app.settings import broker_transport_options_from_plan, make_sqlite_url_absolute
 from celeriac.backends.chords import ChordBackend
 from celeriac.plan import Plan
 from celeriac.plan.brokers import scheme_of
@@ -18,12 +18,12 @@ from celeriac.runtime import runtime_of
 _CONNECTION_SETTINGS = ("broker_use_ssl", "broker_login_method", "broker_failover_strategy")
 
 
-def plan_for_broker(plan: Plan, url: str) -> Plan:
+def copy_plan_with_single_broker(plan: Plan, url: str) -> Plan:
     """Return a copy of the plan whose only broker is `url`."""
     return replace(plan.with_broker(url, "selected by a command"), brokers=())
 
 
-def app_for_other_broker(app: Celery, plan: Plan) -> Celery:
+def create_app_for_other_broker(app: Celery, plan: Plan) -> Celery:
     """Return an app that connects to another broker, using the connection options that `app` sets in code.
 
     The new app has no tasks, and it does not become the current app.
@@ -31,30 +31,30 @@ def app_for_other_broker(app: Celery, plan: Plan) -> Celery:
     conf: Any = app.conf
     settings: dict[str, Any] = {"accept_content": conf.accept_content}
     own_plan = runtime_of(app).plan
-    from_plan = transport_options(own_plan)
+    from_plan = broker_transport_options_from_plan(own_plan)
     if options := {
         name: value for name, value in conf.broker_transport_options.items() if name not in from_plan
     }:
         settings["broker_transport_options"] = options
     if scheme_of(own_plan.broker) == scheme_of(plan.broker):
         settings |= {name: conf[name] for name in _CONNECTION_SETTINGS if conf[name]}
-    return _create_app(plan, settings)
+    return _create_app_pinned_to_broker(plan, settings)
 
 
 def create_app_without_tasks(plan: Plan) -> Celery:
     """Return an app for the plan's broker without importing the application. It has no tasks."""
-    return _create_app(plan, {})
+    return _create_app_pinned_to_broker(plan, {})
 
 
-def app_for_plan_broker(plan: Plan, app: Celery | None) -> Celery:
+def get_or_create_app_for_plan_broker(plan: Plan, app: Celery | None) -> Celery:
     """Return `app` if it uses the plan's broker, and otherwise an app that does."""
     if app is None:
         return create_app_without_tasks(plan)
     conf: Any = app.conf
     return (
         app
-        if conf.broker_write_url == absolute_url(plan.broker, plan.folder)
-        else app_for_other_broker(app, plan)
+        if conf.broker_write_url == make_sqlite_url_absolute(plan.broker, plan.folder)
+        else create_app_for_other_broker(app, plan)
     )
 
 
@@ -63,8 +63,8 @@ def count_unfinished_chords(app: Any) -> int:
     return len(app.backend.chords.list_open_chords()) if isinstance(app.backend, ChordBackend) else 0
 
 
-def _create_app(plan: Plan, settings: dict[str, Any]) -> Celery:
-    url = absolute_url(plan.broker, plan.folder)
+def _create_app_pinned_to_broker(plan: Plan, settings: dict[str, Any]) -> Celery:
+    url = make_sqlite_url_absolute(plan.broker, plan.folder)
     app = Celery(plan.name, set_as_current=False, fixups=[])
     # CELERY_BROKER_URL overrides `broker_url`, but not the read and write URLs.
     app.conf.update(settings, broker_read_url=url, broker_write_url=url)

@@ -21,11 +21,11 @@ from celeriac.publish.draining import (
     BrokerOutage,
     StoredMessageSender,
     make_stored_message_sender,
-    send_records,
+    publish_and_delete_records,
 )
 from celeriac.publish.spool import SpoolRecord, Unreadable, decode_record
 from celeriac.runtime import runtime_of
-from celeriac.transports.generic import unreachable_error
+from celeriac.transports.generic import broker_unreachable_error
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -43,7 +43,7 @@ class _DeclaredQueue(msgspec.Struct):
     name: str
 
 
-class _Headers(msgspec.Struct):
+class _TaskSummaryHeaders(msgspec.Struct):
     id: Any = None
     task: Any = None
     argsrepr: Any = None
@@ -51,10 +51,10 @@ class _Headers(msgspec.Struct):
     tags: Any = msgspec.field(default=None, name=wire.TAGS)
 
 
-class _MessageSummary(msgspec.Struct):
+class _StoredMessageSummary(msgspec.Struct):
     """The fields of a stored message that identify it. Decoding only these is much faster than `decode_record`."""
 
-    headers: _Headers
+    headers: _TaskSummaryHeaders
     exchange: str | None
     routing_key: str | None
     declare: list[_DeclaredQueue]
@@ -65,10 +65,10 @@ class _MessageSummary(msgspec.Struct):
         return self.declare[0].name if len(self.declare) == 1 else self.routing_key or self.exchange or ""
 
 
-_decode_entries = msgspec.json.Decoder(list[_MessageSummary]).decode
+_decode_entries = msgspec.json.Decoder(list[_StoredMessageSummary]).decode
 
 
-def _message_summaries(record: SpoolRecord) -> list[_MessageSummary]:
+def _summarize_messages_in_record(record: SpoolRecord) -> list[_StoredMessageSummary]:
     try:
         return _decode_entries(record.payload)
     except (msgspec.DecodeError, UnicodeError, RecursionError):
@@ -76,11 +76,13 @@ def _message_summaries(record: SpoolRecord) -> list[_MessageSummary]:
     # Python's parser also accepts NaN and unpaired surrogates.
     try:
         return [
-            _MessageSummary(_Headers(message.task_id, message.headers.get("task")), "", message.queue, [])
+            _StoredMessageSummary(
+                _TaskSummaryHeaders(message.task_id, message.headers.get("task")), "", message.queue, []
+            )
             for message in decode_record(record.payload)
         ]
     except Unreadable:
-        return [_MessageSummary(_Headers(), "", UNKNOWN_QUEUE, [])] * record.tasks
+        return [_StoredMessageSummary(_TaskSummaryHeaders(), "", UNKNOWN_QUEUE, [])] * record.tasks
 
 
 class _LockedRecordPage(NamedTuple):
@@ -122,7 +124,7 @@ class _UnpublishedTaskStore(ABC):
     def scan(self, selection: TaskFilter, queue: str | None = None) -> Iterator[PendingTask]:
         only_id = next(iter(selection.ids)) if selection.ids and len(selection.ids) == 1 else None
         for record, error in self.iter_records(only_id):
-            for entry in _select_tasks_from_record(record, selection, queue):
+            for entry in _tasks_in_record_matching_filter(record, selection, queue):
                 yield PendingTask(
                     id=entry.headers.id,
                     task=entry.headers.task,
@@ -131,7 +133,7 @@ class _UnpublishedTaskStore(ABC):
                     store=self.name,
                     sent_at=record.at,
                     error=error,
-                    preview=wire.preview_from_headers(
+                    preview=wire.task_preview_from_headers(
                         {**msgspec.structs.asdict(entry.headers), wire.TAGS: entry.headers.tags}
                     ),
                 )
@@ -146,7 +148,7 @@ class _UnpublishedTaskStore(ABC):
                 if not page.records:
                     return
                 after = page.records[-1].number
-                removed = _remove_tasks_from_page(page, selection, queue, revoke)
+                removed = _revoke_and_delete_tasks_in_page(page, selection, queue, revoke)
             if removed:
                 yield removed
 
@@ -162,11 +164,13 @@ class _UnpublishedTaskStore(ABC):
                 try:
                     self._publish_locked_records(page.records, send, full_queues)
                 except BrokerOutage as error:
-                    raise unreachable_error(plan.broker, str(error)) from error
+                    raise broker_unreachable_error(plan.broker, str(error)) from error
             remaining = {record.number for record, _ in self._read_record_page(after, None)}
             published = [record for record in page.records if record.number not in remaining]
             after = page.records[-1].number
-            yield Counter(entry.queue for record in published for entry in _message_summaries(record))
+            yield Counter(
+                entry.queue for record in published for entry in _summarize_messages_in_record(record)
+            )
 
     def iter_records(self, task_id: str | None = None) -> Iterator[tuple[SpoolRecord, str | None]]:
         """Yield the records in order, each with its error if it is quarantined."""
@@ -182,7 +186,7 @@ def _count_records(records: Iterable[tuple[SpoolRecord, str | None]]) -> list[Pe
     due: Counter[str] = Counter()
     oldest: dict[str, float] = {}
     for record, error in records:
-        for entry in _message_summaries(record):
+        for entry in _summarize_messages_in_record(record):
             counts[entry.queue] += 1
             due[entry.queue] += error is None
             oldest[entry.queue] = min(oldest.get(entry.queue, record.at), record.at)
@@ -199,22 +203,22 @@ def _count_records(records: Iterable[tuple[SpoolRecord, str | None]]) -> list[Pe
     ]
 
 
-def _select_tasks_from_record(
+def _tasks_in_record_matching_filter(
     record: SpoolRecord, selection: TaskFilter, queue: str | None
-) -> list[_MessageSummary]:
+) -> list[_StoredMessageSummary]:
     return [
         entry
-        for entry in _message_summaries(record)
+        for entry in _summarize_messages_in_record(record)
         if queue in (None, entry.queue) and selection.matches(entry.headers.id, entry.headers.task, record.at)
     ]
 
 
-def _remove_tasks_from_page(
+def _revoke_and_delete_tasks_in_page(
     page: _LockedRecordPage, selection: TaskFilter, queue: str | None, revoke: Revoke
 ) -> list[str]:
     removed: list[str] = []
     for record in page.records:
-        ids = {entry.headers.id for entry in _select_tasks_from_record(record, selection, queue)}
+        ids = {entry.headers.id for entry in _tasks_in_record_matching_filter(record, selection, queue)}
         try:
             messages = (
                 [message for message in decode_record(record.payload) if message.task_id in ids]
@@ -229,7 +233,7 @@ def _remove_tasks_from_page(
     return removed
 
 
-class SpoolStore(_UnpublishedTaskStore):
+class SpoolPendingStore(_UnpublishedTaskStore):
     """The spool of this host. The spools of other hosts cannot be reached."""
 
     name = "spool"
@@ -249,7 +253,7 @@ class SpoolStore(_UnpublishedTaskStore):
     def _lock_record_page(self, after: int) -> Iterator[_LockedRecordPage]:
         deadline = time.monotonic() + _LOCK_TIMEOUT_S
         while time.monotonic() < deadline:
-            with self._spool.try_drain_lock() as is_locked:
+            with self._spool.try_acquire_drain_lock() as is_locked:
                 if is_locked:
                     records = [record for record, _ in self._read_record_page(after, None)]
                     yield _LockedRecordPage(records, self._spool.remove_tasks)
@@ -269,10 +273,10 @@ class SpoolStore(_UnpublishedTaskStore):
     def _publish_locked_records(
         self, records: Sequence[SpoolRecord], send: StoredMessageSender, full_queues: set[str]
     ) -> None:
-        send_records(self._spool, send, records, full_queues)
+        publish_and_delete_records(self._spool, send, records, full_queues)
 
 
-class OutboxStore:
+class OutboxPendingStore:
     """The plan's outbox tables. Only committed rows are visible."""
 
     name = "outbox"
@@ -305,7 +309,7 @@ class OutboxStore:
 
 
 class _OutboxTable(_UnpublishedTaskStore):
-    name = OutboxStore.name
+    name = OutboxPendingStore.name
 
     def __init__(self, plan: Plan, url: str, load: Callable[[], Celery]) -> None:
         self._plan = plan
@@ -339,7 +343,7 @@ class _OutboxTable(_UnpublishedTaskStore):
     def _publish_locked_records(
         self, records: Sequence[SpoolRecord], send: StoredMessageSender, full_queues: set[str]
     ) -> None:
-        send_records(self._outbox, send, records, full_queues)
+        publish_and_delete_records(self._outbox, send, records, full_queues)
 
 
 def open_outbox(plan: Plan, url: str | None, load: Callable[[], Celery]) -> Outbox:

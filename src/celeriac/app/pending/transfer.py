@@ -19,13 +19,13 @@ from kombu.exceptions import KombuError
 from kombu.messaging import Consumer
 
 from celeriac import wire
-from celeriac.app.pending.revoking import FetchedMessage
+from celeriac.app.pending.revoking import FetchedKombuMessage
 from celeriac.deadletters.publisher import dead_letter_queue
 from celeriac.errors import BrokerUnavailable, CeleriacError
 from celeriac.publish.shared import RawMessage, SharedPublisher
 from celeriac.transports.driver import EditableChannel
 from celeriac.transports.generic import summarize_error
-from celeriac.transports.rabbitmq.delays import without_delivery_history
+from celeriac.transports.rabbitmq.delays import remove_delivery_history_headers
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -37,7 +37,9 @@ _IDLE_S = 1.0
 _MOVES = "x-celeriac-moves"
 
 
-def transfer_messages(source: Celery, target: Celery, queues: Sequence[str]) -> Iterator[Mapping[str, int]]:
+def move_messages_between_brokers(
+    source: Celery, target: Celery, queues: Sequence[str]
+) -> Iterator[Mapping[str, int]]:
     """Move the unreserved messages of some queues, and yield the size of each batch by queue.
 
     Raises:
@@ -57,10 +59,13 @@ def transfer_messages(source: Celery, target: Celery, queues: Sequence[str]) -> 
                 _declare_queues(target, [name for name in queues if not publisher.has_queue(name)])
             connection.ensure_connection(max_retries=0)
             with connection:
-                for batch in _fetch_batches(connection, queues):
+                for batch in _consume_messages_in_batches(connection, queues):
                     deduplicates = publisher.capabilities.stores_once
                     publisher.publish_all(
-                        [_copy_message(fetched, deduplicates=deduplicates) for fetched in batch]
+                        [
+                            _copy_message_for_target_broker(fetched, deduplicates=deduplicates)
+                            for fetched in batch
+                        ]
                     )
                     for fetched in batch:
                         fetched.message.ack()
@@ -82,26 +87,28 @@ def _declare_queues(app: Any, queues: Sequence[str]) -> None:
             queue(connection.default_channel).declare()
 
 
-def _fetch_batches(connection: Any, queues: Sequence[str]) -> Iterator[list[FetchedMessage]]:
+def _consume_messages_in_batches(
+    connection: Any, queues: Sequence[str]
+) -> Iterator[list[FetchedKombuMessage]]:
     channel = connection.default_channel
     channel.basic_qos(0, _BATCH_SIZE, False)
-    batch: list[FetchedMessage] = []
+    batch: list[FetchedKombuMessage] = []
 
-    def on_message(queue: str, message: Any) -> None:
-        batch.append(FetchedMessage(message, queue))
+    def add_message_to_batch(queue: str, message: Any) -> None:
+        batch.append(FetchedKombuMessage(message, queue))
 
     with ExitStack() as consumers:
         # A message names only its routing key, so each queue needs its own consumer.
         for name in queues:
             queue = Queue(name, no_declare=True)
             consumers.enter_context(
-                Consumer(channel, [queue], on_message=partial(on_message, name), auto_declare=False)
+                Consumer(channel, [queue], on_message=partial(add_message_to_batch, name), auto_declare=False)
             )
         idle_since = time.monotonic()
         while time.monotonic() - idle_since < _IDLE_S:
             if isinstance(channel, EditableChannel):
                 for name in queues:
-                    channel.promote_delayed(name, _BATCH_SIZE)
+                    channel.make_delayed_messages_ready(name, _BATCH_SIZE)
             with suppress(TimeoutError):
                 while len(batch) < _BATCH_SIZE:
                     connection.drain_events(timeout=0.1)
@@ -111,9 +118,9 @@ def _fetch_batches(connection: Any, queues: Sequence[str]) -> Iterator[list[Fetc
                 idle_since = time.monotonic()
 
 
-def _copy_message(fetched: FetchedMessage, *, deduplicates: bool) -> RawMessage:
+def _copy_message_for_target_broker(fetched: FetchedKombuMessage, *, deduplicates: bool) -> RawMessage:
     message = fetched.message
-    headers = without_delivery_history(message.headers or {})
+    headers = remove_delivery_history_headers(message.headers or {})
     body = message.body
     body = body.encode("utf-8", "surrogatepass") if isinstance(body, str) else bytes(body or b"")
     if deduplicates:

@@ -16,11 +16,11 @@ from kombu.utils.encoding import bytes_to_str, str_to_bytes
 from redis import Redis
 
 from celeriac.backends.base import Payload
-from celeriac.backends.buffer import BUFFER, Outcome
+from celeriac.backends.buffer import BUFFER, PendingResultWrite
 from celeriac.backends.chords import ChordBackend
-from celeriac.backends.order import Attempt, WriteDecision
-from celeriac.backends.redis.chords import RedisChords
-from celeriac.backends.redis.store import ScriptStore, translating_errors, write_script_arguments
+from celeriac.backends.order import ResultWriteDecision, TaskAttempt
+from celeriac.backends.redis.chords import RedisChordStore
+from celeriac.backends.redis.store import ResultScriptRunner, translating_errors, write_script_arguments
 from celeriac.backends.redis.watcher import REREAD_S, ResultWatcher
 from celeriac.backends.waiting import predecessor_ids
 from celeriac.compat import redis_results
@@ -32,7 +32,7 @@ from celeriac.stores.redis import (
     DISCOVERY_OPTIONS,
     open_redis,
     options_inherited_from_broker,
-    sentinel_options,
+    sentinel_connection_options,
 )
 from celeriac.stores.redis_pools import load_credential_provider
 
@@ -84,7 +84,7 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
                 setattr(self, name, str_to_bytes(before) + getattr(self, name))
         prefix = bytes_to_str(self.task_keyprefix).removesuffix("celery-task-meta-")
         self._prefix = prefix
-        self.place, self.store = self.url or "", ScriptStore(lambda: self.client)
+        self.place, self.store = self.url or "", ResultScriptRunner(lambda: self.client)
 
     def connection_parameters_for(self, url: str, defaults: dict[str, Any]) -> dict[str, Any]:
         """Add the broker's credentials and TLS settings, unless the result backend's settings specify their own."""
@@ -133,7 +133,9 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
         return str(super().as_uri(include_password))
 
     def _drop_inherited_subscription(self) -> None:
-        protect_inherited_from_gc(self.result_consumer.detach(), vars(self).pop("_watcher", None))
+        protect_inherited_from_gc(
+            self.result_consumer.detach_subscription(), vars(self).pop("_watcher", None)
+        )
 
     @cached_property
     def _watcher(self) -> ResultWatcher:
@@ -148,9 +150,9 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
         super().on_result_fulfilled(result)
 
     @cached_property
-    def chords(self) -> RedisChords:
+    def chords(self) -> RedisChordStore:
         """The chord store."""
-        return RedisChords(self, self._prefix)
+        return RedisChordStore(self, self._prefix)
 
     def exception_safe_to_retry(self, exc: Exception) -> bool:
         """Return whether an error is transient."""
@@ -164,7 +166,7 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
 
     # Single results.
 
-    def write(self, outcomes: list[Outcome]) -> None:
+    def write(self, outcomes: list[PendingResultWrite]) -> None:
         """Store outcomes atomically and in order, skipping those that the rules in `order` reject."""
         keys: list[str] = []
         arguments: list[Any] = []
@@ -175,20 +177,20 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
             late = outcomes[place]
             emit("backends", "results.late_write_refused", task_id=late.task_id, state=late.state)
 
-    def check_write_allowed(self, task_id: str, run: Attempt) -> WriteDecision:
+    def check_write_allowed(self, task_id: str, run: TaskAttempt) -> ResultWriteDecision:
         """Return whether a write by this attempt would be accepted."""
         BUFFER.flush()
         key, run_key = self.keys_of_task(task_id)
         with translating_errors():
             stored, stored_attempt = self.client.mget((key, run_key))
         if stored is None:
-            return WriteDecision.OPEN
+            return ResultWriteDecision.OPEN
         attempt = self.decode(stored_attempt) if stored_attempt else ["", "", 0, 0, 0]
         if attempt[0] == states.SUCCESS or stored.startswith(b'{"status": "SUCCESS"'):
-            return WriteDecision.SUCCEEDED
+            return ResultWriteDecision.SUCCEEDED
         attempt_order = (run.generation or 0, run.retries or 0, run.deliveries or 0)
         is_later = run.line is not None and attempt[1] == run.line and tuple(attempt[2:]) > attempt_order
-        return WriteDecision.OVERTAKEN if is_later else WriteDecision.OPEN
+        return ResultWriteDecision.OVERTAKEN if is_later else ResultWriteDecision.OPEN
 
     def get(self, key: Any) -> Any:
         BUFFER.flush()
@@ -237,14 +239,14 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
         before = predecessor_ids(result) if isinstance(result, ResultSet) else []
         reread_at = time.monotonic() + REREAD_S
 
-        def finish_if_resolved() -> list[str]:
-            pending = redis_results.unresolved_ids(result)
+        def mark_group_ready_if_all_resolved() -> list[str]:
+            pending = redis_results.task_ids_without_result(result)
             if not pending and isinstance(result, ResultSet) and not result.on_ready.ready:
                 # Celery's barrier never fires if the members were resolved while the group was being constructed.
                 result.on_ready()
             return pending
 
-        def on_poll() -> None:
+        def check_predecessors_and_reread_results() -> None:
             nonlocal reread_at
             if on_interval is not None:
                 on_interval()
@@ -253,15 +255,19 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
                     if not member.ready():
                         self.result_consumer.on_state_change({**failed[0], "task_id": member.id}, None)
             if time.monotonic() >= reread_at:
-                pending = finish_if_resolved()
-                self.result_consumer.read_results(pending, ready_only=True)
+                pending = mark_group_ready_if_all_resolved()
+                self.result_consumer.read_and_dispatch_stored_results(pending, ready_only=True)
                 reread_at = time.monotonic() + REREAD_S + _REREAD_PER_TASK_S * len(pending)
 
-        finish_if_resolved()
-        turns: Iterator[None] = super().wait_for_results(
-            result, timeout=timeout, on_interval=on_poll, on_message=on_message, **kwargs
+        mark_group_ready_if_all_resolved()
+        iterations: Iterator[None] = super().wait_for_results(
+            result,
+            timeout=timeout,
+            on_interval=check_predecessors_and_reread_results,
+            on_message=on_message,
+            **kwargs,
         )
-        return turns
+        return iterations
 
     def _wait_for_single_result(
         self, result: AsyncResult, timeout: float | None, on_interval: Callable[[], object] | None
@@ -313,4 +319,4 @@ class SentinelBackend(RedisBackend, redis_results.SentinelBackend):
     def connection_options(self, options: dict[str, Any]) -> dict[str, Any]:
         """Return `result_backend_transport_options`, with the broker's Sentinel options as defaults."""
         options = {**self._discovery, **options}
-        return {**options, "sentinel_kwargs": sentinel_options(options.get("sentinel_kwargs"))}
+        return {**options, "sentinel_kwargs": sentinel_connection_options(options.get("sentinel_kwargs"))}

@@ -16,8 +16,14 @@ from kombu.utils.encoding import bytes_to_str, str_to_bytes
 from msgspec.structs import replace
 
 from celeriac.backends.base import Payload
-from celeriac.backends.chords import ChordAction, ChordPart, ChordProgress, FinishedPart, next_chord_action
-from celeriac.backends.redis.store import ScriptStore, translating_errors, write_script_arguments
+from celeriac.backends.chords import (
+    ChordAction,
+    ChordProgress,
+    FinishedHeaderTask,
+    HeaderTaskOutcome,
+    decide_chord_action,
+)
+from celeriac.backends.redis.store import ResultScriptRunner, translating_errors, write_script_arguments
 
 _LAST = 2**31
 #: The expiry of keys that may never be deleted. Stock workers leave some behind, and so does a group at the end of a
@@ -31,19 +37,19 @@ _IDS_PER_READ = 500
 _ACTIONS = {action.name.lower().encode(): action for action in ChordAction}
 
 
-class RedisChords:
+class RedisChordStore:
     """The `celeriac.backends.chords.ChordStore` of a `RedisBackend`, which provides the keys, expiry and encoding."""
 
     def __init__(self, backend: Any, prefix: str) -> None:
         self._backend, self._prefix = backend, prefix
         #: The ids of the unfinished chords that have a manifest, sorted by send time.
         self._open_chords_key = f"{prefix}celeriac:chords"
-        self._store: ScriptStore = backend.store
+        self._store: ResultScriptRunner = backend.store
         self._keep_ms = round((backend.keep_chords_s or 0) * 1000)
         self._keep_fired_ms = round((backend.keep_fired_s or 0) * 1000)
         #: The chord that was completed last, which is known not to have the legacy format.
-        self._finishing: str | None = None
-        self._legacy = LegacyChords(
+        self._last_completed_chord_id: str | None = None
+        self._legacy = LegacyChordStore(
             self._store, prefix, keep_ms=self._keep_ms, keep_fired_ms=self._keep_fired_ms
         )
 
@@ -57,7 +63,7 @@ class RedisChords:
         now_ms = round(time.time() * 1000)
         self._store.run("expect", keys, [size, self._keep_ms or _ORPHAN_TTL_MS, group_id, note, now_ms])
 
-    def add_expected_part(self, group_id: str, task_id: str) -> None:
+    def count_task_added_to_chord(self, group_id: str, task_id: str) -> None:
         keys = [
             self._group_key(group_id, ".t"),
             f"{self._prefix}celeriac:added:{task_id}",
@@ -65,36 +71,40 @@ class RedisChords:
         ]
         arguments = [self._keep_ms or _ORPHAN_TTL_MS, _ADDED_PART_TTL_MS]
         if self._store.run("add", [*keys, self._legacy.chord_key(group_id)], arguments) == b"former":
-            self._legacy.add_expected_part(group_id)
+            self._legacy.count_task_added_to_chord(group_id)
 
-    def store_header(self, group_id: str, payload: Payload) -> None:
+    def store_nested_header_structure(self, group_id: str, payload: Payload) -> None:
         with translating_errors():
             self._store.client.set(self._group_key(group_id), payload, px=self._keep_ms or _ORPHAN_TTL_MS)
 
-    def record_part(self, part: ChordPart) -> ChordAction:
-        reply = self._record_part(part)
+    def record_header_task_outcome(self, part: HeaderTaskOutcome) -> ChordAction:
+        reply = self._run_header_task_arrival_script(part)
         if reply == b"recorded":
-            part = self._with_stored_success(part)
-            reply = self._record_part(part, is_recorded=True)
+            part = self._replace_outcome_with_stored_success(part)
+            reply = self._run_header_task_arrival_script(part, is_recorded=True)
         if reply == b"former":
             _, _, state, value = self._backend.decode(part.payload)
             outcome = self._backend.encode({"status": state, "result": value})
-            return self._legacy.record_part(
+            return self._legacy.record_header_task_outcome(
                 replace(part, payload=outcome), self._backend.keys_of_task(part.task_id)
             )
         step = _ACTIONS[reply]
         if step.completes_chord:
-            self._finishing = part.group_id
-        return ChordAction.WAIT if step is ChordAction.MEND and not self._try_claim_recovery(part) else step
+            self._last_completed_chord_id = part.group_id
+        return (
+            ChordAction.WAIT
+            if step is ChordAction.MEND and not self._try_claim_failed_chord_recovery(part)
+            else step
+        )
 
-    def _try_claim_recovery(self, part: ChordPart) -> bool:
+    def _try_claim_failed_chord_recovery(self, part: HeaderTaskOutcome) -> bool:
         """Claim the right to publish the body of a failed chord, if all of its parts have now succeeded."""
-        if any(finished.failed for finished in self.finished_parts(part.group_id)):
+        if any(finished.failed for finished in self.read_finished_header_tasks(part.group_id)):
             return False
         claim = self._group_key(part.group_id, ".c")
-        return bool(self._store.run("claim", [claim], [_part_dedup_name(part), _CLAIM_MS]))
+        return bool(self._store.run("claim", [claim], [_header_task_dedup_name(part), _CLAIM_MS]))
 
-    def _record_part(self, part: ChordPart, *, is_recorded: bool = False) -> bytes:
+    def _run_header_task_arrival_script(self, part: HeaderTaskOutcome, *, is_recorded: bool = False) -> bytes:
         payload, task_id = str_to_bytes(part.payload), part.task_id.encode()
         # Include the surrounding bytes, so that one task id cannot match inside another.
         start = payload.find(task_id)
@@ -105,8 +115,8 @@ class RedisChords:
             [*keys, *self._backend.keys_of_task(part.task_id), self._legacy.chord_key(part.group_id)],
             [
                 *(
-                    _part_dedup_name(part),
-                    _part_position(part),
+                    _header_task_dedup_name(part),
+                    _header_position_score(part),
                     payload,
                     delimited_id,
                     int(self._backend.keeps_chord_order),
@@ -118,18 +128,18 @@ class RedisChords:
         )
         return reply
 
-    def _with_stored_success(self, part: ChordPart) -> ChordPart:
+    def _replace_outcome_with_stored_success(self, part: HeaderTaskOutcome) -> HeaderTaskOutcome:
         meta = self._backend.get_task_meta(part.task_id, cache=False)
         if meta["status"] != states.SUCCESS:
             return part  # The result has just expired.
         payload = self._backend.encode_part_outcome(part.task_id, states.SUCCESS, meta["result"])
         return replace(part, failed=False, payload=payload)
 
-    def finished_parts(self, group_id: str) -> list[FinishedPart]:
+    def read_finished_header_tasks(self, group_id: str) -> list[FinishedHeaderTask]:
         if self._is_legacy_chord(group_id):
             return [
-                FinishedPart(task_id, failed, self._backend.decode_result(payload)["result"])
-                for task_id, failed, payload in self._legacy.finished_parts(group_id)
+                FinishedHeaderTask(task_id, failed, self._backend.decode_result(payload)["result"])
+                for task_id, failed, payload in self._legacy.read_finished_header_tasks(group_id)
             ]
         key, client = self._group_key(group_id, ".j"), self._store.client
         with translating_errors():
@@ -138,7 +148,7 @@ class RedisChords:
             )
         parts = [self._backend.decode(payload) for payload in found]
         return [
-            FinishedPart(
+            FinishedHeaderTask(
                 task_id,
                 state in states.PROPAGATE_STATES,
                 self._backend.exception_to_python(value) if state in states.EXCEPTION_STATES else value,
@@ -146,9 +156,9 @@ class RedisChords:
             for _, task_id, state, value in parts
         ]
 
-    def read_header_shape(self, group_id: str) -> Payload | None:
+    def read_nested_header_structure(self, group_id: str) -> Payload | None:
         if self._is_legacy_chord(group_id):
-            return self._legacy.read_header_shape(group_id)
+            return self._legacy.read_nested_header_structure(group_id)
         with translating_errors():
             found: bytes | None = self._store.client.get(self._group_key(group_id))
         return found
@@ -182,7 +192,7 @@ class RedisChords:
             for (size, added, claim), arrived in zip(replies[::2], replies[1::2], strict=True)
         ]
 
-    def read_manifest(self, group_id: str) -> bytes | None:
+    def read_stored_body_and_header_ids(self, group_id: str) -> bytes | None:
         with translating_errors():
             found: bytes | None = self._store.client.get(self._manifest_key(group_id))
         return found
@@ -192,22 +202,22 @@ class RedisChords:
             self._legacy.mark_fired(group_id)
             return
         keys = [self._group_key(group_id, end) for end in (".c", "", ".j", ".t", ".s", ".d")]
-        self._finish_chord(group_id, keys, "done", self._keep_fired_ms)
+        self._store_final_chord_state(group_id, keys, "done", self._keep_fired_ms)
 
     def mark_failed(self, group_id: str) -> None:
         if self._is_legacy_chord(group_id):
             self._legacy.mark_failed(group_id)
             return
-        self._finish_chord(
+        self._store_final_chord_state(
             group_id, [self._group_key(group_id, ".c"), self._group_key(group_id)], "failed", self._keep_ms
         )
 
-    def _finish_chord(self, group_id: str, keys: list[str], state: str, keep_ms: int) -> None:
+    def _store_final_chord_state(self, group_id: str, keys: list[str], state: str, keep_ms: int) -> None:
         own = [*keys[:2], self._open_chords_key, self._manifest_key(group_id), *keys[2:]]
         self._store.run("conclude", own, [state, keep_ms, group_id])
 
     def _is_legacy_chord(self, group_id: str) -> bool:
-        if group_id == self._finishing:
+        if group_id == self._last_completed_chord_id:
             return False
         with translating_errors():
             return bool(self._store.client.exists(self._legacy.chord_key(group_id)))
@@ -219,22 +229,22 @@ class RedisChords:
         return bytes_to_str(self._backend.get_key_for_group(group_id, end))
 
 
-def _part_position(part: ChordPart) -> str:
+def _header_position_score(part: HeaderTaskOutcome) -> str:
     return "+inf" if part.position >= _LAST else str(part.position)
 
 
-def _part_dedup_name(part: ChordPart) -> str:
-    return f"{part.task_id}:{_part_position(part)}"
+def _header_task_dedup_name(part: HeaderTaskOutcome) -> str:
+    return f"{part.task_id}:{_header_position_score(part)}"
 
 
-class LegacyChords:
+class LegacyChordStore:
     """Chords in the format of an earlier release, whose workers may still be adding parts to them.
 
     Each chord is stored in two hashes, and each payload is {"status": …, "result": …}. A `keep_ms` of 0 keeps a
     chord until it fires, and a `keep_fired_ms` of 0 remembers it forever.
     """
 
-    def __init__(self, store: ScriptStore, prefix: str, *, keep_ms: int, keep_fired_ms: int) -> None:
+    def __init__(self, store: ResultScriptRunner, prefix: str, *, keep_ms: int, keep_fired_ms: int) -> None:
         self._store = store
         self._prefix = prefix
         self._keep_ms = keep_ms
@@ -244,15 +254,19 @@ class LegacyChords:
         """Return the key that exists if a chord has this format."""
         return f"{self._prefix}celeriac:chord:{{{group_id}}}"
 
-    def add_expected_part(self, group_id: str) -> None:
+    def count_task_added_to_chord(self, group_id: str) -> None:
         """Count a task that was added to the chord."""
-        self._store.run("former_note", self._hash_keys(group_id), ["add", "added", 1, self._keep_ms])
+        self._store.run(
+            "former_note", self._chord_and_parts_keys(group_id), ["add", "added", 1, self._keep_ms]
+        )
 
-    def record_part(self, part: ChordPart, keys_of_task: tuple[str, str]) -> ChordAction:
+    def record_header_task_outcome(
+        self, part: HeaderTaskOutcome, keys_of_task: tuple[str, str]
+    ) -> ChordAction:
         """Store a part's outcome and return the action to take."""
         size, added, arrived, failed, state = self._store.run(
             "former_arrive",
-            [*self._hash_keys(part.group_id), *keys_of_task],
+            [*self._chord_and_parts_keys(part.group_id), *keys_of_task],
             [
                 f"{part.position}:{part.task_id}",
                 int(part.failed),
@@ -262,28 +276,30 @@ class LegacyChords:
                 *(part.run.generation or 0, part.run.retries or 0, part.run.deliveries or 0),
             ],
         )
-        return next_chord_action(int(size) + added if size else None, arrived, failed, state.decode())
+        return decide_chord_action(int(size) + added if size else None, arrived, failed, state.decode())
 
-    def finished_parts(self, group_id: str) -> list[tuple[str, bool, Payload]]:
+    def read_finished_header_tasks(self, group_id: str) -> list[tuple[str, bool, Payload]]:
         """Return the task id, failure flag and payload of each finished part, in header order."""
-        found: dict[bytes, bytes] = self._store.client.hgetall(self._hash_keys(group_id)[1])
+        found: dict[bytes, bytes] = self._store.client.hgetall(self._chord_and_parts_keys(group_id)[1])
         named = [(name.decode().partition(":"), stored) for name, stored in found.items()]
         named.sort(key=lambda item: int(item[0][0]))
         return [(task_id, stored[:1] == b"1", stored[1:]) for (_, _, task_id), stored in named]
 
-    def read_header_shape(self, group_id: str) -> Payload | None:
+    def read_nested_header_structure(self, group_id: str) -> Payload | None:
         """Return the header's structure, if it was stored."""
         found: bytes | None = self._store.client.hget(self.chord_key(group_id), "header")
         return found
 
     def mark_fired(self, group_id: str) -> None:
         """Record that the body was published, and delete the parts."""
-        self._store.run("former_fired", self._hash_keys(group_id), [self._keep_fired_ms])
+        self._store.run("former_fired", self._chord_and_parts_keys(group_id), [self._keep_fired_ms])
 
     def mark_failed(self, group_id: str) -> None:
         """Record that the errbacks were called. The parts are kept, because a replay can recover the chord."""
-        self._store.run("former_note", self._hash_keys(group_id), ["set", "state", "failed", self._keep_ms])
+        self._store.run(
+            "former_note", self._chord_and_parts_keys(group_id), ["set", "state", "failed", self._keep_ms]
+        )
 
-    def _hash_keys(self, group_id: str) -> tuple[str, str]:
+    def _chord_and_parts_keys(self, group_id: str) -> tuple[str, str]:
         key = self.chord_key(group_id)
         return key, f"{key}:parts"

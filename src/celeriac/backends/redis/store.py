@@ -10,8 +10,8 @@ from typing import Any
 
 from redis import exceptions
 
-from celeriac.backends.buffer import Outcome
-from celeriac.backends.order import Attempt
+from celeriac.backends.buffer import PendingResultWrite
+from celeriac.backends.order import TaskAttempt
 from celeriac.errors import ResultsError, ResultsUnavailable
 from celeriac.stores.redis_errors import RedisErrorKind, classify_error, error_message
 from celeriac.stores.redis_scripts import ScriptRunner
@@ -34,7 +34,7 @@ return action
 _JSON_PREFIX = b'{"status": "'
 
 
-class ScriptStore:
+class ResultScriptRunner:
     """Runs the scripts on a client that is created on first use. All of them are idempotent.
 
     Transient failures raise `ResultsUnavailable`, and others raise `ResultsError`.
@@ -63,14 +63,14 @@ class ScriptStore:
                 return self.client.eval(script.text, len(keys), *keys, *arguments)
 
 
-def write_script_arguments(outcome: Outcome) -> tuple[bytes, bytes]:
+def write_script_arguments(outcome: PendingResultWrite) -> tuple[bytes, bytes]:
     """Return the two arguments that `write.lua` takes for one result."""
     _, state, payload, run, keep_s = outcome
     return payload, _encode_metadata(state, run, keep_s, payload.startswith(_JSON_PREFIX))
 
 
 @lru_cache(maxsize=256)
-def _encode_metadata(state: str, run: Attempt, keep_s: float | None, is_json: bool) -> bytes:
+def _encode_metadata(state: str, run: TaskAttempt, keep_s: float | None, is_json: bool) -> bytes:
     """Encode the metadata that `write.lua` needs for a result. Most results in a batch have the same."""
     state_bytes, line = (item.encode("utf-8", "surrogateescape") for item in (state, run.line or ""))
     numbers = run.generation or 0, run.retries or 0, run.deliveries or 0

@@ -12,7 +12,7 @@ from typing import Any
 
 from redis.exceptions import RedisError
 
-from celeriac.compat.redis_connection import open_connection
+from celeriac.compat.redis_connection import create_unpooled_connection
 from celeriac.stores.resp import encode_command
 
 #: How often a waiting caller reads its result again, in case a notification was lost.
@@ -28,7 +28,7 @@ class ResultWatcher:
     """Watches one result at a time, on its own connection with a pool's settings."""
 
     def __init__(self, pool: Any) -> None:
-        self._connection = open_connection(pool)
+        self._connection = create_unpooled_connection(pool)
         self._in_use = threading.Lock()
 
     def watch(self, key: bytes, timeout_s: float | None) -> Generator[bytes | None]:

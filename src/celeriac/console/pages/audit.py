@@ -8,9 +8,9 @@ import msgspec
 from msgspec.structs import replace
 
 from celeriac.console.context import ConsoleContext
-from celeriac.console.page import ConsoleSection, Page, PageContent, PageRequest
+from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
 from celeriac.control.audit import read_audit_log
-from celeriac.control.privacy import HIDDEN, without_search_text
+from celeriac.control.privacy import HIDDEN, redact_search_text
 from celeriac.records import AuditEntry
 
 _DEFAULT_LIMIT, _MAX_LIMIT = 100, 1000
@@ -38,14 +38,14 @@ def show_audit_log(context: ConsoleContext, request: PageRequest) -> PageContent
 
 def _redact_audit_entry(entry: AuditEntry) -> AuditEntry:
     """Hide limit keys, search texts and error messages, all of which can contain arguments."""
-    about = _KEY.sub(f"key {HIDDEN}", without_search_text(entry.about))
+    about = _KEY.sub(f"key {HIDDEN}", redact_search_text(entry.about))
     outcome = "failed" if entry.failed else "done" if _KEY.search(entry.about) else entry.outcome
     return replace(entry, about=about, outcome=outcome)
 
 
 SECTION = ConsoleSection(
     [
-        Page(
+        PageRoute(
             "/audit",
             "audit.html",
             show_audit_log,

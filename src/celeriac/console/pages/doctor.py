@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from celeriac.console import reads
 from celeriac.console.context import PAGE_TIMEOUT_S, ConsoleContext
-from celeriac.console.page import ConsoleSection, Page, PageContent, PageRequest
+from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
 from celeriac.control.privacy import PrivacyRules
 from celeriac.doctor import DoctorReport, Finding
 
@@ -34,7 +34,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
 
 def show_doctor_findings(context: ConsoleContext, request: PageRequest) -> PageContent:
     """Run the health checks."""
-    reading = reads.doctor_findings(context, PAGE_TIMEOUT_S)
+    reading = reads.read_doctor_report(context, PAGE_TIMEOUT_S)
     findings = redact_findings(context.privacy_rules_for(request.actor), reading.value)
     return PageContent(
         Findings(
@@ -64,7 +64,7 @@ def redact_findings(privacy: PrivacyRules, examination: DoctorReport | None) -> 
 
 SECTION = ConsoleSection(
     [
-        Page(
+        PageRoute(
             "/doctor",
             "doctor.html",
             show_doctor_findings,

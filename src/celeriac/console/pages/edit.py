@@ -8,8 +8,15 @@ from typing import Any
 import msgspec
 
 from celeriac.console.context import ConsoleContext
-from celeriac.console.page import Action, ActionResult, ConsoleSection, Page, PageContent, PageRequest
-from celeriac.console.pages.task import authorize_and_audit_reveal, find_task_letters, task_page_path
+from celeriac.console.page import (
+    ActionResult,
+    ActionRoute,
+    ConsoleSection,
+    PageContent,
+    PageRequest,
+    PageRoute,
+)
+from celeriac.console.pages.task import authorize_and_audit_reveal, find_task_dead_letters, task_page_path
 from celeriac.control.acting import audited_action
 from celeriac.control.arguments import is_same_json_value, mask_arguments, restore_masked_values
 from celeriac.control.letters import OPEN, Outcome
@@ -58,12 +65,12 @@ def replay_dead_letter(context: ConsoleContext, request: PageRequest) -> ActionR
             fix="reload the page",
         )
     queue = request.form.get("to") or None
-    change = _requested_edit(context, request, letter)
+    change = _call_edit_from_request(context, request, letter)
     if change is not None:
         # Validates the queue, so that a failed request does not leave the edit behind.
         context.letters.replay([], queue=queue, dry_run=True)
         context.letters.edit(letter.id, change)
-    _raise_if_action_failed(context.letters.replay([letter.id], queue=queue))
+    _raise_if_replay_or_discard_failed(context.letters.replay([letter.id], queue=queue))
     return ActionResult(
         "Replayed." if change is None else "Edited and replayed.",
         task_page_path(request.path["task"]),
@@ -74,17 +81,17 @@ def replay_dead_letter(context: ConsoleContext, request: PageRequest) -> ActionR
 def discard_dead_letter(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Discard a task's dead letter."""
     letter = _find_unresolved_letter(context, request.path["task"])
-    _raise_if_action_failed(context.letters.discard([letter.id]))
+    _raise_if_replay_or_discard_failed(context.letters.discard([letter.id]))
     return ActionResult("Discarded.", task_page_path(request.path["task"]), {"letter": letter.id})
 
 
-def _raise_if_action_failed(outcome: Outcome) -> None:
+def _raise_if_replay_or_discard_failed(outcome: Outcome) -> None:
     if outcome.failed:
         raise ConsoleError("CONSOLE-016", outcome.failed[0].error, fix="resolve this, then try again")
 
 
 def _find_unresolved_letter(context: ConsoleContext, name: str) -> Letter:
-    for letter in find_task_letters(context, name, name):
+    for letter in find_task_dead_letters(context, name, name):
         if letter.state in OPEN:
             return letter
     raise LetterError(
@@ -94,7 +101,7 @@ def _find_unresolved_letter(context: ConsoleContext, name: str) -> Letter:
     )
 
 
-def _requested_edit(context: ConsoleContext, request: PageRequest, letter: Letter) -> CallEdit | None:
+def _call_edit_from_request(context: ConsoleContext, request: PageRequest, letter: Letter) -> CallEdit | None:
     """Return the edits in the request, or None if there are none."""
     if not {"args", "kwargs", "task"} & set(request.form):
         return None
@@ -135,7 +142,7 @@ def _require_permission(
 
 SECTION = ConsoleSection(
     [
-        Page(
+        PageRoute(
             "/tasks/{task}/edit",
             "edit.html",
             show_edit_form,
@@ -147,7 +154,7 @@ SECTION = ConsoleSection(
         )
     ],
     [
-        Action(
+        ActionRoute(
             "/tasks/{task}/replay",
             "replay",
             replay_dead_letter,
@@ -161,7 +168,7 @@ SECTION = ConsoleSection(
                 "id": "Ignored, so that the document from the edit page can be sent back whole.",
             },
         ),
-        Action(
+        ActionRoute(
             "/tasks/{task}/discard",
             "discard",
             discard_dead_letter,

@@ -11,22 +11,29 @@ from msgspec.structs import replace
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
 from celeriac.console.errors import not_found_error
-from celeriac.console.page import Action, ActionResult, ConsoleSection, Page, PageContent, PageRequest
+from celeriac.console.page import (
+    ActionResult,
+    ActionRoute,
+    ConsoleSection,
+    PageContent,
+    PageRequest,
+    PageRoute,
+)
 from celeriac.console.reads import Faults
-from celeriac.console.rendering import error_title, quote_path_segment
+from celeriac.console.rendering import format_failure_title, quote_path_segment
 from celeriac.control.acting import format_count
-from celeriac.control.arguments import format_call
-from celeriac.control.bulk import LetterVerb, replay_or_discard_letters
+from celeriac.control.arguments import join_formatted_arguments
+from celeriac.control.bulk import LetterVerb, make_letter_replay_or_discard_job
 from celeriac.control.failures import RECENT_FAILURES, FailureGroup
 from celeriac.control.letters import OPEN
 from celeriac.control.privacy import PrivacyRules
-from celeriac.control.tracebacks import Frame, parse_frames
+from celeriac.control.tracebacks import Frame, parse_traceback_frames
 from celeriac.records import Fault, Letter, LetterFilter
 
 _PAGE_SIZE = 25
 #: An action that takes longer than this redirects to its progress page.
 _WAIT_S = 1.0
-_AS_OF = {"as_of": "Skip tasks that failed after this time, in epoch seconds."}
+_AS_OF_FIELD = {"as_of": "Skip tasks that failed after this time, in epoch seconds."}
 
 
 class Failures(msgspec.Struct, frozen=True, kw_only=True):
@@ -83,8 +90,11 @@ class FaultView(msgspec.Struct, frozen=True, kw_only=True):
 def list_failure_groups(context: ConsoleContext, request: PageRequest) -> PageContent:
     """List the failed tasks, grouped by error."""
     privacy = context.privacy_rules_for(request.actor)
-    context.prefetch_reads(reads.failures_without_dead_letter)
-    faults, recorded = reads.letters_by_error(context), reads.failures_without_dead_letter(context)
+    context.prefetch_reads(reads.read_failures_without_dead_letter)
+    faults, recorded = (
+        reads.read_dead_letters_grouped_by_error(context),
+        reads.read_failures_without_dead_letter(context),
+    )
     error = faults.error or recorded.error
     return PageContent(
         Failures(
@@ -112,9 +122,9 @@ def show_failure_group(context: ConsoleContext, request: PageRequest) -> PageCon
     wanted = LetterFilter(fault=fault_id, states=OPEN)
     examples = context.letters.page(wanted, 1)
     if not examples:
-        for group in reads.failures_without_dead_letter(context).value_or_raise():
+        for group in reads.read_failures_without_dead_letter(context).value_or_raise():
             if group.summary.id == fault_id:
-                return PageContent(_failure_group_view(privacy, group))
+                return PageContent(_view_of_failures_without_dead_letter(privacy, group))
         examples = context.letters.page(LetterFilter(fault=fault_id), 1)
     if not examples:
         raise not_found_error("This group of failures", "Failures page")
@@ -126,14 +136,16 @@ def show_failure_group(context: ConsoleContext, request: PageRequest) -> PageCon
     return PageContent(
         FaultView(
             id=fault_id,
-            name=error_title(replace(newest, message=None) if privacy.hides_errors(newest) else newest),
+            name=format_failure_title(
+                replace(newest, message=None) if privacy.hides_error_messages(newest) else newest
+            ),
             task=newest.task,
             reason=newest.reason,
             letters=context.letters.count(wanted),
             first_died_at=first,
             last_died_at=last,
             traceback=traceback,
-            frames=parse_frames(traceback),
+            frames=parse_traceback_frames(traceback),
             tasks=tuple(_failed_task_row(context, privacy, letter) for letter in page[:_PAGE_SIZE]),
             after=page[_PAGE_SIZE - 1].id if len(page) > _PAGE_SIZE else None,
         )
@@ -142,15 +154,15 @@ def show_failure_group(context: ConsoleContext, request: PageRequest) -> PageCon
 
 def _redact_failure_group(privacy: PrivacyRules, fault: Fault) -> Fault:
     # A task that is not encrypted itself can be part of an encrypted workflow, so the strictest rule applies.
-    return replace(fault, message=None) if privacy.hides_errors() else fault
+    return replace(fault, message=None) if privacy.hides_error_messages() else fault
 
 
-def _failure_group_view(privacy: PrivacyRules, group: FailureGroup) -> FaultView:
+def _view_of_failures_without_dead_letter(privacy: PrivacyRules, group: FailureGroup) -> FaultView:
     summary, failure = _redact_failure_group(privacy, group.summary), group.runs[0].run.mishap
     traceback = privacy.redact_traceback(None, failure.traceback if failure else None)
     return FaultView(
         id=summary.id,
-        name=error_title(summary),
+        name=format_failure_title(summary),
         task=summary.task,
         reason=summary.reason,
         letters=0,
@@ -158,7 +170,7 @@ def _failure_group_view(privacy: PrivacyRules, group: FailureGroup) -> FaultView
         first_died_at=summary.first_died_at,
         last_died_at=summary.last_died_at,
         traceback=traceback,
-        frames=parse_frames(traceback),
+        frames=parse_traceback_frames(traceback),
         tasks=tuple(
             FailedTask(
                 letter=None,
@@ -181,14 +193,16 @@ def _failed_task_row(context: ConsoleContext, privacy: PrivacyRules, letter: Let
         letter=letter.id,
         task_id=letter.task_id,
         died_at=letter.died_at,
-        arguments=format_call(privacy.format_arguments(letter, call)) if call else "(unreadable)",
+        arguments=join_formatted_arguments(privacy.format_arguments(letter, call))
+        if call
+        else "(unreadable)",
         attempts=letter.runs,
         worker=letter.worker,
         state=letter.state,
     )
 
 
-def _start_bulk_action(
+def _replay_or_discard_failure_group(
     verb: LetterVerb, context: ConsoleContext, request: PageRequest, *, dry_run: bool = False
 ) -> ActionResult:
     wanted = LetterFilter(
@@ -198,8 +212,8 @@ def _start_bulk_action(
     if newest is None:
         return ActionResult("This group has no unresolved dead letters.", "/failures")
     # Without the message, which every user could read in the audit log.
-    about = f"{error_title(replace(newest, message=None))} in {newest.task or 'unnamed messages'}"
-    work = replay_or_discard_letters(
+    about = f"{format_failure_title(replace(newest, message=None))} in {newest.task or 'unnamed messages'}"
+    work = make_letter_replay_or_discard_job(
         context.plan, context.letters, verb, wanted, dry_run=dry_run, queue=request.form.get("to") or None
     )
     started = context.operations.start(
@@ -223,7 +237,7 @@ def _bulk_action_cutoff_time(request: PageRequest) -> float | None:
 
 SECTION = ConsoleSection(
     [
-        Page(
+        PageRoute(
             "/failures",
             "failures.html",
             list_failure_groups,
@@ -231,7 +245,7 @@ SECTION = ConsoleSection(
             Failures,
             "/failures",
         ),
-        Page(
+        PageRoute(
             "/failures/{fault}",
             "fault.html",
             show_failure_group,
@@ -241,26 +255,26 @@ SECTION = ConsoleSection(
         ),
     ],
     [
-        Action(
+        ActionRoute(
             "/failures/{fault}/replay",
             "replay",
-            partial(_start_bulk_action, "replay"),
+            partial(_replay_or_discard_failure_group, "replay"),
             "Replay a group's dead letters in the background",
-            {"to": "A queue to use instead of the original one.", **_AS_OF},
+            {"to": "A queue to use instead of the original one.", **_AS_OF_FIELD},
         ),
-        Action(
+        ActionRoute(
             "/failures/{fault}/try",
             "replay",
-            partial(_start_bulk_action, "replay", dry_run=True),
+            partial(_replay_or_discard_failure_group, "replay", dry_run=True),
             "Check that a group's messages can be replayed, without running them",
-            _AS_OF,
+            _AS_OF_FIELD,
         ),
-        Action(
+        ActionRoute(
             "/failures/{fault}/discard",
             "discard",
-            partial(_start_bulk_action, "discard"),
+            partial(_replay_or_discard_failure_group, "discard"),
             "Discard a group's dead letters",
-            _AS_OF,
+            _AS_OF_FIELD,
         ),
     ],
 )

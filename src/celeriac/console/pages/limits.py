@@ -8,7 +8,15 @@ from msgspec.structs import replace
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
 from celeriac.console.errors import not_found_error
-from celeriac.console.page import UNTIL, Action, ActionResult, ConsoleSection, Page, PageContent, PageRequest
+from celeriac.console.page import (
+    PAUSE_UNTIL_FIELD,
+    ActionResult,
+    ActionRoute,
+    ConsoleSection,
+    PageContent,
+    PageRequest,
+    PageRoute,
+)
 from celeriac.control import limits, pausing
 from celeriac.control.breakers import BreakerReport, reset_breaker
 from celeriac.control.limits import LimitReport
@@ -50,7 +58,7 @@ def show_limits(context: ConsoleContext, request: PageRequest) -> PageContent:
     """List the breakers, limits and pauses."""
     plan, privacy = context.plan, context.privacy_rules_for(request.actor)
     breakers, pauses = reads.read_breaker_reports(context), reads.read_active_pauses(context)
-    usage = context.cached_read("limits", lambda: limits.limit_reports(plan))
+    usage = context.cached_read("limits", lambda: limits.read_limit_usage_reports(plan))
     reports = tuple(usage.value or ())[:_MAX_LIMITS]
     error = breakers.error or usage.error or pauses.error
     entries = {
@@ -86,12 +94,12 @@ def show_limits(context: ConsoleContext, request: PageRequest) -> PageContent:
             ),
             trouble=error,
         ),
-        {"entries": entries, "census": reads.pending_counts(context).value},
+        {"entries": entries, "census": reads.read_pending_counts(context).value},
         status=503 if error else 200,
     )
 
 
-def close_breaker(context: ConsoleContext, request: PageRequest) -> ActionResult:
+def reset_circuit_breaker(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Close a circuit breaker."""
     name = request.path["breaker"]
     reset_breaker(context.plan, name)
@@ -101,7 +109,7 @@ def close_breaker(context: ConsoleContext, request: PageRequest) -> ActionResult
     )
 
 
-def change_limit(context: ConsoleContext, request: PageRequest) -> ActionResult:
+def override_or_restore_limit(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Override a limit, or restore the plan's values."""
     name, concurrency, rate = (
         request.path["limit"],
@@ -142,23 +150,31 @@ def _pause_row_id(target: str, since: float) -> str:
 
 
 SECTION = ConsoleSection(
-    [Page("/limits", "limits.html", show_limits, "Circuit breakers, limits and pauses", Limits, "/limits")],
     [
-        Action("/limits/{breaker}/reset", "reset", close_breaker, "Close a circuit breaker"),
-        Action(
+        PageRoute(
+            "/limits", "limits.html", show_limits, "Circuit breakers, limits and pauses", Limits, "/limits"
+        )
+    ],
+    [
+        ActionRoute("/limits/{breaker}/reset", "reset", reset_circuit_breaker, "Close a circuit breaker"),
+        ActionRoute(
             "/limits/{limit}/change",
             "limit",
-            change_limit,
+            override_or_restore_limit,
             "Override a limit. Omitted values return to those in the plan",
             {"concurrency": "The number of concurrent tasks.", "rate": 'A rate such as "100/m".'},
         ),
-        Action(
+        ActionRoute(
             "/pauses",
             "pause",
             pause_task_or_key,
             "Pause a task or a key",
-            {"kind": '"task" (the default) or "key".', "name": "A glob over task names, or a key.", **UNTIL},
+            {
+                "kind": '"task" (the default) or "key".',
+                "name": "A glob over task names, or a key.",
+                **PAUSE_UNTIL_FIELD,
+            },
         ),
-        Action("/pauses/{pause}/resume", "resume", resume_task_or_key, "Resume a paused task or key"),
+        ActionRoute("/pauses/{pause}/resume", "resume", resume_task_or_key, "Resume a paused task or key"),
     ],
 )

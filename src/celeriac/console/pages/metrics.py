@@ -9,9 +9,14 @@ from typing import Any
 import msgspec
 
 from celeriac.console.context import ConsoleContext, ReadResult
-from celeriac.console.page import ConsoleSection, Page, PageContent, PageRequest
+from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
 from celeriac.errors import ConsoleError
-from celeriac.observe.sizing import PoolAdvice, TaskStats, pool_advice, task_statistics
+from celeriac.observe.sizing import (
+    PoolAdvice,
+    TaskStats,
+    compute_task_statistics,
+    recommend_settings_for_all_pools,
+)
 from celeriac.records.stats import PERIODS
 from celeriac.records.tally import AttemptTotals
 
@@ -55,16 +60,16 @@ def show_metrics(context: ConsoleContext, request: PageRequest) -> PageContent:
         )
     period, task, queue = PERIODS[name], request.query.get("task") or None, request.query.get("queue") or None
 
-    def summarize_task_statistics() -> tuple[list[str], list[TaskStats], list[PoolAdvice]]:
+    def read_queues_task_stats_and_pool_advice() -> tuple[list[str], list[TaskStats], list[PoolAdvice]]:
         totals = context.stats.stats_by_queue(period)
         return (
             sorted({*context.plan.queues, *(row.queue for row in totals if row.queue)}),
-            task_statistics(context.stats.totals_by_task(period, task=task, queue=queue)),
-            pool_advice(context.plan, period, totals),
+            compute_task_statistics(context.stats.totals_by_task(period, task=task, queue=queue)),
+            recommend_settings_for_all_pools(context.plan, period, totals),
         )
 
     queues, tasks, pools = context.cached_read(
-        ("stats", name, task, queue), summarize_task_statistics, ttl_s=_TTL_S, stale_s=_STALE_S
+        ("stats", name, task, queue), read_queues_task_stats_and_pool_advice, ttl_s=_TTL_S, stale_s=_STALE_S
     ).value_or_raise()
     values = read_chart_series(context, name, task, queue).value_or_raise()
     filters = {key: value for key, value in (("task", task), ("queue", queue)) if value}
@@ -80,7 +85,7 @@ def read_chart_series(
     """Return the chart data for a period."""
     period = PERIODS[name]
 
-    def load_series() -> Series:
+    def build_series_from_stats() -> Series:
         stats = context.stats
         rows = (
             stats.stats_by_task(period, task=task, queue=queue)
@@ -106,7 +111,9 @@ def read_chart_series(
             wait_p95_s=tuple(tally.wait.percentile(95) for tally in tallies),
         )
 
-    return context.cached_read(("series", name, task, queue), load_series, ttl_s=_TTL_S, stale_s=_STALE_S)
+    return context.cached_read(
+        ("series", name, task, queue), build_series_from_stats, ttl_s=_TTL_S, stale_s=_STALE_S
+    )
 
 
 def chart_definitions(values: Series, filters: dict[str, str]) -> list[dict[str, Any]]:
@@ -138,7 +145,7 @@ def chart_definitions(values: Series, filters: dict[str, str]) -> list[dict[str,
 
 SECTION = ConsoleSection(
     [
-        Page(
+        PageRoute(
             "/metrics",
             "metrics.html",
             show_metrics,

@@ -6,9 +6,16 @@ import msgspec
 from msgspec.structs import replace
 
 from celeriac.console.context import ConsoleContext
-from celeriac.console.page import Action, ActionResult, ConsoleSection, Page, PageContent, PageRequest
+from celeriac.console.page import (
+    ActionResult,
+    ActionRoute,
+    ConsoleSection,
+    PageContent,
+    PageRequest,
+    PageRoute,
+)
 from celeriac.control.operations import Operation
-from celeriac.control.privacy import HIDDEN, without_search_text
+from celeriac.control.privacy import HIDDEN, redact_search_text
 
 
 class OperationList(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,7 +56,7 @@ def _redact_operation(context: ConsoleContext, request: PageRequest, operation: 
         return operation
     return replace(
         operation,
-        about=without_search_text(operation.about),
+        about=redact_search_text(operation.about),
         back=operation.back.partition("?")[0],
         errors=tuple(HIDDEN for _ in operation.errors),
     )
@@ -57,7 +64,7 @@ def _redact_operation(context: ConsoleContext, request: PageRequest, operation: 
 
 SECTION = ConsoleSection(
     [
-        Page(
+        PageRoute(
             "/operations",
             "operations.html",
             list_bulk_operations,
@@ -65,7 +72,7 @@ SECTION = ConsoleSection(
             OperationList,
             "/operations",
         ),
-        Page(
+        PageRoute(
             "/operations/{operation}",
             "operation.html",
             show_bulk_operation,
@@ -75,7 +82,7 @@ SECTION = ConsoleSection(
         ),
     ],
     [
-        Action(
+        ActionRoute(
             "/operations/{operation}/stop",
             None,
             stop_bulk_operation,

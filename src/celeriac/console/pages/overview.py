@@ -9,7 +9,7 @@ import msgspec
 
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext, ReadResult
-from celeriac.console.page import ConsoleSection, Page, PageContent, PageRequest
+from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
 from celeriac.console.pages import metrics
 from celeriac.console.pages.doctor import redact_findings
 from celeriac.console.pages.failures import redact_failure_groups
@@ -48,22 +48,22 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
     """Show the start page, which summarizes problems, failures, queues, workers and schedules."""
     privacy = context.privacy_rules_for(request.actor)
     context.prefetch_reads(
-        reads.letters_by_error,
-        reads.failures_without_dead_letter,
+        reads.read_dead_letters_grouped_by_error,
+        reads.read_failures_without_dead_letter,
         reads.read_queue_reports,
-        reads.pending_counts,
+        reads.read_pending_counts,
     )
-    examination = reads.doctor_findings(context, _DOCTOR_TIMEOUT_S)
+    doctor_report = reads.read_doctor_report(context, _DOCTOR_TIMEOUT_S)
     queues, faults, workers = (
         reads.read_queue_reports(context),
-        reads.letters_by_error(context),
+        reads.read_dead_letters_grouped_by_error(context),
         reads.read_worker_consumers(context),
     )
-    schedules, census = reads.read_schedule_reports(context), reads.pending_counts(context)
+    schedules, pending = reads.read_schedule_reports(context), reads.read_pending_counts(context)
     pauses, breakers, recorded = (
         reads.read_active_pauses(context),
         reads.read_breaker_reports(context),
-        reads.failures_without_dead_letter(context),
+        reads.read_failures_without_dead_letter(context),
     )
     readings: dict[str, ReadResult[Any]] = {
         "queues": queues,
@@ -71,16 +71,16 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
         "workers": workers,
         "schedules": schedules,
         "limits": pauses if pauses.error else breakers,
-        "health checks": examination,
+        "health checks": doctor_report,
     }
     errors = {name: reading.error for name, reading in readings.items() if reading.error}
-    for gap in census.value.gaps if census.value else ():
+    for gap in pending.value.gaps if pending.value else ():
         if not gap.is_unsupported:
             errors[gap.store] = str(gap)
     overview = Overview(
         sentence="",
         findings=tuple(
-            finding for finding in redact_findings(privacy, examination.value) if finding.level == "trouble"
+            finding for finding in redact_findings(privacy, doctor_report.value) if finding.level == "trouble"
         ),
         queues=tuple(
             queue for queue in queues.value or () if queue.name not in (context.plan.letters.queue, DELAYED)
@@ -88,8 +88,8 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
         faults=redact_failure_groups(privacy, faults.value),
         workers=None if workers.value is None else len({worker.name for worker in workers.value}),
         running=None if workers.value is None else sum(worker.running for worker in workers.value),
-        blocked={str(reason): count for reason, count in census.value.blocked_counts_by_reason().items()}
-        if census.value
+        blocked={str(reason): count for reason, count in pending.value.blocked_counts_by_reason().items()}
+        if pending.value
         else {},
         schedules=tuple(
             sorted(
@@ -114,12 +114,14 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
     if failures := sum(sum(group.summary.steps[-1:]) for group in recorded.value or ()):
         problems.append(f"{format_count(failures, 'task')} failed in the last hour without a dead letter.")
     sentence = " ".join(problems) or "All queues are on time, and the health checks found no problems."
-    last_hour = metrics.read_chart_series(context, "hour").value if context.history.is_kept else None
+    last_hour = (
+        metrics.read_chart_series(context, "hour").value if context.history.is_recording_enabled else None
+    )
     return PageContent(
         msgspec.structs.replace(overview, sentence=sentence),
         {
             "charts": metrics.chart_definitions(last_hour, {})[:2] if last_hour else [],
-            "silent": reads.workers_without_events(context),
+            "silent": reads.find_workers_not_sending_events(context),
         },
     )
 
@@ -145,5 +147,5 @@ def _describe_problems(overview: Overview) -> Iterator[str]:
 
 
 SECTION = ConsoleSection(
-    [Page("/", "overview.html", show_overview, "The state of the system", Overview, "/")]
+    [PageRoute("/", "overview.html", show_overview, "The state of the system", Overview, "/")]
 )

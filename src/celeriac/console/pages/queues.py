@@ -6,7 +6,15 @@ import msgspec
 
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
-from celeriac.console.page import UNTIL, Action, ActionResult, ConsoleSection, Page, PageContent, PageRequest
+from celeriac.console.page import (
+    PAUSE_UNTIL_FIELD,
+    ActionResult,
+    ActionRoute,
+    ConsoleSection,
+    PageContent,
+    PageRequest,
+    PageRoute,
+)
 from celeriac.control import cancelling, pausing
 from celeriac.control.acting import format_count
 from celeriac.control.broker import QueueReport
@@ -32,7 +40,7 @@ def list_queues(context: ConsoleContext, _: PageRequest) -> PageContent:
     """List the queues with their workers and the estimated time until each is empty."""
     reading, workers = reads.read_queue_reports(context), reads.read_worker_consumers(context).value or ()
     queues = reading.value or []
-    estimates = {queue.name: context.trends.empty_in_s(queue) for queue in queues}
+    estimates = {queue.name: context.trends.estimate_seconds_until_empty(queue) for queue in queues}
     return PageContent(
         Queues(
             queues=tuple(queues),
@@ -43,7 +51,7 @@ def list_queues(context: ConsoleContext, _: PageRequest) -> PageContent:
             empty_in_s={name: seconds for name, seconds in estimates.items() if seconds is not None},
             trouble=reading.error,
         ),
-        {"census": reads.pending_counts(context).value},
+        {"census": reads.read_pending_counts(context).value},
         status=503 if reading.error else 200,
     )
 
@@ -51,7 +59,7 @@ def list_queues(context: ConsoleContext, _: PageRequest) -> PageContent:
 def purge_queue(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Remove all of a queue's tasks that no worker has reserved."""
     queue = request.path["queue"]
-    waiting = cancelling.count_purgeable(context.plan, context.app(), queue)
+    waiting = cancelling.count_purgeable_tasks(context.plan, context.app(), queue)
 
     def run_purge(progress: OperationProgress) -> None:
         def report_progress(count: int) -> None:
@@ -88,10 +96,10 @@ def resume_queue(context: ConsoleContext, request: PageRequest) -> ActionResult:
 
 
 SECTION = ConsoleSection(
-    [Page("/queues", "queues.html", list_queues, "The queues and their backlogs", Queues, "/queues")],
+    [PageRoute("/queues", "queues.html", list_queues, "The queues and their backlogs", Queues, "/queues")],
     [
-        Action("/queues/{queue}/purge", "purge", purge_queue, "Remove a queue's waiting tasks"),
-        Action("/queues/{queue}/pause", "pause", pause_queue, "Pause a queue", UNTIL),
-        Action("/queues/{queue}/resume", "resume", resume_queue, "Resume a paused queue"),
+        ActionRoute("/queues/{queue}/purge", "purge", purge_queue, "Remove a queue's waiting tasks"),
+        ActionRoute("/queues/{queue}/pause", "pause", pause_queue, "Pause a queue", PAUSE_UNTIL_FIELD),
+        ActionRoute("/queues/{queue}/resume", "resume", resume_queue, "Resume a paused queue"),
     ],
 )

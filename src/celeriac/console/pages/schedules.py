@@ -9,9 +9,17 @@ from celery.backends.base import DisabledBackend
 
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
-from celeriac.console.page import UNTIL, Action, ActionResult, ConsoleSection, Page, PageContent, PageRequest
+from celeriac.console.page import (
+    PAUSE_UNTIL_FIELD,
+    ActionResult,
+    ActionRoute,
+    ConsoleSection,
+    PageContent,
+    PageRequest,
+    PageRoute,
+)
 from celeriac.console.pages.task import task_page_path
-from celeriac.control.schedules import ScheduleReport, open_schedules
+from celeriac.control.schedules import ScheduleReport, open_schedule_service
 from celeriac.control.search import lifecycle_state
 from celeriac.records import FINAL, RunFilter
 
@@ -53,16 +61,16 @@ def list_schedules(context: ConsoleContext, _: PageRequest) -> PageContent:
     reading = reads.read_schedule_reports(context)
     reports = reading.value or []
 
-    def read_upcoming_runs() -> tuple[dict[str, tuple[float, ...]], bool]:
-        with open_schedules(context.app()) as service:
+    def read_upcoming_runs_and_beat_status() -> tuple[dict[str, tuple[float, ...]], bool]:
+        with open_schedule_service(context.app()) as service:
             # One extra, in case the next run is skipped.
             times = {schedule.name: schedule.slots for schedule in service.upcoming_runs(count=_UPCOMING + 1)}
-            return times, service.leader_lease() is not None
+            return times, service.beat_leader_lease() is not None
 
-    times, is_led = context.cached_read("upcoming", read_upcoming_runs).value or ({}, True)
+    times, is_led = context.cached_read("upcoming", read_upcoming_runs_and_beat_status).value or ({}, True)
     outcomes = context.cached_read(
         ("outcomes", bool(reports)),
-        lambda: {report.name: _read_run_outcomes(context, report) for report in reports},
+        lambda: {report.name: _read_recent_run_outcomes(context, report) for report in reports},
     )
     return PageContent(
         Schedules(
@@ -93,7 +101,7 @@ def _upcoming_run_times(report: ScheduleReport, times: tuple[float, ...]) -> tup
     return () if first is None else (first, *(at for at in times if at > first))[:_UPCOMING]
 
 
-def _read_run_outcomes(context: ConsoleContext, report: ScheduleReport) -> Outcomes:
+def _read_recent_run_outcomes(context: ConsoleContext, report: ScheduleReport) -> Outcomes:
     run = context.history.get(report.task_id) if report.task_id else None
     last = lifecycle_state(run) if run else None
     backend = context.app().backend
@@ -107,7 +115,7 @@ def _read_run_outcomes(context: ConsoleContext, report: ScheduleReport) -> Outco
 
 def run_schedule_now(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Send a schedule's task now, in addition to its regular runs."""
-    with open_schedules(context.app()) as service:
+    with open_schedule_service(context.app()) as service:
         task_id = service.run_now(request.path["schedule"], force=request.bool_parameter("force"))
     return ActionResult("Sent.", task_page_path(task_id), {"task_id": task_id})
 
@@ -115,7 +123,7 @@ def run_schedule_now(context: ConsoleContext, request: PageRequest) -> ActionRes
 def skip_next_run(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Skip a schedule's next run."""
     name = request.path["schedule"]
-    with open_schedules(context.app()) as service:
+    with open_schedule_service(context.app()) as service:
         skipped_at = service.skip_next_run(name)
     return ActionResult(f'Skipped the next run of "{name}".', "/schedules", {"skipped": skipped_at})
 
@@ -123,7 +131,7 @@ def skip_next_run(context: ConsoleContext, request: PageRequest) -> ActionResult
 def pause_schedule(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Pause a schedule."""
     name, until = request.path["schedule"], request.requested_pause_end()
-    with open_schedules(context.app()) as service:
+    with open_schedule_service(context.app()) as service:
         service.pause([name], until)
     return ActionResult(f'Paused schedule "{name}".', "/schedules", {"until": until})
 
@@ -131,14 +139,14 @@ def pause_schedule(context: ConsoleContext, request: PageRequest) -> ActionResul
 def resume_schedule(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Resume a paused schedule."""
     name = request.path["schedule"]
-    with open_schedules(context.app()) as service:
+    with open_schedule_service(context.app()) as service:
         service.resume([name])
     return ActionResult(f'Resumed schedule "{name}".', "/schedules")
 
 
 SECTION = ConsoleSection(
     [
-        Page(
+        PageRoute(
             "/schedules",
             "schedules.html",
             list_schedules,
@@ -148,15 +156,17 @@ SECTION = ConsoleSection(
         )
     ],
     [
-        Action(
+        ActionRoute(
             "/schedules/{schedule}/run",
             "run",
             run_schedule_now,
             "Send a schedule's task now",
             {"force": "If true, send it even if the previous run has not finished."},
         ),
-        Action("/schedules/{schedule}/skip", "skip", skip_next_run, "Skip a schedule's next run"),
-        Action("/schedules/{schedule}/pause", "pause", pause_schedule, "Pause a schedule", UNTIL),
-        Action("/schedules/{schedule}/resume", "resume", resume_schedule, "Resume a paused schedule"),
+        ActionRoute("/schedules/{schedule}/skip", "skip", skip_next_run, "Skip a schedule's next run"),
+        ActionRoute(
+            "/schedules/{schedule}/pause", "pause", pause_schedule, "Pause a schedule", PAUSE_UNTIL_FIELD
+        ),
+        ActionRoute("/schedules/{schedule}/resume", "resume", resume_schedule, "Resume a paused schedule"),
     ],
 )

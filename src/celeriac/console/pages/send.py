@@ -7,9 +7,16 @@ import time
 import msgspec
 
 from celeriac.console.context import ConsoleContext
-from celeriac.console.page import Action, ActionResult, ConsoleSection, Page, PageContent, PageRequest
+from celeriac.console.page import (
+    ActionResult,
+    ActionRoute,
+    ConsoleSection,
+    PageContent,
+    PageRequest,
+    PageRoute,
+)
 from celeriac.console.pages.task import task_page_path
-from celeriac.control.submitting import TaskCall, send_new_task, task_names
+from celeriac.control.submitting import TaskCall, app_task_names, send_new_task
 
 
 class SendForm(msgspec.Struct, frozen=True, kw_only=True):
@@ -21,7 +28,9 @@ class SendForm(msgspec.Struct, frozen=True, kw_only=True):
 
 def show_send_form(context: ConsoleContext, _: PageRequest) -> PageContent:
     """Show the form for sending a task, with the available task names and queues."""
-    return PageContent(SendForm(tasks=tuple(task_names(context.app())), queues=tuple(context.plan.queues)))
+    return PageContent(
+        SendForm(tasks=tuple(app_task_names(context.app())), queues=tuple(context.plan.queues))
+    )
 
 
 def send_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
@@ -41,7 +50,7 @@ def send_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
 
 SECTION = ConsoleSection(
     [
-        Page(
+        PageRoute(
             "/send",
             "send.html",
             show_send_form,
@@ -53,7 +62,7 @@ SECTION = ConsoleSection(
         )
     ],
     [
-        Action(
+        ActionRoute(
             "/send",
             "enqueue",
             send_task,

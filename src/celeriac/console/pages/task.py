@@ -13,7 +13,14 @@ from msgspec.structs import replace
 
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext, ReadResult
-from celeriac.console.page import Action, ActionResult, ConsoleSection, Page, PageContent, PageRequest
+from celeriac.console.page import (
+    ActionResult,
+    ActionRoute,
+    ConsoleSection,
+    PageContent,
+    PageRequest,
+    PageRoute,
+)
 from celeriac.console.rendering import quote_path_segment
 from celeriac.console.timeline import TimelineEvent, build_timeline
 from celeriac.control import cancelling, rescheduling, submitting
@@ -24,7 +31,7 @@ from celeriac.control.privacy import PrivacyRules
 from celeriac.control.progress import LiveTaskInfo, Progress, inspect_running_task
 from celeriac.control.search import UNFINISHED, lifecycle_state, tags_of_task
 from celeriac.control.submitting import TaskCall, load_stored_task_call
-from celeriac.control.tracebacks import Frame, parse_frames
+from celeriac.control.tracebacks import Frame, parse_traceback_frames
 from celeriac.control.why import Explanation, explain
 from celeriac.deadletters import CallEdit, DecodedCall
 from celeriac.errors import ConsoleError
@@ -32,7 +39,7 @@ from celeriac.observe.task_lines import LogLine
 from celeriac.pending import PendingTask
 from celeriac.plan import Plan, policy_for
 from celeriac.records import AuditEntry, AuditLog, Letter, LetterFilter, RunRecord
-from celeriac.units import format_age, format_duration
+from celeriac.units import format_duration, format_elapsed_seconds
 
 _MAX_LETTERS = 20
 _EMPTY = ("()", "[]", "{}")
@@ -89,34 +96,39 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
     troubles: dict[str, str]
 
 
-class _TaskData:
+class _StoredTaskData:
     """Everything that is stored about a task, before masking."""
 
     def __init__(self, context: ConsoleContext, name: str) -> None:
         self._context = context
         self.errors: dict[str, str] = {}
-        self.answer: Explanation | None = self._read_or_record_error(
+        self.answer: Explanation | None = self._cached_read_or_record_error(
             "why", name, lambda: explain(context.plan, context.app(), name, with_preview=True)
         )
         # The id of a dead letter, or the beginning of an id, also identifies a task.
         task_id = self.id = (
             (self.answer.facts.get("task id") or self.answer.task_id or name) if self.answer else name
         )
-        self.run: RunRecord | None = self._read_or_record_error(
+        self.run: RunRecord | None = self._cached_read_or_record_error(
             "history", task_id, lambda: context.history.get(task_id)
         )
         self.letters: list[Letter] = (
-            self._read_or_record_error("letters", task_id, lambda: find_task_letters(context, task_id, name))
+            self._cached_read_or_record_error(
+                "letters", task_id, lambda: find_task_dead_letters(context, task_id, name)
+            )
             or []
         )
         self.meta: Mapping[str, Any] = (
-            self._read_or_record_error("result", task_id, lambda: _read_result_meta(context, task_id)) or {}
+            self._cached_read_or_record_error(
+                "result", task_id, lambda: _read_result_backend_meta(context, task_id)
+            )
+            or {}
         )
         # Finding a task can read every message, so the explanation's search is reused.
         pending = self.answer.pending if self.answer else None
         self.pending: PendingTask | None = pending if pending is not None and pending.id == task_id else None
         letter = self.letter = next(iter(self.letters), None)
-        self.call: DecodedCall | None = letter and self._read_or_record_error(
+        self.call: DecodedCall | None = letter and self._cached_read_or_record_error(
             "arguments", letter.id, lambda: context.letters.decoded_call(letter)
         )
         self.described = self.letter or (self.run.run.description if self.run else None)
@@ -124,13 +136,13 @@ class _TaskData:
         self.task: str | None = (named.task if named else None) or self.meta.get("name")
 
     def read_running_task_info(self) -> LiveTaskInfo | None:
-        answer = self.answer
-        if answer is None or answer.verdict != "running" or self._context.plan.observing:
+        explanation = self.answer
+        if explanation is None or explanation.verdict != "running" or self._context.plan.observing:
             return None
-        found: LiveTaskInfo | None = self._read_or_record_error(
-            "worker", self.id, lambda: inspect_running_task(self._context.app(), self.id, answer.worker)
+        task_data: LiveTaskInfo | None = self._cached_read_or_record_error(
+            "worker", self.id, lambda: inspect_running_task(self._context.app(), self.id, explanation.worker)
         )
-        return found
+        return task_data
 
     @property
     def state(self) -> str | None:
@@ -152,7 +164,7 @@ class _TaskData:
             return verdict
         return "dead" if verdict == "discarded" else recorded
 
-    def _read_or_record_error(self, part: str, key: str, read: Any) -> Any:
+    def _cached_read_or_record_error(self, part: str, key: str, read: Any) -> Any:
         reading: ReadResult[Any] = self._context.cached_read((part, key), read)
         if reading.error:
             self.errors[part] = reading.error
@@ -165,54 +177,59 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
     is_revealed = request.bool_parameter("reveal")
     if is_revealed:
         authorize_and_audit_reveal(context, request, request.path["task"])
-    found = _TaskData(context, request.path["task"])
-    run, letter, described, answer = found.run, found.letter, found.described, found.answer
-    subject = letter or found.task
+    task_data = _StoredTaskData(context, request.path["task"])
+    run, letter, described, explanation = (
+        task_data.run,
+        task_data.letter,
+        task_data.described,
+        task_data.answer,
+    )
+    subject = letter or task_data.task
     are_hidden = privacy.argument_visibility(subject) != "full" and not is_revealed
 
     def mask_task_data(text: str | None) -> str | None:
         return privacy.mask_recorded_value(subject, text) if are_hidden else text
 
-    formatted = _formatted_arguments(found)
-    if found.call is not None:
+    formatted = _args_and_kwargs_reprs(task_data)
+    if task_data.call is not None:
         arguments = (
-            privacy.format_arguments(subject, found.call)
+            privacy.format_arguments(subject, task_data.call)
             if are_hidden
-            else format_argument_values(found.call, "full")
+            else format_argument_values(task_data.call, "full")
         )
     else:
         arguments = {
             name: mask_task_data(text) or "…" for name, text in formatted.items() if text not in _EMPTY
         }
     result = run.detail("result") if run else None
-    if found.meta.get("status") == "SUCCESS":
-        result = saferepr(found.meta.get("result"), _RESULT_MAX_CHARS)
+    if task_data.meta.get("status") == "SUCCESS":
+        result = saferepr(task_data.meta.get("result"), _RESULT_MAX_CHARS)
     logs = (run.detail("logs") if run else None) or ()
-    current, progress = found.read_running_task_info(), answer.progress if answer else None
+    current, progress = task_data.read_running_task_info(), explanation.progress if explanation else None
     failure = letter or (run.run.mishap if run else None)
     traceback = privacy.redact_traceback(
-        subject, failure.traceback if failure else found.meta.get("traceback")
+        subject, failure.traceback if failure else task_data.meta.get("traceback")
     )
-    sentence, next_step, facts = _redacted_why_explanation(found, privacy)
+    sentence, next_step, facts = _redacted_task_explanation(task_data, privacy)
     if are_hidden and progress is not None:
         progress = replace(
             progress, said=f"{progress.done:g} of {progress.of:g}" if progress.of else "In progress"
         )
         facts.pop("progress", None)
-    state = found.state
+    state = task_data.state
     is_open = letter is not None and letter.state in OPEN
     view = TaskView(
-        id=found.id,
-        task=found.task,
+        id=task_data.id,
+        task=task_data.task,
         state=state,
-        verdict=answer.verdict if answer else "unknown",
+        verdict=explanation.verdict if explanation else "unknown",
         sentence=sentence,
         next_step=next_step,
-        facts=facts | _extra_task_details(context, found),
+        facts=facts | _cancellation_retry_or_eta_facts(context, task_data),
         attempts=run.outcome.attempts if run else letter.runs if letter else None,
         steps=tuple(
             replace(step, error=privacy.redact_error(subject, step.error))
-            for step in build_timeline(run, found.letters)
+            for step in build_timeline(run, task_data.letters)
         ),
         arguments=arguments,
         result=None if result is None else mask_task_data(result) or "…",
@@ -221,29 +238,29 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
         else tuple(LogLine(at=at, level=level, said=message) for at, level, message in logs),
         are_hidden=are_hidden,
         traceback=traceback,
-        frames=parse_frames(traceback),
-        rules=_describe_policy(context.plan, found.task),
+        frames=parse_traceback_frames(traceback),
+        rules=_describe_task_policy(context.plan, task_data.task),
         progress=progress,
         live=replace(current, lines=()) if current and are_hidden else current,
-        tags=tags_of_task(found.pending, letter, run),
+        tags=tags_of_task(task_data.pending, letter, run),
         letter=letter.id if letter and is_open else None,
         root_id=described.root_id if described else None,
         parent_id=described.parent_id if described else None,
         group_id=described.group_id if described else None,
-        troubles=found.errors,
+        troubles=task_data.errors,
     )
     is_member = view.group_id or view.parent_id or (run and run.detail("steps")) or "comes after" in facts
     return PageContent(
         view,
         {
             "can_cancel": state in UNFINISHED,
-            "can_reschedule": state == "scheduled" and found.pending is not None,
+            "can_reschedule": state == "scheduled" and task_data.pending is not None,
             "can_rerun": state not in (None, *UNFINISHED)
             and not is_open
-            and _call_to_rerun(context, found) is not None,
-            "has_no_arguments": found.call is not None or bool(formatted),
+            and _stored_call_for_rerun(context, task_data) is not None,
+            "has_no_arguments": task_data.call is not None or bool(formatted),
             "has_hidden_logs": are_hidden and bool(logs or (current and current.lines)),
-            "stack_frames": parse_frames(current.stack if current else None),
+            "stack_frames": parse_traceback_frames(current.stack if current else None),
             "workflow_id": view.id if is_member else None,
         },
     )
@@ -251,14 +268,14 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
 
 def authorize_and_audit_reveal(context: ConsoleContext, request: PageRequest, task_id: str) -> None:
     """Check the permission to see a task's hidden data, and record its use."""
-    if not request.actor.allows("reveal") or context.is_first_in_period(
+    if not request.actor.allows("reveal") or context.is_first_call_in_period(
         ("reveal", request.actor.name, task_id), _REVEAL_AUDIT_S
     ):
         with audited_action(context.plan, "reveal", f"task {task_id}"):
             pass
 
 
-def find_task_letters(context: ConsoleContext, task_id: str, letter_id: str) -> list[Letter]:
+def find_task_dead_letters(context: ConsoleContext, task_id: str, letter_id: str) -> list[Letter]:
     """Return a task's dead letters, newest first, or else the dead letter with this id."""
     letters = context.letters.page(LetterFilter(task_id=task_id), _MAX_LETTERS)
     return letters or context.letters.page(LetterFilter(ids=(letter_id,)), 1)
@@ -307,45 +324,45 @@ def reschedule_task(context: ConsoleContext, request: PageRequest) -> ActionResu
 def rerun_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Send a finished task again with the same arguments."""
     context.invalidate_cache()
-    found = _TaskData(context, request.path["task"])
-    call = _call_to_rerun(context, found)
-    if call is None or found.state in (None, *UNFINISHED):
+    task_data = _StoredTaskData(context, request.path["task"])
+    call = _stored_call_for_rerun(context, task_data)
+    if call is None or task_data.state in (None, *UNFINISHED):
         raise ConsoleError(
             "CONSOLE-048",
             "This task has not finished, or its arguments were not stored completely.",
             fix='send it from the "Send task" page; to store arguments, set [records].arguments = "full"',
         )
-    new_id = submitting.rerun(context.plan, context.app(), found.id, call)
+    new_id = submitting.resend_finished_task(context.plan, context.app(), task_data.id, call)
     return ActionResult("Sent as a new task.", task_page_path(new_id), {"task_id": new_id})
 
 
-def _call_to_rerun(context: ConsoleContext, found: _TaskData) -> TaskCall | None:
-    if found.task is None or found.task not in context.app().tasks:
+def _stored_call_for_rerun(context: ConsoleContext, task_data: _StoredTaskData) -> TaskCall | None:
+    if task_data.task is None or task_data.task not in context.app().tasks:
         return None
-    return load_stored_task_call(context.plan, found.run, found.meta)
+    return load_stored_task_call(context.plan, task_data.run, task_data.meta)
 
 
-def _redacted_why_explanation(
-    found: _TaskData, privacy: PrivacyRules
+def _redacted_task_explanation(
+    task_data: _StoredTaskData, privacy: PrivacyRules
 ) -> tuple[str, str | None, dict[str, str]]:
     """Return the sentence, next step and facts of `celeriac why`, without anything that this user may not see."""
-    answer, pending = found.answer, found.pending
-    if answer is None:
+    explanation, pending = task_data.answer, task_data.pending
+    if explanation is None:
         return "The task's state could not be determined.", None, {}
-    subject = found.letter or found.task
+    subject = task_data.letter or task_data.task
     if not privacy.forbids_revealing_arguments(subject):
-        return answer.sentence, answer.next_step, dict(answer.facts)
-    facts = {name: value for name, value in answer.facts.items() if name in _SAFE_FACTS}
-    has_failed = answer.verdict in ("failed", "dead", "discarded", "retrying")
+        return explanation.sentence, explanation.next_step, dict(explanation.facts)
+    facts = {name: value for name, value in explanation.facts.items() if name in _SAFE_FACTS}
+    has_failed = explanation.verdict in ("failed", "dead", "discarded", "retrying")
     has_key = pending is not None and bool(pending.key or pending.reason or pending.error)
     is_plain_wait = pending is not None and not has_failed
     if not has_key and (
-        answer.verdict in _SAFE_VERDICTS
+        explanation.verdict in _SAFE_VERDICTS
         or is_plain_wait
-        or (has_failed and not privacy.hides_errors(subject))
+        or (has_failed and not privacy.hides_error_messages(subject))
     ):
-        return answer.sentence, answer.next_step, facts
-    state = found.state or ("failed" if has_failed else "waiting")
+        return explanation.sentence, explanation.next_step, facts
+    state = task_data.state or ("failed" if has_failed else "waiting")
     reason = f" ({pending.reason})" if pending is not None and pending.reason else ""
     return (
         f"The task's state is {state}{reason}. Details that may contain its arguments are hidden.",
@@ -354,43 +371,48 @@ def _redacted_why_explanation(
     )
 
 
-def _read_result_meta(context: ConsoleContext, task_id: str) -> Mapping[str, Any]:
+def _read_result_backend_meta(context: ConsoleContext, task_id: str) -> Mapping[str, Any]:
     backend = context.app().backend
     return {} if isinstance(backend, DisabledBackend) else backend.get_task_meta(task_id)
 
 
-def _formatted_arguments(found: _TaskData) -> dict[str, str]:
+def _args_and_kwargs_reprs(task_data: _StoredTaskData) -> dict[str, str]:
     """Return the arguments as the sender formatted them: from the pending message, or else from the history."""
-    for source in (found.pending and found.pending.preview, found.run and found.run.run.description):
+    for source in (
+        task_data.pending and task_data.pending.preview,
+        task_data.run and task_data.run.run.description,
+    ):
         if source and source.args is not None:
             return {"args": source.args, "kwargs": source.kwargs or "{}"}
     return {}
 
 
-def _extra_task_details(context: ConsoleContext, found: _TaskData) -> dict[str, str]:
+def _cancellation_retry_or_eta_facts(context: ConsoleContext, task_data: _StoredTaskData) -> dict[str, str]:
     """Return who cancelled a task, its retry number or its estimated start, depending on its state."""
-    verdict, pending, run = found.answer and found.answer.verdict, found.pending, found.run
+    verdict, pending, run = task_data.answer and task_data.answer.verdict, task_data.pending, task_data.run
     if verdict == "revoked":
 
         def read_cancellation() -> AuditEntry | None:
             with closing(AuditLog(context.plan.state, context.plan.folder)) as audit:
-                return audit.latest_successful_action("cancel", found.id)
+                return audit.latest_successful_action("cancel", task_data.id)
 
-        entry = context.cached_read(("cancellation", found.id), read_cancellation).value
+        entry = context.cached_read(("cancellation", task_data.id), read_cancellation).value
         return {"cancelled by": f"{entry.who} ({entry.via})"} if entry else {}
-    if verdict == "retrying" and run is not None and found.task and not context.plan.observing:
-        retry = policy_for(context.plan, found.task).retry
+    if verdict == "retrying" and run is not None and task_data.task and not context.plan.observing:
+        retry = policy_for(context.plan, task_data.task).retry
         limit = f" of {retry.limit}" if retry is not None and retry.limit is not None else ""
         return {"next attempt": f"retry {run.outcome.attempts}{limit}"}
     if verdict == "waiting" and pending is not None and pending.state == "ready" and pending.position:
         for queue in reads.read_queue_reports(context).value or ():
-            if queue.name == pending.queue and (empty_in_s := context.trends.empty_in_s(queue)):
-                wait = format_age(empty_in_s * pending.position / queue.ready)
+            if queue.name == pending.queue and (
+                empty_in_s := context.trends.estimate_seconds_until_empty(queue)
+            ):
+                wait = format_elapsed_seconds(empty_in_s * pending.position / queue.ready)
                 return {"estimated start": f"within {wait}, at the rate at which the queue is shrinking"}
     return {}
 
 
-def _describe_policy(plan: Plan, task: str | None) -> dict[str, str]:
+def _describe_task_policy(plan: Plan, task: str | None) -> dict[str, str]:
     if not task or plan.observing:
         return {}
     policy = policy_for(plan, task)
@@ -415,7 +437,7 @@ def _describe_policy(plan: Plan, task: str | None) -> dict[str, str]:
 
 SECTION = ConsoleSection(
     [
-        Page(
+        PageRoute(
             "/tasks/{task}",
             "task.html",
             show_task,
@@ -428,9 +450,9 @@ SECTION = ConsoleSection(
         )
     ],
     [
-        Action("/tasks/{task}/cancel", "cancel", cancel_task, "Cancel a waiting or running task"),
-        Action("/tasks/{task}/rerun", "rerun", rerun_task, "Send a finished task again under a new id"),
-        Action(
+        ActionRoute("/tasks/{task}/cancel", "cancel", cancel_task, "Cancel a waiting or running task"),
+        ActionRoute("/tasks/{task}/rerun", "rerun", rerun_task, "Send a finished task again under a new id"),
+        ActionRoute(
             "/tasks/{task}/reschedule",
             "reschedule",
             reschedule_task,

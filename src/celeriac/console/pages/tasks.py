@@ -10,13 +10,25 @@ import msgspec
 
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
-from celeriac.console.page import Action, ActionResult, ConsoleSection, Page, PageContent, PageRequest
+from celeriac.console.page import (
+    ActionResult,
+    ActionRoute,
+    ConsoleSection,
+    PageContent,
+    PageRequest,
+    PageRoute,
+)
 from celeriac.control.acting import format_count
-from celeriac.control.arguments import format_call
-from celeriac.control.bulk import Selection, Work, cancel_tasks, replay_or_discard_tasks
+from celeriac.control.arguments import join_formatted_arguments
+from celeriac.control.bulk import (
+    BulkJob,
+    TaskIdSelector,
+    make_task_cancellation_job,
+    make_task_replay_or_discard_job,
+)
 from celeriac.control.privacy import PrivacyRules
 from celeriac.control.search import LIFECYCLE, STATES, UNFINISHED, WAITING, TaskMatch, TaskQuery
-from celeriac.control.submitting import task_names
+from celeriac.control.submitting import app_task_names
 from celeriac.errors import ConsoleError
 from celeriac.plan.brokers import capabilities_of
 from celeriac.records import COUNTED_MAX
@@ -110,24 +122,24 @@ def list_tasks(context: ConsoleContext, request: PageRequest) -> PageContent:
     ).value_or_raise()
     totals = _count_tasks_by_state(context)
     used = {name: value for name, value in filters.items() if value}
-    count = found.count if found.is_exact else _match_count_from_totals(context, used, totals)
+    count = found.count if found.is_exact else _search_count_from_state_totals(context, used, totals)
     return PageContent(
         RunList(
-            runs=tuple(_task_row(context, privacy, match) for match in found.tasks),
+            runs=tuple(_build_task_list_row(context, privacy, match) for match in found.tasks),
             count=count,
             counted_max=COUNTED_MAX if found.is_exact else found.count,
             states=totals,
             looked_through=found.window,
             after=found.after,
             skip=found.skip,
-            are_kept=context.history.is_kept,
+            are_kept=context.history.is_recording_enabled,
             gaps=found.gaps,
         ),
         {
             "filters": filters,
             "used": used,
             "as_of": as_of,
-            "silent": reads.workers_without_events(context),
+            "silent": reads.find_workers_not_sending_events(context),
             "unfinished": UNFINISHED,
             "needs_sent_events": not capabilities_of(context.plan.broker).withdraws
             and not (context.plan.observing or context.plan.celery.get("task_send_sent_event")),
@@ -139,29 +151,37 @@ def list_tasks(context: ConsoleContext, request: PageRequest) -> PageContent:
 
 def replay_matching_tasks(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Replay the matching dead tasks."""
-    select = _make_selected_ids_reader(context, request, {"dead"})
+    select = _make_task_id_selector(context, request, {"dead"})
     return _start_bulk_action(
-        context, request, "replay", replay_or_discard_tasks(context.plan, context.letters, "replay", select)
+        context,
+        request,
+        "replay",
+        make_task_replay_or_discard_job(context.plan, context.letters, "replay", select),
     )
 
 
 def discard_matching_tasks(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Discard the matching dead tasks."""
-    select = _make_selected_ids_reader(context, request, {"dead"})
+    select = _make_task_id_selector(context, request, {"dead"})
     return _start_bulk_action(
-        context, request, "discard", replay_or_discard_tasks(context.plan, context.letters, "discard", select)
+        context,
+        request,
+        "discard",
+        make_task_replay_or_discard_job(context.plan, context.letters, "discard", select),
     )
 
 
 def cancel_matching_tasks(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Cancel the matching unfinished tasks."""
-    select = _make_selected_ids_reader(context, request, UNFINISHED)
-    return _start_bulk_action(context, request, "cancel", cancel_tasks(context.plan, context.app, select))
+    select = _make_task_id_selector(context, request, UNFINISHED)
+    return _start_bulk_action(
+        context, request, "cancel", make_task_cancellation_job(context.plan, context.app, select)
+    )
 
 
-def _make_selected_ids_reader(
+def _make_task_id_selector(
     context: ConsoleContext, request: PageRequest, states: Collection[str]
-) -> Selection:
+) -> TaskIdSelector:
     filters = {name: request.form.get(name, "").strip() for name in _FILTERS}
     ids = request.json_parameter("ids", list)
     if ids is not None and not (
@@ -183,7 +203,9 @@ def _make_selected_ids_reader(
     return lambda: context.search.matching_ids(query, states, as_of)
 
 
-def _start_bulk_action(context: ConsoleContext, request: PageRequest, verb: str, work: Work) -> ActionResult:
+def _start_bulk_action(
+    context: ConsoleContext, request: PageRequest, verb: str, work: BulkJob
+) -> ActionResult:
     filters = {name: request.form[name] for name in _FILTERS if request.form.get(name)}
     ids = request.json_parameter("ids", list)
     conditions = [f"{name}={value}" for name, value in filters.items()]
@@ -214,7 +236,7 @@ def _build_task_query(context: ConsoleContext, request: PageRequest, filters: Ma
     worker = filters["worker"]
     return TaskQuery(
         text=filters["q"] or None,
-        task=_expand_task_name(context, filters["task"]) if filters["task"] else None,
+        task=_expand_short_task_name(context, filters["task"]) if filters["task"] else None,
         states=states,
         queue=filters["queue"] or None,
         worker=(worker if set(worker) & set("@*?") else f"{worker}@*") if worker else None,
@@ -222,28 +244,31 @@ def _build_task_query(context: ConsoleContext, request: PageRequest, filters: Ma
         until=request.past_time_parameter("until"),
         min_run_s=min_run_s,
         tag=filters["tag"].lower() or None,
-        searches_errors=not context.privacy_rules_for(request.actor).hides_errors(),
+        searches_errors=not context.privacy_rules_for(request.actor).hides_error_messages(),
     )
 
 
-def _expand_task_name(context: ConsoleContext, name: str) -> str:
+def _expand_short_task_name(context: ConsoleContext, name: str) -> str:
     """Expand "import_row" to "shop.import_row" if only one task has that short name."""
     if set(name) & set(".*?"):
         return name
-    candidates = [task for task in task_names(context.app()) if task.rpartition(".")[2] == name]
+    candidates = [task for task in app_task_names(context.app()) if task.rpartition(".")[2] == name]
     return candidates[0] if len(candidates) == 1 else name
 
 
 def _count_tasks_by_state(context: ConsoleContext) -> dict[str, int | None]:
     totals: dict[str, int | None] = dict.fromkeys(LIFECYCLE)
-    census, workers = reads.pending_counts(context).value, reads.read_worker_consumers(context).value
-    if census is not None:
-        totals |= {state: census.total(state=state) for state in WAITING}
+    pending_counts, workers = (
+        reads.read_pending_counts(context).value,
+        reads.read_worker_consumers(context).value,
+    )
+    if pending_counts is not None:
+        totals |= {state: pending_counts.total(state=state) for state in WAITING}
     if workers is not None:
         running = totals["running"] = sum(worker.running for worker in workers)
-        held = census.total(state="reserved") if census is not None else None
+        held = pending_counts.total(state="reserved") if pending_counts is not None else None
         totals["reserved"] = None if held is None else max(held - running, 0)
-    if not context.history.is_kept:
+    if not context.history.is_recording_enabled:
         return totals | dict.fromkeys(("dead", "failed"), reads.count_unresolved_letters(context).value)
     recorded = context.cached_read("states", context.history.count_by_state, ttl_s=2.0, stale_s=15.0).value
     if recorded is not None:
@@ -252,7 +277,7 @@ def _count_tasks_by_state(context: ConsoleContext) -> dict[str, int | None]:
     return totals
 
 
-def _match_count_from_totals(
+def _search_count_from_state_totals(
     context: ConsoleContext, filters: Mapping[str, str], totals: Mapping[str, int | None]
 ) -> int | None:
     """Get the exact match count of a large search from the totals by state, or None if its filters prevent that."""
@@ -260,18 +285,18 @@ def _match_count_from_totals(
         return totals.get(filters["state"])
     state = next((state for state in WAITING if state == filters.get("state")), None)
     if state is not None and filters.keys() == {"state", "queue"}:
-        census = reads.pending_counts(context).value
-        return None if census is None else census.total(filters["queue"], state)
+        pending_counts = reads.read_pending_counts(context).value
+        return None if pending_counts is None else pending_counts.total(filters["queue"], state)
     return None
 
 
-def _task_row(context: ConsoleContext, privacy: PrivacyRules, match: TaskMatch) -> RunLine:
+def _build_task_list_row(context: ConsoleContext, privacy: PrivacyRules, match: TaskMatch) -> RunLine:
     run, pending, letter = match.recorded, match.pending, match.letter
     outcome = run.outcome if run else None
     arguments, error = "", None
     if letter is not None:
         call = context.letters.decoded_call(letter)
-        arguments = format_call(privacy.format_arguments(letter, call)) if call else ""
+        arguments = join_formatted_arguments(privacy.format_arguments(letter, call)) if call else ""
         error = (
             f"{letter.exception.removeprefix('builtins.')}: {letter.message}" if letter.exception else None
         )
@@ -308,7 +333,7 @@ def _task_row(context: ConsoleContext, privacy: PrivacyRules, match: TaskMatch) 
 
 SECTION = ConsoleSection(
     [
-        Page(
+        PageRoute(
             "/tasks",
             "tasks.html",
             list_tasks,
@@ -323,21 +348,21 @@ SECTION = ConsoleSection(
         )
     ],
     [
-        Action(
+        ActionRoute(
             "/tasks/replay",
             "replay",
             replay_matching_tasks,
             "Replay the matching dead tasks in the background",
             _SELECTION,
         ),
-        Action(
+        ActionRoute(
             "/tasks/discard",
             "discard",
             discard_matching_tasks,
             "Discard the matching dead tasks in the background",
             _SELECTION,
         ),
-        Action(
+        ActionRoute(
             "/tasks/cancel",
             "cancel",
             cancel_matching_tasks,

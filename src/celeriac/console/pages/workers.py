@@ -10,7 +10,14 @@ import msgspec
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
 from celeriac.console.errors import not_found_error
-from celeriac.console.page import Action, ActionResult, ConsoleSection, Page, PageContent, PageRequest
+from celeriac.console.page import (
+    ActionResult,
+    ActionRoute,
+    ConsoleSection,
+    PageContent,
+    PageRequest,
+    PageRoute,
+)
 from celeriac.console.rendering import quote_path_segment
 from celeriac.control.acting import format_count
 from celeriac.control.processes import ProcessState, read_supervisor_state
@@ -18,7 +25,7 @@ from celeriac.control.work import pool_of_worker
 from celeriac.control.workers import (
     WorkerDetails,
     drain_worker,
-    enable_events,
+    enable_task_events_on_workers,
     query_worker_details,
     resize_worker,
 )
@@ -124,7 +131,7 @@ def drain_selected_worker(context: ConsoleContext, request: PageRequest) -> Acti
 
 def enable_task_events(context: ConsoleContext, _: PageRequest) -> ActionResult:
     """Enable task events on all running workers."""
-    workers = enable_events(context.plan, context.app())
+    workers = enable_task_events_on_workers(context.plan, context.app())
     return ActionResult(
         f"Enabled task events on {format_count(len(workers), 'worker')}. Tasks will appear as they run.",
         "/tasks",
@@ -138,16 +145,16 @@ def _merge_consumers_by_worker(consumers: list[ConsumerState]) -> tuple[WorkerVi
     for name, group in groupby(
         sorted(consumers, key=lambda consumer: consumer.name), lambda consumer: consumer.name
     ):
-        own = list(group)
-        unacked = [consumer.unacked for consumer in own if consumer.unacked is not None]
+        worker_consumers = list(group)
+        unacked = [consumer.unacked for consumer in worker_consumers if consumer.unacked is not None]
         workers.append(
             WorkerView(
                 name=name,
                 pool=pool_of_worker(name),
-                host=own[0].host,
-                pids=tuple(consumer.pid for consumer in own),
-                queues=tuple(sorted({queue for consumer in own for queue in consumer.queues})),
-                running=sum(consumer.running for consumer in own),
+                host=worker_consumers[0].host,
+                pids=tuple(consumer.pid for consumer in worker_consumers),
+                queues=tuple(sorted({queue for consumer in worker_consumers for queue in consumer.queues})),
+                running=sum(consumer.running for consumer in worker_consumers),
                 held=sum(unacked) if unacked else None,
             )
         )
@@ -156,8 +163,8 @@ def _merge_consumers_by_worker(consumers: list[ConsumerState]) -> tuple[WorkerVi
 
 SECTION = ConsoleSection(
     [
-        Page("/workers", "workers.html", list_workers, "The running workers", Workers, "/workers"),
-        Page(
+        PageRoute("/workers", "workers.html", list_workers, "The running workers", Workers, "/workers"),
+        PageRoute(
             "/workers/{worker}",
             "worker.html",
             show_worker,
@@ -167,22 +174,24 @@ SECTION = ConsoleSection(
         ),
     ],
     [
-        Action(
+        ActionRoute(
             "/workers/{worker}/grow", "scale", partial(_resize_worker, 1), "Add slots to a worker", _SLOTS
         ),
-        Action(
+        ActionRoute(
             "/workers/{worker}/shrink",
             "scale",
             partial(_resize_worker, -1),
             "Remove slots from a worker",
             _SLOTS,
         ),
-        Action(
+        ActionRoute(
             "/workers/{worker}/drain",
             "drain",
             drain_selected_worker,
             "Make a worker finish its running tasks and exit",
         ),
-        Action("/events/enable", "events", enable_task_events, "Enable task events on all running workers"),
+        ActionRoute(
+            "/events/enable", "events", enable_task_events, "Enable task events on all running workers"
+        ),
     ],
 )

@@ -8,14 +8,14 @@ from typing import NamedTuple
 import msgspec
 
 from celeriac.console.context import ConsoleContext
-from celeriac.console.page import ConsoleSection, Page, PageContent, PageRequest
+from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
 from celeriac.control.search import lifecycle_state
 from celeriac.control.workflows import (
     Node,
     Workflow,
     add_queued_and_lost_tasks,
     build_workflow,
-    is_awaiting_steps,
+    has_unreceived_later_steps,
 )
 from celeriac.records import RunRecord
 
@@ -63,14 +63,14 @@ def list_workflows(context: ConsoleContext, _: PageRequest) -> PageContent:
             WorkflowLine(
                 root_id=root_id,
                 task=run.run.description.task,
-                state="waiting" if is_awaiting_steps(context.history, run) else lifecycle_state(run),
+                state="waiting" if has_unreceived_later_steps(context.history, run) else lifecycle_state(run),
                 seen_at=run.outcome.seen_at,
             )
             for root_id, run in list(latest.items())[:_MAX_WORKFLOWS]
         )
 
     lines = context.cached_read("workflows", read_recent_workflows, stale_s=5.0).value_or_raise()
-    return PageContent(WorkflowList(workflows=lines, are_kept=context.history.is_kept))
+    return PageContent(WorkflowList(workflows=lines, are_kept=context.history.is_recording_enabled))
 
 
 def show_workflow(context: ConsoleContext, request: PageRequest) -> PageContent:
@@ -82,7 +82,7 @@ def show_workflow(context: ConsoleContext, request: PageRequest) -> PageContent:
         lambda: add_queued_and_lost_tasks(context.plan, context.app(), recorded),
     )
     graph = current.value or recorded
-    boxes = _position_nodes(graph.nodes)
+    boxes = _lay_out_graph_nodes(graph.nodes)
     edges = [
         (boxes[before].x + _WIDTH, boxes[before].y + _HEIGHT // 2, box.x, box.y + _HEIGHT // 2)
         for box in boxes.values()
@@ -101,7 +101,7 @@ def show_workflow(context: ConsoleContext, request: PageRequest) -> PageContent:
     )
 
 
-def _position_nodes(nodes: tuple[Node, ...]) -> dict[int, NodePosition]:
+def _lay_out_graph_nodes(nodes: tuple[Node, ...]) -> dict[int, NodePosition]:
     """Compute the pixel position of each workflow step, using one column for each depth in the graph."""
     rows: Counter[int] = Counter()
     boxes = {}
@@ -115,7 +115,7 @@ def _position_nodes(nodes: tuple[Node, ...]) -> dict[int, NodePosition]:
 
 SECTION = ConsoleSection(
     [
-        Page(
+        PageRoute(
             "/workflows",
             "workflows.html",
             list_workflows,
@@ -123,7 +123,7 @@ SECTION = ConsoleSection(
             WorkflowList,
             "/workflows",
         ),
-        Page(
+        PageRoute(
             "/workflows/{root}",
             "workflow.html",
             show_workflow,

@@ -11,8 +11,8 @@ from typing import Any
 
 from celeriac.deploy.grafana.details import pool_dashboard, queue_dashboard, task_dashboard
 from celeriac.deploy.grafana.overview import overview_dashboard
-from celeriac.deploy.prometheus import metrics_settings
-from celeriac.deploy.units import header_comment
+from celeriac.deploy.prometheus import require_metrics_settings
+from celeriac.deploy.units import generated_file_header_comment
 from celeriac.deploy.yaml import CommentedValue, dump
 from celeriac.plan import Plan
 
@@ -32,18 +32,18 @@ def render(plan: Plan) -> dict[str, str]:
     Raises:
         DeployError: If the plan does not enable metrics (DEPLOY-030).
     """
-    metrics_settings(plan)
-    head = header_comment(plan, "grafana")
+    require_metrics_settings(plan)
+    head = generated_file_header_comment(plan, "grafana")
     files = {
         f"dashboards/{name}.json": json.dumps(build(plan), indent=2) + "\n"
         for name, build in _DASHBOARDS.items()
     }
-    files[f"provisioning/dashboards/{plan.name}.yaml"] = dump(_dashboard_provider(plan), head)
-    files["provisioning/datasources/prometheus.yaml"] = dump(_datasource(plan), head)
+    files[f"provisioning/dashboards/{plan.name}.yaml"] = dump(_dashboard_provisioning_config(plan), head)
+    files["provisioning/datasources/prometheus.yaml"] = dump(_prometheus_datasource_config(plan), head)
     return files
 
 
-def _dashboard_provider(plan: Plan) -> dict[str, Any]:
+def _dashboard_provisioning_config(plan: Plan) -> dict[str, Any]:
     provider = {
         "name": plan.name,
         "type": "file",
@@ -54,7 +54,7 @@ def _dashboard_provider(plan: Plan) -> dict[str, Any]:
     return {"apiVersion": 1, "providers": [provider]}
 
 
-def _datasource(plan: Plan) -> dict[str, Any]:
+def _prometheus_datasource_config(plan: Plan) -> dict[str, Any]:
     source = {
         "name": "Prometheus",
         "type": "prometheus",

@@ -5,14 +5,14 @@ from __future__ import annotations
 import msgspec
 
 from celeriac.deploy.grafana.panels import DATASOURCE, Json, Panel
-from celeriac.deploy.prometheus.rules import Selector
+from celeriac.deploy.prometheus.rules import PromqlSelectorBuilder
 from celeriac.observe.metrics import names
 from celeriac.plan import Plan
 from celeriac.plan.topology import to_dns_label
 
 _WIDTH = 24
 #: Selects the series of the job that the user has chosen in the dashboard.
-SELECT = Selector('="$job"')
+SELECT = PromqlSelectorBuilder('="$job"')
 
 
 class PanelRow(msgspec.Struct, frozen=True):
@@ -46,7 +46,7 @@ def build_dashboard(
         "schemaVersion": 39,
         "version": 1,
         "time": {"from": "now-1h", "to": "now"},
-        "templating": {"list": [_datasource_variable(), _job_variable(plan), *choices]},
+        "templating": {"list": [_datasource_variable(), _prometheus_job_template_variable(plan), *choices]},
         "annotations": {"list": [_alert_annotations()]},
         "links": [
             {
@@ -58,7 +58,7 @@ def build_dashboard(
                 "includeVars": True,
             }
         ],
-        "panels": _place_panels(rows),
+        "panels": _lay_out_panels_on_grid(rows),
     }
 
 
@@ -68,7 +68,7 @@ def dashboard_uid(plan: Plan, name: str) -> str:
     return f"{short if len(short) <= 28 else to_dns_label(plan.name, 28)}-{name}"
 
 
-def query_variable(name: str, query: str) -> Json:
+def query_template_variable(name: str, query: str) -> Json:
     """Return a multi-select variable whose options come from a query such as `label_values(metric, label)`."""
     return {
         "name": name,
@@ -79,11 +79,11 @@ def query_variable(name: str, query: str) -> Json:
         "query": {"query": query, "refId": name},
         "refresh": 2,
         "sort": 1,
-        **_multi_select_options(),
+        **_multi_select_variable_options(),
     }
 
 
-def custom_variable(name: str, values: tuple[str, ...]) -> Json:
+def fixed_options_template_variable(name: str, values: tuple[str, ...]) -> Json:
     """Return a multi-select variable with fixed options."""
     options = [{"text": value, "value": value, "selected": False} for value in values]
     return {
@@ -92,11 +92,11 @@ def custom_variable(name: str, values: tuple[str, ...]) -> Json:
         "type": "custom",
         "query": ",".join(values),
         "options": options,
-        **_multi_select_options(),
+        **_multi_select_variable_options(),
     }
 
 
-def _multi_select_options() -> Json:
+def _multi_select_variable_options() -> Json:
     return {
         "multi": True,
         "includeAll": True,
@@ -116,7 +116,7 @@ def _datasource_variable() -> Json:
     }
 
 
-def _job_variable(plan: Plan) -> Json:
+def _prometheus_job_template_variable(plan: Plan) -> Json:
     query = f"label_values({names.BUILD.name}, job)"
     return {
         "name": "job",
@@ -142,12 +142,12 @@ def _alert_annotations() -> Json:
     }
 
 
-def _place_panels(rows: tuple[PanelRow, ...]) -> list[Json]:
+def _lay_out_panels_on_grid(rows: tuple[PanelRow, ...]) -> list[Json]:
     placed: list[Json] = []
     y = 0
     for row in rows:
         width = _WIDTH // len(row.panels)
-        for at, panel in enumerate(row.panels):
-            placed.append(panel.to_json_at_position(len(placed) + 1, at * width, y, width, row.height))
+        for index, panel in enumerate(row.panels):
+            placed.append(panel.to_json_at_position(len(placed) + 1, index * width, y, width, row.height))
         y += row.height
     return placed

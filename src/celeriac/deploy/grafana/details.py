@@ -6,8 +6,8 @@ from celeriac.deploy.grafana.dashboards import (
     SELECT,
     PanelRow,
     build_dashboard,
-    custom_variable,
-    query_variable,
+    fixed_options_template_variable,
+    query_template_variable,
 )
 from celeriac.deploy.grafana.panels import (
     ORANGE,
@@ -20,7 +20,7 @@ from celeriac.deploy.grafana.panels import (
     table_panel,
     time_series_panel,
 )
-from celeriac.deploy.prometheus.rules import add_pool_label
+from celeriac.deploy.prometheus.rules import add_pool_label_from_worker_name
 from celeriac.observe.metrics import names
 from celeriac.plan import Plan
 
@@ -35,22 +35,26 @@ _WORKER = 'worker=~"($pool)-[0-9]+@.*"'
 
 def queue_dashboard(plan: Plan) -> Json:
     """Return the queue dashboard."""
-    known = f"label_values({SELECT(names.QUEUE_MESSAGES)}, queue)"
+    options_query = f"label_values({SELECT(names.QUEUE_MESSAGES)}, queue)"
     rows = (
         _queue_summary_row(),
-        _backlog_row(),
-        _latency_row(),
-        _pending_tasks_row(),
-        PanelRow(9, (_queue_table(),)),
+        _queue_backlog_panel_row(),
+        _queue_latency_panel_row(),
+        _blocked_and_unpublished_tasks_panel_row(),
+        PanelRow(9, (_queue_table_panel(),)),
     )
     return build_dashboard(
-        plan, "queue", "Backlog, latency and consumers of each queue.", rows, query_variable("queue", known)
+        plan,
+        "queue",
+        "Backlog, latency and consumers of each queue.",
+        rows,
+        query_template_variable("queue", options_query),
     )
 
 
-def _message_count_query(state: str) -> str:
-    chosen = SELECT(names.QUEUE_MESSAGES, _QUEUE, f'state="{state}"')
-    return f"max by (queue) ({chosen})"
+def _queue_message_count_query(state: str) -> str:
+    selector = SELECT(names.QUEUE_MESSAGES, _QUEUE, f'state="{state}"')
+    return f"max by (queue) ({selector})"
 
 
 def _queue_summary_row() -> PanelRow:
@@ -58,17 +62,17 @@ def _queue_summary_row() -> PanelRow:
         4,
         (
             stat_panel(
-                "Ready", "Tasks that are waiting for a worker.", f"sum({_message_count_query('ready')})"
+                "Ready", "Tasks that are waiting for a worker.", f"sum({_queue_message_count_query('ready')})"
             ),
             stat_panel(
                 "Delayed",
                 "Tasks that are scheduled for later, such as retries and countdowns.",
-                f"sum({_message_count_query('delayed')}) or vector(0)",
+                f"sum({_queue_message_count_query('delayed')}) or vector(0)",
             ),
             stat_panel(
                 "In flight",
                 "Tasks that workers have fetched but not finished. Some brokers only report a total for all queues.",
-                f"sum({_message_count_query('unacked')}) or max({SELECT(names.BROKER_UNACKED)}) or vector(0)",
+                f"sum({_queue_message_count_query('unacked')}) or max({SELECT(names.BROKER_UNACKED)}) or vector(0)",
             ),
             stat_panel(
                 "Oldest",
@@ -91,7 +95,7 @@ def _queue_summary_row() -> PanelRow:
     )
 
 
-def _backlog_row() -> PanelRow:
+def _queue_backlog_panel_row() -> PanelRow:
     sent = f"sum by (queue) (rate({SELECT(names.SUBMISSIONS, _QUEUE)}{_RATE}))"
     started = f"sum by (queue) (rate({SELECT(names.WAIT, _QUEUE, part='count')}{_RATE}))"
     states = ("ready", "delayed", "unacked")
@@ -101,7 +105,7 @@ def _backlog_row() -> PanelRow:
             time_series_panel(
                 "Messages",
                 "Messages at the broker, by state.",
-                *(Query(_message_count_query(state), f"{{{{queue}}}} {state}") for state in states),
+                *(Query(_queue_message_count_query(state), f"{{{{queue}}}} {state}") for state in states),
             ),
             time_series_panel(
                 "Sent and started, per second",
@@ -112,14 +116,14 @@ def _backlog_row() -> PanelRow:
             time_series_panel(
                 "Time to clear the backlog",
                 "Estimated from the rate at which tasks are starting.",
-                Query(f"{_message_count_query('ready')} / ({started} > 0)", "{{queue}}"),
+                Query(f"{_queue_message_count_query('ready')} / ({started} > 0)", "{{queue}}"),
                 unit="s",
             ),
         ),
     )
 
 
-def _latency_row() -> PanelRow:
+def _queue_latency_panel_row() -> PanelRow:
     buckets = SELECT(names.WAIT, _QUEUE, part="bucket")
     waits = f"sum by (queue, le) (rate({buckets}{_RATE}))"
     return PanelRow(
@@ -136,8 +140,8 @@ def _latency_row() -> PanelRow:
                 "Queue latency",
                 "The time from sending a task, or from its ETA, to its start.",
                 *(
-                    Query(f"histogram_quantile({share}, {waits})", f"{{{{queue}}}} {words}")
-                    for share, words in ((0.5, "p50"), (0.95, "p95"), (0.99, "p99"))
+                    Query(f"histogram_quantile({quantile}, {waits})", f"{{{{queue}}}} {legend}")
+                    for quantile, legend in ((0.5, "p50"), (0.95, "p95"), (0.99, "p99"))
                 ),
                 unit="s",
             ),
@@ -150,7 +154,7 @@ def _latency_row() -> PanelRow:
     )
 
 
-def _pending_tasks_row() -> PanelRow:
+def _blocked_and_unpublished_tasks_panel_row() -> PanelRow:
     def max_by_label_query(family: names.Family, label: str) -> Query:
         return Query(f"max by (queue, {label}) ({SELECT(family, _QUEUE)})", f"{{{{queue}}}} {{{{{label}}}}}")
 
@@ -177,11 +181,11 @@ def _pending_tasks_row() -> PanelRow:
     )
 
 
-def _queue_table() -> Panel:
+def _queue_table_panel() -> Panel:
     return table_panel(
         "Queues",
         "The current state of the selected queues.",
-        ("ready", Query(_message_count_query("ready")), "short"),
+        ("ready", Query(_queue_message_count_query("ready")), "short"),
         ("oldest", Query(f"max by (queue) ({SELECT(names.QUEUE_OLDEST, _QUEUE)})"), "s"),
         ("max_wait", Query(f"max by (queue) ({SELECT(names.QUEUE_MAX_WAIT, _QUEUE)})"), "s"),
         ("consumers", Query(f"max by (queue) ({SELECT(names.QUEUE_CONSUMERS, _QUEUE)})"), "short"),
@@ -192,19 +196,31 @@ def _queue_table() -> Panel:
 
 def task_dashboard(plan: Plan) -> Json:
     """Return the task dashboard."""
-    known = f"label_values({SELECT(names.RUN, part='count')}, task)"
-    rows = (_task_summary_row(plan), _outcome_row(), _run_time_row(), PanelRow(10, (_task_table(),)))
+    options_query = f"label_values({SELECT(names.RUN, part='count')}, task)"
+    rows = (
+        _task_summary_row(plan),
+        _task_outcome_panel_row(),
+        _task_run_time_panel_row(),
+        PanelRow(10, (_task_table_panel(),)),
+    )
     return build_dashboard(
-        plan, "task", "Outcomes, run time and payload size of each task.", rows, query_variable("task", known)
+        plan,
+        "task",
+        "Outcomes, run time and payload size of each task.",
+        rows,
+        query_template_variable("task", options_query),
     )
 
 
-def _period_total_query(family: names.Family) -> str:
+def _counter_total_in_time_range_query(family: names.Family) -> str:
     return f"(sum(increase({SELECT(family, _TASK)}[$__range])) or vector(0))"
 
 
 def _task_summary_row(plan: Plan) -> PanelRow:
-    failed, done = _period_total_query(names.FAILURES), _period_total_query(names.COMPLETIONS)
+    failed, done = (
+        _counter_total_in_time_range_query(names.FAILURES),
+        _counter_total_in_time_range_query(names.COMPLETIONS),
+    )
     runs = SELECT(names.RUN, _TASK, part="bucket")
     return PanelRow(
         4,
@@ -212,11 +228,13 @@ def _task_summary_row(plan: Plan) -> PanelRow:
             stat_panel(
                 "Sent",
                 "Tasks accepted by the broker in the selected period.",
-                _period_total_query(names.SUBMISSIONS),
+                _counter_total_in_time_range_query(names.SUBMISSIONS),
             ),
             stat_panel("Completed", "Runs that succeeded.", done),
             stat_panel("Failed", "Tasks that failed permanently.", failed, steps=(("orange", 1),)),
-            stat_panel("Retries", "Runs that ended in a retry.", _period_total_query(names.RETRIES)),
+            stat_panel(
+                "Retries", "Runs that ended in a retry.", _counter_total_in_time_range_query(names.RETRIES)
+            ),
             stat_panel(
                 "Failures",
                 "The share of finished tasks that failed permanently.",
@@ -234,7 +252,7 @@ def _task_summary_row(plan: Plan) -> PanelRow:
     )
 
 
-def _outcome_row() -> PanelRow:
+def _task_outcome_panel_row() -> PanelRow:
     def rate_by_task_query(family: names.Family) -> str:
         return f"sum by (task) (rate({SELECT(family, _TASK)}{_RATE}))"
 
@@ -267,7 +285,7 @@ def _outcome_row() -> PanelRow:
     )
 
 
-def _run_time_row() -> PanelRow:
+def _task_run_time_panel_row() -> PanelRow:
     buckets = SELECT(names.RUN, _TASK, part="bucket")
     runs = f"sum by (task, le) (rate({buckets}{_RATE}))"
     sizes = f"sum by (task, le) (rate({SELECT(names.PAYLOAD, _TASK, part='bucket')}{_RATE}))"
@@ -278,8 +296,8 @@ def _run_time_row() -> PanelRow:
                 "Run time",
                 "Includes failed runs.",
                 *(
-                    Query(f"histogram_quantile({share}, {runs})", f"{{{{task}}}} {words}")
-                    for share, words in ((0.5, "p50"), (0.95, "p95"), (0.99, "p99"))
+                    Query(f"histogram_quantile({quantile}, {runs})", f"{{{{task}}}} {legend}")
+                    for quantile, legend in ((0.5, "p50"), (0.95, "p95"), (0.99, "p99"))
                 ),
                 unit="s",
             ),
@@ -296,7 +314,7 @@ def _run_time_row() -> PanelRow:
     )
 
 
-def _task_table() -> Panel:
+def _task_table_panel() -> Panel:
     def task_count_query(family: names.Family) -> Query:
         return Query(f"sum by (task) (increase({SELECT(family, _TASK)}[$__range]))")
 
@@ -323,13 +341,17 @@ def _task_table() -> Panel:
 
 def pool_dashboard(plan: Plan) -> Json:
     """Return the pool dashboard."""
-    rows = (_pool_summary_row(), _pool_usage_row(), PanelRow(10, (_worker_table(),)))
+    rows = (_pool_summary_row(), _pool_usage_row(), PanelRow(10, (_worker_table_panel(),)))
     return build_dashboard(
-        plan, "pool", "Workers and slot usage of each pool.", rows, custom_variable("pool", tuple(plan.pools))
+        plan,
+        "pool",
+        "Workers and slot usage of each pool.",
+        rows,
+        fixed_options_template_variable("pool", tuple(plan.pools)),
     )
 
 
-def _worker_sum_query(family: names.Family) -> str:
+def _metric_sum_over_workers_query(family: names.Family) -> str:
     return f"sum({SELECT(family, _WORKER)})"
 
 
@@ -337,7 +359,11 @@ def _pool_summary_row() -> PanelRow:
     return PanelRow(
         4,
         (
-            stat_panel("Workers", "Workers that are ready to run tasks.", _worker_sum_query(names.WORKER_UP)),
+            stat_panel(
+                "Workers",
+                "Workers that are ready to run tasks.",
+                _metric_sum_over_workers_query(names.WORKER_UP),
+            ),
             stat_panel(
                 "Not ready",
                 "Workers that are starting, stopping, hung or unable to consume.",
@@ -347,13 +373,14 @@ def _pool_summary_row() -> PanelRow:
             stat_panel(
                 "Slots",
                 "The number of tasks that can run concurrently.",
-                _worker_sum_query(names.WORKER_SLOTS),
+                _metric_sum_over_workers_query(names.WORKER_SLOTS),
             ),
-            stat_panel("Busy", "Tasks that are running.", _worker_sum_query(names.WORKER_BUSY)),
+            stat_panel("Busy", "Tasks that are running.", _metric_sum_over_workers_query(names.WORKER_BUSY)),
             stat_panel(
                 "Busy slots",
                 "The share of slots that are running a task.",
-                f"{_worker_sum_query(names.WORKER_BUSY)} / {_worker_sum_query(names.WORKER_SLOTS)}",
+                f"{_metric_sum_over_workers_query(names.WORKER_BUSY)} / "
+                f"{_metric_sum_over_workers_query(names.WORKER_SLOTS)}",
                 unit="percentunit",
                 steps=((ORANGE, 0.9),),
             ),
@@ -369,8 +396,8 @@ def _pool_summary_row() -> PanelRow:
 
 
 def _pool_usage_row() -> PanelRow:
-    def per_worker_query(family: names.Family) -> str:
-        return f"sum by (pool) ({add_pool_label(SELECT(family, _WORKER))})"
+    def sum_by_pool_query(family: names.Family) -> str:
+        return f"sum by (pool) ({add_pool_label_from_worker_name(SELECT(family, _WORKER))})"
 
     return PanelRow(
         9,
@@ -378,19 +405,19 @@ def _pool_usage_row() -> PanelRow:
             time_series_panel(
                 "Workers",
                 "Workers that are ready to run tasks.",
-                Query(per_worker_query(names.WORKER_UP), "{{pool}}"),
+                Query(sum_by_pool_query(names.WORKER_UP), "{{pool}}"),
             ),
             time_series_panel(
                 "Slots",
                 "Total and busy slots.",
-                Query(per_worker_query(names.WORKER_SLOTS), "{{pool}} slots"),
-                Query(per_worker_query(names.WORKER_BUSY), "{{pool}} busy"),
+                Query(sum_by_pool_query(names.WORKER_SLOTS), "{{pool}} slots"),
+                Query(sum_by_pool_query(names.WORKER_BUSY), "{{pool}} busy"),
             ),
             time_series_panel(
                 "Busy slots",
                 "Add workers if this stays at 100% while tasks are waiting.",
                 Query(
-                    f"{per_worker_query(names.WORKER_BUSY)} / {per_worker_query(names.WORKER_SLOTS)}",
+                    f"{sum_by_pool_query(names.WORKER_BUSY)} / {sum_by_pool_query(names.WORKER_SLOTS)}",
                     "{{pool}}",
                 ),
                 unit="percentunit",
@@ -400,7 +427,7 @@ def _pool_usage_row() -> PanelRow:
     )
 
 
-def _worker_table() -> Panel:
+def _worker_table_panel() -> Panel:
     def max_by_worker_query(family: names.Family) -> Query:
         return Query(f"max by (worker) ({SELECT(family, _WORKER)})")
 

@@ -11,11 +11,11 @@ from celeriac.deploy.grafana.panels import (
     Panel,
     Query,
     stat_panel,
-    status_panel,
     table_panel,
     time_series_panel,
+    up_down_status_panel,
 )
-from celeriac.deploy.prometheus.rules import add_pool_label
+from celeriac.deploy.prometheus.rules import add_pool_label_from_worker_name
 from celeriac.observe.metrics import names
 from celeriac.plan import Plan
 
@@ -24,13 +24,13 @@ _RATE = "[$__rate_interval]"
 
 def overview_dashboard(plan: Plan) -> Json:
     """Return the overview dashboard."""
-    rows = [_summary_row(plan), _throughput_row(), _queue_row(plan)]
+    rows = [_health_summary_panel_row(plan), _throughput_row(), _queue_backlog_and_latency_row(plan)]
     if plan.schedules or plan.beat.replicas:
-        rows.append(PanelRow(8, (_schedule_table(),)))
+        rows.append(PanelRow(8, (_schedule_table_panel(),)))
     return build_dashboard(plan, "overview", "Overall health, throughput and latency.", tuple(rows))
 
 
-def _summary_row(plan: Plan) -> PanelRow:
+def _health_summary_panel_row(plan: Plan) -> PanelRow:
     letters = plan.letters.queue
     ready = SELECT(names.QUEUE_MESSAGES, 'state="ready"', f'queue!="{letters}"')
     oldest, allowed = SELECT(names.QUEUE_OLDEST), SELECT(names.QUEUE_MAX_WAIT)
@@ -40,7 +40,7 @@ def _summary_row(plan: Plan) -> PanelRow:
     return PanelRow(
         4,
         (
-            status_panel(
+            up_down_status_panel(
                 "Broker",
                 "Whether any host can reach the broker.",
                 f"max({SELECT(names.BROKER_UP)})",
@@ -117,8 +117,8 @@ def _throughput_row() -> PanelRow:
                 "Busy slots by pool",
                 "The share of each pool's slots that are running a task.",
                 Query(
-                    f"sum by (pool) ({add_pool_label(SELECT(names.WORKER_BUSY))}) "
-                    f"/ sum by (pool) ({add_pool_label(SELECT(names.WORKER_SLOTS))})",
+                    f"sum by (pool) ({add_pool_label_from_worker_name(SELECT(names.WORKER_BUSY))}) "
+                    f"/ sum by (pool) ({add_pool_label_from_worker_name(SELECT(names.WORKER_SLOTS))})",
                     "{{pool}}",
                 ),
                 unit="percentunit",
@@ -128,9 +128,9 @@ def _throughput_row() -> PanelRow:
     )
 
 
-def _queue_row(plan: Plan) -> PanelRow:
-    work = f'queue!="{plan.letters.queue}"'
-    ready = SELECT(names.QUEUE_MESSAGES, 'state="ready"', work)
+def _queue_backlog_and_latency_row(plan: Plan) -> PanelRow:
+    task_queues = f'queue!="{plan.letters.queue}"'
+    ready = SELECT(names.QUEUE_MESSAGES, 'state="ready"', task_queues)
     waits = SELECT(names.WAIT, part="bucket")
     return PanelRow(
         9,
@@ -143,7 +143,7 @@ def _queue_row(plan: Plan) -> PanelRow:
             time_series_panel(
                 "Oldest message by queue",
                 "How long the oldest ready task has waited.",
-                Query(f"max by (queue) ({SELECT(names.QUEUE_OLDEST, work)})", "{{queue}}"),
+                Query(f"max by (queue) ({SELECT(names.QUEUE_OLDEST, task_queues)})", "{{queue}}"),
                 unit="s",
             ),
             time_series_panel(
@@ -156,7 +156,7 @@ def _queue_row(plan: Plan) -> PanelRow:
     )
 
 
-def _schedule_table() -> Panel:
+def _schedule_table_panel() -> Panel:
     return table_panel(
         "Schedules",
         "When each schedule was last sent, how late that was, and whether it is overdue.",

@@ -13,9 +13,9 @@ DATASOURCE = {"type": "prometheus", "uid": "${datasource}"}
 GREEN, ORANGE, RED = "green", "orange", "red"
 
 #: Threshold steps: each colour, and the value from which it applies.
-Steps = tuple[tuple[str, float], ...]
-NEUTRAL: Steps = ()
-BAD_ABOVE_ZERO: Steps = ((ORANGE, 1),)
+ThresholdSteps = tuple[tuple[str, float], ...]
+NEUTRAL: ThresholdSteps = ()
+BAD_ABOVE_ZERO: ThresholdSteps = ((ORANGE, 1),)
 
 
 class Query(msgspec.Struct, frozen=True):
@@ -44,13 +44,15 @@ class Panel(msgspec.Struct, frozen=True, kw_only=True):
             "type": self.kind,
             "datasource": DATASOURCE,
             "gridPos": {"x": x, "y": y, "w": width, "h": height},
-            "targets": [self._query_target(at, query) for at, query in enumerate(self.queries)],
+            "targets": [
+                self._query_to_grafana_target(index, query) for index, query in enumerate(self.queries)
+            ],
             **self.json,
         }
 
-    def _query_target(self, at: int, query: Query) -> Json:
+    def _query_to_grafana_target(self, index: int, query: Query) -> Json:
         target: Json = {
-            "refId": chr(ord("A") + at),
+            "refId": chr(ord("A") + index),
             "datasource": DATASOURCE,
             "expr": query.expr,
             "legendFormat": query.legend or "__auto",
@@ -63,7 +65,7 @@ class Panel(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def stat_panel(
-    title: str, description: str, expr: str, *, unit: str = "short", steps: Steps = NEUTRAL
+    title: str, description: str, expr: str, *, unit: str = "short", steps: ThresholdSteps = NEUTRAL
 ) -> Panel:
     """Return a panel that shows one number, with a sparkline behind it."""
     return Panel(
@@ -72,7 +74,7 @@ def stat_panel(
         kind="stat",
         queries=(Query(expr),),
         json={
-            "fieldConfig": {"defaults": {"unit": unit, **_thresholds(steps)}, "overrides": []},
+            "fieldConfig": {"defaults": {"unit": unit, **_color_threshold_config(steps)}, "overrides": []},
             "options": {
                 "reduceOptions": {"calcs": ["lastNotNull"], "fields": "", "values": False},
                 "colorMode": "value",
@@ -83,11 +85,11 @@ def stat_panel(
     )
 
 
-def status_panel(title: str, description: str, expr: str, *, bad: str, good: str) -> Panel:
+def up_down_status_panel(title: str, description: str, expr: str, *, bad: str, good: str) -> Panel:
     """Return a panel that shows a value of 0 as the text `bad` and a value of 1 as the text `good`."""
     panel = stat_panel(title, description, expr, steps=((RED, 0), (GREEN, 1)))
-    words = {"0": {"text": bad, "color": RED}, "1": {"text": good, "color": GREEN}}
-    panel.json["fieldConfig"]["defaults"]["mappings"] = [{"type": "value", "options": words}]
+    value_mappings = {"0": {"text": bad, "color": RED}, "1": {"text": good, "color": GREEN}}
+    panel.json["fieldConfig"]["defaults"]["mappings"] = [{"type": "value", "options": value_mappings}]
     panel.json["options"]["graphMode"] = "none"
     return panel
 
@@ -152,7 +154,7 @@ def heatmap_panel(title: str, description: str, expr: str) -> Panel:
 
 def table_panel(title: str, description: str, *columns: tuple[str, Query, str], key: str) -> Panel:
     """Return a table with a row for each value of the label `key`. Each column is a heading, a query and a unit."""
-    names = {f"Value #{chr(ord('A') + at)}": heading for at, (heading, _, _) in enumerate(columns)}
+    names = {f"Value #{chr(ord('A') + index)}": heading for index, (heading, _, _) in enumerate(columns)}
     overrides = [
         {"matcher": {"id": "byName", "options": heading}, "properties": [{"id": "unit", "value": unit}]}
         for heading, _, unit in columns
@@ -178,7 +180,7 @@ def table_panel(title: str, description: str, *columns: tuple[str, Query, str], 
     )
 
 
-def _thresholds(steps: Steps) -> Json:
+def _color_threshold_config(steps: ThresholdSteps) -> Json:
     if not steps:
         return {"color": {"mode": "fixed", "fixedColor": "text"}}
     listed: list[Json] = [{"color": GREEN, "value": None}]

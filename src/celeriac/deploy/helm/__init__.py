@@ -12,13 +12,23 @@ from typing import Any
 import msgspec
 
 from celeriac.deploy.helm import templates
-from celeriac.deploy.helm.values import chart_values, value_overrides, values_schema
+from celeriac.deploy.helm.values import chart_values, diff_chart_values, values_schema
 from celeriac.deploy.keda import autoscaled_pools
-from celeriac.deploy.kubernetes.objects import app_name, container_env, namespace, object_name, secret_name
+from celeriac.deploy.kubernetes.objects import (
+    container_env,
+    kubernetes_app_name,
+    kubernetes_object_name,
+    namespace,
+    secret_name,
+)
 from celeriac.deploy.kubernetes.pods import plan_text_for_config_map
-from celeriac.deploy.kubernetes.workloads import shared_objects
-from celeriac.deploy.targets import read_plan_as_written, require_network_stores, require_unique_names
-from celeriac.deploy.units import container_image, deployment_units, render_command_line
+from celeriac.deploy.kubernetes.workloads import manifests_shared_by_all_services
+from celeriac.deploy.targets import (
+    read_plan_with_variable_defaults,
+    reject_host_local_broker_and_stores,
+    require_unique_service_names,
+)
+from celeriac.deploy.units import celeriac_render_command_text, container_image_name, deployment_units
 from celeriac.deploy.yaml import CommentedValue, dump, strip_comments_and_anchors
 from celeriac.errors import DeployError
 from celeriac.plan import Plan
@@ -56,7 +66,7 @@ def render(plan: Plan) -> dict[str, str]:
     """
     environments = _plans_by_environment(plan)
     for variant in environments.values() or (plan,):
-        require_network_stores(variant, "Kubernetes")
+        reject_host_local_broker_and_stores(variant, "Kubernetes")
     variants = {"": plan, **environments}
     services = tuple(
         dict.fromkeys(
@@ -70,19 +80,21 @@ def render(plan: Plan) -> dict[str, str]:
     values_by_environment = {
         name: chart_values(variant, services=services, bounded=bounded) for name, variant in variants.items()
     }
-    head = _HEAD.format(name=plan.name, command=render_command_line(plan, "helm"))
+    head = _HEAD.format(name=plan.name, command=celeriac_render_command_text(plan, "helm"))
     names = (*environments, *((plan.environment,) if plan.environment else ()))
     files = {
-        "Chart.yaml": dump(_chart_metadata(plan), head),
+        "Chart.yaml": dump(_chart_yaml_content(plan), head),
         ".helmignore": ".celeriac-rendered.json\n",
-        "values.yaml": dump(values_by_environment[""], f"{head}\n{_secret_creation_notes(plan)}"),
+        "values.yaml": dump(values_by_environment[""], f"{head}\n{_secret_creation_instructions(plan)}"),
         "values.schema.json": _format_json(values_schema(plan, list(values_by_environment.values()), names)),
         "templates/_helpers.tpl": templates.HELPERS,
-        "templates/NOTES.txt": _NOTES.replace("PLAN", plan.name).replace("PART-OF", app_name(plan)),
-        **_templates_for_all_variants(variants),
+        "templates/NOTES.txt": _NOTES.replace("PLAN", plan.name).replace(
+            "PART-OF", kubernetes_app_name(plan)
+        ),
+        **_templates_for_all_environments(variants),
     }
     for name in environments:
-        changed = value_overrides(values_by_environment[""], values_by_environment[name])
+        changed = diff_chart_values(values_by_environment[""], values_by_environment[name])
         files[f"values-{name}.yaml"] = dump(
             changed, f"{head}\nOverrides values.yaml with [environments.{name}]."
         )
@@ -93,10 +105,10 @@ def render(plan: Plan) -> dict[str, str]:
 def _plans_by_environment(plan: Plan) -> dict[str, Plan]:
     if plan.environment or plan.source is None:
         return {}
-    return {name: read_plan_as_written(plan.source, name) for name in plan.environments}
+    return {name: read_plan_with_variable_defaults(plan.source, name) for name in plan.environments}
 
 
-def _templates_for_all_variants(variants: dict[str, Plan]) -> dict[str, str]:
+def _templates_for_all_environments(variants: dict[str, Plan]) -> dict[str, str]:
     """Return the templates for all variants of the plan.
 
     Args:
@@ -119,31 +131,37 @@ def _templates_for_all_variants(variants: dict[str, Plan]) -> dict[str, str]:
 
 
 def _templates_for_plan(plan: Plan) -> dict[str, str]:
-    variants = deployment_units(plan)
-    require_unique_names(plan, "Kubernetes", ((unit.name, object_name(plan, unit)) for unit in variants))
-    workers = [unit for unit in variants if unit.pool is not None]
-    services = [unit for unit in variants if unit.pool is None]
-    files = {"templates/shared.yaml": templates.shared_objects_template(shared_objects(plan, services))}
+    units = deployment_units(plan)
+    require_unique_service_names(
+        plan, "Kubernetes", ((unit.name, kubernetes_object_name(plan, unit)) for unit in units)
+    )
+    workers = [unit for unit in units if unit.pool is not None]
+    services = [unit for unit in units if unit.pool is None]
+    files = {
+        "templates/shared.yaml": templates.shared_objects_template(
+            manifests_shared_by_all_services(plan, services)
+        )
+    }
     if workers:
-        files["templates/_workload.tpl"] = templates.workload_partial(plan, workers[0])
+        files["templates/_workload.tpl"] = templates.worker_pool_partial_template(plan, workers[0])
         files.update(templates.pool_profile_templates())
     for unit in services:
-        files[f"templates/{unit.name}.yaml"] = templates.service_template(plan, unit)
+        files[f"templates/{unit.name}.yaml"] = templates.non_worker_service_template(plan, unit)
     for unit in autoscaled_pools(plan):
         files[f"templates/keda-{unit.name}.yaml"] = templates.scaled_object_template(plan, unit)
     keda_authentication = templates.keda_authentication_template(plan)
     if keda_authentication is not None:
         files["templates/keda.yaml"] = keda_authentication
     recorder = next(unit for unit in services if unit.kind == "recorder")
-    files["templates/tests/queues.yaml"] = templates.helm_test_pod(plan, recorder)
+    files["templates/tests/queues.yaml"] = templates.helm_test_pod_template(plan, recorder)
     return files
 
 
-def _chart_metadata(plan: Plan) -> dict[str, Any]:
-    _, _, tag = container_image(plan).rpartition("/")[2].partition(":")
+def _chart_yaml_content(plan: Plan) -> dict[str, Any]:
+    _, _, tag = container_image_name(plan).rpartition("/")[2].partition(":")
     return {
         "apiVersion": "v2",
-        "name": app_name(plan),
+        "name": kubernetes_app_name(plan),
         "description": f"The workers and services of {plan.name}, from its plan",
         "type": "application",
         "version": CommentedValue("1.0.0", "override it with `helm package --version`"),
@@ -151,19 +169,19 @@ def _chart_metadata(plan: Plan) -> dict[str, Any]:
     }
 
 
-def _secret_creation_notes(plan: Plan) -> str:
+def _secret_creation_instructions(plan: Plan) -> str:
     lines = [
         "Create a secret with these variables. Pods do not start without those marked (required).",
         f"  kubectl -n {namespace(plan)} create secret generic {secret_name(plan)} --from-env-file=.env",
     ]
     for variable in container_env(plan):
         if "valueFrom" in variable:
-            needed = (
+            required_mark = (
                 ""
                 if strip_comments_and_anchors(variable["valueFrom"])["secretKeyRef"]["optional"]
                 else " (required)"
             )
-            lines.append(f"  {variable['name']}: {variable['valueFrom'].text}{needed}")
+            lines.append(f"  {variable['name']}: {variable['valueFrom'].text}{required_mark}")
     return "\n".join(lines)
 
 

@@ -5,17 +5,17 @@ from __future__ import annotations
 from typing import Any
 
 from celeriac.deploy.helm.text import (
-    Placeholders,
+    TemplatePlaceholders,
     conditional_key_template,
     include_partial_template,
-    optional_key_template,
-    replace_values,
+    key_unless_empty_template,
+    replace_values_recursively,
 )
 from celeriac.deploy.helm.values import KINDS, PLACEMENT
-from celeriac.deploy.keda import scaled_object, shared_trigger_authentication
-from celeriac.deploy.kubernetes.objects import Object, app_name, namespace
+from celeriac.deploy.keda import scaled_object_manifest, shared_trigger_authentication
+from celeriac.deploy.kubernetes.objects import KubernetesObject, kubernetes_app_name, namespace
 from celeriac.deploy.kubernetes.pods import pod_template
-from celeriac.deploy.kubernetes.workloads import unit_manifests
+from celeriac.deploy.kubernetes.workloads import deployment_unit_manifests
 from celeriac.deploy.units import DeploymentUnit
 from celeriac.plan import Plan
 
@@ -73,52 +73,60 @@ def pool_profile_templates() -> dict[str, str]:
     }
 
 
-def workload_partial(plan: Plan, unit: DeploymentUnit) -> str:
+def worker_pool_partial_template(plan: Plan, unit: DeploymentUnit) -> str:
     """Return the partial that renders one pool. `unit` can be any pool, because its values become expressions."""
-    placeholders = Placeholders()
+    placeholders = TemplatePlaceholders()
     objects = [
-        _parameterize_workload(plan, manifest, placeholders) for manifest in unit_manifests(plan, unit)
+        _replace_pool_values_with_placeholders(plan, manifest, placeholders)
+        for manifest in deployment_unit_manifests(plan, unit)
     ]
     usage = "Arguments: root (chart context), name (pool name), pool (pool values), kind (profile values)"
     return (
         f"{{{{- /* The objects of one pool. {usage}. */}}}}\n"
-        '{{- define "celeriac.workload" }}\n' + placeholders.render(objects) + "{{- end }}\n"
+        '{{- define "celeriac.workload" }}\n' + placeholders.to_helm_template(objects) + "{{- end }}\n"
     )
 
 
-def service_template(plan: Plan, unit: DeploymentUnit) -> str:
+def non_worker_service_template(plan: Plan, unit: DeploymentUnit) -> str:
     """Return the template of a service other than a worker."""
-    placeholders = Placeholders()
-    own = f'(index .Values.services "{unit.name}")'
+    placeholders = TemplatePlaceholders()
+    service_values = f'(index .Values.services "{unit.name}")'
 
     def to_template_expression(key: str, value: Any) -> Any:
         if key == "replicas":
-            return placeholders.value_placeholder(f"int {own}.replicas")
+            return placeholders.value_placeholder(f"int {service_values}.replicas")
         if key == "path" and value == unit.health:
-            return placeholders.value_placeholder(f"{own}.health | quote")
-        return _shared_value_expression(placeholders, "$", key, value)
+            return placeholders.value_placeholder(f"{service_values}.health | quote")
+        return _placeholder_for_chart_wide_value(placeholders, "$", key, value)
 
-    objects = [replace_values(manifest, to_template_expression) for manifest in unit_manifests(plan, unit)]
-    return f"{{{{- if {own}.enabled }}}}\n" + placeholders.render(objects) + "{{- end }}\n"
+    objects = [
+        replace_values_recursively(manifest, to_template_expression)
+        for manifest in deployment_unit_manifests(plan, unit)
+    ]
+    return (
+        f"{{{{- if {service_values}.enabled }}}}\n" + placeholders.to_helm_template(objects) + "{{- end }}\n"
+    )
 
 
-def shared_objects_template(objects: list[Object]) -> str:
+def shared_objects_template(objects: list[KubernetesObject]) -> str:
     """Return the template of the objects all processes share."""
-    placeholders = Placeholders()
+    placeholders = TemplatePlaceholders()
 
     def to_template_expression(key: str, value: Any) -> Any:
         if key == "celeriac.toml":
             # A JSON string is valid YAML and preserves the file exactly.
             return placeholders.value_placeholder(f'.Files.Get "{PLAN_FILE}" | toJson')
-        return _shared_value_expression(placeholders, "$", key, value)
+        return _placeholder_for_chart_wide_value(placeholders, "$", key, value)
 
-    return placeholders.render([replace_values(manifest, to_template_expression) for manifest in objects])
+    return placeholders.to_helm_template(
+        [replace_values_recursively(manifest, to_template_expression) for manifest in objects]
+    )
 
 
 def scaled_object_template(plan: Plan, unit: DeploymentUnit) -> str:
     """Return the template of a pool's ScaledObject, which is rendered if the pool's replicas are a range."""
-    placeholders = Placeholders()
-    own = {
+    placeholders = TemplatePlaceholders()
+    replica_expressions = {
         "minReplicaCount": "int .replicas.min",
         "maxReplicaCount": "int .replicas.max",
         # This is `fallback.replicas`.
@@ -126,19 +134,21 @@ def scaled_object_template(plan: Plan, unit: DeploymentUnit) -> str:
     }
 
     def to_template_expression(key: str, value: Any) -> Any:
-        if key in own:
-            return placeholders.value_placeholder(own[key])
+        if key in replica_expressions:
+            return placeholders.value_placeholder(replica_expressions[key])
         if isinstance(value, str) and key in ("url", "query", "address"):
-            here = placeholders.value_placeholder("$.Release.Namespace")
+            namespace_placeholder = placeholders.value_placeholder("$.Release.Namespace")
             for original in (f".{namespace(plan)}.svc", f'namespace="{namespace(plan)}"'):
-                value = value.replace(original, original.replace(namespace(plan), here))
+                value = value.replace(original, original.replace(namespace(plan), namespace_placeholder))
             return value
-        return _shared_value_expression(placeholders, "$", key, value)
+        return _placeholder_for_chart_wide_value(placeholders, "$", key, value)
 
     return (
         f'{{{{- with index .Values.pools "{unit.name}" }}}}\n'
         '{{- if and $.Values.keda.enabled (include "celeriac.isScaled" .replicas | trim) }}\n'
-        + placeholders.render([replace_values(scaled_object(plan, unit), to_template_expression)])
+        + placeholders.to_helm_template(
+            [replace_values_recursively(scaled_object_manifest(plan, unit), to_template_expression)]
+        )
         + "{{- end }}\n{{- end }}\n"
     )
 
@@ -148,16 +158,17 @@ def keda_authentication_template(plan: Plan) -> str | None:
     trigger_authentication = shared_trigger_authentication(plan)
     if trigger_authentication is None:
         return None
-    placeholders = Placeholders()
-    templated = replace_values(
-        trigger_authentication, lambda key, value: _shared_value_expression(placeholders, "$", key, value)
+    placeholders = TemplatePlaceholders()
+    templated = replace_values_recursively(
+        trigger_authentication,
+        lambda key, value: _placeholder_for_chart_wide_value(placeholders, "$", key, value),
     )
-    return "{{- if .Values.keda.enabled }}\n" + placeholders.render([templated]) + "{{- end }}\n"
+    return "{{- if .Values.keda.enabled }}\n" + placeholders.to_helm_template([templated]) + "{{- end }}\n"
 
 
-def helm_test_pod(plan: Plan, unit: DeploymentUnit) -> str:
+def helm_test_pod_template(plan: Plan, unit: DeploymentUnit) -> str:
     """Return the `helm test` pod, which connects to the broker and the state database with the settings of `unit`."""
-    placeholders = Placeholders()
+    placeholders = TemplatePlaceholders()
     template = pod_template(plan, unit)
     spec = {"restartPolicy": "Never", **template["spec"]}
     spec.pop("topologySpreadConstraints")
@@ -169,9 +180,9 @@ def helm_test_pod(plan: Plan, unit: DeploymentUnit) -> str:
         "apiVersion": "v1",
         "kind": "Pod",
         "metadata": {
-            "name": f"{app_name(plan)}-test",
+            "name": f"{kubernetes_app_name(plan)}-test",
             "namespace": "",
-            "labels": {"app.kubernetes.io/part-of": app_name(plan)},
+            "labels": {"app.kubernetes.io/part-of": kubernetes_app_name(plan)},
             "annotations": {
                 "helm.sh/hook": "test",
                 "helm.sh/hook-delete-policy": "before-hook-creation,hook-succeeded",
@@ -179,16 +190,18 @@ def helm_test_pod(plan: Plan, unit: DeploymentUnit) -> str:
         },
         "spec": spec,
     }
-    return placeholders.render(
+    return placeholders.to_helm_template(
         [
-            replace_values(
-                templated, lambda key, value: _shared_value_expression(placeholders, "$", key, value)
+            replace_values_recursively(
+                templated, lambda key, value: _placeholder_for_chart_wide_value(placeholders, "$", key, value)
             )
         ]
     )
 
 
-def _parameterize_workload(plan: Plan, item: Object, placeholders: Placeholders) -> Object:
+def _replace_pool_values_with_placeholders(
+    plan: Plan, item: KubernetesObject, placeholders: TemplatePlaceholders
+) -> KubernetesObject:
     """Replace the pool-specific values of an object with template expressions."""
 
     def to_template_expression(key: str, value: Any) -> Any:
@@ -209,24 +222,24 @@ def _parameterize_workload(plan: Plan, item: Object, placeholders: Placeholders)
                 return [*value[:2], placeholders.value_placeholder(".name | quote"), *value[3:]]
         if key == _COMPONENT:
             return placeholders.value_placeholder(".pool.component | quote")
-        return _shared_value_expression(placeholders, ".root", key, value)
+        return _placeholder_for_chart_wide_value(placeholders, ".root", key, value)
 
     if item["kind"] == "Deployment" and "replicas" not in item["spec"]:
         item = {**item, "spec": {"replicas": 1, **item["spec"]}}
-    templated: Object = replace_values(item, to_template_expression)
+    templated: KubernetesObject = replace_values_recursively(item, to_template_expression)
     if item["kind"] != "Deployment":
         return templated
     spec = templated["spec"]["template"]["spec"]
     [container] = spec["containers"]
     amounts = placeholders.block_placeholder(
-        optional_key_template("resources", ".pool.resources | default .kind.resources")
+        key_unless_empty_template("resources", ".pool.resources | default .kind.resources")
     )
     # Always put `resources` last, so that the template does not depend on the sample pool.
-    own = {key: item for key, item in container.items() if key != "resources"}
-    spec["containers"] = [{**own, "resources": amounts}]
+    other_fields = {key: item for key, item in container.items() if key != "resources"}
+    spec["containers"] = [{**other_fields, "resources": amounts}]
     spec.update(
         {
-            key: placeholders.block_placeholder(optional_key_template(key, f".kind.{key}"))
+            key: placeholders.block_placeholder(key_unless_empty_template(key, f".kind.{key}"))
             for key in PLACEMENT[:-1]
         }
     )
@@ -236,7 +249,9 @@ def _parameterize_workload(plan: Plan, item: Object, placeholders: Placeholders)
     return templated
 
 
-def _shared_value_expression(placeholders: Placeholders, root: str, key: str, value: Any) -> Any:
+def _placeholder_for_chart_wide_value(
+    placeholders: TemplatePlaceholders, root: str, key: str, value: Any
+) -> Any:
     """Return the expression for a chart-wide value, or the value itself. `root` refers to the chart's top scope."""
     match key:
         case "namespace" if isinstance(value, str):

@@ -12,7 +12,7 @@ from celeriac.deploy.yaml import CommentedValue, dump_all
 Block = Callable[[int], str]
 
 
-class Placeholders:
+class TemplatePlaceholders:
     """The placeholders of one template, and the expressions that they represent."""
 
     def __init__(self) -> None:
@@ -29,7 +29,7 @@ class Placeholders:
         self._blocks.append(render_block)
         return f"XBLOCK{len(self._blocks) - 1}X"
 
-    def render(self, objects: list[dict[str, Any]]) -> str:
+    def to_helm_template(self, objects: list[dict[str, Any]]) -> str:
         """Serialize objects as YAML, and replace the placeholders with their expressions."""
         # Escape braces that come from the plan, so that Helm does not evaluate them.
         text = dump_all(objects).replace("{{", '{{ "{{" }}')
@@ -51,7 +51,7 @@ def conditional_key_template(test: str, key: str, expression: str) -> Block:
     return render_block
 
 
-def optional_key_template(key: str, expression: str) -> Block:
+def key_unless_empty_template(key: str, expression: str) -> Block:
     """Return a template block that writes `key` with a mapping or list, unless the value is empty."""
 
     def render_block(indent: int) -> str:
@@ -70,20 +70,20 @@ def include_partial_template(key: str, name: str, context: str) -> Block:
     return render_block
 
 
-def replace_values(value: Any, replace: Callable[[str, Any], Any]) -> Any:
+def replace_values_recursively(value: Any, replace: Callable[[str, Any], Any]) -> Any:
     """Return a deep copy in which each mapping value is `replace(key, value)`.
 
     `replace` returns its argument to leave a value unchanged. The copy then descends into that value.
     """
     if isinstance(value, CommentedValue):
-        inside = replace_values(value.value, replace)
+        inside = replace_values_recursively(value.value, replace)
         return CommentedValue(inside, value.text)
     if isinstance(value, list | tuple):
-        return [replace_values(item, replace) for item in value]
+        return [replace_values_recursively(item, replace) for item in value]
     if not isinstance(value, dict):
         return value
     out = {}
     for key, item in value.items():
         new = replace(key, item)
-        out[key] = replace_values(item, replace) if new is item else new
+        out[key] = replace_values_recursively(item, replace) if new is item else new
     return out

@@ -6,10 +6,15 @@ import re
 from typing import Any, get_args
 
 from celeriac.deploy.keda import autoscaled_pools
-from celeriac.deploy.kubernetes.objects import component_label, container_env, object_name, secret_name
+from celeriac.deploy.kubernetes.objects import (
+    component_label,
+    container_env,
+    kubernetes_object_name,
+    secret_name,
+)
 from celeriac.deploy.kubernetes.pods import container_resources
-from celeriac.deploy.kubernetes.workloads import unit_manifests
-from celeriac.deploy.units import DeploymentUnit, container_image, deployment_units
+from celeriac.deploy.kubernetes.workloads import deployment_unit_manifests
+from celeriac.deploy.units import DeploymentUnit, container_image_name, deployment_units
 from celeriac.deploy.yaml import CommentedValue, strip_comments_and_anchors
 from celeriac.plan import Plan, json_schema
 from celeriac.plan.tables.queues import ProfileName
@@ -46,13 +51,13 @@ def chart_values(plan: Plan, *, services: tuple[str, ...], bounded: frozenset[st
     """
     all_units = deployment_units(plan)
     return {
-        "image": CommentedValue(container_image(plan), "[deploy].image"),
+        "image": CommentedValue(container_image_name(plan), "[deploy].image"),
         "secret": CommentedValue(
             secret_name(plan), "the secret with the variables; create it before installing"
         ),
         "environment": CommentedValue(plan.environment or "", "the value of CELERIAC_ENV"),
         "variables": CommentedValue(
-            _secret_variables(plan),
+            _env_variables_read_from_secret(plan),
             "The keys to read from the secret. Pods do not start without the required ones.",
         ),
         "pools": {
@@ -60,7 +65,7 @@ def chart_values(plan: Plan, *, services: tuple[str, ...], bounded: frozenset[st
             for unit in all_units
             if unit.pool is not None
         },
-        "services": {name: _service_values(name, all_units) for name in services},
+        "services": {name: _non_worker_service_values(name, all_units) for name in services},
         "keda": CommentedValue(
             {"enabled": bool(autoscaled_pools(plan))},
             "KEDA scales pools whose replicas are { min, max }. If you disable it, use another autoscaler.",
@@ -77,7 +82,7 @@ def chart_values(plan: Plan, *, services: tuple[str, ...], bounded: frozenset[st
     }
 
 
-def value_overrides(base: Any, overridden: Any) -> Any:
+def diff_chart_values(base: Any, overridden: Any) -> Any:
     """Return the overrides that turn the values `base` into `overridden`. Mappings are merged and lists replaced."""
     base, overridden = strip_comments_and_anchors(base), strip_comments_and_anchors(overridden)
     changed: dict[str, Any] = {}
@@ -85,7 +90,7 @@ def value_overrides(base: Any, overridden: Any) -> Any:
         if key not in base:
             changed[key] = value
         elif isinstance(value, dict) and isinstance(base[key], dict):
-            inner = value_overrides(base[key], value)
+            inner = diff_chart_values(base[key], value)
             if inner:
                 changed[key] = inner
         elif value != base[key]:
@@ -95,7 +100,7 @@ def value_overrides(base: Any, overridden: Any) -> Any:
     return changed
 
 
-def _secret_variables(plan: Plan) -> list[dict[str, Any]]:
+def _env_variables_read_from_secret(plan: Plan) -> list[dict[str, Any]]:
     return [
         {
             "name": variable["name"],
@@ -110,10 +115,10 @@ def _pool_values(plan: Plan, unit: DeploymentUnit, is_bounded: bool) -> dict[str
     assert unit.pool is not None
     bounds = unit.replicas
     count: Any = {"min": bounds.min, "max": bounds.max} if is_bounded else bounds.min
-    deployment = unit_manifests(plan, unit)[0]
+    deployment = deployment_unit_manifests(plan, unit)[0]
     grace = deployment["spec"]["template"]["spec"]["terminationGracePeriodSeconds"]
     return {
-        "name": object_name(plan, unit),
+        "name": kubernetes_object_name(plan, unit),
         "component": component_label(unit.title),
         "profile": CommentedValue(
             unit.pool.profile, "selects an entry of `kinds`; it does not affect the workers"
@@ -124,7 +129,7 @@ def _pool_values(plan: Plan, unit: DeploymentUnit, is_bounded: bool) -> dict[str
     }
 
 
-def _service_values(name: str, all_units: tuple[DeploymentUnit, ...]) -> dict[str, Any]:
+def _non_worker_service_values(name: str, all_units: tuple[DeploymentUnit, ...]) -> dict[str, Any]:
     found = [unit for unit in all_units if unit.name == name]
     values = {"enabled": bool(found), "replicas": found[0].replicas.min if found else 1}
     return {**values, "health": found[0].health} if found and found[0].health else values
@@ -142,14 +147,16 @@ def values_schema(plan: Plan, values: list[dict[str, Any]], environments: tuple[
         values: The values of the base plan and of each environment.
         environments: The valid choices for the value "environment".
     """
-    given = [strip_comments_and_anchors(item) for item in values]
+    plain_values = [strip_comments_and_anchors(item) for item in values]
     # Use the smallest grace period, because an environment may have shorter time limits.
     graces: dict[str, list[int]] = {}
-    for item in given:
+    for item in plain_values:
         for name, pool in item["pools"].items():
             graces.setdefault(name, []).append(pool["terminationGracePeriodSeconds"])
-    of_pool = json_schema()["properties"]["pools"]["additionalProperties"]["properties"]
-    pools = {name: _pool_schema(of_pool, min(spans)) for name, spans in graces.items()}
+    plan_pool_schema = json_schema()["properties"]["pools"]["additionalProperties"]["properties"]
+    pools = {
+        name: _pool_schema(plan_pool_schema, min(grace_periods)) for name, grace_periods in graces.items()
+    }
     services = {
         name: _object_schema(
             {
@@ -158,7 +165,7 @@ def values_schema(plan: Plan, values: list[dict[str, Any]], environments: tuple[
                 "health": {"type": "string", "pattern": "^/"},
             }
         )
-        for name in given[0]["services"]
+        for name in plain_values[0]["services"]
     }
     variable = _object_schema(
         {
@@ -179,7 +186,7 @@ def values_schema(plan: Plan, values: list[dict[str, Any]], environments: tuple[
                 "pools": _object_schema(pools),
                 "services": _object_schema(services),
                 "keda": _object_schema({"enabled": {"type": "boolean"}}),
-                "kinds": _object_schema({kind: _profile_schema() for kind in KINDS}),
+                "kinds": _object_schema({kind: _pod_placement_and_resources_schema() for kind in KINDS}),
                 "global": {"type": "object"},
             }
         ),
@@ -187,13 +194,13 @@ def values_schema(plan: Plan, values: list[dict[str, Any]], environments: tuple[
     }
 
 
-def _pool_schema(of_plan: dict[str, Any], grace: int) -> dict[str, Any]:
+def _pool_schema(plan_pool_schema: dict[str, Any], grace: int) -> dict[str, Any]:
     return _object_schema(
         {
             "name": _NAME,
             "component": _LABEL,
-            "profile": _remove_variable_alternatives(of_plan["profile"]),
-            "replicas": _remove_variable_alternatives(of_plan["replicas"]),
+            "profile": _remove_env_variable_alternatives_from_schema(plan_pool_schema["profile"]),
+            "replicas": _remove_env_variable_alternatives_from_schema(plan_pool_schema["replicas"]),
             "terminationGracePeriodSeconds": {
                 "description": "At least twice the longest time limit, so that a busy worker is not killed.",
                 "type": "integer",
@@ -205,7 +212,7 @@ def _pool_schema(of_plan: dict[str, Any], grace: int) -> dict[str, Any]:
     )
 
 
-def _profile_schema() -> dict[str, Any]:
+def _pod_placement_and_resources_schema() -> dict[str, Any]:
     return _object_schema(
         {
             "nodeSelector": {"type": "object", "additionalProperties": {"type": "string"}},
@@ -227,19 +234,27 @@ def _object_schema(properties: dict[str, Any], *, required: bool = False) -> dic
     return {**result, "required": list(properties)} if required else result
 
 
-def _remove_variable_alternatives(schema: Any) -> Any:
+def _remove_env_variable_alternatives_from_schema(schema: Any) -> Any:
     """Remove the `${VARIABLE}` alternatives from a schema, because Helm does not expand variables."""
     if isinstance(schema, list):
-        return [_remove_variable_alternatives(item) for item in schema if not _is_variable_reference(item)]
+        return [
+            _remove_env_variable_alternatives_from_schema(item)
+            for item in schema
+            if not _is_schema_for_env_variable_reference(item)
+        ]
     if not isinstance(schema, dict):
         return schema
-    left = {key: _remove_variable_alternatives(item) for key, item in schema.items() if key != "default"}
-    choices = left.get("anyOf")
+    cleaned = {
+        key: _remove_env_variable_alternatives_from_schema(item)
+        for key, item in schema.items()
+        if key != "default"
+    }
+    choices = cleaned.get("anyOf")
     if isinstance(choices, list) and len(choices) == 1:
-        return {**{key: item for key, item in left.items() if key != "anyOf"}, **choices[0]}
-    return left
+        return {**{key: item for key, item in cleaned.items() if key != "anyOf"}, **choices[0]}
+    return cleaned
 
 
-def _is_variable_reference(schema: Any) -> bool:
+def _is_schema_for_env_variable_reference(schema: Any) -> bool:
     pattern = schema.get("pattern", "") if isinstance(schema, dict) else ""
     return bool(re.match(re.escape(r"\$\{"), pattern))

@@ -11,16 +11,21 @@ from typing import Any
 
 from celeriac.deploy.keda.triggers import build_pool_triggers, secret_keys_read_by_keda
 from celeriac.deploy.kubernetes.objects import (
-    Object,
-    app_name,
+    KubernetesObject,
+    kubernetes_app_name,
+    kubernetes_object_name,
     namespace,
     object_metadata,
-    object_name,
     secret_name,
 )
 from celeriac.deploy.kubernetes.workloads import is_autoscaled
-from celeriac.deploy.targets import require_unique_names
-from celeriac.deploy.units import DeploymentUnit, deployment_units, render_command_line, round_up_to_seconds
+from celeriac.deploy.targets import require_unique_service_names
+from celeriac.deploy.units import (
+    DeploymentUnit,
+    celeriac_render_command_text,
+    deployment_units,
+    round_up_to_seconds,
+)
 from celeriac.deploy.yaml import CommentedValue, dump, dump_all
 from celeriac.errors import DeployError
 from celeriac.plan import Plan
@@ -42,8 +47,8 @@ def render(plan: Plan) -> dict[str, str]:
     Raises:
         DeployError: If no pool is autoscaled (DEPLOY-020), or the scaler lacks a setting (DEPLOY-021 to 025).
     """
-    head = _HEAD.format(name=plan.name, command=render_command_line(plan, "keda"))
-    files = {file: dump_all(objects, head) for file, objects in objects_by_file(plan).items()}
+    head = _HEAD.format(name=plan.name, command=celeriac_render_command_text(plan, "keda"))
+    files = {file: dump_all(objects, head) for file, objects in keda_objects_by_file_name(plan).items()}
     kustomization = {
         "apiVersion": "kustomize.config.k8s.io/v1beta1",
         "kind": "Kustomization",
@@ -56,7 +61,7 @@ def render(plan: Plan) -> dict[str, str]:
     return {"kustomization.yaml": dump(kustomization, head), **files}
 
 
-def objects_by_file(plan: Plan) -> dict[str, list[Object]]:
+def keda_objects_by_file_name(plan: Plan) -> dict[str, list[KubernetesObject]]:
     """Return the KEDA objects, grouped by file name.
 
     Raises:
@@ -70,8 +75,12 @@ def objects_by_file(plan: Plan) -> dict[str, list[Object]]:
             at=str(plan.source) if plan.source else None,
             fix="write replicas = { min = 1, max = 4 } in a pool",
         )
-    require_unique_names(plan, "Kubernetes", ((unit.name, object_name(plan, unit)) for unit in scaled))
-    files = {f"{object_name(plan, unit)}.yaml": [scaled_object(plan, unit)] for unit in scaled}
+    require_unique_service_names(
+        plan, "Kubernetes", ((unit.name, kubernetes_object_name(plan, unit)) for unit in scaled)
+    )
+    files = {
+        f"{kubernetes_object_name(plan, unit)}.yaml": [scaled_object_manifest(plan, unit)] for unit in scaled
+    }
     trigger_authentication = shared_trigger_authentication(plan)
     return (
         files
@@ -85,18 +94,18 @@ def autoscaled_pools(plan: Plan) -> list[DeploymentUnit]:
     return [unit for unit in deployment_units(plan) if unit.pool is not None and is_autoscaled(unit)]
 
 
-def scaled_object(plan: Plan, unit: DeploymentUnit) -> Object:
+def scaled_object_manifest(plan: Plan, unit: DeploymentUnit) -> KubernetesObject:
     """Return the ScaledObject of a pool.
 
     Raises:
         DeployError: If the scaler lacks a setting.
     """
     pool_triggers = build_pool_triggers(plan, unit)
-    interval_s, interval_reason = _polling_interval(plan, unit)
+    interval_s, interval_reason = _polling_interval_with_comment(plan, unit)
     cooldown, cooldown_reason = _cooldown_period_with_comment(unit)
     advanced: dict[str, Any] = {
         "horizontalPodAutoscalerConfig": {
-            "behavior": _scaling_behavior(min(cooldown, _MAX_STABILIZATION), cooldown_reason)
+            "behavior": _hpa_scaling_behavior(min(cooldown, _MAX_STABILIZATION), cooldown_reason)
         }
     }
     if pool_triggers.formula is not None:
@@ -110,7 +119,11 @@ def scaled_object(plan: Plan, unit: DeploymentUnit) -> Object:
             "Add up the triggers. By default, KEDA would use only the largest.",
         )
     spec: dict[str, Any] = {
-        "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": object_name(plan, unit)},
+        "scaleTargetRef": {
+            "apiVersion": "apps/v1",
+            "kind": "Deployment",
+            "name": kubernetes_object_name(plan, unit),
+        },
         "pollingInterval": CommentedValue(interval_s, interval_reason),
         "cooldownPeriod": CommentedValue(
             round_up_to_seconds(cooldown), f"idle time before scaling to zero: {cooldown_reason}"
@@ -128,19 +141,19 @@ def scaled_object(plan: Plan, unit: DeploymentUnit) -> Object:
         "advanced": advanced,
         "triggers": pool_triggers.triggers,
     }
-    meta = object_metadata(plan, object_name(plan, unit), unit.title)
+    meta = object_metadata(plan, kubernetes_object_name(plan, unit), unit.title)
     return {"apiVersion": API, "kind": "ScaledObject", "metadata": meta, "spec": spec}
 
 
-def shared_trigger_authentication(plan: Plan) -> Object | None:
+def shared_trigger_authentication(plan: Plan) -> KubernetesObject | None:
     """Return the TriggerAuthentication that all triggers share, or None if they need no credentials."""
-    parameters = _secret_parameters(plan)
+    parameters = _secret_keys_by_trigger_auth_parameter(plan)
     if not parameters:
         return None
     return {
         "apiVersion": API,
         "kind": "TriggerAuthentication",
-        "metadata": object_metadata(plan, app_name(plan)),
+        "metadata": object_metadata(plan, kubernetes_app_name(plan)),
         "spec": {
             "secretTargetRef": [
                 {"parameter": parameter, "name": secret_name(plan), "key": key}
@@ -150,14 +163,14 @@ def shared_trigger_authentication(plan: Plan) -> Object | None:
     }
 
 
-def _secret_parameters(plan: Plan) -> dict[str, str]:
+def _secret_keys_by_trigger_auth_parameter(plan: Plan) -> dict[str, str]:
     found: dict[str, str] = {}
     for unit in autoscaled_pools(plan):
         found.update(build_pool_triggers(plan, unit).secrets)
     return found
 
 
-def _polling_interval(plan: Plan, unit: DeploymentUnit) -> tuple[int, str]:
+def _polling_interval_with_comment(plan: Plan, unit: DeploymentUnit) -> tuple[int, str]:
     """Return the polling interval in seconds, with a comment. It is half of the pool's shortest `max_wait`."""
     assert unit.pool is not None
     waits = [
@@ -181,7 +194,7 @@ def _cooldown_period_with_comment(unit: DeploymentUnit) -> tuple[timedelta, str]
     )
 
 
-def _scaling_behavior(cooldown: timedelta, reason: str) -> dict[str, Any]:
+def _hpa_scaling_behavior(cooldown: timedelta, reason: str) -> dict[str, Any]:
     return {
         "scaleUp": {
             "stabilizationWindowSeconds": 0,

@@ -17,8 +17,8 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from celeriac.deploy.env import PASSWORDS, url_variable_name
-from celeriac.deploy.kubernetes.objects import app_name, namespace, object_name
+from celeriac.deploy.env import PASSWORD_VARIABLES, env_variable_for_url_key
+from celeriac.deploy.kubernetes.objects import kubernetes_app_name, kubernetes_object_name, namespace
 from celeriac.deploy.kubernetes.workloads import is_autoscaled
 from celeriac.deploy.units import DeploymentUnit, deployment_units
 from celeriac.deploy.yaml import CommentedValue
@@ -26,9 +26,9 @@ from celeriac.errors import DeployError
 from celeriac.plan import Plan, Scaler
 from celeriac.plan.brokers import BROKERS, capabilities_of, scheme_of
 from celeriac.plan.postgres import DEFAULT_SCHEMA, parse_broker_url
-from celeriac.plan.workers import max_concurrency
-from celeriac.transports.postgres.schema import backlog_query
-from celeriac.transports.redis.keys import Keys
+from celeriac.plan.workers import max_worker_concurrency
+from celeriac.transports.postgres.schema import build_backlog_count_query
+from celeriac.transports.redis.keys import KeyNames
 
 _LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 #: The secret's key for the Redis address. It is only read if the plan's URL points to localhost.
@@ -39,7 +39,7 @@ REDIS_USERNAME = "REDIS_USERNAME"
 POSTGRES_URL = "KEDA_POSTGRES_URL"
 
 
-class Triggers(msgspec.Struct, frozen=True, kw_only=True):
+class PoolTriggers(msgspec.Struct, frozen=True, kw_only=True):
     """The triggers of one pool.
 
     Attributes:
@@ -54,31 +54,31 @@ class Triggers(msgspec.Struct, frozen=True, kw_only=True):
     secrets: dict[str, str] = {}
 
 
-def build_pool_triggers(plan: Plan, unit: DeploymentUnit) -> Triggers:
+def build_pool_triggers(plan: Plan, unit: DeploymentUnit) -> PoolTriggers:
     """Return the triggers of a pool.
 
     Raises:
         DeployError: If the plan lacks a setting that the scaler needs (DEPLOY-021 to 025).
     """
-    makers: dict[Scaler, Callable[[Plan, DeploymentUnit], Triggers]] = {
+    builders: dict[Scaler, Callable[[Plan, DeploymentUnit], PoolTriggers]] = {
         "metrics-api": _metrics_api_triggers,
         "prometheus": _prometheus_triggers,
         "rabbitmq": _rabbitmq_triggers,
         "redis": _redis_triggers,
         "postgresql": _postgres_triggers,
     }
-    found = makers[plan.deploy.scaler](plan, unit)
+    found = builders[plan.deploy.scaler](plan, unit)
     queries_broker = plan.deploy.scaler == capabilities_of(plan.broker).scaler
     if queries_broker and unit.replicas.min == 0 and plan.metrics is not None:
         return _add_scale_from_zero_trigger(found, _metrics_api_triggers(plan, unit))
     return found
 
 
-def _add_scale_from_zero_trigger(broker: Triggers, metrics: Triggers) -> Triggers:
+def _add_scale_from_zero_trigger(broker: PoolTriggers, metrics: PoolTriggers) -> PoolTriggers:
     """Add a trigger that starts a pod for tasks outside the broker, such as due batches and outbox rows."""
     [wake_up] = metrics.triggers
     lengths = " + ".join(trigger["name"] for trigger in broker.triggers)
-    return Triggers(
+    return PoolTriggers(
         triggers=[*broker.triggers, {**wake_up, "name": "runnable"}],
         formula=f"{lengths} + (runnable > 0 ? 1 : 0)",
         target=broker.target,
@@ -95,7 +95,7 @@ def secret_keys_read_by_keda(plan: Plan) -> tuple[str, ...]:
     return tuple(keys)
 
 
-def _metrics_api_triggers(plan: Plan, unit: DeploymentUnit) -> Triggers:
+def _metrics_api_triggers(plan: Plan, unit: DeploymentUnit) -> PoolTriggers:
     metrics = next((item for item in deployment_units(plan) if item.kind == "metrics"), None)
     if metrics is None or plan.metrics is None:
         raise DeployError(
@@ -107,7 +107,8 @@ def _metrics_api_triggers(plan: Plan, unit: DeploymentUnit) -> Triggers:
     trigger: dict[str, Any] = {
         "type": "metrics-api",
         "metadata": {
-            "url": f"http://{object_name(plan, metrics)}.{namespace(plan)}.svc:{metrics.port}/scale/{unit.name}",
+            "url": f"http://{kubernetes_object_name(plan, metrics)}.{namespace(plan)}.svc"
+            f":{metrics.port}/scale/{unit.name}",
             "valueLocation": "workers",
             "targetValue": "1",
             "activationTargetValue": "0",
@@ -115,7 +116,7 @@ def _metrics_api_triggers(plan: Plan, unit: DeploymentUnit) -> Triggers:
     }
     auth_variables = [item for item in plan.variables if "[metrics].auth" in item.at]
     if not auth_variables:
-        return Triggers(triggers=[trigger])
+        return PoolTriggers(triggers=[trigger])
     if len(auth_variables) > 1 or not auth_variables[0].whole:
         raise DeployError(
             "DEPLOY-025",
@@ -124,10 +125,13 @@ def _metrics_api_triggers(plan: Plan, unit: DeploymentUnit) -> Triggers:
             fix='write auth = "${METRICS_BASIC_AUTH:-}", and set that variable to user:password',
         )
     trigger["metadata"]["authMode"] = "bearer"
-    return Triggers(triggers=[_with_authentication(plan, trigger)], secrets={"token": auth_variables[0].name})
+    return PoolTriggers(
+        triggers=[_add_authentication_ref_to_trigger(plan, trigger)],
+        secrets={"token": auth_variables[0].name},
+    )
 
 
-def _prometheus_triggers(plan: Plan, unit: DeploymentUnit) -> Triggers:
+def _prometheus_triggers(plan: Plan, unit: DeploymentUnit) -> PoolTriggers:
     if not plan.deploy.prometheus:
         raise DeployError(
             "DEPLOY-022",
@@ -139,29 +143,29 @@ def _prometheus_triggers(plan: Plan, unit: DeploymentUnit) -> Triggers:
         "type": "prometheus",
         "metadata": {
             "serverAddress": plan.deploy.prometheus,
-            "query": prometheus_query(plan, unit),
+            "query": pool_demand_prometheus_query(plan, unit),
             "threshold": CommentedValue(str(_slots_per_worker(plan, unit)), "slots per worker"),
             "activationThreshold": "0",
             "ignoreNullValues": CommentedValue("false", "missing data must not scale the pool down"),
         },
     }
-    return Triggers(triggers=[trigger])
+    return PoolTriggers(triggers=[trigger])
 
 
-def prometheus_query(plan: Plan, unit: DeploymentUnit) -> str:
+def pool_demand_prometheus_query(plan: Plan, unit: DeploymentUnit) -> str:
     """Return the PromQL query for a pool's waiting and running tasks. It has no data if queues are not scraped.
 
     Several processes report the same queues, so it takes their maximum. Each worker reports only its own busy slots.
     """
     assert unit.pool is not None
     queues = "|".join(map(_escape_regex, unit.pool.queues))
-    here = f'namespace="{namespace(plan)}"'
-    ready = f'sum(max by (queue) (celeriac_queue_runnable_tasks{{{here},queue=~"{queues}"}}))'
-    busy = f'sum(celeriac_worker_busy_slots{{{here},worker=~"{_escape_regex(unit.name)}-[0-9]+@.+"}})'
+    namespace_matcher = f'namespace="{namespace(plan)}"'
+    ready = f'sum(max by (queue) (celeriac_queue_runnable_tasks{{{namespace_matcher},queue=~"{queues}"}}))'
+    busy = f'sum(celeriac_worker_busy_slots{{{namespace_matcher},worker=~"{_escape_regex(unit.name)}-[0-9]+@.+"}})'
     return f"{ready} + ({busy} or vector(0))"
 
 
-def _rabbitmq_triggers(plan: Plan, unit: DeploymentUnit) -> Triggers:
+def _rabbitmq_triggers(plan: Plan, unit: DeploymentUnit) -> PoolTriggers:
     _require_scaler_supported_by_broker(plan, "rabbitmq")
     assert unit.pool is not None
     metadata = {
@@ -174,18 +178,23 @@ def _rabbitmq_triggers(plan: Plan, unit: DeploymentUnit) -> Triggers:
         for name in unit.pool.queues
     }
     return _triggers_with_sum_formula(
-        plan, unit, "rabbitmq", "value", list(metadata.values()), {"host": url_variable_name(plan, "broker")}
+        plan,
+        unit,
+        "rabbitmq",
+        "value",
+        list(metadata.values()),
+        {"host": env_variable_for_url_key(plan, "broker")},
     )
 
 
-def _redis_triggers(plan: Plan, unit: DeploymentUnit) -> Triggers:
+def _redis_triggers(plan: Plan, unit: DeploymentUnit) -> PoolTriggers:
     _require_scaler_supported_by_broker(plan, "redis")
     assert unit.pool is not None
     parts = urlsplit(plan.broker)
     options = plan.celery.get("broker_transport_options")
-    keys = Keys(str(options.get("global_keyprefix", "")) if isinstance(options, dict) else "")
+    keys = KeyNames(str(options.get("global_keyprefix", "")) if isinstance(options, dict) else "")
     server: dict[str, Any] = {"databaseIndex": parts.path.strip("/") or "0"}
-    secrets = {"password": PASSWORDS["redis"]}
+    secrets = {"password": PASSWORD_VARIABLES["redis"]}
     if parts.username:
         secrets["username"] = REDIS_USERNAME
     if parts.hostname in (*_LOCAL_HOSTS, None):
@@ -201,10 +210,12 @@ def _redis_triggers(plan: Plan, unit: DeploymentUnit) -> Triggers:
     return _triggers_with_sum_formula(plan, unit, "redis", "listLength", metadata, secrets)
 
 
-def _postgres_triggers(plan: Plan, unit: DeploymentUnit) -> Triggers:
+def _postgres_triggers(plan: Plan, unit: DeploymentUnit) -> PoolTriggers:
     _require_scaler_supported_by_broker(plan, "postgresql")
     assert unit.pool is not None
-    query = backlog_query(parse_broker_url(plan.broker).schema or DEFAULT_SCHEMA, unit.pool.queues)
+    query = build_backlog_count_query(
+        parse_broker_url(plan.broker).schema or DEFAULT_SCHEMA, unit.pool.queues
+    )
     metadata = [{"query": query, "activationTargetQueryValue": "0"}]
     return _triggers_with_sum_formula(
         plan, unit, "postgresql", "targetQueryValue", metadata, {"connection": POSTGRES_URL}
@@ -218,21 +229,21 @@ def _triggers_with_sum_formula(
     target: str,
     metadata: list[dict[str, Any]],
     secrets: dict[str, str],
-) -> Triggers:
+) -> PoolTriggers:
     """Create a trigger for each metadata mapping, and a formula that adds them up."""
     slots = _slots_per_worker(plan, unit)
     created = [
-        _with_authentication(
-            plan, {"type": kind, "name": f"n{at}", "metadata": {**trigger, target: str(slots)}}
+        _add_authentication_ref_to_trigger(
+            plan, {"type": kind, "name": f"n{index}", "metadata": {**trigger, target: str(slots)}}
         )
-        for at, trigger in enumerate(metadata)
+        for index, trigger in enumerate(metadata)
     ]
     formula = " + ".join(trigger["name"] for trigger in created) if len(created) > 1 else None
-    return Triggers(triggers=created, formula=formula, target=slots, secrets=secrets)
+    return PoolTriggers(triggers=created, formula=formula, target=slots, secrets=secrets)
 
 
-def _with_authentication(plan: Plan, trigger: dict[str, Any]) -> dict[str, Any]:
-    return {**trigger, "authenticationRef": {"name": app_name(plan)}}
+def _add_authentication_ref_to_trigger(plan: Plan, trigger: dict[str, Any]) -> dict[str, Any]:
+    return {**trigger, "authenticationRef": {"name": kubernetes_app_name(plan)}}
 
 
 def _require_scaler_supported_by_broker(plan: Plan, scaler: str) -> None:
@@ -248,7 +259,7 @@ def _require_scaler_supported_by_broker(plan: Plan, scaler: str) -> None:
 
 
 def _slots_per_worker(plan: Plan, unit: DeploymentUnit) -> int:
-    slots = max_concurrency(plan.pools[unit.name])
+    slots = max_worker_concurrency(plan.pools[unit.name])
     if slots is None:
         raise DeployError(
             "DEPLOY-024",

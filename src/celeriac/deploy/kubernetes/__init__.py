@@ -8,10 +8,20 @@ from __future__ import annotations
 
 from typing import Any
 
-from celeriac.deploy.kubernetes.objects import Object, container_env, namespace, object_name, secret_name
-from celeriac.deploy.kubernetes.workloads import shared_objects, unit_manifests
-from celeriac.deploy.targets import read_plan_as_written, require_network_stores, require_unique_names
-from celeriac.deploy.units import deployment_units, header_comment
+from celeriac.deploy.kubernetes.objects import (
+    KubernetesObject,
+    container_env,
+    kubernetes_object_name,
+    namespace,
+    secret_name,
+)
+from celeriac.deploy.kubernetes.workloads import deployment_unit_manifests, manifests_shared_by_all_services
+from celeriac.deploy.targets import (
+    read_plan_with_variable_defaults,
+    reject_host_local_broker_and_stores,
+    require_unique_service_names,
+)
+from celeriac.deploy.units import deployment_units, generated_file_header_comment
 from celeriac.deploy.yaml import CommentedValue, dump, dump_all, strip_comments_and_anchors
 from celeriac.plan import Plan
 
@@ -23,48 +33,54 @@ def render(plan: Plan) -> dict[str, str]:
         DeployError: If the plan or an environment uses a store that pods cannot share (DEPLOY-010).
     """
     files: dict[str, str] = {}
-    base = objects_by_file(plan)
+    base = manifests_by_file_name(plan)
     overlays = {} if plan.environment or plan.source is None else _plans_by_environment(plan)
     # The base may use SQLite for development, provided that every overlay uses servers.
     if not overlays:
-        require_network_stores(plan, "Kubernetes")
-    head = header_comment(plan, "kubernetes")
+        reject_host_local_broker_and_stores(plan, "Kubernetes")
+    head = generated_file_header_comment(plan, "kubernetes")
     for file, objects in base.items():
         files[f"base/{file}"] = dump_all(objects, head)
-    files["base/kustomization.yaml"] = dump(_kustomization(plan, list(base)), _base_header_comment(plan))
+    files["base/kustomization.yaml"] = dump(
+        _base_kustomization_content(plan, list(base)), _base_header_comment(plan)
+    )
     for name, overridden in overlays.items():
         files.update(
             {
                 f"overlays/{name}/{path}": text
-                for path, text in render_overlay(base, objects_by_file(overridden), head).items()
+                for path, text in render_kustomize_overlay(
+                    base, manifests_by_file_name(overridden), head
+                ).items()
             }
         )
     return files
 
 
-def objects_by_file(plan: Plan) -> dict[str, list[Object]]:
+def manifests_by_file_name(plan: Plan) -> dict[str, list[KubernetesObject]]:
     """Return the plan's Kubernetes objects, grouped by file name."""
     all_units = deployment_units(plan)
     # Each unit gets a file with its name, so these two names are reserved.
     reserved = [(item, item) for item in ("shared", "kustomization")]
-    require_unique_names(
-        plan, "Kubernetes", [*reserved, *((unit.name, object_name(plan, unit)) for unit in all_units)]
+    require_unique_service_names(
+        plan,
+        "Kubernetes",
+        [*reserved, *((unit.name, kubernetes_object_name(plan, unit)) for unit in all_units)],
     )
-    files = {"shared.yaml": shared_objects(plan, all_units)}
+    files = {"shared.yaml": manifests_shared_by_all_services(plan, all_units)}
     for unit in all_units:
-        files[f"{object_name(plan, unit)}.yaml"] = unit_manifests(plan, unit)
+        files[f"{kubernetes_object_name(plan, unit)}.yaml"] = deployment_unit_manifests(plan, unit)
     return files
 
 
 def _plans_by_environment(plan: Plan) -> dict[str, Plan]:
     assert plan.source is not None
-    overridden = {name: read_plan_as_written(plan.source, name) for name in plan.environments}
+    overridden = {name: read_plan_with_variable_defaults(plan.source, name) for name in plan.environments}
     for variant in overridden.values():
-        require_network_stores(variant, "Kubernetes")
+        reject_host_local_broker_and_stores(variant, "Kubernetes")
     return overridden
 
 
-def _kustomization(plan: Plan, files: list[str]) -> dict[str, Any]:
+def _base_kustomization_content(plan: Plan, files: list[str]) -> dict[str, Any]:
     return {
         "apiVersion": "kustomize.config.k8s.io/v1beta1",
         "kind": "Kustomization",
@@ -75,20 +91,20 @@ def _kustomization(plan: Plan, files: list[str]) -> dict[str, Any]:
 
 def _base_header_comment(plan: Plan) -> str:
     lines = [
-        header_comment(plan, "kubernetes"),
+        generated_file_header_comment(plan, "kubernetes"),
         "Create a secret with these variables. Pods do not start without those marked (required).",
         f"  kubectl -n {namespace(plan)} create secret generic {secret_name(plan)} --from-env-file=.env",
     ]
     for variable in container_env(plan):
         if "valueFrom" in variable:
             note = variable["valueFrom"]
-            needed = "" if note.value["secretKeyRef"]["optional"] else " (required)"
-            lines.append(f"  {variable['name']}: {note.text}{needed}")
+            required_mark = "" if note.value["secretKeyRef"]["optional"] else " (required)"
+            lines.append(f"  {variable['name']}: {note.text}{required_mark}")
     return "\n".join(lines)
 
 
-def render_overlay(
-    base: dict[str, list[Object]], overridden: dict[str, list[Object]], head: str
+def render_kustomize_overlay(
+    base: dict[str, list[KubernetesObject]], overridden: dict[str, list[KubernetesObject]], head: str
 ) -> dict[str, str]:
     """Return an overlay's files: its kustomization.yaml, a patch for each changed object, and any new objects.
 
@@ -113,10 +129,12 @@ def render_overlay(
             files[name] = dump(removed, head)
             patches.append({"path": name})
             continue
-        steps = json_patch(strip_comments_and_anchors(old), strip_comments_and_anchors(after[key]))
-        if steps:
+        operations = compute_json_patch(
+            strip_comments_and_anchors(old), strip_comments_and_anchors(after[key])
+        )
+        if operations:
             name = f"{key[1]}-{key[0].lower()}.yaml"
-            files[name] = dump(steps, head)
+            files[name] = dump(operations, head)
             patches.append({"path": name, "target": {"kind": key[0], "name": key[1]}})
     added = [manifest for key, manifest in after.items() if key not in before]
     resources = ["../../base"]
@@ -133,55 +151,55 @@ def render_overlay(
     return {"kustomization.yaml": dump(kustomization, head), **files}
 
 
-def json_patch(old: Any, new: Any, path: str = "") -> list[dict[str, Any]]:
+def compute_json_patch(old: Any, new: Any, path: str = "") -> list[dict[str, Any]]:
     """Return the JSON Patch (RFC 6902) that transforms `old` into `new`.
 
     Lists of named items, such as containers and variables, are patched item by item. Other lists are replaced.
     """
     if old == new:
         return []
-    if _is_named_list(old) and _is_named_list(new):
-        return _patch_named_list(old, new, path)
+    if _is_list_of_named_items(old) and _is_list_of_named_items(new):
+        return _json_patch_for_list_of_named_items(old, new, path)
     if not isinstance(old, dict) or not isinstance(new, dict):
         return [{"op": "replace", "path": path, "value": new}]
-    steps: list[dict[str, Any]] = []
+    operations: list[dict[str, Any]] = []
     for key in dict.fromkeys((*old, *new)):
-        place = f"{path}/{str(key).replace('~', '~0').replace('/', '~1')}"
+        pointer = f"{path}/{str(key).replace('~', '~0').replace('/', '~1')}"
         if key not in new:
-            steps.append({"op": "remove", "path": place})
+            operations.append({"op": "remove", "path": pointer})
         elif key not in old:
-            steps.append({"op": "add", "path": place, "value": new[key]})
+            operations.append({"op": "add", "path": pointer, "value": new[key]})
         else:
-            steps += json_patch(old[key], new[key], place)
-    return steps
+            operations += compute_json_patch(old[key], new[key], pointer)
+    return operations
 
 
-def _patch_named_list(old: list[Any], new: list[Any], path: str) -> list[dict[str, Any]]:
+def _json_patch_for_list_of_named_items(old: list[Any], new: list[Any], path: str) -> list[dict[str, Any]]:
     wanted = [item["name"] for item in new]
-    steps: list[dict[str, Any]] = []
-    left = list(old)
-    for at in reversed(range(len(old))):
-        if old[at]["name"] not in wanted:
-            steps.append({"op": "remove", "path": f"{path}/{at}"})
-            del left[at]
-    for at, item in enumerate(new):
-        if at < len(left) and left[at]["name"] == item["name"]:
-            steps += json_patch(left[at], item, f"{path}/{at}")
-        elif item in left[at:]:
+    operations: list[dict[str, Any]] = []
+    patched = list(old)
+    for index in reversed(range(len(old))):
+        if old[index]["name"] not in wanted:
+            operations.append({"op": "remove", "path": f"{path}/{index}"})
+            del patched[index]
+    for index, item in enumerate(new):
+        if index < len(patched) and patched[index]["name"] == item["name"]:
+            operations += compute_json_patch(patched[index], item, f"{path}/{index}")
+        elif item in patched[index:]:
             return [{"op": "replace", "path": path, "value": new}]  # the order has changed
         else:
-            steps.append({"op": "add", "path": f"{path}/{at}", "value": item})
-            left.insert(at, item)
+            operations.append({"op": "add", "path": f"{path}/{index}", "value": item})
+            patched.insert(index, item)
     return (
-        steps
-        if [item["name"] for item in left] == wanted
+        operations
+        if [item["name"] for item in patched] == wanted
         else [{"op": "replace", "path": path, "value": new}]
     )
 
 
-def _is_named_list(value: Any) -> bool:
+def _is_list_of_named_items(value: Any) -> bool:
     return isinstance(value, list) and all(isinstance(item, dict) and "name" in item for item in value)
 
 
-def _kind_and_name(manifest: Object) -> tuple[str, str]:
+def _kind_and_name(manifest: KubernetesObject) -> tuple[str, str]:
     return manifest["kind"], manifest["metadata"]["name"]

@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from celeriac.deploy.env import env_variables_to_forward, local_servers, url_variable_name
+from celeriac.deploy.env import compose_managed_servers, env_variable_for_url_key, env_variables_to_forward
 from celeriac.deploy.units import DeploymentUnit
 from celeriac.deploy.yaml import CommentedValue
 from celeriac.plan import Plan
-from celeriac.plan.reading import OVERRIDES
+from celeriac.plan.reading import URL_OVERRIDE_VARIABLES
 from celeriac.plan.topology import kubernetes_name, to_dns_label
 
 PART_OF = "app.kubernetes.io/part-of"
@@ -17,15 +17,15 @@ PART_OF = "app.kubernetes.io/part-of"
 #: Source: kubernetes.io, "Labels and Selectors"
 _LABEL_VALUE = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?\Z")
 
-Object = dict[str, Any]
+KubernetesObject = dict[str, Any]
 
 
-def app_name(plan: Plan) -> str:
+def kubernetes_app_name(plan: Plan) -> str:
     """Return the plan's name as a valid Kubernetes name."""
     return to_dns_label(plan.name)
 
 
-def object_name(plan: Plan, unit: DeploymentUnit) -> str:
+def kubernetes_object_name(plan: Plan, unit: DeploymentUnit) -> str:
     """Return the name of a unit's Kubernetes objects."""
     return kubernetes_name(plan, unit.name)
 
@@ -37,23 +37,26 @@ def component_label(title: str) -> str:
 
 def recommended_labels(plan: Plan, title: str | None = None) -> dict[str, str]:
     """Return the recommended labels. Source: kubernetes.io, "Recommended Labels"."""
-    given = {PART_OF: app_name(plan), "app.kubernetes.io/managed-by": "celeriac"}
-    return {**selector_labels(plan, title), **given} if title else given
+    labels = {PART_OF: kubernetes_app_name(plan), "app.kubernetes.io/managed-by": "celeriac"}
+    return {**selector_labels(plan, title), **labels} if title else labels
 
 
 def selector_labels(plan: Plan, title: str) -> dict[str, str]:
     """Return the labels that select a unit's pods. They must never change, because selectors are immutable."""
-    return {"app.kubernetes.io/name": app_name(plan), "app.kubernetes.io/component": component_label(title)}
+    return {
+        "app.kubernetes.io/name": kubernetes_app_name(plan),
+        "app.kubernetes.io/component": component_label(title),
+    }
 
 
-def object_metadata(plan: Plan, name: str, title: str | None = None) -> Object:
+def object_metadata(plan: Plan, name: str, title: str | None = None) -> KubernetesObject:
     """Return the metadata of an object in the plan's namespace."""
     return {"name": name, "namespace": namespace(plan), "labels": recommended_labels(plan, title)}
 
 
 def namespace(plan: Plan) -> str:
     """Return the plan's Kubernetes namespace."""
-    return plan.deploy.namespace or app_name(plan)
+    return plan.deploy.namespace or kubernetes_app_name(plan)
 
 
 def volume_claim_name(plan: Plan, volume: str) -> str:
@@ -63,30 +66,32 @@ def volume_claim_name(plan: Plan, volume: str) -> str:
 
 def secret_name(plan: Plan) -> str:
     """Return the name of the Secret that holds the plan's variables. The operator must create it."""
-    return f"{app_name(plan)}-environment"
+    return f"{kubernetes_app_name(plan)}-environment"
 
 
 def container_env(plan: Plan) -> list[Any]:
     """Return the `env` of a container."""
     variables: list[Any] = []
-    local_keys = {address.key for address in local_servers(plan)}
+    local_keys = {address.key for address in compose_managed_servers(plan)}
     keys_by_variable: dict[str, list[str]] = {}
-    for key in OVERRIDES:
+    for key in URL_OVERRIDE_VARIABLES:
         if key not in plan.beside_broker:
-            keys_by_variable.setdefault(url_variable_name(plan, key), []).append(key)
+            keys_by_variable.setdefault(env_variable_for_url_key(plan, key), []).append(key)
     for name, keys in keys_by_variable.items():
         usage = ", ".join(f"[celeriac].{key}" for key in keys)
         # A URL that points to localhost does not work in a pod, so the secret must override it.
-        variables.append(_secret_reference(plan, name, usage, optional=not local_keys & set(keys)))
-    for variable in env_variables_to_forward(plan, frozenset(OVERRIDES)):
+        variables.append(_env_entry_from_secret(plan, name, usage, optional=not local_keys & set(keys)))
+    for variable in env_variables_to_forward(plan, frozenset(URL_OVERRIDE_VARIABLES)):
         variables.append(
-            _secret_reference(plan, variable.name, ", ".join(variable.at), optional=not variable.required)
+            _env_entry_from_secret(
+                plan, variable.name, ", ".join(variable.at), optional=not variable.required
+            )
         )
     if plan.environment:
         variables.append({"name": "CELERIAC_ENV", "value": plan.environment})
     return variables
 
 
-def _secret_reference(plan: Plan, name: str, usage: str, *, optional: bool) -> dict[str, Any]:
+def _env_entry_from_secret(plan: Plan, name: str, usage: str, *, optional: bool) -> dict[str, Any]:
     reference: dict[str, Any] = {"name": secret_name(plan), "key": name, "optional": optional}
     return {"name": name, "valueFrom": CommentedValue({"secretKeyRef": reference}, usage)}

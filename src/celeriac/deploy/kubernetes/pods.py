@@ -6,8 +6,8 @@ import hashlib
 from typing import Any
 
 from celeriac.deploy.kubernetes.objects import (
-    app_name,
     container_env,
+    kubernetes_app_name,
     recommended_labels,
     selector_labels,
     volume_claim_name,
@@ -15,15 +15,15 @@ from celeriac.deploy.kubernetes.objects import (
 from celeriac.deploy.units import (
     ALL_INTERFACES,
     DeploymentUnit,
+    assign_volume_names_to_folders,
     container_command,
-    container_image,
+    container_image_name,
     round_up_to_seconds,
-    volume_names,
     worker_resources,
 )
 from celeriac.deploy.yaml import CommentedValue
 from celeriac.plan import Plan
-from celeriac.plan.topology import host_and_port
+from celeriac.plan.topology import parse_host_and_port
 
 #: The user in the image that `celeriac render dockerfile` builds.
 USER_ID = 10_001
@@ -53,7 +53,7 @@ def pod_template(plan: Plan, unit: DeploymentUnit) -> dict[str, Any]:
         digest = hashlib.sha256(text.encode()).hexdigest()
         annotations["checksum/plan"] = CommentedValue(digest, "restarts the pods when the plan changes")
     spec: dict[str, Any] = {
-        "serviceAccountName": app_name(plan),
+        "serviceAccountName": kubernetes_app_name(plan),
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
         "terminationGracePeriodSeconds": CommentedValue(
@@ -73,26 +73,27 @@ def pod_template(plan: Plan, unit: DeploymentUnit) -> dict[str, Any]:
     }
     if unit.kind == "worker" and plan.metrics is not None:
         spec["initContainers"] = CommentedValue(
-            [_metrics_sidecar(plan)], "This sidecar stops after the worker, so that the last task is counted."
+            [_metrics_sidecar_container_spec(plan)],
+            "This sidecar stops after the worker, so that the last task is counted.",
         )
-    spec["containers"] = [_container(plan, unit)]
-    spec["volumes"] = _volumes(plan)
+    spec["containers"] = [_main_container_spec(plan, unit)]
+    spec["volumes"] = _pod_volume_specs(plan)
     template: dict[str, Any] = {"labels": recommended_labels(plan, unit.title)}
     if annotations:
         template["annotations"] = annotations
     return {"metadata": template, "spec": spec}
 
 
-def _container(plan: Plan, unit: DeploymentUnit) -> dict[str, Any]:
+def _main_container_spec(plan: Plan, unit: DeploymentUnit) -> dict[str, Any]:
     container: dict[str, Any] = {
         "name": "celeriac",
-        "image": container_image(plan),
+        "image": container_image_name(plan),
         "command": list(container_command(unit)),
         "env": container_env(plan),
     }
     if unit.port is not None:
         container["ports"] = [{"name": "http", "containerPort": unit.port}]
-    container.update(_probes(unit))
+    container.update(_health_probe_specs(unit))
     if unit.kind == "worker":
         container["lifecycle"] = {
             "preStop": CommentedValue(
@@ -100,19 +101,19 @@ def _container(plan: Plan, unit: DeploymentUnit) -> dict[str, Any]:
                 "Stop fetching tasks, and wait for the running ones to finish.",
             )
         }
-    given = container_resources(unit)
-    if given:
-        container["resources"] = given
+    resources = container_resources(unit)
+    if resources:
+        container["resources"] = resources
     container["securityContext"] = _RESTRICTED
     container["volumeMounts"] = _volume_mounts(plan)
     return container
 
 
-def _metrics_sidecar(plan: Plan) -> dict[str, Any]:
+def _metrics_sidecar_container_spec(plan: Plan) -> dict[str, Any]:
     port = metrics_port(plan)
     return {
         "name": "metrics",
-        "image": container_image(plan),
+        "image": container_image_name(plan),
         "restartPolicy": "Always",
         "command": ["celeriac", "metrics", "--counts-only", "--address", f"{ALL_INTERFACES}:{port}"],
         "env": container_env(plan),
@@ -125,11 +126,11 @@ def _metrics_sidecar(plan: Plan) -> dict[str, Any]:
 
 def metrics_port(plan: Plan) -> int:
     """Return the port of the metrics server."""
-    found = host_and_port(plan.metrics.address) if plan.metrics else None
+    found = parse_host_and_port(plan.metrics.address) if plan.metrics else None
     return found[1] if found else 9540
 
 
-def _probes(unit: DeploymentUnit) -> dict[str, Any]:
+def _health_probe_specs(unit: DeploymentUnit) -> dict[str, Any]:
     if unit.kind == "worker":
         # The probe reads only the heartbeat file, so a broker outage does not restart workers.
         liveness: dict[str, Any] = {"exec": {"command": ["celeriac", "probe"]}}
@@ -149,10 +150,10 @@ def container_resources(unit: DeploymentUnit) -> dict[str, Any]:
     """Return a container's requests and limits. Services other than workers request their idle usage."""
     if unit.pool is None:
         return {"requests": CommentedValue({"cpu": "10m", "memory": "96Mi"}, _IDLE_REQUESTS_COMMENT)}
-    given = worker_resources(unit)
+    resources = worker_resources(unit)
     parts = {
-        "requests": given.requests.formatted(_format_cpus, _format_memory),
-        "limits": given.limits.formatted(_format_cpus, _format_memory),
+        "requests": resources.requests.format_cpu_and_memory(_format_cpus, _format_memory),
+        "limits": resources.limits.format_cpu_and_memory(_format_cpus, _format_memory),
     }
     return {key: value for key, value in parts.items() if value}
 
@@ -168,10 +169,10 @@ def _topology_spread_constraint(plan: Plan, unit: DeploymentUnit, key: str) -> d
 
 def volume_names_by_folder(plan: Plan) -> dict[str, str]:
     """Return the volume name for each writable project directory."""
-    return volume_names(plan, taken=("state", "tmp", "plan"))
+    return assign_volume_names_to_folders(plan, taken=("state", "tmp", "plan"))
 
 
-def _volumes(plan: Plan) -> list[dict[str, Any]]:
+def _pod_volume_specs(plan: Plan) -> list[dict[str, Any]]:
     found: list[dict[str, Any]] = [{"name": name, "emptyDir": {}} for name in ("state", "tmp")]
     for folder, name in volume_names_by_folder(plan).items():
         if folder in plan.deploy.shared:
@@ -182,7 +183,7 @@ def _volumes(plan: Plan) -> list[dict[str, Any]]:
         warning = f"{folder}/ is deleted with its pod. To keep its files, add it to [deploy.shared]."
         found.append({"name": name, "emptyDir": CommentedValue({}, warning)})
     if plan_text_for_config_map(plan) is not None:
-        found.append({"name": "plan", "configMap": {"name": f"{app_name(plan)}-plan"}})
+        found.append({"name": "plan", "configMap": {"name": f"{kubernetes_app_name(plan)}-plan"}})
     return found
 
 

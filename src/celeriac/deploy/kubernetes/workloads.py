@@ -7,10 +7,10 @@ from typing import Any
 
 from celeriac.deploy.kubernetes.objects import (
     PART_OF,
-    Object,
-    app_name,
+    KubernetesObject,
+    kubernetes_app_name,
+    kubernetes_object_name,
     object_metadata,
-    object_name,
     selector_labels,
     volume_claim_name,
 )
@@ -25,13 +25,13 @@ from celeriac.deploy.yaml import CommentedValue
 from celeriac.plan import Plan
 
 
-def unit_manifests(plan: Plan, unit: DeploymentUnit) -> list[Object]:
+def deployment_unit_manifests(plan: Plan, unit: DeploymentUnit) -> list[KubernetesObject]:
     """Return a unit's Deployment, and its PodDisruptionBudget or Service if it needs one."""
-    objects = [_deployment(plan, unit)]
+    objects = [_deployment_manifest(plan, unit)]
     if unit.kind == "worker":
-        objects.append(_disruption_budget(plan, unit))
+        objects.append(_disruption_budget_manifest(plan, unit))
     if unit.port is not None:
-        objects.append(_service(plan, unit))
+        objects.append(_service_manifest(plan, unit))
     return objects
 
 
@@ -40,7 +40,7 @@ def is_autoscaled(unit: DeploymentUnit) -> bool:
     return unit.replicas.max > unit.replicas.min
 
 
-def _deployment(plan: Plan, unit: DeploymentUnit) -> Object:
+def _deployment_manifest(plan: Plan, unit: DeploymentUnit) -> KubernetesObject:
     spec: dict[str, Any] = {}
     if not is_autoscaled(unit):
         spec["replicas"] = unit.replicas.min
@@ -57,24 +57,24 @@ def _deployment(plan: Plan, unit: DeploymentUnit) -> Object:
             "template": pod_template(plan, unit),
         }
     )
-    meta = object_metadata(plan, object_name(plan, unit), unit.title)
+    meta = object_metadata(plan, kubernetes_object_name(plan, unit), unit.title)
     return {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": meta, "spec": spec}
 
 
-def _disruption_budget(plan: Plan, unit: DeploymentUnit) -> Object:
+def _disruption_budget_manifest(plan: Plan, unit: DeploymentUnit) -> KubernetesObject:
     return {
         "apiVersion": "policy/v1",
         "kind": "PodDisruptionBudget",
-        "metadata": object_metadata(plan, object_name(plan, unit), unit.title),
+        "metadata": object_metadata(plan, kubernetes_object_name(plan, unit), unit.title),
         "spec": {"maxUnavailable": 1, "selector": {"matchLabels": selector_labels(plan, unit.title)}},
     }
 
 
-def _service(plan: Plan, unit: DeploymentUnit) -> Object:
+def _service_manifest(plan: Plan, unit: DeploymentUnit) -> KubernetesObject:
     return {
         "apiVersion": "v1",
         "kind": "Service",
-        "metadata": object_metadata(plan, object_name(plan, unit), unit.title),
+        "metadata": object_metadata(plan, kubernetes_object_name(plan, unit), unit.title),
         "spec": {
             "selector": selector_labels(plan, unit.title),
             "ports": [{"name": "http", "port": unit.port, "targetPort": "http"}],
@@ -82,17 +82,17 @@ def _service(plan: Plan, unit: DeploymentUnit) -> Object:
     }
 
 
-def service_account(plan: Plan) -> Object:
+def service_account_manifest(plan: Plan) -> KubernetesObject:
     """Return the pods' service account, which has no access to the Kubernetes API."""
     return {
         "apiVersion": "v1",
         "kind": "ServiceAccount",
-        "metadata": object_metadata(plan, app_name(plan)),
+        "metadata": object_metadata(plan, kubernetes_app_name(plan)),
         "automountServiceAccountToken": False,
     }
 
 
-def plan_config_map(plan: Plan) -> Object | None:
+def plan_config_map_manifest(plan: Plan) -> KubernetesObject | None:
     """Return a ConfigMap with the unexpanded plan file, or None if the plan is only in the image."""
     text = plan_text_for_config_map(plan)
     if text is None:
@@ -100,12 +100,12 @@ def plan_config_map(plan: Plan) -> Object | None:
     return {
         "apiVersion": "v1",
         "kind": "ConfigMap",
-        "metadata": object_metadata(plan, f"{app_name(plan)}-plan"),
+        "metadata": object_metadata(plan, f"{kubernetes_app_name(plan)}-plan"),
         "data": {"celeriac.toml": text},
     }
 
 
-def volume_claims(plan: Plan) -> list[Object]:
+def volume_claim_manifests(plan: Plan) -> list[KubernetesObject]:
     """Return a ReadWriteMany PersistentVolumeClaim for each shared directory."""
     folders = volume_names_by_folder(plan)
     return [
@@ -135,19 +135,21 @@ def volume_claims(plan: Plan) -> list[Object]:
     ]
 
 
-def shared_objects(plan: Plan, all_units: Iterable[DeploymentUnit]) -> list[Object]:
+def manifests_shared_by_all_services(
+    plan: Plan, all_units: Iterable[DeploymentUnit]
+) -> list[KubernetesObject]:
     """Return the objects that do not belong to a single unit."""
     listening = [unit for unit in all_units if unit.port is not None]
     objects = [
-        service_account(plan),
-        plan_config_map(plan),
-        *volume_claims(plan),
-        network_policy(plan, listening),
+        service_account_manifest(plan),
+        plan_config_map_manifest(plan),
+        *volume_claim_manifests(plan),
+        network_policy_manifest(plan, listening),
     ]
     return [manifest for manifest in objects if manifest is not None]
 
 
-def network_policy(plan: Plan, listening: list[DeploymentUnit]) -> Object:
+def network_policy_manifest(plan: Plan, listening: list[DeploymentUnit]) -> KubernetesObject:
     """Allow ingress to metrics from any namespace, and to the console and Flower from the same namespace.
 
     Egress is not restricted, because Celeriac cannot know which services the tasks call.
@@ -160,17 +162,17 @@ def network_policy(plan: Plan, listening: list[DeploymentUnit]) -> Object:
                 {"from": [{"namespaceSelector": {}}], "ports": ports}, "Prometheus, in any namespace"
             )
         )
-    pages = [
+    web_ports = [
         {"protocol": "TCP", "port": unit.port} for unit in listening if unit.kind in ("console", "flower")
     ]
-    if pages:
-        ingress.append({"from": [{"podSelector": {}}], "ports": pages})
+    if web_ports:
+        ingress.append({"from": [{"podSelector": {}}], "ports": web_ports})
     return {
         "apiVersion": "networking.k8s.io/v1",
         "kind": "NetworkPolicy",
-        "metadata": object_metadata(plan, app_name(plan)),
+        "metadata": object_metadata(plan, kubernetes_app_name(plan)),
         "spec": {
-            "podSelector": {"matchLabels": {PART_OF: app_name(plan)}},
+            "podSelector": {"matchLabels": {PART_OF: kubernetes_app_name(plan)}},
             "policyTypes": ["Ingress"],
             "ingress": ingress,
         },

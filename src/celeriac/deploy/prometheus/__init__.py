@@ -9,19 +9,19 @@ from __future__ import annotations
 from typing import Any
 
 from celeriac.deploy.kubernetes.objects import (
-    Object,
-    app_name,
+    KubernetesObject,
     component_label,
+    kubernetes_app_name,
     object_metadata,
     selector_labels,
 )
 from celeriac.deploy.prometheus import queues, rules, tasks, workers
 from celeriac.deploy.prometheus.rules import RuleGroup
-from celeriac.deploy.units import DeploymentUnit, deployment_units, header_comment
+from celeriac.deploy.units import DeploymentUnit, deployment_units, generated_file_header_comment
 from celeriac.deploy.yaml import CommentedValue, dump, dump_all
 from celeriac.errors import DeployError
 from celeriac.plan import Metrics, Plan
-from celeriac.plan.topology import host_and_port
+from celeriac.plan.topology import parse_host_and_port
 
 _RULES = "rules.yaml"
 
@@ -36,21 +36,22 @@ def render(plan: Plan) -> dict[str, str]:
     Raises:
         DeployError: If the plan does not enable metrics (DEPLOY-030).
     """
-    metrics = metrics_settings(plan)
-    every = rule_groups(plan)
-    rule_document = rules.rules_file(plan, every)
-    head = header_comment(plan, "prometheus")
+    metrics = require_metrics_settings(plan)
+    groups = rule_groups(plan)
+    rule_document = rules.rules_file_content(plan, groups)
+    head = generated_file_header_comment(plan, "prometheus")
     return {
         "scrape.yaml": dump(scrape_config(plan, metrics), head),
         _RULES: dump(rule_document, head),
         "rules-test.yaml": dump(
-            rules.promtool_tests_file(plan, every, _RULES), f"{head}\npromtool test rules rules-test.yaml"
+            rules.promtool_tests_file_content(plan, groups, _RULES),
+            f"{head}\npromtool test rules rules-test.yaml",
         ),
         "operator.yaml": dump_all(prometheus_operator_objects(plan, metrics, rule_document), head),
     }
 
 
-def metrics_settings(plan: Plan) -> Metrics:
+def require_metrics_settings(plan: Plan) -> Metrics:
     """Return the plan's `[metrics]` settings.
 
     Raises:
@@ -68,7 +69,7 @@ def metrics_settings(plan: Plan) -> Metrics:
 
 def rule_groups(plan: Plan) -> tuple[RuleGroup, ...]:
     """Return the plan's rule groups."""
-    found = [queues.rule_group(plan), tasks.rule_group(plan), workers.rule_group(plan)]
+    found = [queues.queue_rule_group(plan), tasks.task_rule_group(plan), workers.worker_rule_group(plan)]
     if plan.schedules or plan.beat.replicas:
         found.append(workers.schedule_rule_group(plan))
     return tuple(found)
@@ -79,12 +80,12 @@ def scrape_config(plan: Plan, metrics: Metrics) -> dict[str, Any]:
     job: dict[str, Any] = {
         "job_name": CommentedValue(plan.name, "[celeriac].name; the rules select this job")
     }
-    if requires_password(plan, metrics):
+    if scraping_requires_password(plan, metrics):
         job["basic_auth"] = CommentedValue(
             {"username": "prometheus", "password_file": f"/etc/prometheus/{plan.name}-password"},
             "Use a user:password pair from [metrics].auth.",
         )
-    found = host_and_port(metrics.address)
+    found = parse_host_and_port(metrics.address)
     host, port = found or ("127.0.0.1", 9540)
     host = "127.0.0.1" if host in _WILDCARD_HOSTS else host
     job["static_configs"] = CommentedValue(
@@ -93,63 +94,65 @@ def scrape_config(plan: Plan, metrics: Metrics) -> dict[str, Any]:
     return {"scrape_configs": [job]}
 
 
-def requires_password(plan: Plan, metrics: Metrics) -> bool:
+def scraping_requires_password(plan: Plan, metrics: Metrics) -> bool:
     """Return whether scraping may need a password. A variable that is empty now may be set in production."""
     return bool(metrics.auth) or any("[metrics].auth" in variable.at for variable in plan.variables)
 
 
-def prometheus_operator_objects(plan: Plan, metrics: Metrics, rules: dict[str, Any]) -> list[Object]:
+def prometheus_operator_objects(
+    plan: Plan, metrics: Metrics, rules: dict[str, Any]
+) -> list[KubernetesObject]:
     """Return a PrometheusRule with `rules`, a PodMonitor for workers and a ServiceMonitor for the metrics server."""
-    every = deployment_units(plan)
-    pools = [unit for unit in every if unit.kind == "worker"]
-    found: list[Object] = [
+    units = deployment_units(plan)
+    pools = [unit for unit in units if unit.kind == "worker"]
+    found: list[KubernetesObject] = [
         {
             "apiVersion": _API,
             "kind": "PrometheusRule",
-            "metadata": object_metadata(plan, app_name(plan)),
+            "metadata": object_metadata(plan, kubernetes_app_name(plan)),
             "spec": rules,
         }
     ]
     if pools:
-        found.append(_pod_monitor(plan, metrics, pools))
-    found += [_service_monitor(plan, metrics, unit) for unit in every if unit.kind == "metrics"]
+        found.append(_pod_monitor_manifest(plan, metrics, pools))
+    found += [_service_monitor_manifest(plan, metrics, unit) for unit in units if unit.kind == "metrics"]
     return found
 
 
-def _pod_monitor(plan: Plan, metrics: Metrics, pools: list[DeploymentUnit]) -> Object:
+def _pod_monitor_manifest(plan: Plan, metrics: Metrics, pools: list[DeploymentUnit]) -> KubernetesObject:
     components = [component_label(unit.title) for unit in pools]
     return {
         "apiVersion": _API,
         "kind": "PodMonitor",
-        "metadata": object_metadata(plan, f"{app_name(plan)}-workers"),
+        "metadata": object_metadata(plan, f"{kubernetes_app_name(plan)}-workers"),
         "spec": {
             "selector": {
-                "matchLabels": {"app.kubernetes.io/name": app_name(plan)},
+                "matchLabels": {"app.kubernetes.io/name": kubernetes_app_name(plan)},
                 "matchExpressions": [
                     {"key": "app.kubernetes.io/component", "operator": "In", "values": components}
                 ],
             },
-            "podMetricsEndpoints": [_scrape_endpoint(plan, metrics, "metrics")],
+            "podMetricsEndpoints": [_monitor_scrape_endpoint_spec(plan, metrics, "metrics")],
         },
     }
 
 
-def _service_monitor(plan: Plan, metrics: Metrics, unit: DeploymentUnit) -> Object:
+def _service_monitor_manifest(plan: Plan, metrics: Metrics, unit: DeploymentUnit) -> KubernetesObject:
     return {
         "apiVersion": _API,
         "kind": "ServiceMonitor",
-        "metadata": object_metadata(plan, f"{app_name(plan)}-{unit.name}", unit.title),
+        "metadata": object_metadata(plan, f"{kubernetes_app_name(plan)}-{unit.name}", unit.title),
         "spec": {
             "selector": {"matchLabels": selector_labels(plan, unit.title)},
-            "endpoints": [_scrape_endpoint(plan, metrics, "http")],
+            "endpoints": [_monitor_scrape_endpoint_spec(plan, metrics, "http")],
         },
     }
 
 
-def _scrape_endpoint(plan: Plan, metrics: Metrics, port: str) -> dict[str, Any]:
+def _monitor_scrape_endpoint_spec(plan: Plan, metrics: Metrics, port: str) -> dict[str, Any]:
     endpoint: dict[str, Any] = {"port": port, "path": "/metrics"}
-    if requires_password(plan, metrics):
-        secret = f"{app_name(plan)}-scrape"
+    if scraping_requires_password(plan, metrics):
+        secret = f"{kubernetes_app_name(plan)}-scrape"
         endpoint["basicAuth"] = CommentedValue(
             {
                 "username": {"name": secret, "key": "username"},

@@ -9,9 +9,9 @@ from celeriac.deploy.prometheus.rules import (
     MINUTE,
     Alert,
     AlertTest,
+    PromqlSelectorBuilder,
     RecordingRule,
     RuleGroup,
-    Selector,
     promtool_input_series,
 )
 from celeriac.observe.metrics import names
@@ -41,9 +41,9 @@ _WHEN_FULL: dict[WhenFull, str] = {
 }
 
 
-def rule_group(plan: Plan) -> RuleGroup:
+def queue_rule_group(plan: Plan) -> RuleGroup:
     """Return the rules of the broker and its queues."""
-    select = Selector(f'="{plan.name}"')
+    select = PromqlSelectorBuilder(f'="{plan.name}"')
     grouping = "by (job, queue)"
     return RuleGroup(
         name="queues",
@@ -61,11 +61,11 @@ def rule_group(plan: Plan) -> RuleGroup:
                 f"({select.recording_rule_selector(STARTS)} > 0)",
             ),
         ),
-        alerts=tuple(_alerts(plan, select)),
+        alerts=tuple(_queue_and_broker_alerts(plan, select)),
     )
 
 
-def _alerts(plan: Plan, select: Selector) -> Iterator[Alert]:
+def _queue_and_broker_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[Alert]:
     queue = next(iter(plan.queues), "celery")
     late = next((name for name, settings in plan.queues.items() if settings.max_wait is not None), None)
     letters = f'queue="{plan.letters.queue}"'
@@ -76,7 +76,7 @@ def _alerts(plan: Plan, select: Selector) -> Iterator[Alert]:
         yield from _latency_alerts(plan, select, late, task_queues)
     yield _stuck_queue_alert(plan, select, late, task_queues)
     yield from _full_queue_alerts(plan, select)
-    yield from _pending_task_alerts(plan, select, queue)
+    yield from _blocked_and_unpublished_task_alerts(plan, select, queue)
     yield Alert(
         name="QueueUnread",
         expr=f"{select.recording_rule_selector(CONSUMERS, task_queues)} == 0\n"
@@ -89,37 +89,37 @@ def _alerts(plan: Plan, select: Selector) -> Iterator[Alert]:
         tests=(
             AlertTest(
                 fires={
-                    _queue_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
+                    _queue_metric_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
                     _ready_count_test_series(plan, queue): "3x40",
                 },
                 # Only one of the two hosts reports the consumer.
                 quiet={
-                    _queue_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
-                    _queue_test_series(plan, names.QUEUE_CONSUMERS.name, queue, host="b"): "1x40",
+                    _queue_metric_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
+                    _queue_metric_test_series(plan, names.QUEUE_CONSUMERS.name, queue, host="b"): "1x40",
                     _ready_count_test_series(plan, queue): "3x40",
                 },
                 labels={"queue": queue},
             ),
             AlertTest(
                 fires={
-                    _queue_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
+                    _queue_metric_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
                     _ready_count_test_series(plan, queue): "1x40",
                 },
                 quiet={
-                    _queue_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
+                    _queue_metric_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
                     _ready_count_test_series(plan, queue): "0x40",
                 },
                 labels={"queue": queue},
             ),
             AlertTest(
                 fires={
-                    _queue_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
+                    _queue_metric_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
                     _ready_count_test_series(plan, queue): "3x40",
                 },
                 quiet={
-                    _queue_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
+                    _queue_metric_test_series(plan, names.QUEUE_CONSUMERS.name, queue): "0x40",
                     _ready_count_test_series(plan, queue): "3x40",
-                    _queue_test_series(plan, names.QUEUE_PAUSED.name, queue): "1x40",
+                    _queue_metric_test_series(plan, names.QUEUE_PAUSED.name, queue): "1x40",
                 },
                 labels={"queue": queue},
             ),
@@ -142,7 +142,7 @@ def _alerts(plan: Plan, select: Selector) -> Iterator[Alert]:
     )
 
 
-def _broker_down_alert(plan: Plan, select: Selector) -> Alert:
+def _broker_down_alert(plan: Plan, select: PromqlSelectorBuilder) -> Alert:
     return Alert(
         name="BrokerDown",
         expr=f"max by (job) ({select(names.BROKER_UP)}) == 0",
@@ -162,12 +162,14 @@ def _broker_down_alert(plan: Plan, select: Selector) -> Alert:
     )
 
 
-def _latency_alerts(plan: Plan, select: Selector, queue: str, task_queues: str) -> Iterator[Alert]:
+def _latency_alerts(
+    plan: Plan, select: PromqlSelectorBuilder, queue: str, task_queues: str
+) -> Iterator[Alert]:
     bound = plan.queues[queue].max_wait
     assert bound is not None
     allowed = f"{bound.total_seconds():g}"
-    max_wait_series = {_queue_test_series(plan, names.QUEUE_MAX_WAIT.name, queue): f"{allowed}x40"}
-    oldest = _queue_test_series(plan, names.QUEUE_OLDEST.name, queue)
+    max_wait_series = {_queue_metric_test_series(plan, names.QUEUE_MAX_WAIT.name, queue): f"{allowed}x40"}
+    oldest = _queue_metric_test_series(plan, names.QUEUE_OLDEST.name, queue)
     yield Alert(
         name="QueueLate",
         expr=f"{select.recording_rule_selector(OLDEST, task_queues)}\n"
@@ -180,7 +182,7 @@ def _latency_alerts(plan: Plan, select: Selector, queue: str, task_queues: str) 
         f"of {plan.name}.",
         tests=(
             AlertTest(
-                fires={**max_wait_series, oldest: f"{_seconds_above_threshold(bound)}x40"},
+                fires={**max_wait_series, oldest: f"{_test_value_just_above_threshold(bound)}x40"},
                 quiet={**max_wait_series, oldest: f"{allowed}x40"},
                 labels={"queue": queue},
             ),
@@ -216,7 +218,9 @@ def _latency_alerts(plan: Plan, select: Selector, queue: str, task_queues: str) 
     )
 
 
-def _stuck_queue_alert(plan: Plan, select: Selector, late: str | None, task_queues: str) -> Alert:
+def _stuck_queue_alert(
+    plan: Plan, select: PromqlSelectorBuilder, late: str | None, task_queues: str
+) -> Alert:
     oldest, bound = (
         select.recording_rule_selector(OLDEST, task_queues),
         plan.alerts.oldest_age.total_seconds(),
@@ -227,23 +231,28 @@ def _stuck_queue_alert(plan: Plan, select: Selector, late: str | None, task_queu
     tests = [
         AlertTest(
             fires={
-                _queue_test_series(
+                _queue_metric_test_series(
                     plan, names.QUEUE_OLDEST.name, unbounded
-                ): f"{_seconds_above_threshold(plan.alerts.oldest_age)}x40"
+                ): f"{_test_value_just_above_threshold(plan.alerts.oldest_age)}x40"
             },
-            quiet={_queue_test_series(plan, names.QUEUE_OLDEST.name, unbounded): f"{bound:g}x40"},
+            quiet={_queue_metric_test_series(plan, names.QUEUE_OLDEST.name, unbounded): f"{bound:g}x40"},
             labels={"queue": unbounded},
         )
     ]
     if late is not None:
         allowed = plan.queues[late].max_wait or timedelta()
         max_wait_series = {
-            _queue_test_series(plan, names.QUEUE_MAX_WAIT.name, late): f"{allowed.total_seconds():g}x40"
+            _queue_metric_test_series(
+                plan, names.QUEUE_MAX_WAIT.name, late
+            ): f"{allowed.total_seconds():g}x40"
         }
-        series = _queue_test_series(plan, names.QUEUE_OLDEST.name, late)
+        series = _queue_metric_test_series(plan, names.QUEUE_OLDEST.name, late)
         tests.append(
             AlertTest(
-                fires={**max_wait_series, series: f"{_seconds_above_threshold(STUCK_FACTOR * allowed)}x40"},
+                fires={
+                    **max_wait_series,
+                    series: f"{_test_value_just_above_threshold(STUCK_FACTOR * allowed)}x40",
+                },
                 quiet={**max_wait_series, series: f"{(STUCK_FACTOR * allowed).total_seconds():g}x40"},
                 labels={"queue": late},
             )
@@ -263,14 +272,14 @@ def _stuck_queue_alert(plan: Plan, select: Selector, late: str | None, task_queu
     )
 
 
-def _full_queue_alerts(plan: Plan, select: Selector) -> Iterator[Alert]:
+def _full_queue_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[Alert]:
     for name, queue in plan.queues.items():
         if queue.max_length is None:
             continue
         threshold = queue.max_length * FULL_PERCENT // 100
         yield Alert(
             name="QueueFull",
-            expr=f"sum by (job, queue) ({select.recording_rule_selector(MESSAGES, _queue_matcher(name))}) "
+            expr=f"sum by (job, queue) ({select.recording_rule_selector(MESSAGES, _queue_label_matcher(name))}) "
             f"> {threshold}",
             source=f"{FULL_PERCENT}% of [queues.{name}].max_length",
             wait=5 * MINUTE,
@@ -294,7 +303,9 @@ def _full_queue_alerts(plan: Plan, select: Selector) -> Iterator[Alert]:
         )
 
 
-def _pending_task_alerts(plan: Plan, select: Selector, queue: str) -> Iterator[Alert]:
+def _blocked_and_unpublished_task_alerts(
+    plan: Plan, select: PromqlSelectorBuilder, queue: str
+) -> Iterator[Alert]:
     """Yield the alerts for tasks that the broker's queue lengths do not include."""
     store_up = promtool_input_series(plan, names.STORE_UP.name, store="outbox")
     yield Alert(
@@ -316,13 +327,13 @@ def _pending_task_alerts(plan: Plan, select: Selector, queue: str) -> Iterator[A
         ),
     )
 
-    def blocked_age_series(reason: str) -> str:
+    def oldest_blocked_age_test_series(reason: str) -> str:
         return promtool_input_series(plan, names.QUEUE_BLOCKED_OLDEST.name, queue=queue, reason=reason)
 
     # Waiting for a limit is normal, so `max_wait` would be too strict. Pauses and dependencies can last for days.
     threshold = plan.alerts.oldest_age
     by_limits = select(names.QUEUE_BLOCKED_OLDEST, 'reason=~"concurrency|rate"')
-    too_old = f"{_seconds_above_threshold(threshold)}x40"
+    too_old = f"{_test_value_just_above_threshold(threshold)}x40"
     yield Alert(
         name="TasksBlocked",
         expr=f"max by (job, queue, reason) ({by_limits}) > {threshold.total_seconds():g}",
@@ -333,10 +344,10 @@ def _pending_task_alerts(plan: Plan, select: Selector, queue: str) -> Iterator[A
         description="The oldest blocked task has waited {{ $value | humanizeDuration }}.",
         tests=(
             AlertTest(
-                fires={blocked_age_series("concurrency"): too_old},
+                fires={oldest_blocked_age_test_series("concurrency"): too_old},
                 quiet={
-                    blocked_age_series("rate"): f"{threshold.total_seconds():g}x40",
-                    blocked_age_series("event"): too_old,
+                    oldest_blocked_age_test_series("rate"): f"{threshold.total_seconds():g}x40",
+                    oldest_blocked_age_test_series("event"): too_old,
                 },
                 labels={"queue": queue, "reason": "concurrency"},
             ),
@@ -362,11 +373,11 @@ def _pending_task_alerts(plan: Plan, select: Selector, queue: str) -> Iterator[A
     )
 
 
-def _unless_paused_clause(select: Selector) -> str:
+def _unless_paused_clause(select: PromqlSelectorBuilder) -> str:
     return f"unless on (job, queue) {select.recording_rule_selector(PAUSED)}"
 
 
-def _queue_matcher(queue: str) -> str:
+def _queue_label_matcher(queue: str) -> str:
     return f'queue="{queue}"'
 
 
@@ -374,9 +385,9 @@ def _ready_count_test_series(plan: Plan, queue: str, host: str = "a") -> str:
     return promtool_input_series(plan, names.QUEUE_MESSAGES.name, host=host, queue=queue, state="ready")
 
 
-def _queue_test_series(plan: Plan, name: str, queue: str, host: str = "a") -> str:
+def _queue_metric_test_series(plan: Plan, name: str, queue: str, host: str = "a") -> str:
     return promtool_input_series(plan, name, host=host, queue=queue)
 
 
-def _seconds_above_threshold(span: timedelta) -> str:
+def _test_value_just_above_threshold(span: timedelta) -> str:
     return f"{span.total_seconds() * 1.01:g}"

@@ -23,7 +23,7 @@ Severity = Literal["critical", "warning"]
 MINUTE = timedelta(minutes=1)
 
 
-class Selector:
+class PromqlSelectorBuilder:
     """Builds PromQL selectors for one job.
 
     Args:
@@ -44,9 +44,9 @@ class Selector:
         Raises:
             ValueError: If the metric has no such label or part.
         """
-        has = {*family.labels, *(("le",) if part == "bucket" else ())}
+        known_labels = {*family.labels, *(("le",) if part == "bucket" else ())}
         for matcher in matchers:
-            if matcher.partition("=")[0].rstrip("!") not in has:
+            if matcher.partition("=")[0].rstrip("!") not in known_labels:
                 raise ValueError(f"{family.name} has no label for {matcher}")
         if bool(part) != (family.kind == "histogram"):
             raise ValueError(f"{family.name} is a {family.kind}, which has no part {part!r}")
@@ -63,7 +63,7 @@ class Selector:
         return f"up{{job{self._job}}}"
 
 
-def add_pool_label(expression: str) -> str:
+def add_pool_label_from_worker_name(expression: str) -> str:
     """Wrap an expression so that each series gets a `pool` label, derived from its `worker` label."""
     return f'label_replace({expression}, "pool", "$1", "worker", "{WORKER}")'
 
@@ -131,17 +131,17 @@ class RuleGroup(msgspec.Struct, frozen=True, kw_only=True):
     alerts: tuple[Alert, ...] = ()
 
 
-def rules_file(plan: Plan, groups: tuple[RuleGroup, ...]) -> dict[str, Any]:
+def rules_file_content(plan: Plan, groups: tuple[RuleGroup, ...]) -> dict[str, Any]:
     """Return the content of a Prometheus rule file."""
     return {
         "groups": [
-            {"name": f"{plan.name}: {group.name}", "rules": list(_rule_entries(plan, group))}
+            {"name": f"{plan.name}: {group.name}", "rules": list(_rule_group_yaml_entries(plan, group))}
             for group in groups
         ]
     }
 
 
-def _rule_entries(plan: Plan, group: RuleGroup) -> Iterator[dict[str, Any]]:
+def _rule_group_yaml_entries(plan: Plan, group: RuleGroup) -> Iterator[dict[str, Any]]:
     for recording in group.recordings:
         yield {"record": recording.name, "expr": f"{recording.expr}\n"}
     for alert in group.alerts:
@@ -168,8 +168,8 @@ def alert_labels(plan: Plan, alert: Alert) -> dict[str, str]:
 
 def promtool_input_series(plan: Plan, name: str, host: str = "a", **labels: str) -> str:
     """Return the name and labels of a test series, as if it had been scraped from `host`."""
-    every = {"job": plan.name, "instance": f"{host}:9540", **labels}
-    return f"{name}{{{format_labels(every)}}}"
+    all_labels = {"job": plan.name, "instance": f"{host}:9540", **labels}
+    return f"{name}{{{format_labels(all_labels)}}}"
 
 
 def format_labels(labels: dict[str, str]) -> str:
@@ -177,29 +177,32 @@ def format_labels(labels: dict[str, str]) -> str:
     return ",".join(f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in labels.items())
 
 
-def regex_for_any(names: Iterable[str]) -> str:
+def regex_matching_any_name(names: Iterable[str]) -> str:
     """Return a regular expression that matches any of the names, escaped for a PromQL string."""
     return "|".join(re.sub(r"([.+*?()\[\]{}|^$\\])", r"\\\\\1", name) for name in names)
 
 
-def promtool_tests_file(plan: Plan, groups: tuple[RuleGroup, ...], rules: str) -> dict[str, Any]:
+def promtool_tests_file_content(plan: Plan, groups: tuple[RuleGroup, ...], rules: str) -> dict[str, Any]:
     """Return the input for `promtool test rules`. `rules` is the name of the rule file in the same directory."""
     return {
         "rule_files": [rules],
         "evaluation_interval": "1m",
         "tests": [
-            test for group in groups for alert in group.alerts for test in _promtool_tests(plan, alert)
+            test
+            for group in groups
+            for alert in group.alerts
+            for test in _promtool_tests_for_alert(plan, alert)
         ],
     }
 
 
-def _promtool_tests(plan: Plan, alert: Alert) -> Iterator[dict[str, Any]]:
+def _promtool_tests_for_alert(plan: Plan, alert: Alert) -> Iterator[dict[str, Any]]:
     for number, case in enumerate(alert.tests, 1):
         identifying = {**alert.labels, **case.labels}
-        of = "".join(f", {key} {value}" for key, value in identifying.items() if key != "job")
+        label_text = "".join(f", {key} {value}" for key, value in identifying.items() if key != "job")
         for fires in (True, False):
             yield {
-                "name": f"{alert.full_name}{of} {'fires' if fires else 'does not fire'} ({number})",
+                "name": f"{alert.full_name}{label_text} {'fires' if fires else 'does not fire'} ({number})",
                 "interval": "1m",
                 "input_series": [
                     {"series": name, "values": values}
@@ -209,7 +212,9 @@ def _promtool_tests(plan: Plan, alert: Alert) -> Iterator[dict[str, Any]]:
                     {
                         "expr": _firing_alerts_selector(alert),
                         "eval_time": f"{case.minutes}m",
-                        "exp_samples": [{"labels": _expected_alert_series(plan, alert, case), "value": 1}]
+                        "exp_samples": [
+                            {"labels": _expected_firing_alert_test_series(plan, alert, case), "value": 1}
+                        ]
                         if fires
                         else [],
                     }
@@ -222,7 +227,7 @@ def _firing_alerts_selector(alert: Alert) -> str:
     return f"ALERTS{{{format_labels(labels)}}}"
 
 
-def _expected_alert_series(plan: Plan, alert: Alert, case: AlertTest) -> str:
+def _expected_firing_alert_test_series(plan: Plan, alert: Alert, case: AlertTest) -> str:
     labels = {
         "alertname": alert.full_name,
         "alertstate": "firing",

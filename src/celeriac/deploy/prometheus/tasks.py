@@ -9,12 +9,12 @@ from celeriac.deploy.prometheus.rules import (
     MINUTE,
     Alert,
     AlertTest,
+    PromqlSelectorBuilder,
     RecordingRule,
     RuleGroup,
-    Selector,
     Severity,
     promtool_input_series,
-    regex_for_any,
+    regex_matching_any_name,
 )
 from celeriac.observe.metrics import names
 from celeriac.plan import Plan
@@ -29,9 +29,9 @@ SUCCESS = "celeriac:tasks_success:ratio_rate10m"
 MIN_FAILURES = 3
 
 
-def rule_group(plan: Plan) -> RuleGroup:
+def task_rule_group(plan: Plan) -> RuleGroup:
     """Return the rules for task outcomes."""
-    select = Selector(f'="{plan.name}"')
+    select = PromqlSelectorBuilder(f'="{plan.name}"')
     grouping = "by (job, task)"
     failed, succeeded = select.recording_rule_selector(FAILURES), select.recording_rule_selector(COMPLETIONS)
     return RuleGroup(
@@ -48,14 +48,14 @@ def rule_group(plan: Plan) -> RuleGroup:
                 f"/ (sum by (job) ({select.recording_rule_selector(ENDS)}) > 0)",
             ),
         ),
-        alerts=tuple(_alerts(plan, select)),
+        alerts=tuple(_task_failure_and_dead_letter_alerts(plan, select)),
     )
 
 
-def _alerts(plan: Plan, select: Selector) -> Iterator[Alert]:
+def _task_failure_and_dead_letter_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[Alert]:
     yield _failure_ratio_alert(plan, select)
-    yield _unresolved_letters_alert(plan, select)
-    yield _new_letters_alert(
+    yield _unresolved_dead_letters_alert(plan, select)
+    yield _new_dead_letters_alert(
         plan,
         select,
         name="TaskKillsWorkers",
@@ -64,7 +64,7 @@ def _alerts(plan: Plan, select: Selector) -> Iterator[Alert]:
         summary="A task of " + plan.name + " is crashing workers",
         description="The task became a dead letter after it repeatedly crashed the process that ran it.",
     )
-    yield _new_letters_alert(
+    yield _new_dead_letters_alert(
         plan,
         select,
         name="MessagesRefused",
@@ -76,7 +76,7 @@ def _alerts(plan: Plan, select: Selector) -> Iterator[Alert]:
     )
 
 
-def _failure_ratio_alert(plan: Plan, select: Selector) -> Alert:
+def _failure_ratio_alert(plan: Plan, select: PromqlSelectorBuilder) -> Alert:
     allowed = plan.alerts.failures
     failed, done = (
         promtool_input_series(plan, "celeriac_task_failures_total", task="t"),
@@ -112,7 +112,7 @@ def _failure_ratio_alert(plan: Plan, select: Selector) -> Alert:
     )
 
 
-def _unresolved_letters_alert(plan: Plan, select: Selector) -> Alert:
+def _unresolved_dead_letters_alert(plan: Plan, select: PromqlSelectorBuilder) -> Alert:
     allowed = plan.alerts.letters
     return Alert(
         name="LettersWait",
@@ -137,9 +137,9 @@ def _unresolved_letters_alert(plan: Plan, select: Selector) -> Alert:
     )
 
 
-def _new_letters_alert(
+def _new_dead_letters_alert(
     plan: Plan,
-    select: Selector,
+    select: PromqlSelectorBuilder,
     *,
     name: str,
     reasons: tuple[str, ...],
@@ -147,17 +147,17 @@ def _new_letters_alert(
     summary: str,
     description: str,
 ) -> Alert:
-    written = select(names.LETTERS_WRITTEN, f'reason=~"{regex_for_any(reasons)}"')
+    written = select(names.LETTERS_WRITTEN, f'reason=~"{regex_matching_any_name(reasons)}"')
     counted, before = (
         f"sum by (job, reason) ({expression})" for expression in (written, f"{written} offset 15m")
     )
     # The first dead letter creates the series, which rate() and increase() do not count as an increase.
-    watched = f"max by (job) ({select.up_metric_selector} offset 15m) == 1"
+    was_scraped = f"max by (job) ({select.up_metric_selector} offset 15m) == 1"
     letters = promtool_input_series(plan, "celeriac_letters_written_total", reason=reasons[0])
     up = {promtool_input_series(plan, "up"): "1x40"}
     return Alert(
         name=name,
-        expr=f"{counted} - {before} > 0\nor ({counted} unless {before})\nand on (job) {watched}",
+        expr=f"{counted} - {before} > 0\nor ({counted} unless {before})\nand on (job) {was_scraped}",
         wait=timedelta(0),
         severity=severity,
         summary=summary,

@@ -9,12 +9,12 @@ from celeriac.deploy.prometheus.rules import (
     MINUTE,
     Alert,
     AlertTest,
+    PromqlSelectorBuilder,
     RecordingRule,
     RuleGroup,
-    Selector,
-    add_pool_label,
+    add_pool_label_from_worker_name,
     promtool_input_series,
-    regex_for_any,
+    regex_matching_any_name,
 )
 from celeriac.observe.metrics import names
 from celeriac.plan import Plan
@@ -32,9 +32,9 @@ OVERDUE = "celeriac:schedule_overdue_seconds:max"
 LAG = "celeriac:schedule_lag_seconds:max"
 
 
-def rule_group(plan: Plan) -> RuleGroup:
+def worker_rule_group(plan: Plan) -> RuleGroup:
     """Return the rules of the workers and their pools."""
-    select = Selector(f'="{plan.name}"')
+    select = PromqlSelectorBuilder(f'="{plan.name}"')
     per_worker = (
         (WORKERS_UP, names.WORKER_UP),
         (SLOTS, names.WORKER_SLOTS),
@@ -43,14 +43,14 @@ def rule_group(plan: Plan) -> RuleGroup:
     return RuleGroup(
         name="workers",
         recordings=tuple(
-            RecordingRule(name, f"sum by (job, pool) ({add_pool_label(select(family))})")
+            RecordingRule(name, f"sum by (job, pool) ({add_pool_label_from_worker_name(select(family))})")
             for name, family in per_worker
         ),
-        alerts=tuple(_alerts(plan, select)),
+        alerts=tuple(_worker_and_pool_alerts(plan, select)),
     )
 
 
-def _alerts(plan: Plan, select: Selector) -> Iterator[Alert]:
+def _worker_and_pool_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[Alert]:
     yield Alert(
         name="NotWatched",
         expr=f"absent({select.up_metric_selector} == 1)",
@@ -74,12 +74,12 @@ def _alerts(plan: Plan, select: Selector) -> Iterator[Alert]:
         if minimum >= 1:
             yield _pool_down_alert(plan, select, name)
         if minimum >= 2:
-            yield _missing_workers_alert(plan, select, name, minimum)
+            yield _too_few_workers_alert(plan, select, name, minimum)
         if pool.replica_range.max >= 1:
-            yield _saturation_alert(plan, select, name, pool.queues)
+            yield _pool_saturated_alert(plan, select, name, pool.queues)
 
 
-def _hung_worker_alert(plan: Plan, select: Selector) -> Alert:
+def _hung_worker_alert(plan: Plan, select: PromqlSelectorBuilder) -> Alert:
     age = promtool_input_series(plan, names.WORKER_BEAT_AGE.name, worker="web-1@a")
     return Alert(
         name="WorkerHung",
@@ -98,15 +98,15 @@ def _hung_worker_alert(plan: Plan, select: Selector) -> Alert:
     )
 
 
-def _ready_workers_query(select: Selector, pool: str) -> str:
+def _ready_workers_query(select: PromqlSelectorBuilder, pool: str) -> str:
     """Return a query for a pool's ready workers. It is 0 if there are none, and has no data if scraping fails."""
     workers = select.recording_rule_selector(WORKERS_UP, f'pool="{pool}"')
     return f"(sum by (job) ({workers}) or 0 * max by (job) ({select.up_metric_selector} == 1))"
 
 
-def _pool_down_alert(plan: Plan, select: Selector, pool: str) -> Alert:
+def _pool_down_alert(plan: Plan, select: PromqlSelectorBuilder, pool: str) -> Alert:
     worker = promtool_input_series(plan, names.WORKER_UP.name, worker=f"{pool}-1@a")
-    series_with_workers_up = {promtool_input_series(plan, "up"): "1x40"}
+    scrape_up_series = {promtool_input_series(plan, "up"): "1x40"}
     return Alert(
         name="PoolDown",
         expr=f"{_ready_workers_query(select, pool)} == 0",
@@ -118,20 +118,20 @@ def _pool_down_alert(plan: Plan, select: Selector, pool: str) -> Alert:
         labels={"pool": pool},
         tests=(
             AlertTest(
-                fires={**series_with_workers_up, worker: "1x10 0x30"},
-                quiet={**series_with_workers_up, worker: "0x10 1x30"},
+                fires={**scrape_up_series, worker: "1x10 0x30"},
+                quiet={**scrape_up_series, worker: "0x10 1x30"},
             ),
             # The series disappear with the pods. A failed scrape, however, does not mean that the pool is down.
             AlertTest(
-                fires={**series_with_workers_up, worker: "1x5 stale"},
+                fires={**scrape_up_series, worker: "1x5 stale"},
                 quiet={promtool_input_series(plan, "up"): "1x5 0x35", worker: "1x5 stale"},
             ),
         ),
     )
 
 
-def _missing_workers_alert(plan: Plan, select: Selector, pool: str, minimum: int) -> Alert:
-    def series_with_workers_up(count: int) -> dict[str, str]:
+def _too_few_workers_alert(plan: Plan, select: PromqlSelectorBuilder, pool: str, minimum: int) -> Alert:
+    def test_series_with_workers_up(count: int) -> dict[str, str]:
         workers = {
             promtool_input_series(plan, names.WORKER_UP.name, worker=f"{pool}-{number}@a"): "1x40"
             for number in range(1, count + 1)
@@ -147,19 +147,27 @@ def _missing_workers_alert(plan: Plan, select: Selector, pool: str, minimum: int
         summary=f"Pool {pool} has too few workers",
         description=f"{{{{ $value }}}} workers are ready. The plan of {plan.name} requires at least {minimum}.",
         labels={"pool": pool},
-        tests=(AlertTest(fires=series_with_workers_up(minimum - 1), quiet=series_with_workers_up(minimum)),),
+        tests=(
+            AlertTest(
+                fires=test_series_with_workers_up(minimum - 1), quiet=test_series_with_workers_up(minimum)
+            ),
+        ),
     )
 
 
-def _saturation_alert(plan: Plan, select: Selector, pool: str, queues: tuple[str, ...]) -> Alert:
+def _pool_saturated_alert(
+    plan: Plan, select: PromqlSelectorBuilder, pool: str, queues: tuple[str, ...]
+) -> Alert:
     pool_matcher = f'pool="{pool}"'
     slots = promtool_input_series(plan, names.WORKER_SLOTS.name, worker=f"{pool}-1@a")
     busy = promtool_input_series(plan, names.WORKER_BUSY.name, worker=f"{pool}-1@a")
     ready = promtool_input_series(plan, names.QUEUE_MESSAGES.name, queue=queues[0], state="ready")
     duration = plan.alerts.saturated
-    waiting = select.recording_rule_selector(MESSAGES, f'queue=~"{regex_for_any(queues)}"', 'state="ready"')
+    waiting = select.recording_rule_selector(
+        MESSAGES, f'queue=~"{regex_matching_any_name(queues)}"', 'state="ready"'
+    )
     minutes = round(duration.total_seconds() / 60) + 20
-    lasting = f"x{minutes + 10}"
+    repetitions = f"x{minutes + 10}"
     return Alert(
         name="PoolSaturated",
         expr=f"{select.recording_rule_selector(BUSY, pool_matcher)} >= "
@@ -173,13 +181,13 @@ def _saturation_alert(plan: Plan, select: Selector, pool: str, queues: tuple[str
         labels={"pool": pool},
         tests=(
             AlertTest(
-                fires={slots: f"4{lasting}", busy: f"4{lasting}", ready: f"1{lasting}"},
-                quiet={slots: f"4{lasting}", busy: f"3{lasting}", ready: f"1{lasting}"},
+                fires={slots: f"4{repetitions}", busy: f"4{repetitions}", ready: f"1{repetitions}"},
+                quiet={slots: f"4{repetitions}", busy: f"3{repetitions}", ready: f"1{repetitions}"},
                 minutes=minutes,
             ),
             AlertTest(
-                fires={slots: f"1{lasting}", busy: f"1{lasting}", ready: f"9{lasting}"},
-                quiet={slots: f"1{lasting}", busy: f"1{lasting}", ready: f"0{lasting}"},
+                fires={slots: f"1{repetitions}", busy: f"1{repetitions}", ready: f"9{repetitions}"},
+                quiet={slots: f"1{repetitions}", busy: f"1{repetitions}", ready: f"0{repetitions}"},
                 minutes=minutes,
             ),
         ),
@@ -188,7 +196,7 @@ def _saturation_alert(plan: Plan, select: Selector, pool: str, queues: tuple[str
 
 def schedule_rule_group(plan: Plan) -> RuleGroup:
     """Return the rules of the schedules."""
-    select = Selector(f'="{plan.name}"')
+    select = PromqlSelectorBuilder(f'="{plan.name}"')
     grouping = "by (job, schedule)"
     return RuleGroup(
         name="schedules",
@@ -200,7 +208,7 @@ def schedule_rule_group(plan: Plan) -> RuleGroup:
     )
 
 
-def _schedule_alerts(plan: Plan, select: Selector) -> Iterator[Alert]:
+def _schedule_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[Alert]:
     deadline = plan.beat.deadline
     bound = f"{deadline.total_seconds():g}"
     over = f"{deadline.total_seconds() + 1:g}"

@@ -5,7 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import timedelta
 
-from celeriac.doctor.finding import Fact, Finding, format_address, format_names, format_size, rule
+from celeriac.doctor.finding import (
+    Fact,
+    Finding,
+    format_short_name_list,
+    format_size,
+    format_url_without_secrets,
+    rule,
+)
 from celeriac.doctor.snapshot import SystemSnapshot
 from celeriac.redaction import shell_quote
 from celeriac.units import format_duration
@@ -26,7 +33,7 @@ def check_broker_reachable(snapshot: SystemSnapshot) -> Iterator[Finding]:
     reason = snapshot.broker.result()
     if reason is not None:
         yield Finding(
-            at=format_address(snapshot.plan.broker),
+            at=format_url_without_secrets(snapshot.plan.broker),
             message=f"the broker cannot be reached: {reason}",
             fix="start it, or correct its URL in [celeriac].broker or CELERY_BROKER_URL",
         )
@@ -41,7 +48,7 @@ def check_fallback_broker_in_use(snapshot: SystemSnapshot) -> Iterator[Finding]:
     plan = snapshot.plan
     if plan.brokers and plan.because is not None and plan.broker != plan.brokers[0]:
         yield Finding(
-            at=format_address(plan.broker),
+            at=format_url_without_secrets(plan.broker),
             message=f"this broker is in use instead of the preferred one, {plan.brokers[0]}: {plan.because}",
             fix="start the preferred broker, then restart all processes; a running process never switches brokers",
             facts={"place": plan.brokers.index(plan.broker) + 1, "of": len(plan.brokers)},
@@ -58,7 +65,7 @@ def check_redis_eviction_policy(snapshot: SystemSnapshot) -> Iterator[Finding]:
     if server is not None and server.max_bytes and server.policy != "noeviction":
         evicted = f"; it has evicted {server.evicted} keys since it started" if server.evicted else ""
         yield Finding(
-            at=format_address(snapshot.plan.broker),
+            at=format_url_without_secrets(snapshot.plan.broker),
             message="Redis evicts keys, including tasks, "
             f"by {server.policy} at {format_size(server.max_bytes)}{evicted}",
             fix="CONFIG SET maxmemory-policy noeviction, and the same in redis.conf; keep caches in another Redis",
@@ -80,7 +87,7 @@ def check_redis_persistence(snapshot: SystemSnapshot) -> Iterator[Finding]:
     server = snapshot.server.result()
     if server is not None and not server.appends and server.saves == "":
         yield Finding(
-            at=format_address(snapshot.plan.broker),
+            at=format_url_without_secrets(snapshot.plan.broker),
             message="Redis saves nothing to disk, so pending tasks are lost when it stops",
             fix="CONFIG SET appendonly yes, and the same in redis.conf",
             facts={"appendonly": "no", "save": ""},
@@ -97,7 +104,7 @@ def check_redis_memory(snapshot: SystemSnapshot) -> Iterator[Finding]:
     if server is not None and server.max_bytes and server.used_bytes >= _NEARLY_FULL * server.max_bytes:
         percent = 100 * server.used_bytes // server.max_bytes
         yield Finding(
-            at=format_address(snapshot.plan.broker),
+            at=format_url_without_secrets(snapshot.plan.broker),
             message=f"Redis is using {format_size(server.used_bytes)}, {percent}% of its memory limit",
             fix="raise its maxmemory, let workers drain the queues, or let results expire sooner",
             facts={"used_memory": server.used_bytes, "maxmemory": server.max_bytes},
@@ -115,7 +122,7 @@ def check_redis_disk_writes(snapshot: SystemSnapshot) -> Iterator[Finding]:
         return
     operation = "write to its append-only file" if server.append_failed else "snapshot"
     yield Finding(
-        at=format_address(snapshot.plan.broker),
+        at=format_url_without_secrets(snapshot.plan.broker),
         message=f"the last {operation} of Redis failed",
         fix="check its log; usually its disk is full, or its directory (CONFIG GET dir) is not writable",
         facts={
@@ -155,14 +162,14 @@ def check_disk_space(snapshot: SystemSnapshot) -> Iterator[Finding]:
         if disk.why:
             yield Finding(
                 at=disk.folder,
-                message=f"the {format_names(disk.holds)} cannot be stored here: {disk.why}",
+                message=f"the {format_short_name_list(disk.holds)} cannot be stored here: {disk.why}",
                 fix="give this user write access, or specify another directory in the plan",
                 facts=facts,
             )
         elif disk.free_bytes < _MIN_FREE_BYTES:
             yield Finding(
                 at=disk.folder,
-                message=f"only {format_size(disk.free_bytes)} are free for the {format_names(disk.holds)}",
+                message=f"only {format_size(disk.free_bytes)} are free for the {format_short_name_list(disk.holds)}",
                 fix="free some space on that disk",
                 facts=facts,
             )
@@ -233,7 +240,8 @@ def check_queue_expiry_policies(snapshot: SystemSnapshot) -> Iterator[Finding]:
         yield Finding(
             at=f"policy {expiry.policy}",
             level="trouble" if expiry.after_s < _SAFE_EXPIRY_S else "advice",
-            message=f"RabbitMQ deletes a queue and its tasks after {period} without use: {format_names(expiry.queues)}",
+            message=f"RabbitMQ deletes a queue and its tasks after {period} without use: "
+            f"{format_short_name_list(expiry.queues)}",
             fix="limit the policy's pattern to temporary queues, for example with 'pidbox|^celeryev'",
             facts={"expires_s": expiry.after_s, "queues": len(expiry.queues)},
         )
@@ -249,8 +257,8 @@ def check_delay_queue_permissions(snapshot: SystemSnapshot) -> Iterator[Finding]
     """
     if names := snapshot.permissions.result():
         yield Finding(
-            at=format_address(snapshot.plan.broker),
-            message=f"the user lacks permissions for {format_names(names)}, which delayed tasks need",
+            at=format_url_without_secrets(snapshot.plan.broker),
+            message=f"the user lacks permissions for {format_short_name_list(names)}, which delayed tasks need",
             fix="add '^celery_delayed_' to the user's configure, write and read patterns",
             facts={"refused": ", ".join(names)},
         )

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from celeriac.control.verdict import format_local_time
-from celeriac.doctor.fast_paths import fast_path_states
-from celeriac.doctor.finding import Finding, format_names, format_repeat_count, rule
+from celeriac.doctor.fast_paths import inactive_reason_by_fast_path
+from celeriac.doctor.finding import Finding, format_once_or_n_times, format_short_name_list, rule
 from celeriac.doctor.snapshot import SystemSnapshot
 from celeriac.errors import PlanError
 from celeriac.redaction import shell_quote
-from celeriac.units import format_age
+from celeriac.units import format_elapsed_seconds
 
 
 @rule(code="DOC-001", name="plan", level="trouble")
@@ -58,7 +58,7 @@ def check_unregistered_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
             name = count.task or "a task without a name"
             yield Finding(
                 at=f"queue {count.queue}",
-                message=f"no worker knew {name}, which was sent {format_repeat_count(count.letters)}",
+                message=f"no worker knew {name}, which was sent {format_once_or_n_times(count.letters)}",
                 fix="add its module to [celeriac].imports, restart the workers, then run: "
                 f"celeriac dead replay --task {shell_quote(count.task or '*')}",
                 facts={
@@ -90,8 +90,8 @@ def check_plan_changed_since_start(snapshot: SystemSnapshot) -> Iterator[Finding
     if older:
         yield Finding(
             at=str(source),
-            message=f"the plan was changed {format_age(snapshot.now - written_at)} ago, "
-            f"after {format_names(older)} started",
+            message=f"the plan was changed {format_elapsed_seconds(snapshot.now - written_at)} ago, "
+            f"after {format_short_name_list(older)} started",
             fix="restart them; celeriac up --reload does that automatically",
             facts={"written": format_local_time(written_at), "started before": ", ".join(older)},
         )
@@ -104,7 +104,7 @@ def check_fast_paths_active(snapshot: SystemSnapshot) -> Iterator[Finding]:
     Each fast path replaces library functions, and is used only with versions of them that it was tested against.
     `CELERIAC_SLOW_PATHS` also turns paths off. Behaviour and guarantees are the same either way.
     """
-    states = fast_path_states()
+    states = inactive_reason_by_fast_path()
     inactive = {name: reason for name, reason in states.items() if reason is not None}
     if inactive:
         yield Finding(
@@ -125,7 +125,8 @@ def check_senders_use_plan(snapshot: SystemSnapshot) -> Iterator[Finding]:
     for queue, tasks in snapshot.unplanned.result().items():
         yield Finding(
             at=f"queue {queue}",
-            message=f"{format_names(tasks)} came from a process that does not use the plan, so the plan's routes, "
+            message=f"{format_short_name_list(tasks)} came from a process that does not use the plan, "
+            "so the plan's routes, "
             "max_wait and sending limits do not apply",
             fix="call celeriac.adopt(app) in every process that sends tasks, after the app is configured",
             facts={"tasks": ", ".join(tasks)},

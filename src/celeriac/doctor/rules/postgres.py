@@ -5,11 +5,17 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 
-from celeriac.doctor.finding import Finding, format_address, format_names, round_to_ms, rule
+from celeriac.doctor.finding import (
+    Finding,
+    format_short_name_list,
+    format_url_without_secrets,
+    round_to_ms,
+    rule,
+)
 from celeriac.doctor.postgres import VacuumBlocker
 from celeriac.doctor.snapshot import SystemSnapshot
 from celeriac.plan.connections import estimate_connections
-from celeriac.units import format_age
+from celeriac.units import format_elapsed_seconds
 
 #: A blocker is reported from this age, or from this many later transactions if it is more than a moment old.
 _ADVICE_AGE_S, _ADVICE_TRANSACTIONS, _MOMENT_S = 30.0, 500, 2.0
@@ -29,7 +35,7 @@ def check_postgres_vacuum_blocked(snapshot: SystemSnapshot) -> Iterator[Finding]
     server = snapshot.postgres.result()
     if server is None:
         return
-    at = format_address(snapshot.plan.broker)
+    at = format_url_without_secrets(snapshot.plan.broker)
     if not server.has_autovacuum:
         yield Finding(
             at=at,
@@ -44,8 +50,8 @@ def check_postgres_vacuum_blocked(snapshot: SystemSnapshot) -> Iterator[Finding]
         if place == 0 or blocker.age_s is not None or blocker.kind != "backend"
     ]
     for blocker in list(filter(_is_vacuum_blocker_old, suspects))[:_MAX_BLOCKERS]:
-        subject, fix = _describe_blocker(blocker)
-        duration = "" if blocker.age_s is None else f"{format_age(blocker.age_s)} and "
+        subject, fix = _describe_vacuum_blocker_and_fix(blocker)
+        duration = "" if blocker.age_s is None else f"{format_elapsed_seconds(blocker.age_s)} and "
         is_trouble = (blocker.age_s or 0) >= _TROUBLE_AGE_S or blocker.transactions >= _TROUBLE_TRANSACTIONS
         yield Finding(
             at=at,
@@ -74,7 +80,7 @@ def _is_vacuum_blocker_old(blocker: VacuumBlocker) -> bool:
     )
 
 
-def _describe_blocker(blocker: VacuumBlocker) -> tuple[str, str]:
+def _describe_vacuum_blocker_and_fix(blocker: VacuumBlocker) -> tuple[str, str]:
     """Return the subject of the finding's message, and its fix."""
     literal = "'" + blocker.name.replace("'", "''") + "'"
     if blocker.kind == "slot":
@@ -119,12 +125,14 @@ def check_postgres_privileges(snapshot: SystemSnapshot) -> Iterator[Finding]:
     elif not server.may_use_schema:
         problem, fix = f"use the schema {schema}", f"GRANT USAGE ON SCHEMA {schema} TO {user};"
     elif server.forbidden_tables:
-        problem = f"read and write {format_names(server.forbidden_tables)}"
+        problem = f"read and write {format_short_name_list(server.forbidden_tables)}"
         fix = f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {schema} TO {user};"
     else:
         return
     yield Finding(
-        at=format_address(snapshot.plan.broker), message=f"the user {user} may not {problem}", fix=fix
+        at=format_url_without_secrets(snapshot.plan.broker),
+        message=f"the user {user} may not {problem}",
+        fix=fix,
     )
 
 
@@ -141,7 +149,7 @@ def check_postgres_read_only(snapshot: SystemSnapshot) -> Iterator[Finding]:
     server = snapshot.postgres.result()
     if server is not None and (server.is_standby or server.is_read_only):
         yield Finding(
-            at=format_address(snapshot.plan.broker),
+            at=format_url_without_secrets(snapshot.plan.broker),
             message="the server is a read-only standby"
             if server.is_standby
             else "transactions are read-only",
@@ -168,7 +176,7 @@ def check_postgres_connections(snapshot: SystemSnapshot) -> Iterator[Finding]:
     is_full = server.connections >= _NEARLY_FULL * server.max_connections
     if is_full or (needed > available and not server.is_pooled):
         yield Finding(
-            at=format_address(snapshot.plan.broker),
+            at=format_url_without_secrets(snapshot.plan.broker),
             level="trouble" if is_full else None,
             message=f"{server.connections} of {server.max_connections} connections are in use"
             if is_full
@@ -192,14 +200,14 @@ def check_postgres_pooler(snapshot: SystemSnapshot) -> Iterator[Finding]:
     server = snapshot.postgres.result()
     if server is not None and server.is_pooled:
         yield Finding(
-            at=format_address(snapshot.plan.broker),
+            at=format_url_without_secrets(snapshot.plan.broker),
             message="connections pass through a pooler, so idle workers poll instead of being notified",
             fix="nothing, unless latency matters more than connections; then give workers the server's own address",
         )
 
 
 @rule(code="DOC-119", name="postgres-unsynced", level="advice", reads=("postgres",), needs_plan=False)
-def check_postgres_unsynced(snapshot: SystemSnapshot) -> Iterator[Finding]:
+def check_postgres_synchronous_commit(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """PostgreSQL confirms commits before they are on disk.
 
     With `synchronous_commit = off`, a server crash loses the tasks that were confirmed in the last moments.
@@ -207,7 +215,7 @@ def check_postgres_unsynced(snapshot: SystemSnapshot) -> Iterator[Finding]:
     server = snapshot.postgres.result()
     if server is not None and server.synchronous_commit == "off":
         yield Finding(
-            at=format_address(snapshot.plan.broker),
+            at=format_url_without_secrets(snapshot.plan.broker),
             message="synchronous_commit is off, so a server crash can lose confirmed tasks",
             fix=f"ALTER ROLE {_quote_sql_identifier(server.user)} SET synchronous_commit = on;",
         )

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from celeriac.alive import holder_may_be_alive
+from celeriac.alive import lease_holder_may_be_alive
 from celeriac.control.verdict import format_local_time
-from celeriac.doctor.finding import Finding, format_names, round_to_ms, rule
+from celeriac.doctor.finding import Finding, format_short_name_list, round_to_ms, rule
 from celeriac.doctor.snapshot import SystemSnapshot
-from celeriac.schedule.scheduler import OURS, is_celeriac_scheduler, scheduler_class
-from celeriac.units import format_age
+from celeriac.schedule.scheduler import CELERIAC_SCHEDULER, is_celeriac_scheduler, scheduler_class
+from celeriac.units import format_elapsed_seconds
 
 
 @rule(
@@ -33,26 +33,28 @@ def check_beat_is_running(snapshot: SystemSnapshot) -> Iterator[Finding]:
     ]
     names = sorted(schedule.name for schedule in declared if schedule.name not in paused)
     leader = snapshot.coordination.result()
-    died = (
-        leader.holder.split(":")[1] if leader is not None and not holder_may_be_alive(leader.holder) else None
+    dead_leader_pid = (
+        leader.holder.split(":")[1]
+        if leader is not None and not lease_holder_may_be_alive(leader.holder)
+        else None
     )
-    if not names or (leader is not None and died is None):
+    if not names or (leader is not None and dead_leader_pid is None):
         return
     if (
         not snapshot.is_any_process_running()
         or _has_beat_just_started(snapshot)
-        or scheduler_class(snapshot.load()) != OURS
+        or scheduler_class(snapshot.load()) != CELERIAC_SCHEDULER
     ):
         return
     overdue = [schedule.name for schedule in known if schedule.due_slot is not None]
     message = (
-        f"the leading beat, process {died}, has died, and none has taken over"
-        if died
+        f"the leading beat, process {dead_leader_pid}, has died, and none has taken over"
+        if dead_leader_pid
         else "no beat is leading"
     )
     yield Finding(
         at=f"plan {snapshot.plan.name}",
-        message=f"{message}: {format_names(names)} {'is' if len(names) == 1 else 'are'} not being sent",
+        message=f"{message}: {format_short_name_list(names)} {'is' if len(names) == 1 else 'are'} not being sent",
         fix="start one: celeriac beat; you can run several, and one of them leads",
         facts={
             "schedules": len(names),
@@ -77,16 +79,16 @@ def check_duplicate_beats(snapshot: SystemSnapshot) -> Iterator[Finding]:
     Celeriac's beats elect a leader. A beat with another scheduler (`celery beat -S`, `celery worker -B`) does not take
     part in that election. Only this host's beats are checked.
     """
-    alone = [
+    independent_beats = [
         beat
         for beat in snapshot.beats.result()
         if beat.scheduler is not None and not is_celeriac_scheduler(beat.scheduler)
     ]
     leader = snapshot.coordination.result()
-    if not alone or (leader is None and len(alone) == 1):
+    if not independent_beats or (leader is None and len(independent_beats) == 1):
         return
     others = f"the leading beat ({leader.holder.rpartition(':')[0]})" if leader else "the other beats"
-    for beat in alone:
+    for beat in independent_beats:
         yield Finding(
             at=f"process {beat.pid}",
             message=f"this beat uses {beat.scheduler} and ignores {others}, so scheduled tasks are duplicated",
@@ -94,7 +96,7 @@ def check_duplicate_beats(snapshot: SystemSnapshot) -> Iterator[Finding]:
             facts={
                 "command": beat.command,
                 "scheduler": beat.scheduler,
-                "beats": len(alone) + (leader is not None),
+                "beats": len(independent_beats) + (leader is not None),
             },
         )
 
@@ -107,14 +109,14 @@ def check_overdue_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """
     leader = snapshot.coordination.result()
     deadline_s = snapshot.plan.beat.deadline.total_seconds()
-    if leader is None or not holder_may_be_alive(leader.holder):
+    if leader is None or not lease_holder_may_be_alive(leader.holder):
         return
     for schedule in snapshot.schedules.result():
         late_s = snapshot.now - schedule.due_slot if schedule.due_slot is not None else 0.0
         if late_s > deadline_s:
             yield Finding(
                 at=f"schedule {schedule.name}",
-                message=f"{schedule.task} has been due for {format_age(late_s)} and was not sent, "
+                message=f"{schedule.task} has been due for {format_elapsed_seconds(late_s)} and was not sent, "
                 "although a beat is leading",
                 fix="check the log of the leading beat, and CeleriacScheduleOverdue in docs/runbooks.md",
                 facts={

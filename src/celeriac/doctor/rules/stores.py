@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from celeriac.doctor.finding import Finding, format_address, round_to_ms, rule
+from celeriac.doctor.finding import Finding, format_url_without_secrets, round_to_ms, rule
 from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.plan.postgres import store_url_in_broker_database
-from celeriac.units import format_age
+from celeriac.units import format_elapsed_seconds
 
 _MAX_SKEW_S = 1.0
 
 
-def _is_in_unreachable_broker(snapshot: SystemSnapshot, url: str) -> bool:
+def _is_store_on_unreachable_broker(snapshot: SystemSnapshot, url: str) -> bool:
     """Return whether DOC-101 already reports the failure of a store."""
     broker = snapshot.plan.broker
     return url in (broker, store_url_in_broker_database(broker)) and snapshot.broker.result() is not None
@@ -24,15 +24,15 @@ def check_result_backend_reachable(snapshot: SystemSnapshot) -> Iterator[Finding
 
     Results cannot be stored or read. The backend is not checked if the app cannot be imported.
     """
-    if _is_in_unreachable_broker(snapshot, snapshot.plan.results):
+    if _is_store_on_unreachable_broker(snapshot, snapshot.plan.results):
         return
     snapshot.app.result()
     try:
         snapshot.results.result()
-    except ReadingUnavailable as unseen:
+    except ReadingUnavailable as error:
         yield Finding(
-            at=format_address(snapshot.plan.results),
-            message=f"the result backend is unavailable: {unseen.why}",
+            at=format_url_without_secrets(snapshot.plan.results),
+            message=f"the result backend is unavailable: {error.why}",
             fix="start it, or correct its URL in [celeriac].results",
         )
 
@@ -43,14 +43,14 @@ def check_coordination_store_reachable(snapshot: SystemSnapshot) -> Iterator[Fin
 
     No beat can lead, blocked tasks cannot be released, and limits and circuit breakers cannot be shared.
     """
-    if _is_in_unreachable_broker(snapshot, snapshot.plan.coordination):
+    if _is_store_on_unreachable_broker(snapshot, snapshot.plan.coordination):
         return
     try:
         snapshot.coordination.result()
-    except ReadingUnavailable as unseen:
+    except ReadingUnavailable as error:
         yield Finding(
-            at=format_address(snapshot.plan.coordination),
-            message=f"the coordination store is unavailable: {unseen.why}",
+            at=format_url_without_secrets(snapshot.plan.coordination),
+            message=f"the coordination store is unavailable: {error.why}",
             fix="start it, or correct its URL in [celeriac].coordination",
         )
 
@@ -61,14 +61,14 @@ def check_records_database_reachable(snapshot: SystemSnapshot) -> Iterator[Findi
 
     New dead letters wait in their queue in the meantime, and none is lost.
     """
-    if _is_in_unreachable_broker(snapshot, snapshot.plan.state):
+    if _is_store_on_unreachable_broker(snapshot, snapshot.plan.state):
         return
     try:
         snapshot.letters.result()
-    except ReadingUnavailable as unseen:
+    except ReadingUnavailable as error:
         yield Finding(
-            at=format_address(snapshot.plan.state),
-            message=f"the records are unavailable: {unseen.why}",
+            at=format_url_without_secrets(snapshot.plan.state),
+            message=f"the records are unavailable: {error.why}",
             fix="start the database, or correct its URL in [celeriac].state",
         )
 
@@ -82,12 +82,12 @@ def check_clock_skew(snapshot: SystemSnapshot) -> Iterator[Finding]:
     skews = {skew.at: (skew.ahead_s, skew.unsure_s) for skew in snapshot.clocks.result()}
     server = snapshot.server.result()
     if server is not None:
-        skews[format_address(snapshot.plan.broker)] = (server.ahead_s, server.unsure_s)
+        skews[format_url_without_secrets(snapshot.plan.broker)] = (server.ahead_s, server.unsure_s)
     for at, (ahead_s, unsure_s) in skews.items():
         if abs(ahead_s) - unsure_s > _MAX_SKEW_S:
             yield Finding(
                 at=at,
-                message=f"its clock is {format_age(abs(ahead_s))} "
+                message=f"its clock is {format_elapsed_seconds(abs(ahead_s))} "
                 f"{'ahead of' if ahead_s > 0 else 'behind'} this host's",
                 fix="synchronize both with NTP: timedatectl set-ntp true",
                 facts={"ahead_s": round_to_ms(ahead_s), "unsure_s": round_to_ms(unsure_s)},

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from celeriac.app.pending.fallback import fallback_store_name
+from celeriac.app.pending.fallback import inactive_broker_store_name
 from celeriac.control.acting import format_count
 from celeriac.control.verdict import format_local_time
 from celeriac.doctor.finding import (
     Fact,
     Finding,
-    format_address,
-    format_names,
+    format_short_name_list,
+    format_url_without_secrets,
     format_waiting_count,
     round_to_ms,
     rule,
@@ -20,7 +20,7 @@ from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.pending import BlockedReason
 from celeriac.records import LetterCount
 from celeriac.redaction import redacted, shell_quote
-from celeriac.units import format_age
+from celeriac.units import format_elapsed_seconds
 
 #: A waiting task retries within this time after the cool-down, so a breaker that is open longer has no such task.
 _RETRY_WITHIN_S = 15.0
@@ -101,9 +101,10 @@ def check_open_breakers(snapshot: SystemSnapshot) -> Iterator[Finding]:
         if breaker.state == "open" and open_s <= breaker.cool_down_s + _RETRY_WITHIN_S:
             yield Finding(
                 at=f"breaker {breaker.name}",
-                message=f"open for {format_age(open_s)} after repeated failures; "
-                f"{format_names(breaker.tasks)} cannot run",
-                fix=f"fix the service that it guards; it is retried after {format_age(breaker.cool_down_s)}, or "
+                message=f"open for {format_elapsed_seconds(open_s)} after repeated failures; "
+                f"{format_short_name_list(breaker.tasks)} cannot run",
+                fix="fix the service that it guards; it is retried after "
+                f"{format_elapsed_seconds(breaker.cool_down_s)}, or "
                 f"immediately after: celeriac breakers --reset {shell_quote(breaker.name)}",
                 facts={
                     "open_s": round_to_ms(open_s),
@@ -133,7 +134,7 @@ def check_spool_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
         yield Finding(
             at=spool.path,
             message=f"{format_waiting_count(spool.tasks)} for the broker, "
-            f"the oldest for {format_age(spool.oldest_age_s)}",
+            f"the oldest for {format_elapsed_seconds(spool.oldest_age_s)}",
             fix="once the broker is back, start any process of the plan on this host, or run: celeriac spool --send",
             facts=facts,
         )
@@ -155,12 +156,12 @@ def check_outbox_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """
     try:
         outbox = snapshot.outbox.result()
-    except ReadingUnavailable as unseen:
+    except ReadingUnavailable as error:
         if snapshot.plan.sending.outbox is None and snapshot.broker.result() is not None:
             return  # The outbox is in the broker's database, which DOC-101 reports.
         yield Finding(
             at="[sending.outbox]",
-            message=f"no task can be sent from the outbox: {unseen.why}",
+            message=f"no task can be sent from the outbox: {error.why}",
             fix="start its database, correct the URL, or create the table with a migration",
         )
         return
@@ -175,7 +176,8 @@ def check_outbox_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     if outbox.tasks and (age_s or 0.0) > _PUBLISH_WITHIN_S:
         yield Finding(
             at=outbox.database,
-            message=f"{format_waiting_count(outbox.tasks)} in the outbox, the oldest for {format_age(age_s)}",
+            message=f"{format_waiting_count(outbox.tasks)} in the outbox, "
+            f"the oldest for {format_elapsed_seconds(age_s)}",
             fix="check that a worker is running and that the broker responds, or run: celeriac outbox --send",
             facts=facts,
         )
@@ -196,22 +198,22 @@ def check_limit_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     It is trouble if the oldest blocked task is older than its queue's `max_wait`. In a queue without `max_wait`, it
     is advice after one minute.
     """
-    census = snapshot.blocked.result()
-    for name in census.queues:
+    blocked = snapshot.blocked.result()
+    for name in blocked.queues:
         declared = snapshot.plan.queues.get(name)
         max_wait_s = declared.max_wait.total_seconds() if declared and declared.max_wait else None
         for reason in _LIMITS:
             count, age_s = (
-                census.known_task_count(name, reason=reason),
-                census.oldest_age_s(name, reason=reason) or 0.0,
+                blocked.known_task_count(name, reason=reason),
+                blocked.oldest_age_s(name, reason=reason) or 0.0,
             )
             if age_s > (max_wait_s or _LONG_BLOCKED_S):
-                objective = f", and max_wait is {format_age(max_wait_s)}" if max_wait_s else ""
+                objective = f", and max_wait is {format_elapsed_seconds(max_wait_s)}" if max_wait_s else ""
                 yield Finding(
                     at=f"queue {name}",
                     level="trouble" if max_wait_s else "advice",
                     message=f"{format_waiting_count(count)} for a {reason} limit, "
-                    f"the oldest for {format_age(age_s)}{objective}",
+                    f"the oldest for {format_elapsed_seconds(age_s)}{objective}",
                     fix="find the limit with `celeriac limits`, then raise it or send fewer tasks",
                     facts={"blocked": count, "oldest_age_s": round_to_ms(age_s), "max_wait_s": max_wait_s},
                 )
@@ -227,19 +229,19 @@ def check_fallback_broker_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]
     plan = snapshot.plan
     if not plan.brokers:
         return
-    census = snapshot.staged.result()
-    counts, gaps = census.counts_by_store(state="staged"), {gap.store: gap for gap in census.gaps}
+    staged = snapshot.staged.result()
+    counts, gaps = staged.counts_by_store(state="staged"), {gap.store: gap for gap in staged.gaps}
     for url in plan.brokers:
-        if count := counts.get(fallback_store_name(url)):
+        if count := counts.get(inactive_broker_store_name(url)):
             yield Finding(
-                at=format_address(url),
+                at=format_url_without_secrets(url),
                 message=f"{format_waiting_count(count)} in this broker, which is not in use",
                 fix=f"celeriac move --from {shell_quote(redacted(url))} --to {shell_quote(redacted(plan.broker))}",
                 facts={"tasks": count},
             )
-        elif (gap := gaps.get(fallback_store_name(url))) is not None:
+        elif (gap := gaps.get(inactive_broker_store_name(url))) is not None:
             yield Finding(
-                at=format_address(url),
+                at=format_url_without_secrets(url),
                 level="advice",
                 message=f"this broker is not in use and could not be checked for tasks: {gap.message}",
                 fix="if it may hold tasks, start it and run doctor again",

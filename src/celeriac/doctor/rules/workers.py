@@ -5,22 +5,22 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from celeriac.control.acting import format_count
-from celeriac.control.broker import is_alive
+from celeriac.control.broker import is_consumer_alive
 from celeriac.control.worker_queries import pool_of_worker
 from celeriac.doctor.finding import (
     Finding,
-    format_names,
-    format_repeat_count,
+    format_once_or_n_times,
+    format_short_name_list,
     format_size,
     format_waiting_count,
-    pools_consuming,
+    pools_consuming_queue,
     round_to_ms,
     rule,
 )
 from celeriac.doctor.snapshot import SystemSnapshot
 from celeriac.plan import Plan, policy_for
 from celeriac.redaction import shell_quote
-from celeriac.units import format_age
+from celeriac.units import format_elapsed_seconds
 from celeriac_probe import heartbeats
 
 _NEARLY_FULL = 0.9
@@ -53,7 +53,7 @@ def check_backlog_without_workers(snapshot: SystemSnapshot) -> Iterator[Finding]
             yield Finding(
                 at=f"queue {queue.name}",
                 message=f"{format_waiting_count(queue.waiting)}, and no worker consumes from this queue",
-                fix=_unconsumed_queue_fix(snapshot.plan, queue.name),
+                fix=_suggest_fix_for_unconsumed_queue(snapshot.plan, queue.name),
                 facts={
                     "ready": queue.ready,
                     "delayed": queue.delayed,
@@ -64,8 +64,8 @@ def check_backlog_without_workers(snapshot: SystemSnapshot) -> Iterator[Finding]
             )
 
 
-def _unconsumed_queue_fix(plan: Plan, queue: str) -> str:
-    if pools := pools_consuming(plan, queue):
+def _suggest_fix_for_unconsumed_queue(plan: Plan, queue: str) -> str:
+    if pools := pools_consuming_queue(plan, queue):
         alternatives = f" (or of {', '.join(pools[1:])})" if pools[1:] else ""
         return f"start a worker for it: celeriac worker {shell_quote(pools[0])}{alternatives}"
     if not plan.queues:
@@ -83,12 +83,16 @@ def check_queue_max_wait(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """
     for queue in snapshot.queues.result():
         if queue.is_late and not queue.is_unread:
-            pools = pools_consuming(snapshot.plan, queue.name)
-            waited, limit = format_age(queue.oldest_age_s), format_age(queue.max_wait_s)
+            pools = pools_consuming_queue(snapshot.plan, queue.name)
+            waited, limit = (
+                format_elapsed_seconds(queue.oldest_age_s),
+                format_elapsed_seconds(queue.max_wait_s),
+            )
             yield Finding(
                 at=f"queue {queue.name}",
                 message=f"its oldest task has waited {waited}, and max_wait is {limit}",
-                fix=f"give the pool {format_names(pools)} more slots or workers: CeleriacQueueLate in docs/runbooks.md",
+                fix=f"give the pool {format_short_name_list(pools)} more slots or workers: "
+                "CeleriacQueueLate in docs/runbooks.md",
                 facts={
                     "oldest_age_s": round_to_ms(queue.oldest_age_s),
                     "max_wait_s": queue.max_wait_s,
@@ -111,7 +115,7 @@ def check_empty_queue_without_workers(snapshot: SystemSnapshot) -> Iterator[Find
     up = snapshot.up.result()
     starting = {process.pool for process in up.processes if process.state == "starting"} if up else set()
     for queue in snapshot.queues.result():
-        pools = [name for name in pools_consuming(plan, queue.name) if plan.pools[name].workers.min]
+        pools = [name for name in pools_consuming_queue(plan, queue.name) if plan.pools[name].workers.min]
         is_idle = queue.consumers == 0 and not queue.is_unread and queue.paused_at is None
         if queue.is_declared and is_idle and pools and not starting & set(pools):
             yield Finding(
@@ -152,7 +156,7 @@ def check_tasks_held_by_dead_workers(snapshot: SystemSnapshot) -> Iterator[Findi
     Any live worker requeues them within seconds. Without one, they stay reserved.
     """
     holders = snapshot.holders.result()
-    alive = [consumer for consumer in holders if is_alive(consumer)]
+    alive = [consumer for consumer in holders if is_consumer_alive(consumer)]
     for consumer in holders:
         if consumer in alive or not consumer.unacked:
             continue
@@ -184,7 +188,7 @@ def check_crashing_processes(snapshot: SystemSnapshot) -> Iterator[Finding]:
         elif process.state in ("waiting", "stopped") and process.restarts:
             message = (
                 f"it keeps exiting, and is {process.state} after being restarted "
-                f"{format_repeat_count(process.restarts)}"
+                f"{format_once_or_n_times(process.restarts)}"
             )
         else:
             continue
@@ -276,7 +280,8 @@ def check_stalled_queues(snapshot: SystemSnapshot) -> Iterator[Finding]:
         yield Finding(
             at=f"queue {stall.queue}",
             message=f"{format_waiting_count(stall.ready)} and none is being started, "
-            f"although {format_names(stall.idle_workers)} {'is' if len(stall.idle_workers) == 1 else 'are'} idle",
+            f"although {format_short_name_list(stall.idle_workers)} "
+            f"{'is' if len(stall.idle_workers) == 1 else 'are'} idle",
             fix="check the logs of these workers and of the broker for consumer errors, then restart the workers",
             facts={
                 "ready": stall.ready,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from django.contrib import admin
 
-from celeriac.integrations.django.letter_admin import LetterAdmin
+from celeriac.integrations.django.letter_admin import DeadLetterAdmin
 from celeriac.integrations.django.models import Letter, Run
-from celeriac.integrations.django.run_admin import RunAdmin
+from celeriac.integrations.django.run_admin import TaskRunAdmin
 
-admin.site.register(Letter, LetterAdmin)
-admin.site.register(Run, RunAdmin)
+admin.site.register(Letter, DeadLetterAdmin)
+admin.site.register(Run, TaskRunAdmin)

@@ -32,24 +32,24 @@ ID_CHARS = 8
 _LINE_CHARS_MAX, _TITLE_CHARS_MAX = 200, 1000
 
 
-def sanitize_text(text: str) -> str:
+def redact_and_escape_text(text: str) -> str:
     """Redact credentials, and escape control characters and characters that UTF-8 cannot encode."""
     return sanitize(text)
 
 
 def render_preformatted(text: str) -> str:
     """Render preformatted text. Very long text is truncated, with a note of how much was omitted."""
-    text = sanitize_text(text)
-    left_out = len(text) - _TEXT_CHARS_MAX
+    text = redact_and_escape_text(text)
+    omitted_chars = len(text) - _TEXT_CHARS_MAX
     beginning = format_html('<pre class="celeriac-text" tabindex="0">{}</pre>', text[:_TEXT_CHARS_MAX])
-    if left_out <= 0:
+    if omitted_chars <= 0:
         return str(beginning)
-    return str(format_html("{}<p>… and {} characters more.</p>", beginning, f"{left_out:,}"))
+    return str(format_html("{}<p>… and {} characters more.</p>", beginning, f"{omitted_chars:,}"))
 
 
 def render_truncated_line(text: str) -> str:
     """Render text on one line of limited width, with more of it in a tooltip."""
-    text = sanitize_text(text)
+    text = redact_and_escape_text(text)
     return str(
         format_html(
             '<span class="celeriac-clip" title="{}">{}</span>',
@@ -59,7 +59,7 @@ def render_truncated_line(text: str) -> str:
     )
 
 
-def render_task_with_error(task: str, error: str) -> str:
+def render_task_name_with_error(task: str, error: str) -> str:
     """Render a task name with its error below it."""
     below = (
         format_html('<span class="celeriac-error">{}</span>', render_truncated_line(error)) if error else ""
@@ -69,7 +69,7 @@ def render_task_with_error(task: str, error: str) -> str:
     )
 
 
-def render_two_lines(text: str, below: str) -> str:
+def render_text_with_subtitle(text: str, below: str) -> str:
     """Render text with a smaller second line."""
     return str(format_html('{}<div class="celeriac-below">{}</div>', text, below))
 
@@ -79,7 +79,7 @@ def render_time(at: float | None) -> str:
     if at is None:
         return "-"
     day, time = format_time(at).split(" ")
-    return render_two_lines(format_html('<span class="celeriac-moment">{}</span>', day), time)
+    return render_text_with_subtitle(format_html('<span class="celeriac-moment">{}</span>', day), time)
 
 
 def format_time(at: float, digits: int = 0) -> str:
@@ -91,7 +91,7 @@ def format_time(at: float, digits: int = 0) -> str:
 
 def render_link(url: str | None, text: str) -> str:
     """Render a link, or plain text if `url` is None."""
-    text = sanitize_text(text)
+    text = redact_and_escape_text(text)
     return text if url is None else str(format_html('<a href="{}">{}</a>', url, text))
 
 
@@ -104,7 +104,7 @@ def render_list(items: Iterable[str]) -> str:
 _RESULTS = "django_celery_results"
 
 
-class AdminLinks:
+class AdminLinkRenderer:
     """Renders links to admin pages. A page that the user may not view is shown as plain text."""
 
     def __init__(self, user: Any, site: str) -> None:
@@ -112,7 +112,7 @@ class AdminLinks:
         self._user = user
         self._site = site
 
-    def letter_link(self, letter_id: str, text: str | None = None) -> str:
+    def dead_letter_link(self, letter_id: str, text: str | None = None) -> str:
         """Render a link to a dead letter."""
         return render_link(
             self._change_page_url("celeriac", "letter", letter_id),
@@ -125,16 +125,16 @@ class AdminLinks:
             self._change_page_url("celeriac", "run", task_id), task_id if text is None else text
         )
 
-    def letter_link_with_state(self, letter: Letter) -> str:
+    def dead_letter_link_with_state(self, letter: Letter) -> str:
         """Render a link to a dead letter, with its state and reason."""
-        return self.letter_link(letter.id, f"{letter.id[:ID_CHARS]} {letter.state}, {letter.reason}")
+        return self.dead_letter_link(letter.id, f"{letter.id[:ID_CHARS]} {letter.state}, {letter.reason}")
 
     def run_link_with_state(self, seen: RunRecord) -> str:
         """Render a link to a run, with its task name and state."""
         name, state = seen.run.description.task or "-", seen.outcome.state
         return self.run_link(seen.run.task_id, f"{seen.run.task_id[:ID_CHARS]} {name}, {state}")
 
-    def result_link(self, task_id: str) -> str | None:
+    def celery_result_row_link(self, task_id: str) -> str | None:
         """Render a link to a task's row in django-celery-results, showing its state. Return None if it has no row."""
         if not apps.is_installed(_RESULTS):
             return None
@@ -145,8 +145,8 @@ class AdminLinks:
         return render_link(self._change_page_url(_RESULTS, "taskresult", str(found[0])), found[1])
 
     def _change_page_url(self, app: str, model: str, key: str) -> str | None:
-        may = self._user.has_perm(f"{app}.view_{model}") or self._user.has_perm(f"{app}.change_{model}")
-        if not may:
+        can_view = self._user.has_perm(f"{app}.view_{model}") or self._user.has_perm(f"{app}.change_{model}")
+        if not can_view:
             return None
         try:
             return str(reverse(f"admin:{app}_{model}_change", args=(quote(key),), current_app=self._site))
@@ -155,7 +155,7 @@ class AdminLinks:
 
 
 SINCE, UNTIL = "since", "until"
-_SPANS = {"hour": timedelta(hours=1), "day": timedelta(days=1), "week": timedelta(days=7)}
+_PRESET_RANGES = {"hour": timedelta(hours=1), "day": timedelta(days=1), "week": timedelta(days=7)}
 
 
 class TimeRangeFilter(ListFilter):
@@ -170,10 +170,10 @@ class TimeRangeFilter(ListFilter):
                 self.used_parameters[name] = params.pop(name)[-1]
         self.others: list[tuple[str, str]] = []
         self.span = self.used_parameters.get(SINCE)
-        self.after = None if self.span in _SPANS else self._parse_time(SINCE)
-        if self.span in _SPANS:
-            self.after = (timezone.now() - _SPANS[self.span]).timestamp()
-        self.before = self._parse_time(UNTIL)
+        self.after = None if self.span in _PRESET_RANGES else self._parse_time_parameter(SINCE)
+        if self.span in _PRESET_RANGES:
+            self.after = (timezone.now() - _PRESET_RANGES[self.span]).timestamp()
+        self.before = self._parse_time_parameter(UNTIL)
 
     def has_output(self) -> bool:
         return True
@@ -194,7 +194,7 @@ class TimeRangeFilter(ListFilter):
             "query_string": changelist.get_query_string(remove=[SINCE, UNTIL]),
             "display": "Any time",
         }
-        for name in _SPANS:
+        for name in _PRESET_RANGES:
             query = changelist.get_query_string({SINCE: name}, [UNTIL])
             yield {
                 "selected": name == self.span and self.before is None,
@@ -203,29 +203,29 @@ class TimeRangeFilter(ListFilter):
             }
 
     @property
-    def shown(self) -> dict[str, str]:
+    def form_field_values(self) -> dict[str, str]:
         """The start and end of the time range, formatted for the form's input fields."""
-        moments = {SINCE: None if self.span in _SPANS else self.after, UNTIL: self.before}
-        return {name: "" if at is None else format_time_input(at) for name, at in moments.items()}
+        bounds = {SINCE: None if self.span in _PRESET_RANGES else self.after, UNTIL: self.before}
+        return {name: "" if at is None else format_time_for_datetime_input(at) for name, at in bounds.items()}
 
-    def _parse_time(self, name: str) -> float | None:
+    def _parse_time_parameter(self, name: str) -> float | None:
         """Parse a parameter such as "2026-11-20T18:47[:03[.250]]", by default in the site's time zone."""
         text = self.used_parameters.get(name)
         if not text:
             return None
         try:
-            read = datetime.fromisoformat(text)
-            return (timezone.make_aware(read) if timezone.is_naive(read) else read).timestamp()
+            parsed = datetime.fromisoformat(text)
+            return (timezone.make_aware(parsed) if timezone.is_naive(parsed) else parsed).timestamp()
         except (ValueError, OverflowError) as error:
             raise IncorrectLookupParameters(f"no time: {text}") from error
 
 
-def format_time_input(at: float) -> str:
+def format_time_for_datetime_input(at: float) -> str:
     """Format an epoch time for `TimeRangeFilter` and the browser's input field, to the millisecond."""
     return format_time(at, 3).replace(" ", "T")
 
 
-class RecordsList(ChangeList):
+class RecordsChangeList(ChangeList):
     """An admin change list that reads from Celeriac's records instead of a Django table."""
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> Any:
@@ -250,7 +250,7 @@ class RecordsList(ChangeList):
             self.full_result_count = self.result_count
 
 
-class RecordsAdmin(admin.ModelAdmin):
+class ReadOnlyRecordsAdmin(admin.ModelAdmin):
     """Admin pages for a model without a table. Users cannot add, change or delete rows."""
 
     list_per_page = 50
@@ -275,31 +275,34 @@ class RecordsAdmin(admin.ModelAdmin):
         return False
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        context = {"title": self._plural_title(), **(extra_context or {})}
-        return self._render_or_error(
-            request, lambda: super(RecordsAdmin, self).changelist_view(request, context)
+        context = {"title": self._plural_model_name_title(), **(extra_context or {})}
+        return self._render_page_or_unavailable_error(
+            request, lambda: super(ReadOnlyRecordsAdmin, self).changelist_view(request, context)
         )
 
     def change_view(
         self, request: HttpRequest, object_id: str, form_url: str = "", extra_context: Any = None
     ) -> HttpResponse:
         context = {"title": str(self.opts.verbose_name).capitalize(), **(extra_context or {})}
-        return self._render_or_error(
-            request, lambda: super(RecordsAdmin, self).change_view(request, object_id, form_url, context)
+        return self._render_page_or_unavailable_error(
+            request,
+            lambda: super(ReadOnlyRecordsAdmin, self).change_view(request, object_id, form_url, context),
         )
 
-    def _render_or_error(self, request: HttpRequest, page: Callable[[], HttpResponse]) -> HttpResponse:
+    def _render_page_or_unavailable_error(
+        self, request: HttpRequest, page: Callable[[], HttpResponse]
+    ) -> HttpResponse:
         """Render a page, or a 503 page with the error if the records cannot be read."""
         try:
             return page()
         except CeleriacError as error:
             context = {
                 **self.admin_site.each_context(request),
-                "title": self._plural_title(),
+                "title": self._plural_model_name_title(),
                 "error": str(error),
                 "media": self.media,
             }
             return TemplateResponse(request, "admin/celeriac/unavailable.html", context, status=503)
 
-    def _plural_title(self) -> str:
+    def _plural_model_name_title(self) -> str:
         return str(self.opts.verbose_name_plural).capitalize()

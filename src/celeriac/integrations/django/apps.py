@@ -11,7 +11,7 @@ from django.apps import AppConfig
 from django.core import checks
 
 from celeriac.errors import CeleriacError
-from celeriac.integrations.django.project import check_plan, project_app
+from celeriac.integrations.django.project import project_app, run_plan_system_check
 
 
 class CeleriacConfig(AppConfig):
@@ -28,7 +28,7 @@ class CeleriacConfig(AppConfig):
             CeleriacError: If that fails outside a management command. The site would otherwise send tasks
                 with the wrong settings.
         """
-        checks.register(check_plan, "celeriac")
+        checks.register(run_plan_system_check, "celeriac")
         if find_spec("django.tasks") is not None:
             # Django 6.0 never imports the module that registers the checks for task backends.
             import_module("django.tasks.checks")

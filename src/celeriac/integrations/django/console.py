@@ -16,13 +16,13 @@ from django.urls import re_path
 from django.views.decorators.csrf import csrf_exempt
 
 from celeriac.console import asgi
-from celeriac.console.bridge import WsgiBridge
+from celeriac.console.bridge import WsgiToAsgiBridge
 from celeriac.integrations.django.permissions import actor_for_user
 from celeriac.integrations.django.project import project_app, project_plan
 
 __all__ = ["urlpatterns"]
 
-_WHO = "who"
+_ACTOR_STATE_KEY = "who"
 
 
 # The console puts its own CSRF token in each form, which also works without a session.
@@ -34,7 +34,7 @@ def console(request: HttpRequest, path: str) -> HttpResponse:
         return redirect_to_login(request.get_full_path(), "admin:login")
     if not user.has_perm("celeriac.view_letter"):
         raise PermissionDenied
-    answer = _console_wsgi_bridge().handle_request(
+    console_response = _console_wsgi_bridge().handle_request(
         request.method or "GET",
         request.path,
         root=request.path.removesuffix(path).rstrip("/"),
@@ -42,11 +42,11 @@ def console(request: HttpRequest, path: str) -> HttpResponse:
         headers=list(request.headers.items()),
         body=request.body,
         client=request.META.get("REMOTE_ADDR"),
-        state={_WHO: actor_for_user(user)},
+        state={_ACTOR_STATE_KEY: actor_for_user(user)},
     )
-    response = HttpResponse(answer.body, status=answer.status)
+    response = HttpResponse(console_response.body, status=console_response.status)
     del response["Content-Type"]
-    for name, value in answer.headers:
+    for name, value in console_response.headers:
         if name == "set-cookie":
             response.cookies.load(value)
         elif name != "content-length":
@@ -55,8 +55,10 @@ def console(request: HttpRequest, path: str) -> HttpResponse:
 
 
 @cache
-def _console_wsgi_bridge() -> WsgiBridge:
-    return WsgiBridge(asgi(project_plan(), project_app, lambda scope: scope["state"].get(_WHO)))
+def _console_wsgi_bridge() -> WsgiToAsgiBridge:
+    return WsgiToAsgiBridge(
+        asgi(project_plan(), project_app, lambda scope: scope["state"].get(_ACTOR_STATE_KEY))
+    )
 
 
 urlpatterns = [re_path(r"^(?P<path>.*)$", console, name="celeriac-console")]

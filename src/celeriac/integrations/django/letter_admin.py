@@ -20,31 +20,31 @@ from celeriac.control.letters import OPEN
 from celeriac.errors import BrokerError, CeleriacError, LetterError
 from celeriac.integrations.django.admin_pages import (
     ID_CHARS,
-    AdminLinks,
-    RecordsAdmin,
-    RecordsList,
+    AdminLinkRenderer,
+    ReadOnlyRecordsAdmin,
+    RecordsChangeList,
     TimeRangeFilter,
     format_time,
+    redact_and_escape_text,
     render_list,
     render_preformatted,
-    render_task_with_error,
+    render_task_name_with_error,
+    render_text_with_subtitle,
     render_time,
     render_truncated_line,
-    render_two_lines,
-    sanitize_text,
 )
 from celeriac.integrations.django.letters import (
-    AT_ONCE,
     DISCARD,
+    MAX_LETTERS_PER_ACTION,
     REPLAY,
-    LetterAdminAction,
-    LetterRows,
-    apply_action,
-    apply_search,
-    confirmation_page,
-    confirmed_letter_count,
+    DeadLetterAdminAction,
+    DeadLetterQuerySet,
+    apply_action_to_dead_letters,
+    confirmed_count_from_request,
+    dead_letter_to_model_instance,
     get_dead_letter_service,
-    letter_to_model,
+    narrow_filter_by_search_text,
+    render_action_confirmation_page,
 )
 from celeriac.integrations.django.models import Letter
 from celeriac.integrations.django.permissions import privacy_rules_for_user
@@ -59,14 +59,14 @@ _ALL = "all"
 _NAME_CHARS_MAX = 60
 
 
-class _LetterFilter(SimpleListFilter):
+class _DeadLetterListFilter(SimpleListFilter):
     """A filter that narrows a `LetterFilter`, not a queryset."""
 
     def queryset(self, request: Any, queryset: Any) -> Any:
         return queryset
 
 
-class LetterStateFilter(_LetterFilter):
+class DeadLetterStateFilter(_DeadLetterListFilter):
     """Filters by state. By default, it shows the dead letters that have not been replayed or discarded."""
 
     title = "state"
@@ -82,10 +82,10 @@ class LetterStateFilter(_LetterFilter):
 
     def selected_states(self) -> tuple[State, ...] | None:
         """Return the selected states, or None for all states."""
-        chosen = self.value()
-        if chosen == _ALL:
+        selected = self.value()
+        if selected == _ALL:
             return None
-        return tuple(state for state in STATES if state == chosen) or OPEN
+        return tuple(state for state in STATES if state == selected) or OPEN
 
 
 class FailedAtFilter(TimeRangeFilter):
@@ -94,7 +94,7 @@ class FailedAtFilter(TimeRangeFilter):
     title = "death"
 
 
-class ReasonFilter(_LetterFilter):
+class FailureReasonFilter(_DeadLetterListFilter):
     """Filters by the reason for the failure."""
 
     title = parameter_name = "reason"
@@ -103,7 +103,7 @@ class ReasonFilter(_LetterFilter):
         return _to_filter_choices(REASONS)
 
 
-class LetterQueueFilter(_LetterFilter):
+class DeadLetterQueueFilter(_DeadLetterListFilter):
     """Filters by the original queue. The choices are the plan's queues and the currently selected one."""
 
     title = parameter_name = "queue"
@@ -112,7 +112,7 @@ class LetterQueueFilter(_LetterFilter):
         return _to_filter_choices(dict.fromkeys([*project_plan().queues, *filter(None, [self.value()])]))
 
 
-class TaskFilter(_LetterFilter):
+class TaskNameFilter(_DeadLetterListFilter):
     """Filters by exact task name. The choices are the tasks that have dead letters."""
 
     title = parameter_name = "task"
@@ -123,17 +123,17 @@ class TaskFilter(_LetterFilter):
         )
 
 
-def combine_filters(specs: Iterable[Any]) -> LetterFilter:
+def admin_filters_to_dead_letter_filter(specs: Iterable[Any]) -> LetterFilter:
     """Combine the selected admin filters into one `LetterFilter`."""
-    chosen: dict[str, Any] = {"states": OPEN}
+    selected: dict[str, Any] = {"states": OPEN}
     for spec in specs:
-        if isinstance(spec, LetterStateFilter):
-            chosen["states"] = spec.selected_states()
+        if isinstance(spec, DeadLetterStateFilter):
+            selected["states"] = spec.selected_states()
         elif isinstance(spec, TimeRangeFilter):
-            chosen |= {"died_after": spec.after, "died_before": spec.before}
+            selected |= {"died_after": spec.after, "died_before": spec.before}
         elif spec.value():
-            chosen[spec.parameter_name] = spec.value()
-    return LetterFilter(**chosen)
+            selected[spec.parameter_name] = spec.value()
+    return LetterFilter(**selected)
 
 
 def _to_filter_choices(values: Iterable[str]) -> list[tuple[str, str]]:
@@ -144,29 +144,34 @@ def _to_filter_choices(values: Iterable[str]) -> list[tuple[str, str]]:
 _CATCH_UP_S = 2.0
 
 
-class LetterList(RecordsList):
+class DeadLetterChangeList(RecordsChangeList):
     """The list of dead letters."""
 
     empty_note = (
         "No dead letters match. By default, this page lists those that have not been replayed or discarded."
     )
 
-    def matching_rows(self) -> LetterRows:
+    def matching_rows(self) -> DeadLetterQuerySet:
         letters = get_dead_letter_service()
-        return LetterRows(letters, apply_search(letters, self.query, combine_filters(self.filter_specs)))
+        return DeadLetterQuerySet(
+            letters,
+            narrow_filter_by_search_text(
+                letters, self.query, admin_filters_to_dead_letter_filter(self.filter_specs)
+            ),
+        )
 
 
-class LetterAdmin(RecordsAdmin):
+class DeadLetterAdmin(ReadOnlyRecordsAdmin):
     """The admin pages for dead letters."""
 
     list_display = ("short_id", "task_and_error", "failed_at", "queue_name", "reason_and_state", "attempts")
     list_display_links = ("short_id",)
     list_filter = (
-        LetterStateFilter,
+        DeadLetterStateFilter,
         FailedAtFilter,
-        ReasonFilter,
-        LetterQueueFilter,
-        TaskFilter,
+        FailureReasonFilter,
+        DeadLetterQueueFilter,
+        TaskNameFilter,
     )
     search_fields = ("task",)
     search_help_text = (
@@ -199,7 +204,7 @@ class LetterAdmin(RecordsAdmin):
     )
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
-        return LetterList
+        return DeadLetterChangeList
 
     def has_replay_permission(self, request: HttpRequest) -> bool:
         return bool(request.user.has_perm("celeriac.replay_letter"))
@@ -215,16 +220,16 @@ class LetterAdmin(RecordsAdmin):
             view = get_dead_letter_service().show(object_id)
         except LetterError:
             return None
-        row = letter_to_model(view.letter)
+        row = dead_letter_to_model_instance(view.letter)
         row.view = view
         row.privacy = privacy_rules_for_user(request.user)
-        row.links = AdminLinks(request.user, self.admin_site.name)
+        row.links = AdminLinkRenderer(request.user, self.admin_site.name)
         return row
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         """Record the dead letters that are still in their queue, then show the list."""
         try:
-            get_dead_letter_service().catch_up(_CATCH_UP_S)
+            get_dead_letter_service().record_queued_letters(_CATCH_UP_S)
         except BrokerError as error:
             self.message_user(request, str(error), messages.WARNING)
         except CeleriacError:
@@ -238,9 +243,9 @@ class LetterAdmin(RecordsAdmin):
         if request.method == "POST":
             for action in (REPLAY, DISCARD):
                 if f"_{action.name}" in request.POST:
-                    return self._render_or_error(
+                    return self._render_page_or_unavailable_error(
                         request,
-                        lambda: self._handle_button(request, object_id, action),  # noqa: B023
+                        lambda: self._handle_replay_or_discard_button(request, object_id, action),  # noqa: B023
                     )
         context = {
             "may_replay": self.has_replay_permission(request),
@@ -250,14 +255,14 @@ class LetterAdmin(RecordsAdmin):
         return super().change_view(request, object_id, form_url, context)
 
     @admin.action(description="Replay selected dead letters", permissions=["replay"])
-    def replay(self, request: HttpRequest, rows: LetterRows) -> HttpResponse | None:
+    def replay(self, request: HttpRequest, rows: DeadLetterQuerySet) -> HttpResponse | None:
         """Publish the selected dead letters again, after confirmation."""
-        return self._confirm_and_run(request, rows, REPLAY)
+        return self._confirm_then_apply_bulk_action(request, rows, REPLAY)
 
     @admin.action(description="Discard selected dead letters", permissions=["discard"])
-    def discard(self, request: HttpRequest, rows: LetterRows) -> HttpResponse | None:
+    def discard(self, request: HttpRequest, rows: DeadLetterQuerySet) -> HttpResponse | None:
         """Discard the selected dead letters permanently, after confirmation."""
-        return self._confirm_and_run(request, rows, DISCARD)
+        return self._confirm_then_apply_bulk_action(request, rows, DISCARD)
 
     @admin.display(description="letter")
     def short_id(self, row: Letter) -> str:
@@ -266,7 +271,7 @@ class LetterAdmin(RecordsAdmin):
     @admin.display(description="task and error")
     def task_and_error(self, row: Letter) -> str:
         """The task name and the first line of its error."""
-        return render_task_with_error(row.task, _format_row_error(row).partition("\n")[0])
+        return render_task_name_with_error(row.task, _format_dead_letter_exception(row).partition("\n")[0])
 
     @admin.display(description="died")
     def failed_at(self, row: Letter) -> str:
@@ -280,7 +285,7 @@ class LetterAdmin(RecordsAdmin):
     @admin.display(description="reason")
     def reason_and_state(self, row: Letter) -> str:
         """The reason for the failure, and the dead letter's state."""
-        return render_two_lines(row.reason, row.state)
+        return render_text_with_subtitle(row.reason, row.state)
 
     @admin.display(description="queue")
     def queue_name(self, row: Letter) -> str:
@@ -308,8 +313,8 @@ class LetterAdmin(RecordsAdmin):
         task_id = row.letter.task_id
         if not task_id:
             return "-"
-        seen, result = get_run_history().get(task_id), row.links.result_link(task_id)
-        found = [] if seen is None else [row.links.run_link(task_id, f"run, {seen.outcome.state}")]
+        record, result = get_run_history().get(task_id), row.links.celery_result_row_link(task_id)
+        found = [] if record is None else [row.links.run_link(task_id, f"run, {record.outcome.state}")]
         return render_list(found + ([] if result is None else [result]))
 
     @admin.display(description="worker")
@@ -320,10 +325,15 @@ class LetterAdmin(RecordsAdmin):
     @admin.display(description="replays")
     def replay_links(self, row: Letter) -> str:
         """Links to the dead letter that this one is a replay of, and to those of its own failed replays."""
-        of = row.letter.replay_of
-        before = [row.links.letter_link(of, f"replay of {of[:ID_CHARS]}")] if of else []
+        original_id = row.letter.replay_of
+        before = (
+            [row.links.dead_letter_link(original_id, f"replay of {original_id[:ID_CHARS]}")]
+            if original_id
+            else []
+        )
         after = [
-            row.links.letter_link(child, f"died again as {child[:ID_CHARS]}") for child in row.view.children
+            row.links.dead_letter_link(child, f"died again as {child[:ID_CHARS]}")
+            for child in row.view.children
         ]
         return render_list(before + after)
 
@@ -332,7 +342,7 @@ class LetterAdmin(RecordsAdmin):
         """The arguments as JSON, or why they cannot be read."""
         view = row.view
         if view.call is None:
-            return sanitize_text(f"cannot be read: {view.unreadable}")
+            return redact_and_escape_text(f"cannot be read: {view.unreadable}")
         level: Arguments = (
             row.privacy.argument_visibility(row.letter)
             if row.privacy.forbids_revealing_arguments(row.letter)
@@ -343,37 +353,39 @@ class LetterAdmin(RecordsAdmin):
 
     @admin.display(description="error")
     def error(self, row: Letter) -> str:
-        return render_preformatted(_format_row_error(row) or "-")
+        return render_preformatted(_format_dead_letter_exception(row) or "-")
 
     @admin.display(description="traceback")
     def traceback(self, row: Letter) -> str:
         return render_preformatted(row.privacy.redact_traceback(row.letter, row.letter.traceback) or "-")
 
-    def _confirm_and_run(
-        self, request: HttpRequest, rows: LetterRows, action: LetterAdminAction
+    def _confirm_then_apply_bulk_action(
+        self, request: HttpRequest, rows: DeadLetterQuerySet, action: DeadLetterAdminAction
     ) -> HttpResponse | None:
-        number = confirmed_letter_count(request)
+        number = confirmed_count_from_request(request)
         if number is None:
-            return confirmation_page(self, request, rows, action)
-        apply_action(self, request, rows, action, number)
+            return render_action_confirmation_page(self, request, rows, action)
+        apply_action_to_dead_letters(self, request, rows, action, number)
         return None
 
-    def _handle_button(self, request: HttpRequest, object_id: str, action: LetterAdminAction) -> HttpResponse:
+    def _handle_replay_or_discard_button(
+        self, request: HttpRequest, object_id: str, action: DeadLetterAdminAction
+    ) -> HttpResponse:
         """Handle a button on a dead letter's page. Discarding needs confirmation, because it cannot be undone."""
         if not getattr(self, f"has_{action.name}_permission")(request):
             raise PermissionDenied
-        rows = LetterRows(get_dead_letter_service(), LetterFilter(ids=(unquote(object_id),)))
-        if action is DISCARD and confirmed_letter_count(request) is None:
-            page = confirmation_page(self, request, rows, action)
+        rows = DeadLetterQuerySet(get_dead_letter_service(), LetterFilter(ids=(unquote(object_id),)))
+        if action is DISCARD and confirmed_count_from_request(request) is None:
+            page = render_action_confirmation_page(self, request, rows, action)
             if page is not None:
                 return page
         else:
-            apply_action(self, request, rows, action, AT_ONCE)
+            apply_action_to_dead_letters(self, request, rows, action, MAX_LETTERS_PER_ACTION)
         return HttpResponseRedirect(request.path)
 
 
-def _format_row_error(row: Letter) -> str:
+def _format_dead_letter_exception(row: Letter) -> str:
     letter = row.letter
     name = (letter.exception or "").rpartition(".")[2]
-    message = None if row.privacy.hides_errors(letter) else letter.message
+    message = None if row.privacy.hides_error_messages(letter) else letter.message
     return ": ".join(part for part in (name, message) if part)

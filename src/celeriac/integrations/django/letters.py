@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from celeriac.control.acting import Actor, acting_as
 from celeriac.control.letters import OPEN, DeadLetterService, Outcome
 from celeriac.errors import CeleriacError, LetterError
-from celeriac.integrations.django.admin_pages import sanitize_text
+from celeriac.integrations.django.admin_pages import redact_and_escape_text
 from celeriac.integrations.django.models import Letter
 from celeriac.integrations.django.project import project_app
 from celeriac.records import Letter as Recorded
@@ -37,7 +37,7 @@ def get_dead_letter_service() -> DeadLetterService:
     return DeadLetterService(app.celeriac.plan, lambda: app)  # type: ignore[attr-defined]
 
 
-class LetterRows:
+class DeadLetterQuerySet:
     """The dead letters that match a filter, newest first.
 
     Implements the subset of Django's queryset API that admin lists and actions use.
@@ -48,29 +48,30 @@ class LetterRows:
 
     def __init__(self, letters: DeadLetterService, wanted: LetterFilter) -> None:
         self._letters = letters
-        self._wanted = wanted
+        self._filter = wanted
 
     def count(self) -> int:
-        return self._letters.count(self._wanted)
+        return self._letters.count(self._filter)
 
     def ids(self) -> list[str]:
         """Return the IDs of all matching dead letters, newest first."""
-        return self._letters.matching(self._wanted)[::-1]
+        return self._letters.matching(self._filter)[::-1]
 
-    def filter(self, *, pk__in: Collection[str]) -> LetterRows:
+    def filter(self, *, pk__in: Collection[str]) -> DeadLetterQuerySet:
         """Restrict the selection to the given IDs."""
-        ids = set(pk__in) if self._wanted.ids is None else set(pk__in).intersection(self._wanted.ids)
-        return LetterRows(self._letters, replace(self._wanted, ids=tuple(ids)))
+        ids = set(pk__in) if self._filter.ids is None else set(pk__in).intersection(self._filter.ids)
+        return DeadLetterQuerySet(self._letters, replace(self._filter, ids=tuple(ids)))
 
-    def counts(self) -> list[LetterCount]:
+    def counts_by_task_reason_and_queue(self) -> list[LetterCount]:
         """Count the matching dead letters by task, reason and queue."""
-        return self._letters.counts(self._wanted)
+        return self._letters.grouped_counts(self._filter)
 
     def __getitem__(self, page: slice) -> list[Letter]:
         start = page.start or 0
         stop = self.count() if page.stop is None else page.stop
         return [
-            letter_to_model(letter) for letter in self._letters.page(self._wanted, stop - start, skip=start)
+            dead_letter_to_model_instance(letter)
+            for letter in self._letters.page(self._filter, stop - start, skip=start)
         ]
 
     def __iter__(self) -> Iterator[Letter]:
@@ -81,7 +82,7 @@ class LetterRows:
         return self[:]
 
 
-def letter_to_model(letter: Recorded) -> Letter:
+def dead_letter_to_model_instance(letter: Recorded) -> Letter:
     """Convert a stored dead letter to a model instance. The original is available as `row.letter`."""
     row = Letter(
         id=letter.id,
@@ -96,7 +97,7 @@ def letter_to_model(letter: Recorded) -> Letter:
     return row
 
 
-def apply_search(letters: DeadLetterService, text: str, wanted: LetterFilter) -> LetterFilter:
+def narrow_filter_by_search_text(letters: DeadLetterService, text: str, wanted: LetterFilter) -> LetterFilter:
     """Narrow a filter by search text: a task ID, a dead letter's ID prefix, or part of a task name or a glob.
 
     A search by ID finds dead letters in any state, unless the user has selected a state.
@@ -104,29 +105,29 @@ def apply_search(letters: DeadLetterService, text: str, wanted: LetterFilter) ->
     text = text.strip()
     if not text:
         return wanted
-    named = replace(wanted, states=None) if wanted.states == OPEN else wanted
+    id_filter = replace(wanted, states=None) if wanted.states == OPEN else wanted
     if letters.count(LetterFilter(task_id=text)):
-        return replace(named, task_id=text)
+        return replace(id_filter, task_id=text)
     if _ID.match(text):
         try:
-            return replace(named, ids=(letters.resolve_id_prefix(text.lower()),))
+            return replace(id_filter, ids=(letters.resolve_id_prefix(text.lower()),))
         except LetterError:
             pass  # it may still be part of a task's name
     return replace(wanted, task=text if set(text) & {"*", "?"} else f"*{text}*")
 
 
 #: The maximum number of dead letters per action, so that the request does not time out.
-AT_ONCE = 500
+MAX_LETTERS_PER_ACTION = 500
 #: The batch size for writing admin log entries.
-_LOGGED_AT_ONCE = 200
+_LOG_BATCH_SIZE = 200
 #: The maximum number of failures that are shown individually.
-_WORDED_MAX = 5
+_MAX_FAILURES_SHOWN = 5
 _KINDS_MAX = 20
 _NAME_CHARS_MAX = 80
 
 
 @dataclass(frozen=True)
-class LetterAdminAction:
+class DeadLetterAdminAction:
     """An admin action on dead letters, with the text to display for it."""
 
     name: str
@@ -136,14 +137,14 @@ class LetterAdminAction:
     press: Callable[[DeadLetterService, Sequence[str]], Outcome]
 
 
-REPLAY = LetterAdminAction(
+REPLAY = DeadLetterAdminAction(
     "replay",
     "Replay",
     "Replayed",
     "Each task is sent to its original queue again, oldest first.",
     lambda letters, ids: letters.replay(ids),
 )
-DISCARD = LetterAdminAction(
+DISCARD = DeadLetterAdminAction(
     "discard",
     "Discard",
     "Discarded",
@@ -152,78 +153,82 @@ DISCARD = LetterAdminAction(
 )
 
 
-def confirmed_letter_count(request: HttpRequest) -> int | None:
+def confirmed_count_from_request(request: HttpRequest) -> int | None:
     """Return the number of dead letters that the user confirmed, or None before confirmation."""
     text = request.POST.get("confirmed", "")
     return int(text) if text.isascii() and text.isdigit() else None
 
 
-def confirmation_page(
-    admin: Any, request: HttpRequest, rows: LetterRows, action: LetterAdminAction
+def render_action_confirmation_page(
+    admin: Any, request: HttpRequest, rows: DeadLetterQuerySet, action: DeadLetterAdminAction
 ) -> HttpResponse | None:
     """Return the confirmation page for an action, or None if the selection is empty."""
     number = rows.count()
     if not number:
         admin.message_user(request, "These dead letters no longer exist.", messages.WARNING)
         return None
-    now = min(number, AT_ONCE)
+    batch_size = min(number, MAX_LETTERS_PER_ACTION)
     context = {
         **admin.admin_site.each_context(request),
-        "title": f"{action.verb} {format_letter_count(number)}?",
+        "title": f"{action.verb} {format_dead_letter_count(number)}?",
         "opts": admin.opts,
         "media": admin.media,
         "verb": action.verb,
         "meaning": action.meaning,
-        "number": now,
-        "letters": format_letter_count(now),
-        "left": number - now,
-        "limit": f"The oldest {now:,} are processed now. For the rest, repeat this or run"
+        "number": batch_size,
+        "letters": format_dead_letter_count(batch_size),
+        "left": number - batch_size,
+        "limit": f"The oldest {batch_size:,} are processed now. For the rest, repeat this or run"
         f" manage.py celeriac dead {action.name} --all.",
         "is_final": action is DISCARD,
-        "kinds": _count_by_kind(rows),
+        "kinds": _count_by_task_reason_and_queue(rows),
         "fields": _submitted_form_fields(request),
     }
     return TemplateResponse(request, "admin/celeriac/letter/confirm.html", context)
 
 
-def apply_action(
-    admin: Any, request: HttpRequest, rows: LetterRows, action: LetterAdminAction, at_most: int = AT_ONCE
+def apply_action_to_dead_letters(
+    admin: Any,
+    request: HttpRequest,
+    rows: DeadLetterQuerySet,
+    action: DeadLetterAdminAction,
+    at_most: int = MAX_LETTERS_PER_ACTION,
 ) -> None:
     """Apply an action to the rows, oldest first. Show the outcome and record it in the admin log."""
     ids = rows.ids()[::-1]
     try:
         with acting_as(Actor(request.user.get_username(), "admin")):
-            outcome = action.press(get_dead_letter_service(), ids[: min(at_most, AT_ONCE)])
+            outcome = action.press(get_dead_letter_service(), ids[: min(at_most, MAX_LETTERS_PER_ACTION)])
     except CeleriacError as error:
         admin.message_user(request, str(error), messages.ERROR)
         return
-    for start in range(0, len(outcome.done), _LOGGED_AT_ONCE):
-        logged = LetterFilter(ids=outcome.done[start : start + _LOGGED_AT_ONCE])
+    for start in range(0, len(outcome.done), _LOG_BATCH_SIZE):
+        logged = LetterFilter(ids=outcome.done[start : start + _LOG_BATCH_SIZE])
         LogEntry.objects.log_actions(
-            request.user.pk, LetterRows(get_dead_letter_service(), logged), CHANGE, f"{action.done}."
+            request.user.pk, DeadLetterQuerySet(get_dead_letter_service(), logged), CHANGE, f"{action.done}."
         )
     if outcome.done:
         left = len(ids) - len(outcome.done) - len(outcome.failed)
         more = f" {left:,} left." if left else ""
         admin.message_user(
-            request, f"{action.done} {format_letter_count(len(outcome.done))}.{more}", messages.SUCCESS
+            request, f"{action.done} {format_dead_letter_count(len(outcome.done))}.{more}", messages.SUCCESS
         )
-    for failure in outcome.failed[:_WORDED_MAX]:
-        admin.message_user(request, sanitize_text(failure.error), messages.ERROR)
-    if len(outcome.failed) > _WORDED_MAX:
-        rest = len(outcome.failed) - _WORDED_MAX
+    for failure in outcome.failed[:_MAX_FAILURES_SHOWN]:
+        admin.message_user(request, redact_and_escape_text(failure.error), messages.ERROR)
+    if len(outcome.failed) > _MAX_FAILURES_SHOWN:
+        rest = len(outcome.failed) - _MAX_FAILURES_SHOWN
         admin.message_user(request, f"… and {rest:,} more failed.", messages.ERROR)
 
 
-def format_letter_count(number: int) -> str:
+def format_dead_letter_count(number: int) -> str:
     """Format a count, such as "3 dead letters"."""
     return "1 dead letter" if number == 1 else f"{number:,} dead letters"
 
 
-def _count_by_kind(rows: LetterRows) -> list[tuple[str, ...]]:
+def _count_by_task_reason_and_queue(rows: DeadLetterQuerySet) -> list[tuple[str, ...]]:
     """Return (count, task, reason, queue) for each kind of dead letter, most frequent first."""
     counts: dict[tuple[str, str, str], int] = {}
-    for group in rows.counts():
+    for group in rows.counts_by_task_reason_and_queue():
         key = (group.task or "a message that names no task", group.reason, group.queue)
         counts[key] = counts.get(key, 0) + group.letters
     lines: list[tuple[str, ...]] = [
@@ -236,10 +241,10 @@ def _count_by_kind(rows: LetterRows) -> list[tuple[str, ...]]:
 
 def _submitted_form_fields(request: HttpRequest) -> Iterable[tuple[str, str]]:
     """Yield the submitted form fields, which the confirmation form submits again."""
-    across = request.POST.get("select_across") == "1"
+    selects_all = request.POST.get("select_across") == "1"
     for name, values in request.POST.lists():
         if name == "csrfmiddlewaretoken":
             continue
         # With "select all", the individual checkboxes are redundant and could exceed Django's limit of 1,000 fields.
-        submitted = values[:1] if across and name == ACTION_CHECKBOX_NAME else values
+        submitted = values[:1] if selects_all and name == ACTION_CHECKBOX_NAME else values
         yield from ((name, value) for value in submitted)

@@ -15,7 +15,7 @@ from django.utils.text import Truncator
 _NAME_CHARS_MAX = 80
 
 
-class _NoRows(models.Manager):
+class _EmptyQuerySetManager(models.Manager):
     """Returns empty querysets, so that commands such as `dumpdata` do not query a nonexistent table."""
 
     def get_queryset(self) -> Any:
@@ -33,7 +33,7 @@ class Letter(models.Model):
     queue = models.CharField(max_length=512)
     attempts = models.IntegerField("runs")
 
-    objects = _NoRows()
+    objects = _EmptyQuerySetManager()
 
     class Meta:
         managed = False
@@ -60,7 +60,7 @@ class Run(models.Model):
     queue = models.CharField(max_length=512)
     attempts = models.IntegerField()
 
-    objects = _NoRows()
+    objects = _EmptyQuerySetManager()
 
     class Meta:
         managed = False

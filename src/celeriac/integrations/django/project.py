@@ -16,9 +16,9 @@ from django.core.checks import CheckMessage, Error
 from django.core.checks import Warning as CheckWarning
 
 from celeriac.app import adopt, load_app
-from celeriac.compat.celery import current_apps
+from celeriac.compat.celery import default_and_current_apps
 from celeriac.errors import CeleriacError, PlanError
-from celeriac.integrations.project import configured_plan
+from celeriac.integrations.project import load_plan_from_framework_settings
 from celeriac.plan import Plan, check
 from celeriac.tasks import Runtime
 
@@ -34,7 +34,7 @@ def project_plan() -> Plan:
         PlanError: If the plan is invalid.
         IntegrationError: If the settings specify more than one plan.
     """
-    return configured_plan(
+    return load_plan_from_framework_settings(
         getattr(settings, "CELERIAC_PLAN", None),
         getattr(settings, "CELERIAC", None),
         Path(getattr(settings, "BASE_DIR", None) or Path.cwd()),
@@ -53,18 +53,18 @@ def project_app() -> Celery:
         PlanError: If the plan is invalid.
         AppError: If the plan names an app that cannot be imported.
     """
-    own = _existing_celery_app()
-    if own is not None and isinstance(getattr(own, "celeriac", None), Runtime):
-        return own
+    existing_app = _existing_celery_app()
+    if existing_app is not None and isinstance(getattr(existing_app, "celeriac", None), Runtime):
+        return existing_app
     plan = project_plan()
     if plan.app is not None and plan.app != APP_PATH:
         return load_app(plan)
-    return adopt(own or _create_celery_app(plan), plan)
+    return adopt(existing_app or _create_celery_app(plan), plan)
 
 
 def _existing_celery_app() -> Celery | None:
     """Return the Celery app that the project has created so far, if any."""
-    default, current = current_apps()
+    default, current = default_and_current_apps()
     return default or current
 
 
@@ -79,15 +79,15 @@ def _create_celery_app(plan: Plan) -> Celery:
 _is_checking: ContextVar[bool] = ContextVar("celeriac-django-check", default=False)
 
 
-def check_plan(app_configs: Sequence[AppConfig] | None = None, **_: Any) -> list[CheckMessage]:
+def run_plan_system_check(app_configs: Sequence[AppConfig] | None = None, **_: Any) -> list[CheckMessage]:
     """Return the plan's problems as check messages, with ids such as "celeriac.PLAN-012"."""
     try:
         plan = project_plan()
         app = project_app()
     except PlanError as error:
-        return [to_check_message(problem) for problem in error.problems]
+        return [error_to_django_check_message(problem) for problem in error.problems]
     except CeleriacError as error:
-        return [to_check_message(error)]
+        return [error_to_django_check_message(error)]
     if _is_checking.get():
         return []  # Celery runs Django's checks again before it imports tasks
     token = _is_checking.set(True)
@@ -96,10 +96,10 @@ def check_plan(app_configs: Sequence[AppConfig] | None = None, **_: Any) -> list
         app.loader.import_default_modules()
     finally:
         _is_checking.reset(token)
-    return [to_check_message(problem) for problem in check(plan, task_names=app.tasks)]
+    return [error_to_django_check_message(problem) for problem in check(plan, task_names=app.tasks)]
 
 
-def to_check_message(problem: CeleriacError) -> CheckMessage:
+def error_to_django_check_message(problem: CeleriacError) -> CheckMessage:
     """Convert a Celeriac error to a system check message."""
     is_warning = isinstance(problem, PlanError) and problem.severity == "warning"
     known = f" Known: {', '.join(problem.known)}." if problem.known else ""
@@ -110,3 +110,8 @@ def to_check_message(problem: CeleriacError) -> CheckMessage:
         obj=problem.at,
         id=f"celeriac.{problem.code}",
     )
+
+
+# The names of earlier releases.
+check_plan = run_plan_system_check
+to_check_message = error_to_django_check_message

@@ -12,21 +12,21 @@ from django.contrib.admin.views.main import ChangeList
 from django.http import HttpRequest, HttpResponse
 from msgspec.structs import replace
 
-from celeriac.control.runs import History, workers_of
+from celeriac.control.runs import History, workers_that_ran_task
 from celeriac.errors import RecordsError
 from celeriac.integrations.django.admin_pages import (
     ID_CHARS,
     SINCE,
     UNTIL,
-    AdminLinks,
-    RecordsAdmin,
-    RecordsList,
+    AdminLinkRenderer,
+    ReadOnlyRecordsAdmin,
+    RecordsChangeList,
     TimeRangeFilter,
     format_time,
-    format_time_input,
+    format_time_for_datetime_input,
     render_list,
     render_preformatted,
-    render_task_with_error,
+    render_task_name_with_error,
     render_time,
     render_truncated_line,
 )
@@ -38,7 +38,7 @@ from celeriac.records.run import RUN_STATES
 from celeriac.redaction import sanitize_line
 
 #: The maximum length of the list. Older runs are reached with the time filter.
-LISTED_MAX = 10_000
+MAX_LISTED_RUNS = 10_000
 
 
 @cache
@@ -47,7 +47,7 @@ def get_run_history() -> History:
     return History(project_app().celeriac.plan)  # type: ignore[attr-defined]
 
 
-class RunRows:
+class TaskRunQuerySet:
     """The runs that match a filter, most recently seen first.
 
     Implements the subset of Django's queryset API that admin lists use.
@@ -58,44 +58,47 @@ class RunRows:
 
     def __init__(self, history: History, wanted: RunFilter = RunFilter()) -> None:  # noqa: B008 - frozen
         self._history = history
-        self._wanted = wanted
+        self._filter = wanted
 
-    def with_filter_fields(self, **fields: Any) -> RunRows:
+    def with_filter_fields(self, **fields: Any) -> TaskRunQuerySet:
         """Return these rows with additional `RunFilter` fields set."""
-        return RunRows(self._history, replace(self._wanted, **fields))
+        return TaskRunQuerySet(self._history, replace(self._filter, **fields))
 
     def count(self) -> int:
-        """Count the matching runs, up to `LISTED_MAX`."""
-        return self._history.count(self._wanted, LISTED_MAX)
+        """Count the matching runs, up to `MAX_LISTED_RUNS`."""
+        return self._history.count(self._filter, MAX_LISTED_RUNS)
 
-    def last(self) -> RunRecord | None:
-        """Return the run at position `LISTED_MAX`, or None if the list is shorter."""
-        found = self._history.page(self._wanted, 1, skip=LISTED_MAX - 1)
+    def last_run_if_truncated(self) -> RunRecord | None:
+        """Return the run at position `MAX_LISTED_RUNS`, or None if the list is shorter."""
+        found = self._history.page(self._filter, 1, skip=MAX_LISTED_RUNS - 1)
         return found[0] if found else None
 
     def __getitem__(self, page: slice) -> list[Run]:
-        start, stop = page.start or 0, min(page.stop or LISTED_MAX, LISTED_MAX)
-        return [run_to_model(record) for record in self._history.page(self._wanted, stop - start, skip=start)]
+        start, stop = page.start or 0, min(page.stop or MAX_LISTED_RUNS, MAX_LISTED_RUNS)
+        return [
+            run_record_to_model_instance(record)
+            for record in self._history.page(self._filter, stop - start, skip=start)
+        ]
 
     def _clone(self) -> list[Run]:
         """Return all rows. Django calls this when the list fits on one page."""
         return self[:]
 
 
-class RunsById(list[Run]):
+class RunIdSearchResults(list[Run]):
     """The results of a search by task id."""
 
     def __init__(self, found: Iterable[RunRecord]) -> None:
-        super().__init__(map(run_to_model, found))
+        super().__init__(map(run_record_to_model_instance, found))
 
-    def last(self) -> None:
+    def last_run_if_truncated(self) -> None:
         """Return None, because this list is never truncated."""
 
-    def _clone(self) -> RunsById:
+    def _clone(self) -> RunIdSearchResults:
         return self
 
 
-def run_to_model(seen: RunRecord) -> Run:
+def run_record_to_model_instance(seen: RunRecord) -> Run:
     """Convert a recorded run to a model instance. The original is available as `row.seen`."""
     outcome, description = seen.outcome, seen.run.description
     row = Run(
@@ -120,7 +123,7 @@ class RunStateFilter(admin.SimpleListFilter):
     def lookups(self, request: Any, model_admin: Any) -> list[tuple[str, str]]:
         return [(state, state.capitalize()) for state in RUN_STATES]
 
-    def queryset(self, request: Any, queryset: RunRows) -> RunRows:
+    def queryset(self, request: Any, queryset: TaskRunQuerySet) -> TaskRunQuerySet:
         states = tuple(state for state in RUN_STATES if state == self.value())
         return queryset.with_filter_fields(states=states) if states else queryset
 
@@ -133,28 +136,28 @@ class RunQueueFilter(admin.SimpleListFilter):
     def lookups(self, request: Any, model_admin: Any) -> list[tuple[str, str]]:
         return [(name, name) for name in project_plan().queues]
 
-    def queryset(self, request: Any, queryset: RunRows) -> RunRows:
+    def queryset(self, request: Any, queryset: TaskRunQuerySet) -> TaskRunQuerySet:
         return queryset.with_filter_fields(queue=self.value()) if self.value() else queryset
 
 
-class LastEventFilter(TimeRangeFilter):
+class LastEventTimeFilter(TimeRangeFilter):
     """Filters by the time of a run's latest event."""
 
     title = "last seen"
 
-    def queryset(self, request: Any, queryset: RunRows) -> RunRows:
+    def queryset(self, request: Any, queryset: TaskRunQuerySet) -> TaskRunQuerySet:
         return queryset.with_filter_fields(seen_after=self.after, seen_before=self.before)
 
 
-class RunList(RecordsList):
+class TaskRunChangeList(RecordsChangeList):
     """The list of task runs."""
 
     empty_note = "No run is like this."
     #: The query string for the runs beyond the end of a truncated list.
     older: str | None = None
 
-    def matching_rows(self) -> RunRows | RunsById:
-        rows = RunRows(get_run_history())
+    def matching_rows(self) -> TaskRunQuerySet | RunIdSearchResults:
+        rows = TaskRunQuerySet(get_run_history())
         for spec in self.filter_specs:
             rows = spec.queryset(None, rows)
         text = self.query.strip()
@@ -162,24 +165,27 @@ class RunList(RecordsList):
             return rows
         if set(text) & {"*", "?"}:
             return rows.with_filter_fields(task=text)
-        named = get_run_history().get(text)
-        if named is not None:
-            return RunsById([named])
-        if len(text) >= _PREFIX_CHARS_MIN and (begun := get_run_history().runs_with_id_prefix(text)):
-            return RunsById(begun)
-        return rows.with_filter_fields(text=text, searches_errors=not self.privacy.hides_errors())
+        exact_match = get_run_history().get(text)
+        if exact_match is not None:
+            return RunIdSearchResults([exact_match])
+        if len(text) >= _PREFIX_CHARS_MIN and (prefix_matches := get_run_history().runs_with_id_prefix(text)):
+            return RunIdSearchResults(prefix_matches)
+        return rows.with_filter_fields(text=text, searches_errors=not self.privacy.hides_error_messages())
 
     def get_results(self, request: HttpRequest) -> None:
         """Load the current page, and build the link to older runs if the list is truncated."""
         super().get_results(request)
-        if self.result_count == LISTED_MAX and (last := self.queryset.last()) is not None:
+        if (
+            self.result_count == MAX_LISTED_RUNS
+            and (last := self.queryset.last_run_if_truncated()) is not None
+        ):
             # The browser's field has millisecond precision, so runs from the same millisecond are listed again.
-            until = format_time_input(last.outcome.seen_at + 0.001)
+            until = format_time_for_datetime_input(last.outcome.seen_at + 0.001)
             span = [SINCE] if self.params.get(SINCE, "").isalpha() else []
             self.older = self.get_query_string({UNTIL: until}, ["p", *span])
 
 
-class RunAdmin(RecordsAdmin):
+class TaskRunAdmin(ReadOnlyRecordsAdmin):
     """The admin pages for task runs."""
 
     list_display = (
@@ -193,7 +199,7 @@ class RunAdmin(RecordsAdmin):
         "attempts",
     )
     list_display_links = ("short_id",)
-    list_filter = (RunStateFilter, LastEventFilter, RunQueueFilter)
+    list_filter = (RunStateFilter, LastEventTimeFilter, RunQueueFilter)
     search_fields = ("task",)
     search_help_text = (
         "A task id or its first eight characters, a task's name with * and ?,"
@@ -233,7 +239,7 @@ class RunAdmin(RecordsAdmin):
     )
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
-        return RunList
+        return TaskRunChangeList
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Run | None:
         """Return a task's run, or None if it is not in the history."""
@@ -246,15 +252,15 @@ class RunAdmin(RecordsAdmin):
             if error.code != "RECORD-011":
                 raise
             return None  # It was deleted between the two reads.
-        row = run_to_model(view.seen)
+        row = run_record_to_model_instance(view.seen)
         row.view = view
         row.privacy = privacy_rules_for_user(request.user)
-        row.links = AdminLinks(request.user, self.admin_site.name)
+        row.links = AdminLinkRenderer(request.user, self.admin_site.name)
         return row
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         """Show the list, with a warning if the plan does not record runs."""
-        if not get_run_history().is_kept:
+        if not get_run_history().is_recording_enabled:
             self.message_user(
                 request, "No runs are recorded: add a table [records] to the plan.", messages.WARNING
             )
@@ -267,7 +273,7 @@ class RunAdmin(RecordsAdmin):
     @admin.display(description="task and error")
     def task_and_error(self, row: Run) -> str:
         """The task name and the first line of its latest error."""
-        return render_task_with_error(row.task, _format_row_error(row).partition("\n")[0])
+        return render_task_name_with_error(row.task, _format_redacted_run_error(row).partition("\n")[0])
 
     @admin.display(description="last seen")
     def last_event_time(self, row: Run) -> str:
@@ -281,12 +287,14 @@ class RunAdmin(RecordsAdmin):
     @admin.display(description="worker")
     def worker(self, row: Run) -> str:
         """The worker that started the latest attempt."""
-        return render_truncated_line((workers_of(row.seen) or [row.seen.outcome.worker or "-"])[-1])
+        return render_truncated_line(
+            (workers_that_ran_task(row.seen) or [row.seen.outcome.worker or "-"])[-1]
+        )
 
     @admin.display(description="workers")
     def workers(self, row: Run) -> str:
         """The workers that started the task, in order."""
-        return ", ".join(workers_of(row.seen)) or row.seen.outcome.worker or "-"
+        return ", ".join(workers_that_ran_task(row.seen)) or row.seen.outcome.worker or "-"
 
     @admin.display(description="ran for")
     def run_duration(self, row: Run) -> str:
@@ -320,8 +328,8 @@ class RunAdmin(RecordsAdmin):
     @admin.display(description="see also")
     def dead_letter_and_result_links(self, row: Run) -> str:
         """Links to the task's dead letters and result."""
-        result = row.links.result_link(row.id)
-        letters = [row.links.letter_link_with_state(letter) for letter in row.view.letters]
+        result = row.links.celery_result_row_link(row.id)
+        letters = [row.links.dead_letter_link_with_state(letter) for letter in row.view.letters]
         return render_list(letters + ([] if result is None else [result]))
 
     @admin.display(description="related runs")
@@ -334,7 +342,7 @@ class RunAdmin(RecordsAdmin):
     @admin.display(description="error")
     def error(self, row: Run) -> str:
         """The latest error."""
-        return render_preformatted(_format_row_error(row) or "-")
+        return render_preformatted(_format_redacted_run_error(row) or "-")
 
     @admin.display(description="traceback")
     def traceback(self, row: Run) -> str:
@@ -345,7 +353,7 @@ class RunAdmin(RecordsAdmin):
         )
 
 
-def _format_row_error(row: Run) -> str:
+def _format_redacted_run_error(row: Run) -> str:
     run_error = row.seen.run.mishap
     return row.privacy.redact_error(None, run_error.error if run_error else None) or ""
 

@@ -29,7 +29,7 @@ _opened_connections: WeakSet[Any] = WeakSet()
 
 
 @asynccontextmanager
-async def closing_connections() -> AsyncIterator[None]:
+async def close_database_connections_after_task() -> AsyncIterator[None]:
     """Close a coroutine task's database connections when it finishes.
 
     Concurrent tasks share connections, so only broken connections are closed while another task is running.
@@ -47,9 +47,9 @@ async def closing_connections() -> AsyncIterator[None]:
 
 
 def _close_opened_connections() -> None:
-    here = threading.get_ident()
+    thread_id = threading.get_ident()
     for connection in tuple(_opened_connections):
-        has_failed = connection.errors_occurred and connection._thread_ident == here
+        has_failed = connection.errors_occurred and connection._thread_ident == thread_id
         if _running_tasks and not has_failed and not getattr(connection.connection, "closed", False):
             continue
         _opened_connections.discard(connection)
@@ -60,16 +60,16 @@ def _close_opened_connections() -> None:
             connection.dec_thread_sharing()
 
 
-def _remember_connection(connection: Any, **_: Any) -> None:
+def _track_connection_opened_by_task(connection: Any, **_: Any) -> None:
     if _in_task.get():
         _opened_connections.add(connection)
 
 
-connection_created.connect(_remember_connection, dispatch_uid="celeriac.integrations.django.task")
+connection_created.connect(_track_connection_opened_by_task, dispatch_uid="celeriac.integrations.django.task")
 
 
 # Every Django project that uses Celeriac imports this module for its task base class.
-AROUND.append(closing_connections)
+AROUND.append(close_database_connections_after_task)
 
 
 class Task(PolicyTask, DjangoTask):

@@ -39,7 +39,7 @@ from celeriac.integrations.django.framework import (
     task_finished,
     task_started,
 )
-from celeriac.integrations.django.project import project_app, project_plan, to_check_message
+from celeriac.integrations.django.project import error_to_django_check_message, project_app, project_plan
 from celeriac.integrations.django.task import Task as CeleriacTask
 from celeriac.plan.brokers import capabilities_of
 
@@ -85,11 +85,11 @@ class TaskMetadata(msgspec.Struct, kw_only=True):
 
     def save(self, app: Celery) -> None:
         """Store this metadata in the result backend."""
-        app.backend.store_result(_metadata_key(self.id), msgspec.to_builtins(self), _STATE)
+        app.backend.store_result(_metadata_result_backend_key(self.id), msgspec.to_builtins(self), _STATE)
 
     def delete(self, app: Celery) -> None:
         """Delete this metadata from the result backend, after sending the task has failed."""
-        app.backend.forget(_metadata_key(self.id))
+        app.backend.forget(_metadata_result_backend_key(self.id))
 
     def to_task_result(self, meta: dict[str, Any] | None = None) -> TaskResult:
         """Build Django's `TaskResult`.
@@ -121,7 +121,7 @@ class TaskMetadata(msgspec.Struct, kw_only=True):
             args=self.args,
             kwargs=self.kwargs,
             backend=self.backend,
-            errors=[] if error is None or meta is None else [_to_task_error(error, meta)],
+            errors=[] if error is None or meta is None else [_to_django_task_error(error, meta)],
             worker_ids=list(self.worker_ids),
         )
         if meta and status == TaskResultStatus.SUCCESSFUL:
@@ -133,15 +133,15 @@ class TaskMetadata(msgspec.Struct, kw_only=True):
 
 def read_task_metadata(app: Celery, task_id: str) -> TaskMetadata | None:
     """Return a Django task's metadata from the result backend, or None if it has none."""
-    meta = app.backend.get_task_meta(_metadata_key(task_id), cache=False)
+    meta = app.backend.get_task_meta(_metadata_result_backend_key(task_id), cache=False)
     return msgspec.convert(meta["result"], TaskMetadata) if meta["status"] == _STATE else None
 
 
-def _metadata_key(task_id: str) -> str:
+def _metadata_result_backend_key(task_id: str) -> str:
     return f"{task_id}.django"
 
 
-def _to_task_error(error: BaseException, meta: dict[str, Any]) -> TaskError:
+def _to_django_task_error(error: BaseException, meta: dict[str, Any]) -> TaskError:
     kind = type(error)
     return TaskError(
         exception_class_path=f"{kind.__module__}.{kind.__qualname__}", traceback=meta.get("traceback") or ""
@@ -152,11 +152,11 @@ def _parse_time(value: Any) -> datetime | None:
     return datetime.fromisoformat(value) if isinstance(value, str) else value
 
 
-_HIGHEST = 9
+_MAX_CELERY_PRIORITY = 9
 _registered: set[str] = set()
 
 
-class EnqueuedTask(Task):
+class CeleryRegisteredDjangoTask(Task):
     """A Django task whose function is also registered with Celery."""
 
     __slots__ = ()
@@ -173,7 +173,7 @@ class CeleriacBackend(BaseTaskBackend):
     The plan's policies match tasks by their dotted names. Tasks whose queue is "default" are routed by the plan.
     """
 
-    task_class = EnqueuedTask
+    task_class = CeleryRegisteredDjangoTask
     supports_defer = True
     supports_async_task = True
     supports_get_result = True
@@ -184,8 +184,8 @@ class CeleriacBackend(BaseTaskBackend):
         # Django reads this while tasks are being imported, before the app exists.
         plan = project_plan()
         broker = getattr(settings, "CELERY_BROKER_URL", None) or plan.broker
-        named = getattr(settings, "CELERY_BROKER_TRANSPORT", None) or plan.celery.get("broker_transport")
-        return capabilities_of(str(broker), named).priorities
+        transport = getattr(settings, "CELERY_BROKER_TRANSPORT", None) or plan.celery.get("broker_transport")
+        return capabilities_of(str(broker), transport).priorities
 
     def enqueue(self, task: Task, args: Any, kwargs: Any) -> TaskResult:
         """Send a task. If publishing fails, the broker's exception propagates.
@@ -195,7 +195,7 @@ class CeleriacBackend(BaseTaskBackend):
         """
         self.validate_task(task)
         app = project_app()
-        card = TaskMetadata(
+        metadata = TaskMetadata(
             id=uuid(),
             task=task.module_path,
             args=normalize_json(list(args)),
@@ -206,15 +206,15 @@ class CeleriacBackend(BaseTaskBackend):
             enqueued_at=timezone.now(),
             run_after=task.run_after,
         )
-        card.save(app)
+        metadata.save(app)
         try:
-            app.tasks[card.task].apply_async(
-                card.args, card.kwargs, task_id=card.id, **self._celery_send_options(task)
+            app.tasks[metadata.task].apply_async(
+                metadata.args, metadata.kwargs, task_id=metadata.id, **self._celery_send_options(task)
             )
         except BaseException:
-            card.delete(app)
+            metadata.delete(app)
             raise
-        result = card.to_task_result({"status": "PENDING"})
+        result = metadata.to_task_result({"status": "PENDING"})
         task_enqueued.send(type(self), task_result=result)
         return result
 
@@ -225,10 +225,10 @@ class CeleriacBackend(BaseTaskBackend):
             TaskResultDoesNotExist: If the ID is unknown or the result has expired.
         """
         app = project_app()
-        card = read_task_metadata(app, result_id)
-        if card is None:
+        metadata = read_task_metadata(app, result_id)
+        if metadata is None:
             raise TaskResultDoesNotExist(result_id)
-        return card.to_task_result(app.backend.get_task_meta(result_id, cache=False))
+        return metadata.to_task_result(app.backend.get_task_meta(result_id, cache=False))
 
     def check(self, **_: Any) -> Iterable[checks.CheckMessage]:
         """Report queues that the plan does not declare."""
@@ -238,7 +238,7 @@ class CeleriacBackend(BaseTaskBackend):
             return  # the system check for the plan reports this error
         for queue in sorted(self.queues - {DEFAULT_TASK_QUEUE_NAME}):
             if declared and queue not in declared:
-                yield to_check_message(
+                yield error_to_django_check_message(
                     IntegrationError(
                         "WEB-011",
                         f'the plan declares no queue "{queue}", so no worker would consume the task.',
@@ -255,13 +255,13 @@ class CeleriacBackend(BaseTaskBackend):
         if self.supports_priority and (
             task.priority != DEFAULT_TASK_PRIORITY or not _plan_sets_priority(task)
         ):
-            options["priority"] = celery_priority(task.priority)
+            options["priority"] = django_to_celery_priority(task.priority)
         return options
 
 
-def celery_priority(priority: int) -> int:
+def django_to_celery_priority(priority: int) -> int:
     """Map a Django priority (-100 to 100) to a Celery priority (0 to 9). Django's 0 becomes 4."""
-    return (priority - TASK_MIN_PRIORITY) * _HIGHEST // (TASK_MAX_PRIORITY - TASK_MIN_PRIORITY)
+    return (priority - TASK_MIN_PRIORITY) * _MAX_CELERY_PRIORITY // (TASK_MAX_PRIORITY - TASK_MIN_PRIORITY)
 
 
 def _plan_sets_priority(task: Task) -> bool:
@@ -269,7 +269,7 @@ def _plan_sets_priority(task: Task) -> bool:
     return policy is not None and policy.priority is not None
 
 
-class _FinishSignallingTask(CeleriacTask):
+class _TaskSendingDjangoFinishedSignal(CeleriacTask):
     """Sends Django's `task_finished` signal once, after a task's final attempt."""
 
     abstract = True
@@ -284,10 +284,10 @@ class _FinishSignallingTask(CeleriacTask):
         self._send_finished_signal(task_id)
 
     def _send_finished_signal(self, task_id: str) -> None:
-        card = read_task_metadata(self.app, task_id)
-        if card is not None:
-            result = card.to_task_result(self.app.backend.get_task_meta(task_id, cache=False))
-            task_finished.send(sender=type(task_backends[card.backend]), task_result=result)
+        metadata = read_task_metadata(self.app, task_id)
+        if metadata is not None:
+            result = metadata.to_task_result(self.app.backend.get_task_meta(task_id, cache=False))
+            task_finished.send(sender=type(task_backends[metadata.backend]), task_result=result)
 
 
 def _register_celery_task(task: Task) -> None:
@@ -297,17 +297,21 @@ def _register_celery_task(task: Task) -> None:
         return
     _registered.add(name)
 
-    def run(self: Any, *args: Any, **kwargs: Any) -> Any:
-        card = read_task_metadata(self.app, self.request.id) or _metadata_from_request(self.request, task)
-        card.record_attempt_start(self.request.hostname or "")
-        card.save(self.app)
-        result = card.to_task_result()
-        task_started.send(sender=type(task_backends[card.backend]), task_result=result)
+    def run_django_task(self: Any, *args: Any, **kwargs: Any) -> Any:
+        metadata = read_task_metadata(self.app, self.request.id) or _metadata_from_request(self.request, task)
+        metadata.record_attempt_start(self.request.hostname or "")
+        metadata.save(self.app)
+        result = metadata.to_task_result()
+        task_started.send(sender=type(task_backends[metadata.backend]), task_result=result)
         context = (TaskContext(task_result=result),) if task.takes_context else ()
         return normalize_json(task.call(*context, *args, **kwargs))
 
-    run.__module__, run.__name__, run.__doc__ = task.func.__module__, task.func.__name__, task.func.__doc__
-    shared_task(name=name, bind=True, base=_FinishSignallingTask)(run)
+    run_django_task.__module__, run_django_task.__name__, run_django_task.__doc__ = (
+        task.func.__module__,
+        task.func.__name__,
+        task.func.__doc__,
+    )
+    shared_task(name=name, bind=True, base=_TaskSendingDjangoFinishedSignal)(run_django_task)
 
 
 def _metadata_from_request(request: Any, task: Task) -> TaskMetadata:

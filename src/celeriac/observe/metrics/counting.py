@@ -18,7 +18,7 @@ from celery import Celery, signals, states
 
 from celeriac import events, wire
 from celeriac.events import emit
-from celeriac.observe.metrics.counts import CountsFile
+from celeriac.observe.metrics.counts import MappedCounterFile
 from celeriac.observe.metrics.names import (
     COMPLETIONS,
     DROPS,
@@ -44,7 +44,7 @@ _KILLED_REASONS = frozenset({"timeout", "poison"})
 #: Events for dead letters that the broker writes itself, and the reason for each.
 _BROKER_LETTER_REASONS = {"broker.poison": "poison", "broker.set_aside": "malformed"}
 _NOT_NEW = ("retries", wire.HELD, wire.MERGED_INTO)
-_BEGAN = "celeriac_began"
+_STARTED_AT = "celeriac_began"
 
 
 class TaskMetrics:
@@ -57,52 +57,52 @@ class TaskMetrics:
     def connect_signals(self) -> None:
         """Connect the handlers, replacing any earlier ones for the same directory."""
         for signal, receiver in (
-            (signals.after_task_publish, self.on_published),
-            (signals.task_received, self.on_received),
-            (signals.task_prerun, self.on_task_start),
-            (signals.task_postrun, self.on_task_end),
-            (signals.task_revoked, self.on_revoked),
+            (signals.after_task_publish, self.count_submitted_task),
+            (signals.task_received, self.record_payload_size),
+            (signals.task_prerun, self.record_queue_wait_time),
+            (signals.task_postrun, self.record_run_time_and_outcome),
+            (signals.task_revoked, self.count_revoked_task),
         ):
             uid = f"celeriac.observe.metrics:{self._counts.folder}:{receiver.__name__}"
             signal.disconnect(dispatch_uid=uid)
             signal.connect(receiver, weak=False, dispatch_uid=uid)
         enable_sent_time_header()
-        events.listen(f"metrics:{self._counts.folder}", self.on_celeriac_event)
+        events.add_listener(f"metrics:{self._counts.folder}", self.count_celeriac_event)
 
-    def on_published(
+    def count_submitted_task(
         self, sender: Any = None, headers: Any = None, routing_key: Any = None, **_: Any
     ) -> None:
         """Count a new task. A retry, a deferral and a call that was merged into another task are not new."""
         name = str(sender)
         if not (isinstance(headers, dict) and any(map(headers.get, _NOT_NEW))):
-            task = self._counts.task_label(name, is_defined=name in self._tasks)
+            task = self._counts.cardinality_limited_task_label(name, is_defined=name in self._tasks)
             self._counts.increment(SUBMISSIONS, task, self._queue_label(routing_key))
 
-    def on_received(self, request: Any = None, **_: Any) -> None:
+    def record_payload_size(self, request: Any = None, **_: Any) -> None:
         """Record the size of the serialized message body."""
         # `request.body` may already be decoded, depending on the executor.
         body = request.message.body
         size = len(body.encode(errors="replace") if isinstance(body, str) and not body.isascii() else body)
         self._counts.add_to_histogram(PAYLOAD, size, request.name)
 
-    def on_task_start(self, task: Any, **_: Any) -> None:
+    def record_queue_wait_time(self, task: Any, **_: Any) -> None:
         """Record a task's queue latency and its start time."""
         request = task.request
         if request.is_eager:
             return
-        setattr(request, _BEGAN, time.perf_counter())
-        ready_at = _task_ready_time(request)
+        setattr(request, _STARTED_AT, time.perf_counter())
+        ready_at = _later_of_send_time_and_eta(request)
         if ready_at is not None:
             queue = self._queue_label((request.delivery_info or {}).get("routing_key"))
             # Clock skew between hosts can make the latency negative.
             self._counts.add_to_histogram(WAIT, max(time.time() - ready_at, 0.0), queue)
 
-    def on_task_end(self, task: Any, state: str | None = None, **_: Any) -> None:
+    def record_run_time_and_outcome(self, task: Any, state: str | None = None, **_: Any) -> None:
         """Record a task's outcome and run time."""
         request = task.request
         if request.is_eager:
             return
-        began = getattr(request, _BEGAN, None)
+        began = getattr(request, _STARTED_AT, None)
         if began is not None:
             self._counts.add_to_histogram(RUN, time.perf_counter() - began, task.name)
         if state in _OUTCOME_METRICS:
@@ -110,13 +110,13 @@ class TaskMetrics:
         elif state in _DROPPED:
             self._counts.increment(DROPS, task.name, _DROPPED[state])
 
-    def on_revoked(self, sender: Any = None, expired: bool = False, **_: Any) -> None:
+    def count_revoked_task(self, sender: Any = None, expired: bool = False, **_: Any) -> None:
         """Count a task that was revoked or has expired."""
         self._counts.increment(
             DROPS, str(getattr(sender, "name", OTHER)), "expired" if expired else "revoked"
         )
 
-    def on_celeriac_event(self, _room: str, event: str, fields: Mapping[str, Any]) -> None:
+    def count_celeriac_event(self, _room: str, event: str, fields: Mapping[str, Any]) -> None:
         """Count a Celeriac event, and update the metrics that are derived from it."""
         self._counts.increment(EVENTS, event)
         if event == "letter.written":
@@ -125,7 +125,8 @@ class TaskMetrics:
             if reason in _KILLED_REASONS:
                 name = str(fields["task"])
                 self._counts.increment(
-                    FAILURES, self._counts.task_label(name, is_defined=name in self._app.tasks)
+                    FAILURES,
+                    self._counts.cardinality_limited_task_label(name, is_defined=name in self._app.tasks),
                 )
         elif event == "send.refused":
             self._counts.increment(REFUSED, self._queue_label(fields["queue"]), str(fields["why"]))
@@ -153,7 +154,7 @@ class TaskMetrics:
         return {str(queue.routing_key or name): name for name, queue in declared.items()}
 
 
-def _task_ready_time(request: Any) -> float | None:
+def _later_of_send_time_and_eta(request: Any) -> float | None:
     """Return the later of a task's publication time and its ETA, or None if the publisher recorded no time."""
     sent = getattr(request, wire.SENT, None)
     if type(sent) is not float and type(sent) is not int:
@@ -189,12 +190,12 @@ class ProcessCounts:
 
     def reset_after_fork(self) -> None:
         """Forget the file without closing it, because after a fork it belongs to the parent."""
-        self._file: CountsFile | None = None
+        self._file: MappedCounterFile | None = None
         self._is_broken = False
         self._lock = threading.Lock()
 
     @property
-    def counts_file(self) -> CountsFile | None:
+    def counts_file(self) -> MappedCounterFile | None:
         """This process's counter file, or None if it cannot be created."""
         reset_if_forked()
         if self._file is None and not self._is_broken:
@@ -205,7 +206,7 @@ class ProcessCounts:
 
     def _create_counts_file(self) -> None:
         try:
-            self._file = CountsFile(self.folder)
+            self._file = MappedCounterFile(self.folder)
         except OSError as error:
             self._is_broken = True
             emit("observe", "metrics.uncounted", folder=self.folder, error=error)
@@ -222,7 +223,7 @@ class ProcessCounts:
         if file is not None:
             file.add_to_histogram((family.name, *labels), value, family.buckets)
 
-    def task_label(self, name: str, *, is_defined: bool) -> str:
+    def cardinality_limited_task_label(self, name: str, *, is_defined: bool) -> str:
         """Return the label for a task name. It is "other" if there are already too many unregistered names."""
         if is_defined or name in self._undefined:
             return name

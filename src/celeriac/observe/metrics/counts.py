@@ -26,7 +26,7 @@ import msgspec
 from celeriac import private_files
 from celeriac.plan import Plan
 from celeriac.stores.forks import ProcessLocal
-from celeriac.stores.locks import hold_file_lock, lock_for_process
+from celeriac.stores.locks import hold_file_lock, lock_file_for_this_process
 
 #: The metric family's name, followed by its label values.
 Key = tuple[str, ...]
@@ -40,12 +40,12 @@ _USED_AT = 8
 _FIRST_BYTES = 16 * 1024
 _ALIGNED = 8
 #: This process's files, by path. Reading one through another descriptor would release its lock.
-_own_files: ProcessLocal[dict[Path, CountsFile]] = ProcessLocal(dict)
+_own_files: ProcessLocal[dict[Path, MappedCounterFile]] = ProcessLocal(dict)
 #: The maximum size of a file. Keys that do not fit are not counted.
 _LARGEST_BYTES = 8 * 1024 * 1024
 
 
-class CountsFile:
+class MappedCounterFile:
     """The counters of one process. It is thread-safe, but a forked child must create its own.
 
     Raises:
@@ -61,7 +61,7 @@ class CountsFile:
         try:
             os.ftruncate(descriptor, _FIRST_BYTES)
             # Lock the file before renaming it, so that it never appears to belong to a dead process.
-            lock_for_process(descriptor)
+            lock_file_for_this_process(descriptor)
             self._map = mmap.mmap(descriptor, _FIRST_BYTES)
             self._map[: _HEADER.size] = _HEADER.pack(MAGIC, _HEADER.size)
             draft.rename(self.path)
@@ -104,7 +104,7 @@ class CountsFile:
         return self._offsets[key]
 
     def _append_entry(self, key: Key, values: int) -> int | None:
-        entry = encode_entry(key, (0.0,) * values)
+        entry = encode_counter_entry(key, (0.0,) * values)
         end = self._used + len(entry)
         if end > len(self._map):
             size = max(len(self._map) * 2, end)
@@ -133,14 +133,14 @@ class CountsFile:
             self._offsets.clear()
 
 
-def encode_entry(key: Key, values: Values) -> bytes:
+def encode_counter_entry(key: Key, values: Values) -> bytes:
     """Serialize one entry."""
     name = msgspec.json.encode(key)
     name += b" " * (-(_ENTRY.size + len(name)) % _ALIGNED)
     return _ENTRY.pack(len(name), len(values)) + name + struct.pack(f"={len(values)}d", *values)
 
 
-def read_entries(content: bytes) -> Iterator[tuple[Key, Values]]:
+def decode_counter_entries(content: bytes) -> Iterator[tuple[Key, Values]]:
     """Yield a file's entries, stopping at the first one that is damaged or truncated."""
     if len(content) < _HEADER.size:
         return
@@ -159,13 +159,13 @@ def read_entries(content: bytes) -> Iterator[tuple[Key, Values]]:
         yield key, struct.unpack_from(f"={count}d", content, values_at)
 
 
-def encode_file(entries: dict[Key, Values]) -> bytes:
+def encode_counter_file(entries: dict[Key, Values]) -> bytes:
     """Return the content of a file with these entries."""
-    body = b"".join(encode_entry(key, values) for key, values in entries.items())
+    body = b"".join(encode_counter_entry(key, values) for key, values in entries.items())
     return _HEADER.pack(MAGIC, _HEADER.size + len(body)) + body
 
 
-def is_owner_running(path: Path) -> bool:
+def is_counter_file_owner_alive(path: Path) -> bool:
     """Return whether the process that owns a file is still running."""
     if path in _own_files.get():
         return True
@@ -175,7 +175,7 @@ def is_owner_running(path: Path) -> bool:
         return False
     try:
         # Use a shared lock, so that one reader does not mistake another for the owner.
-        return not lock_for_process(descriptor, shared=True)
+        return not lock_file_for_this_process(descriptor, shared=True)
     finally:
         os.close(descriptor)
 
@@ -192,7 +192,7 @@ def read_file_or_empty(path: Path) -> bytes:
 
 
 TOTAL = "total"
-_FOLDED = "folded"
+_MERGED_FILE_KEY = "folded"
 #: The label value that replaces all values beyond `NAMES_MAX`.
 OTHER = "other"
 #: The maximum number of first-label values per metric family on one host.
@@ -206,7 +206,7 @@ def counter_files_folder(plan: Plan) -> Path:
     return plan.state_folder.absolute() / "metrics"
 
 
-class CountsFolder:
+class CounterFileDirectory:
     """The counters of all processes that use `folder`, which need not exist yet."""
 
     def __init__(self, folder: Path) -> None:
@@ -221,13 +221,13 @@ class CountsFolder:
         if not self.folder.is_dir():
             return {}
         with hold_file_lock(self.folder / "lock"):
-            total, folded = self._read_total_file()
+            total, merged_names = self._read_total_file()
             files = self._counter_files()
-            dead = [path for path in files if not is_owner_running(path)]
+            dead = [path for path in files if not is_counter_file_owner_alive(path)]
             sums = dict(total)
             for path in dead:
-                if path.name not in folded:
-                    _add_entries_to_sums(sums, read_entries(read_file_or_empty(path)))
+                if path.name not in merged_names:
+                    _add_entries_to_sums(sums, decode_counter_entries(read_file_or_empty(path)))
             if dead:
                 self._replace_totals_file(sums, [path.name for path in dead])
                 for path in dead:
@@ -235,7 +235,7 @@ class CountsFolder:
                 self._delete_incomplete_files()
             for path in files:
                 if path not in dead:
-                    _add_entries_to_sums(sums, read_entries(read_file_or_empty(path)))
+                    _add_entries_to_sums(sums, decode_counter_entries(read_file_or_empty(path)))
         return sums
 
     def count_files(self) -> int:
@@ -247,20 +247,22 @@ class CountsFolder:
 
     def _read_total_file(self) -> tuple[dict[Key, Values], set[str]]:
         path = self.folder / TOTAL
-        entries = dict(read_entries(path.read_bytes())) if path.exists() else {}
-        folded = {key[1] for key in entries if key[0] == _FOLDED}
-        return {key: values for key, values in entries.items() if key[0] != _FOLDED}, folded
+        entries = dict(decode_counter_entries(path.read_bytes())) if path.exists() else {}
+        merged_names = {key[1] for key in entries if key[0] == _MERGED_FILE_KEY}
+        return {key: values for key, values in entries.items() if key[0] != _MERGED_FILE_KEY}, merged_names
 
-    def _replace_totals_file(self, sums: dict[Key, Values], folded: Iterable[str]) -> None:
+    def _replace_totals_file(self, sums: dict[Key, Values], merged_names: Iterable[str]) -> None:
         draft = self.folder / f"{TOTAL}{_DRAFT}"
         private_files.make_private_file(draft)
-        draft.write_bytes(encode_file({**sums, **{(_FOLDED, name): (1.0,) for name in folded}}))
+        draft.write_bytes(
+            encode_counter_file({**sums, **{(_MERGED_FILE_KEY, name): (1.0,) for name in merged_names}})
+        )
         draft.replace(self.folder / TOTAL)
 
     def _delete_incomplete_files(self) -> None:
         """Delete the files of processes that died while creating them."""
         for draft in self.folder.glob(f"*{_DRAFT}"):
-            if not is_owner_running(draft):
+            if not is_counter_file_owner_alive(draft):
                 draft.unlink(missing_ok=True)
 
 

@@ -15,18 +15,18 @@ from prometheus_client.utils import floatToGoString
 
 from celeriac.observe.heartbeat import WorkerHealth, heartbeats_folder, read_worker_health
 from celeriac.observe.metrics import names
-from celeriac.observe.metrics.counts import CountsFolder, Key, Values, counter_files_folder
+from celeriac.observe.metrics.counts import CounterFileDirectory, Key, Values, counter_files_folder
 from celeriac.observe.metrics.names import COUNTED, DERIVED, Family
 from celeriac.observe.metrics.sources import (
-    BrokerReading,
+    BrokerQueueStates,
     BrokerSource,
-    LettersSource,
-    OutboxReading,
+    DeadLetterCountSource,
     OutboxSource,
+    OutboxStatsReading,
     ScheduleReading,
     SchedulesSource,
-    SpoolReading,
     SpoolSource,
+    SpoolStatsReading,
     TimeLimitedSource,
 )
 from celeriac.pending import PendingCounts
@@ -66,7 +66,7 @@ class MetricsCollector(Collector):
         counted = self._counter_metrics()
         for family in COUNTED:
             yield build_metric_family(family, counted[family])
-        for family, rows in celery_prefixed_metrics(counted).items():
+        for family, rows in derive_celery_prefixed_metrics(counted).items():
             yield build_metric_family(family, rows)
         for family, rows in self._readings().items():
             yield build_metric_family(family, rows)
@@ -97,11 +97,11 @@ def build_metric_family(family: Family, rows: Rows) -> Metric:
     return single
 
 
-def celery_prefixed_metrics(counted: Readings) -> Readings:
+def derive_celery_prefixed_metrics(counted: Readings) -> Readings:
     """Compute the `celery_…` metrics from Celeriac's own."""
     out: Readings = {family: {} for family in DERIVED}
     for labels, values in counted[names.SUBMISSIONS].items():
-        _add_to_row(out[names.CELERY_SUBMISSIONS], labels[:1], values)
+        _add_values_to_sample(out[names.CELERY_SUBMISSIONS], labels[:1], values)
     for source, target in (
         (names.COMPLETIONS, names.CELERY_COMPLETIONS),
         (names.FAILURES, names.CELERY_FAILURES),
@@ -109,20 +109,20 @@ def celery_prefixed_metrics(counted: Readings) -> Readings:
         (names.RUN, names.CELERY_DURATION),
     ):
         for labels, values in counted[source].items():
-            _add_to_row(out[target], labels, values)
+            _add_values_to_sample(out[target], labels, values)
             status = names.STATUSES.get(source.name)
             if status:
-                _add_to_row(out[names.CELERY_TASKS], (status,), values)
-                _add_to_row(out[names.CELERY_PROCESSED], (*labels, status), values)
+                _add_values_to_sample(out[names.CELERY_TASKS], (status,), values)
+                _add_values_to_sample(out[names.CELERY_PROCESSED], (*labels, status), values)
     return out
 
 
-def _add_to_row(rows: Rows, labels: tuple[str, ...], values: Values) -> None:
+def _add_values_to_sample(rows: Rows, labels: tuple[str, ...], values: Values) -> None:
     before = rows.get(labels, (0.0,) * len(values))
     rows[labels] = tuple(a + b for a, b in zip(before, values, strict=True))
 
 
-class ScrapeSources:
+class LiveMetricSources:
     """Everything that is read when this host is scraped. A source that fails or hangs does not affect the others.
 
     Args:
@@ -142,7 +142,7 @@ class ScrapeSources:
         *,
         broker: BrokerSource | None = None,
         pending: Callable[[], PendingCounts] | None = None,
-        letters: LettersSource | None = None,
+        letters: DeadLetterCountSource | None = None,
         schedules: SchedulesSource | None = None,
         spool: SpoolSource | None = None,
         outbox: OutboxSource | None = None,
@@ -150,7 +150,7 @@ class ScrapeSources:
     ) -> None:
         self.plan = plan
         self._heartbeats = heartbeats_folder(plan)
-        self._counts_folder = CountsFolder(counter_files_folder(plan))
+        self._counts_folder = CounterFileDirectory(counter_files_folder(plan))
         self._broker = TimeLimitedSource("broker", broker) if broker is not None else None
         self._pending = pending
         self._letters = TimeLimitedSource("letters", letters) if letters is not None else None
@@ -168,7 +168,7 @@ class ScrapeSources:
         """Whether a broker source is configured."""
         return self._broker is not None
 
-    def read_broker(self) -> BrokerReading | None:
+    def read_broker(self) -> BrokerQueueStates | None:
         """Read the broker. Return None if it does not respond, or if no broker source is configured."""
         return self._broker() if self._broker is not None else None
 
@@ -178,7 +178,7 @@ class ScrapeSources:
         for source in (self._broker, self._letters, self._schedules, self._spool, self._outbox, self._paused):
             if source is not None:
                 source.prefetch()
-        census = self._pending() if self._pending is not None else None
+        pending_counts = self._pending() if self._pending is not None else None
         readings = self._queue_metrics(self.read_broker()) if self.has_broker_source else {}
         readings.update(_worker_metrics(self.read_workers()))
         if self._letters is not None:
@@ -189,13 +189,13 @@ class ScrapeSources:
         paused = (self._paused() if self._paused is not None else None) or ()
         if self._paused is not None:
             readings[names.QUEUE_PAUSED] = {(queue,): (1.0,) for queue in paused}
-        if census is not None:
-            readings.update(_pending_task_metrics(census, paused))
+        if pending_counts is not None:
+            readings.update(_pending_task_metrics(pending_counts, paused))
         readings[names.BOOKS] = {(): (float(self._counts_folder.count_files()),)}
         readings[names.BUILD] = {(version("celeriac"),): (1.0,)}
         return readings
 
-    def _queue_metrics(self, broker: BrokerReading | None) -> Readings:
+    def _queue_metrics(self, broker: BrokerQueueStates | None) -> Readings:
         messages: Rows = {}
         oldest: Rows = {}
         consumers: Rows = {}
@@ -209,13 +209,13 @@ class ScrapeSources:
             if queue.consumers is not None:
                 consumers[queue.name,] = (float(queue.consumers),)
         unacked = [count for (_, state), (count,) in messages.items() if state == "unacked"]
-        together: Rows = {(): (sum(unacked),)} if unacked else {}
+        total_unacked: Rows = {(): (sum(unacked),)} if unacked else {}
         return {
             names.BROKER_UP: {(): (0.0 if broker is None else 1.0,)},
             names.QUEUE_MESSAGES: messages,
             names.QUEUE_OLDEST: oldest,
             names.QUEUE_CONSUMERS: consumers,
-            names.BROKER_UNACKED: together,
+            names.BROKER_UNACKED: total_unacked,
             names.QUEUE_MAX_WAIT: {
                 (name,): (queue.max_wait.total_seconds(),)
                 for name, queue in self.plan.queues.items()
@@ -224,35 +224,35 @@ class ScrapeSources:
         }
 
 
-def _pending_task_metrics(census: PendingCounts, paused: Collection[str]) -> Readings:
+def _pending_task_metrics(pending_counts: PendingCounts, paused: Collection[str]) -> Readings:
     blocked: Rows = {}
     oldest: Rows = {}
     staged: Rows = {}
-    for queue in census.queues:
-        for reason, count in census.blocked_counts_by_reason(queue).items():
+    for queue in pending_counts.queues:
+        for reason, count in pending_counts.blocked_counts_by_reason(queue).items():
             blocked[queue, reason] = (float(count),)
-            if (age_s := census.oldest_age_s(queue, "blocked", reason)) is not None:
+            if (age_s := pending_counts.oldest_age_s(queue, "blocked", reason)) is not None:
                 oldest[queue, reason] = (age_s,)
-    for store, counts in census.counts.items():
+    for store, counts in pending_counts.counts.items():
         for entry in counts:
             if entry.state == "staged" and entry.count is not None:
-                _add_to_row(staged, (entry.queue, store), (float(entry.count),))
+                _add_values_to_sample(staged, (entry.queue, store), (float(entry.count),))
     runnable: Rows = {
-        (queue,): (0.0 if queue in paused else float(census.runnable_count(queue)),)
-        for queue in census.queues
-        if queue != DELAYED and census.total(queue, "ready") is not None
+        (queue,): (0.0 if queue in paused else float(pending_counts.runnable_count(queue)),)
+        for queue in pending_counts.queues
+        if queue != DELAYED and pending_counts.total(queue, "ready") is not None
     }
-    store_up: Rows = {(store,): (1.0,) for store in census.counts}
+    store_up: Rows = {(store,): (1.0,) for store in pending_counts.counts}
     return {
         names.QUEUE_BLOCKED: blocked,
         names.QUEUE_BLOCKED_OLDEST: oldest,
         names.QUEUE_STAGED: staged,
         names.QUEUE_RUNNABLE: runnable,
-        names.STORE_UP: store_up | {(gap.store,): (0.0,) for gap in census.gaps},
+        names.STORE_UP: store_up | {(gap.store,): (0.0,) for gap in pending_counts.gaps},
     }
 
 
-def _spool_metrics(spool: SpoolReading | None) -> Readings:
+def _spool_metrics(spool: SpoolStatsReading | None) -> Readings:
     if spool is None:
         return {}
     return {
@@ -262,7 +262,7 @@ def _spool_metrics(spool: SpoolReading | None) -> Readings:
     }
 
 
-def _outbox_metrics(outbox: OutboxReading | None) -> Readings:
+def _outbox_metrics(outbox: OutboxStatsReading | None) -> Readings:
     if outbox is None:
         return {}
     return {

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
-from celeriac.transports.rabbitmq.management import get_json, oldest_message_age_s, queue_type, unacked_counts
+from celeriac.transports.rabbitmq.management import (
+    get_api_json,
+    oldest_message_age_s,
+    queue_type,
+    unacked_counts,
+)
 
-__all__ = ["get_json", "management_api_url", "oldest_message_age_s", "queue_type", "unacked_counts"]
+__all__ = ["get_api_json", "management_api_url", "oldest_message_age_s", "queue_type", "unacked_counts"]
 
 
 def management_api_url(plan: Plan) -> str | None:

@@ -9,13 +9,13 @@ import msgspec
 
 from celeriac.observe.metrics.sources import TimeLimitedSource
 from celeriac.plan import Plan
-from celeriac.plan.workers import cpu_count, max_concurrency
+from celeriac.plan.workers import cpu_count, max_worker_concurrency
 
 #: KEDA times out after 3 s.
-_ANSWERS_WITHIN_S = 2.5
+_READ_TIMEOUT_S = 2.5
 
 
-class WorkloadReading(NamedTuple):
+class ReadyAndRunningTaskCounts(NamedTuple):
     """The current demand for workers.
 
     Attributes:
@@ -30,7 +30,7 @@ class WorkloadReading(NamedTuple):
 class WorkloadSource(Protocol):
     """Reads the current demand for workers."""
 
-    def __call__(self) -> WorkloadReading:
+    def __call__(self) -> ReadyAndRunningTaskCounts:
         """Take a reading. This may raise any exception if the broker is unavailable."""
         ...
 
@@ -59,7 +59,7 @@ class PoolSizeCalculator:
 
     def __init__(self, plan: Plan, work: WorkloadSource) -> None:
         self._plan = plan
-        self._work = TimeLimitedSource("work", work, _ANSWERS_WITHIN_S)
+        self._work = TimeLimitedSource("work", work, _READ_TIMEOUT_S)
 
     @property
     def pool_names(self) -> tuple[str, ...]:
@@ -76,7 +76,7 @@ class PoolSizeCalculator:
         ready, running = sum(queues.values()), work.running.get(pool, 0)
         # Celery defaults to the CPU count. A worker's host may have a different count, but there may be no worker
         # to ask.
-        slots = max_concurrency(declared) or cpu_count()
+        slots = max_worker_concurrency(declared) or cpu_count()
         return DesiredPoolSize(
             pool=pool,
             workers=round((ready + running) / slots, 3),

@@ -20,16 +20,16 @@ from prometheus_client.exposition import choose_encoder
 
 from celeriac.errors import MetricsError
 from celeriac.observe.heartbeat import summarize_health
-from celeriac.observe.metrics.exposition import ScrapeSources
+from celeriac.observe.metrics.exposition import LiveMetricSources
 from celeriac.observe.metrics.scaling import PoolSizeCalculator
 
 #: The content type, status and body of a response.
-Answer = tuple[str, HTTPStatus, bytes]
+HttpResponse = tuple[str, HTTPStatus, bytes]
 
 #: The path prefix that is followed by a pool name.
 _SCALE = "/scale/"
 _JSON, _TEXT = "application/json", "text/plain; charset=utf-8"
-_UNKNOWN: Answer = (
+_UNAUTHORIZED_RESPONSE: HttpResponse = (
     _TEXT,
     HTTPStatus.UNAUTHORIZED,
     b"the plan's [metrics].auth says who may read this\n",
@@ -38,7 +38,7 @@ _UNKNOWN: Answer = (
 _TIMEOUT_S = 10.0
 
 
-class Endpoints:
+class MetricsAndHealthEndpoints:
     """The server's routes and their authentication.
 
     Health checks need no credentials, because load balancers and probes have none. Anonymous clients see only
@@ -55,31 +55,31 @@ class Endpoints:
     def __init__(
         self,
         registry: CollectorRegistry,
-        sources: ScrapeSources,
+        sources: LiveMetricSources,
         auth: str = "",
         scaling: PoolSizeCalculator | None = None,
     ) -> None:
         self._registry = registry
         self._sources = sources
         self._scaling = scaling
-        self._known = [
+        self._accepted_authorizations = [
             f"Basic {base64.b64encode(credential.encode()).decode()}"
             for credential in auth.split(",")
             if credential
         ]
         # Also accept the raw value as a bearer token, for an autoscaler that passes on the variable without parsing
         # it.
-        self._known += [
+        self._accepted_authorizations += [
             f"Bearer {credential}" for credential in dict.fromkeys((auth, *auth.split(","))) if credential
         ]
-        self._paths: dict[str, Callable[[str, bool], Answer]] = {
+        self._paths: dict[str, Callable[[str, bool], HttpResponse]] = {
             "/metrics": self.serve_metrics,
             "/health/live": self.serve_liveness,
             "/health/ready": self.serve_readiness,
             "/health/celery": self.serve_worker_health,
         }
 
-    def respond(self, path: str, accept: str = "", authorization: str = "") -> Answer:
+    def respond(self, path: str, accept: str = "", authorization: str = "") -> HttpResponse:
         """Return the response to a GET request. `accept` and `authorization` are the request headers."""
         path = path.partition("?")[0]
         if path.startswith(_SCALE) and self._scaling is not None:
@@ -95,24 +95,26 @@ class Endpoints:
     def _is_authorized(self, authorization: str) -> bool:
         # Compare in constant time, so that the timing reveals nothing about a password.
         given = authorization.encode("latin-1", "replace")
-        return not self._known or any(
-            hmac.compare_digest(given, credential.encode()) for credential in self._known
+        return not self._accepted_authorizations or any(
+            hmac.compare_digest(given, credential.encode()) for credential in self._accepted_authorizations
         )
 
-    def serve_metrics(self, accept: str, is_known: bool) -> Answer:
+    def serve_metrics(self, accept: str, is_authorized: bool) -> HttpResponse:
         """Return all metrics in the format that the client accepts."""
-        if not is_known:
-            return _UNKNOWN
+        if not is_authorized:
+            return _UNAUTHORIZED_RESPONSE
         encode, content_type = choose_encoder(accept)
         return content_type, HTTPStatus.OK, encode(self._registry)
 
-    def serve_desired_pool_size(self, scaling: PoolSizeCalculator, pool: str, is_known: bool) -> Answer:
+    def serve_desired_pool_size(
+        self, scaling: PoolSizeCalculator, pool: str, is_authorized: bool
+    ) -> HttpResponse:
         """Return the number of workers that a pool could use now.
 
         The status is 503 while the broker is unavailable, so that an autoscaler does not act on missing data.
         """
-        if not is_known:
-            return _UNKNOWN
+        if not is_authorized:
+            return _UNAUTHORIZED_RESPONSE
         if pool not in scaling.pool_names:
             known = ", ".join(scaling.pool_names)
             return _TEXT, HTTPStatus.NOT_FOUND, f"the plan declares no such pool; known: {known}\n".encode()
@@ -123,13 +125,13 @@ class Endpoints:
             )
         return _json_response(HTTPStatus.OK, scale)
 
-    def serve_liveness(self, _accept: str, is_known: bool) -> Answer:
+    def serve_liveness(self, _accept: str, is_authorized: bool) -> HttpResponse:
         """Report that this process is alive."""
         return _json_response(
-            HTTPStatus.OK, {"live": True} | ({"version": version("celeriac")} if is_known else {})
+            HTTPStatus.OK, {"live": True} | ({"version": version("celeriac")} if is_authorized else {})
         )
 
-    def serve_readiness(self, _accept: str, is_known: bool) -> Answer:
+    def serve_readiness(self, _accept: str, is_authorized: bool) -> HttpResponse:
         """Report whether this host can run tasks, which requires a responsive broker and a ready worker."""
         workers = self._sources.read_workers()
         reasons = [f"worker {worker.name} is {worker.trouble}" for worker in workers if worker.trouble]
@@ -141,16 +143,16 @@ class Endpoints:
         is_ready = has_broker and any(worker.is_up for worker in workers)
         return _json_response(
             HTTPStatus.OK if is_ready else HTTPStatus.SERVICE_UNAVAILABLE,
-            {"ready": is_ready} | ({"reasons": reasons} if is_known else {}),
+            {"ready": is_ready} | ({"reasons": reasons} if is_authorized else {}),
         )
 
-    def serve_worker_health(self, _accept: str, _is_known: bool) -> Answer:
+    def serve_worker_health(self, _accept: str, _is_authorized: bool) -> HttpResponse:
         """Return `{workers, active_tasks, healthy}` for this host."""
         health = summarize_health(self._sources.read_workers())
         return _json_response(HTTPStatus.OK if health.healthy else HTTPStatus.SERVICE_UNAVAILABLE, health)
 
 
-def _json_response(status: HTTPStatus, content: Any) -> Answer:
+def _json_response(status: HTTPStatus, content: Any) -> HttpResponse:
     return _JSON, status, msgspec.json.encode(content)
 
 
@@ -163,9 +165,9 @@ class MetricsServer:
         MetricsError: If the server cannot listen on the address.
     """
 
-    def __init__(self, address: str, pages: Endpoints) -> None:
+    def __init__(self, address: str, pages: MetricsAndHealthEndpoints) -> None:
         host, port = parse_address(address)
-        handler = type("Handler", (_Handler,), {"pages": pages})
+        handler = type("Handler", (_HttpRequestHandler,), {"pages": pages})
         server = type(
             "Server",
             (ThreadingHTTPServer,),
@@ -197,8 +199,8 @@ class MetricsServer:
         self._server.server_close()
 
 
-class _Handler(BaseHTTPRequestHandler):
-    pages: Endpoints
+class _HttpRequestHandler(BaseHTTPRequestHandler):
+    pages: MetricsAndHealthEndpoints
     timeout = _TIMEOUT_S
     server_version = "celeriac"
     sys_version = ""

@@ -15,7 +15,7 @@ from celeriac.events import emit
 from celeriac.transports.admin import QueueState
 
 
-class BrokerReading(msgspec.Struct, frozen=True, kw_only=True):
+class BrokerQueueStates(msgspec.Struct, frozen=True, kw_only=True):
     """The current state of a broker's queues."""
 
     queues: Sequence[QueueState]
@@ -24,12 +24,12 @@ class BrokerReading(msgspec.Struct, frozen=True, kw_only=True):
 class BrokerSource(Protocol):
     """A callable that reads the state of the broker's queues for a metrics scrape."""
 
-    def __call__(self) -> BrokerReading:
+    def __call__(self) -> BrokerQueueStates:
         """Read the queues. This may raise any exception if the broker is unavailable."""
         ...
 
 
-class SpoolReading(Protocol):
+class SpoolStatsReading(Protocol):
     """The current state of a spool."""
 
     @property
@@ -45,12 +45,12 @@ class SpoolReading(Protocol):
 class SpoolSource(Protocol):
     """Reads the spool of this host."""
 
-    def __call__(self) -> SpoolReading | None:
+    def __call__(self) -> SpoolStatsReading | None:
         """Read the spool, or return None if there is none. This may raise any exception."""
         ...
 
 
-class OutboxReading(Protocol):
+class OutboxStatsReading(Protocol):
     """The current state of an outbox."""
 
     @property
@@ -64,7 +64,7 @@ class OutboxReading(Protocol):
 class OutboxSource(Protocol):
     """Reads the plan's outbox."""
 
-    def __call__(self) -> OutboxReading | None:
+    def __call__(self) -> OutboxStatsReading | None:
         """Read the outbox, or return None if there is none. This may raise any exception."""
         ...
 
@@ -91,7 +91,7 @@ class SchedulesSource(Protocol):
         ...
 
 
-class LettersSource(Protocol):
+class DeadLetterCountSource(Protocol):
     """Counts the recorded dead letters that are waiting for a decision."""
 
     def __call__(self) -> dict[str, int]:
@@ -117,19 +117,19 @@ class TimeLimitedSource(Generic[Reading]):
     def __init__(self, name: str, source: Callable[[], Reading], within_s: float = 3.0) -> None:
         self._name = name
         self._source = source
-        self._within_s = within_s
+        self._timeout_s = within_s
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix=f"read {name}")
         self._lock = threading.Lock()
         self._request: Future[Reading] | None = None
         self._deadline = 0.0
-        self._is_begun = False
+        self._is_prefetched = False
         self.failure: str | None = None
 
     def prefetch(self) -> None:
         """Start the read that the next call will return, without waiting for it."""
         with self._lock:
             self._submit_read()
-            self._is_begun = True
+            self._is_prefetched = True
 
     def __call__(self) -> Reading | None:
         """Return the reading, or None if the source failed or missed the deadline.
@@ -137,15 +137,15 @@ class TimeLimitedSource(Generic[Reading]):
         Concurrent callers share one read and its deadline, so a source that hangs delays no caller twice.
         """
         with self._lock:
-            if not self._is_begun:
+            if not self._is_prefetched:
                 self._submit_read()
-            self._is_begun = False
+            self._is_prefetched = False
             request, deadline = self._request, self._deadline
         assert request is not None
         try:
             reading = request.result(max(deadline - time.monotonic(), 0.0))
         except Overdue:
-            self._report_read_failure(f"no answer within {self._within_s:g}s")
+            self._report_read_failure(f"no answer within {self._timeout_s:g}s")
             return None
         except Exception as error:  # Each client library has its own exception classes.
             self._report_read_failure(error)
@@ -156,7 +156,7 @@ class TimeLimitedSource(Generic[Reading]):
     def _submit_read(self) -> None:
         if self._request is None or self._request.done():
             self._request = self._thread.submit(self._source)
-            self._deadline = time.monotonic() + self._within_s
+            self._deadline = time.monotonic() + self._timeout_s
 
     def _report_read_failure(self, error: object) -> None:
         if self.failure is None:

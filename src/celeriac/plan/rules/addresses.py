@@ -15,13 +15,13 @@ from celeriac.plan.brokers import (
     scheme_of,
     split_failover_urls,
 )
-from celeriac.plan.model import Plan, queue_type, queues_with_priorities
-from celeriac.plan.needs import PORTS, parse_hosts_and_ports
+from celeriac.plan.model import Plan, queues_receiving_prioritized_tasks, rabbitmq_queue_type
+from celeriac.plan.needs import DEFAULT_PORTS, parse_hosts_and_ports
 from celeriac.plan.postgres import parse_url
 from celeriac.plan.report import ProblemReport, spelling_suggestion_or_fix, truncate_text
 
 #: The result backend schemes of Celery 5.7 and Celeriac.
-RESULTS = (
+RESULT_BACKEND_SCHEMES = (
     "sqlite", "redis", "rediss", "sentinel", "postgresql", "postgres", "rpc", "db", "cache", "memcache", "memcached",
     "django-db", "django-cache", "mongodb", "mongodb+srv", "cassandra", "elasticsearch", "couchbase", "couchdb",
     "arangodb", "dynamodb", "azureblockblob", "cosmosdbsql", "s3", "gs", "gcs", "file", "filesystem", "consul",
@@ -29,8 +29,16 @@ RESULTS = (
 )  # fmt: skip
 #: Celery also accepts the import path of a backend class, optionally followed by "+" and a URL.
 _CLASS_PATH = re.compile(r"(?:[A-Za-z_]\w*[.:])+_?[A-Z]\w*(?:\+|://|$)")
-STATES = ("sqlite", "postgresql", "postgres", "django")
-COORDINATION = ("redis", "rediss", "unix", "redis+cluster", "rediss+cluster", "sentinel", *STATES)
+STATE_SCHEMES = ("sqlite", "postgresql", "postgres", "django")
+COORDINATION_SCHEMES = (
+    "redis",
+    "rediss",
+    "unix",
+    "redis+cluster",
+    "rediss+cluster",
+    "sentinel",
+    *STATE_SCHEMES,
+)
 #: The first SQLite version with RETURNING, the newest feature that Celeriac uses.
 _SQLITE_MIN = (3, 35)
 #: The query parameters that kombu accepts in a broker URL, in addition to those that start with "ssl_".
@@ -70,7 +78,7 @@ def has_shared_broker_but_local_coordination(plan: Plan) -> bool:
     return is_host_local_store(plan.coordination) and not all(map(is_host_local_store, plan.broker_urls))
 
 
-def validate(plan: Plan, report: ProblemReport) -> None:
+def validate_broker_and_store_urls(plan: Plan, report: ProblemReport) -> None:
     """Report URLs that are malformed or unsupported, and limits that the broker cannot enforce."""
     _check_url_passwords_escaped(plan, report)
     _check_redis_urls(plan, report)
@@ -81,41 +89,43 @@ def validate(plan: Plan, report: ProblemReport) -> None:
     _check_tls_certificate_verification(plan, report)
     _check_sqlite_version(plan, report)
     state = scheme_of(plan.state)
-    if state.partition("+")[0] not in STATES:
+    if state.partition("+")[0] not in STATE_SCHEMES:
         report.add(
             ("state",),
             "PLAN-042",
-            f"the records cannot be kept at {_format_scheme(state)}.",
-            known=STATES,
-            fix=spelling_suggestion_or_fix(state, STATES, "write sqlite:///.celeriac/records.db"),
+            f"the records cannot be kept at {_quote_scheme_for_message(state)}.",
+            known=STATE_SCHEMES,
+            fix=spelling_suggestion_or_fix(state, STATE_SCHEMES, "write sqlite:///.celeriac/records.db"),
             needs=[("broker",)],
         )
-    meeting = scheme_of(plan.coordination)
-    if plan.coordination != plan.state and meeting.partition("+")[0] not in COORDINATION:
+    coordination_scheme = scheme_of(plan.coordination)
+    if plan.coordination != plan.state and coordination_scheme.partition("+")[0] not in COORDINATION_SCHEMES:
         report.add(
             ("coordination",),
             "PLAN-047",
-            f"coordination does not support the URL scheme {_format_scheme(meeting)}.",
-            known=COORDINATION,
+            f"coordination does not support the URL scheme {_quote_scheme_for_message(coordination_scheme)}.",
+            known=COORDINATION_SCHEMES,
             fix=spelling_suggestion_or_fix(
-                meeting, COORDINATION, "remove it, so that coordination uses the `state` database"
+                coordination_scheme,
+                COORDINATION_SCHEMES,
+                "remove it, so that coordination uses the `state` database",
             ),
         )
-    _check_required_services(plan, report)
+    _check_required_service_urls(plan, report)
     for name, queue in plan.queues.items():
-        boundless = [scheme_of(url) for url in plan.broker_urls if not capabilities_of(url).bounded]
-        if queue.max_length is not None and boundless:
+        unbounded_schemes = [scheme_of(url) for url in plan.broker_urls if not capabilities_of(url).bounded]
+        if queue.max_length is not None and unbounded_schemes:
             report.add(
                 ("queues", name, "max_length"),
                 "PLAN-043",
                 f'queue "{truncate_text(name)}" sets max_length, '
-                f"which {_format_scheme(boundless[0])} brokers do not enforce.",
+                f"which {_quote_scheme_for_message(unbounded_schemes[0])} brokers do not enforce.",
                 fix="remove max_length, or use a postgresql, redis, amqp or sqlite broker",
                 needs=[("broker",)],
             )
         if (
-            name in queues_with_priorities(plan)
-            and queue_type(plan, name) == "quorum"
+            name in queues_receiving_prioritized_tasks(plan)
+            and rabbitmq_queue_type(plan, name) == "quorum"
             and any(capabilities_of(url).declares_bounds for url in plan.broker_urls)
         ):
             report.add(
@@ -198,12 +208,12 @@ def _check_postgres_urls(plan: Plan, report: ProblemReport) -> None:
             _has_unescaped_password(part, is_list=key == "broker") for part in split_failover_urls(url)
         ):
             return
-        if found := _find_postgres_problem(url, is_broker=key == "broker"):
+        if found := _find_postgres_url_problem(url, is_broker=key == "broker"):
             report.add((key,), "PLAN-252", f"the URL in [celeriac].{key} has {found[0]}.", fix=found[1])
             return  # The other settings may default to this URL.
 
 
-def _find_postgres_problem(url: str, *, is_broker: bool) -> tuple[str, str] | None:
+def _find_postgres_url_problem(url: str, *, is_broker: bool) -> tuple[str, str] | None:
     """Return the first problem in a PostgreSQL URL and its fix."""
     if len(split_failover_urls(url)) > 1:
         return (
@@ -260,7 +270,7 @@ def _check_broker_url(plan: Plan, report: ProblemReport) -> None:
             report.add(
                 ("broker",),
                 "PLAN-049",
-                f"a {_format_scheme(scheme_of(url))} broker is named {count} times.",
+                f"a {_quote_scheme_for_message(scheme_of(url))} broker is named {count} times.",
                 fix="list each broker once, in order of preference",
             )
     for url in split_failover_urls(";".join(plan.broker_urls)):
@@ -269,7 +279,7 @@ def _check_broker_url(plan: Plan, report: ProblemReport) -> None:
             report.add(
                 ("broker",),
                 "PLAN-040",
-                f"the broker URL scheme {_format_scheme(scheme)} is not supported.",
+                f"the broker URL scheme {_quote_scheme_for_message(scheme)} is not supported.",
                 known=BROKERS,
                 fix=spelling_suggestion_or_fix(scheme, BROKERS, "use a URL with one of the known schemes"),
             )
@@ -283,7 +293,7 @@ def _check_broker_transport_setting(plan: Plan, report: ProblemReport) -> None:
             ("celery", "broker_transport"),
             "PLAN-029",
             "broker_transport selects Celery's Redis transport, "
-            f"which cannot connect to a {_format_scheme(others[0])} broker.",
+            f"which cannot connect to a {_quote_scheme_for_message(others[0])} broker.",
             fix="remove it, because the URL scheme selects the transport",
             needs=[("broker",)],
         )
@@ -293,40 +303,40 @@ def _check_result_backend_url(plan: Plan, report: ProblemReport) -> None:
     scheme = scheme_of(plan.results) or plan.results.partition(":")[0]
     if _CLASS_PATH.match(plan.results):
         return
-    if scheme.partition("+")[0] not in RESULTS and scheme not in RESULTS:
+    if scheme.partition("+")[0] not in RESULT_BACKEND_SCHEMES and scheme not in RESULT_BACKEND_SCHEMES:
         report.add(
             ("results",),
             "PLAN-041",
-            f"the result backend scheme {_format_scheme(scheme)} is not a built-in one.",
-            known=RESULTS,
+            f"the result backend scheme {_quote_scheme_for_message(scheme)} is not a built-in one.",
+            known=RESULT_BACKEND_SCHEMES,
             fix=spelling_suggestion_or_fix(
-                scheme, RESULTS, "check that an installed package provides this result backend"
+                scheme, RESULT_BACKEND_SCHEMES, "check that an installed package provides this result backend"
             ),
             severity="warning",
             needs=[("broker",)],
         )
 
 
-def _check_required_services(plan: Plan, report: ProblemReport) -> None:
-    for at, url in enumerate(plan.needs):
+def _check_required_service_urls(plan: Plan, report: ProblemReport) -> None:
+    for index, url in enumerate(plan.needs):
         try:
             parse_hosts_and_ports(url or "tcp://left.out:1")
         except ValueError:
             report.add(
-                ("needs", at),
+                ("needs", index),
                 "PLAN-203",
                 "a URL of [celeriac].needs has no host, or no port.",
-                known=[f"{scheme}://" for scheme in PORTS],
+                known=[f"{scheme}://" for scheme in DEFAULT_PORTS],
                 fix="write tcp://HOST:PORT, or a URL whose scheme has a default port",
             )
 
 
 def _check_tls_certificate_verification(plan: Plan, report: ProblemReport) -> None:
     """Report TLS URLs that do not verify the server's certificate, which kombu skips by default."""
-    named = [(("broker",), url) for url in dict.fromkeys(plan.broker_urls)]
+    urls_by_path = [(("broker",), url) for url in dict.fromkeys(plan.broker_urls)]
     if plan.results not in plan.broker_urls:
-        named.append((("results",), plan.results))
-    for path, url in named:
+        urls_by_path.append((("results",), plan.results))
+    for path, url in urls_by_path:
         if scheme_of(url) == "rediss" and "ssl_cert_reqs=" not in url.partition("?")[2]:
             report.add(
                 path,
@@ -369,5 +379,5 @@ def _check_sqlite_version(plan: Plan, report: ProblemReport) -> None:
             return
 
 
-def _format_scheme(scheme: str) -> str:
+def _quote_scheme_for_message(scheme: str) -> str:
     return f'"{truncate_text(scheme)}"' if scheme else "no scheme"

@@ -10,14 +10,14 @@ from celeriac.plan.tables.tasks import Batch, Policy
 from celeriac.units import format_duration
 
 #: The URL schemes of Celeriac's own result backends.
-OWN_RESULTS = ("sqlite", "redis", "rediss", "sentinel", "postgresql", "postgres", "django")
+BATCH_RESULT_BACKEND_SCHEMES = ("sqlite", "redis", "rediss", "sentinel", "postgresql", "postgres", "django")
 
 
-def validate(plan: Plan, report: ProblemReport) -> None:
+def validate_batch_settings(plan: Plan, report: ProblemReport) -> None:
     """Report invalid batch settings, and stores that do not fully support batches."""
     batched = {glob: (policy, policy.batch) for glob, policy in plan.tasks.items() if policy.batch}
     for glob, (policy, batch) in batched.items():
-        _check_batch(report, glob, policy, batch)
+        _check_batch_policy_conflicts(report, glob, policy, batch)
     if not batched:
         return
     if has_shared_broker_but_local_coordination(plan):
@@ -30,19 +30,19 @@ def validate(plan: Plan, report: ProblemReport) -> None:
             needs=[("broker",), ("state",)],
         )
     results = scheme_of(plan.results) or plan.results.partition(":")[0]
-    if results.partition("+")[0] not in OWN_RESULTS:
+    if results.partition("+")[0] not in BATCH_RESULT_BACKEND_SCHEMES:
         report.add(
             ("results",),
             "PLAN-243",
             f"the {truncate_text(results)} result backend stores no results for batched calls, so get() on such a call "
             "never returns.",
-            known=OWN_RESULTS,
+            known=BATCH_RESULT_BACKEND_SCHEMES,
             fix="use one of the known backends if you need these results",
             severity="warning",
         )
 
 
-def _check_batch(report: ProblemReport, glob: str, policy: Policy, batch: Batch) -> None:
+def _check_batch_policy_conflicts(report: ProblemReport, glob: str, policy: Policy, batch: Batch) -> None:
     path: PlanPath = ("tasks", glob, "batch")
     for other in ("unique", "debounce"):
         if getattr(policy, other) is not None:

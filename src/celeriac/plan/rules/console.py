@@ -6,11 +6,11 @@ import re
 
 from celeriac.plan.model import Plan
 from celeriac.plan.report import ProblemReport, spelling_suggestion_or_fix, truncate_text
-from celeriac.plan.rules.observing import is_exposed_without_auth, validate_auth
+from celeriac.plan.rules.observing import check_user_password_format, is_exposed_without_auth
 from celeriac.plan.tables.observing import Oidc
-from celeriac.plan.topology import host_and_port
+from celeriac.plan.topology import parse_host_and_port
 
-_LOCAL = re.compile(r"http://(localhost|127\.0\.0\.1|\[::1\])(:\d+)?(/|\Z)")
+_LOCALHOST_URL = re.compile(r"http://(localhost|127\.0\.0\.1|\[::1\])(:\d+)?(/|\Z)")
 _PREFIX = re.compile(r"/?(?:[\w~-][\w.~-]*(?:/|\Z))*", re.ASCII)
 ROLES = ("viewer", "operator", "admin")
 #: A copy of the names in `celeriac.control.acting`, which this layer cannot import.
@@ -20,22 +20,22 @@ VERBS = (
 )  # fmt: skip
 
 
-def validate(plan: Plan, report: ProblemReport) -> None:
+def validate_console_settings(plan: Plan, report: ProblemReport) -> None:
     """Report settings that would keep the console from starting or users from signing in."""
     console = plan.console
     if console is None:
         return
-    if host_and_port(console.address) is None:
+    if parse_host_and_port(console.address) is None:
         report.add(
             ("console", "address"),
             "PLAN-200",
             f'the console cannot be served at "{truncate_text(console.address)}", which is not a host and port.',
             fix='write it like "127.0.0.1:5580"',
         )
-    validate_auth(report, ("console", "auth"), console.auth)
+    check_user_password_format(report, ("console", "auth"), console.auth)
     oidc = console.oidc
     if oidc is not None and oidc.issuer:
-        _check_oidc(oidc, report)
+        _check_oidc_settings(oidc, report)
         if not oidc.allow and not console.roles:
             report.add(
                 ("console", "oidc"),
@@ -61,21 +61,21 @@ def validate(plan: Plan, report: ProblemReport) -> None:
             needs=[("console", "auth")],
         )
     for user, rights in console.roles.items():
-        words = [word.strip() for word in rights.split(",")]
-        for word in words:
-            if word not in VERBS and word not in ROLES:
+        role_names = [role_name.strip() for role_name in rights.split(",")]
+        for role_name in role_names:
+            if role_name not in VERBS and role_name not in ROLES:
                 report.add(
                     ("console", "roles", user),
                     "PLAN-202",
-                    f'"{truncate_text(word)}" is not a console role or action.',
+                    f'"{truncate_text(role_name)}" is not a console role or action.',
                     known=[*ROLES, *VERBS],
                     fix=spelling_suggestion_or_fix(
-                        word, [*ROLES, *VERBS], "list roles or actions, separated by commas"
+                        role_name, [*ROLES, *VERBS], "list roles or actions, separated by commas"
                     ),
                 )
 
 
-def _check_oidc(oidc: Oidc, report: ProblemReport) -> None:
+def _check_oidc_settings(oidc: Oidc, report: ProblemReport) -> None:
     for entry in oidc.allow:
         is_domain = entry.startswith("@")
         is_bare_domain = oidc.user == "email" and "@" not in entry and not entry.startswith("group:")
@@ -96,7 +96,7 @@ def _check_oidc(oidc: Oidc, report: ProblemReport) -> None:
                 fix="copy it from the client's settings at the provider",
             )
     for key, address in (("issuer", oidc.issuer), ("url", oidc.url)):
-        if address and not address.startswith("https://") and not _LOCAL.match(address):
+        if address and not address.startswith("https://") and not _LOCALHOST_URL.match(address):
             report.add(
                 ("console", "oidc", key),
                 "PLAN-205",

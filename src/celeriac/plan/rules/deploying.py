@@ -8,11 +8,16 @@ from collections import Counter
 
 from celeriac.plan.brokers import is_host_local_store
 from celeriac.plan.model import Plan
-from celeriac.plan.needs import is_on_this_machine
+from celeriac.plan.needs import has_only_loopback_hosts
 from celeriac.plan.report import PlanPath, ProblemReport, spelling_suggestion_or_fix, truncate_text
 from celeriac.plan.tables.deploying import Deploy
 from celeriac.plan.tables.queues import Pool, Replicas, Resources
-from celeriac.plan.topology import duplicate_names, flower_instances, kubernetes_name, topology
+from celeriac.plan.topology import (
+    find_name_collisions,
+    flower_settings_by_process_name,
+    kubernetes_name,
+    list_plan_processes,
+)
 from celeriac.units import format_size, parse_cpus
 from celeriac_probe.dotenv import decode_file_bytes
 
@@ -22,34 +27,36 @@ _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?\Z")
 _IMAGE = re.compile(r"[a-z0-9][a-z0-9._/:-]*[a-z0-9](:[A-Za-z0-9_][A-Za-z0-9_.-]{0,127})?\Z")
 _USER = re.compile(r"[a-z_][a-z0-9_-]{0,31}\Z")
 #: Paths without spaces or other characters that are special in unit files and shells.
-_INSIDE = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]*(/[A-Za-z0-9._-]+)*\Z")
+_RELATIVE_FOLDER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]*(/[A-Za-z0-9._-]+)*\Z")
 _FOLDER = re.compile(r"(/[A-Za-z0-9._+@-]+)+\Z")
 
 #: The keys that list the application's own environment variables.
 _VARIABLE_KEYS = ("variables", "secrets", "optional")
-_REFERRED = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)")
+_VARIABLE_REFERENCE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)")
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*\Z")
 #: A variable in a `.env` file, including one that is commented out.
-_SET = re.compile(r"^(?:export +)?#?([A-Z_][A-Z0-9_]*)=", re.MULTILINE)
+_DOTENV_ASSIGNMENT = re.compile(r"^(?:export +)?#?([A-Z_][A-Z0-9_]*)=", re.MULTILINE)
 #: Variables that Celeriac and Celery read, and the passwords of the servers that Compose runs.
-_OWN = re.compile(r"CELERIAC_|CELERY_|MAX_TASKS_PER_CHILD\Z|(REDIS|RABBITMQ|POSTGRES)_PASSWORD\Z")
+_BUILT_IN_VARIABLE = re.compile(
+    r"CELERIAC_|CELERY_|MAX_TASKS_PER_CHILD\Z|(REDIS|RABBITMQ|POSTGRES)_PASSWORD\Z"
+)
 _URL = re.compile(r"https?://[A-Za-z0-9._-]+(:[0-9]{1,5})?(/[A-Za-z0-9._~/-]*)?\Z")
 
 
-def validate(plan: Plan, report: ProblemReport) -> None:
+def validate_deployment_settings(plan: Plan, report: ProblemReport) -> None:
     """Report invalid ranges, and names that a deployment target would reject."""
     for name, pool in plan.pools.items():
-        _check_replicas(report, ("pools", name, "replicas"), name, pool)
+        _check_replica_min_not_above_max(report, ("pools", name, "replicas"), name, pool)
         if pool.resources is not None:
-            _check_resources(report, ("pools", name, "resources"), name, pool.resources)
-    _check_deployment_names(report, plan.deploy)
-    _check_shared_and_writable_folders(report, plan.deploy)
+            _check_cpu_and_memory_settings(report, ("pools", name, "resources"), name, pool.resources)
+    _check_image_namespace_user_and_folder_syntax(report, plan.deploy)
+    _check_volume_folders_are_inside_project(report, plan.deploy)
     _check_env_variable_names(report, plan.deploy)
-    _check_service_names(report, plan)
+    _check_custom_service_names(report, plan)
     _check_prometheus_url(report, plan.deploy)
 
 
-def _check_replicas(report: ProblemReport, path: PlanPath, name: str, pool: Pool) -> None:
+def _check_replica_min_not_above_max(report: ProblemReport, path: PlanPath, name: str, pool: Pool) -> None:
     bounds = pool.replicas
     if isinstance(bounds, Replicas) and bounds.min > bounds.max:
         report.add(
@@ -61,7 +68,9 @@ def _check_replicas(report: ProblemReport, path: PlanPath, name: str, pool: Pool
         )
 
 
-def _check_resources(report: ProblemReport, path: PlanPath, name: str, resources: Resources) -> None:
+def _check_cpu_and_memory_settings(
+    report: ProblemReport, path: PlanPath, name: str, resources: Resources
+) -> None:
     for key in ("cpu", "cpu_reserved"):
         text = getattr(resources, key)
         if text is not None and parse_cpus(text) is None:
@@ -86,8 +95,8 @@ def _check_resources(report: ProblemReport, path: PlanPath, name: str, resources
             )
 
 
-def _check_deployment_names(report: ProblemReport, deploy: Deploy) -> None:
-    wanted = (
+def _check_image_namespace_user_and_folder_syntax(report: ProblemReport, deploy: Deploy) -> None:
+    syntax_rules = (
         ("image", _IMAGE, "image name", 'use the form "registry.example/shop:1.4"'),
         ("namespace", _LABEL, "namespace", "use up to 63 lowercase letters, digits and dashes"),
         ("user", _USER, "user name", "use up to 32 lowercase letters, digits, dashes and underscores"),
@@ -98,25 +107,25 @@ def _check_deployment_names(report: ProblemReport, deploy: Deploy) -> None:
             'use an absolute path without spaces, such as "/srv/shop"',
         ),
     )
-    for key, pattern, what, fix in wanted:
+    for key, pattern, description, fix in syntax_rules:
         text = getattr(deploy, key)
         if text and not pattern.match(text):
             report.add(
-                ("deploy", key), "PLAN-113", f'"{truncate_text(text)}" is not a valid {what}.', fix=fix
+                ("deploy", key), "PLAN-113", f'"{truncate_text(text)}" is not a valid {description}.', fix=fix
             )
 
 
 def is_folder_inside_project(folder: str) -> bool:
     """Return whether a relative path stays inside the project and is valid on every deployment target."""
-    return bool(_INSIDE.match(folder)) and ".." not in folder.split("/")
+    return bool(_RELATIVE_FOLDER.match(folder)) and ".." not in folder.split("/")
 
 
-def _check_shared_and_writable_folders(report: ProblemReport, deploy: Deploy) -> None:
-    named: list[tuple[PlanPath, str]] = [
-        (("deploy", "writable", at), folder) for at, folder in enumerate(deploy.writable)
+def _check_volume_folders_are_inside_project(report: ProblemReport, deploy: Deploy) -> None:
+    folders_by_path: list[tuple[PlanPath, str]] = [
+        (("deploy", "writable", index), folder) for index, folder in enumerate(deploy.writable)
     ]
-    named += [(("deploy", "shared", folder), folder) for folder in deploy.shared]
-    for path, folder in named:
+    folders_by_path += [(("deploy", "shared", folder), folder) for folder in deploy.shared]
+    for path, folder in folders_by_path:
         if not is_folder_inside_project(folder):
             report.add(
                 path,
@@ -128,10 +137,10 @@ def _check_shared_and_writable_folders(report: ProblemReport, deploy: Deploy) ->
 
 def _check_env_variable_names(report: ProblemReport, deploy: Deploy) -> None:
     for key in _VARIABLE_KEYS:
-        for at, name in enumerate(getattr(deploy, key)):
+        for index, name in enumerate(getattr(deploy, key)):
             if not _VARIABLE.match(name):
                 report.add(
-                    ("deploy", key, at),
+                    ("deploy", key, index),
                     "PLAN-118",
                     f'"{truncate_text(name)}" is not a valid environment variable name.',
                     fix='give only the name, such as "DATABASE_URL", and set its value in the deployment',
@@ -140,9 +149,11 @@ def _check_env_variable_names(report: ProblemReport, deploy: Deploy) -> None:
 
 def warn_of_container_problems(plan: Plan, report: ProblemReport) -> None:
     """Warn about settings that work locally but not in containers or across hosts."""
-    _check_container_variables(plan, report)
-    processes = (*plan.pools, *(item.name for item in topology(plan) if item.pool is None))
-    for process, other, name in duplicate_names((item, kubernetes_name(plan, item)) for item in processes):
+    _warn_of_dotenv_variables_not_passed_to_containers(plan, report)
+    processes = (*plan.pools, *(item.name for item in list_plan_processes(plan) if item.pool is None))
+    for process, other, name in find_name_collisions(
+        (item, kubernetes_name(plan, item)) for item in processes
+    ):
         report.add(
             ("pools", process),
             "PLAN-115",
@@ -150,31 +161,31 @@ def warn_of_container_problems(plan: Plan, report: ProblemReport) -> None:
             fix=f'rename the pool, or write "{truncate_text(process)}" = "NAME" in [deploy.names]',
             severity="warning",
         )
-    if not all(is_host_local_store(item) or is_on_this_machine(item) for item in plan.broker_urls):
-        _check_host_local_storage(plan, report)
+    if not all(is_host_local_store(item) or has_only_loopback_hosts(item) for item in plan.broker_urls):
+        _warn_of_storage_not_shared_between_hosts(plan, report)
 
 
-def _check_host_local_storage(plan: Plan, report: ProblemReport) -> None:
+def _warn_of_storage_not_shared_between_hosts(plan: Plan, report: ProblemReport) -> None:
     """Warn about local files in a plan whose broker is shared between hosts."""
     for key in _VARIABLE_KEYS:
-        for at, name in enumerate(getattr(plan.deploy, key)):
+        for index, name in enumerate(getattr(plan.deploy, key)):
             if os.environ.get(name, "").startswith("sqlite:"):
                 report.add(
-                    ("deploy", key, at),
+                    ("deploy", key, index),
                     "PLAN-119",
                     f"{name} points to a SQLite file, so each host or pod would have a separate database.",
                     fix="use a database server, unless everything runs on one host",
                     severity="warning",
                 )
-    for at, folder in enumerate(plan.deploy.writable):
+    for index, folder in enumerate(plan.deploy.writable):
         report.add(
-            ("deploy", "writable", at),
+            ("deploy", "writable", index),
             "PLAN-119",
             f'each host or pod has a separate "{folder}" directory, so they cannot read files written by the others.',
             fix=f'write shared = {{ "{folder}" = "10GiB" }}, or store shared data in a database',
             severity="warning",
         )
-    for key, what in (
+    for key, description in (
         ("results", "results"),
         ("state", "records"),
         ("coordination", "coordination data"),
@@ -185,26 +196,26 @@ def _check_host_local_storage(plan: Plan, report: ProblemReport) -> None:
             report.add(
                 (key,),
                 "PLAN-119",
-                f"{key} is a local file, so each host has separate {what} and the plan cannot be rendered "
+                f"{key} is a local file, so each host has separate {description} and the plan cannot be rendered "
                 f"for Kubernetes.",
                 fix=f"set {key} to a shared server such as PostgreSQL, unless everything runs on one host",
                 severity="warning",
             )
 
 
-def _check_container_variables(plan: Plan, report: ProblemReport) -> None:
+def _warn_of_dotenv_variables_not_passed_to_containers(plan: Plan, report: ProblemReport) -> None:
     """Warn about variables in `.env` that are not passed to containers."""
     known = {name for key in _VARIABLE_KEYS for name in getattr(plan.deploy, key)}
     if plan.source is not None:
         # Search the whole file, because a variable may be used only by another environment.
-        known.update(_REFERRED.findall(decode_file_bytes(plan.source.read_bytes())))
+        known.update(_VARIABLE_REFERENCE.findall(decode_file_bytes(plan.source.read_bytes())))
     for name in (".env", ".env.example"):
         try:
             text = decode_file_bytes((plan.folder / name).read_bytes())
         except (OSError, UnicodeDecodeError):
             continue
-        listed = dict.fromkeys(found[1] for found in _SET.finditer(text))
-        missing = [name for name in listed if name not in known and not _OWN.match(name)]
+        listed = dict.fromkeys(found[1] for found in _DOTENV_ASSIGNMENT.finditer(text))
+        missing = [name for name in listed if name not in known and not _BUILT_IN_VARIABLE.match(name)]
         if missing:
             report.add(
                 ("deploy", "variables"),
@@ -226,8 +237,8 @@ def _check_prometheus_url(report: ProblemReport, deploy: Deploy) -> None:
         )
 
 
-def _check_service_names(report: ProblemReport, plan: Plan) -> None:
-    known = (*plan.pools, "recorder", "beat", "metrics", *flower_instances(plan))
+def _check_custom_service_names(report: ProblemReport, plan: Plan) -> None:
+    known = (*plan.pools, "recorder", "beat", "metrics", *flower_settings_by_process_name(plan))
     for name, title in plan.deploy.names.items():
         path = ("deploy", "names", name)
         if name not in known:

@@ -12,29 +12,29 @@ from celeriac.plan.rules.names import NAME
 from celeriac.plan.tables.tasks import Breaker, Policy, SharedLimit, Unique
 from celeriac.units import format_duration, parse_duration, parse_rate
 
-_DOTTED = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)+\Z")
+_DOTTED_PATH = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)+\Z")
 _USE_SHARED_STORE = "if you use several machines, set coordination to a Redis or PostgreSQL URL"
 
 
-def validate(plan: Plan, report: ProblemReport) -> None:
+def validate_flow_control_settings(plan: Plan, report: ProblemReport) -> None:
     """Report invalid or ineffective flow-control settings."""
-    _check_breakers(plan, report)
-    _check_rates(plan, report)
+    _check_all_circuit_breakers(plan, report)
+    _check_rate_limits(plan, report)
     _check_concurrency_and_shared_limits(plan, report)
-    _check_deduplication(plan, report)
+    _check_unique_and_debounce_settings(plan, report)
 
 
-def _check_breakers(plan: Plan, report: ProblemReport) -> None:
+def _check_all_circuit_breakers(plan: Plan, report: ProblemReport) -> None:
     """Report conflicting breakers, and breakers that are not shared between machines."""
-    first: dict[str, tuple[str, Breaker]] = {}
+    first_by_name: dict[str, tuple[str, Breaker]] = {}
     for glob, policy in plan.tasks.items():
         breaker = policy.breaker
         if breaker is None:
             continue
         path: PlanPath = ("tasks", glob, "breaker")
-        _check_breaker(report, path, breaker)
+        _check_breaker_name_and_exceptions(report, path, breaker)
         _check_expiry_against_breaker_cool_down(report, glob, policy, breaker)
-        known = first.setdefault(breaker.name, (glob, breaker))
+        known = first_by_name.setdefault(breaker.name, (glob, breaker))
         if known[1] != breaker:
             report.add(
                 path,
@@ -43,7 +43,7 @@ def _check_breakers(plan: Plan, report: ProblemReport) -> None:
                 fix="use the same settings in both policies, or give the breakers different names",
                 needs=[("tasks", known[0], "breaker")],
             )
-    if first and has_shared_broker_but_local_coordination(plan):
+    if first_by_name and has_shared_broker_but_local_coordination(plan):
         report.add(
             ("coordination",),
             "PLAN-073",
@@ -54,7 +54,7 @@ def _check_breakers(plan: Plan, report: ProblemReport) -> None:
         )
 
 
-def _check_breaker(report: ProblemReport, path: PlanPath, breaker: Breaker) -> None:
+def _check_breaker_name_and_exceptions(report: ProblemReport, path: PlanPath, breaker: Breaker) -> None:
     if not NAME.match(breaker.name):
         report.add(
             (*path, "name"),
@@ -69,10 +69,10 @@ def _check_breaker(report: ProblemReport, path: PlanPath, breaker: Breaker) -> N
             "the list of exceptions is empty, so the breaker would never open.",
             fix="list some exceptions, or remove `on` to count all of them",
         )
-    for at, exception in enumerate(breaker.on):
-        if not _DOTTED.match(exception):
+    for index, exception in enumerate(breaker.on):
+        if not _DOTTED_PATH.match(exception):
             report.add(
-                (*path, "on", at),
+                (*path, "on", index),
                 "PLAN-071",
                 f'"{truncate_text(exception)}" is not the dotted path of an exception class.',
                 fix='include its module, as in "smtplib.SMTPException"',
@@ -94,7 +94,7 @@ def _check_expiry_against_breaker_cool_down(
         )
 
 
-def _check_rates(plan: Plan, report: ProblemReport) -> None:
+def _check_rate_limits(plan: Plan, report: ProblemReport) -> None:
     """Report invalid rates, and rates that are not shared between machines."""
     sections: dict[str, Mapping[str, Policy | SharedLimit]] = {"tasks": plan.tasks, "limits": plan.limits}
     limited = {
@@ -127,7 +127,7 @@ def _check_rates(plan: Plan, report: ProblemReport) -> None:
 
 def _check_concurrency_and_shared_limits(plan: Plan, report: ProblemReport) -> None:
     """Report undeclared, empty and unused limits, and limits that are not shared between machines."""
-    named = {policy.limit for policy in plan.tasks.values()}
+    used_limits = {policy.limit for policy in plan.tasks.values()}
     for glob, policy in plan.tasks.items():
         if policy.limit is not None and policy.limit not in plan.limits:
             report.add(
@@ -149,7 +149,7 @@ def _check_concurrency_and_shared_limits(plan: Plan, report: ProblemReport) -> N
     for name, limit in plan.limits.items():
         if limit.concurrency is None and limit.rate is None:
             report.add(("limits", name), "PLAN-208", "this limit is empty.", fix="set concurrency or rate")
-        elif name not in named:
+        elif name not in used_limits:
             report.add(
                 ("limits", name),
                 "PLAN-209",
@@ -157,9 +157,9 @@ def _check_concurrency_and_shared_limits(plan: Plan, report: ProblemReport) -> N
                 fix=f'set limit = "{truncate_text(name)}" under [tasks], or remove the table',
                 severity="warning",
             )
-    counted = any(policy.concurrency is not None for policy in plan.tasks.values())
+    has_task_concurrency = any(policy.concurrency is not None for policy in plan.tasks.values())
     if (
-        counted or any(limit.concurrency for limit in plan.limits.values())
+        has_task_concurrency or any(limit.concurrency for limit in plan.limits.values())
     ) and has_shared_broker_but_local_coordination(plan):
         report.add(
             ("coordination",),
@@ -171,7 +171,7 @@ def _check_concurrency_and_shared_limits(plan: Plan, report: ProblemReport) -> N
         )
 
 
-def _check_deduplication(plan: Plan, report: ProblemReport) -> None:
+def _check_unique_and_debounce_settings(plan: Plan, report: ProblemReport) -> None:
     """Report invalid unique and debounce settings."""
     for glob, policy in plan.tasks.items():
         unique, debounce = policy.unique, policy.debounce
@@ -184,7 +184,7 @@ def _check_deduplication(plan: Plan, report: ProblemReport) -> None:
                 needs=[("tasks", glob, "unique")],
             )
         if unique is not None:
-            _check_unique(report, glob, policy, unique)
+            _check_unique_task_settings(report, glob, policy, unique)
         if debounce is not None and policy.expires is not None and policy.expires <= debounce.quiet:
             report.add(
                 ("tasks", glob, "expires"),
@@ -214,7 +214,7 @@ def _check_deduplication(plan: Plan, report: ProblemReport) -> None:
         )
 
 
-def _check_unique(report: ProblemReport, glob: str, policy: Policy, unique: Unique) -> None:
+def _check_unique_task_settings(report: ProblemReport, glob: str, policy: Policy, unique: Unique) -> None:
     path: PlanPath = ("tasks", glob, "unique")
     if unique.until not in ("start", "done"):
         try:
@@ -235,8 +235,10 @@ def _check_unique(report: ProblemReport, glob: str, policy: Policy, unique: Uniq
             "replace needs a key: without one, duplicates always have the same arguments.",
             fix="set key to the name of an argument, or change on_conflict",
         )
-    is_later = unique.on_conflict == "again" or (unique.on_conflict == "replace" and unique.until != "start")
-    if unique.until != "done" and is_later:
+    waits_for_current_run = unique.on_conflict == "again" or (
+        unique.on_conflict == "replace" and unique.until != "start"
+    )
+    if unique.until != "done" and waits_for_current_run:
         report.add(
             (*path, "on_conflict"),
             "PLAN-233",

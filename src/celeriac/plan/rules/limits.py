@@ -10,7 +10,7 @@ from celeriac.plan.model import Plan
 from celeriac.plan.report import PlanPath, ProblemReport, truncate_text
 from celeriac.plan.tables.queues import Pool
 from celeriac.plan.tables.tasks import Policy
-from celeriac.plan.workers import OF_PROCESSES, effective
+from celeriac.plan.workers import PROCESS_BASED_EXECUTORS, pool_with_profile_defaults
 from celeriac.units import format_duration
 
 #: Executors that enforce time limits. Celery's eventlet pool accepts a limit but ignores it.
@@ -28,27 +28,27 @@ _SQS_NAME_TRANSLATION = {
 }
 
 
-def validate(plan: Plan, report: ProblemReport) -> None:
+def validate_time_limits_and_executors(plan: Plan, report: ProblemReport) -> None:
     """Report conflicting time limits, and pool settings that the executor or broker does not support."""
-    readers: dict[str, list[tuple[str, Pool]]] = {}
+    pools_by_queue: dict[str, list[tuple[str, Pool]]] = {}
     for name, pool in plan.pools.items():
-        _check_pool_limits(report, name, pool)
-        _check_ack_support(report, plan, name, pool)
+        _check_pool_time_limits_and_concurrency(report, name, pool)
+        _check_processes_executor_can_ack_on_broker(report, plan, name, pool)
         for queue in pool.queues:
-            readers.setdefault(queue, []).append((name, pool))
+            pools_by_queue.setdefault(queue, []).append((name, pool))
     for glob, policy in plan.tasks.items():
         path = ("tasks", glob)
         _check_soft_limit_below_hard_limit(report, path, policy.soft_time_limit, policy.time_limit)
-        for pool_name, pool in readers.get(policy.queue or plan.default_queue, []):
+        for pool_name, pool in pools_by_queue.get(policy.queue or plan.default_queue, []):
             _check_task_time_limits_against_pool(report, path, policy, pool_name, pool)
-    _check_ack_timeout(plan, report)
-    _check_sqs(plan, report)
+    _warn_of_time_limits_above_broker_ack_timeout(plan, report)
+    _check_settings_unsupported_on_sqs(plan, report)
 
 
-def _check_pool_limits(report: ProblemReport, name: str, pool: Pool) -> None:
+def _check_pool_time_limits_and_concurrency(report: ProblemReport, name: str, pool: Pool) -> None:
     path = ("pools", name)
     _check_soft_limit_below_hard_limit(report, path, pool.soft_time_limit, pool.time_limit)
-    _check_executor(report, path, name, pool)
+    _check_executor_supports_pool_settings(report, path, name, pool)
     if pool.time_limit and pool.time_limit > pool.grace:
         _warn_of_short_grace_period(report, (*path, "time_limit"), pool.time_limit, name, pool)
     if pool.autoscale and pool.autoscale.min > pool.autoscale.max:
@@ -69,33 +69,39 @@ def _check_pool_limits(report: ProblemReport, name: str, pool: Pool) -> None:
         )
 
 
-def _check_ack_support(report: ProblemReport, plan: Plan, name: str, pool: Pool) -> None:
-    if effective(pool).executor != "processes":
+def _check_processes_executor_can_ack_on_broker(
+    report: ProblemReport, plan: Plan, name: str, pool: Pool
+) -> None:
+    if pool_with_profile_defaults(pool).executor != "processes":
         return
     urls = split_failover_urls(";".join(plan.broker_urls))
-    unsettled = next((scheme_of(url) for url in urls if not capabilities_of(url).settles_for_slots), None)
-    if unsettled is not None:
+    unsupported_scheme = next(
+        (scheme_of(url) for url in urls if not capabilities_of(url).settles_for_slots), None
+    )
+    if unsupported_scheme is not None:
         report.add(
             ("pools", name, "executor"),
             "PLAN-183",
             f'pool "{truncate_text(name)}" uses the processes executor, which cannot acknowledge messages on a '
-            f'"{truncate_text(unsettled)}" broker.',
+            f'"{truncate_text(unsupported_scheme)}" broker.',
             known=["prefork", "threads", "solo", "asyncio", "gevent"],
             fix='write executor = "prefork"',
             needs=[("broker",)],
         )
 
 
-def _check_executor(report: ProblemReport, path: PlanPath, name: str, pool: Pool) -> None:
-    executor = effective(pool).executor
+def _check_executor_supports_pool_settings(
+    report: ProblemReport, path: PlanPath, name: str, pool: Pool
+) -> None:
+    executor = pool_with_profile_defaults(pool).executor
     needs = [(*path, "executor"), (*path, "profile")]
     for key in _CHILD_PROCESS_KEYS:
-        if getattr(pool, key) is not None and executor not in OF_PROCESSES:
+        if getattr(pool, key) is not None and executor not in PROCESS_BASED_EXECUTORS:
             report.add(
                 (*path, key),
                 "PLAN-033",
                 f'pool "{truncate_text(name)}" sets {key}, which the {executor} executor does not support.',
-                known=OF_PROCESSES,
+                known=PROCESS_BASED_EXECUTORS,
                 fix='remove it, or write executor = "prefork"',
                 needs=needs,
             )
@@ -144,16 +150,19 @@ def _check_soft_limit_below_hard_limit(
 def _check_task_time_limits_against_pool(
     report: ProblemReport, path: PlanPath, policy: Policy, name: str, pool: Pool
 ) -> None:
-    executor = effective(pool).executor
+    executor = pool_with_profile_defaults(pool).executor
     needs: list[PlanPath] = [("pools", name, "executor"), ("pools", name, "profile"), (*path, "queue")]
-    for key, able in (("time_limit", _SUPPORTS_HARD_LIMITS), ("soft_time_limit", _SUPPORTS_SOFT_LIMITS)):
-        if getattr(policy, key) is not None and executor not in able:
+    for key, supporting_executors in (
+        ("time_limit", _SUPPORTS_HARD_LIMITS),
+        ("soft_time_limit", _SUPPORTS_SOFT_LIMITS),
+    ):
+        if getattr(policy, key) is not None and executor not in supporting_executors:
             report.add(
                 (*path, key),
                 "PLAN-037",
                 f'these tasks have a {key}, but pool "{truncate_text(name)}" runs them on {executor}, which '
                 f"cannot enforce it.",
-                known=able,
+                known=supporting_executors,
                 fix=f'send them to a pool with executor = "prefork", or remove {key}',
                 needs=needs,
             )
@@ -176,7 +185,7 @@ def _warn_of_short_grace_period(
     )
 
 
-def _check_ack_timeout(plan: Plan, report: ProblemReport) -> None:
+def _warn_of_time_limits_above_broker_ack_timeout(plan: Plan, report: ProblemReport) -> None:
     """Warn about time limits that exceed the broker's acknowledgement timeout."""
     limits = [
         (broker.max_in_hand, broker)
@@ -187,12 +196,13 @@ def _check_ack_timeout(plan: Plan, report: ProblemReport) -> None:
         return
     # Any candidate broker may be selected, so use the shortest timeout.
     limit, broker = min(limits, key=lambda item: item[0])
-    for path, span, what in _iter_time_limits(plan):
-        if span > limit:
+    for path, time_limit, description in _collect_pool_and_task_time_limits(plan):
+        if time_limit > limit:
             report.add(
                 path,
                 "PLAN-046",
-                f"{what} {format_duration(span)}, but {broker.name} redelivers unacknowledged messages after "
+                f"{description} {format_duration(time_limit)}, "
+                f"but {broker.name} redelivers unacknowledged messages after "
                 f"{format_duration(limit)} by default, so "
                 "the task would run twice.",
                 fix=f"use a time limit below {format_duration(limit)}, "
@@ -203,23 +213,23 @@ def _check_ack_timeout(plan: Plan, report: ProblemReport) -> None:
             )
 
 
-def _iter_time_limits(plan: Plan) -> list[tuple[PlanPath, timedelta, str]]:
-    spans: list[tuple[PlanPath, timedelta, str]] = []
+def _collect_pool_and_task_time_limits(plan: Plan) -> list[tuple[PlanPath, timedelta, str]]:
+    time_limits: list[tuple[PlanPath, timedelta, str]] = []
     for name, pool in plan.pools.items():
         if pool.time_limit:
-            spans.append((("pools", name, "time_limit"), pool.time_limit, "a task may run for"))
+            time_limits.append((("pools", name, "time_limit"), pool.time_limit, "a task may run for"))
     for glob, policy in plan.tasks.items():
         if policy.time_limit:
-            spans.append((("tasks", glob, "time_limit"), policy.time_limit, "a task may run for"))
-    return spans
+            time_limits.append((("tasks", glob, "time_limit"), policy.time_limit, "a task may run for"))
+    return time_limits
 
 
-def _check_sqs(plan: Plan, report: ProblemReport) -> None:
+def _check_settings_unsupported_on_sqs(plan: Plan, report: ProblemReport) -> None:
     """Report settings that SQS does not support."""
     if SQS not in map(capabilities_of, plan.broker_urls):
         return
-    _check_sqs_queues(plan, report)
-    _check_sqs_pools(plan, report)
+    _check_sqs_queue_names(plan, report)
+    _warn_of_time_limits_above_sqs_visibility(plan, report)
     for glob, policy in plan.tasks.items():
         if policy.priority is not None:
             report.add(
@@ -252,7 +262,7 @@ def _check_sqs(plan: Plan, report: ProblemReport) -> None:
         )
 
 
-def _check_sqs_queues(plan: Plan, report: ProblemReport) -> None:
+def _check_sqs_queue_names(plan: Plan, report: ProblemReport) -> None:
     options = plan.celery.get("broker_transport_options")
     prefix = str(options.get("queue_name_prefix", "")) if isinstance(options, dict) else ""
     first: dict[str, str] = {}
@@ -279,7 +289,7 @@ def _check_sqs_queues(plan: Plan, report: ProblemReport) -> None:
             )
 
 
-def _check_sqs_pools(plan: Plan, report: ProblemReport) -> None:
+def _warn_of_time_limits_above_sqs_visibility(plan: Plan, report: ProblemReport) -> None:
     for name, pool in plan.pools.items():
         if pool.time_limit is not None and pool.time_limit > _SQS_MAX_VISIBILITY:
             report.add(

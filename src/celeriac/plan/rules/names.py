@@ -15,7 +15,7 @@ _APP = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*(:[^\W\d]\w*(\.[^\W\d]\w*)*)?\Z")
 
 
 #: Celery settings that have dedicated plan keys.
-SAID_BY: dict[str, str] = {
+PLAN_KEY_BY_CELERY_SETTING: dict[str, str] = {
     "broker_url": "[celeriac].broker",
     "broker_read_url": "[celeriac].broker",
     "broker_write_url": "[celeriac].broker",
@@ -28,13 +28,13 @@ SAID_BY: dict[str, str] = {
 }
 
 
-def validate(plan: Plan, report: ProblemReport) -> None:
+def validate_names_and_import_paths(plan: Plan, report: ProblemReport) -> None:
     """Report names that are not safe to use on a broker, on a command line or in a host name."""
-    _check_name(report, ("name",), "plan", plan.name)
+    _check_name_syntax(report, ("name",), "plan", plan.name)
     for section in ("queues", "pools", "limits", "schedules"):
         for name in getattr(plan, section):
-            _check_name(report, (section, name), section.removesuffix("s"), name)
-    _check_name(report, ("letters", "queue"), "queue", plan.letters.queue)
+            _check_name_syntax(report, (section, name), section.removesuffix("s"), name)
+    _check_name_syntax(report, ("letters", "queue"), "queue", plan.letters.queue)
     for glob in plan.tasks:
         if not _GLOB.match(glob):
             report.add(
@@ -44,15 +44,15 @@ def validate(plan: Plan, report: ProblemReport) -> None:
                 fix='use a name such as "shop.tasks.send", optionally with the wildcards *, ? or [ab]',
             )
     _check_import_module_names(plan, report)
-    _check_settings_with_own_plan_key(plan, report)
+    _reject_celery_settings_that_have_plan_keys(plan, report)
 
 
-def _check_name(report: ProblemReport, path: PlanPath, what: str, name: str) -> None:
+def _check_name_syntax(report: ProblemReport, path: PlanPath, kind: str, name: str) -> None:
     if not NAME.match(name):
         report.add(
             path,
             "PLAN-017",
-            f'"{truncate_text(name)}" is not a valid {what} name.',
+            f'"{truncate_text(name)}" is not a valid {kind} name.',
             fix="use up to 100 letters, digits, dots, dashes and underscores, starting with a letter or digit",
         )
 
@@ -61,10 +61,10 @@ def _check_import_module_names(plan: Plan, report: ProblemReport) -> None:
     _check_app_import_path(report, ("app",), plan.app)
     for name, pool in plan.pools.items():
         _check_app_import_path(report, ("pools", name, "app"), pool.app)
-    for at, module in enumerate(plan.imports):
+    for index, module in enumerate(plan.imports):
         if not _MODULE.match(module):
             report.add(
-                ("imports", at),
+                ("imports", index),
                 "PLAN-019",
                 f'"{truncate_text(module)}" is not a valid module path.',
                 fix='use the form "shop.tasks"',
@@ -81,15 +81,16 @@ def _check_app_import_path(report: ProblemReport, path: PlanPath, app: str | Non
         )
 
 
-def _check_settings_with_own_plan_key(plan: Plan, report: ProblemReport) -> None:
+def _reject_celery_settings_that_have_plan_keys(plan: Plan, report: ProblemReport) -> None:
     """Report `[celery]` settings that have a dedicated plan key."""
     for setting in plan.celery:
         # An empty list lets Celery derive the queue definitions from its own settings. `celeriac adopt` writes it.
         defers_to_celery = setting == "task_queues" and plan.celery[setting] in ([], ())
-        if setting in SAID_BY and not defers_to_celery:
+        if setting in PLAN_KEY_BY_CELERY_SETTING and not defers_to_celery:
             report.add(
                 ("celery", setting),
                 "PLAN-120",
-                f"{setting} cannot be set in [celery], because the plan configures it through {SAID_BY[setting]}.",
+                f"{setting} cannot be set in [celery], because the plan configures it through "
+                f"{PLAN_KEY_BY_CELERY_SETTING[setting]}.",
                 fix=f"move the value there, and remove {setting} from [celery]",
             )

@@ -10,7 +10,7 @@ from celeriac.plan.needs import is_loopback
 from celeriac.plan.report import PlanPath, ProblemReport, spelling_suggestion_or_fix, truncate_text
 from celeriac.plan.rules.names import NAME
 from celeriac.plan.tables.observing import Flower, Metrics
-from celeriac.plan.topology import host_and_port
+from celeriac.plan.topology import parse_host_and_port
 
 _AUTH = re.compile(r"[^:,]+:[^,]+(,[^:,]+:[^,]+)*\Z")
 
@@ -19,27 +19,27 @@ _PREFIX = re.compile(r"/?[A-Za-z0-9._~-]+(/[A-Za-z0-9._~-]+)*/?\Z")
 #: Label syntax from "Data model" on prometheus.io. Names that start with `__` are reserved.
 _LABEL = re.compile(r"(?!__)[A-Za-z_][A-Za-z0-9_]*\Z")
 #: Labels that the generated alerting rules set.
-OWN_LABELS = (
+RESERVED_ALERT_LABELS = (
     "alertname", "instance", "job", "pool", "queue", "reason", "schedule", "severity", "state", "task", "worker",
 )  # fmt: skip
 _ADDRESS = re.compile(r"(https?://)?[^\s:{}]+(:\d+)?[^\s{}]*\Z")
 
 
-def validate(plan: Plan, report: ProblemReport) -> None:
+def validate_observability_settings(plan: Plan, report: ProblemReport) -> None:
     """Report invalid observability settings, and endpoints that are exposed without authentication."""
-    _check_alerts(plan, report)
-    _check_broker_api(plan, report, ("broker_api",), plan.broker_api)
-    _check_flowers(plan, report)
-    _check_telemetry(plan, report)
+    _check_alert_labels_and_runbook_url(plan, report)
+    _check_broker_api_is_for_rabbitmq(plan, report, ("broker_api",), plan.broker_api)
+    _check_flower_instances(plan, report)
+    _check_metrics_tracing_and_log_files(plan, report)
 
 
 def is_exposed_without_auth(address: str, auth: str) -> bool:
     """Return whether other hosts can connect to `address` (host:port) without a password."""
-    parts = host_and_port(address)
+    parts = parse_host_and_port(address)
     return parts is not None and not auth and not is_loopback(parts[0])
 
 
-def validate_auth(report: ProblemReport, path: PlanPath, auth: str) -> None:
+def check_user_password_format(report: ProblemReport, path: PlanPath, auth: str) -> None:
     """Report a malformed `auth` value without revealing it."""
     if auth and not _AUTH.match(auth):
         report.add(
@@ -50,10 +50,10 @@ def validate_auth(report: ProblemReport, path: PlanPath, auth: str) -> None:
         )
 
 
-def _check_telemetry(plan: Plan, report: ProblemReport) -> None:
+def _check_metrics_tracing_and_log_files(plan: Plan, report: ProblemReport) -> None:
     """Report invalid metrics and tracing addresses, and duplicate log file paths."""
     if plan.metrics is not None:
-        _check_metrics(plan.metrics, report)
+        _check_metrics_address_and_auth(plan.metrics, report)
     endpoint = plan.tracing.endpoint if plan.tracing is not None else ""
     if endpoint and not endpoint.startswith(("http://", "https://")):
         report.add(
@@ -75,15 +75,15 @@ def _check_telemetry(plan: Plan, report: ProblemReport) -> None:
             )
 
 
-def _check_metrics(metrics: Metrics, report: ProblemReport) -> None:
-    if host_and_port(metrics.address) is None:
+def _check_metrics_address_and_auth(metrics: Metrics, report: ProblemReport) -> None:
+    if parse_host_and_port(metrics.address) is None:
         report.add(
             ("metrics", "address"),
             "PLAN-090",
             f'metrics cannot be served at "{truncate_text(metrics.address)}", which is not a host and port.',
             fix='use the form "127.0.0.1:9540"',
         )
-    validate_auth(report, ("metrics", "auth"), metrics.auth)
+    check_user_password_format(report, ("metrics", "auth"), metrics.auth)
     if is_exposed_without_auth(metrics.address, metrics.auth):
         report.add(
             ("metrics", "address"),
@@ -96,7 +96,7 @@ def _check_metrics(metrics: Metrics, report: ProblemReport) -> None:
         )
 
 
-def _check_flowers(plan: Plan, report: ProblemReport) -> None:
+def _check_flower_instances(plan: Plan, report: ProblemReport) -> None:
     paths: list[tuple[PlanPath, Flower]] = [] if plan.flower is None else [(("flower",), plan.flower)]
     for name, flower in plan.flowers.items():
         paths.append((("flowers", name), flower))
@@ -110,14 +110,14 @@ def _check_flowers(plan: Plan, report: ProblemReport) -> None:
     taken: dict[str, PlanPath] = {} if plan.metrics is None else {plan.metrics.address: ("metrics",)}
     for path, flower in paths:
         _check_flower_address(report, path, flower, taken)
-        _check_flower_pools(plan, report, path, flower)
-        _check_flower_options(plan, report, path, flower)
+        _check_flower_pools_are_declared(plan, report, path, flower)
+        _check_flower_prefix_auth_and_broker_api(plan, report, path, flower)
 
 
 def _check_flower_address(
     report: ProblemReport, path: PlanPath, flower: Flower, taken: dict[str, PlanPath]
 ) -> None:
-    if host_and_port(flower.address) is None:
+    if parse_host_and_port(flower.address) is None:
         report.add(
             (*path, "address"),
             "PLAN-076",
@@ -144,11 +144,13 @@ def _check_flower_address(
         )
 
 
-def _check_flower_pools(plan: Plan, report: ProblemReport, path: PlanPath, flower: Flower) -> None:
-    for at, pool in enumerate(flower.pools):
+def _check_flower_pools_are_declared(
+    plan: Plan, report: ProblemReport, path: PlanPath, flower: Flower
+) -> None:
+    for index, pool in enumerate(flower.pools):
         if pool not in plan.pools and not report.has_error_at(("pools", pool)):
             report.add(
-                (*path, "pools", at),
+                (*path, "pools", index),
                 "PLAN-077",
                 f'Flower is configured to show pool "{truncate_text(pool)}", which is not declared.',
                 known=plan.pools,
@@ -156,7 +158,9 @@ def _check_flower_pools(plan: Plan, report: ProblemReport, path: PlanPath, flowe
             )
 
 
-def _check_flower_options(plan: Plan, report: ProblemReport, path: PlanPath, flower: Flower) -> None:
+def _check_flower_prefix_auth_and_broker_api(
+    plan: Plan, report: ProblemReport, path: PlanPath, flower: Flower
+) -> None:
     if flower.url_prefix and not _PREFIX.match(flower.url_prefix):
         report.add(
             (*path, "url_prefix"),
@@ -164,11 +168,11 @@ def _check_flower_options(plan: Plan, report: ProblemReport, path: PlanPath, flo
             f'"{truncate_text(flower.url_prefix)}" is not a valid URL prefix.',
             fix='use the form "flower" or "ops/flower"',
         )
-    validate_auth(report, (*path, "auth"), flower.auth)
-    _check_broker_api(plan, report, (*path, "broker_api"), flower.broker_api)
+    check_user_password_format(report, (*path, "auth"), flower.auth)
+    _check_broker_api_is_for_rabbitmq(plan, report, (*path, "broker_api"), flower.broker_api)
 
 
-def _check_broker_api(plan: Plan, report: ProblemReport, path: PlanPath, api: str) -> None:
+def _check_broker_api_is_for_rabbitmq(plan: Plan, report: ProblemReport, path: PlanPath, api: str) -> None:
     if api and not any(capabilities_of(url).has_management_api for url in plan.broker_urls):
         report.add(
             path,
@@ -179,7 +183,7 @@ def _check_broker_api(plan: Plan, report: ProblemReport, path: PlanPath, api: st
         )
 
 
-def _check_alerts(plan: Plan, report: ProblemReport) -> None:
+def _check_alert_labels_and_runbook_url(plan: Plan, report: ProblemReport) -> None:
     """Report invalid or reserved alert labels, and an invalid runbook location."""
     for name in plan.alerts.labels:
         if not _LABEL.match(name):
@@ -189,7 +193,7 @@ def _check_alerts(plan: Plan, report: ProblemReport) -> None:
                 f'"{truncate_text(name)}" is not a valid Prometheus label name.',
                 fix="use letters, digits and underscores, and do not start with a digit",
             )
-        elif name in OWN_LABELS:
+        elif name in RESERVED_ALERT_LABELS:
             report.add(
                 ("alerts", "labels", name),
                 "PLAN-131",

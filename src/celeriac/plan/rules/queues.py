@@ -17,26 +17,28 @@ _OUTBOX = re.compile(
 )
 
 
-def validate(plan: Plan, report: ProblemReport, task_names: Collection[str] | None) -> None:
+def validate_queues_and_routing(
+    plan: Plan, report: ProblemReport, task_names: Collection[str] | None
+) -> None:
     """Report queues that are undeclared, have no consumer or are listed twice."""
-    _check_pool_queues(plan, report)
+    _check_pool_queues_are_declared_and_distinct(plan, report)
     _check_queues_have_consumers(plan, report)
-    _check_dead_letter_queue(plan, report)
+    _check_dead_letter_queue_is_not_task_queue(plan, report)
     for glob, policy in plan.tasks.items():
-        _check_task_policy_queue(plan, report, glob, policy)
+        _check_task_policy_queue_is_declared(plan, report, glob, policy)
         if task_names is not None:
             _check_glob_matches_a_task(report, glob, task_names)
-    _check_dead_letter_handler(plan, report, task_names)
-    _check_spool(plan, report)
-    _check_outbox(plan, report)
+    _check_dead_letter_handler_is_registered_task(plan, report, task_names)
+    _check_spool_settings(plan, report)
+    _check_outbox_database_url(plan, report)
 
 
-def is_declared(plan: Plan, report: ProblemReport, queue: str) -> bool:
+def is_queue_declared(plan: Plan, report: ProblemReport, queue: str) -> bool:
     """Return whether a queue is declared. An invalid declaration counts, to avoid follow-up errors."""
     return (
         queue in plan.queues
         or report.has_error_at(("queues", queue))
-        or _section_is_unreadable(plan, report, "queues")
+        or _has_section_failed_to_parse(plan, report, "queues")
     )
 
 
@@ -45,7 +47,7 @@ def application_task_names(task_names: Collection[str]) -> list[str]:
     return sorted(name for name in task_names if not name.startswith("celery."))
 
 
-def _section_is_unreadable(plan: Plan, report: ProblemReport, section: str) -> bool:
+def _has_section_failed_to_parse(plan: Plan, report: ProblemReport, section: str) -> bool:
     return (
         report.has_error_at((section,))
         and not getattr(plan, section)
@@ -53,7 +55,7 @@ def _section_is_unreadable(plan: Plan, report: ProblemReport, section: str) -> b
     )
 
 
-def _check_pool_queues(plan: Plan, report: ProblemReport) -> None:
+def _check_pool_queues_are_declared_and_distinct(plan: Plan, report: ProblemReport) -> None:
     for name, pool in plan.pools.items():
         path: PlanPath = ("pools", name, "queues")
         if not pool.queues:
@@ -64,10 +66,10 @@ def _check_pool_queues(plan: Plan, report: ProblemReport) -> None:
                 fix="list at least one queue",
             )
         counts = Counter(pool.queues)
-        for at, queue in enumerate(pool.queues):
-            if not is_declared(plan, report, queue):
+        for index, queue in enumerate(pool.queues):
+            if not is_queue_declared(plan, report, queue):
                 report.add(
-                    (*path, at),
+                    (*path, index),
                     "PLAN-012",
                     f'pool "{truncate_text(name)}" reads queue "{truncate_text(queue)}", which is not declared.',
                     known=plan.queues,
@@ -78,7 +80,7 @@ def _check_pool_queues(plan: Plan, report: ProblemReport) -> None:
             elif counts[queue] > 1:
                 counts[queue] = 0
                 report.add(
-                    (*path, at),
+                    (*path, index),
                     "PLAN-021",
                     f'pool "{truncate_text(name)}" lists queue "{truncate_text(queue)}" twice.',
                     fix="remove the duplicate",
@@ -95,9 +97,9 @@ def _check_queues_have_consumers(plan: Plan, report: ProblemReport) -> None:
     if not plan.pools:
         # A plan without pools only sends; its workers are configured elsewhere.
         return
-    read = {queue for pool in plan.pools.values() for queue in pool.queues}
+    consumed = {queue for pool in plan.pools.values() for queue in pool.queues}
     for name in plan.queues:
-        if name not in read:
+        if name not in consumed:
             report.add(
                 ("queues", name),
                 "PLAN-022",
@@ -106,7 +108,7 @@ def _check_queues_have_consumers(plan: Plan, report: ProblemReport) -> None:
             )
 
 
-def _check_dead_letter_queue(plan: Plan, report: ProblemReport) -> None:
+def _check_dead_letter_queue_is_not_task_queue(plan: Plan, report: ProblemReport) -> None:
     queue = plan.letters.queue
     if queue in plan.queues:
         report.add(
@@ -118,8 +120,10 @@ def _check_dead_letter_queue(plan: Plan, report: ProblemReport) -> None:
         )
 
 
-def _check_task_policy_queue(plan: Plan, report: ProblemReport, glob: str, policy: Policy) -> None:
-    if policy.queue is not None and not is_declared(plan, report, policy.queue):
+def _check_task_policy_queue_is_declared(
+    plan: Plan, report: ProblemReport, glob: str, policy: Policy
+) -> None:
+    if policy.queue is not None and not is_queue_declared(plan, report, policy.queue):
         report.add(
             ("tasks", glob, "queue"),
             "PLAN-023",
@@ -135,11 +139,11 @@ def _check_task_policy_queue(plan: Plan, report: ProblemReport, glob: str, polic
 def _check_glob_matches_a_task(report: ProblemReport, glob: str, task_names: Collection[str]) -> None:
     if glob in task_names or any(fnmatchcase(name, glob) for name in task_names):
         return
-    what = "matches no task" if is_glob(glob) else "is not a registered task"
+    problem = "matches no task" if is_glob(glob) else "is not a registered task"
     report.add(
         ("tasks", glob),
         "PLAN-024",
-        f'"{truncate_text(glob)}" {what}.',
+        f'"{truncate_text(glob)}" {problem}.',
         known=application_task_names(task_names),
         fix=spelling_suggestion_or_fix(
             glob, task_names, "import the module that defines it, or remove this policy"
@@ -147,7 +151,9 @@ def _check_glob_matches_a_task(report: ProblemReport, glob: str, task_names: Col
     )
 
 
-def _check_dead_letter_handler(plan: Plan, report: ProblemReport, task_names: Collection[str] | None) -> None:
+def _check_dead_letter_handler_is_registered_task(
+    plan: Plan, report: ProblemReport, task_names: Collection[str] | None
+) -> None:
     """Report a dead letter handler that is not a registered task."""
     handler = plan.letters.handler
     if handler is not None and (not handler or (task_names is not None and handler not in task_names)):
@@ -161,7 +167,7 @@ def _check_dead_letter_handler(plan: Plan, report: ProblemReport, task_names: Co
         )
 
 
-def _check_spool(plan: Plan, report: ProblemReport) -> None:
+def _check_spool_settings(plan: Plan, report: ProblemReport) -> None:
     spool = plan.sending.spool
     for name, queue in plan.queues.items():
         if queue.when_full == "spool" and spool is None:
@@ -181,7 +187,7 @@ def _check_spool(plan: Plan, report: ProblemReport) -> None:
         )
 
 
-def _check_outbox(plan: Plan, report: ProblemReport) -> None:
+def _check_outbox_database_url(plan: Plan, report: ProblemReport) -> None:
     outbox = plan.sending.outbox
     if outbox is not None and not _OUTBOX.match(outbox.database):
         report.add(

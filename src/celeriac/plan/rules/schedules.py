@@ -7,21 +7,21 @@ from collections.abc import Collection
 from celeriac.plan.model import Plan
 from celeriac.plan.report import PlanPath, ProblemReport, spelling_suggestion_or_fix, truncate_text
 from celeriac.plan.rules.addresses import has_shared_broker_but_local_coordination
-from celeriac.plan.rules.queues import application_task_names, is_declared
+from celeriac.plan.rules.queues import application_task_names, is_queue_declared
 from celeriac.plan.tables.schedules import Schedule
 from celeriac.plan.times import cron_validation_error, is_known_time_zone, parse_coordinates, parse_local_time
 
 #: The keys that determine when a schedule runs.
-CLOCKS = ("cron", "every", "at", "sun")
+TRIGGER_KEYS = ("cron", "every", "at", "sun")
 
 
-def validate(plan: Plan, report: ProblemReport, task_names: Collection[str] | None) -> None:
+def validate_schedules(plan: Plan, report: ProblemReport, task_names: Collection[str] | None) -> None:
     """Report schedules with an invalid trigger, an unknown task or an undeclared queue."""
     for name, schedule in plan.schedules.items():
         path = ("schedules", name)
         _check_schedule_trigger(report, path, schedule)
-        _check_scheduled_task(report, path, schedule, task_names)
-        if schedule.queue is not None and not is_declared(plan, report, schedule.queue):
+        _check_scheduled_task_is_registered(report, path, schedule, task_names)
+        if schedule.queue is not None and not is_queue_declared(plan, report, schedule.queue):
             report.add(
                 (*path, "queue"),
                 "PLAN-053",
@@ -47,30 +47,30 @@ def validate(plan: Plan, report: ProblemReport, task_names: Collection[str] | No
 
 
 def _check_schedule_trigger(report: ProblemReport, path: PlanPath, schedule: Schedule) -> None:
-    clocks = [clock for clock in CLOCKS if getattr(schedule, clock) is not None]
-    if len(clocks) != 1:
+    triggers = [trigger_key for trigger_key in TRIGGER_KEYS if getattr(schedule, trigger_key) is not None]
+    if len(triggers) != 1:
         report.add(
             path,
             "PLAN-050",
-            f'schedule "{truncate_text(str(path[1]))}" has {" and ".join(clocks) or "no trigger"}, but needs '
+            f'schedule "{truncate_text(str(path[1]))}" has {" and ".join(triggers) or "no trigger"}, but needs '
             f"exactly one of cron, every, at and sun.",
-            known=CLOCKS,
-            fix="keep one of them" if clocks else 'add cron = "0 9 * * *" or every = "5m"',
+            known=TRIGGER_KEYS,
+            fix="keep one of them" if triggers else 'add cron = "0 9 * * *" or every = "5m"',
         )
-    fault = cron_validation_error(schedule.cron) if schedule.cron is not None else None
-    if fault:
+    cron_error = cron_validation_error(schedule.cron) if schedule.cron is not None else None
+    if cron_error:
         report.add(
             (*path, "cron"),
             "PLAN-051",
-            f'"{truncate_text(schedule.cron or "")}" is not a valid cron expression: {fault}.',
+            f'"{truncate_text(schedule.cron or "")}" is not a valid cron expression: {cron_error}.',
             fix='write minute, hour, day of month, month and day of week, like "0 9 * * mon-fri"',
         )
-    _check_run_time(report, path, schedule)
+    _check_one_off_schedule_time(report, path, schedule)
     _check_time_zone(report, path, schedule)
-    _check_coordinates(report, path, schedule)
+    _check_solar_schedule_coordinates(report, path, schedule)
 
 
-def _check_run_time(report: ProblemReport, path: PlanPath, schedule: Schedule) -> None:
+def _check_one_off_schedule_time(report: ProblemReport, path: PlanPath, schedule: Schedule) -> None:
     if schedule.at is None:
         return
     if parse_local_time(schedule.at) is None:
@@ -108,12 +108,13 @@ def _check_time_zone(report: ProblemReport, path: PlanPath, schedule: Schedule) 
         )
 
 
-def _check_coordinates(report: ProblemReport, path: PlanPath, schedule: Schedule) -> None:
+def _check_solar_schedule_coordinates(report: ProblemReport, path: PlanPath, schedule: Schedule) -> None:
     if schedule.sun is not None and (schedule.place is None or parse_coordinates(schedule.place) is None):
         report.add(
             (*path, "place") if schedule.place is not None else path,
             "PLAN-058",
-            f"a solar schedule requires coordinates in `place`, but {_describe_coordinates(schedule.place)}.",
+            "a solar schedule requires coordinates in `place`, "
+            f"but {_describe_missing_or_invalid_coordinates(schedule.place)}.",
             fix='write place = "52.52, 13.40": latitude from -90 to 90, longitude from -180 to 180',
         )
     elif schedule.place is not None and schedule.sun is None:
@@ -125,11 +126,11 @@ def _check_coordinates(report: ProblemReport, path: PlanPath, schedule: Schedule
         )
 
 
-def _describe_coordinates(place: str | None) -> str:
+def _describe_missing_or_invalid_coordinates(place: str | None) -> str:
     return "it is not set" if place is None else f'"{truncate_text(place)}" is invalid'
 
 
-def _check_scheduled_task(
+def _check_scheduled_task_is_registered(
     report: ProblemReport, path: PlanPath, schedule: Schedule, task_names: Collection[str] | None
 ) -> None:
     known = task_names is None or schedule.task in task_names

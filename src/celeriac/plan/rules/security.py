@@ -12,7 +12,7 @@ from celeriac.redaction import shell_quote
 _KEY = re.compile(r"[A-Za-z0-9_-]{43}=\Z")
 
 
-def validate(plan: Plan, report: ProblemReport) -> None:
+def validate_keys_and_senders(plan: Plan, report: ProblemReport) -> None:
     """Report missing or malformed keys, and undeclared senders."""
     security = plan.security
     encrypted: list[PlanPath] = [("security", "encrypt")] if security.encrypt else []
@@ -28,12 +28,14 @@ def validate(plan: Plan, report: ProblemReport) -> None:
             needs=[("security", "keys")],
         )
     for key in security.keys.replace(",", " ").split():
-        _check_key(report, ("security", "keys"), key)
+        _check_cryptographic_key_format(report, ("security", "keys"), key)
     if security.signing_key:
-        _check_key(report, ("security", "signing_key"), security.signing_key, security.sender or "NAME")
+        _check_cryptographic_key_format(
+            report, ("security", "signing_key"), security.signing_key, security.sender or "NAME"
+        )
     for name, sender in security.senders.items():
         if sender.key:
-            _check_key(report, ("security", "senders", name, "key"), sender.key, name)
+            _check_cryptographic_key_format(report, ("security", "senders", name, "key"), sender.key, name)
     if security.senders and security.sender and security.sender not in security.senders:
         report.add(
             ("security", "sender"),
@@ -44,7 +46,9 @@ def validate(plan: Plan, report: ProblemReport) -> None:
         )
 
 
-def _check_key(report: ProblemReport, path: PlanPath, key: str, sender: str = "") -> None:
+def _check_cryptographic_key_format(
+    report: ProblemReport, path: PlanPath, key: str, sender: str = ""
+) -> None:
     """Report a malformed key without revealing it. Pass `sender` for signing keys."""
     if not _KEY.match(key):
         report.add(

@@ -12,7 +12,7 @@ from celeriac.plan.report import ProblemReport, truncate_text
 from celeriac.plan.tables.tasks import Policy, Retry
 from celeriac.units import format_duration
 
-_DOTTED = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)+\Z")
+_DOTTED_PATH = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)+\Z")
 
 
 #: Celeriac's result backends, which support per-task settings.
@@ -22,16 +22,16 @@ PER_TASK_BACKENDS = (
 )  # fmt: skip
 
 
-def validate(plan: Plan, report: ProblemReport) -> None:
+def validate_retry_and_result_settings(plan: Plan, report: ProblemReport) -> None:
     """Report retry and result settings that conflict or are unsupported."""
-    _check_retries(plan, report)
+    _check_all_retry_policies(plan, report)
     _check_task_result_settings(plan, report)
 
 
-def _check_retries(plan: Plan, report: ProblemReport) -> None:
+def _check_all_retry_policies(plan: Plan, report: ProblemReport) -> None:
     for glob, policy in plan.tasks.items():
         if policy.retry is not None:
-            _check_retry(report, glob, policy.retry)
+            _check_retry_backoff_and_exceptions(report, glob, policy.retry)
             _check_retries_fit_within_expiry(report, glob, policy, policy.retry)
 
 
@@ -51,7 +51,7 @@ def max_total_retry_delay(retry: Retry) -> timedelta | None:
     return total
 
 
-def _check_retry(report: ProblemReport, glob: str, retry: Retry) -> None:
+def _check_retry_backoff_and_exceptions(report: ProblemReport, glob: str, retry: Retry) -> None:
     path = ("tasks", glob, "retry")
     if retry.backoff > retry.cap:
         report.add(
@@ -68,10 +68,10 @@ def _check_retry(report: ProblemReport, glob: str, retry: Retry) -> None:
             "`on` is empty, so no failure would be retried.",
             fix="list exception classes, or remove `on` to retry all exceptions",
         )
-    for at, exception in enumerate(retry.on):
-        if not _DOTTED.match(exception) and not _is_builtin_exception(exception):
+    for index, exception in enumerate(retry.on):
+        if not _DOTTED_PATH.match(exception) and not _is_builtin_exception(exception):
             report.add(
-                (*path, "on", at),
+                (*path, "on", index),
                 "PLAN-039",
                 f'"{truncate_text(exception)}" is neither a built-in exception nor a dotted path.',
                 fix='use a built-in name such as "ValueError", or a full path such as '
@@ -88,7 +88,7 @@ def _check_retries_fit_within_expiry(report: ProblemReport, glob: str, policy: P
     longest = max_total_retry_delay(retry)
     if policy.expires is None or (longest is not None and longest <= policy.expires):
         return
-    span = "are unlimited" if longest is None else f"may take {_approximate_duration(longest)}"
+    span = "are unlimited" if longest is None else f"may take {_format_approximate_duration(longest)}"
     report.add(
         ("tasks", glob, "expires"),
         "PLAN-045",
@@ -100,7 +100,7 @@ def _check_retries_fit_within_expiry(report: ProblemReport, glob: str, policy: P
     )
 
 
-def _approximate_duration(span: timedelta) -> str:
+def _format_approximate_duration(span: timedelta) -> str:
     seconds = span.total_seconds()
     for unit, size in (("d", 86_400), ("h", 3600), ("m", 60)):
         if seconds >= 2 * size:
@@ -111,13 +111,15 @@ def _approximate_duration(span: timedelta) -> str:
 def _check_task_result_settings(plan: Plan, report: ProblemReport) -> None:
     """Report per-task result settings that would have no effect."""
     # The default backend depends on the broker, so check it for every candidate.
-    follows = "results" in plan.beside_broker
+    is_derived_from_broker = "results" in plan.beside_broker
     stores = (
         [plan.with_broker(url, "").results for url in plan.broker_urls]
-        if follows and plan.brokers
+        if is_derived_from_broker and plan.brokers
         else [plan.results]
     )
-    others = [kind for kind in map(_backend_scheme, stores) if kind not in PER_TASK_BACKENDS]
+    unsupported_backends = [
+        kind for kind in map(_result_backend_scheme, stores) if kind not in PER_TASK_BACKENDS
+    ]
     for glob, policy in plan.tasks.items():
         settings = policy.results
         if settings is None:
@@ -133,18 +135,19 @@ def _check_task_result_settings(plan: Plan, report: ProblemReport) -> None:
                     fix=f"remove either `{key}` or `ignore`",
                     needs=[("tasks", glob, "results", "ignore")],
                 )
-            elif others:
+            elif unsupported_backends:
                 report.add(
                     ("tasks", glob, "results", key),
                     "PLAN-141",
-                    f'the "{truncate_text(others[0])}" result backend does not support per-task settings.',
+                    f'the "{truncate_text(unsupported_backends[0])}" result backend does not support '
+                    "per-task settings.",
                     known=PER_TASK_BACKENDS,
                     fix=f"use one of the listed backends, or set result_{key} for all tasks in [celery]",
                     needs=[("results",), ("broker",)],
                 )
 
 
-def _backend_scheme(url: str) -> str:
+def _result_backend_scheme(url: str) -> str:
     """Return the scheme of a result backend URL, treating postgresql+psycopg as postgresql."""
     scheme = scheme_of(url)
     return "postgresql" if scheme == "postgresql+psycopg" else scheme

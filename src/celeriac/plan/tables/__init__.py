@@ -13,7 +13,7 @@ from datetime import timedelta
 from typing import Annotated, NamedTuple
 
 
-class Range(NamedTuple):
+class RangeConstraint(NamedTuple):
     """The minimum and maximum value of a field, in seconds for durations and bytes for sizes."""
 
     low: float
@@ -45,10 +45,10 @@ class StringFormat(NamedTuple):
 
 
 @dataclass(frozen=True)
-class OneOrMore:
+class AcceptsListMarker:
     """Marks a field that also accepts a list. Empty strings in the list are ignored."""
 
 
 #: A positive duration. Fields that accept zero declare their own range.
-Duration = Annotated[timedelta, Range(0.001)]
-Size = Annotated[int, Range(1024), ByteSizeMarker()]
+Duration = Annotated[timedelta, RangeConstraint(0.001)]
+Size = Annotated[int, RangeConstraint(1024), ByteSizeMarker()]

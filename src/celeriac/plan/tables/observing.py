@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from celeriac.plan.tables import Duration, Range, SecretMarker, Size
+from celeriac.plan.tables import Duration, RangeConstraint, SecretMarker, Size
 
 LogFormat = Literal["human", "json"]
 LogLevel = Literal["DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL"]
@@ -23,7 +23,7 @@ class Tracing(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """
 
     endpoint: str = ""
-    sample: Annotated[int, Range(0, 100)] = 100
+    sample: Annotated[int, RangeConstraint(0, 100)] = 100
 
 
 class Sentry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -123,8 +123,8 @@ class Alerts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     labels: Labels to add to every alert, such as the responsible team.
     """
 
-    failures: Annotated[int, Range(0, 100)] = 5
-    letters: Annotated[int, Range(0, 1_000_000_000)] = 0
+    failures: Annotated[int, RangeConstraint(0, 100)] = 5
+    letters: Annotated[int, RangeConstraint(0, 1_000_000_000)] = 0
     oldest_age: Duration = timedelta(hours=1)
     saturated: Duration = timedelta(minutes=15)
     runbooks: str = "docs/runbooks.md"
@@ -146,7 +146,7 @@ class LogFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     level: LogLevel = "INFO"
     loggers: tuple[str, ...] = ()
     max_size: Size = 10 * 1024 * 1024
-    keep: Annotated[int, Range(0, 1000)] = 5
+    keep: Annotated[int, RangeConstraint(0, 1000)] = 5
     format: LogFormat | None = None
 
 

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from celeriac.plan.tables import Duration, Range, Size
+from celeriac.plan.tables import Duration, RangeConstraint, Size
 
 WhenFull = Literal["block", "reject", "spool"]
 QueueType = Literal["classic", "quorum"]
@@ -32,7 +32,7 @@ class Queue(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """
 
     max_wait: Duration | None = None
-    max_length: Annotated[int, Range(1, 1_000_000_000)] | None = None
+    max_length: Annotated[int, RangeConstraint(1, 1_000_000_000)] | None = None
     when_full: WhenFull = "block"
     type: QueueType | None = None
     purge_at_start: bool = False
@@ -45,8 +45,8 @@ class Autoscale(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     max: The maximum number of slots.
     """
 
-    min: Annotated[int, Range(1, 10_000)]
-    max: Annotated[int, Range(1, 10_000)]
+    min: Annotated[int, RangeConstraint(1, 10_000)]
+    max: Annotated[int, RangeConstraint(1, 10_000)]
 
 
 class Replicas(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -56,8 +56,8 @@ class Replicas(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     max: The maximum number of workers.
     """
 
-    min: Annotated[int, Range(0, 1000)]
-    max: Annotated[int, Range(1, 1000)]
+    min: Annotated[int, RangeConstraint(0, 1000)]
+    max: Annotated[int, RangeConstraint(1, 1000)]
 
 
 class Resources(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -107,17 +107,17 @@ class Pool(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     app: str | None = None
     profile: ProfileName = "custom"
     executor: Executor | None = None
-    concurrency: Annotated[int, Range(1, 10_000)] | None = None
+    concurrency: Annotated[int, RangeConstraint(1, 10_000)] | None = None
     autoscale: Autoscale | None = None
-    prefetch: Annotated[int, Range(1, 10_000)] | None = None
+    prefetch: Annotated[int, RangeConstraint(1, 10_000)] | None = None
     time_limit: Duration | None = None
     soft_time_limit: Duration | None = None
-    max_tasks_per_child: Annotated[int, Range(1, 1_000_000_000)] | None = None
+    max_tasks_per_child: Annotated[int, RangeConstraint(1, 1_000_000_000)] | None = None
     max_memory_per_child: Size | None = None
     gossip: bool = True
     mingle: bool = True
     grace: Duration = timedelta(seconds=60)
-    replicas: Annotated[int | Replicas, Range(0, 1000)] = 1
+    replicas: Annotated[int | Replicas, RangeConstraint(0, 1000)] = 1
     resources: Resources | None = None
     queue_order: Literal["priority", "round_robin"] | None = None
 

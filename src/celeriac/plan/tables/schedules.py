@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
-from celeriac.plan.tables import Duration, Range
+from celeriac.plan.tables import Duration, RangeConstraint
 
 CatchUp = Literal["none", "last", "all"]
 Overlap = Literal["skip", "queue", "allow"]
@@ -58,6 +58,6 @@ class Beat(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         to 1 if your schedules are defined only in code.
     """
 
-    lease: Annotated[timedelta, Range(1, 3600)] = timedelta(seconds=10)
-    deadline: Annotated[timedelta, Range(1, 31 * 86_400)] = timedelta(seconds=60)
-    replicas: Annotated[int, Range(0, 100)] | None = None
+    lease: Annotated[timedelta, RangeConstraint(1, 3600)] = timedelta(seconds=10)
+    deadline: Annotated[timedelta, RangeConstraint(1, 31 * 86_400)] = timedelta(seconds=60)
+    replicas: Annotated[int, RangeConstraint(0, 100)] | None = None

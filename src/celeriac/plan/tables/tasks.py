@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from celeriac.plan.tables import Duration, NoneKeyword, Range, Size, StringFormat
+from celeriac.plan.tables import Duration, NoneKeyword, RangeConstraint, Size, StringFormat
 
 Arguments = Literal["none", "redacted", "full"]
 
@@ -22,8 +22,8 @@ class Retry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     on: The exception classes to retry, including their subclasses. Use dotted paths, except for built-in exceptions.
     """
 
-    limit: Annotated[int | None, Range(0, 1_000_000), NoneKeyword("unlimited")] = 3
-    backoff: Annotated[timedelta, Range(0)] = timedelta(seconds=1)
+    limit: Annotated[int | None, RangeConstraint(0, 1_000_000), NoneKeyword("unlimited")] = 3
+    backoff: Annotated[timedelta, RangeConstraint(0)] = timedelta(seconds=1)
     cap: Duration = timedelta(minutes=10)
     jitter: bool = True
     on: tuple[str, ...] = ("Exception",)
@@ -40,7 +40,7 @@ class Breaker(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """
 
     name: str
-    failures: Annotated[int, Range(1, 1_000_000)] = 5
+    failures: Annotated[int, RangeConstraint(1, 1_000_000)] = 5
     window: Duration = timedelta(seconds=60)
     cool_down: Duration = timedelta(seconds=60)
     on: tuple[str, ...] = ("builtins.Exception",)
@@ -89,7 +89,7 @@ class Batch(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     wait: How long after the first call an incomplete batch is sent.
     """
 
-    size: Annotated[int, Range(2, 1000)]
+    size: Annotated[int, RangeConstraint(2, 1000)]
     wait: Duration = timedelta(seconds=1)
 
 
@@ -100,7 +100,7 @@ class SharedLimit(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     rate: The maximum rate at which these tasks start, across all workers.
     """
 
-    concurrency: Annotated[int | None, Range(1, 1_000_000)] = None
+    concurrency: Annotated[int | None, RangeConstraint(1, 1_000_000)] = None
     rate: Annotated[str | None, StringFormat('a rate like "100/m"', r"^[0-9]{1,7}/(s|m|h)$")] = None
 
 
@@ -146,14 +146,14 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """
 
     queue: str | None = None
-    priority: Annotated[int, Range(0, 9)] | None = None
+    priority: Annotated[int, RangeConstraint(0, 9)] | None = None
     retry: Retry | None = None
     time_limit: Duration | None = None
     soft_time_limit: Duration | None = None
     expires: Duration | None = None
     breaker: Breaker | None = None
     rate: Annotated[str | None, StringFormat('a rate like "100/m"', r"^[0-9]{1,7}/(s|m|h)$")] = None
-    concurrency: Annotated[int | None, Range(1, 1_000_000)] = None
+    concurrency: Annotated[int | None, RangeConstraint(1, 1_000_000)] = None
     key: Annotated[
         str | None, StringFormat('the name of an argument, or like "order.customer"', r"^[^\W\d]\w*(\.\w+)*$")
     ] = None
@@ -201,7 +201,7 @@ class Sending(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         addition to common tracing and request-id headers.
     """
 
-    deadline: Annotated[timedelta, Range(0.3, 3600)] = timedelta(seconds=5)
+    deadline: Annotated[timedelta, RangeConstraint(0.3, 3600)] = timedelta(seconds=5)
     max_size: Size | None = None
     spool: Spool | None = None
     outbox: Outbox | None = None
@@ -220,7 +220,7 @@ class Letters(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """
 
     queue: str = "celeriac.dead"
-    after: Annotated[int, Range(1, 1000)] = 3
+    after: Annotated[int, RangeConstraint(1, 1000)] = 3
     keep: Annotated[Duration | None, NoneKeyword("forever")] = None
     handler: str | None = None
     lost_after: Duration = timedelta(minutes=10)
@@ -234,5 +234,5 @@ class Records(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         them as Celery reports them. The same rule applies to results. Logs are stored only with "full".
     """
 
-    keep: Annotated[timedelta, Range(1)] = timedelta(days=14)
+    keep: Annotated[timedelta, RangeConstraint(1)] = timedelta(days=14)
     arguments: Arguments = "redacted"

@@ -1,6 +1,7 @@
 """The asyncio executor, which runs thousands of `async def` tasks on one event loop in a dedicated thread.
 
-Each task is a `Job`: an asyncio task that drives a greenlet, in which Celery's synchronous tracer runs. When the tracer
+Each task is a `AsyncioPoolJob`: an asyncio task that drives a greenlet, in which Celery's synchronous tracer runs. When
+the tracer
 calls the task's coroutine, the greenlet passes each awaited future to the event loop. Synchronous tasks run in a thread
 pool instead.
 

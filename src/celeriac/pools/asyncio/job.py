@@ -23,7 +23,7 @@ class JobCancelled(BaseException):
     """Raised in a task that was revoked or exceeded its hard time limit. Its outcome is recorded elsewhere."""
 
 
-class Job:
+class AsyncioPoolJob:
     """A running or queued task.
 
     Attributes:
@@ -67,7 +67,7 @@ class Job:
         if self._accept_callback is not None:
             self._accept_callback(self.number, time.monotonic())
 
-    def run_in_current_thread(self) -> Any:
+    def call_tracer_in_current_thread(self) -> Any:
         """Call Celery's tracer in the current thread, and return its result."""
         return self._target(*self._args, **self._kwargs)
 
@@ -82,7 +82,9 @@ class Job:
             timers.append(loop.call_later(self._timeout, self._on_hard_time_limit))
         try:
             self.report_started()
-            outcome = await GreenletCall(self.run_in_current_thread, self._translate_cancellation)
+            outcome = await AwaitableGreenletCall(
+                self.call_tracer_in_current_thread, self._exception_for_cancellation
+            )
         except JobCancelled:
             return
         except asyncio.CancelledError:
@@ -133,7 +135,7 @@ class Job:
         if self._timeout_callback is not None:
             self._timeout_callback(False, self._timeout)
 
-    def _translate_cancellation(self, cancelled: asyncio.CancelledError) -> BaseException:
+    def _exception_for_cancellation(self, cancelled: asyncio.CancelledError) -> BaseException:
         error, self._to_raise = self._to_raise, None
         if error is None:
             return cancelled
@@ -142,10 +144,10 @@ class Job:
         return error
 
 
-_EMPTY = contextvars.Context()
+_EMPTY_CONTEXT = contextvars.Context()
 
 
-class GreenletBridge(greenlet):
+class CoroutineBridgeGreenlet(greenlet):
     """A greenlet in which synchronous code can wait for coroutines. See `tasks.coroutines.DRIVER`.
 
     Bridges are reused, because creating one takes 20 µs.
@@ -165,7 +167,7 @@ class GreenletBridge(greenlet):
     def take_result(self) -> Any:
         """Return the function's result, and drop all references to the task."""
         outcome, self.outcome = self.outcome, None
-        self._task, self.gr_context = None, _EMPTY
+        self._task, self.gr_context = None, _EMPTY_CONTEXT
         return outcome
 
     def run(self, function: Callable[[], Any] | None) -> None:
@@ -186,11 +188,11 @@ class GreenletBridge(greenlet):
         try:
             while True:
                 try:
-                    waited_for = send(value)
+                    awaited = send(value)
                 except StopIteration as end:
                     return end.value
                 try:
-                    value, send = self._switch_to_parent(waited_for), coroutine.send
+                    value, send = self._switch_to_parent(awaited), coroutine.send
                 except BaseException as error:
                     value, send = error, coroutine.throw
         finally:
@@ -218,18 +220,18 @@ _FINISHED = object()
 _MAX_IDLE_BRIDGES = 100
 
 
-class _IdleBridges(threading.local):
+class _ThreadLocalIdleGreenlets(threading.local):
     """The current thread's idle bridges. A greenlet cannot be used from another thread."""
 
     def __init__(self) -> None:
-        self.bridges: list[GreenletBridge] = []
+        self.bridges: list[CoroutineBridgeGreenlet] = []
 
 
-_idle = _IdleBridges()
+_idle = _ThreadLocalIdleGreenlets()
 
 
-class GreenletCall:
-    """An awaitable that runs a synchronous function in a `GreenletBridge`.
+class AwaitableGreenletCall:
+    """An awaitable that runs a synchronous function in a `CoroutineBridgeGreenlet`.
 
     Args:
         function: The function. It may wait for coroutines through the bridge.
@@ -243,19 +245,19 @@ class GreenletCall:
         self._translate = translate
 
     def __await__(self) -> Generator[Any, Any, Any]:
-        free = _idle.bridges
-        bridge = free.pop() if free else GreenletBridge()
+        idle_bridges = _idle.bridges
+        bridge = idle_bridges.pop() if idle_bridges else CoroutineBridgeGreenlet()
         bridge.attach_to_task()
         step: Callable[[Any], Any] = bridge.switch
         argument: Any = self._function
-        while (waited_for := step(argument)) is not _FINISHED:
+        while (awaited := step(argument)) is not _FINISHED:
             try:
-                step, argument = bridge.switch, (yield waited_for)
+                step, argument = bridge.switch, (yield awaited)
             except asyncio.CancelledError as error:
                 step, argument = bridge.throw, self._translate(error)
             except BaseException as error:
                 step, argument = bridge.throw, error
         outcome = bridge.take_result()
-        if len(free) < _MAX_IDLE_BRIDGES:
-            free.append(bridge)
+        if len(idle_bridges) < _MAX_IDLE_BRIDGES:
+            idle_bridges.append(bridge)
         return outcome

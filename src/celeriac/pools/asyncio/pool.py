@@ -13,7 +13,7 @@ from typing import Any
 from billiard.exceptions import SoftTimeLimitExceeded
 from celery.concurrency.base import BasePool
 
-from celeriac.pools.asyncio.job import Job
+from celeriac.pools.asyncio.job import AsyncioPoolJob
 from celeriac.tasks.coroutines import is_async_function
 
 #: The maximum number of threads for synchronous tasks.
@@ -36,17 +36,17 @@ class TaskPool(BasePool):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._run_loop, name="asyncio-pool", daemon=True)
+        self._thread = threading.Thread(target=self._run_event_loop, name="asyncio-pool", daemon=True)
         # Do not size this by `limit`, which can grow. Threads are only started when needed.
         self._threads = ThreadPoolExecutor(
-            _MAX_THREADS, thread_name_prefix="asyncio-pool", initializer=self._enter_app
+            _MAX_THREADS, thread_name_prefix="asyncio-pool", initializer=self._set_current_app
         )
         #: Protects `_waiting` and `_running`.
         self._lock = threading.RLock()
-        self._waiting: deque[Job] = deque()
-        self._running: dict[int, Job] = {}
+        self._waiting: deque[AsyncioPoolJob] = deque()
+        self._running: dict[int, AsyncioPoolJob] = {}
         #: Jobs that are being handed to the loop's thread. Only the first one wakes the loop.
-        self._starting: deque[Job] = deque()
+        self._starting: deque[AsyncioPoolJob] = deque()
         self._is_woken = False
 
     def on_start(self) -> None:
@@ -59,7 +59,7 @@ class TaskPool(BasePool):
         if self._thread.is_alive():
             asyncio.run_coroutine_threadsafe(self._wait_until_idle(), self._loop).result()
             self._threads.shutdown()
-            self._stop_loop()
+            self._stop_event_loop()
 
     def on_terminate(self) -> None:
         """Cancel all tasks without recording an outcome, so that their messages are redelivered."""
@@ -68,11 +68,11 @@ class TaskPool(BasePool):
                 self._waiting.clear()
             self._loop.call_soon_threadsafe(self._cancel_all_jobs)
             self._threads.shutdown(wait=False, cancel_futures=True)
-            self._stop_loop()
+            self._stop_event_loop()
 
-    def on_apply(self, target: Any, args: Any = None, kwargs: Any = None, **options: Any) -> Job:
+    def on_apply(self, target: Any, args: Any = None, kwargs: Any = None, **options: Any) -> AsyncioPoolJob:
         """Start a task, or queue it until a slot is free."""
-        wanted = (
+        option_names = (
             "callback",
             "accept_callback",
             "timeout_callback",
@@ -80,8 +80,8 @@ class TaskPool(BasePool):
             "soft_timeout",
             "timeout",
         )
-        job = Job(target, args, kwargs, **{name: options.get(name) for name in wanted})
-        job.is_coroutine = self._is_coroutine(args)
+        job = AsyncioPoolJob(target, args, kwargs, **{name: options.get(name) for name in option_names})
+        job.is_coroutine = self._is_async_task(args)
         with self._lock:
             self._waiting.append(job)
         self._start_queued_jobs()
@@ -90,7 +90,7 @@ class TaskPool(BasePool):
     def terminate_job(self, pid: int, signal: int | None = None) -> None:
         """Terminate a task. SIGUSR1 raises `SoftTimeLimitExceeded` in it, and any other signal cancels it."""
         is_soft = signal == Signals.SIGUSR1
-        self._loop.call_soon_threadsafe(self._terminate, pid, is_soft)
+        self._loop.call_soon_threadsafe(self._terminate_job_on_loop, pid, is_soft)
 
     def grow(self, n: int = 1) -> None:
         """Raise the concurrency limit by `n`."""
@@ -101,18 +101,18 @@ class TaskPool(BasePool):
         """Lower the concurrency limit by `n`, without affecting running tasks."""
         self.limit = max(self.limit - n, 1)
 
-    def _is_coroutine(self, args: Any) -> bool:
+    def _is_async_task(self, args: Any) -> bool:
         """Return whether the task is an `async def`. The tracer's first argument is the task name."""
         task = self.app.tasks.get(args[0]) if self.app is not None and args else None
         return task is not None and is_async_function(task.run)
 
     def _start_queued_jobs(self) -> None:
         """Start queued jobs while slots are free. Any thread may call this."""
-        while (job := self._take_next_job()) is not None:
+        while (job := self._take_next_job_if_slot_free()) is not None:
             if not job.is_coroutine:
-                self._threads.submit(self._run_in_thread, job)
+                self._threads.submit(self._run_job_in_thread, job)
             elif threading.get_ident() == self._thread.ident:
-                self._run_on_loop(job)
+                self._start_job_on_loop(job)
             else:
                 self._starting.append(job)
                 if not self._is_woken:
@@ -122,9 +122,9 @@ class TaskPool(BasePool):
     def _launch_jobs_on_loop(self) -> None:
         self._is_woken = False  # reset this first, so that no wake-up is lost
         while self._starting:
-            self._run_on_loop(self._starting.popleft())
+            self._start_job_on_loop(self._starting.popleft())
 
-    def _take_next_job(self) -> Job | None:
+    def _take_next_job_if_slot_free(self) -> AsyncioPoolJob | None:
         with self._lock:
             if not self._waiting or len(self._running) >= self.limit:
                 return None
@@ -132,34 +132,34 @@ class TaskPool(BasePool):
             self._running[job.number] = job
             return job
 
-    def _run_on_loop(self, job: Job) -> None:
+    def _start_job_on_loop(self, job: AsyncioPoolJob) -> None:
         task = self._loop.create_task(job.run())
         task.add_done_callback(
             lambda done: self._on_job_done(job, None if done.cancelled() else done.exception(), done)
         )
 
-    def _run_in_thread(self, job: Job) -> None:
-        failed: BaseException | None = None
+    def _run_job_in_thread(self, job: AsyncioPoolJob) -> None:
+        failure: BaseException | None = None
         try:
-            _run_synchronously(job)
+            _run_job_synchronously(job)
         except BaseException as error:
-            failed = error
+            failure = error
         finally:
-            self._on_job_done(job, failed)
+            self._on_job_done(job, failure)
 
     def _on_job_done(
-        self, job: Job, failed: BaseException | None, task: asyncio.Task[None] | None = None
+        self, job: AsyncioPoolJob, failure: BaseException | None, task: asyncio.Task[None] | None = None
     ) -> None:
         with self._lock:
             del self._running[job.number]
-        if failed is not None:
-            error_context = {"message": "a callback of the worker failed", "exception": failed}
+        if failure is not None:
+            error_context = {"message": "a callback of the worker failed", "exception": failure}
             self._loop.call_exception_handler(
                 {**error_context, "future": task} if task is not None else error_context
             )
         self._start_queued_jobs()
 
-    def _terminate(self, number: int, is_soft: bool) -> None:
+    def _terminate_job_on_loop(self, number: int, is_soft: bool) -> None:
         job = self._running.get(number)
         if job is None:
             return
@@ -178,14 +178,14 @@ class TaskPool(BasePool):
         while self._running or self._waiting:
             await asyncio.sleep(_DRAIN_POLL_S)
 
-    def _enter_app(self) -> None:
+    def _set_current_app(self) -> None:
         """Make the worker's app the current one of this thread, as Celery does in pool processes."""
         # Celery looks tasks up in the current app, and the process may have created another app since.
         if self.app is not None:
             self.app.set_current()
 
-    def _run_loop(self) -> None:
-        self._enter_app()
+    def _run_event_loop(self) -> None:
+        self._set_current_app()
         asyncio.set_event_loop(self._loop)
         try:
             self._loop.run_forever()
@@ -193,7 +193,7 @@ class TaskPool(BasePool):
             self._loop.run_until_complete(self._loop.shutdown_asyncgens())
             self._loop.close()
 
-    def _stop_loop(self) -> None:
+    def _stop_event_loop(self) -> None:
         self._loop.call_soon_threadsafe(self._loop.stop)
         if threading.current_thread() is not self._thread:
             self._thread.join(5)
@@ -211,10 +211,10 @@ def _raise_gc_threshold() -> None:
         gc.set_threshold(_GC_THRESHOLD, *others)
 
 
-def _run_synchronously(job: Job) -> None:
+def _run_job_synchronously(job: AsyncioPoolJob) -> None:
     job.report_started()
     try:
-        outcome = job.run_in_current_thread()
+        outcome = job.call_tracer_in_current_thread()
     except BaseException as error:
         job.report_tracer_error(error)
     else:

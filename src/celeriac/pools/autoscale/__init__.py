@@ -6,28 +6,32 @@ workers of a pool. benchmarks/README.md compares it with other algorithms.
 
 from __future__ import annotations
 
+from celeriac.pools.autoscale.controller import (
+    ArrivalRateAndDurationEstimator,
+    QueueSample,
+    ScalingController,
+)
 from celeriac.pools.autoscale.decision import (
     ArrivalRateAndDuration,
-    Backlog,
-    Demand,
+    QueueBacklog,
     ScalingBounds,
     ScalingDecision,
     ScalingState,
     ScalingTiming,
+    WorkloadDemand,
     decide_scaling,
 )
-from celeriac.pools.autoscale.watch import QueueSample, RateEstimator, ScalingController
 
 __all__ = [
     "ArrivalRateAndDuration",
-    "Backlog",
-    "Demand",
+    "ArrivalRateAndDurationEstimator",
+    "QueueBacklog",
     "QueueSample",
-    "RateEstimator",
     "ScalingBounds",
     "ScalingController",
     "ScalingDecision",
     "ScalingState",
     "ScalingTiming",
+    "WorkloadDemand",
     "decide_scaling",
 ]

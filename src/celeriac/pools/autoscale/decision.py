@@ -90,9 +90,9 @@ class ScalingDecision:
 
 def decide_scaling(
     bounds: ScalingBounds,
-    pace: ScalingTiming,
-    memory: ScalingState,
-    demand: Demand,
+    timing: ScalingTiming,
+    state: ScalingState,
+    demand: WorkloadDemand,
     *,
     units: int,
     now: float,
@@ -102,47 +102,47 @@ def decide_scaling(
 
     Args:
         bounds: The configured range.
-        pace: The time constants.
-        memory: The state from the previous decision.
+        timing: The time constants.
+        state: The state from the previous decision.
         demand: The waiting and running tasks.
         units: The current number of units.
         now: Monotonic seconds.
         slots_each: The number of slots per unit.
     """
-    wanted = _units_for_slots(demand.slots_needed(GROW_ABOVE), slots_each)
-    wanted_with_margin = max(wanted, _units_for_slots(demand.slots_needed(SHRINK_BELOW), slots_each))
-    floor = _units_for_slots(demand.work, slots_each)
-    memory = _add_demand_sample(memory, pace, wanted_with_margin, now)
-    target, because = units, "enough"
+    wanted = _scaling_units_for_slots(demand.slots_needed(GROW_ABOVE), slots_each)
+    wanted_with_margin = max(wanted, _scaling_units_for_slots(demand.slots_needed(SHRINK_BELOW), slots_each))
+    floor = _scaling_units_for_slots(demand.waiting_and_running_count, slots_each)
+    state = _add_demand_sample(state, timing, wanted_with_margin, now)
+    target, reason = units, "enough"
     if units < bounds.least or units > bounds.most:
-        target, because = min(max(units, bounds.least), bounds.most), "outside the configured range"
+        target, reason = min(max(units, bounds.least), bounds.most), "outside the configured range"
     elif wanted > units:
-        if _has_elapsed(memory.shrunk_at, pace.cool_down_s, now) and _has_elapsed(
-            memory.grown_at, GROW_EVERY_S, now
+        if _has_elapsed(state.shrunk_at, timing.cool_down_s, now) and _has_elapsed(
+            state.grown_at, GROW_EVERY_S, now
         ):
-            target, because = min(wanted, max(2 * units, 1), bounds.most), _describe_demand(demand)
+            target, reason = min(wanted, max(2 * units, 1), bounds.most), _describe_demand(demand)
         else:
-            because = "cooling down"
+            reason = "cooling down"
     else:
-        enough = max(floor, bounds.least, *(need for _, need in memory.needs))
-        is_calm = memory.watched_since is not None and now - memory.watched_since >= pace.calm_s
-        cooled = _has_elapsed(memory.grown_at, pace.cool_down_s, now) and _has_elapsed(
-            memory.shrunk_at, pace.cool_down_s, now
+        enough = max(floor, bounds.least, *(need for _, need in state.needs))
+        is_calm = state.watched_since is not None and now - state.watched_since >= timing.calm_s
+        cooled = _has_elapsed(state.grown_at, timing.cool_down_s, now) and _has_elapsed(
+            state.shrunk_at, timing.cool_down_s, now
         )
         if enough < units and is_calm and cooled:
             step = max(int(units * SHRINK_BY), 1)
-            target, because = (
+            target, reason = (
                 max(enough, units - step),
-                f"at most {enough} needed in the last {pace.calm_s:g}s",
+                f"at most {enough} needed in the last {timing.calm_s:g}s",
             )
     if target > units:
-        memory = replace(memory, grown_at=now)
+        state = replace(state, grown_at=now)
     elif target < units:
-        memory = replace(memory, shrunk_at=now)
-    return ScalingDecision(units=target, memory=memory, because=because)
+        state = replace(state, shrunk_at=now)
+    return ScalingDecision(units=target, memory=state, because=reason)
 
 
-def _units_for_slots(slots: float, slots_each: int) -> int:
+def _scaling_units_for_slots(slots: float, slots_each: int) -> int:
     return math.ceil(slots / slots_each - _ROUNDING)
 
 
@@ -150,16 +150,18 @@ def _has_elapsed(since: float | None, span_s: float, now: float) -> bool:
     return since is None or now - since >= span_s
 
 
-def _add_demand_sample(memory: ScalingState, pace: ScalingTiming, need: int, now: float) -> ScalingState:
+def _add_demand_sample(state: ScalingState, timing: ScalingTiming, need: int, now: float) -> ScalingState:
     # After a gap in the observations, start a new window instead of assuming that demand was low.
-    is_gap = memory.seen_at is None or now - memory.seen_at > pace.calm_s
-    history = () if is_gap else memory.needs
-    needs = tuple((at, past_need) for at, past_need in history if at > now - pace.calm_s and past_need > need)
-    since = now if is_gap else memory.watched_since
-    return replace(memory, needs=(*needs, (now, need)), seen_at=now, watched_since=since)
+    is_gap = state.seen_at is None or now - state.seen_at > timing.calm_s
+    history = () if is_gap else state.needs
+    needs = tuple(
+        (at, past_need) for at, past_need in history if at > now - timing.calm_s and past_need > need
+    )
+    since = now if is_gap else state.watched_since
+    return replace(state, needs=(*needs, (now, need)), seen_at=now, watched_since=since)
 
 
-def _describe_demand(demand: Demand) -> str:
+def _describe_demand(demand: WorkloadDemand) -> str:
     ages = [
         backlog.oldest_age_s
         for backlog in demand.lines
@@ -168,7 +170,7 @@ def _describe_demand(demand: Demand) -> str:
     oldest = f", oldest {max(ages):.1f}s" if ages else ""
     late = " (over max_wait)" if any(backlog.exceeds_max_wait for backlog in demand.lines) else ""
     # A worker's share of a queue can be fractional.
-    return f"{math.ceil(demand.waiting)} waiting{oldest}{late}, {demand.running} running"
+    return f"{math.ceil(demand.waiting_task_count)} waiting{oldest}{late}, {demand.running} running"
 
 
 #: Fractions of `max_wait`: the target waiting time, and the minimum remaining time.
@@ -176,7 +178,7 @@ _TARGET_WAIT, _MIN_REMAINING = 0.5, 0.1
 
 
 @dataclass(frozen=True, kw_only=True)
-class Backlog:
+class QueueBacklog:
     """The waiting tasks of one queue, or one worker's share of them.
 
     Attributes:
@@ -197,7 +199,7 @@ class Backlog:
         )
 
     @property
-    def time_left_s(self) -> float | None:
+    def time_left_to_start_tasks_s(self) -> float | None:
         """The remaining time in which to start the waiting tasks, or None if the queue has no `max_wait`."""
         if self.max_wait_s is None:
             return None
@@ -215,40 +217,44 @@ class ArrivalRateAndDuration:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Demand:
+class WorkloadDemand:
     """The backlog of each queue, the number of running tasks, and the measured rates."""
 
-    lines: tuple[Backlog, ...]
+    lines: tuple[QueueBacklog, ...]
     running: int
     rates: ArrivalRateAndDuration = ArrivalRateAndDuration()
 
     @property
-    def waiting(self) -> float:
+    def waiting_task_count(self) -> float:
         """The number of waiting tasks in all queues."""
         return sum(backlog.messages for backlog in self.lines)
 
     @property
-    def work(self) -> float:
+    def waiting_and_running_count(self) -> float:
         """The number of waiting and running tasks."""
-        return self.waiting + self.running
+        return self.waiting_task_count + self.running
 
     def slots_needed(self, load: float) -> float:
         """Return the number of slots needed, for a target utilization of `load`."""
         task_s, arrivals_per_s = self.rates.task_s, self.rates.arrivals_per_s
         if task_s is None or arrivals_per_s is None:
-            return self.work
+            return self.waiting_and_running_count
         keep_up = arrivals_per_s * task_s / load
         if any(backlog.exceeds_max_wait for backlog in self.lines):
-            return max(self.work, keep_up)
-        lefts = [
-            left for backlog in self.lines if backlog.messages and (left := backlog.time_left_s) is not None
+            return max(self.waiting_and_running_count, keep_up)
+        times_left_s = [
+            time_left_s
+            for backlog in self.lines
+            if backlog.messages and (time_left_s := backlog.time_left_to_start_tasks_s) is not None
         ]
         # A running task that outlasts the remaining time does not free its slot for the backlog.
-        held = self.running * min(1.0, task_s / min(lefts)) if lefts else 0.0
-        catch_up = sum(backlog.messages * _slots_per_task(backlog, task_s) for backlog in self.lines)
-        return min(max(keep_up, held) + catch_up, max(self.work, keep_up))
+        held = self.running * min(1.0, task_s / min(times_left_s)) if times_left_s else 0.0
+        catch_up = sum(
+            backlog.messages * _slots_needed_per_waiting_task(backlog, task_s) for backlog in self.lines
+        )
+        return min(max(keep_up, held) + catch_up, max(self.waiting_and_running_count, keep_up))
 
 
-def _slots_per_task(backlog: Backlog, task_s: float) -> float:
-    left = backlog.time_left_s
-    return 1.0 if left is None else min(1.0, task_s / left)
+def _slots_needed_per_waiting_task(backlog: QueueBacklog, task_s: float) -> float:
+    time_left_s = backlog.time_left_to_start_tasks_s
+    return 1.0 if time_left_s is None else min(1.0, task_s / time_left_s)

@@ -18,18 +18,18 @@ from celery.worker import state as celery_state
 from kombu.asynchronous import Hub, set_event_loop
 from kombu.asynchronous.timer import Timer as LoopTimer
 
-from celeriac.compat.billiard import clear_terminate_handler_fired
+from celeriac.compat.billiard import clear_termination_signal_flag
 from celeriac.plan.brokers import connection_capabilities
-from celeriac.pools.processes.commands import CommandServer
-from celeriac.pools.processes.messages import CurrentMessageFile
-from celeriac.pools.processes.rate_limits import RateLimitFile
-from celeriac.pools.processes.slot import GUARD, WIRE
-from celeriac.pools.processes.slot_memory import SlotHealth, SlotMemory
-from celeriac.pools.processes.slow_tasks import PrefetchFile, SlowTaskGuard
-from celeriac.pools.processes.work import SlotPool
-from celeriac.stores.loops import loop_failures
+from celeriac.pools.processes.commands import SlotCommandServer
+from celeriac.pools.processes.dead_slot_messages import RunningMessageCopyFile
+from celeriac.pools.processes.rate_limits import SharedRateLimitFile
+from celeriac.pools.processes.slot import BROKER_SOCKET, CONSUMER_LOCK
+from celeriac.pools.processes.slot_memory import SlotHealth, SlotSharedMemory
+from celeriac.pools.processes.slow_tasks import PrefetchedMessagesFile, SlowTaskWorkReleaser
+from celeriac.pools.processes.work import InlineSlotPool
+from celeriac.stores.loops import describe_dead_or_stalled_loops
 from celeriac.transports.channel import LeasingChannel
-from celeriac.transports.driver import channel_features, transport_features
+from celeriac.transports.driver import channel_extensions_or_default, transport_extensions_or_default
 
 #: The exit code of a slot that has reached its task limit or its memory limit.
 RECYCLE_EXIT_CODE = 155
@@ -41,7 +41,7 @@ _DISCONNECTED = "its slots are not connected to the broker"
 state: Any = celery_state
 
 
-class SlotController:
+class SlotProcessController:
     """Stands in for Celery's `WorkController` in a slot, with the attributes that the consumer uses.
 
     `options` are Celery's pool options, such as `timeout`. `number` is the slot's number, starting at 1.
@@ -56,28 +56,28 @@ class SlotController:
         self,
         app: Any,
         hostname: str,
-        memory: SlotMemory,
+        memory: SlotSharedMemory,
         line: Connection,
         *,
-        copy: CurrentMessageFile,
+        copy: RunningMessageCopyFile,
         descriptors: socket.socket,
         consumer: Any,
         options: dict[str, Any],
         settings: dict[str, Any],
-        prefetched: PrefetchFile,
-        rate_limits: RateLimitFile,
+        prefetched: PrefetchedMessagesFile,
+        rate_limits: SharedRateLimitFile,
         number: int,
         is_worker_ready: bool,
     ) -> None:
         self.app, self.hostname = app, hostname
-        self._memory, self._line, self.number = memory, line, number
-        self.slow_tasks, self.rate_limits = SlowTaskGuard(prefetched), rate_limits
+        self._memory, self._pipe, self.number = memory, line, number
+        self.slow_tasks, self.rate_limits = SlowTaskWorkReleaser(prefetched), rate_limits
         self._channel: Any = None
         #: Set once the parent has finished starting, or the slot is told to stop.
         self.may_proceed = threading.Event()
         if is_worker_ready:
             self.may_proceed.set()
-        self._copy, self._descriptors = copy, descriptors
+        self._message_file, self._descriptors = copy, descriptors
         self._make_consumer, self._settings = consumer, settings
         self._scheduled_calls: deque[Callable[[], Any]] = deque()
         self._wakeup_pipe = os.pipe()
@@ -92,7 +92,7 @@ class SlotController:
     def run_until_stopped(self) -> int:
         """Run until stopped, and return the process's exit code."""
         revoked, stamps = list(state.revoked), dict(state.revoked_stamps)
-        clear_terminate_handler_fired()
+        clear_termination_signal_flag()
         set_event_loop(None)
         process_initializer(self.app, self.hostname)
         self._memory.mark_initialized()
@@ -101,27 +101,27 @@ class SlotController:
         state.revoked.update(revoked)
         state.revoked_stamps.update(stamps)
         state.should_stop = state.should_terminate = None
-        self._set_consumer_name()
+        self._set_broker_consumer_name()
         self._deselect_broadcast_queues()
         try:
-            self._consume()
+            self._build_and_run_consumer()
         finally:
             process_destructor(os.getpid(), self.exitcode)
         return self.exitcode
 
-    def _consume(self) -> None:
+    def _build_and_run_consumer(self) -> None:
         options = self._pool_options
         self.hub = Hub(LoopTimer(max_interval=10.0))
         set_event_loop(self.hub)
         self.timer = self.hub.timer
-        self.pool = SlotPool(
+        self.pool = InlineSlotPool(
             self._memory,
             app=self.app,
             slow_tasks=self.slow_tasks,
             limits=(self.soft_time_limit or 0.0, self.time_limit or 0.0),
             max_tasks=options.get("maxtasksperchild"),
             max_memory_kib=options.get("max_memory_per_child"),
-            on_recycle=self._request_recycle,
+            on_recycle=self._request_process_recycle,
         )
         # Until a pool is started, Celery formats a debug message for every task.
         self.pool.start()
@@ -141,7 +141,9 @@ class SlotController:
         )
         self.slow_tasks.consumer = self.consumer
         threading.Thread(
-            target=CommandServer(self, self._line).serve, name="celeriac-slot-answers", daemon=True
+            target=SlotCommandServer(self, self._pipe).serve_parent_commands,
+            name="celeriac-slot-answers",
+            daemon=True,
         ).start()
         self.pool.install_signal_handlers()
         # After any other exception, skip the clean-up so that the parent recovers the messages.
@@ -150,7 +152,7 @@ class SlotController:
         self.consumer.blueprint.stop(self.consumer)
         self.consumer.shutdown()
 
-    def _set_consumer_name(self) -> None:
+    def _set_broker_consumer_name(self) -> None:
         """Register with Celeriac's transports under the worker's node name."""
         conf: Any = self.app.conf
         if connection_capabilities(self.app.connection_for_read()).inherits:
@@ -158,9 +160,15 @@ class SlotController:
 
     def _deselect_broadcast_queues(self) -> None:
         queues = self.app.amqp.queues
-        queues.deselect([name for name in queues.consume_from if not self.may_consume(queues[name].exchange)])
+        queues.deselect(
+            [
+                name
+                for name in queues.consume_from
+                if not self.may_consume_from_exchange(queues[name].exchange)
+            ]
+        )
 
-    def may_consume(self, exchange: Any) -> bool:
+    def may_consume_from_exchange(self, exchange: Any) -> bool:
         """Return whether this slot consumes an exchange's queues. Only one does if each would get every message."""
         is_fanout = getattr(exchange, "type", None) == "fanout"
         return self.number == 1 or not (
@@ -185,13 +193,13 @@ class SlotController:
         with suppress(BlockingIOError):  # a wake-up is already pending
             os.write(self._wakeup_pipe[1], b"!")
 
-    def watch_wakeup_pipe(self, hub: Any) -> None:
+    def register_wakeup_pipe_and_health_timer(self, hub: Any) -> None:
         """Register the wake-up pipe and the health report with the loop. This is repeated after reconnecting."""
         self._channel = self.consumer.task_consumer.channel
-        self.slow_tasks.watch_channel(self._channel)
+        self.slow_tasks.set_consumer_channel(self._channel)
         hub.add_reader(self._wakeup_pipe[0], self._run_scheduled_calls)
-        self._health_timer = hub.call_repeatedly(_REPORT_INTERVAL_S, self._report_health)
-        self._report_health()
+        self._health_timer = hub.call_repeatedly(_REPORT_INTERVAL_S, self._write_health_to_shared_memory)
+        self._write_health_to_shared_memory()
 
     def report_disconnected(self) -> None:
         """Tell the parent that the consumer has lost its connection, unless the slot is stopping anyway."""
@@ -200,10 +208,14 @@ class SlotController:
         if state.should_stop is None:
             self._memory.write_health(SlotHealth(os.getpid(), _DISCONNECTED))
 
-    def _report_health(self) -> None:
-        transport = transport_features(self.consumer.connection and self.consumer.connection.transport)
+    def _write_health_to_shared_memory(self) -> None:
+        transport = transport_extensions_or_default(
+            self.consumer.connection and self.consumer.connection.transport
+        )
         reason = transport.not_ready_reason if transport.reaches_server else _DISCONNECTED
-        self._memory.write_health(SlotHealth(os.getpid(), reason, "; ".join(loop_failures())))
+        self._memory.write_health(
+            SlotHealth(os.getpid(), reason, "; ".join(describe_dead_or_stalled_loops()))
+        )
 
     def register_with_event_loop(self, hub: Any) -> None:
         """Do nothing, because a slot's pool does not use the event loop."""
@@ -217,50 +229,50 @@ class SlotController:
     def _execute_request(self, request: Any) -> None:
         if state.should_stop is not None:
             return  # the message stays unacknowledged, and is requeued when this process exits
-        identity = channel_features(request.message.channel).consumer_id
-        if identity != self._identity:
-            self._register_with_parent(request.message.channel)
-        if not identity:
+        consumer_id = channel_extensions_or_default(request.message.channel).consumer_id
+        if consumer_id != self._consumer_id:
+            self._send_consumer_id_and_lock_to_parent(request.message.channel)
+        if not consumer_id:
             self._send_broker_socket_to_parent(request.message.channel)
-        if not identity or not request.task.acks_late:
-            self._copy.write(request.message)
+        if not consumer_id or not request.task.acks_late:
+            self._message_file.write(request.message)
         self.pool.request = request
         # Celery has already stored and acknowledged a task that was revoked by its stamp.
         with suppress(TaskRevokedError):
             request.execute_using_pool(self.pool)
 
-    _identity = ""
-    _shared: Any = None
+    _consumer_id = ""
+    _shared_connection_token: Any = None
 
     def _send_broker_socket_to_parent(self, channel: Any) -> None:
         """Send the parent a duplicate of the broker socket, once per connection."""
-        # A RabbitMQ channel reconnects by itself, and then has a new `life`.
-        life = getattr(channel, "life", channel)
-        if life is not self._shared:
-            self._shared = life
-            self._send_descriptor(WIRE, channel.connection.sock.fileno())
+        # A RabbitMQ channel reconnects by itself, and then has a new `connection_token`.
+        connection_token = getattr(channel, "life", channel)
+        if connection_token is not self._shared_connection_token:
+            self._shared_connection_token = connection_token
+            self._send_file_descriptor_to_parent(BROKER_SOCKET, channel.connection.sock.fileno())
 
-    def _register_with_parent(self, channel: Any) -> None:
+    def _send_consumer_id_and_lock_to_parent(self, channel: Any) -> None:
         """Send the parent this consumer's id and lock, so that it can settle our messages after a crash."""
-        self._identity = channel_features(channel).consumer_id
-        self._memory.set_consumer_id(self._identity)
-        guard = channel.takeover_guard() if self._identity else None
+        self._consumer_id = channel_extensions_or_default(channel).consumer_id
+        self._memory.set_consumer_id(self._consumer_id)
+        guard = channel.takeover_guard() if self._consumer_id else None
         if guard is not None:
             # Keep our descriptor open too. The lock is released when both copies are closed.
             self._guard = guard
-            self._send_descriptor(GUARD, guard.fileno())
+            self._send_file_descriptor_to_parent(CONSUMER_LOCK, guard.fileno())
 
     def _on_consumer_started(self, consumer: Any) -> None:
-        self._register_with_parent(consumer.task_consumer.channel)
+        self._send_consumer_id_and_lock_to_parent(consumer.task_consumer.channel)
         # As with prefork, no task runs before the worker has fetched revocations and sent `worker_ready`.
         self.may_proceed.wait()
         self._run_scheduled_calls()
 
-    def _send_descriptor(self, kind: bytes, descriptor: int) -> None:
+    def _send_file_descriptor_to_parent(self, kind: bytes, descriptor: int) -> None:
         with suppress(OSError):  # the parent has exited
             socket.send_fds(self._descriptors, [kind], [descriptor])
 
-    def _request_recycle(self) -> None:
+    def _request_process_recycle(self) -> None:
         if state.should_stop is None:
             self.exitcode = RECYCLE_EXIT_CODE
             state.should_stop = RECYCLE_EXIT_CODE

@@ -14,12 +14,12 @@ from kombu.entity import Exchange
 from kombu.utils.encoding import safe_repr
 
 from celeriac.compat.worker import scheduled_requests
-from celeriac.pools.request_sets import copy_requests
+from celeriac.pools.request_sets import snapshot_request_set
 
 if TYPE_CHECKING:
     from celery import Celery
 
-    from celeriac.pools.processes.child import SlotController
+    from celeriac.pools.processes.child import SlotProcessController
     from celeriac.pools.processes.pool import TaskPool
 
 #: Commands that inspect or terminate tasks, and therefore need the slots' current state.
@@ -35,10 +35,10 @@ _NEEDS_SLOT_STATE = frozenset(
 _FORWARDED_FIRST = frozenset(("revoke", "terminate"))
 
 
-def command_handlers(pool: TaskPool) -> dict[str, Callable[..., Any]]:
+def wrap_control_command_handlers(pool: TaskPool) -> dict[str, Callable[..., Any]]:
     """Return wrappers for all registered control commands, including the application's own."""
     wrapped: dict[str, Callable[..., Any]] = {
-        name: partial(_handle_command, pool, name, handler) for name, handler in Panel.data.items()
+        name: partial(_handle_control_command, pool, name, handler) for name, handler in Panel.data.items()
     }
     wrapped["stats"] = partial(_handle_stats_command, pool, wrapped["stats"])
     wrapped["scheduled"] = wrapped["dump_schedule"] = partial(_list_scheduled_tasks, pool)
@@ -58,12 +58,12 @@ def _list_scheduled_tasks(pool: TaskPool, panel_state: Any, **_: Any) -> list[di
     return list(pool.mirror.scheduled)
 
 
-def _handle_command(
+def _handle_control_command(
     pool: TaskPool, name: str, handler: Callable[..., Any], panel_state: Any, **arguments: Any
 ) -> Any:
     translate = _TRANSLATIONS.get(name)
     if translate is not None and name in _FORWARDED_FIRST:
-        _forward_to_slots(pool, translate, panel_state, arguments)
+        _forward_command_to_slots(pool, translate, panel_state, arguments)
     if name in _NEEDS_SLOT_STATE and (name != "revoke_by_stamped_headers" or arguments.get("terminate")):
         pool.refresh_worker_state()
     reply = handler(panel_state, **arguments)
@@ -72,17 +72,17 @@ def _handle_command(
         and name not in _FORWARDED_FIRST
         and not (isinstance(reply, dict) and "error" in reply)
     ):
-        _forward_to_slots(pool, translate, panel_state, arguments)
+        _forward_command_to_slots(pool, translate, panel_state, arguments)
         # Wait until the slots have read the command, so that it applies to the tasks that are sent after the reply.
         pool.refresh_worker_state()
     return reply
 
 
-def _forward_to_slots(
+def _forward_command_to_slots(
     pool: TaskPool, translate: Callable[..., SlotCommand], panel_state: Any, arguments: dict[str, Any]
 ) -> None:
     command, details = translate(panel_state.app, arguments)
-    pool.broadcast(command, **details)
+    pool.send_command_to_all_slots(command, **details)
 
 
 SlotCommand = tuple[str, dict[str, Any]]
@@ -131,52 +131,52 @@ _TRANSLATIONS: dict[str, Callable[[Any, dict[str, Any]], SlotCommand]] = {
 }
 
 
-class CommandServer:
+class SlotCommandServer:
     """Serves the parent's commands in a slot's background thread. Consumer changes are passed to the event loop."""
 
-    def __init__(self, slot: SlotController, line: Connection) -> None:
+    def __init__(self, slot: SlotProcessController, line: Connection) -> None:
         self._slot = slot
-        self._line = line
+        self._pipe = line
 
-    def serve(self) -> None:
+    def serve_parent_commands(self) -> None:
         """Handle commands until the parent dies, and then exit the process immediately."""
         try:
             while True:
-                number, command, arguments = self._line.recv()
+                number, command, arguments = self._pipe.recv()
                 if command == "tell":
-                    self._line.send((number, self._describe_tasks()))
+                    self._pipe.send((number, self._describe_tasks_for_inspect()))
                 elif command == "stop":
                     self._slot.stop()
                 elif command == "ready":
                     self._slot.may_proceed.set()
                 elif command == "flush":
-                    self._slot.slow_tasks.flush_during_task()
+                    self._slot.slow_tasks.flush_acks_and_events_during_task()
                 elif command == "revoke":
                     state.revoked.update(arguments["task_ids"])
                 elif command == "stamps":
                     state.revoked_stamps.update(arguments["stamps"])
                 else:
-                    self._slot.call_soon(partial(self._apply_command, command, arguments))
+                    self._slot.call_soon(partial(self._apply_forwarded_command, command, arguments))
         except (EOFError, OSError):
             os._exit(1)
 
-    def _describe_tasks(self) -> dict[str, list[dict[str, Any]]]:
+    def _describe_tasks_for_inspect(self) -> dict[str, list[dict[str, Any]]]:
         """Describe this slot's tasks in the format of `celery inspect`."""
-        active = copy_requests(state.active_requests)
+        active = snapshot_request_set(state.active_requests)
         return {
-            "active": [_describe_request(request) for request in active],
+            "active": [_serializable_request_info(request) for request in active],
             "reserved": [
-                _describe_request(request)
-                for request in copy_requests(state.reserved_requests)
+                _serializable_request_info(request)
+                for request in snapshot_request_set(state.reserved_requests)
                 if request not in active
             ],
             "scheduled": [
-                {**request, "request": _make_serializable(request["request"])}
+                {**request, "request": _replace_unserializable_with_repr(request["request"])}
                 for request in scheduled_requests(self._slot.timer)
             ],
         }
 
-    def _apply_command(self, command: str, arguments: dict[str, Any]) -> None:
+    def _apply_forwarded_command(self, command: str, arguments: dict[str, Any]) -> None:
         """Apply a forwarded command in the event loop. The parent has already validated and logged it."""
         consumer, tasks = self._slot.consumer, self._slot.app.tasks
         if command == "rate_limit":
@@ -189,7 +189,9 @@ class CommandServer:
             consumer.update_strategies()
         elif command == "add_consumer":
             known = self._slot.app.amqp.queues.get(arguments["queue"])
-            if self._slot.may_consume(known.exchange if known else Exchange(type=arguments["exchange_type"])):
+            if self._slot.may_consume_from_exchange(
+                known.exchange if known else Exchange(type=arguments["exchange_type"])
+            ):
                 consumer.add_task_queue(**arguments)
         elif command == "cancel_consumer":
             consumer.cancel_task_queue(arguments["queue"])
@@ -199,14 +201,14 @@ class CommandServer:
                 (groups.add if command == "enable_events" else groups.discard)("task")
 
 
-def _describe_request(request: Any) -> dict[str, Any]:
+def _serializable_request_info(request: Any) -> dict[str, Any]:
     return {
-        **_make_serializable(request.info()),
-        "stamps": _make_serializable(getattr(request, "stamps", None) or {}),
+        **_replace_unserializable_with_repr(request.info()),
+        "stamps": _replace_unserializable_with_repr(getattr(request, "stamps", None) or {}),
     }
 
 
-def _make_serializable(info: dict[str, Any]) -> dict[str, Any]:
+def _replace_unserializable_with_repr(info: dict[str, Any]) -> dict[str, Any]:
     """Replace the values that may not survive pickling and JSON with their repr."""
     return {key: item if _is_serializable(item) else safe_repr(item) for key, item in info.items()}
 

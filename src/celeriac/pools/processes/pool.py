@@ -17,14 +17,14 @@ from celery.worker import state
 
 from celeriac.errors import AppError
 from celeriac.plan.brokers import connection_capabilities
-from celeriac.pools.forking import prepare_to_fork
+from celeriac.pools.forking import configure_fork_start_method
 from celeriac.pools.processes.child import RECYCLE_EXIT_CODE
-from celeriac.pools.processes.keeper import LeaseKeeper
-from celeriac.pools.processes.mirror import StateMirror
+from celeriac.pools.processes.lease_renewer import SlotLeaseRenewer
+from celeriac.pools.processes.mirror import WorkerStateMirror
 from celeriac.pools.processes.recovery import DeadSlot, recover_dead_slot_messages
-from celeriac.pools.processes.slot import Slot
+from celeriac.pools.processes.slot import SlotProcessHandle
+from celeriac.pools.processes.slot_forker import SlotProcessForker
 from celeriac.pools.processes.slot_memory import SlotHealth
-from celeriac.pools.processes.starting import SlotStarter
 from celeriac.stores.loops import BackgroundLoop
 
 #: How often time limits are checked, which determines their precision.
@@ -32,11 +32,11 @@ _WATCH_EVERY_S = 0.05
 #: How often to poll for exited slots, in addition to watching their sentinels.
 _MAINTAIN_EVERY_S = 0.25
 #: If a slot crashes this soon after starting, its replacement is delayed with exponential backoff.
-_TOO_SOON_S, _FIRST_PAUSE_S, _MAX_PAUSE_S = 2.0, 0.1, 10.0
+_EARLY_CRASH_S, _FIRST_PAUSE_S, _MAX_PAUSE_S = 2.0, 0.1, 10.0
 #: How long idle slots have to exit cleanly during a cold shutdown.
-_LEAVE_S = 0.5
+_IDLE_EXIT_TIMEOUT_S = 0.5
 #: How long a stopping worker keeps trying to recover a dead slot's tasks while the broker is unavailable.
-_SETTLE_S = 5.0
+_RECOVERY_TIMEOUT_S = 5.0
 #: How long a recycled slot still counts as ready while its new process connects.
 _RECYCLE_S = 10.0
 
@@ -49,37 +49,39 @@ class TaskPool(BasePool):
     limit: int
     signal_safe = False
     #: The function with which `celeriac.app` derives the parent's consumer class from the worker's.
-    casting = "celeriac.pools.processes.roles:parent_consumer_class"
+    casting = "celeriac.pools.processes.consumer_classes:build_parent_consumer_class"
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         self._hostname = str(options["initargs"][1])
-        self.slots: list[Slot] = []
-        self.mirror = StateMirror(self.app, self._hostname)
-        self._starter = SlotStarter(self.app, self._hostname, self.options)
+        self.slots: list[SlotProcessHandle] = []
+        self.mirror = WorkerStateMirror(self.app, self._hostname)
+        self._starter = SlotProcessForker(self.app, self._hostname, self.options)
         self.is_stopping = False
-        self._is_dropping = False
-        self._is_waited_for = False
-        self._unsettled: list[DeadSlot] = []
+        self._is_killing_slots = False
+        self._is_cold_shutdown_waiting = False
+        self._unrecovered_slots: list[DeadSlot] = []
         self._consumer: Any = None
         self._hub: Any = None
         self._has_logged_error = False
-        self._watchdog = BackgroundLoop("time-limits", self._check_slots, _WATCH_EVERY_S)
-        self._lease_keeper = LeaseKeeper(self.app, lambda: self.slots)
+        self._watchdog = BackgroundLoop(
+            "time-limits", self._enforce_time_limits_and_detect_shutdown, _WATCH_EVERY_S
+        )
+        self._lease_keeper = SlotLeaseRenewer(self.app, lambda: self.slots)
         self._next_start_at = 0.0
         self._pause_s = _FIRST_PAUSE_S
         self._handlers: tuple[Any, ...] = ()
         #: The monotonic time at which Celery started a cold shutdown.
-        self._dropping_since: float | None = None
+        self._cold_shutdown_since: float | None = None
 
     # Celery's pool interface.
 
     def on_start(self) -> None:
         """Import the modules that the slots need, and fork the slots."""
-        prepare_to_fork()
-        self._starter.preload()
+        configure_fork_start_method()
+        self._starter.preload_before_fork()
         self._start_missing_slots()
-        self._handlers = _shutdown_handlers()
+        self._handlers = _current_shutdown_signal_handlers()
         self._watchdog.start()
         self._lease_keeper.start()
 
@@ -91,27 +93,27 @@ class TaskPool(BasePool):
 
     def on_stop(self) -> None:
         """Wait for all slots to exit. The supervisor enforces the time limit for stopping."""
-        self._is_waited_for = False
+        self._is_cold_shutdown_waiting = False
         self.on_close()
         if state.should_terminate is not None and state.should_terminate is not False:
-            self._cancel_overdue_tasks()
-        self._wait_for_slots()
+            self._cancel_tasks_after_shutdown_grace_period()
+        self._wait_for_all_slots_to_exit()
 
     def on_terminate(self) -> None:
         """Kill all slots. Their tasks are requeued without counting as crashes."""
-        self._is_waited_for = False
+        self._is_cold_shutdown_waiting = False
         self.on_close()
-        leave_by = time.monotonic() + _LEAVE_S
-        while any(slot.current_run() is None for slot in self.slots) and time.monotonic() < leave_by:
-            self._wait_for_any_exit()
-            self.maintain()
-        self._is_dropping = True
+        exit_deadline = time.monotonic() + _IDLE_EXIT_TIMEOUT_S
+        while any(slot.current_run() is None for slot in self.slots) and time.monotonic() < exit_deadline:
+            self._wait_for_any_slot_exit()
+            self.recover_and_replace_dead_slots()
+        self._is_killing_slots = True
         for slot in self.slots:
-            slot.signal(signal.SIGKILL)
-        self._wait_for_slots()
+            slot.send_signal(signal.SIGKILL)
+        self._wait_for_all_slots_to_exit()
 
     def terminate_job(self, pid: int, signal: int | None = None) -> None:
-        """Do nothing. `SlotRequest.terminate` signals the slot directly."""
+        """Do nothing. `SlotTaskRequestProxy.terminate` signals the slot directly."""
 
     def restart(self) -> None:
         """Replace each slot after its current task."""
@@ -152,7 +154,7 @@ class TaskPool(BasePool):
     @property
     def not_ready_reason(self) -> str:
         """Why none of the slots can consume, or "" if one can. The worker's heartbeat reports it."""
-        reasons = [_not_ready_reason(slot) for slot in list(self.slots)]
+        reasons = [_slot_not_ready_reason(slot) for slot in list(self.slots)]
         return reasons[0] if reasons and all(reasons) else ""
 
     @property
@@ -185,23 +187,23 @@ class TaskPool(BasePool):
                 fix='write executor = "prefork" for this pool',
             )
 
-    def monitor_from_event_loop(self, hub: Any) -> None:
+    def monitor_slots_from_event_loop(self, hub: Any) -> None:
         """Monitor the slots from the parent's event loop. This is called again after each reconnection."""
         self._hub = hub
-        hub.call_repeatedly(_MAINTAIN_EVERY_S, self.maintain)
+        hub.call_repeatedly(_MAINTAIN_EVERY_S, self.recover_and_replace_dead_slots)
         for slot in self.slots:
-            self._watch_for_exit(slot)
+            self._watch_for_slot_exit(slot)
         if state.revoked:
             # The mingle step may have received revocations after the slots were forked.
             revoked: Any = state.revoked
-            self.broadcast("revoke", task_ids=list(revoked))
+            self.send_command_to_all_slots("revoke", task_ids=list(revoked))
 
     def let_slots_run_tasks(self) -> None:
         """Tell the slots that the worker has finished starting."""
         self._starter.is_worker_ready = True
-        self.broadcast("ready")
+        self.send_command_to_all_slots("ready")
 
-    def broadcast(self, command: str, **arguments: Any) -> None:
+    def send_command_to_all_slots(self, command: str, **arguments: Any) -> None:
         """Send a command to all slots."""
         for slot in self.slots:
             slot.send_command(command, **arguments)
@@ -210,23 +212,23 @@ class TaskPool(BasePool):
         """Query the slots and update Celery's worker state."""
         self.mirror.refresh_from_slots(self.slots)
 
-    def maintain(self) -> None:
+    def recover_and_replace_dead_slots(self) -> None:
         """Recover the tasks of dead slots, start replacements, and update Celery's worker state."""
         for slot in list(self.slots):
             if slot.process is None:
                 continue
-            slot.receive_descriptors()
+            slot.receive_file_descriptors()
             if slot.exit_code() is not None:
                 self._on_slot_exit(slot)
             else:
                 self._kill_if_stuck_at_startup(slot)
                 # This thread has already handled the worker's own copy of a signal that went to its process group.
                 if state.should_stop is None and state.should_terminate is None and not REMAP_SIGTERM:
-                    slot.apply_foreign_sigterm()
+                    slot.terminate_if_sent_external_sigterm()
         self._recover_dead_slots()
         if not self.is_stopping:
             self._start_missing_slots()
-        self.mirror.update_from_memory(self.slots)
+        self.mirror.update_from_shared_memory(self.slots)
 
     # Starting slots.
 
@@ -240,25 +242,25 @@ class TaskPool(BasePool):
                     return
                 numbers = {slot.number for slot in self.slots}
                 number = next(item for item in range(1, len(numbers) + 2) if item not in numbers)
-                empty = Slot(number, sorted(self.app.tasks))
+                empty = SlotProcessHandle(number, sorted(self.app.tasks))
                 self.slots.append(empty)
             self._start_slot(empty)
 
-    def _start_slot(self, slot: Slot) -> None:
+    def _start_slot(self, slot: SlotProcessHandle) -> None:
         others = [other for other in self.slots if other is not slot]
         signals.worker_before_create_process.send(sender=self)
         self._starter.start(slot, others=others, consumer=self._consumer, hub=self._hub)
-        self._watch_for_exit(slot)
+        self._watch_for_slot_exit(slot)
 
-    def _kill_if_stuck_at_startup(self, slot: Slot) -> None:
+    def _kill_if_stuck_at_startup(self, slot: SlotProcessHandle) -> None:
         timeout_s = self.app.conf.worker_proc_alive_timeout
         if not slot.memory.is_initialized and time.monotonic() - slot.started_at > timeout_s:
             logger.error(
                 "Slot-%d did not start within worker_proc_alive_timeout (%s s)", slot.number, timeout_s
             )
-            slot.signal(signal.SIGKILL)
+            slot.send_signal(signal.SIGKILL)
 
-    def _watch_for_exit(self, slot: Slot) -> None:
+    def _watch_for_slot_exit(self, slot: SlotProcessHandle) -> None:
         """Make the event loop check the slots as soon as this slot's process exits."""
         if self._hub is None or slot.process is None or slot.process.exitcode is not None:
             return
@@ -266,44 +268,48 @@ class TaskPool(BasePool):
 
         def on_process_exit() -> None:
             hub.remove_reader(sentinel)
-            self.maintain()
+            self.recover_and_replace_dead_slots()
 
         hub.add_reader(sentinel, on_process_exit)
 
     # Handling exits.
 
-    def _on_slot_exit(self, slot: Slot) -> None:
+    def _on_slot_exit(self, slot: SlotProcessHandle) -> None:
         code, run = slot.exit_code() or 0, slot.current_run()
-        slot.receive_descriptors()
-        consumer, order = slot.memory.read_consumer_id(), slot.order
+        slot.receive_file_descriptors()
+        consumer, termination = slot.memory.read_consumer_id(), slot.order
         if self._hub is not None:
             with suppress(Exception):
                 self._hub.remove_reader(slot.process.sentinel)
-        slot.disconnect()
+        slot.close_pipes_and_forget_process()
         if code in (0, RECYCLE_EXIT_CODE):
             self._pause_s = _FIRST_PAUSE_S
-            self._release_slot(slot)
+            self._clean_up_exited_slot(slot)
             return
         slot.memory.write_health(SlotHealth())
-        if run is None or order is None:
-            logger.error("Slot-%d (process %d) exited with %s", slot.number, slot.pid, _describe_exit(code))
-        if order is None and time.monotonic() - slot.started_at < _TOO_SOON_S:
+        if run is None or termination is None:
+            logger.error(
+                "Slot-%d (process %d) exited with %s", slot.number, slot.pid, _describe_exit_code(code)
+            )
+        if termination is None and time.monotonic() - slot.started_at < _EARLY_CRASH_S:
             self._next_start_at = time.monotonic() + self._pause_s
             self._pause_s = min(self._pause_s * 2, _MAX_PAUSE_S)
         slot.is_unsettled = True
-        self._unsettled.append(DeadSlot(slot, slot.pid, code, run, consumer, order, self._is_dropping))
+        self._unrecovered_slots.append(
+            DeadSlot(slot, slot.pid, code, run, consumer, termination, self._is_killing_slots)
+        )
 
-    def _release_slot(self, slot: Slot) -> None:
+    def _clean_up_exited_slot(self, slot: SlotProcessHandle) -> None:
         slot.is_unsettled = False
         slot.release_broker_resources()
         if slot.is_retiring or self.is_stopping:
             self.slots.remove(slot)
-            self.mirror.retain_slot_counters(slot)
+            self.mirror.keep_task_counts_of_removed_slot(slot)
             slot.close()
 
     def _recover_dead_slots(self) -> None:
-        while self._unsettled:
-            dead = self._unsettled[0]
+        while self._unrecovered_slots:
+            dead = self._unrecovered_slots[0]
             try:
                 recover_dead_slot_messages(self.app, self._hostname, self._consumer, dead)
             except Exception as error:  # retry until the broker is available again
@@ -314,56 +320,56 @@ class TaskPool(BasePool):
                 self._has_logged_error = True
                 return
             self._has_logged_error = False
-            self._unsettled.pop(0)
-            self._release_slot(dead.slot)
+            self._unrecovered_slots.pop(0)
+            self._clean_up_exited_slot(dead.slot)
 
     # Time limits and shutdown.
 
-    def _check_slots(self) -> None:
+    def _enforce_time_limits_and_detect_shutdown(self) -> None:
         now = time.monotonic()
         for slot in list(self.slots):
             slot.enforce_time_limits(now)
-            if slot.report_slow_task(now):
+            if slot.request_flush_if_task_is_slow(now):
                 self._lease_keeper.wake()
-        if not self.is_stopping and _shutdown_handlers() != self._handlers:
+        if not self.is_stopping and _current_shutdown_signal_handlers() != self._handlers:
             # Celery is waiting in a signal handler and will then cancel the running tasks, so start no new ones.
-            self._dropping_since = now
+            self._cold_shutdown_since = now
             self.on_close()
-            self._is_waited_for = True
-        if self._is_waited_for:
+            self._is_cold_shutdown_waiting = True
+        if self._is_cold_shutdown_waiting:
             # The event loop is blocked, and Celery needs an up-to-date list of the tasks to cancel.
-            self.mirror.update_from_memory(self.slots)
+            self.mirror.update_from_shared_memory(self.slots)
 
-    def _wait_for_any_exit(self) -> None:
+    def _wait_for_any_slot_exit(self) -> None:
         wait([slot.process.sentinel for slot in self.slots if slot.process is not None], _WATCH_EVERY_S)
 
-    def _cancel_overdue_tasks(self) -> None:
+    def _cancel_tasks_after_shutdown_grace_period(self) -> None:
         """Cancel the tasks that outlast the grace period of a cold shutdown.
 
         Celery has already cancelled the tasks that it knew about, but may have missed one that had only just started.
         """
         now = time.monotonic()
-        give_up_at = (self._dropping_since or now) + self.app.conf.worker_soft_shutdown_timeout
+        give_up_at = (self._cold_shutdown_since or now) + self.app.conf.worker_soft_shutdown_timeout
         while any(slot.current_run() is not None for slot in self.slots) and time.monotonic() < give_up_at:
-            self._wait_for_any_exit()
-            self.maintain()
-        self.mirror.update_from_memory(self.slots)
+            self._wait_for_any_slot_exit()
+            self.recover_and_replace_dead_slots()
+        self.mirror.update_from_shared_memory(self.slots)
         self.mirror.cancel_running_tasks(self)
 
-    def _wait_for_slots(self) -> None:
+    def _wait_for_all_slots_to_exit(self) -> None:
         """Wait for the remaining slots to exit, and recover their tasks."""
         while any(slot.process is not None for slot in self.slots):
-            self._wait_for_any_exit()
-            self.maintain()
-        give_up_at = time.monotonic() + _SETTLE_S
-        while self._unsettled and time.monotonic() < give_up_at:
+            self._wait_for_any_slot_exit()
+            self.recover_and_replace_dead_slots()
+        give_up_at = time.monotonic() + _RECOVERY_TIMEOUT_S
+        while self._unrecovered_slots and time.monotonic() < give_up_at:
             self._recover_dead_slots()
             time.sleep(_WATCH_EVERY_S)
         self._watchdog.stop()
         self._lease_keeper.stop()
 
 
-def _not_ready_reason(slot: Slot) -> str:
+def _slot_not_ready_reason(slot: SlotProcessHandle) -> str:
     health = slot.memory.read_health()
     is_recycling = health.pid and time.monotonic() - slot.started_at < _RECYCLE_S
     if health.pid == slot.pid or is_recycling:
@@ -371,10 +377,10 @@ def _not_ready_reason(slot: Slot) -> str:
     return "its slots have not started to consume"
 
 
-def _shutdown_handlers() -> tuple[Callable[..., Any] | int | None, ...]:
+def _current_shutdown_signal_handlers() -> tuple[Callable[..., Any] | int | None, ...]:
     """Return the SIGQUIT and SIGINT handlers. Celery replaces them when a cold shutdown starts."""
     return signal.getsignal(signal.SIGQUIT), signal.getsignal(signal.SIGINT)
 
 
-def _describe_exit(code: int) -> str:
+def _describe_exit_code(code: int) -> str:
     return f"signal {-code}" if code < 0 else f"exit code {code}"

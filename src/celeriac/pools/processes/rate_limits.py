@@ -10,13 +10,13 @@ import time
 
 from kombu.utils.limits import TokenBucket
 
-from celeriac.pools.processes.messages import open_anonymous_file
+from celeriac.pools.processes.dead_slot_messages import open_anonymous_file
 
 #: A digest of the task's name, and the monotonic time of its latest start.
 _RECORD = struct.Struct("<16sd")
 
 
-class RateLimitFile:
+class SharedRateLimitFile:
     """A file with the latest start of each rate-limited task. The parent creates it before forking."""
 
     def __init__(self) -> None:
@@ -45,7 +45,7 @@ class RateLimitFile:
 class SharedTokenBucket(TokenBucket):
     """A bucket that holds one token, like Celery's, for all slots of a worker."""
 
-    def __init__(self, starts: RateLimitFile, name: str, fill_rate: float) -> None:
+    def __init__(self, starts: SharedRateLimitFile, name: str, fill_rate: float) -> None:
         super().__init__(fill_rate, capacity=1)
         self._starts, self._name = starts, name
         self._interval_s = 1 / fill_rate

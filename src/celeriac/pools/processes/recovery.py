@@ -12,10 +12,10 @@ from celery.worker.strategy import hybrid_to_proto2, proto1_to_proto2
 from kombu.utils.imports import symbol_by_name
 
 from celeriac.plan.brokers import connection_capabilities
-from celeriac.pools.processes.slot import Slot, TerminationRequest
-from celeriac.pools.processes.slot_memory import SlotRun
+from celeriac.pools.processes.slot import SlotProcessHandle, TerminationRequest
+from celeriac.pools.processes.slot_memory import RunningTaskRecord
 from celeriac.security import message_guard_of
-from celeriac.transports.driver import channel_features
+from celeriac.transports.driver import channel_extensions_or_default
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -32,10 +32,10 @@ class DeadSlot(NamedTuple):
         is_dropped: Whether it was killed by a cold shutdown, which is not the task's fault.
     """
 
-    slot: Slot
+    slot: SlotProcessHandle
     pid: int
     exit_code: int
-    run: SlotRun | None
+    run: RunningTaskRecord | None
     consumer: str
     order: TerminationRequest | None
     is_dropped: bool
@@ -58,13 +58,13 @@ def recover_dead_slot_messages(app: Celery, hostname: str, consumer: Any, dead: 
         message, others, channel = None, [], None
         if dead.consumer and connection_capabilities(connection).inherits:
             channel = connection.default_channel
-            message, others = channel.take_over_messages(dead.consumer, tag)
+            message, others = channel.take_over_dead_consumer_messages(dead.consumer, tag)
         if message is None and dead.run is not None:
-            message = _read_message_copy(app, dead, dead.run)
+            message = _read_running_message_copy(app, dead, dead.run)
         errors = (*connection.connection_errors, *connection.channel_errors)
         if message is not None and dead.run is not None:
             try:
-                _report_outcome(app, hostname, consumer, dead, dead.run, message, errors)
+                _report_crash_outcome_to_request(app, hostname, consumer, dead, dead.run, message, errors)
             except (
                 Exception
             ):  # from an application's Request or handler; closing the channel requeues the message
@@ -72,11 +72,11 @@ def recover_dead_slot_messages(app: Celery, hostname: str, consumer: Any, dead: 
         for other in others:
             other.reject_log_error(logger, errors, requeue=True)
         if channel is not None:
-            channel.end_dead_consumer(dead.consumer)
+            channel.end_dead_consumer_lease(dead.consumer)
     dead.slot.release_broker_resources()
 
 
-def _read_message_copy(app: Celery, dead: DeadSlot, run: SlotRun) -> Any:
+def _read_running_message_copy(app: Celery, dead: DeadSlot, run: RunningTaskRecord) -> Any:
     task = app.tasks.get(run.name)
     is_acked = task is not None and not task.acks_late
     if dead.slot.wire is None and not is_acked:
@@ -84,53 +84,53 @@ def _read_message_copy(app: Celery, dead: DeadSlot, run: SlotRun) -> Any:
     return dead.slot.copy.read(run.tag, dead.slot.wire, is_acked=is_acked)
 
 
-def _report_outcome(
+def _report_crash_outcome_to_request(
     app: Celery,
     hostname: str,
     consumer: Any,
     dead: DeadSlot,
-    run: SlotRun,
+    run: RunningTaskRecord,
     message: Any,
     errors: tuple[Any, ...],
 ) -> None:
     """Report the end of the run to the task's `Request`, as a prefork pool would."""
     task = app.tasks[run.name]
-    order = dead.order if dead.order is not None and dead.order.number == run.number else None
-    is_bystander = order is None and (dead.is_dropped or dead.order is not None)
+    termination = dead.order if dead.order is not None and dead.order.number == run.number else None
+    is_bystander = termination is None and (dead.is_dropped or dead.order is not None)
     if is_bystander:
         # The process was killed for an unrelated reason, so requeue the task without counting a crash.
         if not message.acknowledged:
             message.reject_log_error(logger, errors, requeue=True)
         return
-    request = _rebuild_request(app, hostname, consumer, task, message, errors)
+    request = _rebuild_request_from_message(app, hostname, consumer, task, message, errors)
     request.time_start, request.worker_pid = run.began, dead.pid
     request.acknowledged = message.acknowledged
-    if (order is None or order.why == "limit") and not message.acknowledged:
-        channel_features(message.channel).mark_started(message.delivery_tag)
-    if order is None:
+    if (termination is None or termination.why == "limit") and not message.acknowledged:
+        channel_extensions_or_default(message.channel).mark_started(message.delivery_tag)
+    if termination is None:
         status = human_status(dead.exit_code)
         lost = WorkerLostError(f"Worker exited prematurely: {status} Job: {run.number // 2}.")
-        request.on_failure(_exception_info(lost))
-    elif order.why == "limit":
+        request.on_failure(_build_exception_info(lost))
+    elif termination.why == "limit":
         # A prefork pool calls both, in this order.
-        request.on_failure(_exception_info(TimeLimitExceeded(order.value)))
-        request.on_timeout(False, order.value)
-    elif order.why == "revoked":
-        request.terminate(NullPool(), int(order.value))
+        request.on_failure(_build_exception_info(TimeLimitExceeded(termination.value)))
+        request.on_timeout(False, termination.value)
+    elif termination.why == "revoked":
+        request.terminate(NullPool(), int(termination.value))
     else:
         request.cancel(NullPool())
         if not message.acknowledged:
             message.reject_log_error(logger, errors, requeue=True)
 
 
-def _exception_info(error: Exception) -> ExceptionInfo:
+def _build_exception_info(error: Exception) -> ExceptionInfo:
     try:
         raise error
     except type(error):
         return ExceptionInfo()
 
 
-def _rebuild_request(
+def _rebuild_request_from_message(
     app: Celery, hostname: str, consumer: Any, task: Any, message: Any, errors: tuple[Any, ...]
 ) -> Any:
     guard = message_guard_of(app)

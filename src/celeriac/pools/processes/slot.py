@@ -15,19 +15,19 @@ from typing import Any, Literal, NamedTuple
 
 from billiard.context import ForkProcess
 
-from celeriac.pools.processes.messages import CurrentMessageFile, InheritedConnection
-from celeriac.pools.processes.slot_memory import SlotMemory, SlotRun
-from celeriac.pools.processes.slow_tasks import SLOW_S, PrefetchFile
-from celeriac.stores.slots import SLOT
+from celeriac.pools.processes.dead_slot_messages import DuplicatedRabbitMQSocket, RunningMessageCopyFile
+from celeriac.pools.processes.slot_memory import RunningTaskRecord, SlotSharedMemory
+from celeriac.pools.processes.slow_tasks import SLOW_S, PrefetchedMessagesFile
+from celeriac.stores.pool_process import SLOT
 
 #: Seconds for `finally` blocks before SIGKILL, after a hard time limit and after a revocation.
 _AFTER_LIMIT_S, _AFTER_REVOKE_S = 0.1, 3.0
 
 #: Labels for the descriptors that a slot sends: its consumer lock and its broker socket.
-GUARD, WIRE = b"guard", b"wire"
+CONSUMER_LOCK, BROKER_SOCKET = b"guard", b"wire"
 
 #: Runs first in a new process, to close the descriptors of the other slots.
-Clear = Callable[[], None]
+CloseInherited = Callable[[], None]
 
 
 class TerminationRequest(NamedTuple):
@@ -44,7 +44,7 @@ class TerminationRequest(NamedTuple):
     value: float = 0.0
 
 
-class Slot:
+class SlotProcessHandle:
     """One slot of the pool, and its current process.
 
     Attributes:
@@ -55,13 +55,13 @@ class Slot:
 
     def __init__(self, number: int, names: list[str]) -> None:
         self.number = number
-        self.memory, self.copy = SlotMemory(names), CurrentMessageFile()
-        self.prefetched = PrefetchFile()
+        self.memory, self.copy = SlotSharedMemory(names), RunningMessageCopyFile()
+        self.prefetched = PrefetchedMessagesFile()
         self.order: TerminationRequest | None = None
         self.is_retiring = self._is_told_to_stop = False
         self.is_unsettled = False
-        self._guard: int | None = None
-        self.wire: InheritedConnection | None = None
+        self._consumer_lock: int | None = None
+        self.wire: DuplicatedRabbitMQSocket | None = None
         self.started_at = 0.0
         self.pid = 0
         self.process: Any = None
@@ -78,7 +78,9 @@ class Slot:
         self._reap_lock = threading.RLock()
 
     def start(
-        self, live: Callable[[SlotMemory, Connection, CurrentMessageFile, socket.socket], int], clear: Clear
+        self,
+        live: Callable[[SlotSharedMemory, Connection, RunningMessageCopyFile, socket.socket], int],
+        clear: CloseInherited,
     ) -> None:
         """Fork the slot's process. Call this in the main thread, because the child dies with the forking thread."""
         self.memory.reset_for_new_process()
@@ -86,11 +88,11 @@ class Slot:
         self.descriptors, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
         self.descriptors.setblocking(False)
 
-        def run() -> None:
+        def run_child_process() -> None:
             clear()
             raise SystemExit(live(self.memory, child_pipe, self.copy, child_socket))
 
-        self.process = ForkProcess(target=run, name=f"Slot-{self.number}", daemon=True)
+        self.process = ForkProcess(target=run_child_process, name=f"Slot-{self.number}", daemon=True)
         # Celery's `%i` in a log file name, and applications that assign a GPU to each process, read this.
         self.process.index = self.number - 1
         self.process.start()
@@ -105,7 +107,7 @@ class Slot:
         with self._reap_lock:
             return self.process.exitcode if self.process is not None else 0
 
-    def signal(self, number: int) -> None:
+    def send_signal(self, number: int) -> None:
         """Send a signal to the process, if it is running."""
         with self._reap_lock:
             if self.process is not None and self.process.exitcode is None:
@@ -120,17 +122,17 @@ class Slot:
                 self._kill_at = 0.0  # the run has already ended
             elif now >= self._kill_at:
                 self._kill_at = 0.0
-                self.signal(signal.SIGKILL)
-        elif run is not None and not SLOT.is_storing_outcome(self.pid):
+                self.send_signal(signal.SIGKILL)
+        elif run is not None and not SLOT.is_process_storing_result(self.pid):
             spent_s = now - run.since
             if run.hard_s and spent_s >= run.hard_s:
-                self.terminate_run(
+                self.terminate_running_task(
                     TerminationRequest(run.number, "limit", run.hard_s), signal.SIGTERM, _AFTER_LIMIT_S
                 )
             elif run.soft_s and spent_s >= run.soft_s and self._soft_limited_run != run.number:
-                self.raise_soft_limit(run.number)
+                self.raise_soft_time_limit_in_task(run.number)
 
-    def report_slow_task(self, now: float) -> bool:
+    def request_flush_if_task_is_slow(self, now: float) -> bool:
         """Tell the process to write its buffers if its task has just become slow, and return whether it has."""
         run = self.current_run()
         if run is None or run.number == self._slow_run or now - run.since <= SLOW_S:
@@ -144,7 +146,7 @@ class Slot:
                 self._send_lock.release()
         return True
 
-    def running_consumer(self) -> tuple[str, SlotRun] | None:
+    def consumer_id_and_current_run(self) -> tuple[str, RunningTaskRecord] | None:
         """Return the consumer id and the running task, or None if the slot is idle or holds no lease."""
         with self._close_lock:
             run = self.current_run()
@@ -152,38 +154,38 @@ class Slot:
         return (consumer, run) if run is not None and consumer else None
 
     @contextmanager
-    def lock_prefetched(self, run: SlotRun) -> Iterator[Sequence[tuple[str, str]]]:
+    def lock_prefetched_messages(self, run: RunningTaskRecord) -> Iterator[Sequence[tuple[str, str]]]:
         """Yield the messages that are prefetched behind a run, and keep the slot from starting them meanwhile."""
         with self._close_lock:
             if self.process is None:
                 yield ()
                 return
             with self.prefetched.locked():
-                yield self.prefetched.read_last(run.prefetched) if self.current_run() == run else ()
+                yield self.prefetched.read_last_messages(run.prefetched) if self.current_run() == run else ()
 
-    def raise_soft_limit(self, number: int) -> None:
+    def raise_soft_time_limit_in_task(self, number: int) -> None:
         """Raise SoftTimeLimitExceeded in this run."""
         self._soft_limited_run = number
         self.memory.request_termination(number, softly=True)
-        self.signal(signal.SIGUSR1)
+        self.send_signal(signal.SIGUSR1)
 
-    def terminate_run(
-        self, order: TerminationRequest, number: int, timeout_s: float = _AFTER_REVOKE_S
+    def terminate_running_task(
+        self, termination: TerminationRequest, number: int, timeout_s: float = _AFTER_REVOKE_S
     ) -> None:
         """Terminate a run by sending the signal `number`, followed by SIGKILL after `timeout_s`."""
-        if self.order is not None and self.order.number == order.number:
+        if self.order is not None and self.order.number == termination.number:
             return
-        self.order = order
-        self.memory.request_termination(order.number, softly=False)
+        self.order = termination
+        self.memory.request_termination(termination.number, softly=False)
         self._kill_at = time.monotonic() + timeout_s
-        self.signal(number)
+        self.send_signal(number)
 
-    def apply_foreign_sigterm(self) -> None:
+    def terminate_if_sent_external_sigterm(self) -> None:
         """Terminate a process that received an external SIGTERM. As with prefork, its task counts as crashed."""
-        if self.memory.has_foreign_sigterm and self.order is None and not self._is_told_to_stop:
+        if self.memory.has_received_external_sigterm and self.order is None and not self._is_told_to_stop:
             if (run := self.current_run()) is not None:
                 self.memory.request_termination(run.number, softly=False)
-                self.signal(signal.SIGTERM)
+                self.send_signal(signal.SIGTERM)
             self.restart()
 
     def stop(self) -> None:
@@ -199,9 +201,9 @@ class Slot:
 
     def send_command(self, command: str, **arguments: Any) -> None:
         """Send a command to the process, if it is running."""
-        self._send(0, command, arguments)
+        self._send_over_pipe(0, command, arguments)
 
-    def _send(self, number: int, command: str, arguments: dict[str, Any]) -> None:
+    def _send_over_pipe(self, number: int, command: str, arguments: dict[str, Any]) -> None:
         with self._send_lock, suppress(OSError):
             if self.line is not None:
                 self.line.send((number, command, arguments))
@@ -209,22 +211,22 @@ class Slot:
     def request_task_list(self) -> int:
         """Ask the process for its active, reserved and scheduled tasks."""
         self._request_number += 1
-        self._send(self._request_number, "tell", {})
+        self._send_over_pipe(self._request_number, "tell", {})
         return self._request_number
 
     def receive_task_list(self, deadline: float) -> dict[str, Any] | None:
         """Return the reply to the latest `request_task_list`, or None if it does not arrive by `deadline`."""
-        line = self.line
+        pipe = self.line
         try:
-            while line is not None and line.poll(max(deadline - time.monotonic(), 0.0)):
-                number, reply = line.recv()
+            while pipe is not None and pipe.poll(max(deadline - time.monotonic(), 0.0)):
+                number, reply = pipe.recv()
                 if number == self._request_number:
                     return reply
         except (EOFError, OSError):
             return None
         return None
 
-    def receive_descriptors(self) -> None:
+    def receive_file_descriptors(self) -> None:
         """Receive the consumer lock and the broker socket, if the process has sent them."""
         while self.descriptors is not None:
             try:
@@ -233,24 +235,24 @@ class Slot:
                 return
             if not received:
                 return
-            if kind == GUARD:
+            if kind == CONSUMER_LOCK:
                 self._close_consumer_lock()
-                self._guard = received[0]
+                self._consumer_lock = received[0]
             else:
-                self._close_connection()
-                self.wire = InheritedConnection(received[0])
+                self._close_duplicated_broker_socket()
+                self.wire = DuplicatedRabbitMQSocket(received[0])
 
-    def _close_connection(self) -> None:
-        wire, self.wire = self.wire, None
-        if wire is not None:
-            wire.close()
+    def _close_duplicated_broker_socket(self) -> None:
+        connection, self.wire = self.wire, None
+        if connection is not None:
+            connection.close()
 
     def _close_consumer_lock(self) -> None:
-        guard, self._guard = self._guard, None
-        if guard is not None:
-            os.close(guard)
+        lock, self._consumer_lock = self._consumer_lock, None
+        if lock is not None:
+            os.close(lock)
 
-    def current_run(self) -> SlotRun | None:
+    def current_run(self) -> RunningTaskRecord | None:
         """Return the running task, or None if the slot is idle or has no process."""
         return self.memory.current_run() if self.process is not None else None
 
@@ -261,7 +263,7 @@ class Slot:
                 end.close()
         self.line = self.descriptors = None
 
-    def disconnect(self) -> None:
+    def close_pipes_and_forget_process(self) -> None:
         """Close the pipes of a process that has exited, while no other thread is sending a command."""
         with self._send_lock:
             self.close_pipes()
@@ -273,7 +275,7 @@ class Slot:
         A newly forked slot must also call this for every other slot, because its inherited copies would keep them open.
         """
         self._close_consumer_lock()
-        self._close_connection()
+        self._close_duplicated_broker_socket()
 
     def close(self) -> None:
         """Release all of the slot's resources."""

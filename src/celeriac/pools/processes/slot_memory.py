@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 _NUMBER = struct.Struct("<Q")
 _TIME = struct.Struct("<d")
-#: The fields of `SlotRun`.
+#: The fields of `RunningTaskRecord`.
 _RUN = struct.Struct("<QddddQ256s256s512s")
 #: The numbers of the runs for which a soft and a hard termination were requested.
 _SOFT_AT, _HARD_AT = _RUN.size, _RUN.size + _NUMBER.size
@@ -34,7 +34,7 @@ class SlotHealth(NamedTuple):
     failure: str = ""
 
 
-class SlotRun(NamedTuple):
+class RunningTaskRecord(NamedTuple):
     """One run of a task in a slot.
 
     Attributes:
@@ -58,7 +58,7 @@ class SlotRun(NamedTuple):
     tag: str
 
 
-class SlotMemory:
+class SlotSharedMemory:
     """The shared memory of one slot. The parent creates it before forking.
 
     Args:
@@ -110,7 +110,7 @@ class SlotMemory:
         """Record that the process has finished its `worker_process_init` handlers."""
         _NUMBER.pack_into(self._map, _INITIALIZED_AT, 1)
 
-    def report_foreign_sigterm(self) -> None:
+    def record_external_sigterm(self) -> None:
         """Record a SIGTERM that does not terminate the current run on the parent's request."""
         _NUMBER.pack_into(self._map, _SIGNALLED_AT, 1)
 
@@ -139,7 +139,7 @@ class SlotMemory:
 
     # Methods for the parent.
 
-    def current_run(self) -> SlotRun | None:
+    def current_run(self) -> RunningTaskRecord | None:
         """Return the running task, or None if the slot is idle or is writing the record right now."""
         for _ in range(3):
             number, since, began, soft_s, hard_s, prefetched, task_id, name, tag = _RUN.unpack_from(
@@ -148,16 +148,16 @@ class SlotMemory:
             if number % 2 == 0 and _NUMBER.unpack_from(self._map, 0)[0] == number:
                 if not since:
                     return None
-                return SlotRun(
+                return RunningTaskRecord(
                     number,
                     since,
                     began,
                     soft_s,
                     hard_s,
                     prefetched,
-                    _decode_padded(task_id),
-                    _decode_padded(name),
-                    _decode_padded(tag),
+                    _decode_nul_padded_text(task_id),
+                    _decode_nul_padded_text(name),
+                    _decode_nul_padded_text(tag),
                 )
         return None
 
@@ -171,18 +171,18 @@ class SlotMemory:
         return bool(_NUMBER.unpack_from(self._map, _INITIALIZED_AT)[0])
 
     @property
-    def has_foreign_sigterm(self) -> bool:
+    def has_received_external_sigterm(self) -> bool:
         """Whether the process has received a SIGTERM that the parent did not request."""
         return bool(_NUMBER.unpack_from(self._map, _SIGNALLED_AT)[0])
 
     def read_health(self) -> SlotHealth:
         """Return the slot's latest health report."""
         pid, not_ready_reason, failure = _HEALTH.unpack_from(self._map, _HEALTH_AT)
-        return SlotHealth(pid, _decode_padded(not_ready_reason), _decode_padded(failure))
+        return SlotHealth(pid, _decode_nul_padded_text(not_ready_reason), _decode_nul_padded_text(failure))
 
     def read_consumer_id(self) -> str:
         """Return the id of the slot's broker consumer, or "" if it has none yet."""
-        return _decode_padded(_CONSUMER.unpack_from(self._map, _CONSUMER_AT)[1])
+        return _decode_nul_padded_text(_CONSUMER.unpack_from(self._map, _CONSUMER_AT)[1])
 
     def task_start_counts(self) -> dict[str, int]:
         """Return how many times each task has started in this slot."""
@@ -195,5 +195,5 @@ class SlotMemory:
         self._map.close()
 
 
-def _decode_padded(padded: bytes) -> str:
+def _decode_nul_padded_text(padded: bytes) -> str:
     return padded.rstrip(b"\0").decode(errors="replace")

@@ -22,7 +22,7 @@ from typing import Any
 
 from celery.utils.log import get_logger
 
-from celeriac.pools.processes.messages import open_anonymous_file
+from celeriac.pools.processes.dead_slot_messages import open_anonymous_file
 from celeriac.stores.forks import delay_forks
 from celeriac.transports.channel import LeasingChannel
 
@@ -36,7 +36,7 @@ _SWITCH_INTERVAL_S = 0.0002
 logger = get_logger(__name__)
 
 
-class PrefetchFile:
+class PrefetchedMessagesFile:
     """A file with the queues and delivery tags of a slot's latest batch. The parent creates it before forking."""
 
     def __init__(self) -> None:
@@ -46,7 +46,7 @@ class PrefetchFile:
         """Store a batch, replacing the previous one."""
         os.pwrite(self._file, pickle.dumps(batch, pickle.HIGHEST_PROTOCOL), 0)
 
-    def read_last(self, count: int) -> Sequence[tuple[str, str]]:
+    def read_last_messages(self, count: int) -> Sequence[tuple[str, str]]:
         """Return the last `count` messages of the batch."""
         # Only this worker's own child can write to the file. The rest of a longer, earlier batch is ignored.
         batch = pickle.loads(os.pread(self._file, os.fstat(self._file).st_size, 0))  # noqa: S301
@@ -65,14 +65,14 @@ class PrefetchFile:
         os.close(self._file)
 
 
-class SlowTaskGuard:
+class SlowTaskWorkReleaser:
     """Releases a slot's batched work when a task is slow. Create it in the slot's main thread.
 
     Attributes:
         consumer: The slot's consumer, once it exists.
     """
 
-    def __init__(self, prefetched: PrefetchFile) -> None:
+    def __init__(self, prefetched: PrefetchedMessagesFile) -> None:
         self.consumer: Any = None
         self._prefetched = prefetched
         self._channel: LeasingChannel | None = None
@@ -84,7 +84,7 @@ class SlowTaskGuard:
         self._consumer_lock = threading.Lock()
         self._consumer_lock.acquire()
 
-    def watch_channel(self, channel: object) -> None:
+    def set_consumer_channel(self, channel: object) -> None:
         """Use the channel from which the slot consumes. RabbitMQ cannot requeue a message without counting it."""
         self._channel = channel if isinstance(channel, LeasingChannel) else None
         if self._channel is not None:
@@ -94,20 +94,20 @@ class SlowTaskGuard:
         """Release the batched work if a task may be slow, and return the number of messages that stay prefetched."""
         if self._quick_runs_needed.get(name, 1):
             if self._channel is not None:
-                self._channel.release_prefetched()
-            self._flush()
-        self._prefetched_count = self._channel.undelivered_count if self._channel is not None else 0
+                self._channel.requeue_prefetched_messages()
+            self._flush_acks_and_events()
+        self._prefetched_count = self._channel.prefetched_count if self._channel is not None else 0
         return self._prefetched_count
 
-    def enter_task(self) -> None:
+    def unlock_consumer_for_task_start(self) -> None:
         """Let the command thread use the consumer, because the task is starting."""
         self._consumer_lock.release()
 
-    def leave_task(self) -> None:
+    def lock_consumer_after_task_end(self) -> None:
         """Wait until the command thread is no longer using the consumer."""
         self._consumer_lock.acquire()
 
-    def flush_during_task(self) -> None:
+    def flush_acks_and_events_during_task(self) -> None:
         """Write the buffers from the command thread, if a task is running."""
         if self._is_flushed or not self._consumer_lock.acquire(blocking=False):
             return
@@ -116,7 +116,7 @@ class SlowTaskGuard:
         sys.setswitchinterval(_SWITCH_INTERVAL_S)
         try:
             with delay_forks():
-                self._flush()
+                self._flush_acks_and_events()
         finally:
             sys.setswitchinterval(interval_s)
             self._consumer_lock.release()
@@ -131,13 +131,13 @@ class SlowTaskGuard:
         if channel is not None and (channel.is_batch_stalled or (is_slow and self._prefetched_count)):
             # The parent may have requeued the batch already, in which case it must not run here.
             with self._prefetched.locked():
-                channel.release_prefetched()
+                channel.requeue_prefetched_messages()
         if self._is_flushed:
             self._is_flushed = False
             if channel is not None:
                 channel.lease.resume_renewals()
 
-    def _flush(self) -> None:
+    def _flush_acks_and_events(self) -> None:
         self._is_flushed = True
         try:
             if self._channel is not None:

@@ -15,9 +15,9 @@ from billiard.exceptions import SoftTimeLimitExceeded
 from celery.concurrency.base import BasePool
 from celery.utils.log import get_logger
 
-from celeriac.compat.worker import exit_by_signal
-from celeriac.pools.processes.slot_memory import SlotMemory
-from celeriac.pools.processes.slow_tasks import SlowTaskGuard
+from celeriac.compat.worker import exit_like_prefork_child_on_signal
+from celeriac.pools.processes.slot_memory import SlotSharedMemory
+from celeriac.pools.processes.slow_tasks import SlowTaskWorkReleaser
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 logger = get_logger(__name__)
 
 
-class SlotPool(BasePool):
+class InlineSlotPool(BasePool):
     """Runs each task immediately, and records it in shared memory so that the parent can enforce its limits.
 
     Args:
@@ -43,10 +43,10 @@ class SlotPool(BasePool):
 
     def __init__(
         self,
-        memory: SlotMemory,
+        memory: SlotSharedMemory,
         *,
         app: Celery,
-        slow_tasks: SlowTaskGuard,
+        slow_tasks: SlowTaskWorkReleaser,
         limits: tuple[float, float],
         max_tasks: int | None,
         max_memory_kib: int | None,
@@ -112,14 +112,14 @@ class SlotPool(BasePool):
             self._hard_s if timeout is None else timeout,
             prefetched,
         )
-        slow_tasks.enter_task()
+        slow_tasks.unlock_consumer_for_task_start()
         try:
             self._number = number
             try:
                 outcome = target(*args, **kwargs or {})
             finally:
                 self._number = 0
-                slow_tasks.leave_task()
+                slow_tasks.lock_consumer_after_task_end()
         except (SystemExit, KeyboardInterrupt):
             # The parent is terminating this process. Leave the task marked as running for it to recover.
             raise
@@ -130,9 +130,9 @@ class SlotPool(BasePool):
             callback(outcome)
             self._memory.record_task_end()
         slow_tasks.record_run_time(request.name, time.monotonic() - started_at)
-        self._check_recycle_limits()
+        self._recycle_if_task_or_memory_limit_reached()
 
-    def _check_recycle_limits(self) -> None:
+    def _recycle_if_task_or_memory_limit_reached(self) -> None:
         self._runs += 1
         if self._max_tasks and self._runs >= self._max_tasks:
             self._on_recycle()
@@ -148,6 +148,6 @@ class SlotPool(BasePool):
 
     def _on_terminate_signal(self, signum: int, frame: FrameType | None) -> None:
         if self._number and self._memory.is_termination_requested(self._number, softly=False):
-            exit_by_signal(signum, frame)
+            exit_like_prefork_child_on_signal(signum, frame)
         # Only the parent knows whether the signal went to the whole worker, in which case the task may finish.
-        self._memory.report_foreign_sigterm()
+        self._memory.record_external_sigterm()

@@ -16,7 +16,7 @@ Alternatives that were rejected:
 
 from __future__ import annotations
 
-from celeriac.publish.outbox.block import outbox
+from celeriac.publish.outbox.context_manager import outbox
 from celeriac.publish.outbox.table import outbox_table
 
 __all__ = ["outbox", "outbox_table"]

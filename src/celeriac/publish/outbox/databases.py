@@ -29,28 +29,28 @@ class OutboxDatabase(NamedTuple):
     file: Path | None
 
 
-def open_database(plan: Plan, url: str | None) -> OutboxDatabase:
+def open_outbox_database(plan: Plan, url: str | None) -> OutboxDatabase:
     """Return one of the plan's outbox databases without connecting.
 
     Raises:
         SendingError: If the plan has no outbox (SEND-010), or the database is not supported (SEND-014).
     """
     if url is None:
-        raise no_outbox_error(plan)
-    if url.startswith(DJANGO) and managed_schema(url) is None:
+        raise outbox_not_configured_error(plan)
+    if url.startswith(DJANGO) and schema_of_auto_created_table(url) is None:
         return _open_django_database(url.removeprefix(DJANGO))
     if url.startswith("sqlite"):
         path = (plan.folder / url.partition("://")[2].removeprefix("/")).absolute()
-        return _open_sqlite_file(path, lambda: _connect(path))
+        return _open_sqlite_file(path, lambda: _connect_to_sqlite_file(path))
     return OutboxDatabase(open_engine(url, plan.folder), None)
 
 
-def managed_schema(url: str) -> str | None:
+def schema_of_auto_created_table(url: str) -> str | None:
     """Return the schema in which Celeriac creates the outbox table, or None if the application's migration does."""
     return parse_url(url).schema if capabilities_of(url).is_postgres and "schema=" in url else None
 
 
-def no_outbox_error(plan: Plan) -> SendingError:
+def outbox_not_configured_error(plan: Plan) -> SendingError:
     """Return the error for a plan without `[sending.outbox]`."""
     return SendingError(
         "SEND-010",
@@ -72,7 +72,7 @@ def unsupported_database_error(kind: str, at: str) -> SendingError:
     )
 
 
-def _connect(path: Path) -> sqlite3.Connection:
+def _connect_to_sqlite_file(path: Path) -> sqlite3.Connection:
     # The file belongs to the application, so do not create it or change its journal mode.
     return sqlite3.connect(
         f"{path.as_uri()}?mode=rw", uri=True, timeout=_LOCK_WAIT_S, check_same_thread=False

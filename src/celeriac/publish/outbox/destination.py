@@ -15,15 +15,15 @@ from celeriac.events import emit
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.plan.postgres import parse_url
-from celeriac.publish.outbox.databases import managed_schema
-from celeriac.publish.outbox.store import Outbox, no_table_error
+from celeriac.publish.outbox.databases import schema_of_auto_created_table
+from celeriac.publish.outbox.store import Outbox, missing_outbox_table_error
 from celeriac.publish.outbox.table import (
     MANAGED_NAME,
     NAME,
     DatabaseInfo,
-    SchemaAccess,
+    SchemaTablesAndPrivileges,
     describe_database,
-    describe_schema,
+    query_schema_tables_and_privileges,
 )
 from celeriac.stores.forks import delay_forks, reset_after_fork, reset_if_forked
 
@@ -50,24 +50,26 @@ class CallerConnection(NamedTuple):
     fetch_row: Callable[[str], Sequence[Any]]
     cache: MutableMapping[Any, Any]
 
-    def uses_url(self, url: str, database_name: str) -> bool:
+    def matches_database_url(self, url: str, database_name: str) -> bool:
         """Return whether a URL of the plan names the connection's PostgreSQL database in the same way."""
         if not capabilities_of(url).is_postgres:
             return False
         try:
-            plans = parse_url(url)
+            plan_url = parse_url(url)
             if isinstance(self.source, str):
-                return plans.django_alias == self.source
-            own = parse_url(self.source.render_as_string(hide_password=False))
+                return plan_url.django_alias == self.source
+            caller_url = parse_url(self.source.render_as_string(hide_password=False))
         except ValueError:
             return False
         # An engine can change its database in code, so its URL alone is not proof.
         ignored = {"password": ""}
-        is_same = {"port": "5432"} | own.options | ignored == {"port": "5432"} | plans.options | ignored
-        return is_same and self.kind == "postgresql" and database_name == plans.options.get("dbname")
+        is_same = {"port": "5432"} | caller_url.options | ignored == {
+            "port": "5432"
+        } | plan_url.options | ignored
+        return is_same and self.kind == "postgresql" and database_name == plan_url.options.get("dbname")
 
 
-class OutboxDestination:
+class OutboxTableLocator:
     """Verifies that a caller's connection reaches the plan's outbox, and finds the outbox's table.
 
     This needs only the caller's connection if the caller and the plan name the database in the same way. Otherwise a
@@ -76,11 +78,11 @@ class OutboxDestination:
 
     def __init__(self, plan: Plan, url: str) -> None:
         self._plan, self._url = plan, url
-        self._managed_schema = managed_schema(url)
-        self._database = BackgroundQuery(lambda: self._query(Outbox.describe_database))
-        self._created = BackgroundQuery(lambda: self._query(Outbox.create_managed_table))
+        self._managed_schema = schema_of_auto_created_table(url)
+        self._database = BackgroundQuery(lambda: self._call_on_temporary_outbox(Outbox.describe_database))
+        self._created = BackgroundQuery(lambda: self._call_on_temporary_outbox(Outbox.create_managed_table))
 
-    def table_for(self, caller: CallerConnection) -> tuple[str, str]:
+    def find_table_for_connection(self, caller: CallerConnection) -> tuple[str, str]:
         """Return the schema and the name of the outbox table that the relays read.
 
         Raises:
@@ -91,19 +93,19 @@ class OutboxDestination:
         found: tuple[str, str] | None = caller.cache.get(key)
         if found is None:
             if self._managed_schema is None:
-                found, is_verified = self._find_migrated_table(caller)
+                found, is_verified = self._find_table_created_by_migration(caller)
             else:
                 found = (self._managed_schema, MANAGED_NAME)
-                is_verified = self._verify_managed_table(caller, self._managed_schema)
+                is_verified = self._create_or_verify_managed_table(caller, self._managed_schema)
             if is_verified:
                 caller.cache[key] = found
         return found
 
-    def _find_migrated_table(self, caller: CallerConnection) -> tuple[tuple[str, str], bool]:
-        callers = describe_database(caller.kind, caller.fetch_row)
-        if not callers.has_outbox:
-            raise no_table_error(caller.at)
-        relays: DatabaseInfo | None = callers
+    def _find_table_created_by_migration(self, caller: CallerConnection) -> tuple[tuple[str, str], bool]:
+        caller_view = describe_database(caller.kind, caller.fetch_row)
+        if not caller_view.has_outbox:
+            raise missing_outbox_table_error(caller.at)
+        relay_view: DatabaseInfo | None = caller_view
         if isinstance(caller.source, str):
             is_same = self._url in (
                 f"django://{caller.source}",
@@ -111,14 +113,16 @@ class OutboxDestination:
             )
         else:
             # An engine can change its search path in code.
-            is_same = callers.schema == "public" and caller.uses_url(self._url, callers.name)
-        if not is_same:
-            relays = self._database.result(
-                lambda old: old.identity == callers.identity and old.schema is not None
+            is_same = caller_view.schema == "public" and caller.matches_database_url(
+                self._url, caller_view.name
             )
-        if relays is not None and relays.identity != callers.identity:
-            raise self._other_database_error(caller)
-        schema = (relays or callers).schema
+        if not is_same:
+            relay_view = self._database.result(
+                lambda old: old.identity == caller_view.identity and old.schema is not None
+            )
+        if relay_view is not None and relay_view.identity != caller_view.identity:
+            raise self._database_mismatch_error(caller)
+        schema = (relay_view or caller_view).schema
         if schema is None:
             raise SendingError(
                 "SEND-019",
@@ -126,19 +130,19 @@ class OutboxDestination:
                 at=self._url,
                 fix="create it in the default schema (usually public), where it serves all tenants",
             )
-        return (schema, NAME), relays is not None
+        return (schema, NAME), relay_view is not None
 
-    def _verify_managed_table(self, caller: CallerConnection, schema: str) -> bool:
+    def _create_or_verify_managed_table(self, caller: CallerConnection, schema: str) -> bool:
         """Have the table created if necessary. Return False if the plan's database did not answer in time."""
         if caller.kind != "postgresql":
-            raise self._other_database_error(caller)
-        callers = describe_schema(schema, caller.fetch_row)
-        has_table = MANAGED_NAME in callers.tables
-        relays: SchemaAccess | None = callers
-        if not (has_table and caller.uses_url(self._url, callers.name)):
+            raise self._database_mismatch_error(caller)
+        caller_view = query_schema_tables_and_privileges(schema, caller.fetch_row)
+        has_table = MANAGED_NAME in caller_view.tables
+        relay_view: SchemaTablesAndPrivileges | None = caller_view
+        if not (has_table and caller.matches_database_url(self._url, caller_view.name)):
             # The caller's transaction must not create the table, because its locks would block other senders.
-            relays = self._created.result(lambda old: has_table and old.identity == callers.identity)
-        if relays is None and not has_table:
+            relay_view = self._created.result(lambda old: has_table and old.identity == caller_view.identity)
+        if relay_view is None and not has_table:
             raise SendingError(
                 "SEND-024",
                 f"the table {schema}.{MANAGED_NAME} is missing and could not be created: "
@@ -146,24 +150,24 @@ class OutboxDestination:
                 at=self._url,
                 fix="send again when the plan's database is available, or create the tables with `celeriac render sql`",
             )
-        if relays is not None and relays.identity != callers.identity:
-            raise self._other_database_error(caller)
+        if relay_view is not None and relay_view.identity != caller_view.identity:
+            raise self._database_mismatch_error(caller)
         if not has_table:
-            callers = describe_schema(schema, caller.fetch_row)
-        if MANAGED_NAME in callers.forbidden:
+            caller_view = query_schema_tables_and_privileges(schema, caller.fetch_row)
+        if MANAGED_NAME in caller_view.forbidden:
             raise SendingError(
                 "SEND-023",
                 f"the transaction's user may not insert into {schema}.{MANAGED_NAME}. Nothing was sent.",
                 at=caller.at,
                 fix=f'grant that user USAGE on the schema "{schema}" and SELECT and INSERT on its tables',
             )
-        return relays is not None
+        return relay_view is not None
 
-    def _query(self, method: Callable[[Outbox], Answer]) -> Answer:
+    def _call_on_temporary_outbox(self, method: Callable[[Outbox], Answer]) -> Answer:
         with closing(Outbox(self._plan)) as outbox:
             return method(outbox)
 
-    def _other_database_error(self, caller: CallerConnection) -> SendingError:
+    def _database_mismatch_error(self, caller: CallerConnection) -> SendingError:
         return SendingError(
             "SEND-013",
             f"the plan's outbox is in another database, {self._url}. Nothing was sent.",
@@ -182,10 +186,10 @@ class BackgroundQuery(Generic[Answer]):
 
     def __init__(self, query: Callable[[], Answer]) -> None:
         self._query = query
-        self._reset()
-        reset_after_fork(self, BackgroundQuery._reset)
+        self._reset_cached_result()
+        reset_after_fork(self, BackgroundQuery._reset_cached_result)
 
-    def _reset(self) -> None:
+    def _reset_cached_result(self) -> None:
         self._lock = threading.Lock()
         self._attempt: _QueryAttempt[Answer] | None = None
         self.failure = f"no answer within {LOOKUP_WAIT_S:g}s"
@@ -206,14 +210,17 @@ class BackgroundQuery(Generic[Answer]):
                 is_retry = attempt is not None and attempt.answer is None and attempt.error is None
                 attempt = self._attempt = _QueryAttempt(0.0 if is_retry else LOOKUP_WAIT_S)
                 threading.Thread(
-                    target=self._run, args=(attempt, is_retry), name="celeriac-outbox-lookup", daemon=True
+                    target=self._run_query_attempt,
+                    args=(attempt, is_retry),
+                    name="celeriac-outbox-lookup",
+                    daemon=True,
                 ).start()
         attempt.finished.wait(max(attempt.deadline - time.monotonic(), 0.0))
         if attempt.error is not None:
             raise attempt.error
         return attempt.answer
 
-    def _run(self, attempt: _QueryAttempt[Answer], is_retry: bool) -> None:
+    def _run_query_attempt(self, attempt: _QueryAttempt[Answer], is_retry: bool) -> None:
         try:
             with delay_forks():
                 attempt.answer = self._query()

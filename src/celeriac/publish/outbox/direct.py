@@ -20,9 +20,9 @@ from celeriac.plan.brokers import capabilities_of
 from celeriac.plan.postgres import DEFAULT_SCHEMA, parse_broker_url, store_url_in_broker_database
 from celeriac.publish.batching import EncodedMessage
 from celeriac.publish.outbox.destination import BackgroundQuery, CallerConnection
-from celeriac.publish.outbox.table import SchemaAccess, describe_schema
+from celeriac.publish.outbox.table import SchemaTablesAndPrivileges, query_schema_tables_and_privileges
 from celeriac.publish.shared import create_publishing_connection
-from celeriac.transports.postgres.schema import insert_statement
+from celeriac.transports.postgres.schema import build_message_insert_statement
 
 _TABLES = frozenset({"celeriac_messages", "celeriac_payloads"})
 #: The statement reads the id that it has inserted.
@@ -41,7 +41,7 @@ class InsertStatement(NamedTuple):
     values: dict[str, Any]
 
 
-class DirectInserts:
+class DirectBrokerInserter:
     """Decides which tasks and connections can bypass the outbox table, and builds their statements."""
 
     def __init__(self, app: Any, plan: Plan) -> None:
@@ -51,10 +51,10 @@ class DirectInserts:
         self._holds_outbox = plan.outbox_url == store_url_in_broker_database(plan.broker)
         declared = app.conf.broker_transport_options.get("queues") or {}
         self._bounded_queues = {*declared, *(name for name, queue in plan.queues.items() if queue.max_length)}
-        self._broker = BackgroundQuery(self._create_tables)
+        self._broker = BackgroundQuery(self._create_broker_tables)
 
     @classmethod
-    def for_app(cls, app: Any, plan: Plan) -> DirectInserts | None:
+    def create_if_broker_is_postgres(cls, app: Any, plan: Plan) -> DirectBrokerInserter | None:
         """Return an instance if the app sends to the plan's broker and that is PostgreSQL, and otherwise None."""
         is_used = capabilities_of(plan.broker).is_postgres and app.conf.broker_write_url == plan.broker
         return cls(app, plan) if is_used else None
@@ -63,7 +63,7 @@ class DirectInserts:
         """Return the statement that enqueues a message, or None if it must go through the outbox table."""
         if not message.is_task or message.exchange or not _STAGING_HEADERS.isdisjoint(message.headers):
             return None
-        if message.queue in self._bounded_queues or any(map(_has_queue_arguments, message.declare)):
+        if message.queue in self._bounded_queues or any(map(_has_max_length_or_message_ttl, message.declare)):
             return None
         payload = {
             "body": message.body,
@@ -72,8 +72,8 @@ class DirectInserts:
             "headers": message.headers,
             "properties": {**message.properties, "priority": message.priority or 0},
         }
-        statement, values = insert_statement(self._schema, message.queue, payload)
-        return InsertStatement(_with_named_parameters(statement), values)
+        statement, values = build_message_insert_statement(self._schema, message.queue, payload)
+        return InsertStatement(_to_colon_style_parameters(statement), values)
 
     def can_insert_directly(self, caller: CallerConnection) -> bool:
         """Return whether the caller's connection is known to reach the broker's tables, and may insert into them."""
@@ -91,30 +91,32 @@ class DirectInserts:
             producer.channel.wake_consumers(queues)
 
     def _check_caller_access(self, caller: CallerConnection) -> bool:
-        callers = describe_schema(self._schema, caller.fetch_row, _PRIVILEGES)
+        caller_view = query_schema_tables_and_privileges(self._schema, caller.fetch_row, _PRIVILEGES)
         # The caller's connection has already been verified against the outbox's database.
-        is_same_database = self._holds_outbox or caller.uses_url(self._url, callers.name)
-        if not callers.tables >= _TABLES:
+        is_same_database = self._holds_outbox or caller.matches_database_url(self._url, caller_view.name)
+        if not caller_view.tables >= _TABLES:
             if not is_same_database or self._broker.result(lambda _: False) is None:
                 return False
-            callers = describe_schema(self._schema, caller.fetch_row, _PRIVILEGES)
+            caller_view = query_schema_tables_and_privileges(self._schema, caller.fetch_row, _PRIVILEGES)
         elif not is_same_database:
-            brokers = self._broker.result(lambda old: old.identity == callers.identity)
-            if brokers is None or brokers.identity != callers.identity:
+            broker_view = self._broker.result(lambda old: old.identity == caller_view.identity)
+            if broker_view is None or broker_view.identity != caller_view.identity:
                 return False
-        return callers.tables >= _TABLES and callers.forbidden.isdisjoint(_TABLES)
+        return caller_view.tables >= _TABLES and caller_view.forbidden.isdisjoint(_TABLES)
 
-    def _create_tables(self) -> SchemaAccess:
+    def _create_broker_tables(self) -> SchemaTablesAndPrivileges:
         # Unlike `default_channel`, `channel()` does not wrap the driver's errors in kombu's.
         with (
             create_publishing_connection(self._app(), _CREATION_TIMEOUT_S) as connection,
             connection.channel() as channel,
         ):
             channel.ensure_tables()
-            return describe_schema(self._schema, lambda query: channel.database.read(query)[0], _PRIVILEGES)
+            return query_schema_tables_and_privileges(
+                self._schema, lambda query: channel.database.execute_if_tables_exist(query)[0], _PRIVILEGES
+            )
 
 
-def _has_queue_arguments(entity: Any) -> bool:
+def _has_max_length_or_message_ttl(entity: Any) -> bool:
     """Return whether a queue's declaration affects its messages."""
     arguments = getattr(entity, "queue_arguments", None) or {}
     return any(
@@ -124,5 +126,5 @@ def _has_queue_arguments(entity: Any) -> bool:
 
 
 @cache
-def _with_named_parameters(statement: str) -> str:
+def _to_colon_style_parameters(statement: str) -> str:
     return re.sub(r"%\((\w+)\)s", r":\1", statement)

@@ -18,11 +18,11 @@ from celeriac.publish.draining import (
     BrokerOutage,
     StoredMessageSender,
     make_stored_message_sender,
-    send_records,
+    publish_and_delete_records,
 )
-from celeriac.publish.outbox.databases import no_outbox_error
-from celeriac.publish.outbox.destination import OutboxDestination
-from celeriac.publish.outbox.direct import DirectInserts
+from celeriac.publish.outbox.databases import outbox_not_configured_error
+from celeriac.publish.outbox.destination import OutboxTableLocator
+from celeriac.publish.outbox.direct import DirectBrokerInserter
 from celeriac.publish.outbox.store import Outbox, OutboxLocked
 from celeriac.runtime import runtime_of
 from celeriac.stores.forks import ProcessLocal, protect_inherited_from_gc, reset_after_fork, reset_if_forked
@@ -61,7 +61,7 @@ def drain_outbox(outbox: Outbox, send: StoredMessageSender) -> tuple[int, bool]:
                 if not records:
                     return published, bool(full_queues)
                 last_id = records[-1].number
-                published += send_records(outbox, send, records, full_queues)
+                published += publish_and_delete_records(outbox, send, records, full_queues)
         except OutboxLocked:
             if not published:
                 raise
@@ -81,7 +81,7 @@ class RelayWakeup:
         self.queues: set[str] = set()
         self.has_rows = False
 
-    def send(self) -> None:
+    def wake_relay(self) -> None:
         """Wake the relay, because the transaction has committed."""
         self.relay.wake(self.queues.copy(), has_rows=self.has_rows)
 
@@ -97,20 +97,20 @@ class OutboxRelay:
     def __init__(self, app: Any) -> None:
         self._plan = runtime_of(app).plan
         if self._plan.outbox_url is None:
-            raise no_outbox_error(self._plan)
-        self.destination = OutboxDestination(self._plan, self._plan.outbox_url)
-        self.direct = DirectInserts.for_app(app, self._plan)
+            raise outbox_not_configured_error(self._plan)
+        self.destination = OutboxTableLocator(self._plan, self._plan.outbox_url)
+        self.direct = DirectBrokerInserter.create_if_broker_is_postgres(app, self._plan)
         self._app = weakref.ref(app)
         self._outbox: Outbox | None = None
         self._send: StoredMessageSender | None = None
         self._loop = BackgroundLoop(
-            "outbox", self._relay_once, _RETRY_INTERVAL_S, on_error=self._report_error
+            "outbox", self._run_relay_iteration, _RETRY_INTERVAL_S, on_error=self._log_relay_error
         )
-        self._reset()
-        reset_after_fork(self, OutboxRelay._reset)
+        self._reset_process_state()
+        reset_after_fork(self, OutboxRelay._reset_process_state)
         atexit.register(self._wait_until_idle)
 
-    def _reset(self) -> None:
+    def _reset_process_state(self) -> None:
         protect_inherited_from_gc(self._outbox, self._send)
         self._outbox = self._send = None
         self._idle = threading.Event()
@@ -128,35 +128,35 @@ class OutboxRelay:
             self._queues_to_announce.update(queues)
             self._is_woken = self._is_woken or has_rows
             self._idle.clear()
-        self._start()
+        self._start_and_wake_thread()
 
-    def watch(self, wakeup: RelayWakeup, has_ended: Callable[[], bool]) -> None:
+    def wake_when_transaction_ends(self, wakeup: RelayWakeup, has_ended: Callable[[], bool]) -> None:
         """Send a wakeup once `has_ended` returns True, for a transaction without a hook that follows its commit."""
         reset_if_forked()
         with self._lock:
             self._watched[wakeup] = (has_ended, time.monotonic())
             self._idle.clear()
-        self._start()
+        self._start_and_wake_thread()
 
     def publish_leftovers_periodically(self) -> None:
         """Publish rows that other processes have left, for the lifetime of this process."""
         reset_if_forked()
         self._sweeps = True
-        self._start()
+        self._start_and_wake_thread()
 
-    def _start(self) -> None:
+    def _start_and_wake_thread(self) -> None:
         self._loop.start()
         self._loop.wake()
 
-    def _relay_once(self) -> float:
+    def _run_relay_iteration(self) -> float:
         if self._app() is None:
             self._loop.stop()
             return _IDLE_S
         delay_s = _IDLE_S
         try:
-            watch_delay_s = self._check_watched_transactions()
+            watch_delay_s = self._wake_for_ended_transactions()
             self._wake_consumers_of_queues()
-            delay_s = min(self._relay_rows(), watch_delay_s)
+            delay_s = min(self._publish_rows_if_needed(), watch_delay_s)
         finally:
             with self._lock:
                 if (
@@ -166,7 +166,7 @@ class OutboxRelay:
                     self._idle.set()
         return delay_s
 
-    def _check_watched_transactions(self) -> float:
+    def _wake_for_ended_transactions(self) -> float:
         """Send the wakeups of the transactions that have ended, and return the delay before the next check."""
         delay_s, ended = _IDLE_S, []
         with self._lock:
@@ -178,7 +178,7 @@ class OutboxRelay:
                 else:
                     delay_s = min(delay_s, max(elapsed_s, _MIN_POLL_S), _MAX_POLL_S)
         for wakeup in ended:
-            wakeup.send()
+            wakeup.wake_relay()
         return delay_s
 
     def _wake_consumers_of_queues(self) -> None:
@@ -189,7 +189,7 @@ class OutboxRelay:
             with suppress(Exception):
                 self.direct.wake_consumers_after_commit(queues)
 
-    def _relay_rows(self) -> float:
+    def _publish_rows_if_needed(self) -> float:
         """Publish rows if there may be any, and return the delay before the next attempt."""
         if not (self._is_woken or self._sweeps or self._has_backlog):
             if self._outbox is not None and time.monotonic() - self._used_at >= _IDLE_S:
@@ -198,20 +198,20 @@ class OutboxRelay:
         with self._lock:
             self._is_woken, self._has_backlog = False, True
         self._used_at = time.monotonic()
-        delay_s = self._publish()
+        delay_s = self._publish_pending_rows()
         if delay_s is not None:
             return delay_s
         self._has_backlog = False
         return _SWEEP_INTERVAL_S * random.uniform(0.5, 1) if self._sweeps else _IDLE_S  # noqa: S311
 
-    def _publish(self) -> float | None:
+    def _publish_pending_rows(self) -> float | None:
         """Publish the pending rows. Return the delay before the next attempt, or None if none is needed."""
         if self._outbox is None:
             self._outbox = Outbox(self._plan)
         if self._send is None:
             self._send = make_stored_message_sender(self._app())
         if self._sweeps:
-            self._publish_staged_in_broker(self._send)
+            self._publish_rows_staged_in_broker_database(self._send)
         try:
             published, has_backlog = drain_outbox(self._outbox, self._send)
         except OutboxLocked:
@@ -226,7 +226,7 @@ class OutboxRelay:
             return _MIN_POLL_S if published else _RETRY_INTERVAL_S
         return None
 
-    def _publish_staged_in_broker(self, send: StoredMessageSender) -> None:
+    def _publish_rows_staged_in_broker_database(self, send: StoredMessageSender) -> None:
         """Publish the rows that senders staged in a PostgreSQL broker before the plan had `[sending.outbox]`."""
         if time.monotonic() < self._next_staged_check:
             return
@@ -235,7 +235,7 @@ class OutboxRelay:
             with closing(Outbox(self._plan, url)) as outbox:
                 drain_outbox(outbox, send)
 
-    def _report_error(self, error: Exception) -> None:
+    def _log_relay_error(self, error: Exception) -> None:
         self._has_failed = True
         emit(
             "tasks", "outbox.away" if isinstance(error, BrokerOutage) else "outbox.trouble", error=str(error)
@@ -265,7 +265,7 @@ def get_relay(app: Any) -> OutboxRelay:
     return relay
 
 
-def relay_outbox_in_workers(app: Any) -> None:
+def start_relay_when_worker_is_ready(app: Any) -> None:
     """Make the app's workers publish the outbox, including rows left by processes that have exited."""
     # The signal must not keep an unused app alive.
     app_reference = weakref.ref(app)

@@ -16,8 +16,8 @@ from celeriac.errors import SendingError
 from celeriac.events import emit
 from celeriac.plan import Plan
 from celeriac.publish.outbox import table
-from celeriac.publish.outbox.databases import managed_schema, open_database
-from celeriac.publish.outbox.table import TABLE, DatabaseInfo, SchemaAccess
+from celeriac.publish.outbox.databases import open_outbox_database, schema_of_auto_created_table
+from celeriac.publish.outbox.table import TABLE, DatabaseInfo, SchemaTablesAndPrivileges
 from celeriac.publish.spool import SpoolRecord
 from celeriac.stores.locks import hold_file_lock
 from celeriac.stores.sql import close_engine, create_missing_schema, open_connection
@@ -51,12 +51,12 @@ class Outbox:
 
     def __init__(self, plan: Plan, url: str | None = None) -> None:
         url = url or plan.outbox_url
-        self._engine, self._file = open_database(plan, url)
+        self._engine, self._file = open_outbox_database(plan, url)
         self.at = url or ""
-        schema = managed_schema(self.at)
-        self._table = TABLE if schema is None else table.managed_table(schema)
+        schema = schema_of_auto_created_table(self.at)
+        self._table = TABLE if schema is None else table.define_auto_created_outbox_table(schema)
         self._is_table_expected = schema is None
-        self._taking: Connection | None = None
+        self._locking_connection: Connection | None = None
 
     def close(self) -> None:
         """Close the connections. The next call opens a new one."""
@@ -86,14 +86,14 @@ class Outbox:
             if self._file is None:
                 query = query.with_for_update(skip_locked=True)
             rows = connection.execute(query).all()
-            self._taking = connection
+            self._locking_connection = connection
             try:
                 yield [
                     SpoolRecord(row.id, row.written_at, int(row.task is not None), row.payload)
                     for row in rows
                 ]
             finally:
-                self._taking = None
+                self._locking_connection = None
                 # Commit after a broker failure too, so that the rows published before it stay deleted.
                 if not connection.invalidated:
                     connection.commit()
@@ -119,12 +119,12 @@ class Outbox:
             return
         with self._lock_sqlite_file(waits=True), self._open_connection() as connection:
             rows = connection.execute(_task_rows_query(self._table, after, limit).with_for_update()).all()
-            self._taking = connection
+            self._locking_connection = connection
             try:
                 yield [SpoolRecord(row.id, row.written_at, 1, row.payload) for row in rows]
                 connection.commit()
             finally:
-                self._taking = None
+                self._locking_connection = None
 
     def remove(self, numbers: Sequence[int]) -> None:
         """Delete locked rows that the broker has confirmed."""
@@ -142,10 +142,10 @@ class Outbox:
         if not self._has_table():
             return 0
         with self._open_connection() as connection:
-            again = update(self._table).where(self._table.c.trouble.is_not(None)).values(trouble=None)
-            tried = connection.execute(again).rowcount
+            release = update(self._table).where(self._table.c.trouble.is_not(None)).values(trouble=None)
+            released_count = connection.execute(release).rowcount
             connection.commit()
-            return tried
+            return released_count
 
     def quarantined_errors(self, limit: int) -> list[tuple[int, str]]:
         """Return the ids and errors of the oldest quarantined rows."""
@@ -159,7 +159,7 @@ class Outbox:
         with self._open_connection() as connection:
             return [(row.id, row.trouble) for row in connection.execute(query.limit(limit))]
 
-    def find(self, task_id: str) -> tuple[float, str | None] | None:
+    def find_task_write_time_and_error(self, task_id: str) -> tuple[float, str | None] | None:
         """Return a task's write time and quarantine error, or None if it is not in the outbox."""
         if not self._has_table():
             return None
@@ -174,25 +174,25 @@ class Outbox:
         """Count the pending and quarantined tasks."""
         if not self._has_table():
             return OutboxStats(0, None, 0)
-        waits = self._table.c.trouble.is_(None)
-        counted = select(
-            func.count().filter(waits),
-            func.min(self._table.c.written_at).filter(waits),
-            func.count().filter(~waits),
+        is_pending = self._table.c.trouble.is_(None)
+        query = select(
+            func.count().filter(is_pending),
+            func.min(self._table.c.written_at).filter(is_pending),
+            func.count().filter(~is_pending),
         ).where(self._table.c.task.is_not(None))
         with self._open_connection() as connection:
-            tasks, oldest, aside = connection.execute(counted).one()
-        return OutboxStats(tasks, None if oldest is None else max(time.time() - oldest, 0.0), aside)
+            tasks, oldest, quarantined = connection.execute(query).one()
+        return OutboxStats(tasks, None if oldest is None else max(time.time() - oldest, 0.0), quarantined)
 
     def describe_database(self) -> DatabaseInfo:
         """Identify the database and the table's schema."""
         if self._file is not None:
             # Connecting could block on the caller's own lock.
-            return DatabaseInfo(table.file_identity(self._file), str(self._file), True, "main")
+            return DatabaseInfo(table.file_device_and_inode(self._file), str(self._file), True, "main")
         with self._open_connection() as connection:
-            return describe_connection(connection)
+            return describe_database_of_connection(connection)
 
-    def create_managed_table(self) -> SchemaAccess:
+    def create_managed_table(self) -> SchemaTablesAndPrivileges:
         """Create the table that Celeriac manages unless it exists, and describe its schema."""
         assert self._table.schema is not None
         is_missing = not self._has_table()
@@ -202,7 +202,7 @@ class Outbox:
                 connection.execute(select(func.pg_advisory_xact_lock(_CREATION_LOCK)))
                 self._table.create(connection, checkfirst=True)
                 connection.commit()
-            return table.describe_schema(
+            return table.query_schema_tables_and_privileges(
                 self._table.schema, lambda query: connection.exec_driver_sql(query).one()
             )
 
@@ -213,7 +213,7 @@ class Outbox:
         return self._is_table_expected
 
     def _execute_on_locked_rows(self, change: Any) -> None:
-        connection = self._taking
+        connection = self._locking_connection
         assert connection is not None
         connection.execute(change)
         if self._file is not None:
@@ -228,8 +228,8 @@ class Outbox:
             return
         lock = self._file.with_name(f"{self._file.name}.outbox-lock")
         _create_file_with_same_permissions(self._file, lock)
-        with hold_file_lock(lock, waits=waits) as is_ours:
-            if not is_ours:
+        with hold_file_lock(lock, waits=waits) as has_lock:
+            if not has_lock:
                 raise OutboxLocked
             yield
 
@@ -248,8 +248,8 @@ class Outbox:
                     fix="start the database; if a privilege is missing, have its owner run `celeriac render sql`",
                 ) from error
             with suppress(DBAPIError), open_connection(self._engine) as connection:
-                if describe_connection(connection).schema is None:
-                    raise no_table_error(self.at) from error
+                if describe_database_of_connection(connection).schema is None:
+                    raise missing_outbox_table_error(self.at) from error
             raise SendingError(
                 "SEND-015",
                 f"the outbox database is unavailable: {str(error.orig).strip()}. Its tasks are not lost.",
@@ -262,14 +262,14 @@ def _task_rows_query(rows: Table, after: int, limit: int) -> Select[Any]:
     return select(rows).where(rows.c.id > after, rows.c.task.is_not(None)).order_by(rows.c.id).limit(limit)
 
 
-def describe_connection(connection: Connection) -> DatabaseInfo:
+def describe_database_of_connection(connection: Connection) -> DatabaseInfo:
     """Identify the database of a SQLAlchemy connection."""
     return table.describe_database(
         connection.dialect.name, lambda query: connection.exec_driver_sql(query).one()
     )
 
 
-def no_table_error(at: str) -> SendingError:
+def missing_outbox_table_error(at: str) -> SendingError:
     """Return the error for a database without the outbox table."""
     return SendingError(
         "SEND-011",

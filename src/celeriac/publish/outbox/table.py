@@ -35,20 +35,20 @@ def outbox_table(metadata: MetaData) -> Table:
         NAME,
         metadata,
         Column("id", BigInteger().with_variant(Integer(), "sqlite"), primary_key=True),
-        *_content_columns(),
+        *_outbox_columns_except_id(),
         schema=BLANK_SCHEMA,
         # Never reuse an id, like the table that Django creates.
         sqlite_autoincrement=True,
     )
 
 
-def managed_table(schema: str) -> Table:
+def define_auto_created_outbox_table(schema: str) -> Table:
     """Return the outbox table that Celeriac creates in a PostgreSQL schema."""
     id_column = Column("id", BigInteger, Identity(), primary_key=True)
-    return Table(MANAGED_NAME, MetaData(), id_column, *_content_columns(), schema=schema)
+    return Table(MANAGED_NAME, MetaData(), id_column, *_outbox_columns_except_id(), schema=schema)
 
 
-def _content_columns() -> list[Column[Any]]:
+def _outbox_columns_except_id() -> list[Column[Any]]:
     return [
         # Seconds since the epoch.
         Column("written_at", Float, nullable=False),
@@ -104,7 +104,7 @@ def describe_database(kind: str, fetch_row: Callable[[str], Sequence[Any]]) -> D
     """
     if kind == "sqlite":
         file, count = fetch_row(_SQLITE_QUERY)
-        return DatabaseInfo(file_identity(file), file, bool(count), "main" if count else None)
+        return DatabaseInfo(file_device_and_inode(file), file, bool(count), "main" if count else None)
     name, started_at, user, search_path, schemas = fetch_row(_POSTGRES_QUERY)
     entries = (entry.strip() for entry in search_path.split(","))
     path = (entry[1:-1].replace('""', '"') if entry.startswith('"') else entry.lower() for entry in entries)
@@ -113,7 +113,7 @@ def describe_database(kind: str, fetch_row: Callable[[str], Sequence[Any]]) -> D
     return DatabaseInfo((name, started_at), name, bool(schemas), default)
 
 
-class SchemaAccess(NamedTuple):
+class SchemaTablesAndPrivileges(NamedTuple):
     """A connection's view of one PostgreSQL schema.
 
     Attributes:
@@ -128,9 +128,9 @@ class SchemaAccess(NamedTuple):
     forbidden: frozenset[str]
 
 
-def describe_schema(
+def query_schema_tables_and_privileges(
     schema: str, fetch_row: Callable[[str], Sequence[Any]], privileges: Sequence[str] = ("INSERT",)
-) -> SchemaAccess:
+) -> SchemaTablesAndPrivileges:
     """Query a PostgreSQL connection for its access to a schema, which need not exist."""
     tables = (
         "SELECT relname::text FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace "  # noqa: S608
@@ -142,10 +142,10 @@ def describe_schema(
         "SELECT current_database()::text, extract(epoch FROM pg_postmaster_start_time())::text, "  # noqa: S608
         f"ARRAY({tables}), ARRAY({tables} AND NOT ({is_allowed}))"
     )
-    return SchemaAccess((name, started_at), name, frozenset(found), frozenset(forbidden))
+    return SchemaTablesAndPrivileges((name, started_at), name, frozenset(found), frozenset(forbidden))
 
 
-def file_identity(path: Path | str) -> tuple[object, ...]:
+def file_device_and_inode(path: Path | str) -> tuple[object, ...]:
     """Return a value that is equal for all paths of one file. An in-memory or missing database equals no other."""
     try:
         status = os.stat(path)  # noqa: PTH116 - Path("") would be the working directory

@@ -17,7 +17,12 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_s
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from celeriac.compat.psycopg import transaction_depth
-from celeriac.compat.sqlalchemy import await_only, greenlet_spawn, is_autocommit, transaction_connection
+from celeriac.compat.sqlalchemy import (
+    await_only,
+    existing_connection_of_transaction,
+    greenlet_spawn,
+    is_autocommit,
+)
 from celeriac.errors import SendingError
 from celeriac.publish.batching import EncodedMessage
 from celeriac.publish.outbox.databases import unsupported_database_error
@@ -35,10 +40,10 @@ _BIND_ARGUMENTS: dict[str, Any] = {"clause": insert(TABLE)}
 _RELAYS = f"{NAME}.relays"
 
 
-class Transaction(Protocol):
+class CallerTransaction(Protocol):
     """The caller's database transaction."""
 
-    def write(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
+    def insert_messages(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
         """Insert messages, and wake the relay when the transaction commits.
 
         Raises:
@@ -47,7 +52,7 @@ class Transaction(Protocol):
         ...
 
 
-def transaction_of(database: Any) -> Transaction:
+def wrap_caller_transaction(database: Any) -> CallerTransaction:
     """Return the transaction of a session, a connection or a Django database alias.
 
     Raises:
@@ -66,9 +71,9 @@ def transaction_of(database: Any) -> Transaction:
                 "celeriac.outbox()", "open the connection with `async with engine.begin()`"
             )
     if isinstance(database, Session):
-        return _SessionTransaction(database)
+        return _SqlAlchemySessionTransaction(database)
     if isinstance(database, Connection):
-        return _ConnectionTransaction(database)
+        return _SqlAlchemyConnectionTransaction(database)
     if (psycopg := sys.modules.get("psycopg")) is not None:
         if isinstance(database, psycopg.Connection):
             return _PsycopgTransaction(database)
@@ -106,7 +111,7 @@ class _UninsertedMessages:
     def insert(self, caller: CallerConnection, execute_many: ExecuteMany) -> None:
         """Insert each message into its queue if that keeps every guarantee, and otherwise into the outbox table."""
         relay = self.wakeup.relay
-        schema, name = relay.destination.table_for(caller)
+        schema, name = relay.destination.find_table_for_connection(caller)
         inserts = [entry for _, entry in self._entries if isinstance(entry, InsertStatement)]
         if inserts and relay.direct is not None and relay.direct.can_insert_directly(caller):
             execute_many(inserts[0].statement, [entry.values for entry in inserts])
@@ -138,23 +143,23 @@ def _to_outbox_row(message: EncodedMessage) -> dict[str, Any]:
     }
 
 
-class _ConnectionTransaction:
+class _SqlAlchemyConnectionTransaction:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
-    def write(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
+    def insert_messages(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
         connection = self._connection
         wakeup = _wakeups.setdefault(connection, {}).setdefault(relay, RelayWakeup(relay))
         _insert_now_or_defer(connection, _UninsertedMessages(messages, wakeup))
-        if not event.contains(connection, "commit", _watch_commit):
-            event.listen(connection, "commit", _watch_commit)
+        if not event.contains(connection, "commit", _wake_relays_when_commit_finishes):
+            event.listen(connection, "commit", _wake_relays_when_commit_finishes)
 
 
-class _SessionTransaction:
+class _SqlAlchemySessionTransaction:
     def __init__(self, session: Session) -> None:
         self._session = session
 
-    def write(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
+    def insert_messages(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
         session = self._session
         try:
             bind = session.get_bind(**_BIND_ARGUMENTS)
@@ -169,7 +174,7 @@ class _SessionTransaction:
         wakeup = session.info.setdefault(_RELAYS, {}).setdefault(relay, RelayWakeup(relay))
         if bind.dialect.is_async:
             transaction = session.get_nested_transaction() or session.get_transaction() or session.begin()
-            connection = transaction_connection(transaction, bind)
+            connection = existing_connection_of_transaction(transaction, bind)
             if connection is None and isinstance(bind, Connection) and bind.in_transaction():
                 # The session has not joined the connection's transaction yet. It may never do so.
                 joins_by_savepoint = transaction.nested or session.join_transaction_mode == "create_savepoint"
@@ -181,7 +186,7 @@ class _SessionTransaction:
             connection = session.connection(bind_arguments=dict(_BIND_ARGUMENTS))
         if isinstance(bind, Connection):
             # The connection's owner may commit instead of the session.
-            _ConnectionTransaction(connection).write(messages, relay)
+            _SqlAlchemyConnectionTransaction(connection).insert_messages(messages, relay)
         else:
             _insert_now_or_defer(connection, _UninsertedMessages(messages, wakeup))
 
@@ -196,16 +201,21 @@ class _DjangoTransaction:
         self._on_commit = transaction.on_commit
         self._require_transaction()
 
-    def write(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
+    def insert_messages(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
         self._require_transaction()
         connection, wakeup = self._connection, RelayWakeup(relay)
         address = tuple(str(connection.settings_dict.get(key)) for key in ("HOST", "PORT", "NAME"))
-        known = _django_caches.setdefault((self._alias, *address), {})
+        lookup_cache = _django_caches.setdefault((self._alias, *address), {})
         with connection.cursor() as cursor:
-            _insert_with_cursor(
-                _UninsertedMessages(messages, wakeup), cursor, connection.vendor, self._alias, self._at, known
+            _insert_messages_with_cursor(
+                _UninsertedMessages(messages, wakeup),
+                cursor,
+                connection.vendor,
+                self._alias,
+                self._at,
+                lookup_cache,
             )
-        self._on_commit(wakeup.send, using=self._alias)
+        self._on_commit(wakeup.wake_relay, using=self._alias)
 
     def _require_transaction(self) -> None:
         if self._connection.vendor not in KINDS:
@@ -219,7 +229,7 @@ class _PsycopgTransaction:
         self._connection = connection
         self._require_transaction()
 
-    def write(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
+    def insert_messages(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
         from psycopg import Cursor  # noqa: PLC0415 - psycopg is optional
         from psycopg.rows import tuple_row  # noqa: PLC0415
 
@@ -230,7 +240,7 @@ class _PsycopgTransaction:
             _insert_with_psycopg(self._connection, cursor, batch)
 
     def _require_transaction(self) -> None:
-        if self._connection.autocommit and _is_idle(self._connection):
+        if self._connection.autocommit and _has_no_open_transaction(self._connection):
             raise _no_transaction_error("celeriac.outbox()", "put it inside `with connection.transaction():`")
 
 
@@ -250,7 +260,7 @@ class AsyncPsycopgTransaction:
                 "celeriac.outbox()", "put it inside `async with connection.transaction():`"
             )
 
-    def write(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
+    def insert_messages(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
         """Keep messages for `flush`, or raise SEND-025 if they were sent in another transaction block."""
         if transaction_depth(self._connection) != self._depth:
             raise SendingError(
@@ -298,7 +308,7 @@ _deferred: WeakKeyDictionary[Connection, list[_UninsertedMessages]] = WeakKeyDic
 _awaiting_connection: WeakKeyDictionary[SessionTransaction, list[_UninsertedMessages]] = WeakKeyDictionary()
 
 
-def _is_idle(connection: Any) -> bool:
+def _has_no_open_transaction(connection: Any) -> bool:
     return connection is None or connection.closed or connection.info.transaction_status.name == "IDLE"
 
 
@@ -313,14 +323,21 @@ def _psycopg_batch(
 def _insert_with_psycopg(connection: Any, cursor: Any, batch: _UninsertedMessages) -> None:
     info = connection.info
     url = URL.create("postgresql", info.user, None, info.host, info.port, info.dbname)
-    _insert_with_cursor(batch, cursor, "postgresql", url, url.render_as_string(), _psycopg_caches[connection])
+    _insert_messages_with_cursor(
+        batch, cursor, "postgresql", url, url.render_as_string(), _psycopg_caches[connection]
+    )
     # An abandoned connection must still be collected, which rolls its transaction back.
     reference = ref(connection)
-    batch.wakeup.relay.watch(batch.wakeup, lambda: _is_idle(reference()))
+    batch.wakeup.relay.wake_when_transaction_ends(batch.wakeup, lambda: _has_no_open_transaction(reference()))
 
 
-def _insert_with_cursor(
-    batch: _UninsertedMessages, cursor: Any, kind: str, source: URL | str, at: str, known: dict[Any, Any]
+def _insert_messages_with_cursor(
+    batch: _UninsertedMessages,
+    cursor: Any,
+    kind: str,
+    source: URL | str,
+    at: str,
+    lookup_cache: dict[Any, Any],
 ) -> None:
     def fetch_row(query: str) -> Any:
         cursor.execute(query)
@@ -330,7 +347,7 @@ def _insert_with_cursor(
         positional, names = _to_positional_parameters(statement)
         cursor.executemany(positional, [[row[name] for name in names] for row in rows])
 
-    batch.insert(CallerConnection(kind, source, at, fetch_row, known), execute_many)
+    batch.insert(CallerConnection(kind, source, at, fetch_row, lookup_cache), execute_many)
 
 
 @cache
@@ -348,12 +365,12 @@ def _insert_now_or_defer(connection: Connection, batch: _UninsertedMessages) -> 
     if is_autocommit(connection):
         raise _no_transaction_error(at, "use a connection whose isolation_level is not AUTOCOMMIT")
     if connection.dialect.is_async:
-        _defer_insert(connection, batch)
+        _defer_insert_until_next_statement(connection, batch)
     else:
-        _insert_batch(connection, batch)
+        _insert_messages(connection, batch)
 
 
-def _insert_batch(connection: Connection, batch: _UninsertedMessages) -> None:
+def _insert_messages(connection: Connection, batch: _UninsertedMessages) -> None:
     url = connection.engine.url
 
     def fetch_row(query: str) -> Any:
@@ -369,7 +386,7 @@ def _insert_batch(connection: Connection, batch: _UninsertedMessages) -> None:
 _to_text = cache(text)
 
 
-def _defer_insert(connection: Connection, batch: _UninsertedMessages) -> None:
+def _defer_insert_until_next_statement(connection: Connection, batch: _UninsertedMessages) -> None:
     """Insert rows before the connection's next statement or commit, because `delay()` cannot await.
 
     Nothing can happen in the transaction in between, so the effect is that of inserting them now.
@@ -378,19 +395,19 @@ def _defer_insert(connection: Connection, batch: _UninsertedMessages) -> None:
         connection.begin()
     if connection not in _deferred:
         _deferred[connection] = []
-        event.listen(connection, "before_cursor_execute", _insert_deferred)
+        event.listen(connection, "before_cursor_execute", _insert_deferred_messages)
         event.listen(connection, "commit", _insert_deferred_or_roll_back)
         for name in ("rollback", "rollback_savepoint", "rollback_twophase"):
-            event.listen(connection, name, _discard_deferred)
+            event.listen(connection, name, _discard_deferred_messages)
     _deferred[connection].append(batch)
 
 
-def _insert_deferred(connection: Connection, *_: object) -> None:
+def _insert_deferred_messages(connection: Connection, *_: object) -> None:
     # The inserts call this listener too.
     batches, _deferred[connection] = _deferred[connection], []
     try:
         while batches:
-            _insert_batch(connection, batches[0])
+            _insert_messages(connection, batches[0])
             del batches[0]
     finally:
         # If the caller suppresses the error, the commit must fail as well.
@@ -399,24 +416,24 @@ def _insert_deferred(connection: Connection, *_: object) -> None:
 
 def _insert_deferred_or_roll_back(connection: Connection) -> None:
     try:
-        _insert_deferred(connection)
+        _insert_deferred_messages(connection)
     except BaseException:
-        _discard_deferred(connection)
+        _discard_deferred_messages(connection)
         # SQLAlchemy assumes that a failed commit has ended the transaction, and would leave it open.
         if not connection.invalidated:
             connection.dialect.do_rollback(connection.connection)
         raise
 
 
-def _discard_deferred(connection: Connection, *_: object) -> None:
+def _discard_deferred_messages(connection: Connection, *_: object) -> None:
     _deferred[connection].clear()
 
 
-def _watch_commit(connection: Connection) -> None:
+def _wake_relays_when_commit_finishes(connection: Connection) -> None:
     # A connection has no event that follows the commit.
     transaction = connection.get_transaction()
     for relay, wakeup in _wakeups.pop(connection, {}).items():
-        relay.watch(wakeup, lambda: transaction is None or not transaction.is_active)
+        relay.wake_when_transaction_ends(wakeup, lambda: transaction is None or not transaction.is_active)
 
 
 @event.listens_for(Session, "after_begin")
@@ -434,7 +451,7 @@ def _insert_rows_awaiting_connection(
 
 
 @event.listens_for(Session, "before_commit")
-def _connect_before_commit(session: Session) -> None:
+def _insert_pending_rows_before_commit(session: Session) -> None:
     transaction = session.get_nested_transaction() or session.get_transaction()
     while _RELAYS in session.info and transaction is not None:
         if _awaiting_connection.get(transaction):
@@ -448,7 +465,7 @@ def _connect_before_commit(session: Session) -> None:
 def _wake_relay_after_commit(session: Session) -> None:
     if not session.in_nested_transaction():
         for wakeup in session.info.pop(_RELAYS, {}).values():
-            wakeup.send()
+            wakeup.wake_relay()
 
 
 def _no_transaction_error(at: str, fix: str) -> SendingError:

@@ -10,9 +10,9 @@ from celery import Celery, shared_task
 from celery.local import Proxy
 from kombu.utils.imports import symbol_by_name
 
-from celeriac.compat.celery import current_task, has_own_app, unproxy
-from celeriac.publish.outage import is_in_outbox_block
-from celeriac.tasks.typed.results import TaskResult, make_awaitable
+from celeriac.compat.celery import current_task, has_user_created_app, unproxy
+from celeriac.publish.fallback import is_in_outbox_block
+from celeriac.tasks.typed.results import TaskResult, add_aget_to_result
 from celeriac.tasks.typed.waiting import run_in_thread
 
 if TYPE_CHECKING:
@@ -43,11 +43,11 @@ class TypedTask(_Base, Generic[P, R]):
 
     def apply_async(self, *args: Any, **options: Any) -> TaskResult[R]:
         """Send the task with Celery's options, such as `countdown`. The task's arguments are not type-checked."""
-        return make_awaitable(_base_class_proxy(self).apply_async(*args, **options))
+        return add_aget_to_result(_super_of_task_class(self).apply_async(*args, **options))
 
     def AsyncResult(self, task_id: str, **kwargs: Any) -> TaskResult[R]:  # noqa: N802 - Celery's name
         """Return the result of an earlier call, by its id."""
-        return make_awaitable(_base_class_proxy(self).AsyncResult(task_id, **kwargs))
+        return add_aget_to_result(_super_of_task_class(self).AsyncResult(task_id, **kwargs))
 
     async def adelay(self, *args: P.args, **kwargs: P.kwargs) -> TaskResult[R]:
         """Send the task without blocking the event loop. If the call is cancelled, the task may still be sent."""
@@ -80,7 +80,7 @@ if TYPE_CHECKING:
         @overload
         def __call__(self, function: Callable[P, R], /) -> TypedTask[P, R]: ...
 
-    class _BindingDecorator(Protocol):
+    class _BoundTaskDecorator(Protocol):
         @overload
         def __call__(
             self, function: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]], /
@@ -89,7 +89,7 @@ if TYPE_CHECKING:
         def __call__(self, function: Callable[Concatenate[Any, P], R], /) -> TypedTask[P, R]: ...
 
 
-def _base_class_proxy(task: Any) -> Any:
+def _super_of_task_class(task: Any) -> Any:
     # Celery creates one class per task and puts the added methods on it, so its base has the original ones.
     return super(type(task), task)
 
@@ -103,7 +103,7 @@ def task(function: Callable[P, Coroutine[Any, Any, R]], /) -> CoroutineTask[P, R
 @overload
 def task(function: Callable[P, R], /) -> TypedTask[P, R]: ...
 @overload
-def task(*, bind: Literal[True], app: Celery | None = None, **options: Any) -> _BindingDecorator: ...
+def task(*, bind: Literal[True], app: Celery | None = None, **options: Any) -> _BoundTaskDecorator: ...
 @overload
 def task(*, bind: Literal[False] = False, app: Celery | None = None, **options: Any) -> _TaskDecorator: ...
 def task(function: Callable[..., Any] | None = None, /, *, app: Celery | None = None, **options: Any) -> Any:
@@ -130,7 +130,7 @@ def task(function: Callable[..., Any] | None = None, /, *, app: Celery | None = 
 
 
 def _resolve_shared_task(shared: Any) -> Any:
-    if not has_own_app():
+    if not has_user_created_app():
         # Imported by name, because the app package is in a higher layer.
         symbol_by_name("celeriac.app.loading:load_default_app")()
     return unproxy(shared)

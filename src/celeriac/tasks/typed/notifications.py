@@ -18,7 +18,7 @@ _LINGER_S = 5.0
 _RECONNECT_DELAY_S = 1.0
 
 
-class RedisListener:
+class RedisResultListener:
     """Listens on the channels to which the result backend publishes. Only its own thread uses the connection."""
 
     def __init__(self, backend: Any) -> None:
@@ -36,7 +36,9 @@ class RedisListener:
             self._callbacks.setdefault(channel, []).append(callback)
             self._has_changed = True
             if not self._is_running:
-                threading.Thread(target=self._run, name="celeriac-result-listener", daemon=True).start()
+                threading.Thread(
+                    target=self._listen_and_reconnect, name="celeriac-result-listener", daemon=True
+                ).start()
                 self._is_running = True
         try:
             yield
@@ -47,11 +49,11 @@ class RedisListener:
                     del self._callbacks[channel]
                 self._has_changed, self._last_used_at = True, time.monotonic()
 
-    def _run(self) -> None:
+    def _listen_and_reconnect(self) -> None:
         while self._should_keep_listening():
             try:
                 with closing(self._backend.client.pubsub()) as pubsub:
-                    self._listen(pubsub)
+                    self._dispatch_pubsub_messages(pubsub)
             except Exception:  # Waiters also read the backend, and report its errors from there.
                 time.sleep(_RECONNECT_DELAY_S)
 
@@ -63,7 +65,7 @@ class RedisListener:
     def _is_idle(self) -> bool:
         return not self._callbacks and time.monotonic() - self._last_used_at > _LINGER_S
 
-    def _listen(self, pubsub: Any) -> None:
+    def _dispatch_pubsub_messages(self, pubsub: Any) -> None:
         subscribed: set[bytes] = set()
         self._has_changed = True
         while not self._is_idle():
@@ -84,13 +86,13 @@ class RedisListener:
                     break
 
 
-_listeners: ProcessLocal[dict[str, RedisListener]] = ProcessLocal(dict)
+_listeners: ProcessLocal[dict[str, RedisResultListener]] = ProcessLocal(dict)
 
 
-def listener_for(backend: Any) -> RedisListener | None:
+def redis_listener_for_backend(backend: Any) -> RedisResultListener | None:
     """Return the listener for a Redis result backend, or None for any other backend."""
     # Celery imports redis-py with this module, so a process that does not use it should not import it.
     module = sys.modules.get("celery.backends.redis")
     if module is None or not isinstance(backend, module.RedisBackend):
         return None
-    return _listeners.get().setdefault(str(backend.url), RedisListener(backend))
+    return _listeners.get().setdefault(str(backend.url), RedisResultListener(backend))

@@ -50,17 +50,17 @@ class TaskResult(_Base, Generic[R_co]):
         return await run_in_thread(partial(self.get, disable_sync_subtasks=False))
 
 
-def make_awaitable(result: Any) -> TaskResult[Any]:
+def add_aget_to_result(result: Any) -> TaskResult[Any]:
     """Add `aget` to a result of any class, such as `EagerResult` or an app's own, and return the same object."""
     if not isinstance(result, TaskResult):
         original: Any = type(result)
-        result.__class__ = _awaitable_subclass(original)
+        result.__class__ = _result_subclass_with_aget(original)
     return result
 
 
 # Bounded, because each app has its own result class, which keeps the app alive.
 @lru_cache(maxsize=8)
-def _awaitable_subclass(original: Any) -> type:
+def _result_subclass_with_aget(original: Any) -> type:
     def reduce_for_pickle(self: Any) -> Any:
         # A class that is created at run time cannot be pickled by name.
         factory, *rest = original.__reduce__(self)

@@ -13,7 +13,7 @@ from celery.backends.base import DisabledBackend
 from celery.result import AsyncResult, EagerResult
 
 from celeriac.stores.forks import ProcessLocal
-from celeriac.tasks.typed.notifications import listener_for
+from celeriac.tasks.typed.notifications import redis_listener_for_backend
 
 T = TypeVar("T")
 
@@ -71,7 +71,7 @@ def _subscribe_to_result_changes(result: Any, wake: Callable[[], None]) -> Itera
     elif hasattr(backend, "notify_on_change"):
         with backend.notify_on_change(result.id, wake):
             yield True
-    elif (listener := listener_for(backend)) is not None:
+    elif (listener := redis_listener_for_backend(backend)) is not None:
         with listener.subscribe(backend.get_key_for_task(result.id), wake):
             yield True
     else:

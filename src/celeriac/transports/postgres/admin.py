@@ -9,15 +9,15 @@ from typing import Any, Literal
 from celeriac import wire
 from celeriac.transports.admin import (
     ConsumerState,
-    Deferrals,
+    DeferredMessageCount,
     MessageLocation,
     MessageMatch,
     QueueState,
     to_message_match,
 )
 from celeriac.transports.payload import MalformedEnvelope, decode_envelope
-from celeriac.transports.postgres.database import SLOW_TIMEOUT_S, Database
-from celeriac.transports.postgres.rows import storable_text
+from celeriac.transports.postgres.database import SLOW_TIMEOUT_S, BrokerDatabase
+from celeriac.transports.postgres.rows import escape_text_for_postgres
 from celeriac.transports.postgres.schema import NOW
 
 #: One statement, so that a message that changes its state meanwhile is counted once.
@@ -69,20 +69,24 @@ class PostgresAdmin:
 
     is_searchable = True
 
-    def __init__(self, database: Database) -> None:
+    def __init__(self, database: BrokerDatabase) -> None:
         self._database = database
 
     def queues(self, only: Collection[str] | None = None) -> list[QueueState]:
         """Return the state of all queues, including Celery's internal ones, or of those in `only`."""
-        rows = self._database.read(_QUEUES, {"only": None if only is None else list(only)})
-        deferred = self._database.read(_DEFERRED) if only is None and any(row[2] for row in rows) else []
+        rows = self._database.execute_if_tables_exist(_QUEUES, {"only": None if only is None else list(only)})
+        deferred = (
+            self._database.execute_if_tables_exist(_DEFERRED)
+            if only is None and any(row[2] for row in rows)
+            else []
+        )
         return [
             QueueState(
                 name=name,
                 ready=ready,
                 delayed=delayed,
                 due=due,
-                deferred=tuple(Deferrals(*item) for queue, *item in deferred if queue == name),
+                deferred=tuple(DeferredMessageCount(*item) for queue, *item in deferred if queue == name),
                 unacked=unacked,
                 oldest_age_s=None if age_s is None else max(age_s, 0.0),
                 consumers=consumers,
@@ -102,7 +106,9 @@ class PostgresAdmin:
                 unacked=unacked,
                 running=running,
             )
-            for number, name, host, pid, queues, unacked, running in self._database.read(_CONSUMERS)
+            for number, name, host, pid, queues, unacked, running in self._database.execute_if_tables_exist(
+                _CONSUMERS
+            )
         ]
 
     def workers_without_lease(self) -> list[str]:
@@ -111,7 +117,9 @@ class PostgresAdmin:
 
     def find(self, task_id: str, queue: str | None = None) -> MessageLocation | None:
         """Locate a task's newest message."""
-        rows = self._database.read(_FIND, {"task_id": storable_text(task_id), "queue": queue})
+        rows = self._database.execute_if_tables_exist(
+            _FIND, {"task_id": escape_text_for_postgres(task_id), "queue": queue}
+        )
         if not rows:
             return None
         name, task, owner, due, sent, deliveries, envelope, is_running, ahead = rows[0]
@@ -134,14 +142,16 @@ class PostgresAdmin:
             deliveries=deliveries,
             key=str(headers.get(wire.KEY) or ""),
             deferred_by=headers.get(wire.BLOCKED),
-            preview=wire.preview_from_headers(headers),
+            preview=wire.task_preview_from_headers(headers),
         )
 
     def search_messages(self, text: str, at_most: int = 100) -> list[MessageMatch]:
         """Return the tasks whose messages contain `text`. This reads all messages."""
         values = {"text": text.encode("utf-8", "surrogatepass"), "limit": at_most}
         matches = []
-        for envelope, body in self._database.read(_SEARCH, values, timeout_s=SLOW_TIMEOUT_S):
+        for envelope, body in self._database.execute_if_tables_exist(
+            _SEARCH, values, timeout_s=SLOW_TIMEOUT_S
+        ):
             with suppress(MalformedEnvelope):
                 matches.append(to_message_match(decode_envelope(envelope)["headers"], body))
         return [match for match in matches if match is not None]

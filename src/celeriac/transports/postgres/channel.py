@@ -9,11 +9,11 @@ from celeriac.errors import BrokerError, BrokerUnavailable
 from celeriac.events import emit
 from celeriac.transports.channel import LeasingChannel
 from celeriac.transports.postgres.delivery import FetchedMessage, PostgresDeliverer
-from celeriac.transports.postgres.editing import EditingChannel
-from celeriac.transports.postgres.lease import random_bigint, renew_lease
+from celeriac.transports.postgres.editing import MessageEditingChannel
+from celeriac.transports.postgres.lease import random_bigint, renew_lease_and_reap_expired
 from celeriac.transports.postgres.rows import (
-    STORED,
-    HeldMessage,
+    STORED_ROW_COLUMNS,
+    UnackedMessageRef,
     encode_body,
     message_ids_by_claim,
     to_json,
@@ -35,11 +35,11 @@ WITH held AS (SELECT id, claim FROM {{schema}}.celeriac_messages WHERE owner = %
     UPDATE {{schema}}.celeriac_messages AS m SET owner = %(successor)s, claim = %(claim)s, started = false
     FROM held WHERE m.id = held.id RETURNING m.*, held.claim AS old_claim
 )
-SELECT {STORED}, m.old_claim FROM m LEFT JOIN {{schema}}.celeriac_payloads AS p USING (id) ORDER BY m.id
+SELECT {STORED_ROW_COLUMNS}, m.old_claim FROM m LEFT JOIN {{schema}}.celeriac_payloads AS p USING (id) ORDER BY m.id
 """
 
 
-class Channel(LeasingChannel, EditingChannel):
+class Channel(LeasingChannel, MessageEditingChannel):
     """A kombu channel of the PostgreSQL broker. All channels of a connection share its lease.
 
     Attributes:
@@ -48,8 +48,8 @@ class Channel(LeasingChannel, EditingChannel):
     """
 
     def __init__(self, connection: Any, **kwargs: Any) -> None:
-        self.started: set[HeldMessage] = set()
-        self.unmarked: set[HeldMessage] = set()
+        self.started: set[UnackedMessageRef] = set()
+        self.needing_start_mark: set[UnackedMessageRef] = set()
         super().__init__(connection, **kwargs)
         self._delivery = PostgresDeliverer(self, connection.clock)
 
@@ -68,66 +68,70 @@ class Channel(LeasingChannel, EditingChannel):
     @property
     def next_due_time(self) -> float | None:
         """When the next fetch is due, or None while the channel cannot fetch."""
-        can_fetch = self.consumed_queue_names and (self.qos.can_consume() or self.is_unacked_only())
+        can_fetch = self.consumed_queue_names and (self.qos.can_consume() or self.has_only_no_ack_queues())
         return self._delivery.next_due_time if can_fetch else None
 
-    def on_notification(self, queue: str | None) -> None:
+    def note_possible_new_messages(self, queue: str | None) -> None:
         """Note that a queue may have new messages, or that any may have if `queue` is None."""
         if queue is None or queue in self.consumed_queue_names:
-            self._delivery.on_notification()
+            self._delivery.note_possible_new_messages()
 
     def _fetch_one(self, queue: str, *, no_ack: bool) -> FetchedMessage | None:
-        fetched = self._delivery.fetch([] if no_ack else [queue], [queue] if no_ack else [], 1, 1)
+        fetched = self._delivery.fetch_messages_and_send_acks(
+            [] if no_ack else [queue], [queue] if no_ack else [], 1, 1
+        )
         return fetched[0] if fetched else None
 
-    def length_for_max_length(self, queue: str) -> int:
+    def queue_length_for_limit_check(self, queue: str) -> int:
         """Return the number of a queue's ready and delayed messages."""
         return self._size(queue)
 
-    def promote_delayed(self, queue: str, at_most: int) -> int:
+    def make_delayed_messages_ready(self, queue: str, at_most: int) -> int:
         self._delivery.allow_immediate_query()
-        return super().promote_delayed(queue, at_most)
+        return super().make_delayed_messages_ready(queue, at_most)
 
     # Acknowledging.
 
-    def held_message(self, delivery_tag: str) -> HeldMessage:
-        return HeldMessage.from_tag(delivery_tag)
+    def held_message_for_tag(self, delivery_tag: str) -> UnackedMessageRef:
+        return UnackedMessageRef.from_tag(delivery_tag)
 
-    def set_started_mark(self, held: HeldMessage) -> None:
+    def set_started_mark(self, held: UnackedMessageRef) -> None:
         self.started.add(held)
-        if held in self.unmarked:
-            self.unmarked.discard(held)
+        if held in self.needing_start_mark:
+            self.needing_start_mark.discard(held)
             try:
-                self.database.write(
+                self.database.execute_creating_tables(
                     "UPDATE {schema}.celeriac_messages SET started = true WHERE claim = %s AND id = %s", held
                 )
             except BrokerError as error:
                 emit("broker", "broker.trouble", error=error.message)
 
-    def clear_started_mark(self, held: HeldMessage) -> None:
+    def clear_started_mark(self, held: UnackedMessageRef) -> None:
         self.started.discard(held)
-        self.unmarked.discard(held)
+        self.needing_start_mark.discard(held)
 
-    def remove_acked(self, acked: Sequence[HeldMessage]) -> int:
+    def remove_acked(self, acked: Sequence[UnackedMessageRef]) -> int:
         """Delete acknowledged messages, and return how many this consumer still held."""
         held = to_json(message_ids_by_claim(acked))
-        return self.database.write("SELECT * FROM {schema}.celeriac_ack(%s)", (held,))[0][0]
+        return self.database.execute_creating_tables("SELECT * FROM {schema}.celeriac_ack(%s)", (held,))[0][0]
 
-    def requeue(self, messages: Sequence[HeldMessage], *, was_delivered: bool, crashes: int = 0) -> None:
+    def requeue(
+        self, messages: Sequence[UnackedMessageRef], *, was_delivered: bool, crashes: int = 0
+    ) -> None:
         """Requeue the messages that are still held, and add `crashes` to their counts."""
-        requeued = self.database.write(
+        requeued = self.database.execute_creating_tables(
             "SELECT * FROM {schema}.celeriac_requeue(%s, %s, %s)",
             (to_json(message_ids_by_claim(messages)), was_delivered, crashes),
         )
         for held in messages:
             self.clear_started_mark(held)
         self._delivery.allow_immediate_query()
-        self.connection.notify(queue for (queue,) in requeued)
+        self.connection.notify_queue_consumers(queue for (queue,) in requeued)
 
-    def return_to_queue(self, messages: Sequence[HeldMessage]) -> None:
+    def return_to_queue(self, messages: Sequence[UnackedMessageRef]) -> None:
         self.requeue(messages, was_delivered=True)
 
-    def requeue_rejected(self, held: HeldMessage) -> None:
+    def requeue_rejected(self, held: UnackedMessageRef) -> None:
         """Requeue a rejected message. If its task had started, this counts as a crash towards the crash limit."""
         self.requeue([held], was_delivered=True, crashes=int(held in self.started))
 
@@ -148,7 +152,7 @@ class Channel(LeasingChannel, EditingChannel):
             "body": content,
         }
         try:
-            self.database.write(_DEAD_LETTER, values)
+            self.database.execute_creating_tables(_DEAD_LETTER, values)
         except BrokerUnavailable as error:
             if not held.claim:
                 raise
@@ -161,7 +165,7 @@ class Channel(LeasingChannel, EditingChannel):
             emit("broker", "broker.poison", letter=letter)
         else:
             emit("broker", "broker.set_aside", queue=stored.queue, reason=why)
-        transport.notify([transport.letters_queue])
+        transport.notify_queue_consumers([transport.letters_queue])
 
     # Acting for the consumers of other processes.
 
@@ -173,28 +177,33 @@ class Channel(LeasingChannel, EditingChannel):
     def takeover_guard(self) -> None:
         """Return no lock. The lease already keeps other consumers from taking these messages until it expires."""
 
-    def renew_consumer(self, consumer: str) -> float:
+    def renew_other_consumer_lease(self, consumer: str) -> float:
         """Extend another consumer's lease if it still exists, and return the length of a lease in seconds."""
         return (
-            renew_lease(self.connection, self.database, int(consumer))["lease_s"]
+            renew_lease_and_reap_expired(self.connection, self.database, int(consumer))["lease_s"]
             or self.database.options.lease
         )
 
-    def requeue_undelivered(self, undelivered: Sequence[tuple[str, str]]) -> None:
+    def requeue_other_consumer_prefetched(self, undelivered: Sequence[tuple[str, str]]) -> None:
         """Requeue another consumer's prefetched messages, given by queue and delivery tag."""
-        self.requeue([HeldMessage.from_tag(tag) for _, tag in undelivered], was_delivered=False)
+        self.requeue([UnackedMessageRef.from_tag(tag) for _, tag in undelivered], was_delivered=False)
 
-    def _dead_consumer_messages(self, consumer: str) -> Iterable[tuple[str, FetchedMessage]]:
+    def _take_dead_consumer_messages(self, consumer: str) -> Iterable[tuple[str, FetchedMessage]]:
         claim = random_bigint()
-        rows = self.database.write(
+        rows = self.database.execute_creating_tables(
             _TAKE_OVER, {"dead": int(consumer), "successor": self.lease.consumer, "claim": claim}
         )
         return [
-            (HeldMessage(row[-1], row[0]).tag, FetchedMessage(HeldMessage(claim, row[0]), to_stored_row(row)))
+            (
+                UnackedMessageRef(row[-1], row[0]).tag,
+                FetchedMessage(UnackedMessageRef(claim, row[0]), to_stored_row(row)),
+            )
             for row in rows
         ]
 
-    def end_dead_consumer(self, consumer: str) -> None:
+    def end_dead_consumer_lease(self, consumer: str) -> None:
         """End a dead consumer's lease, and requeue its remaining messages without counting a crash against them."""
-        requeued = self.database.write("SELECT * FROM {schema}.celeriac_release(%s, false)", (int(consumer),))
-        self.connection.notify(queue for (queue,) in requeued)
+        requeued = self.database.execute_creating_tables(
+            "SELECT * FROM {schema}.celeriac_release(%s, false)", (int(consumer),)
+        )
+        self.connection.notify_queue_consumers(queue for (queue,) in requeued)

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 #: The timeout of statements that read or delete a whole queue.
 SLOW_TIMEOUT_S = 60.0
 #: How long a thread waits for a busy connection before it opens another, and how long that one then stays unused.
-_GROW_AFTER_S, _SPARE_KEPT_S = 0.02, 30.0
+_GROW_AFTER_S, _SPARE_IDLE_S = 0.02, 30.0
 #: The advisory lock that is held while the tables are created ("CelB" in ASCII).
 _SCHEMA_LOCK = 0x43656C42
 #: The SQLSTATEs of a missing table, function and schema.
@@ -51,7 +51,7 @@ _SESSION_SETTINGS = (
 )
 
 
-class Options(NamedTuple):
+class ConnectionOptions(NamedTuple):
     """The transport options of this broker. Times are in seconds."""
 
     lease: float = 10.0
@@ -60,7 +60,7 @@ class Options(NamedTuple):
     max_connections: float = 2
 
     @classmethod
-    def from_transport_options(cls, options: Mapping[str, Any]) -> Options:
+    def from_transport_options(cls, options: Mapping[str, Any]) -> ConnectionOptions:
         """Read the options that are set, or raise BROKER-657."""
         values = {name: options[name] for name in cls._fields if options.get(name) is not None}
         for name, value in values.items():
@@ -74,7 +74,7 @@ class Options(NamedTuple):
         return cls(**values)
 
 
-class Session(TimeoutConnection):
+class AutocommitConnection(TimeoutConnection):
     """An autocommit connection.
 
     Attributes:
@@ -85,7 +85,7 @@ class Session(TimeoutConnection):
     is_pooled = needs_begin = False
 
 
-def connect(url: PostgresUrl, options: Options) -> Session:
+def connect(url: PostgresUrl, options: ConnectionOptions) -> AutocommitConnection:
     """Open a connection. Raise psycopg's exceptions."""
     parameters: dict[str, Any] = {
         **_DEFAULTS,
@@ -95,7 +95,7 @@ def connect(url: PostgresUrl, options: Options) -> Session:
     }
     # Name resolution and TLS setup take process-wide locks, which a fork must not inherit.
     with delay_forks():
-        session = Session.connect(**parameters, autocommit=True)
+        session = AutocommitConnection.connect(**parameters, autocommit=True)
     try:
         session.timeout_s = options.socket_timeout
         probe = "SELECT pg_backend_pid(), current_setting('transaction_isolation')"
@@ -117,7 +117,7 @@ def connect(url: PostgresUrl, options: Options) -> Session:
 class _ConnectionSlot:
     """One place in the connection pool. It holds a connection once that has been opened."""
 
-    session: Session | None = None
+    session: AutocommitConnection | None = None
     returned_at = 0.0
 
     def close(self) -> None:
@@ -136,10 +136,10 @@ class ConnectionPool:
         self.has_tables = False
         self._idle: deque[_ConnectionSlot] = deque()
         self._users: WeakSet[object] = WeakSet()
-        self._reset()
-        reset_after_fork(self, ConnectionPool._reset)
+        self._reset_after_fork()
+        reset_after_fork(self, ConnectionPool._reset_after_fork)
 
-    def _reset(self) -> None:
+    def _reset_after_fork(self) -> None:
         protect_inherited_from_gc(*self._idle)
         self._lock = threading.RLock()
         self._idle = deque()
@@ -153,7 +153,7 @@ class ConnectionPool:
             slot.close()
 
     @contextmanager
-    def lend(self, user: object, options: Options) -> Iterator[Session]:
+    def borrow_connection(self, user: object, options: ConnectionOptions) -> Iterator[AutocommitConnection]:
         """Lend a connection for the block. Raise psycopg's exceptions."""
         reset_if_forked()
         slot = self._acquire(user, options)
@@ -172,7 +172,7 @@ class ConnectionPool:
         finally:
             self._release(slot)
 
-    def _acquire(self, user: object, options: Options) -> _ConnectionSlot:
+    def _acquire(self, user: object, options: ConnectionOptions) -> _ConnectionSlot:
         with self._lock:
             self._users.add(user)
             if self._idle:
@@ -217,8 +217,8 @@ class ConnectionPool:
             else:
                 slot.returned_at = time.monotonic()
                 self._idle.append(slot)
-                if slot.returned_at - self._idle[0].returned_at > _SPARE_KEPT_S:
-                    self._close_oldest()
+                if slot.returned_at - self._idle[0].returned_at > _SPARE_IDLE_S:
+                    self._close_oldest_idle_connection()
 
     def remove_user(self, user: object) -> None:
         """Unregister a user of the pool, and close the idle connections if no user remains."""
@@ -226,9 +226,9 @@ class ConnectionPool:
         with self._lock:
             self._users.discard(user)
             while self._idle and not self._users:
-                self._close_oldest()
+                self._close_oldest_idle_connection()
 
-    def _close_oldest(self) -> None:
+    def _close_oldest_idle_connection(self) -> None:
         slot = self._idle.popleft()
         self._slots.discard(slot)
         slot.close()
@@ -238,51 +238,55 @@ _pools: WeakValueDictionary[str, ConnectionPool] = WeakValueDictionary()
 _pools_lock = ProcessLocal(threading.Lock)
 
 
-def shared_pool(url: str) -> ConnectionPool:
+def get_shared_connection_pool(url: str) -> ConnectionPool:
     """Return the pool that all of this process's kombu connections to a URL share."""
     with _pools_lock.get():
         pool = _pools.get(url)
         if pool is None:
-            pool = _pools[url] = ConnectionPool(errors.parse_url(url))
+            pool = _pools[url] = ConnectionPool(errors.parse_broker_url_or_raise(url))
         return pool
 
 
-class Database:
+class BrokerDatabase:
     """Runs statements with one user's timeouts. `{schema}` in a statement stands for the broker's schema.
 
     Failures raise `BrokerUnavailable`, or `BrokerError` if a retry cannot succeed.
     """
 
-    def __init__(self, pool: ConnectionPool, options: Options) -> None:
+    def __init__(self, pool: ConnectionPool, options: ConnectionOptions) -> None:
         self.pool = pool
         self.url = pool.url
         self.options = options
 
-    def write(self, statement: str, values: Params | None = None, *, timeout_s: float = 0.0) -> list[Any]:
+    def execute_creating_tables(
+        self, statement: str, values: Params | None = None, *, timeout_s: float = 0.0
+    ) -> list[Any]:
         """Run and commit a statement, creating the tables first if necessary. Return its rows."""
-        with self.session() as session:
-            self._find_tables(session, create=True)
+        with self.borrow_connection() as session:
+            self._find_or_create_tables(session, create=True)
             return self._execute(session, statement, values, timeout_s)
 
-    def read(self, statement: str, values: Params | None = None, *, timeout_s: float = 0.0) -> list[Any]:
-        """Run a statement like `write`, but return no rows if the tables do not exist."""
-        with self.session() as session:
-            has_tables = self._find_tables(session, create=False)
+    def execute_if_tables_exist(
+        self, statement: str, values: Params | None = None, *, timeout_s: float = 0.0
+    ) -> list[Any]:
+        """Run a statement like `execute_creating_tables`, but return no rows if the tables do not exist."""
+        with self.borrow_connection() as session:
+            has_tables = self._find_or_create_tables(session, create=False)
             return self._execute(session, statement, values, timeout_s) if has_tables else []
 
     def has_tables(self, *, create: bool = False) -> bool:
         """Return whether the tables exist, after creating them if `create` is set."""
-        with self.session() as session:
-            return self._find_tables(session, create=create)
+        with self.borrow_connection() as session:
+            return self._find_or_create_tables(session, create=create)
 
     def close(self) -> None:
         self.pool.remove_user(self)
 
     @contextmanager
-    def session(self) -> Iterator[Session]:
+    def borrow_connection(self) -> Iterator[AutocommitConnection]:
         """Lend a connection, and translate psycopg's exceptions."""
         try:
-            with self.pool.lend(self, self.options) as session:
+            with self.pool.borrow_connection(self, self.options) as session:
                 yield session
         except psycopg.Error as error:
             if error.sqlstate in _MISSING:
@@ -290,7 +294,7 @@ class Database:
             raise errors.to_broker_error(error, self.url) from error
 
     def _execute(
-        self, session: Session, statement: str, values: Params | None, timeout_s: float
+        self, session: AutocommitConnection, statement: str, values: Params | None, timeout_s: float
     ) -> list[Any]:
         session.timeout_s = max(session.timeout_s, timeout_s)
         # Only function calls are prepared. The cached plan of any other statement could date from an empty table.
@@ -303,23 +307,23 @@ class Database:
             cursor = session.execute(query, values, prepare=is_call, binary=True)
         return cursor.fetchall() if cursor.rownumber is not None else []
 
-    def _find_tables(self, session: Session, *, create: bool) -> bool:
+    def _find_or_create_tables(self, session: AutocommitConnection, *, create: bool) -> bool:
         if self.pool.has_tables:
             return True
-        exists = self._check_format(session)
+        exists = self._has_tables_of_supported_format(session)
         if create and not exists:
-            session.timeout_s = max(session.timeout_s, Options().socket_timeout)
+            session.timeout_s = max(session.timeout_s, ConnectionOptions().socket_timeout)
             with session.transaction():
                 session.execute("SET LOCAL lock_timeout = '60s'")
                 create_schema(session.execute, self.url.schema)
                 session.execute(f"SELECT pg_advisory_xact_lock({_SCHEMA_LOCK})")
                 # Another process may have created them while this one waited for the lock.
-                if not self._check_format(session):
+                if not self._has_tables_of_supported_format(session):
                     session.execute(schema_sql(self.url).encode())
         self.pool.has_tables = exists or create
         return exists or create
 
-    def _check_format(self, session: Session) -> bool:
+    def _has_tables_of_supported_format(self, session: AutocommitConnection) -> bool:
         # Query the catalog, because `to_regclass` can cache a negative answer.
         query = "SELECT 1 FROM pg_tables WHERE schemaname = %s AND tablename = 'celeriac_broker_format'"
         if not session.execute(query, (self.url.schema,)).fetchall():

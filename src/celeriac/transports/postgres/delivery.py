@@ -8,12 +8,12 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from celeriac.transports import delivery
-from celeriac.transports.delivery import BATCH_MAX, LOOK_EVERY_S
+from celeriac.transports.delivery import BATCH_MAX, POLL_INTERVAL_S
 from celeriac.transports.postgres.database import SLOW_TIMEOUT_S
 from celeriac.transports.postgres.lease import random_bigint
 from celeriac.transports.postgres.notifier import COALESCE_S
-from celeriac.transports.postgres.rows import HeldMessage, message_ids_by_claim, to_json, to_stored_row
-from celeriac.transports.sqlite.envelope import StoredRow, to_payload
+from celeriac.transports.postgres.rows import UnackedMessageRef, message_ids_by_claim, to_json, to_stored_row
+from celeriac.transports.sqlite.envelope import StoredMessageRow, row_to_kombu_payload
 from celeriac.wire import REVOKED
 
 #: Without notifications, the polling interval grows from the first value to the second while the queues stay empty.
@@ -25,8 +25,8 @@ _CURSORS_KEPT = 100
 
 
 class FetchedMessage(NamedTuple):
-    held: HeldMessage
-    stored: StoredRow
+    held: UnackedMessageRef
+    stored: StoredMessageRow
 
 
 class _IndexRescanSchedule:
@@ -36,7 +36,7 @@ class _IndexRescanSchedule:
         self._min_interval_s, self._max_share = min_interval_s, max_share
         self.next_at = 0.0
 
-    def record(self, started_at: float) -> None:
+    def schedule_next_rescan(self, started_at: float) -> None:
         now = time.monotonic()
         self.next_at = now + max(self._min_interval_s, (now - started_at) / self._max_share)
 
@@ -60,13 +60,13 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         super().__init__(*args)
         self._cursors: dict[frozenset[str], _FetchCursor] = {}
         #: The number of consecutive empty fetches.
-        self._misses = 0
+        self._empty_fetches = 0
         self._queried_at = self._notified_at = -math.inf
         self._due_at = math.inf
 
     def payload_if_deliverable(self, item: FetchedMessage) -> dict[str, Any] | None:
         transport, (held, stored) = self._channel.connection, item
-        payload = to_payload(stored, held.tag)
+        payload = row_to_kombu_payload(stored, held.tag)
         is_poison = stored.deliveries >= transport.letters_after and stored.queue != transport.letters_queue
         # The worker revokes a marked task without running it.
         if is_poison and REVOKED not in payload["headers"]:
@@ -74,46 +74,48 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             self._channel.dead_letter(item, why, "poison")
             return None
         if held.claim and (stored.redelivered or transport.letters_after <= 1):
-            self._channel.unmarked.add(held)
+            self._channel.needing_start_mark.add(held)
         if transport.takes_early:
             payload["properties"]["delivery_info"]["sent_as"] = f"{stored.id}.{stored.sent}"
         return payload
 
-    def _queue_of_item(self, item: FetchedMessage) -> str:
+    def _queue_of_message(self, item: FetchedMessage) -> str:
         return item.stored.queue
 
-    def _tag_of_item(self, item: FetchedMessage) -> str:
+    def _delivery_tag_of_message(self, item: FetchedMessage) -> str:
         return item.held.tag
 
-    def _is_leased(self, item: FetchedMessage) -> bool:
+    def _is_message_leased(self, item: FetchedMessage) -> bool:
         return bool(item.held.claim)
 
-    def _requeue_items(self, items: Sequence[FetchedMessage]) -> None:
+    def _requeue_messages(self, items: Sequence[FetchedMessage]) -> None:
         self._channel.requeue([item.held for item in items], was_delivered=False)
 
     # Scheduling.
 
-    def on_notification(self) -> None:
+    def note_possible_new_messages(self) -> None:
         """Record that a consumed queue may have messages. This method is thread-safe."""
         self._notified_at = time.monotonic()
 
     def allow_immediate_query(self) -> None:
         """Reset the backoff after empty fetches, so that the next event loop iteration queries the server."""
-        self._misses = 0
+        self._empty_fetches = 0
         self.request_fetch()
 
-    def _next_query_at(self) -> float:
-        if not self._misses:
+    def _next_fetch_time(self) -> float:
+        if not self._empty_fetches:
             return -math.inf
-        poll_s = LOOK_EVERY_S
+        poll_s = POLL_INTERVAL_S
         if not self._channel.connection.notifier.is_listening:
-            poll_s = min(_POLL_MIN_S * self._misses, _POLL_MAX_S)
+            poll_s = min(_POLL_MIN_S * self._empty_fetches, _POLL_MAX_S)
         next_at, notified_at = min(self._queried_at + poll_s, self._due_at), self._notified_at
         if notified_at + COALESCE_S <= self._queried_at:
             return next_at
         wanted_at = notified_at if notified_at >= self._queried_at else notified_at + COALESCE_S
-        if self._misses >= _MISSES_ALLOWED and not self._channel.is_unacked_only():
-            wanted_at = max(wanted_at, self._queried_at + min(self._misses * _PAUSE_STEP_S, _PAUSE_MAX_S))
+        if self._empty_fetches >= _MISSES_ALLOWED and not self._channel.has_only_no_ack_queues():
+            wanted_at = max(
+                wanted_at, self._queried_at + min(self._empty_fetches * _PAUSE_STEP_S, _PAUSE_MAX_S)
+            )
         return min(next_at, wanted_at)
 
     def _fetch_batch(self, wall: float) -> Sequence[FetchedMessage]:
@@ -121,19 +123,21 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         # Connecting to an unreachable server would block the loop. The lease thread keeps trying.
         if self._channel.lease.is_failing:
             return ()
-        if (now := time.monotonic()) >= self._next_query_at():
+        if (now := time.monotonic()) >= self._next_fetch_time():
             self._queried_at, self._due_at = now, math.inf
-            self._misses += 1
-            acking, no_ack = self._channel.consumed_queues()
-            if fetched := self.fetch(acking, no_ack, self._fetch_capacity(), BATCH_MAX):
-                self._misses = 0
+            self._empty_fetches += 1
+            acking, no_ack = self._channel.consumed_queues_by_ack_mode()
+            if fetched := self.fetch_messages_and_send_acks(
+                acking, no_ack, self._next_fetch_size(), BATCH_MAX
+            ):
+                self._empty_fetches = 0
                 return fetched
-        self.next_due_time = self._clock.wall() + max(self._next_query_at() - time.monotonic(), 0.0)
+        self.next_due_time = self._clock.wall() + max(self._next_fetch_time() - time.monotonic(), 0.0)
         return ()
 
     # Fetching.
 
-    def fetch(
+    def fetch_messages_and_send_acks(
         self, acking: list[str], no_ack: list[str], capacity: int, no_ack_capacity: int
     ) -> list[FetchedMessage]:
         """Send the buffered acknowledgements and claim messages, in one statement."""
@@ -152,7 +156,7 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             "queues": queues,
             "no_ack": no_ack,
             "capacity": capacity,
-            "per_queue": channel.order.fetch_limit_per_queue(capacity, acking),
+            "per_queue": channel.queue_order.fetch_limit_per_queue(capacity, acking),
             "no_ack_capacity": no_ack_capacity,
             # Recording each start would cost a commit per task, so it is done only for redeliveries.
             "presume_started": channel.connection.letters_after > 1,
@@ -163,7 +167,7 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             request["acks"] = message_ids_by_claim(acked)
         started_at = time.monotonic()
         try:
-            *rows, (*_, summary) = channel.database.write(
+            *rows, (*_, summary) = channel.database.execute_creating_tables(
                 "SELECT * FROM {schema}.celeriac_fetch(%s)",
                 (to_json(request),),
                 timeout_s=SLOW_TIMEOUT_S if rescans_ready else 0.0,
@@ -171,13 +175,13 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         except BaseException:
             lease.requeue_unconfirmed_claim(claim)
             channel.qos.rebuffer_acks(acked)
-            channel.qos.in_doubt |= bool(acked)
+            channel.qos.has_unconfirmed_acks |= bool(acked)
             raise
-        channel.qos.report_late_acks(len(acked) - summary["removed"])
+        channel.qos.log_acks_refused_by_broker(len(acked) - summary["removed"])
         if rescans_ready:
-            cursor.ready_rescan.record(started_at)
+            cursor.ready_rescan.schedule_next_rescan(started_at)
         if rescans_delayed:
-            cursor.delayed_rescan.record(started_at)
+            cursor.delayed_rescan.schedule_next_rescan(started_at)
         cursor.position, cursor.due_from = summary["position"], summary["due_from"]
         self._cursors[frozenset(queues)] = cursor
         if summary["due_in_s"] is not None:
@@ -186,7 +190,7 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         if not rows and not summary["is_leased"]:
             lease.renew()
         fetched = [
-            FetchedMessage(HeldMessage(0 if row[1] in no_ack else claim, row[0]), to_stored_row(row))
+            FetchedMessage(UnackedMessageRef(0 if row[1] in no_ack else claim, row[0]), to_stored_row(row))
             for row in rows
         ]
-        return channel.order.sort_into_delivery_order(fetched, self._queue_of_item, lambda _: 0)
+        return channel.queue_order.sort_into_delivery_order(fetched, self._queue_of_message, lambda _: 0)

@@ -7,11 +7,11 @@ from typing import Any
 from celeriac.transports.driver import Driver
 from celeriac.transports.postgres import errors
 from celeriac.transports.postgres.admin import PostgresAdmin
-from celeriac.transports.postgres.database import ConnectionPool, Database, Options
+from celeriac.transports.postgres.database import BrokerDatabase, ConnectionOptions, ConnectionPool
 from celeriac.transports.postgres.schema import TABLES
 from celeriac.transports.settings import BrokerSettings
 
-_ADMIN_OPTIONS = Options(connect_timeout=3.0, max_connections=1)
+_ADMIN_OPTIONS = ConnectionOptions(connect_timeout=3.0, max_connections=1)
 _MISSING_PRIVILEGE = """
 SELECT privilege || ' on table ' || name
 FROM unnest(%s::text[]) AS name, unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS privilege
@@ -30,17 +30,17 @@ class PostgresDriver(Driver):
 
     def open_admin(self, settings: BrokerSettings) -> PostgresAdmin:
         # Its own connection keeps slow searches from delaying the renewal of a lease in the same process.
-        pool = ConnectionPool(errors.parse_url(settings.url))
-        return PostgresAdmin(Database(pool, _ADMIN_OPTIONS))
+        pool = ConnectionPool(errors.parse_broker_url_or_raise(settings.url))
+        return PostgresAdmin(BrokerDatabase(pool, _ADMIN_OPTIONS))
 
     def check_writable(self, channel: Any) -> None:
         """Check the server's mode and the user's privileges, without writing anything."""
-        database: Database = channel.database
-        with database.session() as session:
+        database: BrokerDatabase = channel.database
+        with database.borrow_connection() as session:
             ((may_create, is_read_only),) = session.execute(_MAY_CREATE, (database.url.schema,)).fetchall()
             if is_read_only:
                 raise errors.read_only_error("it accepts no writes", database.url)
         if not database.has_tables() and not may_create:
-            raise errors.privilege_error("it cannot create the broker's tables", database.url)
-        if missing := database.read(_MISSING_PRIVILEGE, (list(TABLES),)):
-            raise errors.privilege_error(missing[0][0], database.url)
+            raise errors.missing_privilege_error("it cannot create the broker's tables", database.url)
+        if missing := database.execute_if_tables_exist(_MISSING_PRIVILEGE, (list(TABLES),)):
+            raise errors.missing_privilege_error(missing[0][0], database.url)

@@ -7,22 +7,25 @@ from typing import Any
 
 from celeriac.transports.payload import MalformedEnvelope
 from celeriac.transports.postgres.database import SLOW_TIMEOUT_S
-from celeriac.transports.postgres.queues import SendingChannel
+from celeriac.transports.postgres.queues import PublishingChannel
 from celeriac.transports.postgres.rows import (
-    STORED,
-    array_literal,
+    STORED_ROW_COLUMNS,
     deferral_reason_and_send_time,
     encode_body,
-    storable_text,
+    escape_text_for_postgres,
+    to_postgres_array_literal,
     to_stored_row,
 )
 from celeriac.transports.postgres.schema import NOW
-from celeriac.transports.sqlite.envelope import to_payload
-from celeriac.wire import REVOKED, MessageFilter, RewrittenMessage, mark_revoked, rewrite_envelope
+from celeriac.transports.sqlite.envelope import row_to_kombu_payload
+from celeriac.wire import REVOKED, MessageFilter, RewrittenMessage, add_revoked_header, rewrite_envelope
 
 #: The number of rows in one search, and the number of messages that are read or revoked at once.
 _ROWS_PER_SEARCH, _ROWS_PER_PAGE = 5000, 200
-_MESSAGES = f"SELECT {STORED} FROM {{schema}}.celeriac_messages AS m JOIN {{schema}}.celeriac_payloads AS p USING (id)"
+_MESSAGES = (
+    f"SELECT {STORED_ROW_COLUMNS} FROM {{schema}}.celeriac_messages AS m JOIN "
+    f"{{schema}}.celeriac_payloads AS p USING (id)"
+)
 #: Both changes lock the message's row before its payload, like an acknowledgement.
 _WITHDRAW = f"""
 WITH changes AS (
@@ -49,7 +52,7 @@ FROM changed WHERE m.id = changed.id RETURNING m.id
 """
 
 
-class EditingChannel(SendingChannel):
+class MessageEditingChannel(PublishingChannel):
     """Implements `celeriac.transports.driver.EditableChannel`."""
 
     def hide_and_revoke_matching(
@@ -62,28 +65,34 @@ class EditingChannel(SendingChannel):
         """
         # A listing begins with the delayed messages, as on Redis, so that a caller can stop after them.
         for condition in ("due IS NOT NULL", "due IS NULL") if until is None else ("true",):
-            for ids in self._matching_ids(queues, choice, condition):
-                messages = self._read_tasks(
-                    "m.id = ANY(%s::bigint[]) AND m.owner IS NULL", array_literal(ids)
+            for ids in self._find_matching_message_ids(queues, choice, condition):
+                messages = self._read_unrevoked_task_messages(
+                    "m.id = ANY(%s::bigint[]) AND m.owner IS NULL", to_postgres_array_literal(ids)
                 )
                 if until is not None and messages:
                     values = {
-                        "ids": array_literal(message.celeriac_stored.id for message in messages),
-                        "envelopes": [mark_revoked(message.celeriac_stored.envelope) for message in messages],
+                        "ids": to_postgres_array_literal(message.celeriac_stored.id for message in messages),
+                        "envelopes": [
+                            add_revoked_header(message.celeriac_stored.envelope) for message in messages
+                        ],
                         "until": until,
                     }
-                    hidden = {number for (number,) in self.database.write(_WITHDRAW, values)}
+                    hidden = {
+                        number for (number,) in self.database.execute_creating_tables(_WITHDRAW, values)
+                    }
                     messages = [message for message in messages if message.celeriac_stored.id in hidden]
                 yield messages
 
-    def _matching_ids(
+    def _find_matching_message_ids(
         self, queues: Sequence[str], choice: MessageFilter, condition: str
     ) -> Iterator[list[int]]:
-        task_ids = None if choice.ids is None else [storable_text(task_id) for task_id in choice.ids]
+        task_ids = (
+            None if choice.ids is None else [escape_text_for_postgres(task_id) for task_id in choice.ids]
+        )
         # The first search is short, because most listings need only one page.
         last, limit = 0, _ROWS_PER_PAGE
         while True:
-            rows = self.database.read(
+            rows = self.database.execute_if_tables_exist(
                 "SELECT id, task_id, task, sent FROM {schema}.celeriac_messages"
                 f" WHERE id > %(last)s AND owner IS NULL AND {condition} AND task IS NOT NULL"
                 " AND queue = ANY(%(queues)s) AND (%(ids)s::text[] IS NULL OR task_id = ANY(%(ids)s))"
@@ -98,13 +107,15 @@ class EditingChannel(SendingChannel):
                 return
             last, limit = rows[-1][0], min(limit * 2, _ROWS_PER_SEARCH)
 
-    def _read_tasks(self, condition: str, *values: Any) -> list[Any]:
+    def _read_unrevoked_task_messages(self, condition: str, *values: Any) -> list[Any]:
         """Return the messages that meet a condition, except for malformed and revoked ones."""
         messages = []
-        for row in self.database.read(f"{_MESSAGES} WHERE {condition} ORDER BY m.id", values):
+        for row in self.database.execute_if_tables_exist(
+            f"{_MESSAGES} WHERE {condition} ORDER BY m.id", values
+        ):
             stored = to_stored_row(row)
             try:
-                payload = to_payload(stored, str(stored.id))
+                payload = row_to_kombu_payload(stored, str(stored.id))
             except MalformedEnvelope:
                 # A worker will dead-letter it.
                 continue
@@ -117,26 +128,28 @@ class EditingChannel(SendingChannel):
     def delete_hidden_messages(self, messages: Sequence[Any]) -> None:
         """Delete messages that `hide_and_revoke_matching` returned, after writing their buffered results."""
         self.connection.before_acks.flush()
-        self.database.read(
+        self.database.execute_if_tables_exist(
             "WITH gone AS (DELETE FROM {schema}.celeriac_messages WHERE id = ANY(%s::bigint[]) AND owner IS NULL"
             " RETURNING id) DELETE FROM {schema}.celeriac_payloads WHERE id = ANY(ARRAY(SELECT id FROM gone))",
-            (array_literal(int(message.delivery_tag) for message in messages),),
+            (to_postgres_array_literal(int(message.delivery_tag) for message in messages),),
         )
 
-    def revoke_reserved(self, queues: Sequence[str], ids: Collection[str]) -> None:
+    def mark_reserved_tasks_revoked(self, queues: Sequence[str], ids: Collection[str]) -> None:
         """Mark claimed tasks as revoked, so that they do not run again if their worker dies."""
         condition = "m.owner IS NOT NULL AND m.queue = ANY(%s) AND m.task_id = ANY(%s)"
-        for message in self._read_tasks(condition, list(queues), [storable_text(task_id) for task_id in ids]):
+        for message in self._read_unrevoked_task_messages(
+            condition, list(queues), [escape_text_for_postgres(task_id) for task_id in ids]
+        ):
             stored = message.celeriac_stored
-            self.database.write(
+            self.database.execute_creating_tables(
                 "UPDATE {schema}.celeriac_payloads SET envelope = %s WHERE id = %s",
-                (mark_revoked(stored.envelope), stored.id),
+                (add_revoked_header(stored.envelope), stored.id),
             )
 
-    def promote_delayed(self, queue: str, at_most: int) -> int:
+    def make_delayed_messages_ready(self, queue: str, at_most: int) -> int:
         """Make delayed messages ready before they are due, and return their number."""
         return len(
-            self.database.read(
+            self.database.execute_if_tables_exist(
                 "UPDATE {schema}.celeriac_messages SET due = NULL, txid = DEFAULT WHERE id = ANY(ARRAY("
                 " SELECT id FROM {schema}.celeriac_messages WHERE queue = %s AND due IS NOT NULL"
                 " ORDER BY due LIMIT %s FOR UPDATE SKIP LOCKED)) RETURNING id",
@@ -144,13 +157,20 @@ class EditingChannel(SendingChannel):
             )
         )
 
-    def find_delayed(self, queues: Sequence[str], task_id: str) -> Any:
+    def find_delayed_task_message(self, queues: Sequence[str], task_id: str) -> Any:
         """Return the delayed message of a task, or None if these queues have none."""
         condition = "m.due IS NOT NULL AND m.queue = ANY(%s) AND m.task_id = %s"
-        return next(iter(self._read_tasks(condition, list(queues), storable_text(task_id))), None)
+        return next(
+            iter(
+                self._read_unrevoked_task_messages(condition, list(queues), escape_text_for_postgres(task_id))
+            ),
+            None,
+        )
 
     def replace_delayed_message(self, message: Any, new: RewrittenMessage) -> bool:
-        """Replace a message that `find_delayed` returned. Return False if it has changed or is no longer delayed."""
+        """Replace a message that `find_delayed_task_message` returned. Return False if it has changed or is
+        no longer delayed.
+        """
         stored = message.celeriac_stored
         deferred_by, first_sent = deferral_reason_and_send_time(new.headers)
         values = {
@@ -159,11 +179,11 @@ class EditingChannel(SendingChannel):
             "old_body": encode_body(stored.body),
             "envelope": rewrite_envelope(stored.envelope, new),
             "body": new.body,
-            "task": storable_text(new.headers["task"]),
+            "task": escape_text_for_postgres(new.headers["task"]),
             "due": new.due_at,
             "deferred_by": deferred_by,
             "first_sent": first_sent,
         }
-        is_changed = bool(self.database.write(_REWRITE, values))
-        self.connection.notify([stored.queue])
+        is_changed = bool(self.database.execute_creating_tables(_REWRITE, values))
+        self.connection.notify_queue_consumers([stored.queue])
         return is_changed

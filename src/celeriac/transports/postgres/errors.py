@@ -26,7 +26,7 @@ _INVALID_DATA = ("22", "54")
 _REFUSALS = ("BROKER-652", "BROKER-653", "BROKER-654")
 
 
-def parse_url(url: str) -> PostgresUrl:
+def parse_broker_url_or_raise(url: str) -> PostgresUrl:
     """Parse a broker URL, or raise BROKER-657."""
     try:
         return parse_broker_url(url)
@@ -52,7 +52,7 @@ def _classify_psycopg_error(error: Exception, url: PostgresUrl) -> BrokerError:
     text = str(error).strip() or type(error).__name__
     reason = redacted(text.splitlines()[0].rstrip("."))
     if state == "42501" or (not state and "permission denied for" in text):
-        return privilege_error(reason, url)
+        return missing_privilege_error(reason, url)
     if state == "25006" or (not state and any(phrase in text for phrase in _READ_ONLY)):
         return read_only_error(reason, url)
     if state == "53300" or (not state and any(phrase in text for phrase in _EXHAUSTED)):
@@ -81,7 +81,7 @@ def unavailable_error(reason: str, url: PostgresUrl) -> BrokerUnavailable:
     )
 
 
-def privilege_error(reason: str, url: PostgresUrl) -> BrokerUnavailable:
+def missing_privilege_error(reason: str, url: PostgresUrl) -> BrokerUnavailable:
     return BrokerUnavailable(
         "BROKER-652",
         f"the broker's PostgreSQL user lacks a privilege: {reason}.",

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 from celeriac.errors import BrokerError
 from celeriac.events import emit
 from celeriac.transports import lease
-from celeriac.transports.postgres.database import Database
-from celeriac.transports.postgres.rows import array_literal
+from celeriac.transports.postgres.database import BrokerDatabase
+from celeriac.transports.postgres.rows import to_postgres_array_literal
 from celeriac.transports.postgres.schema import NOW
-from celeriac.transports.waker import Waker
+from celeriac.transports.waker import EventLoopWaker
 
 if TYPE_CHECKING:
     from celeriac.transports.postgres.transport import Transport
@@ -32,21 +32,21 @@ def random_bigint() -> int:
     return secrets.randbits(62) + 1
 
 
-def renew_lease(
+def renew_lease_and_reap_expired(
     transport: Transport,
-    database: Database,
+    database: BrokerDatabase,
     consumer: int,
     running: str | None = None,
     lost_claims: str | None = None,
 ) -> dict[str, Any]:
     """Renew any consumer's lease, reap the expired ones, and return the reply of `celeriac_renew`."""
-    reply: dict[str, Any] = database.write(
+    reply: dict[str, Any] = database.execute_creating_tables(
         "SELECT * FROM {schema}.celeriac_renew(%s, %s, %s)", (consumer, running, lost_claims)
     )[0][0]
     for name, returned in reply["reaped"]:
         if returned:
             emit("broker", "broker.lease_lapsed", consumer=name, returned=returned)
-    transport.notify(reply["requeued"])
+    transport.notify_queue_consumers(reply["requeued"])
     return reply
 
 
@@ -65,21 +65,23 @@ class Lease(lease.Lease):
         # A connection that has stopped responding must be replaced before the lease expires.
         timeout_s = min(options.socket_timeout, max(options.lease / 3, _MIN_TIMEOUT_S))
         self._database = transport.database
-        self._renewing = Database(self._database.pool, options._replace(socket_timeout=timeout_s))
+        self._renewal_database = BrokerDatabase(
+            self._database.pool, options._replace(socket_timeout=timeout_s)
+        )
         self._queues: dict[str, None] = {}
         self._stored_queues: list[str] = []
         #: The number of each failed fetch's last check, and its claim.
         self._lost_claims: deque[tuple[int, int]] = deque()
         self._renewals = 0
         self._renewed_at = self._sweep_at = 0.0
-        self._sweeps = self.is_failing = False
-        with self._database.session() as session:
+        self._should_sweep = self.is_failing = False
+        with self._database.borrow_connection() as session:
             self.renews_in_transactions = session.needs_begin
-        self._register()
+        self._register_consumer()
         # Reap now, because a short-lived process would exit before its first renewal.
-        self._sweeps = renew_lease(transport, self._database, self.consumer)["sweeps"]
+        self._should_sweep = renew_lease_and_reap_expired(transport, self._database, self.consumer)["sweeps"]
         self._renewed_at = time.monotonic()
-        self.waker = Waker()
+        self.waker = EventLoopWaker()
         self._loop.start()
 
     @property
@@ -87,9 +89,9 @@ class Lease(lease.Lease):
         """Whether a renewal has succeeded within the last half of the lease."""
         return time.monotonic() - self._renewed_at < max(self._lease_s / 2, 2.0)
 
-    def _register(self) -> None:
+    def _register_consumer(self) -> None:
         consumer, queues = random_bigint(), list(self._queues)
-        self._database.write(
+        self._database.execute_creating_tables(
             "INSERT INTO {schema}.celeriac_consumers (id, name, host, pid, queues, lease_s, expires)"
             f" VALUES (%s, %s, %s, %s, %s, %s, {NOW} + %s)",
             (consumer, self._name, self._host, os.getpid(), queues, self._lease_s, self._lease_s),
@@ -97,30 +99,32 @@ class Lease(lease.Lease):
         self.consumer, self._stored_queues = consumer, queues
 
     def register_queue(self, queue: str) -> None:
-        with self._changing:
+        with self._state_lock:
             self._queues[queue] = None
-            self._transport.notifier.subscribe(self._on_notification, self._database.options)
-            self._store_queues()
+            self._transport.notifier.subscribe(self._wake_channels_for_queue, self._database.options)
+            self._save_consumed_queue_names()
 
     def unregister_queue(self, queue: str) -> None:
-        with self._changing:
+        with self._state_lock:
             self._queues.pop(queue, None)
-            self._store_queues()
+            self._save_consumed_queue_names()
 
-    def _store_queues(self) -> None:
+    def _save_consumed_queue_names(self) -> None:
         queues = list(self._queues)
         if queues != self._stored_queues:
-            self._database.write(
+            self._database.execute_creating_tables(
                 "UPDATE {schema}.celeriac_consumers SET queues = %s WHERE id = %s", (queues, self.consumer)
             )
             if left := [queue for queue in self._stored_queues if queue not in queues]:
-                self._database.write("SELECT * FROM {schema}.celeriac_leave_queues(%s)", (left,))
+                self._database.execute_creating_tables(
+                    "SELECT * FROM {schema}.celeriac_leave_queues(%s)", (left,)
+                )
             self._stored_queues = queues
 
-    def _on_notification(self, queue: str | None) -> None:
+    def _wake_channels_for_queue(self, queue: str | None) -> None:
         if queue is None or queue in self._queues:
             for channel in list(self._transport.channels):
-                channel.on_notification(queue)
+                channel.note_possible_new_messages(queue)
             self.waker.wake()
 
     def requeue_unconfirmed_claim(self, claim: int) -> None:
@@ -129,59 +133,61 @@ class Lease(lease.Lease):
 
     def renew(self) -> None:
         """Renew the lease, or register under a new consumer id if it has already expired and been removed."""
-        with self._changing:
+        with self._state_lock:
             requested_at = time.monotonic()
             running = [
                 held.id for channel in list(self._transport.channels) for held in tuple(channel.started)
             ]
-            lost = array_literal(claim for _, claim in tuple(self._lost_claims))
+            lost = to_postgres_array_literal(claim for _, claim in tuple(self._lost_claims))
             try:
-                reply = renew_lease(
+                reply = renew_lease_and_reap_expired(
                     self._transport,
-                    self._renewing,
+                    self._renewal_database,
                     self.consumer,
-                    array_literal(sorted(running)[:1000]),
+                    to_postgres_array_literal(sorted(running)[:1000]),
                     lost,
                 )
                 if reply["lease_s"] is None:
                     # Reaping deleted this consumer's temporary queues, such as its mailbox.
-                    self._transport.repeat_declarations(self._queues)
-                    self._register()
+                    self._transport.redeclare_queues_and_bindings(self._queues)
+                    self._register_consumer()
                     emit("broker", "broker.lease_lapsed", consumer=self._name, returned="all that it held")
-                self._store_queues()
+                self._save_consumed_queue_names()
             except BrokerError:
                 self.is_failing = True
                 # If the server is short of connections, listening must not take the last one.
-                self._transport.notifier.unsubscribe(self._on_notification)
+                self._transport.notifier.unsubscribe(self._wake_channels_for_queue)
                 raise
             self._renewals += 1
             while self._lost_claims and self._lost_claims[0][0] < self._renewals:
                 self._lost_claims.popleft()
-            self._renewed_at, self._sweeps = requested_at, reply["sweeps"]
+            self._renewed_at, self._should_sweep = requested_at, reply["sweeps"]
             was_failing, self.is_failing = self.is_failing, False
             if was_failing and self._queues:
-                self._transport.notifier.subscribe(self._on_notification, self._database.options)
+                self._transport.notifier.subscribe(self._wake_channels_for_queue, self._database.options)
             if was_failing or reply["lease_s"] is None:
-                self._on_notification(None)
+                self._wake_channels_for_queue(None)
 
-    def _renew_if_due(self) -> None:
+    def _renew_and_reap_if_due(self) -> None:
         if time.monotonic() - self._renewed_at >= min(1.0, self._lease_s / 5):
             self.renew()
         started_at, has_more = time.monotonic(), False
-        if self._sweeps and started_at >= self._sweep_at:
+        if self._should_sweep and started_at >= self._sweep_at:
             try:
-                ((has_more,),) = self._renewing.write("SELECT * FROM {schema}.celeriac_sweep()")
+                ((has_more,),) = self._renewal_database.execute_creating_tables(
+                    "SELECT * FROM {schema}.celeriac_sweep()"
+                )
             finally:
                 pause_s = max(_SWEEP_EVERY_S, (time.monotonic() - started_at) / _SWEEP_SHARE)
                 self._sweep_at = started_at if has_more else started_at + pause_s
 
-    def _release(self) -> None:
-        self._transport.notifier.unsubscribe(self._on_notification)
-        requeued = self._database.write(
+    def _requeue_messages_and_end_lease(self) -> None:
+        self._transport.notifier.unsubscribe(self._wake_channels_for_queue)
+        requeued = self._database.execute_creating_tables(
             "SELECT * FROM {schema}.celeriac_release(%s, false)", (self.consumer,)
         )
-        self._transport.notify(queue for (queue,) in requeued)
+        self._transport.notify_queue_consumers(queue for (queue,) in requeued)
 
     def _disconnect(self) -> None:
-        self._renewing.close()
+        self._renewal_database.close()
         self.waker.close()

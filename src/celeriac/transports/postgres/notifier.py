@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 from celeriac.errors import BrokerError, PlanError
 from celeriac.plan.postgres import PostgresUrl
 from celeriac.stores.forks import ProcessLocal, protect_inherited_from_gc, reset_after_fork, reset_if_forked
-from celeriac.transports.postgres.database import ConnectionPool, Database, Options, connect
+from celeriac.transports.postgres.database import BrokerDatabase, ConnectionOptions, ConnectionPool, connect
 
 # isort: split
 import psycopg
@@ -32,7 +32,7 @@ _QUEUES_REMEMBERED = 1000
 Subscriber = Callable[[str | None], None]
 
 
-class Notifier:
+class QueueNotifier:
     """Sends one process's notifications, and receives them on one connection while there are subscribers.
 
     Attributes:
@@ -43,10 +43,10 @@ class Notifier:
         self._url = url
         self._channel = f"celeriac_broker_{zlib.crc32(str(url.schema).encode()):08x}"
         self._session: object = None
-        self._reset()
-        reset_after_fork(self, Notifier._reset)
+        self._reset_after_fork()
+        reset_after_fork(self, QueueNotifier._reset_after_fork)
 
-    def _reset(self) -> None:
+    def _reset_after_fork(self) -> None:
         if self._session is not None:
             protect_inherited_from_gc(self._session)
         self._lock = threading.RLock()
@@ -55,7 +55,7 @@ class Notifier:
         self._notified_at: dict[str, float] = {}
         self.is_listening = False
 
-    def notify(self, database: Database, queues: Iterable[str], *, coalesce: bool = True) -> None:
+    def notify(self, database: BrokerDatabase, queues: Iterable[str], *, coalesce: bool = True) -> None:
         """Wake the consumers of these queues. A failure is ignored, because they also poll."""
         now, names = time.monotonic(), set(queues)
         if coalesce:
@@ -65,18 +65,21 @@ class Notifier:
         for name in names:
             self._notified_at[name] = now
             with suppress(BrokerError):
-                database.read("SELECT pg_notify(%s, %s)", (self._channel, name))
+                database.execute_if_tables_exist("SELECT pg_notify(%s, %s)", (self._channel, name))
             if not self.is_listening:
-                self._dispatch(name)
+                self._call_subscribers(name)
 
-    def subscribe(self, subscriber: Subscriber, options: Options) -> None:
+    def subscribe(self, subscriber: Subscriber, options: ConnectionOptions) -> None:
         reset_if_forked()
         with self._lock:
             if subscriber not in self._subscribers:
                 self._subscribers.append(subscriber)
             if self._listener is None:
                 self._listener = threading.Thread(
-                    target=self._listen, args=(options,), name="celeriac-broker-listener", daemon=True
+                    target=self._listen_for_notifications,
+                    args=(options,),
+                    name="celeriac-broker-listener",
+                    daemon=True,
                 )
                 self._listener.start()
 
@@ -85,12 +88,12 @@ class Notifier:
         with self._lock, suppress(ValueError):
             self._subscribers.remove(subscriber)
 
-    def _dispatch(self, queue: str | None) -> None:
+    def _call_subscribers(self, queue: str | None) -> None:
         with self._lock:
             for subscriber in self._subscribers:
                 subscriber(queue)
 
-    def _listen(self, options: Options) -> None:
+    def _listen_for_notifications(self, options: ConnectionOptions) -> None:
         while True:
             with self._lock:
                 if not self._subscribers:
@@ -104,27 +107,27 @@ class Notifier:
                     self._session = session
                     session.execute(f"LISTEN {self._channel}")
                     self.is_listening = True
-                    self._dispatch(None)
+                    self._call_subscribers(None)
                     while self._subscribers:
                         for notification in session.notifies(timeout=_CHECK_S):
-                            self._dispatch(notification.payload)
+                            self._call_subscribers(notification.payload)
                             if not self._subscribers:
                                 break
             except (psycopg.Error, PlanError, OSError):
                 self.is_listening = False
-                self._dispatch(None)
+                self._call_subscribers(None)
                 time.sleep(_RECONNECT_S)
             finally:
                 self.is_listening = False
 
 
-_notifiers: WeakKeyDictionary[ConnectionPool, Notifier] = WeakKeyDictionary()
+_notifiers: WeakKeyDictionary[ConnectionPool, QueueNotifier] = WeakKeyDictionary()
 _notifiers_lock = ProcessLocal(threading.Lock)
 
 
-def shared_notifier(pool: ConnectionPool) -> Notifier:
+def get_shared_notifier(pool: ConnectionPool) -> QueueNotifier:
     """Return this process's notifier for the database of a pool."""
     with _notifiers_lock.get():
         if pool not in _notifiers:
-            _notifiers[pool] = Notifier(pool.url)
+            _notifiers[pool] = QueueNotifier(pool.url)
         return _notifiers[pool]

@@ -11,12 +11,12 @@ from kombu.exceptions import ChannelError
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 
-from celeriac.transports.postgres.database import SLOW_TIMEOUT_S, Database
+from celeriac.transports.postgres.database import SLOW_TIMEOUT_S, BrokerDatabase
 from celeriac.transports.postgres.schema import NOW
 from celeriac.transports.sending import OutgoingMessage, PublishBatch
 
 #: The number of messages that a purge deletes in one transaction.
-_PURGED_AT_ONCE = 20_000
+_PURGE_BATCH_SIZE = 20_000
 #: Redeclaring an unchanged permanent queue writes nothing. For a temporary one, it restarts the expiry.
 _DECLARE_QUEUE = f"""
 INSERT INTO {{schema}}.celeriac_queues (name, message_ttl_s, unused_ttl_s, auto_delete)
@@ -29,7 +29,7 @@ SET message_ttl_s = excluded.message_ttl_s, unused_ttl_s = excluded.unused_ttl_s
 """
 
 
-class DeclaredQueue:
+class LazyQueueDeclareReply:
     """The reply to a declaration. It counts the messages only on demand, because that is slow for a long queue."""
 
     consumer_count = 0
@@ -49,7 +49,7 @@ class DeclaredQueue:
         return self.queue if index == 0 else tuple(self)[index]
 
 
-class SendingChannel(virtual.Channel):
+class PublishingChannel(virtual.Channel):
     """Publishes messages, and stores exchanges, queues and bindings in the database."""
 
     supports_fanout = True
@@ -59,7 +59,7 @@ class SendingChannel(virtual.Channel):
 
     def __init__(self, connection: Any, **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
-        self.database: Database = connection.database
+        self.database: BrokerDatabase = connection.database
 
     def ensure_tables(self) -> None:
         """Create the broker's tables, unless they exist."""
@@ -75,14 +75,14 @@ class SendingChannel(virtual.Channel):
         **kwargs: Any,
     ) -> None:
         super().exchange_declare(exchange, type, *args, **kwargs)
-        self.database.write(
+        self.database.execute_creating_tables(
             "INSERT INTO {schema}.celeriac_exchanges VALUES (%s, %s) ON CONFLICT DO NOTHING",
             (exchange or f"amq.{type or 'direct'}", type or "direct"),
         )
 
     def exchange_delete(self, exchange: str, if_unused: bool = False, nowait: bool = False) -> None:
         if not (if_unused and self.get_table(exchange)):
-            self.database.read(
+            self.database.execute_if_tables_exist(
                 "WITH unbound AS (DELETE FROM {schema}.celeriac_bindings WHERE exchange = %(name)s)"
                 " DELETE FROM {schema}.celeriac_exchanges WHERE name = %(name)s",
                 {"name": exchange},
@@ -97,10 +97,10 @@ class SendingChannel(virtual.Channel):
         name = queue or f"amq.gen-{uuid4()}"
         if not passive:
             self._new_queue(name, **kwargs)
-            return DeclaredQueue(name, self._size)
-        declared = DeclaredQueue(name, self._size)
+            return LazyQueueDeclareReply(name, self._size)
+        declared = LazyQueueDeclareReply(name, self._size)
         query = "SELECT 1 FROM {schema}.celeriac_queues WHERE name = %s"
-        if not (declared.message_count or self.database.read(query, (name,))):
+        if not (declared.message_count or self.database.execute_if_tables_exist(query, (name,))):
             raise ChannelError(f"NOT_FOUND - no queue {name!r}", (50, 10), "Channel.queue_declare", "404")
         return declared
 
@@ -128,7 +128,7 @@ class SendingChannel(virtual.Channel):
     ) -> None:
         binding = (exchange or "amq.direct", routing_key or "", queue)
         self.connection.declarations.get(queue, {}).pop(binding, None)
-        self.database.read(
+        self.database.execute_if_tables_exist(
             "DELETE FROM {schema}.celeriac_bindings WHERE (exchange, routing_key, queue) = (%s, %s, %s)",
             binding,
         )
@@ -137,15 +137,19 @@ class SendingChannel(virtual.Channel):
         self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any
     ) -> None:
         readers = "SELECT 1 FROM {schema}.celeriac_consumers WHERE %s = ANY(queues)"
-        if (if_empty and self._size(queue)) or (if_unused and self.database.read(readers, (queue,))):
+        if (if_empty and self._size(queue)) or (
+            if_unused and self.database.execute_if_tables_exist(readers, (queue,))
+        ):
             return
         self.connection.declarations.pop(queue, None)
-        self.database.read(
+        self.database.execute_if_tables_exist(
             "SELECT * FROM {schema}.celeriac_delete_queue(%s)", (queue,), timeout_s=SLOW_TIMEOUT_S
         )
 
     def list_bindings(self) -> list[tuple[str, str, str]]:
-        return self.database.read("SELECT queue, exchange, routing_key FROM {schema}.celeriac_bindings")
+        return self.database.execute_if_tables_exist(
+            "SELECT queue, exchange, routing_key FROM {schema}.celeriac_bindings"
+        )
 
     def get_table(self, exchange: str) -> list[tuple[str, str, str]]:
         return [(key, "", queue) for queue, name, key in self.list_bindings() if name == exchange]
@@ -153,20 +157,26 @@ class SendingChannel(virtual.Channel):
     def queue_names(self) -> list[str]:
         """Return the names of the queues that are declared or have messages."""
         query = "SELECT name FROM {schema}.celeriac_queues UNION SELECT DISTINCT queue FROM {schema}.celeriac_messages"
-        return sorted(name for (name,) in self.database.read(query, timeout_s=SLOW_TIMEOUT_S))
+        return sorted(
+            name for (name,) in self.database.execute_if_tables_exist(query, timeout_s=SLOW_TIMEOUT_S)
+        )
 
     def _size(self, queue: str) -> int:
-        rows = self.database.read("SELECT count(*) FROM {schema}.celeriac_waiting WHERE queue = %s", (queue,))
+        rows = self.database.execute_if_tables_exist(
+            "SELECT count(*) FROM {schema}.celeriac_waiting WHERE queue = %s", (queue,)
+        )
         return rows[0][0] if rows else 0
 
     def _purge(self, queue: str) -> int:
         statement, purged = "SELECT * FROM {schema}.celeriac_purge(%s, %s)", 0
         while True:
-            rows = self.database.read(statement, (queue, _PURGED_AT_ONCE), timeout_s=SLOW_TIMEOUT_S)
+            rows = self.database.execute_if_tables_exist(
+                statement, (queue, _PURGE_BATCH_SIZE), timeout_s=SLOW_TIMEOUT_S
+            )
             last = rows[0][0] if rows else 0
             purged += last
             # Workers may have claimed a few of the selected messages meanwhile.
-            if last < _PURGED_AT_ONCE / 2:
+            if last < _PURGE_BATCH_SIZE / 2:
                 return purged
 
     # Publishing.
@@ -189,7 +199,7 @@ class SendingChannel(virtual.Channel):
 
     def wake_consumers(self, queues: Iterable[str]) -> None:
         """Notify the consumers of messages that another connection has committed."""
-        self.connection.notify(queues)
+        self.connection.notify_queue_consumers(queues)
 
 
 def _ms_to_seconds(milliseconds: object) -> float | None:

@@ -12,17 +12,17 @@ import msgspec
 from celeriac import wire
 from celeriac.transports.admin import DEFERRAL_REASONS
 from celeriac.transports.payload import Body
-from celeriac.transports.sqlite.envelope import StoredRow, to_row
+from celeriac.transports.sqlite.envelope import StoredMessageRow, payload_to_message_row
 
 #: The property under which a message remembers an unconfirmed send, as on Redis.
 ATTEMPT = "celeriac-attempt"
 #: The columns that `to_stored_row` reads, from `celeriac_messages AS m` and `celeriac_payloads AS p`.
-STORED = (
+STORED_ROW_COLUMNS = (
     "m.id, m.queue, m.priority, m.deliveries, m.redelivered, m.sent, m.task_id, m.task, "
     "p.envelope, p.body, p.is_text"
 )
 #: How long an idempotency key is remembered. That of a deferred task only has to outlast the original message.
-_ONCE_KEPT_S, _HELD_KEPT_S = 30 * 86_400, 3600
+_DEDUP_KEY_TTL_S, _DEFERRED_DEDUP_KEY_TTL_S = 30 * 86_400, 3600
 
 
 class MessageColumns(msgspec.Struct, omit_defaults=True, kw_only=True):
@@ -43,7 +43,7 @@ class MessageColumns(msgspec.Struct, omit_defaults=True, kw_only=True):
     once_s: int | None = None
 
 
-class HeldMessage(NamedTuple):
+class UnackedMessageRef(NamedTuple):
     """A reference to a fetched message. `claim` is the id of the fetch, or 0 if no acknowledgement is needed."""
 
     claim: int
@@ -55,19 +55,19 @@ class HeldMessage(NamedTuple):
         return f"{self.claim}-{self.id}"
 
     @classmethod
-    def from_tag(cls, tag: str) -> HeldMessage:
+    def from_tag(cls, tag: str) -> UnackedMessageRef:
         claim, number = tag.split("-")
         return cls(int(claim), int(number))
 
 
-def encode_message(
+def encode_message_columns_and_content(
     message: Mapping[str, Any], queue: str, now: float, copy: int = 0
 ) -> tuple[MessageColumns, bytes, bytes | None]:
     """Return the columns, envelope and body of a kombu payload. `copy` numbers the queues that it is routed to."""
     if ATTEMPT in message["properties"]:
         properties = {name: value for name, value in message["properties"].items() if name != ATTEMPT}
         message = {**message, "properties": properties}
-    row = to_row(message, queue, now)
+    row = payload_to_message_row(message, queue, now)
     body = encode_body(row.body)
     columns = MessageColumns(
         queue=queue,
@@ -77,14 +77,16 @@ def encode_message(
         is_text=isinstance(row.body, str),
         due=row.due,
         ttl_s=None if row.expires is None else row.expires - now,
-        task_id=row.task_id and storable_text(row.task_id),
-        task=row.task and storable_text(row.task),
+        task_id=row.task_id and escape_text_for_postgres(row.task_id),
+        task=row.task and escape_text_for_postgres(row.task),
     )
     if row.due is not None:
         columns.deferred_by, columns.first_sent = deferral_reason_and_send_time(message["headers"])
     if row.once is not None:
         columns.once = hash_to_uuid(f"once {copy} {row.once}")
-        columns.once_s = _HELD_KEPT_S if row.once.startswith(wire.HELD_ONCE) else _ONCE_KEPT_S
+        columns.once_s = (
+            _DEFERRED_DEDUP_KEY_TTL_S if row.once.startswith(wire.HELD_ONCE) else _DEDUP_KEY_TTL_S
+        )
     return columns, row.envelope, body
 
 
@@ -100,8 +102,8 @@ def encode_body(body: Body) -> bytes | None:
     return body.encode("utf-8", "surrogatepass") if isinstance(body, str) else body
 
 
-def to_stored_row(row: Sequence[Any]) -> StoredRow:
-    """Convert a row that starts with the `STORED` columns."""
+def to_stored_row(row: Sequence[Any]) -> StoredMessageRow:
+    """Convert a row that starts with the `STORED_ROW_COLUMNS` columns."""
     body = row[9]
     if row[10] and body is not None:
         try:
@@ -109,10 +111,10 @@ def to_stored_row(row: Sequence[Any]) -> StoredRow:
         except UnicodeDecodeError:
             # The worker dead-letters a body that it cannot decode.
             body = row[9]
-    return StoredRow(row[0], row[1], row[2], row[3], row[4], row[5], row[6], row[7], row[8], body)
+    return StoredMessageRow(row[0], row[1], row[2], row[3], row[4], row[5], row[6], row[7], row[8], body)
 
 
-def storable_text(text: str) -> str:
+def escape_text_for_postgres(text: str) -> str:
     """Escape NUL characters and lone surrogates, which PostgreSQL's text cannot hold."""
     if text.isprintable():
         return text
@@ -124,15 +126,15 @@ def hash_to_uuid(name: str) -> str:
     return hashlib.blake2b(name.encode("utf-8", "surrogatepass"), digest_size=16).hexdigest()
 
 
-def message_ids_by_claim(messages: Iterable[HeldMessage]) -> dict[int, str]:
+def message_ids_by_claim(messages: Iterable[UnackedMessageRef]) -> dict[int, str]:
     """Return the message ids of each claim as an array literal, for `celeriac_ack` and `celeriac_requeue`."""
     ids: defaultdict[int, list[int]] = defaultdict(list)
     for claim, number in messages:
         ids[claim].append(number)
-    return {claim: array_literal(numbers) for claim, numbers in ids.items()}
+    return {claim: to_postgres_array_literal(numbers) for claim, numbers in ids.items()}
 
 
-def array_literal(numbers: Iterable[int]) -> str:
+def to_postgres_array_literal(numbers: Iterable[int]) -> str:
     """Format integers as an array, which is much faster than psycopg's adaptation of a list."""
     return "{" + ",".join(map(str, numbers)) + "}"
 

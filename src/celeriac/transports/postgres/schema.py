@@ -8,7 +8,7 @@ from typing import Any
 
 from celeriac.clock import SYSTEM
 from celeriac.plan.postgres import PostgresUrl
-from celeriac.transports.postgres.rows import encode_message
+from celeriac.transports.postgres.rows import encode_message_columns_and_content
 
 VERSION = 1
 #: The tables that every user of the broker reads and writes.
@@ -39,7 +39,7 @@ def schema_sql(url: PostgresUrl) -> str:
     return template.format(schema=f'"{url.schema}"', version=VERSION, vacuum=_VACUUM, function=_FUNCTION)
 
 
-def backlog_query(schema: str, queues: Iterable[str]) -> str:
+def build_backlog_count_query(schema: str, queues: Iterable[str]) -> str:
     """Return a query without parameters that counts the ready, due and claimed messages of some queues."""
     names = ", ".join("E'" + name.replace("\\", "\\\\").replace("'", "''") + "'" for name in queues)
     return (
@@ -48,12 +48,14 @@ def backlog_query(schema: str, queues: Iterable[str]) -> str:
     )
 
 
-def insert_statement(schema: str, queue: str, message: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+def build_message_insert_statement(
+    schema: str, queue: str, message: Mapping[str, Any]
+) -> tuple[str, dict[str, Any]]:
     """Return a statement and its parameters that store a kombu payload in the caller's transaction.
 
     The statement locks no existing row and sends no notification. It ignores idempotency keys and length limits.
     """
-    columns, envelope, body = encode_message(message, queue, SYSTEM.wall())
+    columns, envelope, body = encode_message_columns_and_content(message, queue, SYSTEM.wall())
     statement = f"""
         WITH message AS (
             INSERT INTO "{schema}".celeriac_messages (queue, priority, lane, size, due, expires, task_id, task)

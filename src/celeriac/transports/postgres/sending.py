@@ -8,13 +8,19 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from celeriac.transports.postgres.rows import ATTEMPT, MessageColumns, encode_message, hash_to_uuid, to_json
+from celeriac.transports.postgres.rows import (
+    ATTEMPT,
+    MessageColumns,
+    encode_message_columns_and_content,
+    hash_to_uuid,
+    to_json,
+)
 from celeriac.transports.sending import (
     BlockingQueueFull,
     OutgoingMessage,
-    match_bindings,
+    find_queues_matching_bindings,
     queue_full_error,
-    retry_while_full,
+    retry_while_queue_full,
 )
 
 if TYPE_CHECKING:
@@ -58,15 +64,17 @@ class MessageWriter:
             Unroutable: If no queue is bound for a message.
             BrokerError: If the server is unavailable or rejects the statement.
         """
-        routes = self._route(outgoing)
+        routes = self._find_destination_queues(outgoing)
         queues = {queue for route in routes for queue in route}
         if queues:
-            retry_while_full(lambda: self._store(outgoing, routes), self._transport.room_patience_s)
-            self._transport.notify(queues)
+            retry_while_queue_full(
+                lambda: self._insert_messages(outgoing, routes), self._transport.room_patience_s
+            )
+            self._transport.notify_queue_consumers(queues)
 
-    def _route(self, outgoing: Sequence[OutgoingMessage]) -> list[Route]:
+    def _find_destination_queues(self, outgoing: Sequence[OutgoingMessage]) -> list[Route]:
         bindings = {
-            exchange: self._transport.database.read(
+            exchange: self._transport.database.execute_if_tables_exist(
                 "SELECT b.routing_key, b.queue, e.type, q.message_ttl_s FROM (SELECT %s::text AS name) AS wanted"
                 " LEFT JOIN {schema}.celeriac_exchanges AS e ON e.name = wanted.name"
                 " LEFT JOIN {schema}.celeriac_bindings AS b ON b.exchange = wanted.name"
@@ -82,12 +90,14 @@ class MessageWriter:
                 continue
             rows = bindings[message.exchange]
             kind = message.type or (rows[0][2] if rows else None) or "direct"
-            queues = match_bindings(message, kind, [row[:2] for row in rows if row[1] is not None])
+            queues = find_queues_matching_bindings(
+                message, kind, [row[:2] for row in rows if row[1] is not None]
+            )
             routes.append({queue: next(row[3] for row in rows if row[1] == queue) for queue in queues})
         return routes
 
-    def _store(self, outgoing: Sequence[OutgoingMessage], routes: Sequence[Route]) -> None:
-        earlier = _unconfirmed_attempt(outgoing)
+    def _insert_messages(self, outgoing: Sequence[OutgoingMessage], routes: Sequence[Route]) -> None:
+        earlier = _find_unconfirmed_send(outgoing)
         attempt = earlier or (os.urandom(16).hex(), 1, len(outgoing))
         receipt = hash_to_uuid(f"send {attempt[0]} {attempt[1]}")
         now, bounds = self._transport.clock.wall(), self._transport.queue_bounds
@@ -96,20 +106,22 @@ class MessageWriter:
         adds: Counter[str] = Counter()
         for message, route in zip(outgoing, routes, strict=True):
             for copy, queue in enumerate(route):
-                columns, envelope, body = encode_message(message.message, queue, now, copy)
+                columns, envelope, body = encode_message_columns_and_content(
+                    message.message, queue, now, copy
+                )
                 if columns.ttl_s is None:
                     columns.ttl_s = route[queue]
                 messages.append(columns)
                 content += (envelope, body or b"")
-                if queue in bounds and bounds[queue].get("max_length") and message.is_new_work:
+                if queue in bounds and bounds[queue].get("max_length") and message.is_subject_to_max_length:
                     adds[queue] += 1
         request: dict[str, Any] = {"receipt": receipt, "confirmed": self._confirmed, "messages": messages}
-        if limits := self._limits_to_check(adds):
+        if limits := self._queue_length_limits_to_check(adds):
             request["limits"] = limits
         if not any(message.is_persistent for message in outgoing):
             request["transient"] = True
         try:
-            ((reply,),) = self._transport.database.write(
+            ((reply,),) = self._transport.database.execute_creating_tables(
                 "SELECT * FROM {schema}.celeriac_send(%s, %b)", (to_json(request), b"".join(content))
             )
         except BaseException:
@@ -128,7 +140,7 @@ class MessageWriter:
             for message in outgoing:
                 message.message["properties"].pop(ATTEMPT, None)
 
-    def _limits_to_check(self, adds: Counter[str]) -> dict[str, Any]:
+    def _queue_length_limits_to_check(self, adds: Counter[str]) -> dict[str, Any]:
         limits = {}
         for queue, number in adds.items():
             count = self._counts.get(queue)
@@ -144,7 +156,7 @@ class MessageWriter:
         return limits
 
 
-def _unconfirmed_attempt(outgoing: Sequence[OutgoingMessage]) -> tuple[str, int, int] | None:
+def _find_unconfirmed_send(outgoing: Sequence[OutgoingMessage]) -> tuple[str, int, int] | None:
     """Return the id, number and size of the unconfirmed send of exactly these messages, if there was one."""
     attempt = outgoing[0].message["properties"].get(ATTEMPT)
     if not isinstance(attempt, tuple) or attempt[2:] != (len(outgoing),):

@@ -12,9 +12,13 @@ from celeriac.errors import BrokerUnavailable
 from celeriac.plan.brokers import POSTGRES
 from celeriac.redaction import redacted_url
 from celeriac.transports.postgres.channel import Channel
-from celeriac.transports.postgres.database import Database, Options, shared_pool
+from celeriac.transports.postgres.database import (
+    BrokerDatabase,
+    ConnectionOptions,
+    get_shared_connection_pool,
+)
 from celeriac.transports.postgres.lease import Lease
-from celeriac.transports.postgres.notifier import shared_notifier
+from celeriac.transports.postgres.notifier import get_shared_notifier
 from celeriac.transports.postgres.sending import MessageWriter
 from celeriac.transports.transport import LeasingTransport
 
@@ -44,8 +48,11 @@ class Transport(LeasingTransport, virtual.Transport):
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
-        self.database = Database(shared_pool(client.hostname), Options.from_transport_options(self._options))
-        self.notifier = shared_notifier(self.database.pool)
+        self.database = BrokerDatabase(
+            get_shared_connection_pool(client.hostname),
+            ConnectionOptions.from_transport_options(self._options),
+        )
+        self.notifier = get_shared_notifier(self.database.pool)
         self.writer = MessageWriter(self)
         #: The statements that declared each queue and its bindings.
         self.declarations: dict[str, dict[object, tuple[str, Any]]] = {}
@@ -62,7 +69,7 @@ class Transport(LeasingTransport, virtual.Transport):
         return self.lease is None or bool(self.lease.reaches_server)
 
     def establish_connection(self) -> Any:
-        with self.database.session():
+        with self.database.borrow_connection():
             return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:
@@ -71,20 +78,20 @@ class Transport(LeasingTransport, virtual.Transport):
         finally:
             self.database.close()
 
-    def notify(self, queues: Iterable[str]) -> None:
+    def notify_queue_consumers(self, queues: Iterable[str]) -> None:
         """Wake the consumers of queues whose messages have been committed."""
         self.notifier.notify(self.database, queues)
 
     def declare_and_remember(self, queue: str, binding: object, statement: str, values: Any) -> None:
         """Run the statement that declares a queue or a binding, and remember it so that it can be repeated."""
-        self.database.write(statement, values)
+        self.database.execute_creating_tables(statement, values)
         self.declarations.setdefault(queue, {})[binding] = statement, values
 
-    def repeat_declarations(self, queues: Iterable[str]) -> None:
+    def redeclare_queues_and_bindings(self, queues: Iterable[str]) -> None:
         """Declare queues and their bindings again."""
         for queue in queues:
             for statement, values in list(self.declarations.get(queue, {}).values()):
-                self.database.write(statement, values)
+                self.database.execute_creating_tables(statement, values)
 
     def _new_lease(self, channel: Any) -> Lease:
-        return Lease(self, name=self._options.get("consumer_name"), on_tick=self._run_maintenance)
+        return Lease(self, name=self._options.get("consumer_name"), on_tick=self._run_channel_maintenance)

@@ -11,9 +11,9 @@ from kombu.exceptions import ChannelError
 from msgspec.structs import replace
 
 from celeriac.transports.admin import DELAYED, QueueState
-from celeriac.transports.generic import CountingAdmin, QueueUnavailable, is_node_down
+from celeriac.transports.generic import CountOnlyBrokerAdmin, QueueUnavailable, is_node_down_error
 from celeriac.transports.rabbitmq import management
-from celeriac.transports.rabbitmq.delay_queues import count_delayed
+from celeriac.transports.rabbitmq.delay_queues import count_delayed_messages
 from celeriac.transports.settings import BrokerSettings
 
 T = TypeVar("T")
@@ -23,7 +23,7 @@ _API_BACKOFF_S = 30.0
 _INTERNAL_PREFIXES = ("celery_delayed_", "celeriac.started.", "celeriac.rebuild.")
 
 
-class RabbitMQAdmin(CountingAdmin):
+class RabbitMQAdmin(CountOnlyBrokerAdmin):
     """Counts ready messages and consumers over AMQP.
 
     The management API, if there is one, adds unacknowledged messages, ages, and queues that the app does not declare.
@@ -41,7 +41,7 @@ class RabbitMQAdmin(CountingAdmin):
         names = dict.fromkeys(self.queue_names(only))
         if only is None:
             names |= dict.fromkeys(name for name, queue in details.items() if _is_task_queue(queue))
-        states = [self._read_queue(connection, name) for name in names]
+        states = [self._read_queue_state(connection, name) for name in names]
         if listing is not None:
             states = [
                 self._add_management_details(state, details.get(state.name, {}), virtual_host)
@@ -49,15 +49,15 @@ class RabbitMQAdmin(CountingAdmin):
             ]
         if only is None:
             with connection.channel() as channel:
-                if delayed := count_delayed(channel):
+                if delayed := count_delayed_messages(channel):
                     states.append(QueueState(name=DELAYED, ready=0, delayed=delayed))
         return states
 
-    def _read_queue(self, connection: Any, name: str) -> QueueState:
+    def _read_queue_state(self, connection: Any, name: str) -> QueueState:
         try:
             return super().read_queues(connection, [name])[0]
         except (TimeoutError, ChannelError) as error:
-            if not (isinstance(error, TimeoutError) or is_node_down(error)):
+            if not (isinstance(error, TimeoutError) or is_node_down_error(error)):
                 raise
             raise QueueUnavailable(
                 "BROKER-649",

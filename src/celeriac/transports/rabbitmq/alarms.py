@@ -44,7 +44,7 @@ class BlockedConnections:
 
 def _is_still_blocked(connection: Any) -> bool:
     try:
-        connection.read_available()
+        connection.process_available_frames()
     except Exception:  # The connection is lost, so it has no further information.
         return False
     return bool(connection.is_blocked)

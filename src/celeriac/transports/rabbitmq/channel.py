@@ -17,12 +17,16 @@ from typing import TYPE_CHECKING, Any
 from amqp import Message  # type: ignore[import-untyped]
 from amqp.exceptions import ChannelError, RecoverableConnectionError  # type: ignore[import-untyped]
 
-from celeriac.compat.amqp import RecoverableChannel
+from celeriac.compat.amqp import ReopenableChannel
 from celeriac.events import emit
-from celeriac.transports.driver import ChannelFeatures
-from celeriac.transports.rabbitmq.deliveries import DeliveryTracker, RedeliveryKind, message_identity
-from celeriac.transports.rabbitmq.topology import Binding, Declarations, QueueOptions
-from celeriac.transports.unacked import UnackedMessages
+from celeriac.transports.driver import ChannelExtensions
+from celeriac.transports.rabbitmq.deliveries import (
+    DeliveryTracker,
+    RedeliveryKind,
+    identify_message_across_redeliveries,
+)
+from celeriac.transports.rabbitmq.topology import Binding, ChannelDeclarations, QueueOptions
+from celeriac.transports.unacked import UnackedMessageTracker
 
 if TYPE_CHECKING:
     from celeriac.transports.rabbitmq.transport import Transport
@@ -69,22 +73,22 @@ class _Subscription:
     is_throttled: bool = False
 
 
-class Channel(ChannelFeatures, RecoverableChannel):
+class Channel(ChannelExtensions, ReopenableChannel):
     """A kombu channel that restarts its consumers, recognizes redeliveries and buffers acknowledgements.
 
     Attributes:
         owner: The transport. It is None for a channel that py-amqp created directly, which declares as kombu's does.
         life: An object that is replaced whenever the channel has been reopened.
-        needs_maintenance: Whether the transport must call `maintain_consumers`.
+        needs_maintenance: Whether the transport must call `restart_or_update_consumers`.
     """
 
-    settles_anywhere = True
+    has_thread_safe_acks = True
     owner: Transport | None = None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.life = object()
-        self.declarations = Declarations()
+        self.declarations = ChannelDeclarations()
         self.needs_maintenance = False
         self._subscriptions: dict[str, _Subscription] = {}
         self._prefetch_count = self._server_prefetch_count = 0
@@ -97,7 +101,7 @@ class Channel(ChannelFeatures, RecoverableChannel):
     @cached_property
     def qos(self) -> Any:
         """A replacement for kombu's QoS object, which tracks the unacknowledged messages."""
-        return UnackedMessages(self)
+        return UnackedMessageTracker(self)
 
     # Declaring.
 
@@ -155,7 +159,7 @@ class Channel(ChannelFeatures, RecoverableChannel):
             super().queue_bind(queue, exchange, routing_key, nowait, arguments)
             return
         binding = Binding(exchange, routing_key, arguments)
-        if not self.owner.topology.outage_reason(queue):
+        if not self.owner.topology.queue_outage_reason(queue):
             self.owner.topology.bind(queue, binding)
         bindings = self.declarations.bindings.setdefault(queue, [])
         if binding not in bindings:
@@ -164,7 +168,7 @@ class Channel(ChannelFeatures, RecoverableChannel):
     # Consuming.
 
     @property
-    def task_queues(self) -> list[str]:
+    def consumed_task_queue_names(self) -> list[str]:
         """The queues whose consumers acknowledge messages. Consumers of commands and events do not."""
         return [sub.queue for sub in list(self._subscriptions.values()) if not sub.no_ack]
 
@@ -174,7 +178,7 @@ class Channel(ChannelFeatures, RecoverableChannel):
             super().basic_qos(prefetch_size, prefetch_count, a_global)
             return
         # Acknowledge half of the messages at a time, so that the others keep the pool busy until more arrive.
-        self.qos.acks_enough = max(prefetch_count // 2, 1) if prefetch_count else sys.maxsize
+        self.qos.ack_flush_threshold = max(prefetch_count // 2, 1) if prefetch_count else sys.maxsize
         self._prefetch_count = prefetch_count
         self.needs_maintenance = bool(self._subscriptions)
 
@@ -203,12 +207,12 @@ class Channel(ChannelFeatures, RecoverableChannel):
         owner = self.owner
         if owner is not None and not no_ack:
             owner.start_ack_flushing()
-        if owner is not None and owner.topology.outage_reason(queue):
+        if owner is not None and owner.topology.queue_outage_reason(queue):
             subscription.needs_declaration = self.needs_maintenance = True
             return tag
         try:
-            with self._ignore_recoverable_disconnect():
-                self._identify_queue(subscription)
+            with self._suppress_recoverable_disconnect():
+                self._remember_queue_identity_token(subscription)
                 self._start_consumer(subscription)
         except ChannelError as error:
             if owner is None or not owner.is_worker or no_ack:
@@ -225,7 +229,7 @@ class Channel(ChannelFeatures, RecoverableChannel):
         tags = [*subscription.cancelled_tags, *filter(None, [subscription.server_tag])]
         subscription.server_tag = None
         try:
-            with self._ignore_recoverable_disconnect():
+            with self._suppress_recoverable_disconnect():
                 for tag in tags:
                     super().basic_cancel(tag, *args, **kwargs)
         finally:
@@ -240,7 +244,7 @@ class Channel(ChannelFeatures, RecoverableChannel):
         return None
 
     @contextmanager
-    def _ignore_recoverable_disconnect(self) -> Iterator[None]:
+    def _suppress_recoverable_disconnect(self) -> Iterator[None]:
         """Ignore the loss of a connection that will be restored, together with its current subscriptions."""
         try:
             yield
@@ -249,9 +253,9 @@ class Channel(ChannelFeatures, RecoverableChannel):
                 raise
             self.needs_maintenance = True
 
-    def _identify_queue(self, subscription: _Subscription) -> None:
+    def _remember_queue_identity_token(self, subscription: _Subscription) -> None:
         if self.owner is not None and self.owner.is_worker:
-            subscription.queue_identity = self.owner.topology.identify_queue(subscription.queue)
+            subscription.queue_identity = self.owner.topology.get_or_assign_queue_token(subscription.queue)
 
     def _start_consumer(self, subscription: _Subscription) -> None:
         if self._server_prefetch_count != (prefetch_count := self._prefetch_count):
@@ -263,7 +267,11 @@ class Channel(ChannelFeatures, RecoverableChannel):
             self.owner.topology.queue_name_at_server(subscription.queue) if self.owner else subscription.queue
         )
         super().basic_consume(
-            queue, tag, no_ack=subscription.no_ack, callback=self._on_delivery, **subscription.options
+            queue,
+            tag,
+            no_ack=subscription.no_ack,
+            callback=self._pass_delivery_to_subscriber,
+            **subscription.options,
         )
         if self._subscriptions.get(subscription.tag) is not subscription:
             # A command that arrived during the request has cancelled the subscription.
@@ -276,7 +284,7 @@ class Channel(ChannelFeatures, RecoverableChannel):
     def _find_subscription(self, server_tag: str) -> _Subscription | None:
         return self._subscriptions.get(server_tag.rpartition(".")[0]) or self._subscriptions.get(server_tag)
 
-    def _on_delivery(self, raw: Any) -> None:
+    def _pass_delivery_to_subscriber(self, raw: Any) -> None:
         subscription = self._find_subscription(raw.delivery_info["consumer_tag"])
         if subscription is None:
             self.requeue_for_cancelled_consumer(
@@ -291,7 +299,7 @@ class Channel(ChannelFeatures, RecoverableChannel):
 
     def _track_delivery(self, raw: Any, consumer_tag: str = "") -> bool:
         """Record a delivery. Return False if it is a redelivery that the application must not see."""
-        info, identity = raw.delivery_info, message_identity(raw)
+        info, identity = raw.delivery_info, identify_message_across_redeliveries(raw)
         tag = info["delivery_tag"]
         with self._deliveries_lock:
             if info["redelivered"]:
@@ -300,7 +308,7 @@ class Channel(ChannelFeatures, RecoverableChannel):
                     self._send_acks([tag])
                 if match is not RedeliveryKind.UNKNOWN:
                     return False
-            number = info["delivery_tag"] = self._deliveries.add(tag, identity, consumer_tag)
+            number = info["delivery_tag"] = self._deliveries.record_delivery(tag, identity, consumer_tag)
         self.qos.append(raw, number)
         return True
 
@@ -327,7 +335,7 @@ class Channel(ChannelFeatures, RecoverableChannel):
 
     def on_closed(self) -> None:
         with self._deliveries_lock:
-            self._deliveries.reset()
+            self._deliveries.invalidate_tags_after_channel_close()
         self.life = object()
         self.callbacks.clear()
         self._server_prefetch_count = 0
@@ -342,13 +350,13 @@ class Channel(ChannelFeatures, RecoverableChannel):
         emit("broker", "rabbitmq.interrupted", error=error)
         return True
 
-    def request_consumer_check(self) -> None:
-        """Have `maintain_consumers` restart task consumers that the server has dropped without notice."""
+    def request_dropped_consumer_check(self) -> None:
+        """Have `restart_or_update_consumers` restart task consumers that the server has dropped without notice."""
         for subscription in list(self._subscriptions.values()):
             if not subscription.no_ack:
                 subscription.needs_check = self.needs_maintenance = True
 
-    def maintain_consumers(self) -> None:
+    def restart_or_update_consumers(self) -> None:
         """Restart stopped consumers and apply a changed prefetch count.
 
         Only the thread that reads the socket may call this.
@@ -357,14 +365,14 @@ class Channel(ChannelFeatures, RecoverableChannel):
         try:
             for subscription in list(self._subscriptions.values()):
                 is_current = self._subscriptions.get(subscription.tag) is subscription
-                if is_current and not self._maintain_subscription(subscription):
+                if is_current and not self._restart_or_update_consumer(subscription):
                     self.needs_maintenance = True
         except BaseException:
             # A callback that ran during a request can raise anything. The remaining consumers must still start.
             self.needs_maintenance = True
             raise
 
-    def _maintain_subscription(self, subscription: _Subscription) -> bool:
+    def _restart_or_update_consumer(self, subscription: _Subscription) -> bool:
         """Restart a subscription's consumer or update its prefetch count. Return False if this must be called again."""
         assert self.owner is not None
         topology, queue = self.owner.topology, subscription.queue
@@ -372,16 +380,19 @@ class Channel(ChannelFeatures, RecoverableChannel):
             while subscription.cancelled_tags:
                 super().basic_cancel(subscription.cancelled_tags.pop())
             if subscription.server_tag is not None and subscription.needs_check:
-                self._check_consumer(subscription, subscription.server_tag)
+                self._detect_silently_dropped_consumer(subscription, subscription.server_tag)
                 return False
             if subscription.server_tag is not None:
-                return self._apply_prefetch(subscription, subscription.server_tag)
-            if subscription.is_throttled and self._deliveries.count(subscription.tag) >= self._prefetch_limit:
+                return self._restart_consumer_for_new_prefetch(subscription, subscription.server_tag)
+            if (
+                subscription.is_throttled
+                and self._deliveries.count_unacked_of_consumer(subscription.tag) >= self._prefetch_limit
+            ):
                 return False
             if subscription.needs_declaration:
                 if not topology.redeclare_queue_and_bindings(queue):
                     return False
-                self._identify_queue(subscription)
+                self._remember_queue_identity_token(subscription)
             self._start_consumer(subscription)
         except ChannelError as error:
             topology.mark_consumer_refused(queue, error)
@@ -389,10 +400,10 @@ class Channel(ChannelFeatures, RecoverableChannel):
         except TimeoutError:
             topology.mark_request_timed_out(queue)
             raise
-        topology.mark_available(queue)
+        topology.mark_queue_available(queue)
         return True
 
-    def _check_consumer(self, subscription: _Subscription, server_tag: str) -> None:
+    def _detect_silently_dropped_consumer(self, subscription: _Subscription, server_tag: str) -> None:
         """Restart a consumer that the server has dropped without notice.
 
         Raises:
@@ -404,7 +415,7 @@ class Channel(ChannelFeatures, RecoverableChannel):
         if has_consumers is None:
             return
         subscription.needs_check = False
-        if subscription.queue_identity and topology.was_replaced(queue, subscription.queue_identity):
+        if subscription.queue_identity and topology.was_queue_recreated(queue, subscription.queue_identity):
             raise RecoverableConnectionError(f'queue "{queue}" was deleted without notice')
         if subscription.seems_lost and not has_consumers:
             self.on_consumer_cancelled(server_tag)
@@ -414,7 +425,7 @@ class Channel(ChannelFeatures, RecoverableChannel):
     def _prefetch_limit(self) -> int:
         return self._prefetch_count or sys.maxsize
 
-    def _apply_prefetch(self, subscription: _Subscription, server_tag: str) -> bool:
+    def _restart_consumer_for_new_prefetch(self, subscription: _Subscription, server_tag: str) -> bool:
         """Restart a consumer to apply a changed prefetch count, once the old count is too low or too high for its load.
 
         RabbitMQ fixes the count when a consumer starts, and does not count the messages of its predecessor. A
@@ -427,7 +438,7 @@ class Channel(ChannelFeatures, RecoverableChannel):
             return False
         assert self.owner is not None
         declared = self.owner.topology.declared_queue_options(subscription.queue)
-        held = self._deliveries.count(subscription.tag)
+        held = self._deliveries.count_unacked_of_consumer(subscription.tag)
         if subscription.limit <= held < self._prefetch_limit and not subscription.options["exclusive"]:
             # Start first, because RabbitMQ deletes an auto-delete queue with its last consumer.
             self._start_consumer(subscription)
@@ -523,16 +534,16 @@ class Channel(ChannelFeatures, RecoverableChannel):
         with suppress(OSError, RecoverableConnectionError):
             super().basic_reject(tag, requeue)
 
-    # The interface for `UnackedMessages`, which refers to deliveries by number.
+    # The interface for `UnackedMessageTracker`, which refers to deliveries by number.
 
-    def held_message(self, number: int) -> int:
+    def held_message_for_tag(self, number: int) -> int:
         return number
 
     def remove_acked(self, acked: Sequence[int]) -> int:
         with self._deliveries_lock:
             tags = []
             for number in acked:
-                tag = self._deliveries.remove(number)
+                tag = self._deliveries.remove_delivery(number)
                 if tag is not None and number in self._discarded:
                     self._send_reject(tag, requeue=False)
                 elif tag is not None:
@@ -543,13 +554,13 @@ class Channel(ChannelFeatures, RecoverableChannel):
 
     def requeue_rejected(self, number: int) -> None:
         with self._deliveries_lock:
-            if (tag := self._deliveries.remove(number, is_acked=False)) is not None:
+            if (tag := self._deliveries.remove_delivery(number, is_acked=False)) is not None:
                 self._send_reject(tag, requeue=True)
 
     def clear_started_mark(self, number: int) -> None:
         """Do nothing, because `RabbitMQCrashCounter` tracks started tasks."""
 
-    def before_acks(self) -> None:
+    def flush_results_before_acks(self) -> None:
         if self.owner is not None:
             self.owner.before_acks.flush()
 
@@ -557,7 +568,7 @@ class Channel(ChannelFeatures, RecoverableChannel):
         return self.owner is not None and self.owner.is_in_delivery_loop()
 
     @property
-    def has_loop(self) -> bool:
+    def has_event_loop(self) -> bool:
         return self.owner is not None and bool(self.owner.loop_thread)
 
     def wake(self) -> None:

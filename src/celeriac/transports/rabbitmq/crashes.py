@@ -59,7 +59,7 @@ class RabbitMQCrashCounter:
         if not ALARMS.get().is_server_blocking():
             self._run_on_channel(publish_marker)
 
-    def undo_last(self, task_id: str) -> None:
+    def remove_latest_start_marker(self, task_id: str) -> None:
         """Undo the latest `add`, because the worker was stopped and did not crash."""
         self._run_on_channel(lambda channel: channel.basic_get(_MARKER_PREFIX + task_id, no_ack=True))
 

@@ -49,7 +49,7 @@ _POLICIES_TTL_S = 60.0
 #: How long the event loop waits for the upkeep, which may itself be waiting for an unavailable queue.
 _LOCK_TIMEOUT_S = 10.0
 #: For this long after a queue was marked as used, it is assumed to exist.
-_FRESH_S = 5.0
+_RECENT_USE_S = 5.0
 #: How often the workers that share the upkeep are counted.
 _RECOUNT_S = 120.0
 _LEVELS = [level_name(level) for level in range(MAX_LEVEL, -1, -1)]
@@ -57,7 +57,7 @@ _LEVELS = [level_name(level) for level in range(MAX_LEVEL, -1, -1)]
 _PLAIN_NAME = re.compile(r"[A-Za-z0-9_-]{1,150}")
 
 
-def exit_queue_name(queue: str) -> str:
+def delay_exit_queue_name(queue: str) -> str:
     """Return the name of the queue that forwards due messages from the delay queues to `queue`.
 
     The name contains no dots, so no other topic binding matches it.
@@ -68,17 +68,17 @@ def exit_queue_name(queue: str) -> str:
     return f"{PREFIX}for_{queue}"
 
 
-def delayed_route(queue: str) -> tuple[str, str]:
+def delay_exit_exchange_and_binding_key(queue: str) -> tuple[str, str]:
     """Return the exchange and the binding key through which a queue receives messages whose delay has ended."""
     return CELERY_DELAYED_DELIVERY_EXCHANGE, "*." * MAX_NUMBER_OF_BITS_TO_USE + queue
 
 
-def sample_delay_entity_names(queues: Iterable[str]) -> list[str]:
+def sample_delay_queue_and_exchange_names(queues: Iterable[str]) -> list[str]:
     """Return examples of the queue and exchange names that delays use, for checking the user's permissions on them."""
-    return [_LEVELS[-1], _LEVELS[0], CELERY_DELAYED_DELIVERY_EXCHANGE, *map(exit_queue_name, queues)]
+    return [_LEVELS[-1], _LEVELS[0], CELERY_DELAYED_DELIVERY_EXCHANGE, *map(delay_exit_queue_name, queues)]
 
 
-def stated_expiry_s(transport_options: Mapping[str, Any]) -> float | None:
+def configured_delay_queue_expiry_s(transport_options: Mapping[str, Any]) -> float | None:
     """Return the expiry period of the delay queues, if the transport options state one.
 
     Raises:
@@ -97,7 +97,7 @@ def stated_expiry_s(transport_options: Mapping[str, Any]) -> float | None:
     return float(value)
 
 
-def count_delayed(channel: Any) -> int:
+def count_delayed_messages(channel: Any) -> int:
     """Return the total number of messages in RabbitMQ's delay queues."""
     total = 0
     for name in _LEVELS:
@@ -136,7 +136,7 @@ class DelayQueues:
         management_url: str | None = None,
     ) -> None:
         self._connect, self._level_type, self._management_url = connect, level_type, management_url
-        self._policies: list[management.ExpiryPolicy] = []
+        self._policies: list[management.QueueExpiryPolicy] = []
         self._read_policies_at = 0.0
         self._longest_stages_s: dict[str, int] = {}
         self._lock = threading.Lock()
@@ -145,9 +145,9 @@ class DelayQueues:
         self._has_declared_levels = False
         self._used_at: dict[str, float] = {}
         #: For each task queue, the queue that is bound to the last level on its behalf.
-        self._exits: dict[str, str] = {}
+        self._exit_queues: dict[str, str] = {}
 
-    def route(self, queue: str, delay_s: int) -> tuple[str, str]:
+    def prepare_route_for_delay(self, queue: str, delay_s: int) -> tuple[str, str]:
         """Return the exchange and routing key that delay a message, after making sure that the delay queues exist.
 
         A long delay is shortened. The worker that receives the message early delays it again.
@@ -159,32 +159,32 @@ class DelayQueues:
         if not self._lock.acquire(timeout=_LOCK_TIMEOUT_S):
             raise TimeoutError("the delay queues do not respond")
         try:
-            if queue not in self._exits or not all(
-                map(self._was_recently_used, [*levels, self._exits[queue]])
+            if queue not in self._exit_queues or not all(
+                map(self._was_recently_used, [*levels, self._exit_queues[queue]])
             ):
                 self._run_with_reconnect(lambda channel: self._ensure_delay_queues(channel, levels, [queue]))
-            return level_name(MAX_LEVEL), calculate_routing_key(delay_s, self._exits[queue])
+            return level_name(MAX_LEVEL), calculate_routing_key(delay_s, self._exit_queues[queue])
         finally:
             self._lock.release()
 
     def _longest_delay_stage_s(self, queue: str) -> int:
         if time.monotonic() >= self._read_policies_at:
-            self._read_policies()
+            self._load_expiry_policies()
         if not self._policies:
             return MAX_STAGE_S
         if queue not in self._longest_stages_s:
-            names = [*_LEVELS, exit_queue_name(queue)]
+            names = [*_LEVELS, delay_exit_queue_name(queue)]
             periods_s = [policy.after_s for policy in self._policies if any(map(policy.applies_to, names))]
             # Half of the period is left for a busy broker.
-            stages_s = [max(int(period_s - _FRESH_S) // 2, 1) for period_s in periods_s]
+            stages_s = [max(int(period_s - _RECENT_USE_S) // 2, 1) for period_s in periods_s]
             self._longest_stages_s[queue] = min([MAX_STAGE_S, *stages_s])
         return self._longest_stages_s[queue]
 
-    def _read_policies(self) -> None:
+    def _load_expiry_policies(self) -> None:
         self._read_policies_at = time.monotonic() + _POLICIES_TTL_S
         settings: Any = self._connect()
-        if expiry_s := stated_expiry_s(settings.transport_options):
-            self._policies = [management.ExpiryPolicy("", expiry_s)]
+        if expiry_s := configured_delay_queue_expiry_s(settings.transport_options):
+            self._policies = [management.QueueExpiryPolicy("", expiry_s)]
         elif self._management_url:
             try:
                 self._policies = management.list_expiry_policies(
@@ -194,14 +194,14 @@ class DelayQueues:
                 emit("broker", "rabbitmq.policies_unknown", error=error)
         self._longest_stages_s = {}
 
-    def invalidate(self) -> None:
+    def forget_declarations(self) -> None:
         """Declare everything again on the next use, because RabbitMQ could not route a message."""
         with self._lock:
             self._has_declared_levels = False
             self._used_at.clear()
-            self._exits.clear()
+            self._exit_queues.clear()
 
-    def keep_alive(self, queues: Collection[str]) -> int | None:
+    def prevent_queue_expiry(self, queues: Collection[str]) -> int | None:
         """Reset the expiry timers of the delay queues that may be needed, and recreate those that are missing.
 
         Returns:
@@ -210,7 +210,7 @@ class DelayQueues:
         """
         with self._lock:
             has_tasks: bool | None = self._run_with_reconnect(
-                lambda channel: self._keep_alive(channel, queues)
+                lambda channel: self._refresh_needed_delay_queues(channel, queues)
             )
             if not has_tasks:
                 self._disconnect()
@@ -220,22 +220,22 @@ class DelayQueues:
             self._recount_at = time.monotonic() + _RECOUNT_S
             self._workers = 1
             with suppress(TimeoutError), self._temporary_connection() as connection:
-                replies = [_declare_passively(connection.default_channel, queue) for queue in queues]
+                replies = [_declare_queue_passively(connection.default_channel, queue) for queue in queues]
                 self._workers = max([1, *(reply.consumer_count for reply in replies if reply)])
         return self._workers
 
-    def _keep_alive(self, channel: Any, queues: Collection[str]) -> bool | None:
+    def _refresh_needed_delay_queues(self, channel: Any, queues: Collection[str]) -> bool | None:
         if not _has_delay_exchanges(channel):
             return None
-        counts = [_declare_passively(channel, name) for name in _LEVELS]
+        counts = [_declare_queue_passively(channel, name) for name in _LEVELS]
         highest = next((index for index, reply in enumerate(counts) if reply and reply.message_count), None)
         if highest is None:
             # Tasks can still be waiting in an exit queue, which does not report them.
-            for name in map(exit_queue_name, queues):
+            for name in map(delay_exit_queue_name, queues):
                 with suppress(AccessRefused):
                     self._restart_queue_expiry(channel, name)
             return False
-        self._ensure_delay_queues(channel, _LEVELS[highest:], {*queues, *self._exits})
+        self._ensure_delay_queues(channel, _LEVELS[highest:], {*queues, *self._exit_queues})
         return True
 
     def _ensure_delay_queues(self, channel: Any, levels: Iterable[str], queues: Iterable[str]) -> None:
@@ -248,14 +248,14 @@ class DelayQueues:
                 declare_native_delayed_delivery_exchanges_and_queues(connection, self._level_type())
             self._has_declared_levels = True
         for queue in queues:
-            exit_queue = self._exits.get(queue)
+            exit_queue = self._exit_queues.get(queue)
             if exit_queue == queue:
                 self._bind_without_exit_queue(channel, queue)
             elif exit_queue is None or not self._restart_queue_expiry(channel, exit_queue):
                 self._declare_exit_queue(channel, queue)
 
     def _declare_exit_queue(self, channel: Any, queue: str) -> None:
-        name = exit_queue_name(queue)
+        name = delay_exit_queue_name(queue)
         arguments = {
             "x-queue-type": "quorum",
             "x-message-ttl": 0,
@@ -267,22 +267,22 @@ class DelayQueues:
         }
         try:
             channel.queue_declare(name, durable=True, auto_delete=False, arguments=arguments)
-            channel.queue_bind(name, *delayed_route(name))
+            channel.queue_bind(name, *delay_exit_exchange_and_binding_key(name))
         except (AccessRefused, PreconditionFailed) as error:
             emit("broker", "rabbitmq.delay_upkeep_failed", error=error)
             self._bind_without_exit_queue(channel, queue)
             return
-        self._exits[queue] = name
+        self._exit_queues[queue] = name
         self._restart_queue_expiry(channel, name)
 
     def _bind_without_exit_queue(self, channel: Any, queue: str) -> None:
         """Bind a task queue directly to the delay exchange, because the user may not declare a forwarding queue."""
-        channel.queue_bind(queue, *delayed_route(queue))
-        self._exits[queue] = queue
+        channel.queue_bind(queue, *delay_exit_exchange_and_binding_key(queue))
+        self._exit_queues[queue] = queue
         self._used_at[queue] = time.monotonic()
 
     def _was_recently_used(self, name: str) -> bool:
-        return name in self._used_at and time.monotonic() - self._used_at[name] < _FRESH_S
+        return name in self._used_at and time.monotonic() - self._used_at[name] < _RECENT_USE_S
 
     def _restart_queue_expiry(self, channel: Any, name: str) -> bool:
         """Restart a queue's expiry timer. Return False if the queue does not exist."""
@@ -343,7 +343,7 @@ class DelayQueues:
         connection.release()
 
 
-def _declare_passively(channel: Any, queue: str) -> Any:
+def _declare_queue_passively(channel: Any, queue: str) -> Any:
     with suppress(NotFound):
         return channel.queue_declare(queue, passive=True)
     return None

@@ -19,23 +19,28 @@ from kombu.entity import Queue
 from celeriac.events import emit
 from celeriac.stores.forks import ProcessLocal
 from celeriac.stores.loops import BackgroundLoop
-from celeriac.transports.payload import future_eta
-from celeriac.transports.rabbitmq.delay_queues import PREFIX, DelayQueues, count_delayed, delayed_route
+from celeriac.transports.payload import eta_if_in_future
+from celeriac.transports.rabbitmq.delay_queues import (
+    PREFIX,
+    DelayQueues,
+    count_delayed_messages,
+    delay_exit_exchange_and_binding_key,
+)
 from celeriac.transports.rabbitmq.reconnecting import connection_with_timeouts
 
 __all__ = [
     "DELIVERY_COUNT",
-    "RabbitMQDelays",
-    "count_delayed",
-    "delayed_route",
+    "RabbitMQTaskDelayer",
+    "count_delayed_messages",
+    "delay_exit_exchange_and_binding_key",
+    "remove_delivery_history_headers",
     "republish",
-    "without_delivery_history",
 ]
 
 #: The header in which a quorum queue counts how often it has requeued a message.
 DELIVERY_COUNT = "x-delivery-count"
 #: RabbitMQ's record of earlier deliveries. It drops a message that appears to be in a dead-lettering cycle.
-_TRAIL_HEADERS = "x-death", "x-first-death-", "x-last-death-", DELIVERY_COUNT, "x-acquired-count"
+_DELIVERY_HISTORY_HEADERS = "x-death", "x-first-death-", "x-last-death-", DELIVERY_COUNT, "x-acquired-count"
 #: A task is republished at this delivery count, which is half of RabbitMQ 4's default delivery limit.
 _RENEW_AT_COUNT = 10
 #: After a slow failure, the worker keeps early tasks for a while, so that timeouts do not stall its event loop.
@@ -44,9 +49,9 @@ _SLOW_FAILURE_S, _FAILURE_BACKOFF_S = 2.0, 30.0
 _UPKEEP_S, _IDLE_UPKEEP_S, _LONGEST_UPKEEP_S = 10.0, 60.0, 600.0
 
 
-def without_delivery_history(headers: Mapping[str, Any]) -> dict[str, Any]:
+def remove_delivery_history_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
     """Return a message's headers without RabbitMQ's record of its deliveries, for publishing it again."""
-    return {name: value for name, value in headers.items() if not name.startswith(_TRAIL_HEADERS)}
+    return {name: value for name, value in headers.items() if not name.startswith(_DELIVERY_HISTORY_HEADERS)}
 
 
 def republish(publish: Callable[..., None], message: Any, routing_key: str, exchange: str = "") -> None:
@@ -58,7 +63,7 @@ def republish(publish: Callable[..., None], message: Any, routing_key: str, exch
         routing_key: The queue, or the routing key if there is an exchange.
         exchange: The exchange, or "" to publish directly to the queue.
     """
-    headers = without_delivery_history(message.headers)
+    headers = remove_delivery_history_headers(message.headers)
     # A worker reports an expired task, whereas RabbitMQ would drop it silently.
     properties = {name: value for name, value in message.properties.items() if name != "expiration"}
     publish(
@@ -75,7 +80,7 @@ def republish(publish: Callable[..., None], message: Any, routing_key: str, exch
     )
 
 
-class RabbitMQDelays:
+class RabbitMQTaskDelayer:
     """Delays tasks at RabbitMQ. Thread-safe and fork-safe.
 
     Args:
@@ -93,7 +98,7 @@ class RabbitMQDelays:
         management_url: str | None = None,
     ) -> None:
         self._publish = publish
-        self._ladder = ProcessLocal(
+        self._delay_queues = ProcessLocal(
             lambda: DelayQueues(lambda: connection_with_timeouts(connect), queue_type, management_url)
         )
         self._retry_at = 0.0
@@ -101,21 +106,21 @@ class RabbitMQDelays:
         self._is_upkeep_idle = False
         self._upkeep = BackgroundLoop(
             "delay queue upkeep",
-            self._keep_alive,
+            self._prevent_delay_queue_expiry,
             _UPKEEP_S,
             on_error=lambda error: emit("broker", "rabbitmq.delay_upkeep_failed", error=error),
         )
 
-    def start_keep_alive(self, consumed_queues: Callable[[], Iterable[Queue]]) -> None:
+    def start_preventing_queue_expiry(self, consumed_queues: Callable[[], Iterable[Queue]]) -> None:
         """Keep the delay queues from expiring for as long as this process runs."""
         self._consumed_queues = consumed_queues
         self._upkeep.start()
 
-    def stop_keep_alive(self) -> None:
-        """Stop what `start_keep_alive` started."""
+    def stop_preventing_queue_expiry(self) -> None:
+        """Stop what `start_preventing_queue_expiry` started."""
         self._upkeep.stop()
 
-    def delay_until_due(self, message: Any, queue: Queue) -> bool:
+    def republish_if_not_due(self, message: Any, queue: Queue) -> bool:
         """Have RabbitMQ deliver a task again when it is due, and acknowledge it.
 
         A task that is approaching a quorum queue's delivery limit is republished too. A crash between publishing and
@@ -125,14 +130,14 @@ class RabbitMQDelays:
             False if the worker must keep the task, to run it now or at its ETA.
         """
         headers = message.headers
-        delay_s, is_worn = 0, False
+        delay_s, is_near_delivery_limit = 0, False
         # A temporary queue, such as a Broadcast queue, may no longer exist when the task is due.
-        if (headers.get("eta") is not None or DELIVERY_COUNT in headers) and not _is_temporary(queue):
+        if (headers.get("eta") is not None or DELIVERY_COUNT in headers) and not _is_temporary_queue(queue):
             now = time.time()
-            delay_s = int((future_eta(headers, now) or now) - now)
+            delay_s = int((eta_if_in_future(headers, now) or now) - now)
             count = headers.get(DELIVERY_COUNT)
-            is_worn = isinstance(count, int) and count >= _RENEW_AT_COUNT
-        if (delay_s >= 1 or is_worn) and self._try_republish(message, queue.name, delay_s):
+            is_near_delivery_limit = isinstance(count, int) and count >= _RENEW_AT_COUNT
+        if (delay_s >= 1 or is_near_delivery_limit) and self._try_republish(message, queue.name, delay_s):
             message.ack()
             return True
         _route_retries_to_queue(message, queue)
@@ -159,15 +164,15 @@ class RabbitMQDelays:
         return True
 
     def _publish_to_delay_queue(self, message: Any, queue: str, delay_s: int) -> None:
-        ladder = self._ladder.get()
+        delay_queues = self._delay_queues.get()
         for is_last_attempt in (False, True):
-            exchange, routing_key = ladder.route(queue, delay_s)
+            exchange, routing_key = delay_queues.prepare_route_for_delay(queue, delay_s)
             try:
                 republish(self._publish, message, routing_key, exchange)
                 break
             except (LookupError, NotFound) as error:
                 # A level, an exchange or a binding has been deleted since it was last checked.
-                ladder.invalidate()
+                delay_queues.forget_declarations()
                 if is_last_attempt:
                     raise
                 emit("broker", "rabbitmq.delay_queue_missing", error=error)
@@ -175,12 +180,12 @@ class RabbitMQDelays:
             self._is_upkeep_idle = False
             self._upkeep.wake()
 
-    def _keep_alive(self) -> float:
+    def _prevent_delay_queue_expiry(self) -> float:
         queues: Collection[str] = [
-            queue.name for queue in self._consumed_queues() if not _is_temporary(queue)
+            queue.name for queue in self._consumed_queues() if not _is_temporary_queue(queue)
         ]
         self._is_upkeep_idle = True
-        workers = self._ladder.get().keep_alive(queues)
+        workers = self._delay_queues.get().prevent_queue_expiry(queues)
         if not workers:
             return _LONGEST_UPKEEP_S if workers is None else _IDLE_UPKEEP_S
         self._is_upkeep_idle = False
@@ -188,7 +193,7 @@ class RabbitMQDelays:
         return min(_UPKEEP_S * workers, _LONGEST_UPKEEP_S) * random.uniform(0.5, 1.0)  # noqa: S311
 
 
-def _is_temporary(queue: Queue) -> bool:
+def _is_temporary_queue(queue: Queue) -> bool:
     return bool(queue.auto_delete or queue.exclusive)
 
 

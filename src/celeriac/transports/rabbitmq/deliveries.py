@@ -21,7 +21,7 @@ _DISTINGUISHING_HEADERS = (
 )
 
 #: Equal for redeliveries of one message, and different for other messages, including retries of the same task.
-Identity = tuple[Any, ...]
+MessageIdentity = tuple[Any, ...]
 
 
 class RedeliveryKind(Enum):
@@ -32,12 +32,12 @@ class RedeliveryKind(Enum):
     ACKED = auto()
 
 
-class _Delivery(NamedTuple):
-    identity: Identity | None
+class _UnackedDelivery(NamedTuple):
+    identity: MessageIdentity | None
     consumer_tag: str
 
 
-def message_identity(raw: Any) -> Identity | None:
+def identify_message_across_redeliveries(raw: Any) -> MessageIdentity | None:
     """Return the identity of a py-amqp message, or None if it has no task id."""
     properties = raw.properties
     header = (properties.get("application_headers") or _NO_HEADERS).get
@@ -47,7 +47,7 @@ def message_identity(raw: Any) -> Identity | None:
     return task_id, properties.get("message_id"), *map(header, _DISTINGUISHING_HEADERS)
 
 
-def _hashable_identity(identity: Identity) -> Identity:
+def _hashable_identity(identity: MessageIdentity) -> MessageIdentity:
     # The headers of a malformed message can be lists or tables.
     return tuple(map(str, identity))
 
@@ -62,21 +62,21 @@ class DeliveryTracker:
     def __init__(self) -> None:
         # RabbitMQ's tags restart at 1 on a reopened channel. A delivery's number is its tag plus `_offset`.
         self._last_number = self._offset = 0
-        self._held: dict[int, _Delivery] = {}
+        self._held: dict[int, _UnackedDelivery] = {}
         self._held_counts: Counter[str] = Counter()
         self._replacement_tags: dict[int, int] = {}
-        self._requeued: dict[Identity, int] = {}
-        self._recent_acks: deque[Identity] = deque(maxlen=_RECENT_ACKS)
-        self._awaited_acks: OrderedDict[Identity, None] = OrderedDict()
+        self._requeued: dict[MessageIdentity, int] = {}
+        self._recent_acks: deque[MessageIdentity] = deque(maxlen=_RECENT_ACKS)
+        self._awaited_acks: OrderedDict[MessageIdentity, None] = OrderedDict()
 
-    def add(self, tag: int, identity: Identity | None, consumer_tag: str = "") -> int:
+    def record_delivery(self, tag: int, identity: MessageIdentity | None, consumer_tag: str = "") -> int:
         """Record a delivery by RabbitMQ's tag, and return its number."""
         number = self._last_number = self._offset + tag
-        self._held[number] = _Delivery(identity, consumer_tag)
+        self._held[number] = _UnackedDelivery(identity, consumer_tag)
         self._held_counts[consumer_tag] += 1
         return number
 
-    def count(self, consumer_tag: str) -> int:
+    def count_unacked_of_consumer(self, consumer_tag: str) -> int:
         """Return the number of deliveries that a consumer is holding."""
         return self._held_counts[consumer_tag]
 
@@ -84,7 +84,7 @@ class DeliveryTracker:
         """Return RabbitMQ's tag for a delivery, or None if its channel closed and it has not been redelivered."""
         return self._replacement_tags.get(number, number - self._offset if number > self._offset else None)
 
-    def remove(self, number: int, *, is_acked: bool = True) -> int | None:
+    def remove_delivery(self, number: int, *, is_acked: bool = True) -> int | None:
         """Forget a delivery, and return the tag with which to settle it, as `current_broker_tag` does.
 
         Args:
@@ -103,12 +103,12 @@ class DeliveryTracker:
             bool(self._requeued) and self._requeued.pop(_hashable_identity(identity), None) is not None
         )
         if is_acked and is_requeued:
-            self._await_redelivery(identity)
+            self._expect_redelivery_of_acked(identity)
         elif is_acked:
             self._recent_acks.append(identity)
         return tag
 
-    def classify_redelivery(self, tag: int, identity: Identity | None) -> RedeliveryKind:
+    def classify_redelivery(self, tag: int, identity: MessageIdentity | None) -> RedeliveryKind:
         """Classify a redelivered message. If the original is still held, `tag` becomes its tag."""
         if identity is None:
             return RedeliveryKind.UNKNOWN
@@ -130,15 +130,15 @@ class DeliveryTracker:
             if delivery.identity is not None and consumer_tag in (None, delivery.consumer_tag):
                 self._requeued[_hashable_identity(delivery.identity)] = number
         while self._recent_acks:
-            self._await_redelivery(self._recent_acks.popleft())
+            self._expect_redelivery_of_acked(self._recent_acks.popleft())
 
-    def reset(self) -> None:
+    def invalidate_tags_after_channel_close(self) -> None:
         """Record that the channel has closed, which invalidates all of RabbitMQ's tags."""
         self._offset = self._last_number
         self._replacement_tags.clear()
         self.expect_redeliveries()
 
-    def _await_redelivery(self, identity: Identity) -> None:
+    def _expect_redelivery_of_acked(self, identity: MessageIdentity) -> None:
         self._awaited_acks[_hashable_identity(identity)] = None
         if len(self._awaited_acks) > _MAX_AWAITED:
             self._awaited_acks.popitem(last=False)

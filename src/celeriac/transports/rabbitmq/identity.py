@@ -21,35 +21,35 @@ _EXCHANGE_PREFIX = "celeriac.started.consuming."
 _CURRENT_TOKEN = re.compile(r"current is '(\w+)'")
 
 
-def establish_identity(channel: Any, queue: str) -> str | None:
+def get_or_assign_queue_token(channel: Any, queue: str) -> str | None:
     """Return a random token that changes if the queue is recreated, assigning one if necessary.
 
     Return None if RabbitMQ refuses the declaration.
     """
     try:
-        identity = _declare_exchange(channel, queue, os.urandom(8).hex())
-        channel.queue_bind(queue, _exchange_name(queue))
+        identity = _declare_token_exchange(channel, queue, os.urandom(8).hex())
+        channel.queue_bind(queue, _token_exchange_name(queue))
     except ChannelError:
         return None
     return identity
 
 
-def has_identity(channel: Any, queue: str, identity: str) -> bool:
-    """Return whether a queue is still the one for which `establish_identity` returned `identity`."""
+def queue_still_has_token(channel: Any, queue: str, identity: str) -> bool:
+    """Return whether a queue is still the one for which `get_or_assign_queue_token` returned `identity`."""
     try:
-        channel.exchange_declare(_exchange_name(queue), "direct", passive=True)
+        channel.exchange_declare(_token_exchange_name(queue), "direct", passive=True)
     except NotFound:
         return False
-    return _declare_exchange(channel, queue, identity) == identity
+    return _declare_token_exchange(channel, queue, identity) == identity
 
 
-def _declare_exchange(channel: Any, queue: str, token: str) -> str | None:
+def _declare_token_exchange(channel: Any, queue: str, token: str) -> str | None:
     """Declare the exchange that stores a queue's token. Return its token, which may be an earlier one."""
     try:
         # This is the only argument that RabbitMQ compares with that of an existing exchange.
         arguments = {"alternate-exchange": token}
         channel.exchange_declare(
-            _exchange_name(queue), "direct", durable=True, auto_delete=True, arguments=arguments
+            _token_exchange_name(queue), "direct", durable=True, auto_delete=True, arguments=arguments
         )
     except PreconditionFailed as refusal:
         current = _CURRENT_TOKEN.search(str(refusal.reply_text))
@@ -57,5 +57,5 @@ def _declare_exchange(channel: Any, queue: str, token: str) -> str | None:
     return token
 
 
-def _exchange_name(queue: str) -> str:
+def _token_exchange_name(queue: str) -> str:
     return _EXCHANGE_PREFIX + hashlib.sha256(queue.encode()).hexdigest()[:12]

@@ -19,7 +19,7 @@ _RETENTION_S = ((600, 5), (3600, 60))
 _REMOVAL_COUNTERS = ("ack", "deliver_no_ack", "get_no_ack")
 
 
-class ExpiryPolicy(NamedTuple):
+class QueueExpiryPolicy(NamedTuple):
     """A policy that deletes the queues that match `pattern` once they have been unused for `after_s` seconds."""
 
     pattern: str
@@ -33,7 +33,7 @@ class ExpiryPolicy(NamedTuple):
             return True
 
 
-def get_json(api: str, path: str) -> Any:
+def get_api_json(api: str, path: str) -> Any:
     """Return the JSON response for an API path, such as "nodes"."""
     parts = urlsplit(api)
     base = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path.rstrip('/').removesuffix('/api')}"
@@ -57,7 +57,9 @@ def queue_type(api: str, virtual_host: str, queue: str) -> str:
 def list_queues(api: str, virtual_host: str) -> list[dict[str, Any]]:
     """Return the properties and message totals of all queues. The totals are a few seconds old."""
     return list(
-        get_json(api, f"queues/{quote(virtual_host, safe='')}?disable_stats=true&enable_queue_totals=true")
+        get_api_json(
+            api, f"queues/{quote(virtual_host, safe='')}?disable_stats=true&enable_queue_totals=true"
+        )
     )
 
 
@@ -65,7 +67,7 @@ def list_expiring_queues(api: str, virtual_host: str) -> list[tuple[str, str, fl
     """Return the name, the policy and the expiry period in seconds of each durable queue that a policy can delete."""
     columns = "name,durable,auto_delete,exclusive,policy,operator_policy,effective_policy_definition"
     expiries = []
-    for queue in get_json(api, f"queues/{quote(virtual_host, safe='')}?columns={columns}"):
+    for queue in get_api_json(api, f"queues/{quote(virtual_host, safe='')}?columns={columns}"):
         # RabbitMQ 3 reports an empty definition as a list.
         expires_ms = dict(queue.get("effective_policy_definition") or {}).get("expires")
         if expires_ms and queue.get("durable") and not (queue.get("auto_delete") or queue.get("exclusive")):
@@ -74,12 +76,12 @@ def list_expiring_queues(api: str, virtual_host: str) -> list[tuple[str, str, fl
     return expiries
 
 
-def list_expiry_policies(api: str, virtual_host: str) -> list[ExpiryPolicy]:
+def list_expiry_policies(api: str, virtual_host: str) -> list[QueueExpiryPolicy]:
     """Return the policies and operator policies with an expiry, including those that another policy overrides."""
     return [
-        ExpiryPolicy(policy["pattern"], expires_ms / 1000)
+        QueueExpiryPolicy(policy["pattern"], expires_ms / 1000)
         for kind in ("policies", "operator-policies")
-        for policy in get_json(api, f"{kind}/{quote(virtual_host, safe='')}")
+        for policy in get_api_json(api, f"{kind}/{quote(virtual_host, safe='')}")
         if (expires_ms := dict(policy["definition"]).get("expires"))
     ]
 
@@ -105,12 +107,14 @@ def oldest_message_age_s(api: str, virtual_host: str, queue: str) -> float | Non
     for age_s, step_s in _RETENTION_S:
         query = "&".join(f"{kind}_age={age_s}&{kind}_incr={step_s}" for kind in ("lengths", "msg_rates"))
         details = _get_queue(api, virtual_host, queue, query)
-        lengths, ready = (_counter_samples(details, name) for name in ("messages", "messages_ready"))
+        lengths, ready = (
+            _counter_samples_by_timestamp(details, name) for name in ("messages", "messages_ready")
+        )
         if not lengths or not ready:
             return None
         removals: Counter[int] = Counter()
         for name in _REMOVAL_COUNTERS:
-            removals.update(_counter_samples(details.get("message_stats", {}), name))
+            removals.update(_counter_samples_by_timestamp(details.get("message_stats", {}), name))
         # Removals are sampled slightly later than lengths, so the newest sample can be missing.
         removed, arrivals = 0, {}
         for at in sorted(lengths):
@@ -125,11 +129,11 @@ def oldest_message_age_s(api: str, virtual_host: str, queue: str) -> float | Non
     return float(_RETENTION_S[-1][0])
 
 
-def _counter_samples(counters: dict[str, Any], name: str) -> dict[int, int]:
+def _counter_samples_by_timestamp(counters: dict[str, Any], name: str) -> dict[int, int]:
     """Return the samples of a counter by their time in epoch milliseconds."""
     samples = counters.get(f"{name}_details", {}).get("samples", ())
     return {sample["timestamp"]: sample["sample"] for sample in samples}
 
 
 def _get_queue(api: str, virtual_host: str, queue: str, query: str = "") -> Any:
-    return get_json(api, f"queues/{quote(virtual_host, safe='')}/{quote(queue, safe='')}?{query}")
+    return get_api_json(api, f"queues/{quote(virtual_host, safe='')}/{quote(queue, safe='')}?{query}")

@@ -17,7 +17,7 @@ _INVALID_ARGUMENTS = {"x-message-ttl": -1}
 _UNUSED_KEY = "celeriac.permission-check"
 
 
-def names_without_permission(connection: Any, names: Iterable[str]) -> list[str]:
+def find_forbidden_queues_and_exchanges(connection: Any, names: Iterable[str]) -> list[str]:
     """Return the names for which the user lacks the configure, write or read permission.
 
     Args:
@@ -28,10 +28,10 @@ def names_without_permission(connection: Any, names: Iterable[str]) -> list[str]
     # Celeriac's channel would handle the refusals itself.
     with Channel(connection.connection) as channel:
         channel.open()
-        return [name for name in names if not _is_allowed(channel, name)]
+        return [name for name in names if not _has_all_permissions_on(channel, name)]
 
 
-def _is_allowed(channel: Any, name: str) -> bool:
+def _has_all_permissions_on(channel: Any, name: str) -> bool:
     requests: list[Callable[[], object]] = [
         lambda: channel.queue_declare(name, durable=True, auto_delete=False, arguments=_INVALID_ARGUMENTS),
         # Unbinding needs the write permission on the queue and the read permission on the exchange.

@@ -33,14 +33,16 @@ class Reconnector:
         self._client = client.clone()
         self._on_connected = on_connected
         self._stopped = threading.Event()
-        threading.Thread(target=self._run, args=(delay_s,), name="celeriac-rabbitmq", daemon=True).start()
+        threading.Thread(
+            target=self._retry_until_connected, args=(delay_s,), name="celeriac-rabbitmq", daemon=True
+        ).start()
 
     def stop(self) -> None:
         """Stop trying, and discard the connection if there is one."""
         self._stopped.set()
         self._discard_connection()
 
-    def _run(self, delay_s: float) -> None:
+    def _retry_until_connected(self, delay_s: float) -> None:
         while not self._stopped.wait(delay_s):
             try:
                 with delay_forks():

@@ -18,9 +18,9 @@ from amqp.exceptions import (  # type: ignore[import-untyped]
 )
 from amqp.protocol import queue_declare_ok_t  # type: ignore[import-untyped]
 
-from celeriac.compat.amqp import QueueProbe
+from celeriac.compat.amqp import NonBlockingPassiveDeclare
 from celeriac.events import emit
-from celeriac.transports.rabbitmq.identity import establish_identity, has_identity
+from celeriac.transports.rabbitmq.identity import get_or_assign_queue_token, queue_still_has_token
 
 if TYPE_CHECKING:
     from celeriac.transports.rabbitmq.transport import Transport
@@ -66,7 +66,7 @@ class Binding(NamedTuple):
 
 
 @dataclass
-class Declarations:
+class ChannelDeclarations:
     """Everything that one channel has declared, by name."""
 
     exchanges: dict[str, dict[str, Any]] = field(default_factory=dict)
@@ -74,13 +74,13 @@ class Declarations:
     bindings: dict[str, list[Binding]] = field(default_factory=dict)
 
 
-class _Outage(NamedTuple):
+class _QueueOutage(NamedTuple):
     reason: str
     delay_s: float
     retry_at: float
 
 
-class Topology:
+class TopologyManager:
     """Declares one connection's queues, exchanges and bindings, and tracks which queues are unavailable.
 
     Each declaration uses a temporary channel. RabbitMQ closes a channel whose request it refuses, which would requeue
@@ -96,8 +96,8 @@ class Topology:
         self._classic_queues = frozenset(options.get("classic_queues", ()))
         self._letters_queue = options.get("letters_queue")
         self.differing: dict[str, str] = {}
-        self._outages: dict[str, _Outage] = {}
-        self._probes: dict[str, QueueProbe] = {}
+        self._outages: dict[str, _QueueOutage] = {}
+        self._probes: dict[str, NonBlockingPassiveDeclare] = {}
         self._substitutes: dict[str, str] = {}
 
     # Declarations.
@@ -114,16 +114,16 @@ class Topology:
         For a worker, a queue on a node that is down is not an error. It is declared once it becomes available.
         """
         if options.exclusive and name.endswith(_MAILBOX_SUFFIX):
-            return self._declare_or_substitute(name, options)
+            return self._declare_exclusive_queue_or_rename(name, options)
         if not (self._transport.is_worker and name) or options.exclusive:
             return self._declare_queue(name, options)
-        if self._wait_for_probe(name):
+        if self._wait_until_queue_answers_probe(name):
             try:
                 reply = self._declare_queue(name, options)
             except NotFound as error:
-                self._record_outage(name, error)
+                self._record_queue_outage(name, error)
             else:
-                self.mark_available(name)
+                self.mark_queue_available(name)
                 return reply
         return queue_declare_ok_t(name, 0, 0)
 
@@ -204,17 +204,17 @@ class Topology:
             raise RecoverableConnectionError("the connection to RabbitMQ is down")
         return self._transport.link
 
-    def _channel_declarations(self) -> list[Declarations]:
+    def _channel_declarations(self) -> list[ChannelDeclarations]:
         return [channel.declarations for channel in self._transport.channels]
 
     # Recovery.
 
-    def reset(self) -> None:
+    def forget_connection_state(self) -> None:
         """Forget the state of a lost connection."""
         self._probes.clear()
         self._substitutes.clear()
 
-    def restore_exchanges(self) -> None:
+    def redeclare_exchanges(self) -> None:
         """Declare all exchanges again."""
         for record in self._channel_declarations():
             for name, options in list(record.exchanges.items()):
@@ -229,14 +229,14 @@ class Topology:
         if queue in self._outages and time.monotonic() < self._outages[queue].retry_at:
             return False
         options = self.declared_queue_options(queue)
-        if not ((options and options.exclusive) or self._poll_probe(queue)):
+        if not ((options and options.exclusive) or self._has_queue_answered_probe(queue)):
             return False
         bindings = [
             binding for record in self._channel_declarations() for binding in record.bindings.get(queue, ())
         ]
         try:
             if options is not None and options.exclusive and bindings:
-                self._declare_or_substitute(queue, options)
+                self._declare_exclusive_queue_or_rename(queue, options)
             elif options is not None:
                 self._declare_queue(queue, options)
             for binding in bindings:
@@ -245,11 +245,11 @@ class Topology:
                         self.declare_exchange(binding.exchange, record.exchanges[binding.exchange])
                 self.bind(queue, binding)
         except ChannelError as error:
-            self._record_outage(queue, error)
+            self._record_queue_outage(queue, error)
             return False
         return True
 
-    def _declare_or_substitute(self, queue: str, options: QueueOptions) -> Any:
+    def _declare_exclusive_queue_or_rename(self, queue: str, options: QueueOptions) -> Any:
         """Declare an exclusive queue, under another name if a different connection owns it.
 
         RabbitMQ keeps the queue of a lost connection for as long as its node is down. Commands and events arrive
@@ -264,14 +264,14 @@ class Topology:
 
     def has_consumers(self, queue: str) -> bool | None:
         """Return whether a queue exists and has consumers, or None if the caller must ask again later."""
-        if not self._get_queue_probe(queue).is_done:
+        if not self._get_or_start_queue_probe(queue).is_done:
             return None
-        self.mark_available(queue)
+        self.mark_queue_available(queue)
         probe = self._probes.pop(queue)
         # Other errors, such as a missing permission, say nothing about the consumers.
         return not isinstance(probe.error, NotFound) if probe.error else probe.consumer_count > 0
 
-    def identify_queue(self, queue: str) -> str | None:
+    def get_or_assign_queue_token(self, queue: str) -> str | None:
         """Return a token that changes if the queue is recreated, or None if RabbitMQ reports such deletions itself."""
         options = self.declared_queue_options(queue)
         if options is None or "x-queue-type" in self.differing.get(queue, ""):
@@ -281,42 +281,42 @@ class Topology:
         if arguments.get("x-queue-type") != "quorum" or _server_version(connection) >= (_NOTIFIES_SINCE,):
             return None
         with self._temporary_channel() as channel:
-            return establish_identity(channel, queue)
+            return get_or_assign_queue_token(channel, queue)
 
-    def was_replaced(self, queue: str, identity: str) -> bool:
-        """Return whether a queue has been deleted since `identify_queue` returned `identity`."""
+    def was_queue_recreated(self, queue: str, identity: str) -> bool:
+        """Return whether a queue has been deleted since `get_or_assign_queue_token` returned `identity`."""
         with self._temporary_channel() as channel, suppress(ChannelError):
-            return not has_identity(channel, queue, identity)
+            return not queue_still_has_token(channel, queue, identity)
         return False
 
-    def _get_queue_probe(self, queue: str) -> QueueProbe:
+    def _get_or_start_queue_probe(self, queue: str) -> NonBlockingPassiveDeclare:
         probe = self._probes.get(queue)
         if probe and not probe.is_done and time.monotonic() - probe.started_at > _PROBE_LIFETIME_S:
-            self._record_outage(queue, _UNRESPONSIVE)
+            self._record_queue_outage(queue, _UNRESPONSIVE)
             del self._probes[queue]
         if queue not in self._probes:
-            self._probes[queue] = QueueProbe(
+            self._probes[queue] = NonBlockingPassiveDeclare(
                 self._require_connection(), self.queue_name_at_server(queue), self._transport.wake
             )
         return self._probes[queue]
 
-    def _poll_probe(self, queue: str) -> bool:
+    def _has_queue_answered_probe(self, queue: str) -> bool:
         """Check in the background whether a queue responds. Return True once declaring it is known not to hang."""
-        probe = self._get_queue_probe(queue)
+        probe = self._get_or_start_queue_probe(queue)
         is_slow = time.monotonic() - probe.started_at > _PROBE_TIMEOUT_S
         if not probe.is_done:
             if is_slow and queue not in self._outages:
-                self._record_outage(queue, _UNRESPONSIVE)
+                self._record_queue_outage(queue, _UNRESPONSIVE)
             return False
         del self._probes[queue]
         if is_slow and isinstance(probe.error, NotFound) and "no queue" not in str(probe.error):
-            self._record_outage(queue, probe.error)
+            self._record_queue_outage(queue, probe.error)
             return False
         return True
 
-    def _wait_for_probe(self, queue: str) -> bool:
+    def _wait_until_queue_answers_probe(self, queue: str) -> bool:
         with self._transport.block_loop_reads():
-            while not self._poll_probe(queue):
+            while not self._has_queue_answered_probe(queue):
                 if queue in self._outages:
                     return False
                 with suppress(TimeoutError):
@@ -325,25 +325,25 @@ class Topology:
 
     # Availability.
 
-    def outage_reason(self, queue: str) -> str:
+    def queue_outage_reason(self, queue: str) -> str:
         """Return the reason why a queue cannot be consumed from, or "" if none is known."""
         outage = self._outages.get(queue)
         return outage.reason if outage else ""
 
     def mark_consumer_refused(self, queue: str, error: Exception) -> None:
         """Record that RabbitMQ has refused a consumer."""
-        self._record_outage(queue, error, _LONGEST_CONSUME_RETRY_S)
+        self._record_queue_outage(queue, error, _LONGEST_CONSUME_RETRY_S)
 
     def mark_request_timed_out(self, queue: str) -> None:
         """Record that a request for a queue was not answered."""
-        self._record_outage(queue, _UNRESPONSIVE, _LONGEST_CONSUME_RETRY_S, _FIRST_TIMEOUT_RETRY_S)
+        self._record_queue_outage(queue, _UNRESPONSIVE, _LONGEST_CONSUME_RETRY_S, _FIRST_TIMEOUT_RETRY_S)
 
-    def mark_available(self, queue: str) -> None:
+    def mark_queue_available(self, queue: str) -> None:
         """Record that a queue can be consumed from."""
         if self._outages.pop(queue, None):
             emit("broker", "rabbitmq.queue_available", queue=queue)
 
-    def _record_outage(
+    def _record_queue_outage(
         self,
         queue: str,
         error: object,
@@ -354,7 +354,7 @@ class Topology:
         if earlier is None:
             emit("broker", "rabbitmq.queue_unavailable", queue=queue, error=error)
         delay_s = min(max(earlier.delay_s * 2 if earlier else 0.0, shortest_s), longest_s)
-        self._outages[queue] = _Outage(str(error), delay_s, time.monotonic() + delay_s)
+        self._outages[queue] = _QueueOutage(str(error), delay_s, time.monotonic() + delay_s)
 
 
 def _server_version(connection: Any) -> tuple[int, ...]:

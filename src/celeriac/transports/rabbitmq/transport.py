@@ -22,19 +22,19 @@ from amqp.exceptions import (  # type: ignore[import-untyped]
 from amqp.method_framing import frame_handler  # type: ignore[import-untyped]
 
 from celeriac.compat import amqp as compat
-from celeriac.compat.amqp import BufferedSocket, RecoverableTransport
+from celeriac.compat.amqp import BufferedTcpTransport, ReconnectableTransport
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
 from celeriac.plan.brokers import RABBITMQ, RABBITMQ_TLS
-from celeriac.transports.lease import TICK_S
+from celeriac.transports.lease import UPKEEP_INTERVAL_S
 from celeriac.transports.rabbitmq.alarms import ALARMS
 from celeriac.transports.rabbitmq.channel import Channel
-from celeriac.transports.rabbitmq.delay_queues import stated_expiry_s
+from celeriac.transports.rabbitmq.delay_queues import configured_delay_queue_expiry_s
 from celeriac.transports.rabbitmq.reconnecting import Reconnector
-from celeriac.transports.rabbitmq.topology import Topology
-from celeriac.transports.transport import DeliveringTransport
-from celeriac.transports.unacked import ACK_COMPANY_S, load_before_acks_buffer
-from celeriac.transports.waker import Waker
+from celeriac.transports.rabbitmq.topology import TopologyManager
+from celeriac.transports.transport import EventLoopTransport
+from celeriac.transports.unacked import ACK_BATCH_WINDOW_S, load_pre_ack_buffer
+from celeriac.transports.waker import EventLoopWaker
 
 #: How long one loop iteration may deliver messages before the loop does its other work.
 _DELIVERY_SLICE_S = 0.020
@@ -60,7 +60,7 @@ class Connection(compat.Connection):
     Channel = Channel
 
     def __init__(self, *args: Any, blocked_timeout: float | None = None, **kwargs: Any) -> None:
-        super().__init__(*args, **{"frame_handler": _tolerant_frame_handler, **kwargs})
+        super().__init__(*args, **{"frame_handler": _frame_handler_ignoring_bad_properties, **kwargs})
         self.blocked_timeout_s = blocked_timeout
 
     def Transport(  # noqa: N802 - py-amqp's name
@@ -69,10 +69,12 @@ class Connection(compat.Connection):
         """Create the connection's socket."""
         if ssl:
             return super().Transport(host, connect_timeout, ssl, *args, **kwargs)
-        return BufferedSocket(host, connect_timeout, *args, **kwargs)
+        return BufferedTcpTransport(host, connect_timeout, *args, **kwargs)
 
 
-def _tolerant_frame_handler(connection: Any, callback: Callable[..., Any]) -> Callable[[Any], bool]:
+def _frame_handler_ignoring_bad_properties(
+    connection: Any, callback: Callable[..., Any]
+) -> Callable[[Any], bool]:
     """Return a frame handler that delivers a message without its properties if they cannot be decoded."""
     handle: Callable[[Any], bool] = frame_handler(connection, callback)
 
@@ -89,7 +91,7 @@ def _tolerant_frame_handler(connection: Any, callback: Callable[..., Any]) -> Ca
     return on_frame
 
 
-class Transport(DeliveringTransport, RecoverableTransport):
+class Transport(EventLoopTransport, ReconnectableTransport):
     """The transport for `amqp://` and `pyamqp://`.
 
     It accepts kombu's transport options, `before_acks` as in `LeasingTransport`, `letters_queue`, and `quorum_queues`
@@ -104,25 +106,27 @@ class Transport(DeliveringTransport, RecoverableTransport):
 
     capabilities = RABBITMQ
     Connection = Connection
-    connection_errors = (*RecoverableTransport.connection_errors, BrokerUnavailable)
-    recoverable_connection_errors = (*RecoverableTransport.recoverable_connection_errors, BrokerUnavailable)
+    connection_errors = (*ReconnectableTransport.connection_errors, BrokerUnavailable)
+    recoverable_connection_errors = (*ReconnectableTransport.recoverable_connection_errors, BrokerUnavailable)
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
         options = client.transport_options or {}
-        self.before_acks = load_before_acks_buffer(options)
-        self.topology = Topology(self, options)
-        stated_expiry_s(options)  # Reject an invalid value now, rather than at the first delayed task.
+        self.before_acks = load_pre_ack_buffer(options)
+        self.topology = TopologyManager(self, options)
+        configured_delay_queue_expiry_s(
+            options
+        )  # Reject an invalid value now, rather than at the first delayed task.
         self.channels: list[Channel] = []
         self.link: Any = None
         self.reconnects = self.is_worker = False
-        self._waker: Waker | None = None
+        self._waker: EventLoopWaker | None = None
         self._reconnector: Reconnector | None = None
         self._pid = os.getpid()
         #: Held by the thread that reads the socket. A second reader would consume its replies.
         self._read_lock = threading.RLock()
         self._is_restoring = False
-        self._stop_settling: threading.Event | None = None
+        self._stop_ack_flushing: threading.Event | None = None
         self._delivering_thread = 0
         self._ack_timer: Any = None
 
@@ -135,11 +139,11 @@ class Transport(DeliveringTransport, RecoverableTransport):
 
     def establish_connection(self) -> Any:
         self.channels.clear()
-        self.topology.reset()
+        self.topology.forget_connection_state()
         client: Any = self.client
         try:
             with _with_hostname_verification(client):
-                self._raise_if_alarm_active(client)
+                self._raise_if_resource_alarm_active(client)
                 self.link = super().establish_connection()
         except (AccessRefused, NotAllowed) as error:
             # An operator can fix this. kombu treats it as permanent, which makes a worker retry without a delay.
@@ -157,14 +161,14 @@ class Transport(DeliveringTransport, RecoverableTransport):
                 fix="connect by a name in the certificate, or set server_hostname or ca_certs in broker_use_ssl",
             ) from error
         if self.is_worker:
-            self._limit_reply_time()
+            self._set_broker_reply_timeout()
         return self.link
 
-    def _limit_reply_time(self) -> None:
+    def _set_broker_reply_timeout(self) -> None:
         if self.link is not None:
             self.link.reply_timeout_s = _REPLY_TIMEOUT_S
 
-    def _raise_if_alarm_active(self, client: Any) -> None:
+    def _raise_if_resource_alarm_active(self, client: Any) -> None:
         hostname = "127.0.0.1" if client.hostname in (None, "localhost") else client.hostname
         address = f"{hostname}:{client.port or self.default_connection_params['port']}"
         if "blocked_timeout" in (client.transport_options or {}) and ALARMS.get().is_server_blocking(address):
@@ -230,7 +234,7 @@ class Transport(DeliveringTransport, RecoverableTransport):
         timer, self._ack_timer = self._ack_timer, None
         if timer is not None:
             timer.cancel()
-        stop_settling, self._stop_settling = self._stop_settling, None
+        stop_settling, self._stop_ack_flushing = self._stop_ack_flushing, None
         if stop_settling is not None:
             stop_settling.set()
             self.before_acks.end()
@@ -241,18 +245,18 @@ class Transport(DeliveringTransport, RecoverableTransport):
             try:
                 self.link.heartbeat_tick(rate=rate)
             except self.connection_errors as error:
-                self._reconnect(error)
+                self._start_background_reconnect(error)
 
     # The worker.
 
     def prepare_worker(self, consumer: Any) -> None:
         self.is_worker = True
-        self._limit_reply_time()
+        self._set_broker_reply_timeout()
 
-    def keep_connected(self) -> None:
+    def enable_background_reconnection(self) -> None:
         """Enable automatic reconnection in the background for a connection that does not consume."""
         self.reconnects = True
-        self._limit_reply_time()
+        self._set_broker_reply_timeout()
 
     @property
     def reaches_server(self) -> bool:
@@ -260,13 +264,13 @@ class Transport(DeliveringTransport, RecoverableTransport):
 
     @property
     def unavailable_queues(self) -> list[str]:
-        queues = (queue for channel in self.channels for queue in channel.task_queues)
-        return [queue for queue in queues if self.topology.outage_reason(queue)]
+        queues = (queue for channel in self.channels for queue in channel.consumed_task_queue_names)
+        return [queue for queue in queues if self.topology.queue_outage_reason(queue)]
 
     @property
     def not_ready_reason(self) -> str:
         return "; ".join(
-            f'cannot consume from queue "{queue}": {self.topology.outage_reason(queue)}'
+            f'cannot consume from queue "{queue}": {self.topology.queue_outage_reason(queue)}'
             for queue in self.unavailable_queues
         )
 
@@ -274,10 +278,10 @@ class Transport(DeliveringTransport, RecoverableTransport):
 
     def _watched_descriptors(self) -> dict[int, Callable[[], Any]]:
         if self._waker is None:
-            self._waker = Waker()
+            self._waker = EventLoopWaker()
         sources: dict[int, Callable[[], Any]] = {self._waker.fileno(): self._waker.clear}
         if self._reconnector is None and self.link is not None and self.link.connected:
-            sources[self.link.sock.fileno()] = _on_readable
+            sources[self.link.sock.fileno()] = _noop_readable_callback
         return sources
 
     def _request_immediate_iteration(self) -> None:
@@ -292,36 +296,39 @@ class Transport(DeliveringTransport, RecoverableTransport):
         """Return whether the calling thread will send the buffered acknowledgements soon."""
         return threading.get_ident() in (self.loop_thread, self._delivering_thread)
 
-    def _deliver_all(self) -> int:
+    def _deliver_available_messages(self) -> int:
         self.reconnects = True
         if not self._read_lock.acquire(blocking=False):
             return 0  # `block_loop_reads` wakes the loop when it ends.
         try:
-            return self._deliver() if self.is_connected() else 0
+            return self._deliver_messages_and_restart_consumers() if self.is_connected() else 0
         finally:
             self._read_lock.release()
 
-    def _deliver(self) -> int:
+    def _deliver_messages_and_restart_consumers(self) -> int:
         self._delivering_thread, count = threading.get_ident(), 0
         try:
-            count = self._read_available()
-            if any(channel.needs_maintenance for channel in self.channels) and self._maintain_channels():
+            count = self._read_and_deliver_available_messages()
+            if (
+                any(channel.needs_maintenance for channel in self.channels)
+                and self._restart_or_update_channel_consumers()
+            ):
                 # Messages that arrived together with a reply are buffered, and would not wake the loop.
-                count += self._read_available()
+                count += self._read_and_deliver_available_messages()
         except (*self.connection_errors, ChannelError) as error:
             if self.link.connected and not isinstance(error, ChannelError):
                 raise  # The error comes from a consumer's callback, not from this connection.
-            self._reconnect(error)
+            self._start_background_reconnect(error)
         finally:
             self._delivering_thread = 0
             self._send_due_acks()
         return count
 
-    def _read_available(self) -> int:
+    def _read_and_deliver_available_messages(self) -> int:
         count, deadline = 0, time.monotonic() + _DELIVERY_SLICE_S
         while time.monotonic() < deadline:
             try:
-                count += self.link.deliver_next() or bool(self.link.blocking_read(timeout=0))
+                count += self.link.dispatch_next_delivery() or bool(self.link.blocking_read(timeout=0))
             except socket.timeout:  # noqa: UP041 - as py-amqp raises it
                 break
         return count
@@ -338,7 +345,7 @@ class Transport(DeliveringTransport, RecoverableTransport):
             elif channel.send_due_acks():
                 has_remaining = True
         if has_remaining and self._ack_timer is None:
-            self._ack_timer = self._loop.call_later(ACK_COMPANY_S, self._on_ack_timer)
+            self._ack_timer = self._loop.call_later(ACK_BATCH_WINDOW_S, self._on_ack_timer)
 
     def _on_ack_timer(self) -> None:
         self._ack_timer = None
@@ -355,7 +362,7 @@ class Transport(DeliveringTransport, RecoverableTransport):
                 return True
             if not self.reconnects:
                 return False
-            self._reconnect(ConnectionResetError("the connection was closed"))
+            self._start_background_reconnect(ConnectionResetError("the connection was closed"))
         if not self._read_lock.acquire(timeout=_READ_LOCK_TIMEOUT_S):
             return False
         try:
@@ -370,13 +377,13 @@ class Transport(DeliveringTransport, RecoverableTransport):
         self._reconnector = None
         self.link = connection
         self.replace_connection(connection)
-        self._limit_reply_time()
+        self._set_broker_reply_timeout()
         try:
             for channel in self.channels:
                 channel.reopen(connection)
-            self.topology.restore_exchanges()
+            self.topology.redeclare_exchanges()
         except (*self.connection_errors, ChannelError) as error:
-            self._reconnect(error, _RECOVERY_RETRY_S)
+            self._start_background_reconnect(error, _RECOVERY_RETRY_S)
             return False
         finally:
             self._is_restoring = False
@@ -384,19 +391,19 @@ class Transport(DeliveringTransport, RecoverableTransport):
         self.wake()
         return True
 
-    def _maintain_channels(self) -> bool:
+    def _restart_or_update_channel_consumers(self) -> bool:
         """Restart stopped consumers. Return False if the connection failed."""
-        self._limit_reply_time()
+        self._set_broker_reply_timeout()
         try:
             # In reverse, so that the control channel delivers revocations before the first channel's tasks.
             for channel in reversed(list(self.channels)):
                 if channel.needs_maintenance:
-                    channel.maintain_consumers()
+                    channel.restart_or_update_consumers()
         except self.connection_errors as error:
-            self._reconnect(error, _RECOVERY_RETRY_S)
+            self._start_background_reconnect(error, _RECOVERY_RETRY_S)
         return self._reconnector is None
 
-    def _reconnect(self, error: Exception, delay_s: float = 0.0) -> None:
+    def _start_background_reconnect(self, error: Exception, delay_s: float = 0.0) -> None:
         """Discard the connection and start replacing it."""
         if self._reconnector is not None:
             return
@@ -407,7 +414,7 @@ class Transport(DeliveringTransport, RecoverableTransport):
         self._watched.clear()
         with suppress(Exception):
             self.link.abort()
-        self.topology.reset()
+        self.topology.forget_connection_state()
         for channel in self.channels:
             channel.on_closed()
         self._reconnector = Reconnector(self.client, self.wake, delay_s)
@@ -434,24 +441,24 @@ class Transport(DeliveringTransport, RecoverableTransport):
         """Start buffering results, and start the thread that sends acks and heartbeats while the loop is busy."""
         # Tasks can start before the event loop does. Celery's own reconnection would run them a second time.
         self.reconnects = True
-        if self._stop_settling is None:
-            self._stop_settling = stopped = threading.Event()
+        if self._stop_ack_flushing is None:
+            self._stop_ack_flushing = stopped = threading.Event()
             self.before_acks.begin()
             threading.Thread(
-                target=self._send_acks_periodically,
+                target=self._send_acks_and_heartbeats_periodically,
                 args=(stopped,),
                 name="celeriac-rabbitmq-heartbeat",
                 daemon=True,
             ).start()
 
-    def _send_acks_periodically(self, stopped: threading.Event) -> None:
+    def _send_acks_and_heartbeats_periodically(self, stopped: threading.Event) -> None:
         """Send acknowledgements and heartbeats while the loop is running a task or waiting to shut down."""
         last_heartbeat_at = last_check_at = time.monotonic()
-        while not stopped.wait(TICK_S):
+        while not stopped.wait(UPKEEP_INTERVAL_S):
             if time.monotonic() - last_check_at > _CONSUMER_CHECK_S:
                 last_check_at = time.monotonic()
                 for channel in list(self.channels):
-                    channel.request_consumer_check()
+                    channel.request_dropped_consumer_check()
             for channel in list(self.channels):
                 channel.flush_buffered_acks()
                 if channel.needs_maintenance:
@@ -499,5 +506,5 @@ def _with_hostname_verification(client: Any) -> Iterator[None]:
         client.hostname, client.ssl = hostname or "localhost", tls
 
 
-def _on_readable() -> None:
+def _noop_readable_callback() -> None:
     """Do nothing, because every loop iteration reads the socket."""

@@ -10,29 +10,29 @@ from typing import Any
 from celeriac.compat import redis_transport as stock
 from celeriac.errors import BrokerError, BrokerUnavailable
 from celeriac.events import emit
-from celeriac.stores.redis import sentinel_options
+from celeriac.stores.redis import sentinel_connection_options
 from celeriac.transports.channel import LeasingChannel as Leasing
 from celeriac.transports.payload import MalformedEnvelope, to_dead_letter
 from celeriac.transports.redis.delivery import (
     FetchedMessage,
-    HeldMessage,
     RedisDeliverer,
+    UnackedMessageRef,
     message_hash,
-    to_payload,
+    to_kombu_payload,
 )
-from celeriac.transports.redis.envelope import encode
+from celeriac.transports.redis.envelope import encode_kombu_envelope
 from celeriac.transports.redis.errors import FULL
 from celeriac.transports.redis.notifier import BroadcastReceiver
-from celeriac.transports.redis.queues import ClusterSendingChannel, SendingChannel
+from celeriac.transports.redis.queues import ClusterPublishingChannel, PublishingChannel
 from celeriac.transports.redis.scripts import ACK, INTRODUCE, MOVE, RENEW
-from celeriac.transports.redis.sending import MessageStore, QueuedMessage
+from celeriac.transports.redis.sending import EncodedMessage, MessageInserter
 from celeriac.transports.sending import OutgoingMessage
 
 #: How often the expiry of temporary queues is extended.
 _REFRESH_S = 2.0
 
 
-class LeasingChannel(Leasing, SendingChannel):
+class LeasingChannel(Leasing, PublishingChannel):
     """The behaviour shared by all Redis channels, which differ only in how they find the server.
 
     Attributes:
@@ -42,8 +42,8 @@ class LeasingChannel(Leasing, SendingChannel):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.marks: dict[str, str] = {}
-        self.started: set[HeldMessage] = set()
+        self.redelivery_hashes: dict[str, str] = {}
+        self.started: set[UnackedMessageRef] = set()
         self._delivery = RedisDeliverer(self, self.connection.clock)
         self._refreshed_at = 0.0
         self.broadcasts = BroadcastReceiver(self)
@@ -56,9 +56,9 @@ class LeasingChannel(Leasing, SendingChannel):
         if not self.is_fanout(queue):
             super().basic_consume(queue, no_ack, callback, consumer_tag, **kwargs)
             return
-        SendingChannel.basic_consume(self, queue, no_ack, callback, consumer_tag, **kwargs)
-        self.connection.take_lease(self).receive_broadcasts(queue)
-        self.broadcasts.listen()
+        PublishingChannel.basic_consume(self, queue, no_ack, callback, consumer_tag, **kwargs)
+        self.connection.take_lease(self).register_broadcast_queue(queue)
+        self.broadcasts.subscribe_to_fanout_queues()
 
     def basic_cancel(self, consumer_tag: str) -> None:
         queue = self.queue_of_consumer_tag(consumer_tag)
@@ -78,10 +78,10 @@ class LeasingChannel(Leasing, SendingChannel):
             self.broadcasts.unsubscribe(queue)
 
     def _stop_consuming(self, queue: str) -> None:
-        self._delivery.drop_surplus_replies(queue)
-        self._delivery.requeue_all()
+        self._delivery.drop_surplus_control_replies(queue)
+        self._delivery.requeue_all_prefetched()
         self.qos.write_acks()
-        self._unacked_only.discard(queue)
+        self._no_ack_queues.discard(queue)
         # Keep the lease while a task of this queue is still running.
         is_done = not (
             self.connection.is_queue_consumed(queue)
@@ -93,19 +93,21 @@ class LeasingChannel(Leasing, SendingChannel):
     def _fetch_one(self, queue: str, *, no_ack: bool) -> FetchedMessage | None:
         if not no_ack:
             self.lease.register_queue(queue)
-        fetched = self._delivery.fetch([] if no_ack else [queue], [queue] if no_ack else [], 1)
+        fetched = self._delivery.fetch_messages_and_send_acks(
+            [] if no_ack else [queue], [queue] if no_ack else [], 1
+        )
         return fetched[0] if fetched else None
 
     def receive_broadcasts(self) -> int:
-        return self.broadcasts.receive() if self.active_fanout_queues else 0
+        return self.broadcasts.deliver_received_broadcasts() if self.active_fanout_queues else 0
 
-    def deliver(self) -> int:
+    def deliver_available_messages(self) -> int:
         if any(queue not in self.active_fanout_queues for queue in self.consumed_queue_names):
             return self._delivery.deliver_available()
         return 0
 
-    def run_maintenance(self) -> None:
-        super().run_maintenance()
+    def run_periodic_maintenance(self) -> None:
+        super().run_periodic_maintenance()
         if time.monotonic() - self._refreshed_at > _REFRESH_S:
             self._refreshed_at = time.monotonic()
             self._extend_temporary_queue_expiry()
@@ -114,7 +116,7 @@ class LeasingChannel(Leasing, SendingChannel):
         """Extend the expiry of temporary queues and their bindings."""
         for queue in self.active_queues:
             if ttl_ms := self.queue_expiries_ms.get(queue):
-                self._server.call_all(
+                self._server.run_pipeline(
                     [("PEXPIRE", key, ttl_ms) for key in self.keys.priority_list_keys(queue)]
                 )
         try:
@@ -132,30 +134,30 @@ class LeasingChannel(Leasing, SendingChannel):
 
     # Acknowledging.
 
-    def held_message(self, delivery_tag: str) -> HeldMessage:
+    def held_message_for_tag(self, delivery_tag: str) -> UnackedMessageRef:
         number, consumer, queue = delivery_tag.split("-", 2)
-        return HeldMessage(queue, int(number), consumer, self.marks.pop(delivery_tag, ""))
+        return UnackedMessageRef(queue, int(number), consumer, self.redelivery_hashes.pop(delivery_tag, ""))
 
-    def unsettled_messages(self) -> list[HeldMessage]:
+    def unsettled_messages(self) -> list[UnackedMessageRef]:
         """Return all messages that this channel has fetched and not acknowledged."""
         return [*self.qos.unsettled_messages, *(item.held for item in self._delivery.undelivered_messages)]
 
-    def set_started_mark(self, held: HeldMessage) -> None:
+    def set_started_mark(self, held: UnackedMessageRef) -> None:
         self.started.add(held)
         lease = self.lease
         # A worker's first crash counts against all of its messages, so only redelivered ones need to be marked.
         if held.mark and lease is not None and held.consumer == lease.consumer:
             try:
-                lease.server.call(
+                lease.server.run_command(
                     "SADD", self.keys.started_messages_key(held.queue, held.consumer), held.number
                 )
             except BrokerError as error:
                 emit("broker", "broker.trouble", error=error.message)
 
-    def clear_started_mark(self, held: HeldMessage) -> None:
+    def clear_started_mark(self, held: UnackedMessageRef) -> None:
         self.started.discard(held)
 
-    def remove_acked(self, acked: Sequence[HeldMessage]) -> int:
+    def remove_acked(self, acked: Sequence[UnackedMessageRef]) -> int:
         """Delete acknowledged messages, and return how many this consumer still held."""
         if self.lease is None:
             return 0
@@ -164,20 +166,20 @@ class LeasingChannel(Leasing, SendingChannel):
         first_error: BrokerUnavailable | None = None
         ordered = sorted(leased, key=lambda held: (held.queue, held.consumer))
         for (queue, consumer), group in groupby(ordered, key=lambda held: (held.queue, held.consumer)):
-            helds = list(group)
+            held_messages = list(group)
             keys = [
                 self.keys.held_messages_key(queue, consumer),
                 self.keys.started_messages_key(queue, consumer),
                 self.keys.crash_counts_key(queue),
             ]
-            for start in range(0, len(helds), 1000):
-                batch = helds[start : start + 1000]
+            for start in range(0, len(held_messages), 1000):
+                batch = held_messages[start : start + 1000]
                 marks = [held.mark for held in batch if held.mark]
                 arguments = (len(batch), *(held.number for held in batch), *marks)
                 try:
-                    removed += self.lease.server.run(ACK, keys, arguments)
+                    removed += self.lease.server.run_script(ACK, keys, arguments)
                 except BrokerUnavailable as error:
-                    if not self.keys.are_spread:
+                    if not self.keys.spans_multiple_servers:
                         raise
                     # The other queues may be on masters that are available.
                     first_error = first_error or error
@@ -185,39 +187,39 @@ class LeasingChannel(Leasing, SendingChannel):
             raise first_error
         return removed
 
-    def delete_undelivered(self, held: HeldMessage) -> None:
+    def delete_undelivered(self, held: UnackedMessageRef) -> None:
         """Delete a message without delivering it."""
         if held.number:
             self.remove_acked([held])
 
-    def return_to_queue(self, helds: Sequence[HeldMessage]) -> None:
-        self._delivery.requeue_held(helds, "0")
+    def return_to_queue(self, helds: Sequence[UnackedMessageRef]) -> None:
+        self._delivery.requeue_held_messages(helds, "0")
 
-    def requeue_rejected(self, held: HeldMessage) -> None:
+    def requeue_rejected(self, held: UnackedMessageRef) -> None:
         """Requeue a rejected message. If its task had started, this counts as a crash towards the crash limit."""
-        self._delivery.requeue_held([held], "1" if held in self.started else "0")
+        self._delivery.requeue_held_messages([held], "1" if held in self.started else "0")
         self.started.discard(held)
         self._delivery.request_fetch()
 
-    def move_to_delayed_set(self, held: HeldMessage, due: float) -> None:
+    def move_to_delayed_set(self, held: UnackedMessageRef, due: float) -> None:
         """Move a message that is not due yet to the delayed set."""
         self._move_held_message(held, self.keys.delayed_set_key(held.queue), round(due * 1000), b"")
 
     def dead_letter(self, fetched: FetchedMessage, why: str, reason: str = "malformed") -> None:
         """Dead-letter a malformed or poison message."""
-        letters, now = self.connection.letters_queue, self.connection.clock.wall()
+        dead_letter_queue, now = self.connection.letters_queue, self.connection.clock.wall()
         held, letter = fetched.held, None
-        if held.queue == letters and reason == "poison":
+        if held.queue == dead_letter_queue and reason == "poison":
             # A dead letter cannot be dead-lettered again. Leave it for the next recorder.
-            self._delivery.requeue_held([held], "-")
+            self._delivery.requeue_held_messages([held], "-")
             return
         try:
-            payload: dict[str, Any] | None = to_payload(fetched)
+            payload: dict[str, Any] | None = to_kombu_payload(fetched)
             body: Any = payload.pop("body") if payload else b""
         except MalformedEnvelope:
             # Store the raw bytes as the body, so that the dead letter itself is readable.
             payload, body = None, fetched.raw
-        whole, body, letter = to_dead_letter(
+        letter_payload, body, letter = to_dead_letter(
             payload,
             body,
             named_after=message_hash(fetched.raw),
@@ -227,21 +229,29 @@ class LeasingChannel(Leasing, SendingChannel):
             deliveries=fetched.deliveries or 0,
             now=now,
         )
-        message = {**whole, "body": body}
+        message = {**letter_payload, "body": body}
         tag = f"{round(now * 1000):x}.{letter[:8]}.0.0"
-        raw = encode(message, whole["headers"], letters, tag, OutgoingMessage(message, "", letters, None))
-        if self.keys.are_spread and held.queue != letters:
+        raw = encode_kombu_envelope(
+            message,
+            letter_payload["headers"],
+            dead_letter_queue,
+            tag,
+            OutgoingMessage(message, "", dead_letter_queue, None),
+        )
+        if self.keys.spans_multiple_servers and held.queue != dead_letter_queue:
             # No script can access both queues. A crash in between duplicates the letter, which the recorder ignores.
-            MessageStore(self.lease.server, self.keys).store(
-                tag, 1, [QueuedMessage(letters, 0, raw, is_new=False)]
+            MessageInserter(self.lease.server, self.keys).insert_messages(
+                tag, 1, [EncodedMessage(dead_letter_queue, 0, raw, is_new=False)]
             )
             self.delete_undelivered(held)
         else:
-            self._move_held_message(held, self.keys.ready_list_key(letters, 0), "", raw)
+            self._move_held_message(held, self.keys.ready_list_key(dead_letter_queue, 0), "", raw)
         event = {"letter": letter} if reason == "poison" else {"queue": held.queue, "reason": why}
         emit("broker", "broker.poison" if reason == "poison" else "broker.set_aside", **event)
 
-    def _move_held_message(self, held: HeldMessage, key: str, score: int | str, become: bytes) -> None:
+    def _move_held_message(
+        self, held: UnackedMessageRef, key: str, score: int | str, replacement: bytes
+    ) -> None:
         keys = [
             self.keys.held_messages_key(held.queue, held.consumer),
             self.keys.started_messages_key(held.queue, held.consumer),
@@ -249,7 +259,9 @@ class LeasingChannel(Leasing, SendingChannel):
             key,
         ]
         assert self.lease is not None
-        self.lease.server.run(MOVE, keys, (held.number, held.mark, score, become, 0 if held.number else 1))
+        self.lease.server.run_script(
+            MOVE, keys, (held.number, held.mark, score, replacement, 0 if held.number else 1)
+        )
 
     # Acknowledging for the consumers of other processes.
 
@@ -261,35 +273,39 @@ class LeasingChannel(Leasing, SendingChannel):
     def takeover_guard(self) -> None:
         """Return no lock. The lease already keeps other consumers from taking these messages until it expires."""
 
-    def renew_consumer(self, consumer: str) -> float:
+    def renew_other_consumer_lease(self, consumer: str) -> float:
         lease_s: float = self.connection.lease_s
         lease_ms, keys = round(lease_s * 1000), self.keys
-        queues = self._queues_of_consumer(consumer)
+        queues = self._read_queues_of_consumer(consumer)
         if queues:
-            self._server.run(
+            self._server.run_script(
                 INTRODUCE, [keys.consumer_key(consumer), keys.consumers], (consumer, lease_ms * 3)
             )
         for queue in queues:
-            self._server.run(
-                RENEW, [keys.leases_key(queue), keys.renewals_key(queue)], (consumer, lease_ms, 0)
+            self._server.run_script(
+                RENEW, [keys.leases_key(queue), keys.lease_renewal_time_key(queue)], (consumer, lease_ms, 0)
             )
         return lease_s
 
-    def requeue_undelivered(self, undelivered: Sequence[tuple[str, str]]) -> None:
-        self._delivery.requeue_held([self.held_message(tag) for _, tag in undelivered], "-", self._server)
+    def requeue_other_consumer_prefetched(self, undelivered: Sequence[tuple[str, str]]) -> None:
+        self._delivery.requeue_held_messages(
+            [self.held_message_for_tag(tag) for _, tag in undelivered], "-", self._server
+        )
 
-    def _dead_consumer_messages(self, consumer: str) -> Iterator[tuple[str, FetchedMessage]]:
-        # The messages stay under the dead consumer's lease until `end_dead_consumer` ends it.
-        for queue in self._queues_of_consumer(consumer):
+    def _take_dead_consumer_messages(self, consumer: str) -> Iterator[tuple[str, FetchedMessage]]:
+        # The messages stay under the dead consumer's lease until `end_dead_consumer_lease` ends it.
+        for queue in self._read_queues_of_consumer(consumer):
             for fetched in self._delivery.read_other_consumer_messages(queue, consumer):
                 yield fetched.held.tag, fetched
 
-    def end_dead_consumer(self, consumer: str) -> None:
+    def end_dead_consumer_lease(self, consumer: str) -> None:
         """End a dead consumer's lease, and requeue its remaining messages without counting a crash against them."""
-        self.connection.take_lease(self).end_dead_lease(consumer, self._queues_of_consumer(consumer))
+        self.connection.take_lease(self).end_dead_consumer_lease(
+            consumer, self._read_queues_of_consumer(consumer)
+        )
 
-    def _queues_of_consumer(self, consumer: str) -> list[str]:
-        reply = self._server.call("HGET", self.keys.consumer_key(consumer), "queues")
+    def _read_queues_of_consumer(self, consumer: str) -> list[str]:
+        reply = self._server.run_command("HGET", self.keys.consumer_key(consumer), "queues")
         return reply.decode().split("\n") if reply else []
 
 
@@ -297,7 +313,7 @@ class Channel(LeasingChannel):
     """A channel to a single server."""
 
 
-class ClusterChannel(ClusterSendingChannel, LeasingChannel):
+class ClusterChannel(ClusterPublishingChannel, LeasingChannel):
     """A channel to the masters of a cluster."""
 
 
@@ -305,4 +321,4 @@ class SentinelChannel(LeasingChannel, stock.SentinelChannel):
     """A channel to the master that the Sentinels report."""
 
     def sentinel_options(self, options: dict[str, Any] | None) -> dict[str, Any]:
-        return sentinel_options(options)
+        return sentinel_connection_options(options)

@@ -8,19 +8,19 @@ from typing import Any, NamedTuple
 
 from redis import exceptions
 
-from celeriac.compat.redis_connection import open_connection
+from celeriac.compat.redis_connection import create_unpooled_connection
 from celeriac.errors import BrokerUnavailable
 from celeriac.stores.forks import reset_after_fork, reset_if_forked
-from celeriac.stores.redis_errors import LOST
+from celeriac.stores.redis_errors import CONNECTION_ERRORS
 from celeriac.stores.resp import Argument, encode_command
-from celeriac.stores.scripts import PackedKeys, Script, encode_script_call
+from celeriac.stores.scripts import EncodedScriptKeys, Script, encode_script_call
 from celeriac.transports.redis.errors import to_broker_error
 
 #: How long a master waits for its replicas. It is shorter than any client's timeout.
 _REPLICA_TIMEOUT_MS = 900
 
 
-class PushTemplate(NamedTuple):
+class EncodedPushTransaction(NamedTuple):
     """The constant bytes of the Redis transaction that publishes messages to one list, encoded once for reuse.
 
     They go before the messages, between the messages and the sequence number, and after that number.
@@ -32,7 +32,7 @@ class PushTemplate(NamedTuple):
     after: bytes
 
 
-class TrackingPrefix:
+class KeyTrackingCommands:
     """Encoded commands that ask Redis to report changes to some keys. They are sent just before a script call.
 
     They are skipped if client tracking is off, and their replies are discarded.
@@ -55,7 +55,7 @@ class Client:
         self.at = at
         self._connection: Any = None
         self._process_lock = threading.RLock()
-        reset_after_fork(self, Client._forget_connection)
+        reset_after_fork(self, Client._drop_connection_after_fork)
 
     @property
     def _lock(self) -> threading.RLock:
@@ -78,12 +78,12 @@ class Client:
         """Whether the server sends notifications of changed keys."""
         return False
 
-    def run(
+    def run_script(
         self,
         script: Script,
-        keys: Sequence[str] | PackedKeys,
+        keys: Sequence[str] | EncodedScriptKeys,
         arguments: Sequence[Argument],
-        ahead: TrackingPrefix | None = None,
+        ahead: KeyTrackingCommands | None = None,
     ) -> Any:
         """Run a script and return its reply, sending the source if the server has not cached it."""
         try:
@@ -92,8 +92,12 @@ class Client:
             pass
         return self._send_and_read_reply(encode_script_call(script, keys, arguments, is_new=True), ahead)
 
-    def run_replicated(
-        self, script: Script, keys: Sequence[str] | PackedKeys, arguments: Sequence[Argument], replicas: int
+    def run_script_and_wait_for_replicas(
+        self,
+        script: Script,
+        keys: Sequence[str] | EncodedScriptKeys,
+        arguments: Sequence[Argument],
+        replicas: int,
     ) -> Any:
         """Run a script, and return its reply once `replicas` replicas have received its writes.
 
@@ -102,8 +106,8 @@ class Client:
         """
         # WAIT covers only the writes of its own connection.
         with self._lock:
-            reply = self.run(script, keys, arguments)
-            confirmed = self.call("WAIT", replicas, _REPLICA_TIMEOUT_MS)
+            reply = self.run_script(script, keys, arguments)
+            confirmed = self.run_command("WAIT", replicas, _REPLICA_TIMEOUT_MS)
         if confirmed < replicas:
             raise BrokerUnavailable(
                 "BROKER-037",
@@ -113,11 +117,11 @@ class Client:
             )
         return reply
 
-    def call(self, *command: Argument) -> Any:
+    def run_command(self, *command: Argument) -> Any:
         """Run a command and return its reply."""
         return self._send_and_read_reply(encode_command(command))
 
-    def call_all(self, commands: Iterable[Sequence[Argument]]) -> list[Any]:
+    def run_pipeline(self, commands: Iterable[Sequence[Argument]]) -> list[Any]:
         """Run commands in one round trip and return their replies. An error in any of them is raised."""
         packed = [encode_command(command) for command in commands]
         with self._lock:
@@ -126,10 +130,10 @@ class Client:
                 connection.send_packed_command([b"".join(packed)])
                 return [connection.read_response() for _ in packed]
             except (exceptions.RedisError, OSError) as error:
-                self._drop_connection()
+                self._close_connection()
                 raise to_broker_error(error, self.at) from error
 
-    def call_transactions(self, groups: Iterable[Sequence[Sequence[Argument]]]) -> list[list[Any]]:
+    def run_pipelined_transactions(self, groups: Iterable[Sequence[Sequence[Argument]]]) -> list[list[Any]]:
         """Run each group of commands as a transaction, all in one round trip, and return their replies."""
         replies: list[list[Any]] = []
         sizes = []
@@ -137,7 +141,7 @@ class Client:
         for group in groups:
             commands += [("MULTI",), *group, ("EXEC",)]
             sizes.append(len(group) + 2)
-        flat_replies = self.call_all(commands) if commands else []
+        flat_replies = self.run_pipeline(commands) if commands else []
         end = 0
         for size in sizes:
             end += size
@@ -147,19 +151,21 @@ class Client:
                 raise to_broker_error(reply, self.at) from reply
         return replies
 
-    def push(self, by: PushTemplate, number: int, raws: Sequence[bytes]) -> bool:
+    def push_messages_without_script(
+        self, by: EncodedPushTransaction, number: int, raws: Sequence[bytes]
+    ) -> bool:
         """Try to publish messages with a transaction instead of a Lua script. Return False if nothing was stored."""
         return False
 
-    def invalidate_watch(self) -> None:
+    def forget_sender_key_watch(self) -> None:
         """Discard any WATCH on the sender's sequence number, because a script is about to write that key."""
 
     def disconnect(self) -> None:
         """Close the connection. The next call opens a new one."""
         with self._lock:
-            self._drop_connection()
+            self._close_connection()
 
-    def _send_and_read_reply(self, packed: bytes, ahead: TrackingPrefix | None = None) -> Any:
+    def _send_and_read_reply(self, packed: bytes, ahead: KeyTrackingCommands | None = None) -> Any:
         with self._lock:
             try:
                 connection = self._ensure_connection()
@@ -171,17 +177,17 @@ class Client:
                 return connection.read_response()
             except exceptions.NoScriptError:
                 raise
-            except LOST as error:
-                self._drop_connection()
+            except CONNECTION_ERRORS as error:
+                self._close_connection()
                 raise to_broker_error(error, self.at) from error
             except exceptions.RedisError as error:
                 coded = to_broker_error(error, self.at)
                 if isinstance(coded, BrokerUnavailable):
                     # After a failover the old master replies READONLY. A new connection finds the current one.
-                    self._drop_connection()
+                    self._close_connection()
                 raise coded from error
             except BaseException:
-                self._drop_connection()
+                self._close_connection()
                 raise
 
     def _skip_replies(self, connection: Any, replies: int) -> None:
@@ -190,12 +196,12 @@ class Client:
                 connection.read_response()
         except exceptions.ResponseError:
             # The script's reply is still unread, and must not be mistaken for the next call's.
-            self._drop_connection()
+            self._close_connection()
             raise
 
     def _ensure_connection(self) -> Any:
         if self._connection is None:
-            connection = open_connection(self._pool)
+            connection = create_unpooled_connection(self._pool)
             connection.connect()
             self._initialize_connection(connection)
             self._connection = connection
@@ -204,11 +210,11 @@ class Client:
     def _initialize_connection(self, connection: Any) -> None:
         """Run setup commands on a new connection. Subclasses override this."""
 
-    def _drop_connection(self) -> None:
+    def _close_connection(self) -> None:
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.disconnect()
 
-    def _forget_connection(self) -> None:
+    def _drop_connection_after_fork(self) -> None:
         # redis-py does not shut down a socket that another process opened.
         self._connection, self._process_lock = None, threading.RLock()

@@ -8,13 +8,13 @@ from typing import Any, Generic, TypeVar
 
 from redis import exceptions
 
-from celeriac.compat.redis_connection import Address, cluster_redirection
+from celeriac.compat.redis_connection import Address, cluster_redirection_code
 from celeriac.errors import BrokerError, BrokerUnavailable
-from celeriac.stores.redis_cluster import Cluster
-from celeriac.stores.redis_errors import LOST
+from celeriac.stores.redis_cluster import ClusterTopology
+from celeriac.stores.redis_errors import CONNECTION_ERRORS
 from celeriac.stores.resp import Argument
-from celeriac.stores.scripts import PackedKeys, Script
-from celeriac.transports.redis.client import Client, PushTemplate, TrackingPrefix
+from celeriac.stores.scripts import EncodedScriptKeys, Script
+from celeriac.transports.redis.client import Client, EncodedPushTransaction, KeyTrackingCommands
 from celeriac.transports.redis.errors import to_broker_error
 
 #: How long a call is retried while its keys are migrating.
@@ -34,7 +34,7 @@ class ClusterClient(Client, Generic[MasterClient]):
     `make` creates the client for one master.
     """
 
-    def __init__(self, cluster: Cluster, at: str, make: Callable[[Any, str], MasterClient]) -> None:
+    def __init__(self, cluster: ClusterTopology, at: str, make: Callable[[Any, str], MasterClient]) -> None:
         super().__init__(None, at)
         self._cluster, self._make = cluster, make
         self._clients: dict[Address, MasterClient] = {}
@@ -48,53 +48,69 @@ class ClusterClient(Client, Generic[MasterClient]):
     @property
     def all_server_clients(self) -> Sequence[MasterClient]:
         """The clients of all masters."""
-        return tuple(map(self._client_for_address, self._query_slot_map(lambda: self._cluster.masters)))
+        return tuple(
+            map(
+                self._client_for_address, self._read_slot_map_with_coded_errors(lambda: self._cluster.masters)
+            )
+        )
 
-    def run(
+    def run_script(
         self,
         script: Script,
-        keys: Sequence[str] | PackedKeys,
+        keys: Sequence[str] | EncodedScriptKeys,
         arguments: Sequence[Argument],
-        ahead: TrackingPrefix | None = None,
+        ahead: KeyTrackingCommands | None = None,
     ) -> Any:
-        first = keys.first if isinstance(keys, PackedKeys) else keys[0]
-        return self._call_master(first, lambda client: client.run(script, keys, arguments, ahead))
-
-    def run_replicated(
-        self, script: Script, keys: Sequence[str] | PackedKeys, arguments: Sequence[Argument], replicas: int
-    ) -> Any:
-        first = keys.first if isinstance(keys, PackedKeys) else keys[0]
-        return self._call_master(
-            first, lambda client: client.run_replicated(script, keys, arguments, replicas)
+        first = keys.first if isinstance(keys, EncodedScriptKeys) else keys[0]
+        return self._call_master_of_key(
+            first, lambda client: client.run_script(script, keys, arguments, ahead)
         )
 
-    def call(self, *command: Argument) -> Any:
-        return self._call_master(_first_key_of_command(command), lambda client: client.call(*command))
-
-    def call_all(self, commands: Iterable[Command]) -> list[Any]:
-        return self._fan_out(
-            list(commands), _first_key_of_command, lambda client, some: client.call_all(some)
+    def run_script_and_wait_for_replicas(
+        self,
+        script: Script,
+        keys: Sequence[str] | EncodedScriptKeys,
+        arguments: Sequence[Argument],
+        replicas: int,
+    ) -> Any:
+        first = keys.first if isinstance(keys, EncodedScriptKeys) else keys[0]
+        return self._call_master_of_key(
+            first, lambda client: client.run_script_and_wait_for_replicas(script, keys, arguments, replicas)
         )
 
-    def call_transactions(self, groups: Iterable[Sequence[Command]]) -> list[list[Any]]:
-        return self._fan_out(
+    def run_command(self, *command: Argument) -> Any:
+        return self._call_master_of_key(
+            _first_key_of_command(command), lambda client: client.run_command(*command)
+        )
+
+    def run_pipeline(self, commands: Iterable[Command]) -> list[Any]:
+        return self._split_requests_across_masters(
+            list(commands), _first_key_of_command, lambda client, share: client.run_pipeline(share)
+        )
+
+    def run_pipelined_transactions(self, groups: Iterable[Sequence[Command]]) -> list[list[Any]]:
+        return self._split_requests_across_masters(
             list(groups),
             lambda group: _first_key_of_command(group[0]),
-            lambda client, some: client.call_transactions(some),
+            lambda client, share: client.run_pipelined_transactions(share),
         )
 
-    def push(self, by: PushTemplate, number: int, raws: Sequence[bytes]) -> bool:
-        return self._call_master(by.sender, lambda client: client.push(by, number, raws))
+    def push_messages_without_script(
+        self, by: EncodedPushTransaction, number: int, raws: Sequence[bytes]
+    ) -> bool:
+        return self._call_master_of_key(
+            by.sender, lambda client: client.push_messages_without_script(by, number, raws)
+        )
 
-    def invalidate_watch(self) -> None:
+    def forget_sender_key_watch(self) -> None:
         for client in self.used_server_clients:
-            client.invalidate_watch()
+            client.forget_sender_key_watch()
 
     def disconnect(self) -> None:
         for client in self.used_server_clients:
             client.disconnect()
 
-    def _fan_out(
+    def _split_requests_across_masters(
         self,
         requests: list[Any],
         key_of: Callable[[Any], Any],
@@ -104,7 +120,7 @@ class ClusterClient(Client, Generic[MasterClient]):
         parts: dict[Address, list[int]] = {}
         for index, request in enumerate(requests):
             parts.setdefault(self._master_of_key(key_of(request)), []).append(index)
-        answers: dict[int, Reply] = {}
+        replies_by_index: dict[int, Reply] = {}
         for master, indexes in parts.items():
             batch = [requests[index] for index in indexes]
             try:
@@ -113,17 +129,17 @@ class ClusterClient(Client, Generic[MasterClient]):
                     lambda client, batch=batch: call(client, batch),  # type: ignore[misc]
                 )
             except BrokerError as error:
-                if not cluster_redirection(error.__cause__):
+                if not cluster_redirection_code(error.__cause__):
                     raise
                 # Some keys have moved, so route each request separately.
                 replies = [
-                    self._call_master(key_of(item), lambda client, item=item: call(client, [item]))[0]  # type: ignore[misc]
+                    self._call_master_of_key(key_of(item), lambda client, item=item: call(client, [item]))[0]  # type: ignore[misc]
                     for item in batch
                 ]
-            answers.update(zip(indexes, replies, strict=True))
-        return [answers[index] for index in range(len(requests))]
+            replies_by_index.update(zip(indexes, replies, strict=True))
+        return [replies_by_index[index] for index in range(len(requests))]
 
-    def _call_master(self, key: str | bytes | None, call: Callable[[MasterClient], Reply]) -> Reply:
+    def _call_master_of_key(self, key: str | bytes | None, call: Callable[[MasterClient], Reply]) -> Reply:
         """Call the master of a key, and retry briefly while the key is migrating."""
         give_up_at = time.monotonic() + _MIGRATION_WAIT_S
         while True:
@@ -131,7 +147,7 @@ class ClusterClient(Client, Generic[MasterClient]):
                 return self._call_master_or_fail_fast(self._master_of_key(key), call)
             except BrokerError as error:
                 # A redirected command has not run, so it is safe to retry.
-                if not cluster_redirection(error.__cause__) or time.monotonic() > give_up_at:
+                if not cluster_redirection_code(error.__cause__) or time.monotonic() > give_up_at:
                     raise
             time.sleep(_PAUSE_S)
 
@@ -146,9 +162,9 @@ class ClusterClient(Client, Generic[MasterClient]):
             return call(self._client_for_address(master))
         except BrokerError as error:
             cause = error.__cause__
-            if cluster_redirection(cause) == "MOVED":
+            if cluster_redirection_code(cause) == "MOVED":
                 self._cluster.invalidate()
-            elif isinstance(cause, LOST) and isinstance(error, BrokerUnavailable):
+            elif isinstance(cause, CONNECTION_ERRORS) and isinstance(error, BrokerUnavailable):
                 self._cluster.invalidate(master)
                 self._unavailable[master] = time.monotonic() + _FAIL_FAST_S, error
             raise
@@ -156,10 +172,12 @@ class ClusterClient(Client, Generic[MasterClient]):
     def _master_of_key(self, key: str | bytes | None) -> Address:
         cluster = self._cluster
         if key is None:
-            return self._query_slot_map(lambda: cluster.masters[0])
-        return self._query_slot_map(lambda: cluster.master_of(cluster.hash_slot_of_key(key)))
+            return self._read_slot_map_with_coded_errors(lambda: cluster.masters[0])
+        return self._read_slot_map_with_coded_errors(
+            lambda: cluster.master_of_slot(cluster.hash_slot_of_key(key))
+        )
 
-    def _query_slot_map(self, call: Callable[[], Reply]) -> Reply:
+    def _read_slot_map_with_coded_errors(self, call: Callable[[], Reply]) -> Reply:
         try:
             return call()
         except exceptions.RedisError as error:

@@ -14,26 +14,26 @@ import msgspec
 
 from celeriac.errors import BrokerError
 from celeriac.stores.resp import Argument
-from celeriac.stores.scripts import PackedKeys
+from celeriac.stores.scripts import EncodedScriptKeys
 from celeriac.transports import delivery
 from celeriac.transports.delivery import BATCH_MAX
-from celeriac.transports.payload import MalformedEnvelope, decode_envelope, future_eta
-from celeriac.transports.redis.client import TrackingPrefix
-from celeriac.transports.redis.envelope import expires_at
+from celeriac.transports.payload import MalformedEnvelope, decode_envelope, eta_if_in_future
+from celeriac.transports.redis.client import KeyTrackingCommands
+from celeriac.transports.redis.envelope import message_expiry_time
 from celeriac.transports.redis.lease import MARKS_KEPT_S
-from celeriac.transports.redis.notifier import LOOK_EVERY_S, tracking_commands
+from celeriac.transports.redis.notifier import UNTRACKED_POLL_INTERVAL_S, build_key_tracking_commands
 from celeriac.transports.redis.scripts import FETCH, GIVE_BACK
 
 if TYPE_CHECKING:
     from celeriac.transports.redis.client import Client
 
 #: The number of queue sequences whose packed keys are cached.
-_PACKED_MAX = 200
+_MAX_CACHED_KEY_SETS = 200
 #: The maximum number of acknowledgements in one fetch, which is limited by Lua's stack.
 ACKS_MAX = 1000
 
 
-class HeldMessage(NamedTuple):
+class UnackedMessageRef(NamedTuple):
     """A reference to a fetched, unacknowledged message.
 
     Attributes:
@@ -56,7 +56,7 @@ class HeldMessage(NamedTuple):
 class FetchedMessage(NamedTuple):
     """A fetched message. `deliveries` counts earlier worker crashes, and is None unless it has been redelivered."""
 
-    held: HeldMessage
+    held: UnackedMessageRef
     priority: int
     deliveries: int | None
     raw: bytes
@@ -67,38 +67,42 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self._packed: dict[tuple[str, ...], tuple[PackedKeys, TrackingPrefix]] = {}
+        self._packed: dict[tuple[str, ...], tuple[EncodedScriptKeys, KeyTrackingCommands]] = {}
         #: The queues from which a fetch without a reply may have leased messages.
-        self._in_doubt: set[str] = set()
-        self._has_taken = False
+        self._queues_with_unconfirmed_fetch: set[str] = set()
+        self._last_fetch_had_messages = False
 
     @property
     def poll_interval_s(self) -> float:
         lease = self._channel.lease
-        tells = lease is None or all(
+        has_tracking = lease is None or all(
             server.supports_client_tracking for server in lease.server.used_server_clients
         )
-        return super().poll_interval_s if tells else LOOK_EVERY_S
+        return super().poll_interval_s if has_tracking else UNTRACKED_POLL_INTERVAL_S
 
-    def _queue_of_item(self, item: FetchedMessage) -> str:
+    def _queue_of_message(self, item: FetchedMessage) -> str:
         return item.held.queue
 
-    def _tag_of_item(self, item: FetchedMessage) -> str:
+    def _delivery_tag_of_message(self, item: FetchedMessage) -> str:
         return item.held.tag
 
-    def _is_leased(self, item: FetchedMessage) -> bool:
+    def _is_message_leased(self, item: FetchedMessage) -> bool:
         return item.held.number > 0
 
     def payload_if_deliverable(self, item: FetchedMessage) -> dict[str, Any] | None:
-        payload = to_payload(item)
+        payload = to_kombu_payload(item)
         wall, held = self._clock.wall(), item.held
         ttl_s = self._channel.message_ttl_s(held.queue)
-        expires = expires_at(payload["headers"], payload["properties"], ttl_s)
+        expires = message_expiry_time(payload["headers"], payload["properties"], ttl_s)
         if expires is not None and expires <= wall:
             self._channel.delete_undelivered(held)
             return None
         takes_early = self._channel.connection.takes_early
-        if held.number and not takes_early and (due := future_eta(payload["headers"], wall)) is not None:
+        if (
+            held.number
+            and not takes_early
+            and (due := eta_if_in_future(payload["headers"], wall)) is not None
+        ):
             # A stock producer sent it early. Store it with the delayed messages, so that it does not occupy the worker.
             self._channel.move_to_delayed_set(held, due)
             return None
@@ -109,7 +113,7 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             return None
         tag = held.tag
         if held.mark:
-            self._channel.marks[tag] = held.mark
+            self._channel.redelivery_hashes[tag] = held.mark
         properties = payload["properties"]
         sent_as = properties.get("delivery_tag")
         properties["delivery_tag"] = tag
@@ -128,21 +132,22 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
     def _fetch_batch(self, wall: float) -> Sequence[FetchedMessage]:
         lease = self._channel.lease
         # Skip unreachable servers, which would block the loop. The lease thread keeps trying to reach them.
-        acking, unacked_only = (
-            [*filter(lease.is_queue_reachable, queues)] for queues in self._channel.consumed_queues()
+        acking, no_ack_queues = (
+            [*filter(lease.is_queue_reachable, queues)]
+            for queues in self._channel.consumed_queues_by_ack_mode()
         )
-        if not (acking or unacked_only):
+        if not (acking or no_ack_queues):
             return ()
-        if self._has_taken:
+        if self._last_fetch_had_messages:
             # The last fetch changed the lists, and its own notifications would wake the loop needlessly.
             for server in lease.server.used_server_clients:
                 server.notifier.discard_notifications()
-        found = self.fetch(acking, unacked_only, self._fetch_capacity(), tracks=True)
-        return self._channel.order.sort_into_delivery_order(
-            found, self._queue_of_item, attrgetter("priority")
+        found = self.fetch_messages_and_send_acks(acking, no_ack_queues, self._next_fetch_size(), tracks=True)
+        return self._channel.queue_order.sort_into_delivery_order(
+            found, self._queue_of_message, attrgetter("priority")
         )
 
-    def fetch(
+    def fetch_messages_and_send_acks(
         self, acking: list[str], unacked_only: list[str], room: int, *, tracks: bool = False
     ) -> list[FetchedMessage]:
         """Fetch up to `room` messages, and send the pending acknowledgements in the same request.
@@ -155,22 +160,28 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         """
         channel = self._channel
         consumer = channel.lease.consumer
-        if self._in_doubt and (missed := self._recover_unconfirmed(consumer, acking, room)):
+        if self._queues_with_unconfirmed_fetch and (
+            missed := self._recover_messages_of_lost_fetch(consumer, acking, room)
+        ):
             return missed
         acked = channel.qos.take_buffered_acks()
-        carried = [held for held in acked[:ACKS_MAX] if held.consumer == consumer and held.queue in acking]
+        included_acks = [
+            held for held in acked[:ACKS_MAX] if held.consumer == consumer and held.queue in acking
+        ]
         channel.qos.rebuffer_acks(acked[ACKS_MAX:])
-        if len(carried) < len(acked[:ACKS_MAX]):
-            self._write_acks_separately([held for held in acked[:ACKS_MAX] if held not in carried], carried)
+        if len(included_acks) < len(acked[:ACKS_MAX]):
+            self._write_acks_separately(
+                [held for held in acked[:ACKS_MAX] if held not in included_acks], included_acks
+            )
         self.next_due_time = None
         queues = (*acking, *unacked_only)
-        if not channel.keys.are_spread:
-            return self._fetch_from_server(queues, acking, carried, room, tracks=tracks)
+        if not channel.keys.spans_multiple_servers:
+            return self._fetch_from_server(queues, acking, included_acks, room, tracks=tracks)
         found: list[FetchedMessage] = []
         first_error: BrokerError | None = None
-        share = channel.order.fetch_limit_per_queue(room, acking)
+        share = channel.queue_order.fetch_limit_per_queue(room, acking)
         for queue in queues:
-            queue_acks = [held for held in carried if held.queue == queue]
+            queue_acks = [held for held in included_acks if held.queue == queue]
             left = max(min(room - len(found), share), 0)
             if room > 0 and not left and not queue_acks:
                 continue
@@ -179,7 +190,7 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             except BrokerError as error:
                 # The other queues may be on masters that are available.
                 first_error = first_error or error
-        self._has_taken = bool(found)
+        self._last_fetch_had_messages = bool(found)
         if first_error is not None and not found:
             raise first_error
         return found
@@ -188,7 +199,7 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         self,
         queues: tuple[str, ...],
         acking: list[str],
-        carried: list[HeldMessage],
+        included_acks: list[UnackedMessageRef],
         capacity: int,
         *,
         tracks: bool,
@@ -196,13 +207,19 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         """Fetch from queues on one server, and write their acknowledgements."""
         channel, lease = self._channel, self._channel.lease
         consumer = lease.consumer
-        has_unacked = any(queue not in acking for queue in queues)
-        unacked_room = BATCH_MAX if tracks else capacity
-        arguments: list[Argument] = [consumer, capacity, unacked_room if has_unacked and capacity >= 0 else 0]
-        share = channel.order.fetch_limit_per_queue(capacity, [queue for queue in queues if queue in acking])
-        arguments += [share, int(channel.order.lowest_first)]
+        has_no_ack_queue = any(queue not in acking for queue in queues)
+        no_ack_capacity = BATCH_MAX if tracks else capacity
+        arguments: list[Argument] = [
+            consumer,
+            capacity,
+            no_ack_capacity if has_no_ack_queue and capacity >= 0 else 0,
+        ]
+        share = channel.queue_order.fetch_limit_per_queue(
+            capacity, [queue for queue in queues if queue in acking]
+        )
+        arguments += [share, int(channel.queue_order.lowest_first)]
         for queue in queues:
-            queue_acks = [held for held in carried if held.queue == queue] if carried else ()
+            queue_acks = [held for held in included_acks if held.queue == queue] if included_acks else ()
             marks = [held.mark for held in queue_acks if held.mark]
             arguments += [
                 int(queue in acking),
@@ -211,27 +228,27 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
                 len(marks),
                 *marks,
             ]
-        keys, ahead = self._fetch_keys_and_tracking(queues, consumer)
+        keys, tracking = self._build_fetch_keys_and_tracking(queues, consumer)
         try:
-            removed, holds_lease, due, runs, bodies, notes = lease.server.run(
-                FETCH, keys, arguments, ahead if tracks else None
+            removed, holds_lease, due, runs, bodies, notes = lease.server.run_script(
+                FETCH, keys, arguments, tracking if tracks else None
             )
         except BrokerError:
-            channel.qos.rebuffer_acks(carried)
-            channel.qos.in_doubt = True
-            self._in_doubt.update(queue for queue in queues if queue in acking)
+            channel.qos.rebuffer_acks(included_acks)
+            channel.qos.has_unconfirmed_acks = True
+            self._queues_with_unconfirmed_fetch.update(queue for queue in queues if queue in acking)
             raise
-        channel.qos.report_late_acks(len(carried) - removed)
+        channel.qos.log_acks_refused_by_broker(len(included_acks) - removed)
         if due:
             self.next_due_time = min(float(due) / 1000, self.next_due_time or float(due) / 1000)
         if not holds_lease:
-            lease.on_expired(consumer)
-        self._has_taken = bool(runs)
+            lease.reregister_after_expiry(consumer)
+        self._last_fetch_had_messages = bool(runs)
         return list(_parse_fetch_reply(queues, acking, consumer, runs, bodies, notes)) if runs else []
 
-    def _fetch_keys_and_tracking(
+    def _build_fetch_keys_and_tracking(
         self, queues: tuple[str, ...], consumer: str
-    ) -> tuple[PackedKeys, TrackingPrefix]:
+    ) -> tuple[EncodedScriptKeys, KeyTrackingCommands]:
         """Return the encoded script keys for these queues, and the commands that track them."""
         key = (*queues, consumer)
         packed = self._packed.get(key)
@@ -242,27 +259,29 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
                 for queue in queues
                 for name in (*keys.priority_list_keys(queue), keys.delayed_set_key(queue))
             ]
-            if len(self._packed) > _PACKED_MAX:
+            if len(self._packed) > _MAX_CACHED_KEY_SETS:
                 self._packed.clear()
             packed = self._packed[key] = (
-                PackedKeys(
+                EncodedScriptKeys(
                     [name for queue in queues for name in keys.script_keys_for_queue(queue, consumer)]
                 ),
-                tracking_commands(watched),
+                build_key_tracking_commands(watched),
             )
         return packed
 
-    def _write_acks_separately(self, apart: list[HeldMessage], carried: list[HeldMessage]) -> None:
+    def _write_acks_separately(
+        self, separate_acks: list[UnackedMessageRef], included_acks: list[UnackedMessageRef]
+    ) -> None:
         """Send the acks that a fetch cannot include: those for other queues or for an earlier consumer id."""
         try:
-            removed = self._channel.remove_acked(apart)
+            removed = self._channel.remove_acked(separate_acks)
         except BrokerError:
-            self._channel.qos.rebuffer_acks([*apart, *carried])
-            self._channel.qos.in_doubt = True
+            self._channel.qos.rebuffer_acks([*separate_acks, *included_acks])
+            self._channel.qos.has_unconfirmed_acks = True
             raise
-        self._channel.qos.report_late_acks(len(apart) - removed)
+        self._channel.qos.log_acks_refused_by_broker(len(separate_acks) - removed)
 
-    def _recover_unconfirmed(
+    def _recover_messages_of_lost_fetch(
         self, consumer: str, queues: Iterable[str], capacity: int
     ) -> list[FetchedMessage]:
         """Recover the messages that an earlier fetch reserved before its reply was lost.
@@ -272,26 +291,26 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         Requeueing all of them would loop forever on a message that is too large to arrive within the timeout.
         """
         known = {(held.queue, held.number) for held in self._channel.unsettled_messages()}
-        doubtful = self._in_doubt.intersection(queues)
+        doubtful = self._queues_with_unconfirmed_fetch.intersection(queues)
         lost = [
-            HeldMessage(queue, number, consumer)
+            UnackedMessageRef(queue, number, consumer)
             for queue in doubtful
             for number in self._held_message_numbers(queue, consumer)
             if (queue, number) not in known
         ]
         capacity = max(capacity, 0)
-        self.requeue_held(lost[capacity:], "-")
+        self.requeue_held_messages(lost[capacity:], "-")
         missed = [found for held in lost[:capacity] if (found := self._read_held_message(held)) is not None]
-        self._in_doubt -= doubtful
+        self._queues_with_unconfirmed_fetch -= doubtful
         return missed
 
-    def _requeue_items(self, items: Sequence[FetchedMessage]) -> None:
-        self.requeue_held([item.held for item in items], "-")
+    def _requeue_messages(self, items: Sequence[FetchedMessage]) -> None:
+        self.requeue_held_messages([item.held for item in items], "-")
 
     def read_other_consumer_messages(self, queue: str, consumer: str) -> list[FetchedMessage]:
         """Read another consumer's messages from a queue, oldest first, without taking them over."""
         found = [
-            self._read_held_message(HeldMessage(queue, number, consumer))
+            self._read_held_message(UnackedMessageRef(queue, number, consumer))
             for number in self._held_message_numbers(queue, consumer)
         ]
         return [item for item in found if item is not None]
@@ -300,23 +319,25 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         """Return the numbers of a consumer's messages from a queue, oldest first."""
         keys = self._channel.keys
         return sorted(
-            map(int, self._channel.lease.server.call("HKEYS", keys.held_messages_key(queue, consumer)))
+            map(int, self._channel.lease.server.run_command("HKEYS", keys.held_messages_key(queue, consumer)))
         )
 
-    def _read_held_message(self, held: HeldMessage) -> FetchedMessage | None:
+    def _read_held_message(self, held: UnackedMessageRef) -> FetchedMessage | None:
         """Read a leased message, or return None if it has been acknowledged or requeued."""
         server, keys = self._channel.lease.server, self._channel.keys
-        parked = server.call("HGET", keys.held_messages_key(held.queue, held.consumer), held.number)
-        if parked is None:
+        entry = server.run_command("HGET", keys.held_messages_key(held.queue, held.consumer), held.number)
+        if entry is None:
             return None
-        raw = parked[1:]
+        raw = entry[1:]
         mark = message_hash(raw)
-        count = server.call("HGET", keys.crash_counts_key(held.queue), mark)
+        count = server.run_command("HGET", keys.crash_counts_key(held.queue), mark)
         if count is None:
-            return FetchedMessage(held, int(parked[:1]), None, raw)
-        return FetchedMessage(held._replace(mark=mark), int(parked[:1]), int(count), raw)
+            return FetchedMessage(held, int(entry[:1]), None, raw)
+        return FetchedMessage(held._replace(mark=mark), int(entry[:1]), int(count), raw)
 
-    def requeue_held(self, helds: Sequence[HeldMessage], mark: str, server: Client | None = None) -> int:
+    def requeue_held_messages(
+        self, held_messages: Sequence[UnackedMessageRef], mark: str, server: Client | None = None
+    ) -> int:
         """Requeue messages at their original positions, and return how many the consumer still held.
 
         `mark` is "-" for undelivered messages, "0" to flag them as redelivered, and "1" to also count a crash.
@@ -324,16 +345,16 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         """
         requeued = 0
         server, keys = server or self._channel.lease.server, self._channel.keys
-        ordered = sorted(helds, key=lambda held: (held.queue, held.consumer, -held.number))
+        ordered = sorted(held_messages, key=lambda held: (held.queue, held.consumer, -held.number))
         for (queue, consumer), group in groupby(ordered, key=lambda held: (held.queue, held.consumer)):
             numbers = [held.number for held in group]
-            requeued += server.run(
+            requeued += server.run_script(
                 GIVE_BACK, keys.script_keys_for_queue(queue, consumer), (mark, MARKS_KEPT_S, *numbers)
             )
         return requeued
 
 
-def to_payload(item: FetchedMessage) -> dict[str, Any]:
+def to_kombu_payload(item: FetchedMessage) -> dict[str, Any]:
     """Decode a stored message, including its body.
 
     Raises:
@@ -393,7 +414,7 @@ def _parse_fetch_reply(
             deliveries = counts.get(place)
             mark = "" if deliveries is None else message_hash(raw)
             yield FetchedMessage(
-                HeldMessage(queue, number if is_acked else 0, consumer, mark), priority, deliveries, raw
+                UnackedMessageRef(queue, number if is_acked else 0, consumer, mark), priority, deliveries, raw
             )
             number += 1
             place += 1

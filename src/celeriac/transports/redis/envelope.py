@@ -9,24 +9,26 @@ from typing import Any
 import msgspec
 from kombu.utils.json import dumps
 
-from celeriac.compat.json import is_plain_json
+from celeriac.compat.json import encodes_same_in_msgspec_and_kombu
 from celeriac.transports.payload import effective_ttl_s
 from celeriac.transports.sending import OutgoingMessage
 
 #: The property that identifies an unconfirmed send.
 ATTEMPT = "celeriac-attempt"
 #: The properties that the broker sets itself, or that are not stored.
-_OURS = frozenset({"delivery_tag", "body_encoding", "delivery_info", ATTEMPT})
+_BROKER_PROPERTIES = frozenset({"delivery_tag", "body_encoding", "delivery_info", ATTEMPT})
 #: From this length on, a text body is stored as it is. Validating it is cheaper than base64's extra size.
 _LONG_CHARS = 16 * 1024
 
 
-def encode(
+def encode_kombu_envelope(
     message: Mapping[str, Any], headers: Mapping[str, Any], queue: str, tag: str, outgoing: OutgoingMessage
 ) -> bytes:
     """Encode a message in kombu's format."""
-    properties = {key: value for key, value in message["properties"].items() if key not in _OURS}
-    is_all_plain = is_plain_json(properties) and is_plain_json(headers)
+    properties = {key: value for key, value in message["properties"].items() if key not in _BROKER_PROPERTIES}
+    is_all_plain = encodes_same_in_msgspec_and_kombu(properties) and encodes_same_in_msgspec_and_kombu(
+        headers
+    )
     properties["delivery_info"] = {
         "exchange": outgoing.exchange,
         "routing_key": outgoing.routing_key or queue,
@@ -63,7 +65,7 @@ def _encode_body(message: Mapping[str, Any]) -> tuple[bytes | str, str]:
     return (body if isinstance(body, bytes) else str(body or "").encode()), "base64"
 
 
-def priority_of(message: Mapping[str, Any]) -> int:
+def clamped_message_priority(message: Mapping[str, Any]) -> int:
     """Return a message's priority, clamped to the range 0 to 9. An invalid one counts as 0."""
     value = message["properties"].get("priority")
     try:
@@ -81,7 +83,7 @@ def sent_time_from_tag(tag: object) -> float | None:
         return None
 
 
-def expires_at(
+def message_expiry_time(
     headers: Mapping[str, Any], properties: Mapping[str, Any], message_ttl_s: float | None = None
 ) -> float | None:
     """Return when a message expires, or None if it has no TTL or its send time is unknown."""

@@ -23,7 +23,7 @@ from celeriac.stores.redis_errors import RedisErrorKind, classify_error, error_m
 FULL = "BROKER-031"
 
 
-def no_retry() -> Retry:
+def no_retry_policy() -> Retry:
     """Return a retry policy that disables redis-py's retries."""
     return Retry(NoBackoff(), 0)
 

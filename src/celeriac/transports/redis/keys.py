@@ -7,15 +7,15 @@ from collections.abc import Sequence
 #: kombu's separator between a queue's name and a priority.
 SEPARATOR = "\x06\x16"
 PRIORITIES = tuple(range(10))
-#: The number of keys that follow the lists in `Keys.script_keys_for_queue`.
-BESIDE_LISTS = 6
+#: The number of keys that follow the lists in `KeyNames.script_keys_for_queue`.
+KEYS_AFTER_LISTS = 6
 
 
-class Keys:
+class KeyNames:
     """Builds key names. `prefix` is kombu's `global_keyprefix`."""
 
     #: Whether queues can be on different servers, so that no script may access two of them.
-    are_spread = False
+    spans_multiple_servers = False
 
     def __init__(self, prefix: str = "", separator: str = SEPARATOR) -> None:
         self._prefix = prefix
@@ -32,25 +32,25 @@ class Keys:
         return [self.ready_list_key(queue, priority) for priority in PRIORITIES]
 
     def delayed_set_key(self, queue: str) -> str:
-        return self._queue_key(queue, "delayed")
+        return self._build_per_queue_key(queue, "delayed")
 
     def leases_key(self, queue: str) -> str:
-        return self._queue_key(queue, "leases")
+        return self._build_per_queue_key(queue, "leases")
 
-    def renewals_key(self, queue: str) -> str:
-        return self._queue_key(queue, "renewed")
+    def lease_renewal_time_key(self, queue: str) -> str:
+        return self._build_per_queue_key(queue, "renewed")
 
     def held_messages_key(self, queue: str, consumer: str) -> str:
-        return self._queue_key(queue, f"held:{consumer}")
+        return self._build_per_queue_key(queue, f"held:{consumer}")
 
     def started_messages_key(self, queue: str, consumer: str) -> str:
-        return self._queue_key(queue, f"started:{consumer}")
+        return self._build_per_queue_key(queue, f"started:{consumer}")
 
     def crash_counts_key(self, queue: str) -> str:
-        return self._queue_key(queue, "returned")
+        return self._build_per_queue_key(queue, "returned")
 
     def message_counter_key(self, queue: str) -> str:
-        return self._queue_key(queue, "number")
+        return self._build_per_queue_key(queue, "number")
 
     def script_keys_for_queue(self, queue: str, consumer: str) -> Sequence[str]:
         """Return a queue's keys in the order that the scripts expect."""
@@ -67,23 +67,23 @@ class Keys:
     def dedup_key(self, queue: str, key: str) -> str:
         return f"{self._prefix}celeriac:once:{key}"
 
-    def sender_key(self, queue: str, sender: str) -> str:
+    def sender_sequence_key(self, queue: str, sender: str) -> str:
         return f"{self._prefix}celeriac:sender:{sender}"
 
     def consumer_key(self, consumer: str) -> str:
         return f"{self._prefix}celeriac:consumer:{consumer}"
 
-    def _queue_key(self, queue: str, what: str) -> str:
+    def _build_per_queue_key(self, queue: str, what: str) -> str:
         return f"{self._prefix}celeriac:{{{queue}}}:{what}"
 
 
-class ClusterKeys(Keys):
+class ClusterKeyNames(KeyNames):
     """Key names with hash tags for Redis Cluster.
 
     A queue's keys are tagged with its name, and all other keys with "celeriac".
     """
 
-    are_spread = True
+    spans_multiple_servers = True
 
     def __init__(self, prefix: str = "", separator: str = SEPARATOR) -> None:
         super().__init__(prefix, separator)
@@ -94,10 +94,10 @@ class ClusterKeys(Keys):
         return super().ready_list_key(f"{{{queue}}}", priority)
 
     def dedup_key(self, queue: str, key: str) -> str:
-        return self._queue_key(queue, f"once:{key}")
+        return self._build_per_queue_key(queue, f"once:{key}")
 
-    def sender_key(self, queue: str, sender: str) -> str:
-        return self._queue_key(queue, f"sender:{sender}")
+    def sender_sequence_key(self, queue: str, sender: str) -> str:
+        return self._build_per_queue_key(queue, f"sender:{sender}")
 
     def consumer_key(self, consumer: str) -> str:
         return f"{self._prefix}{{celeriac}}:consumer:{consumer}"

@@ -24,10 +24,10 @@ from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
 from celeriac.transports import lease
 from celeriac.transports.redis.client import Client
-from celeriac.transports.redis.keys import Keys
-from celeriac.transports.redis.notifier import WatchingClient
+from celeriac.transports.redis.keys import KeyNames
+from celeriac.transports.redis.notifier import KeyTrackingClient
 from celeriac.transports.redis.scripts import INTRODUCE, REAP, RENEW
-from celeriac.transports.waker import Waker
+from celeriac.transports.waker import EventLoopWaker
 
 #: How long a queue's redelivery counts are kept after the last change.
 MARKS_KEPT_S = 7 * 86_400
@@ -44,7 +44,7 @@ class Lease(lease.Lease):
     def __init__(
         self,
         client_of: Callable[[type[Client]], Any],
-        keys: Keys,
+        keys: KeyNames,
         *,
         name: str | None,
         lease_s: float,
@@ -59,10 +59,10 @@ class Lease(lease.Lease):
         self._broadcast_queues: dict[str, None] = {}
         self._renewed_at = 0.0
         #: When each queue's lease was last renewed under the current id.
-        self._renewed: dict[str, float] = {}
-        self.waker = Waker()
-        self.server = client_of(WatchingClient)
-        self._renewing = client_of(Client)
+        self._renewed_at_by_queue: dict[str, float] = {}
+        self.waker = EventLoopWaker()
+        self.server = client_of(KeyTrackingClient)
+        self._renewal_client = client_of(Client)
         self.consumer = uuid4().hex[:16]
         self._loop.start()
 
@@ -73,52 +73,52 @@ class Lease(lease.Lease):
 
     def is_queue_reachable(self, queue: str) -> bool:
         """Return whether the server of a queue has responded recently."""
-        return self._is_recent_enough_for_lease(self._renewed.get(queue, 0.0))
+        return self._is_recent_enough_for_lease(self._renewed_at_by_queue.get(queue, 0.0))
 
-    def _is_recent_enough_for_lease(self, moment: float) -> bool:
-        return time.monotonic() - moment < max(self._lease_s / 2, 2.0)
+    def _is_recent_enough_for_lease(self, renewed_at: float) -> bool:
+        return time.monotonic() - renewed_at < max(self._lease_s / 2, 2.0)
 
     def register_queue(self, queue: str) -> None:
         """Register as a consumer of a queue, and requeue the messages of its consumers whose lease has expired."""
         if queue in self._queues:
             return
-        with self._changing:
+        with self._state_lock:
             self._queues[queue] = None
             # Reap now, because a short-lived process would exit before its first renewal.
-            self._renew_and_reap(queue)
+            self._renew_queue_lease_and_reap_expired(queue)
             self._publish_consumer_info()
             self._renewed_at = time.monotonic()
 
-    def receive_broadcasts(self, queue: str) -> None:
+    def register_broadcast_queue(self, queue: str) -> None:
         """Register a broadcast queue, whose name identifies this worker to monitoring commands."""
-        with self._changing:
+        with self._state_lock:
             if queue not in self._broadcast_queues:
                 self._broadcast_queues[queue] = None
                 self._publish_consumer_info()
 
     def unregister_queue(self, queue: str) -> None:
         """Requeue the unacknowledged messages of a queue, and end the lease on it."""
-        with self._changing:
+        with self._state_lock:
             if queue in self._queues:
                 del self._queues[queue]
-                self._renewed.pop(queue, None)
-                self._release_queue(queue)
+                self._renewed_at_by_queue.pop(queue, None)
+                self._end_queue_lease_and_requeue(queue)
 
-    def on_expired(self, consumer: str) -> None:
+    def reregister_after_expiry(self, consumer: str) -> None:
         """Register this process under a new consumer id after its lease expired.
 
         Nothing happens if `consumer` is not the current id.
 
         If this fails, nothing is fetched until a renewal has completed the registration.
         """
-        with self._changing:
+        with self._state_lock:
             if consumer != self.consumer:
                 return
             emit("broker", "broker.lease_lapsed", consumer=self._name, returned="all that it held")
             self.consumer = uuid4().hex[:16]
             self._reported_running = []
-            self._renewed.clear()
-            self._renewing.call_all(
+            self._renewed_at_by_queue.clear()
+            self._renewal_client.run_pipeline(
                 [
                     *self._consumer_removal_commands(consumer),
                     *(("DEL", self._keys.started_messages_key(queue, consumer)) for queue in self._queues),
@@ -129,31 +129,31 @@ class Lease(lease.Lease):
             self._publish_consumer_info()
         self.waker.wake()
 
-    def end_dead_lease(self, consumer: str, queues: Sequence[str]) -> None:
+    def end_dead_consumer_lease(self, consumer: str, queues: Sequence[str]) -> None:
         """End the lease of another consumer that is known to be dead."""
         for queue in queues:
-            self._renewing.run(
+            self._renewal_client.run_script(
                 REAP, self._keys.script_keys_for_queue(queue, consumer), (consumer, "", MARKS_KEPT_S)
             )
-        self._renewing.call_all(self._consumer_removal_commands(consumer))
+        self._renewal_client.run_pipeline(self._consumer_removal_commands(consumer))
 
-    def _release(self) -> None:
+    def _requeue_messages_and_end_lease(self) -> None:
         for queue in list(self._queues):
-            self._release_queue(queue)
-        self._renewing.call_all(self._consumer_removal_commands(self.consumer))
+            self._end_queue_lease_and_requeue(queue)
+        self._renewal_client.run_pipeline(self._consumer_removal_commands(self.consumer))
 
     def _disconnect(self) -> None:
         for client in self.server.used_server_clients:
             client.close()
-        self._renewing.disconnect()
+        self._renewal_client.disconnect()
         self.waker.close()
 
     @property
     def _lease_ms(self) -> int:
         return round(self._lease_s * 1000)
 
-    def _release_queue(self, queue: str) -> None:
-        self._renewing.run(
+    def _end_queue_lease_and_requeue(self, queue: str) -> None:
+        self._renewal_client.run_script(
             REAP, self._keys.script_keys_for_queue(queue, self.consumer), (self.consumer, "", MARKS_KEPT_S)
         )
 
@@ -170,7 +170,9 @@ class Lease(lease.Lease):
 
     def _write_consumer_info(self, *fields: str | bytes) -> bool:
         keys = [self._keys.consumer_key(self.consumer), self._keys.consumers]
-        return bool(self._renewing.run(INTRODUCE, keys, (self.consumer, self._lease_ms * 3, *fields)))
+        return bool(
+            self._renewal_client.run_script(INTRODUCE, keys, (self.consumer, self._lease_ms * 3, *fields))
+        )
 
     def _consumer_removal_commands(self, consumer: str) -> list[tuple[str, ...]]:
         return [("DEL", self._keys.consumer_key(consumer)), ("ZREM", self._keys.consumers, consumer)]
@@ -178,28 +180,30 @@ class Lease(lease.Lease):
     def _renew_queue_lease(self, queue: str) -> list[bytes]:
         """Renew the lease on a queue, or create it if this id has none."""
         requested_at = time.monotonic()
-        keys, begins = (
-            [self._keys.leases_key(queue), self._keys.renewals_key(queue)],
-            queue not in self._renewed,
+        keys, is_new = (
+            [self._keys.leases_key(queue), self._keys.lease_renewal_time_key(queue)],
+            queue not in self._renewed_at_by_queue,
         )
-        reply: list[bytes] = self._renewing.run(RENEW, keys, (self.consumer, self._lease_ms, int(begins)))
-        self._renewed[queue] = requested_at
+        reply: list[bytes] = self._renewal_client.run_script(
+            RENEW, keys, (self.consumer, self._lease_ms, int(is_new))
+        )
+        self._renewed_at_by_queue[queue] = requested_at
         return reply
 
-    def _renew_if_due(self) -> None:
+    def _renew_and_reap_if_due(self) -> None:
         if time.monotonic() - self._renewed_at >= min(1.0, self._lease_s / 5):
-            self._renew()
+            self._renew_all_queue_leases()
 
-    def _renew(self) -> None:
+    def _renew_all_queue_leases(self) -> None:
         requested_at = time.monotonic()
         first_error: BrokerUnavailable | None = None
-        with self._changing:
+        with self._state_lock:
             for queue in list(self._queues):
                 try:
-                    if not self._renew_and_reap(queue):
+                    if not self._renew_queue_lease_and_reap_expired(queue):
                         break
                 except BrokerUnavailable as error:
-                    if not self._keys.are_spread:
+                    if not self._keys.spans_multiple_servers:
                         raise
                     # The other queues may be on masters that are available.
                     first_error = first_error or error
@@ -208,17 +212,17 @@ class Lease(lease.Lease):
         if first_error is not None:
             raise first_error
 
-    def _renew_and_reap(self, queue: str) -> bool:
+    def _renew_queue_lease_and_reap_expired(self, queue: str) -> bool:
         """Renew the lease on a queue, and requeue the messages of its expired consumers.
 
         Return False if this consumer's own lease had expired.
         """
         reply = self._renew_queue_lease(queue)
         if reply[0] != b"1":
-            self.on_expired(self.consumer)
+            self.reregister_after_expiry(self.consumer)
             return False
-        for other, ends in zip(reply[1::2], reply[2::2], strict=True):
-            self._reap_consumer(queue, other.decode(), ends.decode())
+        for other, expires_at in zip(reply[1::2], reply[2::2], strict=True):
+            self._requeue_expired_consumer_messages(queue, other.decode(), expires_at.decode())
         return True
 
     def _report_running_tasks(self) -> None:
@@ -227,10 +231,10 @@ class Lease(lease.Lease):
             self._reported_running = running
             self._publish_consumer_info()
 
-    def _reap_consumer(self, queue: str, other: str, ends: str) -> None:
-        """Requeue another consumer's messages, unless it has renewed its lease since `ends` was read."""
-        done = self._renewing.run(
-            REAP, self._keys.script_keys_for_queue(queue, other), (other, ends, MARKS_KEPT_S)
+    def _requeue_expired_consumer_messages(self, queue: str, other: str, expires_at: str) -> None:
+        """Requeue another consumer's messages, unless it has renewed its lease since `expires_at` was read."""
+        reply = self._renewal_client.run_script(
+            REAP, self._keys.script_keys_for_queue(queue, other), (other, expires_at, MARKS_KEPT_S)
         )
-        if done and done[0]:
-            emit("broker", "broker.lease_lapsed", consumer=other, returned=done[0])
+        if reply and reply[0]:
+            emit("broker", "broker.lease_lapsed", consumer=other, returned=reply[0])

@@ -26,18 +26,22 @@ from kombu.utils.json import loads
 from redis import exceptions
 from redis.exceptions import RedisError
 
-from celeriac.compat.redis_connection import acquire_connection, open_connection, socket_of
-from celeriac.compat.transports import consumer_callback
+from celeriac.compat.redis_connection import (
+    acquire_pool_connection,
+    create_unpooled_connection,
+    socket_of_connection,
+)
+from celeriac.compat.transports import consumer_callback_for_queue
 from celeriac.errors import BrokerError
 from celeriac.events import emit
 from celeriac.stores.redis_errors import classify_error
-from celeriac.transports.redis.client import Client, TrackingPrefix
+from celeriac.transports.redis.client import Client, KeyTrackingCommands
 from celeriac.transports.redis.errors import to_broker_error
 
 #: The channel of tracking notifications in RESP2.
 _INVALIDATIONS = "__redis__:invalidate"
 #: The polling interval on a server without client tracking.
-LOOK_EVERY_S = 0.05
+UNTRACKED_POLL_INTERVAL_S = 0.05
 #: The delay before a lost subscription is retried.
 _RESUBSCRIBE_S = 1.0
 _FAILURES = (RedisError, OSError)
@@ -49,7 +53,7 @@ _EVENT_KEYS = (
 )
 
 
-class TrackingNotifier:
+class KeyChangeListener:
     """A second Redis connection that receives client tracking notifications when a consumed queue's keys change.
 
     Attributes:
@@ -58,10 +62,10 @@ class TrackingNotifier:
 
     def __init__(self, pool: Any) -> None:
         self._pool = pool
-        self._changing = threading.Lock()
-        self._attached: Any = None
-        self._detached: list[Any] = []
-        self.works = True
+        self._lock = threading.Lock()
+        self._connection: Any = None
+        self._retired_connections: list[Any] = []
+        self.is_tracking_supported = True
 
     def enable_tracking(self, connection: Any) -> None:
         """Enable tracking on a new connection.
@@ -69,7 +73,7 @@ class TrackingNotifier:
         Raises:
             RedisError: If the server is unavailable.
         """
-        listening = open_connection(self._pool)
+        listening = create_unpooled_connection(self._pool)
         listening.connect()
         try:
             listening.send_command("CLIENT", "ID")
@@ -80,34 +84,39 @@ class TrackingNotifier:
             for command in (("TRACKING", "ON", "REDIRECT", number, "OPTIN"), ("CACHING", "YES")):
                 connection.send_command("CLIENT", *command)
                 connection.read_response()
-            socket_of(listening).setblocking(False)
+            socket_of_connection(listening).setblocking(False)
         except exceptions.ResponseError as error:
             listening.disconnect()
             if classify_error(error).is_transient:
                 raise
-            if self.works:
-                emit("broker", "broker.no_bell", every_ms=round(LOOK_EVERY_S * 1000), error=str(error))
-            self.works = False
+            if self.is_tracking_supported:
+                emit(
+                    "broker",
+                    "broker.no_bell",
+                    every_ms=round(UNTRACKED_POLL_INTERVAL_S * 1000),
+                    error=str(error),
+                )
+            self.is_tracking_supported = False
             return
         except BaseException:
             listening.disconnect()
             raise
-        with self._changing:
-            if self._attached is not None:
-                self._detached.append(self._attached)
-            self._attached = listening
-        self.works = True
+        with self._lock:
+            if self._connection is not None:
+                self._retired_connections.append(self._connection)
+            self._connection = listening
+        self.is_tracking_supported = True
 
     def fileno(self) -> int | None:
         """Return the descriptor that becomes readable when a key changes, or None if tracking is off."""
-        attached = self._attached
-        sock = None if attached is None else socket_of(attached)
+        attached = self._connection
+        sock = None if attached is None else socket_of_connection(attached)
         return None if sock is None else int(sock.fileno())
 
     def discard_notifications(self) -> bool:
         """Discard the pending notifications. Return False if the server has closed the connection."""
-        attached = self._attached
-        sock = None if attached is None else socket_of(attached)
+        attached = self._connection
+        sock = None if attached is None else socket_of_connection(attached)
         if sock is None:
             return False
         try:
@@ -121,48 +130,48 @@ class TrackingNotifier:
             return False
         return False
 
-    def close_detached(self) -> None:
+    def close_retired_connections(self) -> None:
         """Close the notification connections that are no longer in use.
 
         Only the thread that polls their file descriptors may call this.
         """
-        with self._changing:
-            detached, self._detached = self._detached, []
+        with self._lock:
+            detached, self._retired_connections = self._retired_connections, []
         for connection in detached:
             connection.disconnect()
 
-    def detach(self) -> None:
-        """Stop using the notification connection. It stays open until `close_detached` is called."""
-        with self._changing:
-            attached, self._attached = self._attached, None
+    def retire_connection(self) -> None:
+        """Stop using the notification connection. It stays open until `close_retired_connections` is called."""
+        with self._lock:
+            attached, self._connection = self._connection, None
             if attached is not None:
-                self._detached.append(attached)
+                self._retired_connections.append(attached)
 
 
-class WatchingClient(Client):
+class KeyTrackingClient(Client):
     """A Redis client with CLIENT TRACKING enabled, so that its `notifier` learns when a queue's keys change."""
 
     def __init__(self, pool: Any, at: str) -> None:
         super().__init__(pool, at)
-        self.notifier = TrackingNotifier(pool)
+        self.notifier = KeyChangeListener(pool)
 
     @property
     def supports_client_tracking(self) -> bool:
-        return self.notifier.works
+        return self.notifier.is_tracking_supported
 
     def _initialize_connection(self, connection: Any) -> None:
         self.notifier.enable_tracking(connection)
 
     def close(self) -> None:
         """Close both connections. Only the thread that watches their descriptors may call this."""
-        self.notifier.detach()
-        self.notifier.close_detached()
+        self.notifier.retire_connection()
+        self.notifier.close_retired_connections()
         self.disconnect()
 
 
-def tracking_commands(keys: Sequence[str]) -> TrackingPrefix:
+def build_key_tracking_commands(keys: Sequence[str]) -> KeyTrackingCommands:
     """Return the commands that make the server send one notification when any of these keys changes."""
-    return TrackingPrefix((("CLIENT", "CACHING", "YES"), ("EXISTS", *keys)))
+    return KeyTrackingCommands((("CLIENT", "CACHING", "YES"), ("EXISTS", *keys)))
 
 
 class BroadcastReceiver:
@@ -170,37 +179,37 @@ class BroadcastReceiver:
 
     def __init__(self, channel: Any) -> None:
         self._channel = channel
-        self._is_listening = False
+        self._is_subscribed = False
         self._retry_at = 0.0
         #: False once the server has refused PSUBSCRIBE.
         self.uses_patterns = True
 
     def fileno(self) -> int | None:
         """Return the descriptor that becomes readable when a broadcast arrives, or None if not subscribed."""
-        connection = self._client.connection if self._is_listening else None
-        sock = None if connection is None else socket_of(connection)
+        connection = self._pubsub_client.connection if self._is_subscribed else None
+        sock = None if connection is None else socket_of_connection(connection)
         return None if sock is None else int(sock.fileno())
 
     @property
-    def _client(self) -> Any:
+    def _pubsub_client(self) -> Any:
         return self._channel.subclient
 
-    def listen(self) -> None:
+    def subscribe_to_fanout_queues(self) -> None:
         """Subscribe to the channel's fanout queues, and wait for the server's confirmation.
 
         Raises:
             BrokerError: If the subscription fails.
         """
         try:
-            self._listen()
+            self._subscribe_by_pattern_or_name()
         except _FAILURES as error:
             raise to_broker_error(error, self._channel.connection.at) from error
-        self._is_listening = True
+        self._is_subscribed = True
 
-    def _listen(self) -> None:
-        client, channel = self._client, self._channel
+    def _subscribe_by_pattern_or_name(self) -> None:
+        client, channel = self._pubsub_client, self._channel
         if client.connection is None:
-            client.connection = acquire_connection(client.connection_pool)
+            client.connection = acquire_pool_connection(client.connection_pool)
         client.connection.connect()
         topics = [
             topic for queue in channel.active_fanout_queues for topic in channel.pubsub_patterns_for(queue)
@@ -208,28 +217,30 @@ class BroadcastReceiver:
         if self.uses_patterns:
             try:
                 channel.subscribe()
-                self._await_confirmations("psubscribe", len(topics))
+                self._await_subscription_confirmations("psubscribe", len(topics))
             except exceptions.ResponseError as error:
                 if classify_error(error).is_transient:
                     raise
                 # Otherwise redis-py would repeat the command on every new connection.
                 client.patterns.clear()
                 self.uses_patterns = False
-        if not self.uses_patterns and (names := _channel_names(topics)):
+        if not self.uses_patterns and (names := _expand_patterns_to_channel_names(topics)):
             client.subscribe(*names)
-            self._await_confirmations("subscribe", len(names))
+            self._await_subscription_confirmations("subscribe", len(names))
 
     def unsubscribe(self, queue: str) -> None:
         """Stop listening for a queue that was subscribed to without patterns."""
         channel = self._channel
         others = (other for other in channel.active_fanout_queues if other != queue)
-        needed = _channel_names([topic for other in others for topic in channel.pubsub_patterns_for(other)])
-        unneeded = _channel_names(channel.pubsub_patterns_for(queue)) - needed
+        needed = _expand_patterns_to_channel_names(
+            [topic for other in others for topic in channel.pubsub_patterns_for(other)]
+        )
+        unneeded = _expand_patterns_to_channel_names(channel.pubsub_patterns_for(queue)) - needed
         if unneeded and self.fileno() is not None:
-            self._client.unsubscribe(*unneeded)
+            self._pubsub_client.unsubscribe(*unneeded)
 
-    def _await_confirmations(self, kind: str, missing: int) -> None:
-        client = self._client
+    def _await_subscription_confirmations(self, kind: str, missing: int) -> None:
+        client = self._pubsub_client
         while missing:
             response = client.parse_response()
             if response is None:
@@ -240,11 +251,11 @@ class BroadcastReceiver:
             else:
                 self._deliver_broadcast(response)
 
-    def receive(self) -> int:
+    def deliver_received_broadcasts(self) -> int:
         """Deliver the broadcasts that have arrived, and return their number."""
-        if not self._is_listening and not self._resubscribe():
+        if not self._is_subscribed and not self._resubscribe():
             return 0
-        delivered, client = 0, self._client
+        delivered, client = 0, self._pubsub_client
         try:
             while client.connection is not None and client.connection.can_read(timeout=0):
                 delivered += self._deliver_broadcast(client.parse_response())
@@ -257,18 +268,18 @@ class BroadcastReceiver:
         if now < self._retry_at or not self._channel.connection.reaches_server:
             return False
         try:
-            self.listen()
+            self.subscribe_to_fanout_queues()
         except BrokerError as error:
             self._report_lost_connection(error)
             return False
         return True
 
     def _report_lost_connection(self, error: BrokerError) -> None:
-        self._is_listening = False
+        self._is_subscribed = False
         self._retry_at = time.monotonic() + _RESUBSCRIBE_S
         emit("broker", "broker.trouble", error=f"remote control is unavailable: {error.message}")
-        if self._client.connection is not None:
-            self._client.connection.disconnect()
+        if self._pubsub_client.connection is not None:
+            self._pubsub_client.connection.disconnect()
 
     def _deliver_broadcast(self, response: Any) -> int:
         if not isinstance(response, list | tuple):
@@ -281,7 +292,7 @@ class BroadcastReceiver:
             topic = topic.partition(".")[2]
         queue = channel.fanout_queue_for(topic.split("/", 1)[0])
         payload = _parse_broadcast(channel, event["data"])
-        consumer = consumer_callback(channel.connection, queue)
+        consumer = consumer_callback_for_queue(channel.connection, queue)
         if payload is None or consumer is None:
             return 0
         # Broadcasts are not leased, so acknowledging one does nothing.
@@ -290,10 +301,10 @@ class BroadcastReceiver:
         return 1
 
     def close(self) -> None:
-        self._is_listening = False
+        self._is_subscribed = False
 
 
-def _channel_names(topics: Sequence[str]) -> set[str]:
+def _expand_patterns_to_channel_names(topics: Sequence[str]) -> set[str]:
     """Return the channels to subscribe to instead of patterns of the form `/db.exchange/routing.*`."""
     names = set()
     for topic in topics:

@@ -12,9 +12,9 @@ from typing import Any
 
 from redis import exceptions
 
-from celeriac.compat.redis_connection import socket_of
+from celeriac.compat.redis_connection import socket_of_connection
 from celeriac.stores.resp import encode_arguments, encode_arguments_as_bytes
-from celeriac.transports.redis.client import Client, PushTemplate
+from celeriac.transports.redis.client import Client, EncodedPushTransaction
 from celeriac.transports.redis.errors import to_broker_error
 
 _MULTI, _EXEC = b"*1\r\n$5\r\nMULTI\r\n", b"*1\r\n$4\r\nEXEC\r\n"
@@ -25,9 +25,9 @@ _DONE_LINES, _ABORTED_LINES = 7, 5
 _LONG_BYTES = 16 * 1024
 
 
-def build_push_template(sender: str, into: str, kept_s: int) -> PushTemplate:
+def pre_encode_push_transaction(sender: str, into: str, kept_s: int) -> EncodedPushTransaction:
     """Pre-encode a push to the list `into`. The sender's key expires after `kept_s`."""
-    return PushTemplate(
+    return EncodedPushTransaction(
         sender,
         encode_arguments_as_bytes(("LPUSH", into)),
         b"*5\r\n" + encode_arguments_as_bytes(("SET", sender)),
@@ -50,17 +50,19 @@ def _execute_raw_transaction(socket: Any, transaction: bytes) -> bytes:
     return reply
 
 
-class PushingClient(Client):
+class FastPublishClient(Client):
     """A Redis client that publishes with a MULTI/EXEC transaction, which is faster than a Lua script.
 
     It does so for large messages, and for small ones from a sender's second consecutive publish.
     """
 
     _may_watch = True
-    _last = ""
+    _last_sender = ""
     _watching: tuple[Any, str] = None, ""
 
-    def push(self, by: PushTemplate, number: int, raws: Sequence[bytes]) -> bool:
+    def push_messages_without_script(
+        self, by: EncodedPushTransaction, number: int, raws: Sequence[bytes]
+    ) -> bool:
         """Publish messages with a transaction. Return False if nothing was stored, so that the caller uses the script.
 
         Raises:
@@ -77,31 +79,31 @@ class PushingClient(Client):
                 digits = b"%d" % number
                 ends = b"%b$%d\r\n%b\r\n%b" % (by.between, len(digits), digits, by.after)
                 parts = (begins, *encode_arguments(raws), ends)
-                reply = _execute_raw_transaction(socket_of(connection), b"".join(parts))
+                reply = _execute_raw_transaction(socket_of_connection(connection), b"".join(parts))
             except (exceptions.RedisError, OSError) as error:
-                self._drop_connection()
+                self._close_connection()
                 raise to_broker_error(error, self.at) from error
             except BaseException:
-                self._drop_connection()
+                self._close_connection()
                 raise
             if reply.startswith(_STORED):
                 return True
-            self.invalidate_watch()
+            self.forget_sender_key_watch()
             if b"\n*2\r\n" in reply:
                 # The queue's key is not a list, so LPUSH failed. Remove the sequence number that was recorded.
-                self.call("DEL", by.sender)
+                self.run_command("DEL", by.sender)
             return False
 
-    def invalidate_watch(self) -> None:
+    def forget_sender_key_watch(self) -> None:
         """Forget the WATCH, because a script is about to write the sender's key and would abort the transaction."""
-        self._last, self._watching = "", (None, "")
+        self._last_sender, self._watching = "", (None, "")
 
     def _watch_sender_key(self, connection: Any, sender: str, *, at_once: bool) -> bool:
         """Send WATCH for the key that holds the sender's sequence number, and return whether it is now watched.
 
         Unless `at_once` is true, nothing is sent for a sender's first publish.
         """
-        is_first, self._last = self._last != sender, sender
+        is_first, self._last_sender = self._last_sender != sender, sender
         if (is_first and not at_once) or not self._may_watch:
             return False
         connection.send_packed_command(

@@ -14,42 +14,42 @@ from redis.exceptions import RedisError
 from celeriac.compat import redis_transport as stock
 from celeriac.compat.redis_connection import Address, MasterConnection, MasterTlsConnection
 from celeriac.errors import BrokerUnavailable
-from celeriac.stores.redis_cluster import Cluster
+from celeriac.stores.redis_cluster import ClusterTopology
 from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.cluster import ClusterClient
-from celeriac.transports.redis.errors import FULL, no_retry, to_broker_error
-from celeriac.transports.redis.keys import PRIORITIES, ClusterKeys, Keys
-from celeriac.transports.redis.pushing import PushingClient
+from celeriac.transports.redis.errors import FULL, no_retry_policy, to_broker_error
+from celeriac.transports.redis.keys import PRIORITIES, ClusterKeyNames, KeyNames
+from celeriac.transports.redis.pushing import FastPublishClient
 from celeriac.transports.redis.scripts import DECLARE, PURGE
-from celeriac.transports.redis.sending import LengthLimit, MessageStore, MessageWriter
-from celeriac.transports.redis.waiting import QueuedMessagesMixin
+from celeriac.transports.redis.sending import DeduplicatingPublisher, MessageInserter, QueueLengthLimit
+from celeriac.transports.redis.waiting import MessageEditingMixin
 from celeriac.transports.sending import OutgoingMessage, PublishBatch, unroutable_error
 
 #: The default connect and read timeout.
-DEADLINE_S = 5.0
+SOCKET_TIMEOUT_S = 5.0
 #: The hash tag of the binding keys on a cluster.
 _BINDINGS = "{_kombu}"
 
 
-class SendingChannel(QueuedMessagesMixin, stock.Channel):
+class PublishingChannel(MessageEditingMixin, stock.Channel):
     """Declares queues as kombu does, and publishes with scripts over a dedicated connection."""
 
     supports_batch_publish = True
     priority_steps = PRIORITIES
-    socket_timeout = DEADLINE_S
-    socket_connect_timeout = DEADLINE_S
+    socket_timeout = SOCKET_TIMEOUT_S
+    socket_connect_timeout = SOCKET_TIMEOUT_S
     socket_keepalive = True
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.keys = self._create_key_names()
-        self._server = self.create_dedicated_client(PushingClient)
-        self._sender = MessageWriter(
-            MessageStore(self._server, self.keys, self.connection.wait_replicas),
+        self._server = self.create_dedicated_client(FastPublishClient)
+        self._sender = DeduplicatingPublisher(
+            MessageInserter(self._server, self.keys, self.connection.wait_replicas),
             self.connection.clock,
             self._destination_queues,
-            self._length_limit,
-            self._priority_step,
+            self._queue_length_limit,
+            self._round_to_priority_step,
             self.connection.room_patience_s,
         )
         self._declared: set[str] = set()
@@ -58,10 +58,10 @@ class SendingChannel(QueuedMessagesMixin, stock.Channel):
     def connection_options(self) -> dict[str, Any]:
         # With RESP3, redis-py would read tracking notifications as replies. Its retries are disabled because they can
         # block for half a minute, and would repeat commands that are not idempotent.
-        return {"protocol": 2, "retry": no_retry(), "retry_on_timeout": False}
+        return {"protocol": 2, "retry": no_retry_policy(), "retry_on_timeout": False}
 
-    def _create_key_names(self) -> Keys:
-        return Keys(self.global_keyprefix, self.sep)
+    def _create_key_names(self) -> KeyNames:
+        return KeyNames(self.global_keyprefix, self.sep)
 
     def create_dedicated_client(self, make: type[Client]) -> Any:
         """Create a client of the class `make` with its own connections."""
@@ -88,7 +88,7 @@ class SendingChannel(QueuedMessagesMixin, stock.Channel):
                 queue, {"max_length": arguments["x-max-length"], "when_full": "reject"}
             )
         if not auto_delete and queue not in self.queue_expiries_ms and queue not in self._declared:
-            self._server.run(DECLARE, [self.keys.queues], (queue,))
+            self._server.run_script(DECLARE, [self.keys.queues], (queue,))
             self._declared.add(queue)
 
     def bind(self, exchange: str, routing_key: str, pattern: str, queue: str) -> None:
@@ -99,7 +99,7 @@ class SendingChannel(QueuedMessagesMixin, stock.Channel):
                 raise
             # Workers bind their queues on start-up, and must be able to drain a server that is out of memory.
             tables = self._binding_set_keys(exchange)[: 1 if queue in self.queue_expiries_ms else 2]
-            self._server.run(DECLARE, tables, (self._encode_binding(routing_key, pattern, queue),))
+            self._server.run_script(DECLARE, tables, (self._encode_binding(routing_key, pattern, queue),))
 
     def _delete(
         self, queue: str, exchange: str, routing_key: str, pattern: str, *args: Any, **kwargs: Any
@@ -107,7 +107,7 @@ class SendingChannel(QueuedMessagesMixin, stock.Channel):
         # kombu uses a transaction, which a server that is out of memory rejects.
         self.auto_delete_queues.discard(queue)
         binding = self._encode_binding(routing_key, pattern, queue)
-        self._server.call_all([("SREM", table, binding) for table in self._binding_set_keys(exchange)])
+        self._server.run_pipeline([("SREM", table, binding) for table in self._binding_set_keys(exchange)])
 
     def _binding_set_keys(self, exchange: str) -> list[str]:
         """Return the keys of an exchange's two binding sets: all bindings, and the permanent ones."""
@@ -120,7 +120,7 @@ class SendingChannel(QueuedMessagesMixin, stock.Channel):
     def _has_queue(self, queue: str, **kwargs: Any) -> bool:
         keys = self.keys
         return any(
-            self._server.call_all(
+            self._server.run_pipeline(
                 (
                     ("SISMEMBER", keys.queues, queue),
                     (
@@ -137,17 +137,17 @@ class SendingChannel(QueuedMessagesMixin, stock.Channel):
         self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any
     ) -> None:
         keys = self.keys
-        if if_unused and self._server.call("EXISTS", keys.leases_key(queue)):
+        if if_unused and self._server.run_command("EXISTS", keys.leases_key(queue)):
             return
         if if_empty and self._size(queue):
             return
         super().queue_delete(queue, **kwargs)
-        readers = self._server.call("ZRANGE", keys.leases_key(queue), 0, -1)
+        readers = self._server.run_command("ZRANGE", keys.leases_key(queue), 0, -1)
         doomed_keys = [
             *keys.priority_list_keys(queue),
             keys.delayed_set_key(queue),
             keys.leases_key(queue),
-            keys.renewals_key(queue),
+            keys.lease_renewal_time_key(queue),
             keys.crash_counts_key(queue),
             keys.message_counter_key(queue),
         ]
@@ -156,11 +156,11 @@ class SendingChannel(QueuedMessagesMixin, stock.Channel):
                 keys.held_messages_key(queue, consumer.decode()),
                 keys.started_messages_key(queue, consumer.decode()),
             ]
-        self._server.call_all((("DEL", *doomed_keys), ("SREM", keys.queues, queue)))
+        self._server.run_pipeline((("DEL", *doomed_keys), ("SREM", keys.queues, queue)))
         self._declared.discard(queue)
 
     def _size(self, queue: str) -> int:
-        sizes = self._server.call_all(
+        sizes = self._server.run_pipeline(
             (
                 *(("LLEN", key) for key in self.keys.priority_list_keys(queue)),
                 ("ZCARD", self.keys.delayed_set_key(queue)),
@@ -170,7 +170,7 @@ class SendingChannel(QueuedMessagesMixin, stock.Channel):
 
     def _purge(self, queue: str) -> int:
         return int(
-            self._server.run(
+            self._server.run_script(
                 PURGE, [*self.keys.priority_list_keys(queue), self.keys.delayed_set_key(queue)], ()
             )
         )
@@ -227,17 +227,17 @@ class SendingChannel(QueuedMessagesMixin, stock.Channel):
             self.bind(exchange, *self.typeof(exchange).prepare_bind(queue, exchange, routing_key, None))
         return found
 
-    def _length_limit(self, queue: str) -> LengthLimit | None:
+    def _queue_length_limit(self, queue: str) -> QueueLengthLimit | None:
         bounds = self.connection.queue_bounds.get(queue)
         if not bounds or not bounds.get("max_length"):
             return None
-        return LengthLimit(bounds["max_length"], bounds.get("when_full", "block"))
+        return QueueLengthLimit(bounds["max_length"], bounds.get("when_full", "block"))
 
-    def _priority_step(self, priority: int) -> int:
+    def _round_to_priority_step(self, priority: int) -> int:
         return int(self.priority(priority))
 
 
-class ClusterSendingChannel(SendingChannel):
+class ClusterPublishingChannel(PublishingChannel):
     """Declares queues and publishes messages on a Redis Cluster.
 
     kombu's own client connects to the master of the hash slot that stores the bindings.
@@ -250,7 +250,7 @@ class ClusterSendingChannel(SendingChannel):
     keyprefix_binding_deadlines = f"{_BINDINGS}.binding_deadlines"
 
     @property
-    def cluster(self) -> Cluster:
+    def cluster(self) -> ClusterTopology:
         """The cluster's topology."""
         options = {**self.default_connection_options(), **super().connection_options()}
         is_tls = issubclass(options.pop("connection_class"), SSLConnection)
@@ -261,7 +261,7 @@ class ClusterSendingChannel(SendingChannel):
             kind = SSLConnection if is_tls else PlainConnection
             return ConnectionPool(kind, host=address[0], port=address[1], **options)
 
-        found: Cluster = self.connection.get_or_create_cluster_topology(create_server_pool)
+        found: ClusterTopology = self.connection.get_or_create_cluster_topology(create_server_pool)
         return found
 
     def connection_options(self) -> dict[str, Any]:
@@ -269,15 +269,15 @@ class ClusterSendingChannel(SendingChannel):
         slot = cluster.hash_slot_of_key(_BINDINGS)
         return {
             **super().connection_options(),
-            "address": partial(cluster.master_of, slot),
+            "address": partial(cluster.master_of_slot, slot),
             "moved": cluster.invalidate,
         }
 
     def parse_database_number(self, virtual_host: Any) -> int:
         return 0
 
-    def _create_key_names(self) -> Keys:
-        return ClusterKeys(self.global_keyprefix, self.sep)
+    def _create_key_names(self) -> KeyNames:
+        return ClusterKeyNames(self.global_keyprefix, self.sep)
 
     def create_dedicated_client(self, make: type[Client]) -> Any:
         return ClusterClient(self.cluster, self.connection.at, make)

@@ -14,28 +14,33 @@ from celeriac import wire
 from celeriac.clock import Clock
 from celeriac.stores.forks import reset_after_fork, reset_if_forked
 from celeriac.stores.resp import Argument
-from celeriac.stores.scripts import PackedKeys
-from celeriac.transports.payload import future_eta
-from celeriac.transports.redis.client import Client, PushTemplate
-from celeriac.transports.redis.envelope import ATTEMPT, encode, priority_of
-from celeriac.transports.redis.keys import Keys
-from celeriac.transports.redis.pushing import build_push_template
+from celeriac.stores.scripts import EncodedScriptKeys
+from celeriac.transports.payload import eta_if_in_future
+from celeriac.transports.redis.client import Client, EncodedPushTransaction
+from celeriac.transports.redis.envelope import ATTEMPT, clamped_message_priority, encode_kombu_envelope
+from celeriac.transports.redis.keys import KeyNames
+from celeriac.transports.redis.pushing import pre_encode_push_transaction
 from celeriac.transports.redis.scripts import PUSH, SEND
-from celeriac.transports.sending import BlockingQueueFull, OutgoingMessage, queue_full_error, retry_while_full
+from celeriac.transports.sending import (
+    BlockingQueueFull,
+    OutgoingMessage,
+    queue_full_error,
+    retry_while_queue_full,
+)
 
 #: How long the server recognizes a retried send. It covers a long wait in the spool.
-SENDER_KEPT_S = 86_400
+SENDER_KEY_TTL_S = 86_400
 #: How long a deduplication key is remembered.
-ONCE_KEPT_S = 30 * 86_400
+DEDUP_KEY_TTL_S = 30 * 86_400
 #: The same for a task that a worker has deferred. It only has to outlast the original message.
-HELD_KEPT_S = 3600
+DEFERRED_DEDUP_KEY_TTL_S = 3600
 #: The number of lists whose encoded keys are cached.
 _LISTS_KEPT = 1000
 #: The maximum number of messages in one push, which is limited by Lua's stack.
 _PUSHED_MAX = 4000
 
 
-class QueuedMessage(msgspec.Struct, frozen=True, gc=False):
+class EncodedMessage(msgspec.Struct, frozen=True, gc=False):
     """An encoded message that is ready to be stored in one queue.
 
     Attributes:
@@ -58,44 +63,58 @@ class QueuedMessage(msgspec.Struct, frozen=True, gc=False):
 
         That requires a new task without a delay, a deduplication key or a length limit.
         """
-        asks_nothing = self.due is None and self.once is None and self.max_length is None
-        return asks_nothing and self.is_new and self.queue == queue and self.priority == priority
+        has_no_conditions = self.due is None and self.once is None and self.max_length is None
+        return has_no_conditions and self.is_new and self.queue == queue and self.priority == priority
 
 
-class MessageStore:
+class MessageInserter:
     """Runs the commands that store one channel's messages, and waits for `wait_replicas` replicas."""
 
-    def __init__(self, server: Client, keys: Keys, wait_replicas: int = 0) -> None:
+    def __init__(self, server: Client, keys: KeyNames, wait_replicas: int = 0) -> None:
         self._server = server
         self._keys = keys
-        self._run = partial(server.run_replicated, replicas=wait_replicas) if wait_replicas else server.run
+        self._run = (
+            partial(server.run_script_and_wait_for_replicas, replicas=wait_replicas)
+            if wait_replicas
+            else server.run_script
+        )
         self._may_push = not wait_replicas
-        self._packed: dict[tuple[str, str, int], tuple[PackedKeys, PushTemplate]] = {}
+        self._packed: dict[tuple[str, str, int], tuple[EncodedScriptKeys, EncodedPushTransaction]] = {}
 
-    def store(
-        self, sender: str, number: int, messages: Sequence[QueuedMessage], *, is_new: bool = False
+    def insert_messages(
+        self, sender: str, number: int, messages: Sequence[EncodedMessage], *, is_new: bool = False
     ) -> Sequence[Any]:
         """Store messages atomically under a sender's sequence number, and return the script's reply.
 
         `is_new` means that this is the first attempt with this number.
         """
-        if self._keys.are_spread and any(message.queue != messages[0].queue for message in messages):
-            return self._store_per_queue(sender, number, messages)
+        if self._keys.spans_multiple_servers and any(
+            message.queue != messages[0].queue for message in messages
+        ):
+            return self._insert_queue_by_queue(sender, number, messages)
         queue, priority = messages[0].queue, messages[0].priority
         raws = [message.raw for message in messages if message.is_unconditional_push_to(queue, priority)]
         if len(raws) == len(messages) <= _PUSHED_MAX:
-            keys, by = self._push_keys_and_template(sender, queue, priority)
-            if is_new and self._may_push and self._server.push(by, number, raws):
+            keys, template = self._push_keys_and_template(sender, queue, priority)
+            if (
+                is_new
+                and self._may_push
+                and self._server.push_messages_without_script(template, number, raws)
+            ):
                 return (b"sent",)
-            return cast("Sequence[Any]", self._run(PUSH, keys, [number, SENDER_KEPT_S, *raws]))
-        self._server.invalidate_watch()
+            return cast("Sequence[Any]", self._run(PUSH, keys, [number, SENDER_KEY_TTL_S, *raws]))
+        self._server.forget_sender_key_watch()
         may_refuse = any(message.is_new for message in messages)
-        request = _SendScriptCall(self._keys, self._keys.sender_key(queue, sender), number, is_new=may_refuse)
+        request = _SendScriptArguments(
+            self._keys, self._keys.sender_sequence_key(queue, sender), number, is_new=may_refuse
+        )
         for message in messages:
-            request.add(message)
+            request.add_message(message)
         return cast("Sequence[Any]", self._run(SEND, request.keys, request.arguments))
 
-    def _store_per_queue(self, sender: str, number: int, messages: Sequence[QueuedMessage]) -> Sequence[Any]:
+    def _insert_queue_by_queue(
+        self, sender: str, number: int, messages: Sequence[EncodedMessage]
+    ) -> Sequence[Any]:
         """Store messages queue by queue. After a partial failure, a retry skips the queues that succeeded."""
         indexes_by_queue: dict[str, list[int]] = {}
         for index, message in enumerate(messages):
@@ -110,7 +129,7 @@ class MessageStore:
                 return (b"full", queue_indexes[0], length)
         reply: Sequence[Any] = ()
         for queue_indexes in indexes_by_queue.values():
-            reply = self.store(sender, number, [messages[index] for index in queue_indexes])
+            reply = self.insert_messages(sender, number, [messages[index] for index in queue_indexes])
             if reply[0] == b"full":
                 return (reply[0], queue_indexes[reply[1]], reply[2])
         return reply
@@ -118,46 +137,49 @@ class MessageStore:
     def _queue_length(self, queue: str) -> int:
         keys = self._keys
         lists = [("LLEN", key) for key in keys.priority_list_keys(queue)]
-        return sum(self._server.call_all([*lists, ("ZCARD", keys.delayed_set_key(queue))]))
+        return sum(self._server.run_pipeline([*lists, ("ZCARD", keys.delayed_set_key(queue))]))
 
     def _push_keys_and_template(
         self, sender: str, queue: str, priority: int
-    ) -> tuple[PackedKeys, PushTemplate]:
-        which = sender, queue, priority
-        packed = self._packed.get(which)
+    ) -> tuple[EncodedScriptKeys, EncodedPushTransaction]:
+        cache_key = sender, queue, priority
+        packed = self._packed.get(cache_key)
         if packed is None:
             if len(self._packed) >= _LISTS_KEPT:
                 self._packed.clear()
-            keys = self._keys.sender_key(queue, sender), self._keys.ready_list_key(queue, priority)
-            packed = self._packed[which] = PackedKeys(keys), build_push_template(*keys, SENDER_KEPT_S)
+            keys = self._keys.sender_sequence_key(queue, sender), self._keys.ready_list_key(queue, priority)
+            packed = self._packed[cache_key] = (
+                EncodedScriptKeys(keys),
+                pre_encode_push_transaction(*keys, SENDER_KEY_TTL_S),
+            )
         return packed
 
 
-class _SendScriptCall:
+class _SendScriptArguments:
     """The keys and arguments of one call of send.lua."""
 
-    def __init__(self, keys: Keys, name: str, number: int, *, is_new: bool) -> None:
+    def __init__(self, keys: KeyNames, name: str, number: int, *, is_new: bool) -> None:
         """Start an empty call. `name` is the key that holds the sender's sequence number."""
         self._names = keys
         self.keys = [name]
         self._indexes = {name: 1}
-        self.arguments: list[Argument] = [number, SENDER_KEPT_S, int(not is_new)]
+        self.arguments: list[Argument] = [number, SENDER_KEY_TTL_S, int(not is_new)]
 
-    def add(self, message: QueuedMessage) -> None:
+    def add_message(self, message: EncodedMessage) -> None:
         names, queue, due = self._names, message.queue, message.due
         self.arguments += (
-            self._key_index(names.ready_list_key(queue, message.priority)),
-            0 if due is None else self._key_index(names.delayed_set_key(queue)),
+            self._add_key_and_get_index(names.ready_list_key(queue, message.priority)),
+            0 if due is None else self._add_key_and_get_index(names.delayed_set_key(queue)),
             0 if due is None else round(due * 1000),
-            0 if message.once is None else self._key_index(names.dedup_key(queue, message.once)),
-            HELD_KEPT_S if (message.once or "").startswith(wire.HELD_ONCE) else ONCE_KEPT_S,
+            0 if message.once is None else self._add_key_and_get_index(names.dedup_key(queue, message.once)),
+            DEFERRED_DEDUP_KEY_TTL_S if (message.once or "").startswith(wire.HELD_ONCE) else DEDUP_KEY_TTL_S,
             message.max_length or 0,
-            0 if message.max_length is None else self._queue_keys_index(queue),
+            0 if message.max_length is None else self._add_queue_keys_and_get_index(queue),
             message.priority,
             message.raw,
         )
 
-    def _key_index(self, name: str) -> int:
+    def _add_key_and_get_index(self, name: str) -> int:
         """Return a key's index in KEYS, adding it if necessary."""
         index = self._indexes.get(name)
         if index is None:
@@ -165,7 +187,7 @@ class _SendScriptCall:
             index = self._indexes[name] = len(self.keys)
         return index
 
-    def _queue_keys_index(self, queue: str) -> int:
+    def _add_queue_keys_and_get_index(self, queue: str) -> int:
         """Return the index of a queue's first list. The other nine and the delayed set follow it."""
         mark = f"{queue}\0bound"
         if mark not in self._indexes:
@@ -174,7 +196,7 @@ class _SendScriptCall:
         return self._indexes[mark]
 
 
-class SendAttempt(NamedTuple):
+class UnconfirmedSend(NamedTuple):
     """An unconfirmed send: the sender's id, its sequence number and the number of messages."""
 
     sender: str
@@ -182,14 +204,14 @@ class SendAttempt(NamedTuple):
     messages: int
 
 
-class LengthLimit(NamedTuple):
+class QueueLengthLimit(NamedTuple):
     """A queue's length limit, and what happens when it is reached."""
 
     max_length: int
     when_full: str
 
 
-class MessageWriter:
+class DeduplicatingPublisher:
     """Publishes the messages of one channel without duplicates.
 
     Each send has a sequence number, and the server remembers each sender's last one. After a failure the sender id and
@@ -199,23 +221,23 @@ class MessageWriter:
 
     def __init__(
         self,
-        storing: MessageStore,
+        storing: MessageInserter,
         clock: Clock,
         route: Callable[[OutgoingMessage], Sequence[str]],
-        bound_of: Callable[[str], LengthLimit | None],
+        bound_of: Callable[[str], QueueLengthLimit | None],
         list_of: Callable[[int], int],
         timeout_s: float,
     ) -> None:
-        self._storing = storing
+        self._inserter = storing
         self._clock = clock
         self._route = route
-        self._bound_of = bound_of
-        self._list_of = list_of
+        self._length_limit_of = bound_of
+        self._priority_step_of = list_of
         self._timeout_s = timeout_s
-        self._reset_identity()
-        reset_after_fork(self, MessageWriter._reset_identity)
+        self._reset_sender_id()
+        reset_after_fork(self, DeduplicatingPublisher._reset_sender_id)
 
-    def _reset_identity(self) -> None:
+    def _reset_sender_id(self) -> None:
         # If two processes shared an id, the server would discard the messages of one as the other's duplicates.
         self._lock = threading.Lock()
         self._id, self._number = _new_sender_id(), 0
@@ -231,56 +253,58 @@ class MessageWriter:
         reset_if_forked()
         routed = [(message, queue) for message in outgoing for queue in self._route(message)]
         if routed:
-            retry_while_full(lambda: self._store(outgoing, routed), self._timeout_s)
+            retry_while_queue_full(
+                lambda: self._encode_and_insert_messages(outgoing, routed), self._timeout_s
+            )
 
-    def _store(
+    def _encode_and_insert_messages(
         self, outgoing: Sequence[OutgoingMessage], routed: Sequence[tuple[OutgoingMessage, str]]
     ) -> None:
         with self._lock:
-            unconfirmed = _unconfirmed_attempt(outgoing)
+            unconfirmed = _find_unconfirmed_send(outgoing)
             if unconfirmed is None:
                 self._number += 1
             sender, number = (self._id, self._number) if unconfirmed is None else unconfirmed[:2]
             now = self._clock.wall()
-            begins = f"{round(now * 1000):x}.{sender}.{number:x}"
+            tag_prefix = f"{round(now * 1000):x}.{sender}.{number:x}"
             messages = [
-                self._to_queued_message(message, queue, f"{begins}.{index:x}", now)
+                self._encode_message_for_queue(message, queue, f"{tag_prefix}.{index:x}", now)
                 for index, (message, queue) in enumerate(routed)
             ]
             try:
-                reply = self._storing.store(sender, number, messages, is_new=sender == self._id)
+                reply = self._inserter.insert_messages(sender, number, messages, is_new=sender == self._id)
             except BaseException:
                 for message in outgoing:
-                    _message_properties(message)[ATTEMPT] = SendAttempt(sender, number, len(outgoing))
+                    _message_properties(message)[ATTEMPT] = UnconfirmedSend(sender, number, len(outgoing))
                 self._id, self._number = _new_sender_id(), 0
                 raise
         for message in outgoing:
             message.message["properties"].pop(ATTEMPT, None)
         if reply[0] == b"full":
             message, queue = routed[reply[1]]
-            bound = self._bound_of(queue)
-            full = queue_full_error(queue, reply[2], bound.max_length if bound else None)
-            if bound is not None and bound.when_full == "block":
+            length_limit = self._length_limit_of(queue)
+            full = queue_full_error(queue, reply[2], length_limit.max_length if length_limit else None)
+            if length_limit is not None and length_limit.when_full == "block":
                 raise BlockingQueueFull(full)
             raise full
 
-    def _to_queued_message(
+    def _encode_message_for_queue(
         self, outgoing: OutgoingMessage, queue: str, tag: str, now: float
-    ) -> QueuedMessage:
+    ) -> EncodedMessage:
         message = outgoing.message
         headers = message["headers"] or {}
-        once = headers.get(wire.ONCE)
-        if once is not None:
+        dedup_key = headers.get(wire.ONCE)
+        if dedup_key is not None:
             headers = {name: value for name, value in headers.items() if name != wire.ONCE}
-        is_new = outgoing.is_new_work
-        bound = self._bound_of(queue) if is_new else None
-        return QueuedMessage(
+        is_new = outgoing.is_subject_to_max_length
+        length_limit = self._length_limit_of(queue) if is_new else None
+        return EncodedMessage(
             queue,
-            self._list_of(priority_of(message)),
-            encode(message, headers, queue, tag, outgoing),
-            future_eta(headers, now) if headers.get("eta") else None,
-            None if once is None else str(once),
-            None if bound is None else bound.max_length,
+            self._priority_step_of(clamped_message_priority(message)),
+            encode_kombu_envelope(message, headers, queue, tag, outgoing),
+            eta_if_in_future(headers, now) if headers.get("eta") else None,
+            None if dedup_key is None else str(dedup_key),
+            None if length_limit is None else length_limit.max_length,
             is_new,
         )
 
@@ -290,7 +314,7 @@ def _message_properties(outgoing: OutgoingMessage) -> dict[str, Any]:
     return properties
 
 
-def _unconfirmed_attempt(outgoing: Sequence[OutgoingMessage]) -> SendAttempt | None:
+def _find_unconfirmed_send(outgoing: Sequence[OutgoingMessage]) -> UnconfirmedSend | None:
     """Return the earlier attempt to send exactly these messages, if one failed without a reply from the server."""
     stored = _message_properties(outgoing[0]).get(ATTEMPT)
     if not isinstance(stored, tuple) or any(
@@ -298,7 +322,7 @@ def _unconfirmed_attempt(outgoing: Sequence[OutgoingMessage]) -> SendAttempt | N
     ):
         return None
     # The spool stores the attempt as a plain tuple.
-    attempt = SendAttempt(*stored)
+    attempt = UnconfirmedSend(*stored)
     return attempt if attempt.messages == len(outgoing) else None
 
 

@@ -23,20 +23,20 @@ _TIMEOUT_S = 3.0
 _MAX_LENGTH = 4
 
 
-def detect_separator(settings: BrokerSettings) -> str | None:
+def detect_binding_separator(settings: BrokerSettings) -> str | None:
     """Return the application's separator, or None if it is kombu's default or there are no bindings.
 
     Raises:
         Exception: Any connection error, if the broker is unavailable.
     """
-    connection = settings.connection(_TIMEOUT_S)
+    connection = settings.create_connection(_TIMEOUT_S)
     try:
         connection.ensure_connection(max_retries=0)
         channel: Any = connection.default_channel
         client = channel.create_dedicated_client(Client)
         try:
             bindings = _iter_bindings(client, (channel.global_keyprefix or "") + channel.keyprefix_queue % "")
-            separator = next(filter(None, map(binding_separator, bindings)), None)
+            separator = next(filter(None, map(infer_separator_from_binding, bindings)), None)
         finally:
             client.disconnect()
     finally:
@@ -45,14 +45,14 @@ def detect_separator(settings: BrokerSettings) -> str | None:
     return None if separator == Channel.sep else separator
 
 
-def require_separator(settings: BrokerSettings) -> None:
+def require_matching_binding_separator(settings: BrokerSettings) -> None:
     """Check the separator again before adding a binding, because the application may have started since.
 
     Raises:
         BrokerError: If the application uses another separator than `settings`.
     """
     try:
-        separator = detect_separator(settings)
+        separator = detect_binding_separator(settings)
     except Exception:  # The request that follows reports an unavailable broker.
         return
     if separator not in (None, (settings.celery.get("broker_transport_options") or {}).get("sep")):
@@ -64,7 +64,7 @@ def require_separator(settings: BrokerSettings) -> None:
         )
 
 
-def binding_separator(binding: str) -> str | None:
+def infer_separator_from_binding(binding: str) -> str | None:
     """Infer the separator from a stored binding of a direct or fanout exchange, in which it appears twice in a row."""
     if Channel.sep in binding:
         return str(Channel.sep)
@@ -80,7 +80,7 @@ def _iter_bindings(client: Client, prefix: str) -> Iterator[str]:
     yield from _read_set_members(client, prefix + MAILBOX_SUFFIX.lstrip("."))
     cursor, pattern = 0, re.sub(r"[][*?\\]", r"\\\g<0>", prefix) + "*"
     while True:
-        cursor, keys = client.call("SCAN", cursor, "MATCH", pattern, "COUNT", 5000, "TYPE", "set")
+        cursor, keys = client.run_command("SCAN", cursor, "MATCH", pattern, "COUNT", 5000, "TYPE", "set")
         for key in (key.decode(errors="replace") for key in keys):
             # Monitors bind to these exchanges, possibly with the wrong separator.
             if not key.removeprefix(prefix).startswith(("reply.", "celeryev")):
@@ -90,4 +90,4 @@ def _iter_bindings(client: Client, prefix: str) -> Iterator[str]:
 
 
 def _read_set_members(client: Client, key: str) -> list[str]:
-    return sorted(member.decode(errors="replace") for member in client.call("SMEMBERS", key))
+    return sorted(member.decode(errors="replace") for member in client.run_command("SMEMBERS", key))

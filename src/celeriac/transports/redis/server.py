@@ -45,12 +45,14 @@ def read_server_state(server: Client) -> ServerState:
         BrokerError: If the server is unavailable or rejects the commands.
     """
     requested_at = time.time()
-    seconds, microseconds = server.call("TIME")
+    seconds, microseconds = server.run_command("TIME")
     answered_at = time.time()
     info: dict[str, str] = {}
     for section in ("server", "memory", "persistence", "stats"):
         info |= dict(
-            line.split(":", 1) for line in server.call("INFO", section).decode().splitlines() if ":" in line
+            line.split(":", 1)
+            for line in server.run_command("INFO", section).decode().splitlines()
+            if ":" in line
         )
     return ServerState(
         version=info.get("redis_version", ""),
@@ -59,7 +61,7 @@ def read_server_state(server: Client) -> ServerState:
         policy=info.get("maxmemory_policy", ""),
         evicted=int(info.get("evicted_keys", 0)),
         appends=info.get("aof_enabled") == "1",
-        saves=_has_persistence(server),
+        saves=_read_snapshot_save_setting(server),
         save_failed=info.get("rdb_last_bgsave_status") == "err",
         append_failed=info.get("aof_last_write_status") == "err",
         ahead_s=int(seconds) + int(microseconds) / 1e6 - (requested_at + answered_at) / 2,
@@ -67,9 +69,9 @@ def read_server_state(server: Client) -> ServerState:
     )
 
 
-def _has_persistence(server: Client) -> str | None:
+def _read_snapshot_save_setting(server: Client) -> str | None:
     try:
-        reply = server.call("CONFIG", "GET", "save")
+        reply = server.run_command("CONFIG", "GET", "save")
     except BrokerError:
         # CONFIG is disabled or not permitted.
         return None

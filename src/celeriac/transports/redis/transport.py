@@ -13,10 +13,10 @@ from kombu.transport import redis as stock
 from celeriac.compat.redis_connection import Address
 from celeriac.errors import BrokerError, BrokerUnavailable
 from celeriac.plan.brokers import REDIS, REDIS_CLUSTER
-from celeriac.stores.redis_cluster import Cluster
+from celeriac.stores.redis_cluster import ClusterTopology
 from celeriac.transports.redis.channel import Channel, ClusterChannel, SentinelChannel
 from celeriac.transports.redis.lease import Lease
-from celeriac.transports.redis.notifier import WatchingClient
+from celeriac.transports.redis.notifier import KeyTrackingClient
 from celeriac.transports.transport import LeasingTransport
 
 #: How long a consumer may be silent before its messages are redelivered.
@@ -38,7 +38,7 @@ class Transport(LeasingTransport, stock.Transport):
         super().__init__(client, **kwargs)
         self.at = f"{client.hostname or 'localhost'}:{client.port or self.default_port}/{client.virtual_host}"
         self.lease_s = float(self._options.get("lease", LEASE_S))
-        self.wait_replicas = _number_of_replicas(self._options.get("wait_replicas", 0))
+        self.wait_replicas = _validate_wait_replicas_option(self._options.get("wait_replicas", 0))
 
     def _new_lease(self, channel: Any) -> Lease:
         return Lease(
@@ -46,7 +46,7 @@ class Transport(LeasingTransport, stock.Transport):
             channel.keys,
             name=self._options.get("consumer_name"),
             lease_s=self.lease_s,
-            on_tick=self._run_maintenance,
+            on_tick=self._run_channel_maintenance,
             running=self._running_messages,
         )
 
@@ -69,23 +69,23 @@ class Transport(LeasingTransport, stock.Transport):
     def _watched_descriptors(self) -> dict[int, Callable[[], Any]]:
         servers = () if self.lease is None else self.lease.server.used_server_clients
         for server in servers:
-            server.notifier.close_detached()
+            server.notifier.close_retired_connections()
         sources = super()._watched_descriptors()
         for server in servers:
             if (notifier := server.notifier.fileno()) is not None:
-                sources[notifier] = partial(self._on_tracking_notification, server)
+                sources[notifier] = partial(self._request_fetch_after_key_change, server)
         for channel in self.channels:
             if (broadcasts := channel.broadcasts.fileno()) is not None:
                 # Every iteration reads the broadcasts.
                 sources[broadcasts] = _noop_wake_callback
         return sources
 
-    def _on_tracking_notification(self, server: WatchingClient) -> None:
+    def _request_fetch_after_key_change(self, server: KeyTrackingClient) -> None:
         if not server.notifier.discard_notifications():
             # The server has closed the connection. The next fetch opens both connections again.
-            server.notifier.detach()
+            server.notifier.retire_connection()
             server.disconnect()
-        self._request_fetch()
+        self._request_fetch_on_all_channels()
 
     # The name of earlier releases.
     is_read = is_queue_consumed
@@ -94,7 +94,7 @@ class Transport(LeasingTransport, stock.Transport):
 def _noop_wake_callback() -> None: ...
 
 
-def _number_of_replicas(value: object) -> int:
+def _validate_wait_replicas_option(value: object) -> int:
     if isinstance(value, bool) or not isinstance(value, int) or value < 0:
         raise BrokerError(
             "BROKER-038",
@@ -135,16 +135,16 @@ class ClusterTransport(Transport):
         if client.virtual_host not in (None, "", "/"):
             # A cluster has one database, so the path is a key prefix instead.
             self._options.setdefault("global_keyprefix", f"{client.virtual_host}:")
-        self._cluster: Cluster | None = None
+        self._cluster: ClusterTopology | None = None
 
-    def get_or_create_cluster_topology(self, connect: Callable[[Address], Any]) -> Cluster:
+    def get_or_create_cluster_topology(self, connect: Callable[[Address], Any]) -> ClusterTopology:
         """Return the topology that all channels share. `connect` creates the pool for one server."""
         if self._cluster is None:
             client: Any = self.client
             port = self.default_port
             address = f"//{client.hostname or 'localhost'}:{client.port or port}"
             hosts = map(urlsplit, (address, *(client.alt or ())))
-            self._cluster = Cluster(
+            self._cluster = ClusterTopology(
                 [(host.hostname or "localhost", host.port or port) for host in hosts],
                 connect,
                 self._options.get("address_remap"),

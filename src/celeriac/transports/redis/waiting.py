@@ -9,35 +9,35 @@ from typing import Any
 
 from celeriac.transports.payload import MalformedEnvelope
 from celeriac.transports.redis.client import Client
-from celeriac.transports.redis.delivery import FetchedMessage, HeldMessage, to_payload
+from celeriac.transports.redis.delivery import FetchedMessage, UnackedMessageRef, to_kombu_payload
 from celeriac.transports.redis.envelope import sent_time_from_tag
-from celeriac.transports.redis.keys import Keys
+from celeriac.transports.redis.keys import KeyNames
 from celeriac.transports.redis.scripts import REVOKE_HELD, RIPEN, WITHDRAW
-from celeriac.wire import REVOKED, SENT, MessageFilter, RewrittenMessage, mark_revoked, rewrite_envelope
+from celeriac.wire import REVOKED, SENT, MessageFilter, RewrittenMessage, add_revoked_header, rewrite_envelope
 
 #: The number of messages that are read or revoked in one call.
-_PAGE = 200
+_PAGE_SIZE = 200
 
 
-class QueuedMessagesMixin:
+class MessageEditingMixin:
     """A channel mixin that operates on messages which no worker has fetched."""
 
     connection: Any
-    keys: Keys
+    keys: KeyNames
     Message: Any
     _server: Client
 
-    def promote_delayed(self, queue: str, at_most: int) -> int:
+    def make_delayed_messages_ready(self, queue: str, at_most: int) -> int:
         """Make up to `at_most` delayed messages ready before their ETA, and return how many there were.
 
         The connection must have the transport option `takes_early`.
         """
         keys = [*self.keys.priority_list_keys(queue), self.keys.delayed_set_key(queue)]
-        return int(self._server.run(RIPEN, keys, (at_most,)))
+        return int(self._server.run_script(RIPEN, keys, (at_most,)))
 
     def queue_names(self) -> list[str]:
         """Return the queues that Celeriac has declared. Redis has no list of those that stock Celery uses."""
-        return sorted(name.decode() for name in self._server.call("SMEMBERS", self.keys.queues))
+        return sorted(name.decode() for name in self._server.run_command("SMEMBERS", self.keys.queues))
 
     def hide_and_revoke_matching(
         self, queues: Sequence[str], choice: MessageFilter, until: float | None
@@ -50,37 +50,37 @@ class QueuedMessagesMixin:
         for queue in queues:
             yield from self._revoke_delayed_pages(queue, choice, until)
             for priority, key in enumerate(self.keys.priority_list_keys(queue)):
-                yield from self._ready_messages(queue, priority, key, choice, until)
+                yield from self._revoke_ready_pages(queue, priority, key, choice, until)
 
-    def revoke_reserved(self, queues: Sequence[str], ids: Collection[str]) -> None:
+    def mark_reserved_tasks_revoked(self, queues: Sequence[str], ids: Collection[str]) -> None:
         """Mark leased tasks as revoked, so that they do not run again if their worker dies."""
-        wanted = MessageFilter(ids=frozenset(ids))
+        id_filter = MessageFilter(ids=frozenset(ids))
         for queue in queues:
-            for reader in self._server.call("ZRANGE", self.keys.leases_key(queue), 0, -1):
+            for reader in self._server.run_command("ZRANGE", self.keys.leases_key(queue), 0, -1):
                 held = self.keys.held_messages_key(queue, reader.decode())
-                flat = self._server.call("HGETALL", held)
+                flat = self._server.run_command("HGETALL", held)
                 numbers = dict(zip(flat[1::2], flat[::2], strict=True))
-                for parked, _ in self._select_matching(queue, list(numbers), wanted):
-                    marked = parked[:1] + mark_revoked(parked[1:])
-                    self._server.run(REVOKE_HELD, [held], (numbers[parked], parked, marked))
+                for entry, _ in self._decode_messages_matching_filter(queue, list(numbers), id_filter):
+                    marked = entry[:1] + add_revoked_header(entry[1:])
+                    self._server.run_script(REVOKE_HELD, [held], (numbers[entry], entry, marked))
 
     def delete_hidden_messages(self, messages: Sequence[Any]) -> None:
         """Delete messages that `hide_and_revoke_matching` returned, after writing their buffered results."""
         self.connection.before_acks.flush()
-        self._server.call_all([("ZREM", *message.celeriac_kept) for message in messages])
+        self._server.run_pipeline([("ZREM", *message.celeriac_kept) for message in messages])
 
-    def find_delayed(self, queues: Sequence[str], task_id: str) -> Any:
+    def find_delayed_task_message(self, queues: Sequence[str], task_id: str) -> Any:
         """Return the delayed message of a task, or None if these queues have none."""
-        wanted = MessageFilter(ids=frozenset([task_id]))
+        id_filter = MessageFilter(ids=frozenset([task_id]))
         for queue in queues:
-            for page in self._delayed_pages(queue, wanted):
+            for page in self._scan_matching_delayed_messages(queue, id_filter):
                 for member, message in page:
                     message.celeriac_kept = (self.keys.delayed_set_key(queue), member)
                     return message
         return None
 
     def replace_delayed_message(self, message: Any, new: RewrittenMessage) -> bool:
-        """Replace a message that `find_delayed` returned. Return False if it is no longer delayed."""
+        """Replace a message that `find_delayed_task_message` returned. Return False if it is no longer delayed."""
         delayed, member = message.celeriac_kept
         raw = rewrite_envelope(member[1:], new)
         if new.body is not None:
@@ -89,61 +89,67 @@ class QueuedMessagesMixin:
             payload["properties"]["body_encoding"] = "base64"
             raw = json.dumps(payload).encode()
         arguments = [round(new.due_at * 1000), 0, 0, member, member[:1] + raw]
-        return bool(self._server.run(WITHDRAW, [delayed], arguments))
+        return bool(self._server.run_script(WITHDRAW, [delayed], arguments))
 
-    def _ready_messages(
+    def _revoke_ready_pages(
         self, queue: str, priority: int, key: str, choice: MessageFilter, until: float | None
     ) -> Iterator[list[Any]]:
         # Start with the newest, so that concurrent sends and fetches cannot move a message out of the unread range.
         start = 0
-        while page := self._server.call("LRANGE", key, start, start + _PAGE - 1):
-            found = self._select_matching(queue, [b"%d" % priority + raw for raw in page], choice)
-            taken = self._mark_revoked(queue, found, until, key, (start, start + 2 * _PAGE))
+        while page := self._server.run_command("LRANGE", key, start, start + _PAGE_SIZE - 1):
+            found = self._decode_messages_matching_filter(
+                queue, [b"%d" % priority + raw for raw in page], choice
+            )
+            taken = self._mark_revoked_and_hide(queue, found, until, key, (start, start + 2 * _PAGE_SIZE))
             yield taken
             start += len(page) - (len(taken) if until is not None else 0)
 
     def _revoke_delayed_pages(
         self, queue: str, choice: MessageFilter, until: float | None
     ) -> Iterator[list[Any]]:
-        for page in self._delayed_pages(queue, choice):
-            yield self._mark_revoked(queue, page, until)
+        for page in self._scan_matching_delayed_messages(queue, choice):
+            yield self._mark_revoked_and_hide(queue, page, until)
 
-    def _delayed_pages(self, queue: str, choice: MessageFilter) -> Iterator[list[tuple[bytes, Any]]]:
+    def _scan_matching_delayed_messages(
+        self, queue: str, choice: MessageFilter
+    ) -> Iterator[list[tuple[bytes, Any]]]:
         cursor: Any = 0
         while True:
-            cursor, pairs = self._server.call(
-                "ZSCAN", self.keys.delayed_set_key(queue), cursor, "COUNT", _PAGE
+            cursor, pairs = self._server.run_command(
+                "ZSCAN", self.keys.delayed_set_key(queue), cursor, "COUNT", _PAGE_SIZE
             )
-            yield self._select_matching(queue, pairs[::2], choice)
+            yield self._decode_messages_matching_filter(queue, pairs[::2], choice)
             if int(cursor) == 0:
                 return
 
-    def _select_matching(
-        self, queue: str, parked: Sequence[bytes], choice: MessageFilter
+    def _decode_messages_matching_filter(
+        self, queue: str, entry: Sequence[bytes], choice: MessageFilter
     ) -> list[tuple[bytes, Any]]:
         found = []
         ids = None if choice.ids is None else [task_id.encode() for task_id in choice.ids]
-        for member in parked:
+        for member in entry:
             if ids is not None and not any(task_id in member for task_id in ids):
                 continue
             try:
-                payload = to_payload(
-                    FetchedMessage(HeldMessage(queue, 0, ""), int(member[:1]), None, member[1:])
+                payload = to_kombu_payload(
+                    FetchedMessage(UnackedMessageRef(queue, 0, ""), int(member[:1]), None, member[1:])
                 )
             except MalformedEnvelope:
                 # A worker will dead-letter it.
                 continue
             headers, properties = payload["headers"], payload["properties"]
-            stamped = headers.get(SENT)
+            sent_header = headers.get(SENT)
             sent = (
-                stamped if isinstance(stamped, float) else sent_time_from_tag(properties.get("delivery_tag"))
+                sent_header
+                if isinstance(sent_header, float)
+                else sent_time_from_tag(properties.get("delivery_tag"))
             )
             if REVOKED not in headers and choice.matches(headers.get("id"), headers.get("task"), sent):
                 properties["delivery_info"] = {"exchange": "", "routing_key": queue}
                 found.append((member, self.Message(payload, channel=self)))
         return found
 
-    def _mark_revoked(
+    def _mark_revoked_and_hide(
         self,
         queue: str,
         found: list[tuple[bytes, Any]],
@@ -156,8 +162,8 @@ class QueuedMessagesMixin:
         delayed = self.keys.delayed_set_key(queue)
         arguments: list[int | bytes] = [round(until * 1000), *part]
         for member, message in found:
-            marked = member[:1] + mark_revoked(member[1:])
+            marked = member[:1] + add_revoked_header(member[1:])
             message.celeriac_kept = (delayed, marked)
             arguments += [member if key is None else member[1:], marked]
         keys = [delayed] if key is None else [delayed, key]
-        return [found[place - 1][1] for place in self._server.run(WITHDRAW, keys, arguments)]
+        return [found[place - 1][1] for place in self._server.run_script(WITHDRAW, keys, arguments)]

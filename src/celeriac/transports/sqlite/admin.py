@@ -12,7 +12,7 @@ from celeriac.clock import SYSTEM, Clock, boot_id
 from celeriac.transports.admin import (
     DEFERRAL_REASONS,
     ConsumerState,
-    Deferrals,
+    DeferredMessageCount,
     MessageLocation,
     MessageMatch,
     QueueState,
@@ -21,7 +21,7 @@ from celeriac.transports.admin import (
 from celeriac.transports.payload import MalformedEnvelope, decode_envelope
 from celeriac.transports.sqlite import consumers, file
 from celeriac.transports.sqlite.file import translating_errors
-from celeriac.transports.sqlite.location import BrokerUrl
+from celeriac.transports.sqlite.location import ParsedBrokerUrl
 
 _HAS_MESSAGES = "SELECT 1 FROM queues WHERE name = ? AND length > 0"
 _IS_READY = "queue = q.name AND owner IS NULL AND due IS NULL"
@@ -56,7 +56,7 @@ class SQLiteAdmin:
 
     is_searchable = True
 
-    def __init__(self, location: BrokerUrl, clock: Clock = SYSTEM) -> None:
+    def __init__(self, location: ParsedBrokerUrl, clock: Clock = SYSTEM) -> None:
         self._location = location
         self._clock = clock
         self._connection: sqlite3.Connection | None = None
@@ -64,7 +64,7 @@ class SQLiteAdmin:
     @contextmanager
     def _read_connection(self) -> Iterator[sqlite3.Connection | None]:
         if self._connection is None and self._location.path.exists():
-            self._connection = file.connect(self._location, read_only=True)
+            self._connection = file.open_broker_file(self._location, read_only=True)
         with translating_errors(self._location.path):
             yield self._connection
 
@@ -86,7 +86,7 @@ class SQLiteAdmin:
                 max_length=max_length,
                 due=due,
                 deferred=tuple(
-                    Deferrals(*item)
+                    DeferredMessageCount(*item)
                     for queue, *item in deferred
                     if queue == name and item[0] in DEFERRAL_REASONS
                 ),
@@ -116,7 +116,7 @@ class SQLiteAdmin:
             "SELECT queue FROM readers WHERE consumer = ? ORDER BY queue", (number,)
         ).fetchall()
         held = {message for (message,) in db.execute("SELECT id FROM messages WHERE owner = ?", (number,))}
-        running = held & consumers.started_message_ids(self._location.folder, number)
+        running = held & consumers.read_running_message_ids(self._location.folder, number)
         return ConsumerState(
             id=str(number),
             name=name,
@@ -146,11 +146,11 @@ class SQLiteAdmin:
                 return None
             number, name, task, owner, due, sent, deliveries, priority, envelope = row
             state: Literal["ready", "delayed", "fetched", "running"] = "ready"
-            ahead, headers = None, _envelope_headers(envelope)
+            ahead, headers = None, _decode_envelope_headers(envelope)
             if owner is not None:
                 state = (
                     "running"
-                    if number in consumers.started_message_ids(self._location.folder, owner)
+                    if number in consumers.read_running_message_ids(self._location.folder, owner)
                     else "fetched"
                 )
             elif due is not None:
@@ -172,7 +172,7 @@ class SQLiteAdmin:
                 deliveries=deliveries,
                 key=str(headers.get(wire.KEY) or ""),
                 deferred_by=headers.get(wire.BLOCKED),
-                preview=wire.preview_from_headers(headers),
+                preview=wire.task_preview_from_headers(headers),
             )
 
     def search_messages(self, text: str, at_most: int = 100) -> list[MessageMatch]:
@@ -197,7 +197,7 @@ class SQLiteAdmin:
             self._connection = None
 
 
-def _envelope_headers(envelope: bytes) -> dict[str, Any]:
+def _decode_envelope_headers(envelope: bytes) -> dict[str, Any]:
     try:
         return dict(decode_envelope(envelope)["headers"])
     except MalformedEnvelope:

@@ -12,14 +12,14 @@ from celeriac.transports.channel import LeasingChannel
 from celeriac.transports.delivery import BATCH_MAX
 from celeriac.transports.payload import MalformedEnvelope
 from celeriac.transports.sqlite import consumers, messages, notifier
-from celeriac.transports.sqlite.consumers import LivenessLock
-from celeriac.transports.sqlite.envelope import StoredRow, to_payload
-from celeriac.transports.sqlite.queues import queue_limits
-from celeriac.transports.sqlite.sending import SendingChannel
-from celeriac.wire import REVOKED, MessageFilter, RewrittenMessage, mark_revoked, rewrite_envelope
+from celeriac.transports.sqlite.consumers import ConsumerKeepAliveLock
+from celeriac.transports.sqlite.envelope import StoredMessageRow, row_to_kombu_payload
+from celeriac.transports.sqlite.queues import read_queue_limits
+from celeriac.transports.sqlite.sending import PublishingChannel
+from celeriac.wire import REVOKED, MessageFilter, RewrittenMessage, add_revoked_header, rewrite_envelope
 
 #: The number of the consumer that fetched a row (0 without acknowledgements), and the row.
-Fetched = tuple[int, StoredRow]
+FetchedRow = tuple[int, StoredMessageRow]
 
 #: The number of rows in one read, and the number revoked in one transaction.
 _ROWS_PER_READ, _ROWS_PER_WRITE = 5000, 200
@@ -27,65 +27,73 @@ _ROWS_PER_READ, _ROWS_PER_WRITE = 5000, 200
 _IS_DELAYED = "id IN (SELECT id FROM messages WHERE due IS NOT NULL)"
 
 
-class SQLiteDeliverer(delivery.MessageDeliverer[Fetched]):
+class SQLiteDeliverer(delivery.MessageDeliverer[FetchedRow]):
     """Delivers a channel's ready rows."""
 
-    def payload_if_deliverable(self, item: Fetched) -> dict[str, Any]:
+    def payload_if_deliverable(self, item: FetchedRow) -> dict[str, Any]:
         owner, stored = item
-        payload = to_payload(stored, f"{owner}-{stored.id}")
+        payload = row_to_kombu_payload(stored, f"{owner}-{stored.id}")
         if self._channel.connection.takes_early:
             payload["properties"]["delivery_info"]["sent_as"] = f"{stored.id}.{stored.sent}"
         return payload
 
-    def _queue_of_item(self, item: Fetched) -> str:
+    def _queue_of_message(self, item: FetchedRow) -> str:
         return item[1].queue
 
-    def _tag_of_item(self, item: Fetched) -> str:
+    def _delivery_tag_of_message(self, item: FetchedRow) -> str:
         return f"{item[0]}-{item[1].id}"
 
-    def _is_leased(self, item: Fetched) -> bool:
+    def _is_message_leased(self, item: FetchedRow) -> bool:
         return bool(item[0])
 
-    def _fetch_batch(self, wall: float) -> Sequence[Fetched]:
-        acking, unacked_only = self._channel.consumed_queues()
+    def _fetch_batch(self, wall: float) -> Sequence[FetchedRow]:
+        acking, no_ack_queues = self._channel.consumed_queues_by_ack_mode()
         with self._channel.store.read_connection() as db:
-            if not messages.has_ready_messages(db, acking + unacked_only, wall):
-                self.next_due_time = messages.next_due_time(db, acking + unacked_only)
+            if not messages.has_ready_messages(db, acking + no_ack_queues, wall):
+                self.next_due_time = messages.next_delayed_message_due_time(db, acking + no_ack_queues)
                 return ()
-        return self._fetch(acking, unacked_only, wall)
+        return self._fetch_rows_and_send_acks(acking, no_ack_queues, wall)
 
-    def _fetch(self, acking: list[str], unacked_only: list[str], wall: float) -> Sequence[Fetched]:
+    def _fetch_rows_and_send_acks(
+        self, acking: list[str], no_ack_queues: list[str], wall: float
+    ) -> Sequence[FetchedRow]:
         channel, lease = self._channel, self._channel.lease
-        number, capacity = lease.number, self._fetch_capacity()
+        number, capacity = lease.number, self._next_fetch_size()
         acked = channel.qos.take_buffered_acks()
         try:
             with channel.store.write_transaction() as db:
-                removed = messages.ack(db, acked)
+                removed = messages.delete_acked_messages(db, acked)
                 messages.promote_due_messages(db, wall)
-                taken = messages.fetch_and_delete(db, unacked_only, BATCH_MAX, wall) if unacked_only else []
-                fetched: list[StoredRow] = []
-                is_ours = messages.is_lease_valid(db, number)
-                if is_ours and capacity and acking:
-                    share = channel.order.fetch_limit_per_queue(capacity, acking)
+                no_ack_rows = (
+                    messages.pop_ready_messages(db, no_ack_queues, BATCH_MAX, wall) if no_ack_queues else []
+                )
+                fetched: list[StoredMessageRow] = []
+                is_lease_valid = messages.is_consumer_registered(db, number)
+                if is_lease_valid and capacity and acking:
+                    share = channel.queue_order.fetch_limit_per_queue(capacity, acking)
                     for queue in acking:
                         if (limit := min(share, capacity - len(fetched))) > 0:
-                            fetched += messages.fetch(db, number, [queue], limit, wall)
+                            fetched += messages.lease_ready_messages(db, number, [queue], limit, wall)
         except BaseException:
             channel.qos.rebuffer_acks(acked)
             raise
-        channel.qos.report_late_acks(len(acked) - removed)
-        if not is_ours:
-            lease.on_expired(number)
-        fetched = channel.order.sort_into_delivery_order(fetched, lambda stored: stored.queue, lambda _: 0)
-        return [*((0, stored) for stored in taken), *((number, stored) for stored in fetched)]
+        channel.qos.log_acks_refused_by_broker(len(acked) - removed)
+        if not is_lease_valid:
+            lease.reregister_after_expiry(number)
+        fetched = channel.queue_order.sort_into_delivery_order(
+            fetched, lambda stored: stored.queue, lambda _: 0
+        )
+        return [*((0, stored) for stored in no_ack_rows), *((number, stored) for stored in fetched)]
 
-    def _requeue_items(self, items: Sequence[Fetched]) -> None:
+    def _requeue_messages(self, items: Sequence[FetchedRow]) -> None:
         with self._channel.store.write_transaction() as db:
             messages.requeue(db, ((owner, stored.id) for owner, stored in items), redelivered=False)
-        notifier.notify(self._channel.store.location.folder, {stored.queue for _, stored in items})
+        notifier.wake_queue_consumers(
+            self._channel.store.location.folder, {stored.queue for _, stored in items}
+        )
 
 
-class Channel(LeasingChannel, SendingChannel):
+class Channel(LeasingChannel, PublishingChannel):
     """A kombu channel of the SQLite broker. All channels of a connection share its file connection and its lease."""
 
     def __init__(self, connection: Any, **kwargs: Any) -> None:
@@ -96,20 +104,20 @@ class Channel(LeasingChannel, SendingChannel):
     def active_queues(self) -> list[str]:
         return self.consumed_queue_names
 
-    def _fetch_one(self, queue: str, *, no_ack: bool) -> Fetched | None:
+    def _fetch_one(self, queue: str, *, no_ack: bool) -> FetchedRow | None:
         owner, now = 0 if no_ack else self.lease.number, self.connection.clock.wall()
         with self.store.write_transaction() as db:
             messages.promote_due_messages(db, now)
             found = (
-                messages.fetch(db, owner, [queue], 1, now)
+                messages.lease_ready_messages(db, owner, [queue], 1, now)
                 if owner
-                else messages.fetch_and_delete(db, [queue], 1, now)
+                else messages.pop_ready_messages(db, [queue], 1, now)
             )
         return (owner, found[0]) if found else None
 
     # Acknowledging.
 
-    def held_message(self, delivery_tag: str) -> tuple[int, int]:
+    def held_message_for_tag(self, delivery_tag: str) -> tuple[int, int]:
         owner, number = delivery_tag.split("-")
         return int(owner), int(number)
 
@@ -124,7 +132,7 @@ class Channel(LeasingChannel, SendingChannel):
     def remove_acked(self, acked: list[tuple[int, int]]) -> int:
         """Delete acknowledged messages, and return how many this consumer still held."""
         with self.store.write_transaction() as db:
-            return messages.ack(db, acked)
+            return messages.delete_acked_messages(db, acked)
 
     def return_to_queue(self, held: list[tuple[int, int]]) -> None:
         with self.store.write_transaction() as db:
@@ -138,21 +146,23 @@ class Channel(LeasingChannel, SendingChannel):
             queue = messages.queue_of_message(db, number)
             letter = None
             if lease is not None and number in lease.page:
-                letter = messages.record_crash(db, owner, number, rule, self.connection.clock.wall())
+                letter = messages.count_crash_and_requeue_or_dead_letter(
+                    db, owner, number, rule, self.connection.clock.wall()
+                )
             else:
                 messages.requeue(db, (held,), redelivered=True)
         if lease is not None:
             lease.page.mark_finished(number)
         if letter is not None:
             emit("broker", "broker.poison", letter=letter)
-        notifier.notify(self.store.location.folder, {queue or rule.queue, rule.queue})
+        notifier.wake_queue_consumers(self.store.location.folder, {queue or rule.queue, rule.queue})
 
-    def dead_letter(self, item: Fetched, why: str) -> None:
+    def dead_letter(self, item: FetchedRow, why: str) -> None:
         rule, stored = self.connection.dead_letter_policy, item[1]
         with self.store.write_transaction(synced=True) as db:
             messages.dead_letter(db, stored, rule, "malformed", why, self.connection.clock.wall())
         emit("broker", "broker.set_aside", queue=stored.queue, reason=why)
-        notifier.notify(self.store.location.folder, (rule.queue,))
+        notifier.wake_queue_consumers(self.store.location.folder, (rule.queue,))
 
     # Acknowledging for the consumers of other processes on this host.
 
@@ -161,30 +171,38 @@ class Channel(LeasingChannel, SendingChannel):
         """The id by which another process can take over this one's messages, or "" before it consumes."""
         return str(self.lease.number) if self.lease is not None else ""
 
-    def takeover_guard(self) -> LivenessLock | None:
+    def takeover_guard(self) -> ConsumerKeepAliveLock | None:
         """Return a lock that lets only its holder take over this consumer's messages if this process dies."""
-        return LivenessLock(self.store.location.folder, self.lease.number) if self.lease is not None else None
+        return (
+            ConsumerKeepAliveLock(self.store.location.folder, self.lease.number)
+            if self.lease is not None
+            else None
+        )
 
-    def renew_consumer(self, consumer: str) -> float:
+    def renew_other_consumer_lease(self, consumer: str) -> float:
         with self.store.write_transaction() as db:
             consumers.renew_lease(db, int(consumer), self.connection.clock)
             row = db.execute("SELECT lease_s FROM consumers WHERE id = ?", (int(consumer),)).fetchone()
         return float(row[0] if row else self.store.location.lease_s)
 
-    def requeue_undelivered(self, undelivered: Sequence[tuple[str, str]]) -> None:
+    def requeue_other_consumer_prefetched(self, undelivered: Sequence[tuple[str, str]]) -> None:
         with self.store.write_transaction() as db:
-            messages.requeue(db, (self.held_message(tag) for _, tag in undelivered), redelivered=False)
-        notifier.notify(self.store.location.folder, {queue for queue, _ in undelivered})
+            messages.requeue(
+                db, (self.held_message_for_tag(tag) for _, tag in undelivered), redelivered=False
+            )
+        notifier.wake_queue_consumers(self.store.location.folder, {queue for queue, _ in undelivered})
 
-    def _dead_consumer_messages(self, consumer: str) -> list[tuple[str, Fetched]]:
+    def _take_dead_consumer_messages(self, consumer: str) -> list[tuple[str, FetchedRow]]:
         successor = self.lease.number
         with self.store.write_transaction() as db:
-            held = consumers.take_over_messages(db, successor, int(consumer), self.connection.clock.wall())
+            held = consumers.take_over_dead_consumer_messages(
+                db, successor, int(consumer), self.connection.clock.wall()
+            )
         (self.store.location.folder / f"{consumer}.page").unlink(missing_ok=True)
         return [(f"{consumer}-{stored.id}", (successor, stored)) for stored in held]
 
-    def end_dead_consumer(self, consumer: str) -> None:
-        """Do nothing, because `take_over_messages` has already removed the consumer."""
+    def end_dead_consumer_lease(self, consumer: str) -> None:
+        """Do nothing, because `take_over_dead_consumer_messages` has already removed the consumer."""
 
     # Cancelling and editing.
 
@@ -193,13 +211,13 @@ class Channel(LeasingChannel, SendingChannel):
         with self.store.read_connection() as db:
             return [name for (name,) in db.execute("SELECT name FROM queues ORDER BY name")]
 
-    def length_for_max_length(self, queue: str) -> int:
+    def queue_length_for_limit_check(self, queue: str) -> int:
         """Return the number of a queue's messages, including the reserved ones."""
         with self.store.read_connection() as db:
-            found = queue_limits(db, queue)
+            found = read_queue_limits(db, queue)
         return 0 if found is None else found.length
 
-    def promote_delayed(self, queue: str, at_most: int) -> int:
+    def make_delayed_messages_ready(self, queue: str, at_most: int) -> int:
         """Make up to `at_most` delayed messages ready before their ETA, and return how many there were.
 
         The connection must have the transport option `takes_early`.
@@ -220,33 +238,33 @@ class Channel(LeasingChannel, SendingChannel):
             # The first read is short, because most listings need only one page.
             last, limit = 0, _ROWS_PER_WRITE
             while True:
-                rows, last = self._next_matching_ids(queues, choice, last, condition, limit)
+                rows, last = self._read_next_matching_message_ids(queues, choice, last, condition, limit)
                 limit = min(limit * 2, _ROWS_PER_READ)
                 for start in range(0, len(rows), _ROWS_PER_WRITE):
-                    yield self._mark_revoked(rows[start : start + _ROWS_PER_WRITE], until)
+                    yield self._mark_revoked_and_hide(rows[start : start + _ROWS_PER_WRITE], until)
                 if not last:
                     break
 
-    def revoke_reserved(self, queues: Sequence[str], ids: Collection[str]) -> None:
+    def mark_reserved_tasks_revoked(self, queues: Sequence[str], ids: Collection[str]) -> None:
         """Mark leased tasks as revoked, so that they do not run again if their worker dies."""
         with self.store.write_transaction(synced=True) as db:
             rows = db.execute(
-                f"SELECT {messages.STORED} FROM messages WHERE task_id IN ({_sql_placeholders(ids)}) AND "
+                f"SELECT {messages.STORED_ROW_COLUMNS} FROM messages WHERE task_id IN ({_sql_placeholders(ids)}) AND "
                 "owner IS NOT NULL"
                 f" AND queue IN ({_sql_placeholders(queues)})",
                 (*ids, *queues),
             ).fetchall()
-            for stored in (StoredRow(*row) for row in rows):
+            for stored in (StoredMessageRow(*row) for row in rows):
                 with suppress(MalformedEnvelope):
-                    to_payload(stored, str(stored.id))
+                    row_to_kombu_payload(stored, str(stored.id))
                     db.execute(
                         "UPDATE messages SET envelope = ? WHERE id = ?",
-                        (mark_revoked(stored.envelope), stored.id),
+                        (add_revoked_header(stored.envelope), stored.id),
                     )
 
     def delete_hidden_messages(self, messages: Sequence[Any]) -> None:
         """Delete messages that `hide_and_revoke_matching` returned, after writing their buffered results."""
-        self.before_acks()
+        self.flush_results_before_acks()
         with self.store.write_transaction() as db:
             # Check for the mark, because a worker may have removed the row and its id may have been reused.
             db.executemany(
@@ -254,28 +272,31 @@ class Channel(LeasingChannel, SendingChannel):
                 [(int(message.delivery_tag), REVOKED.encode()) for message in messages],
             )
 
-    def find_delayed(self, queues: Sequence[str], task_id: str) -> Any:
+    def find_delayed_task_message(self, queues: Sequence[str], task_id: str) -> Any:
         """Return the delayed message of a task, or None if these queues have none."""
         with self.store.read_connection() as db:
             row = db.execute(
-                f"SELECT {messages.STORED} FROM messages WHERE task_id = ? AND due IS NOT NULL AND owner IS NULL"
+                f"SELECT {messages.STORED_ROW_COLUMNS} FROM messages WHERE task_id = ? AND due IS NOT NULL "
+                "AND owner IS NULL"
                 f" AND queue IN ({_sql_placeholders(queues)})",
                 (task_id, *queues),
             ).fetchone()
         if row is None:
             return None
-        stored = StoredRow(*row)
-        payload = to_payload(stored, str(stored.id))
+        stored = StoredMessageRow(*row)
+        payload = row_to_kombu_payload(stored, str(stored.id))
         message: Any = self.Message(payload, channel=self)
         message.celeriac_stored = stored
         return None if REVOKED in payload["headers"] else message
 
     def replace_delayed_message(self, message: Any, new: RewrittenMessage) -> bool:
-        """Replace a message that `find_delayed` returned. Return False if it has changed or is no longer delayed."""
-        stored: StoredRow = message.celeriac_stored
+        """Replace a message that `find_delayed_task_message` returned. Return False if it has changed or is
+        no longer delayed.
+        """
+        stored: StoredMessageRow = message.celeriac_stored
         envelope = rewrite_envelope(stored.envelope, new)
         with self.store.write_transaction(synced=True) as db:
-            done = db.execute(
+            updated = db.execute(
                 "UPDATE messages SET envelope = ?, body = ?, task = ?, due = ?"
                 " WHERE id = ? AND owner IS NULL AND due IS NOT NULL AND envelope = ? AND body IS ?",
                 (
@@ -288,10 +309,10 @@ class Channel(LeasingChannel, SendingChannel):
                     *(stored.id, stored.envelope, stored.body),
                 ),
             ).rowcount
-        notifier.notify(self.store.location.folder, {stored.queue})
-        return bool(done)
+        notifier.wake_queue_consumers(self.store.location.folder, {stored.queue})
+        return bool(updated)
 
-    def _next_matching_ids(
+    def _read_next_matching_message_ids(
         self, queues: Sequence[str], choice: MessageFilter, last: int, condition: str, limit: int
     ) -> tuple[list[int], int]:
         """Return the ids of the next matching messages, and the id to continue from (0 at the end)."""
@@ -309,18 +330,19 @@ class Channel(LeasingChannel, SendingChannel):
         found = [row[0] for row in rows if choice.matches(*row[1:])]
         return found, rows[-1][0] if len(rows) == limit else 0
 
-    def _mark_revoked(self, numbers: Sequence[int], until: float | None) -> list[Any]:
+    def _mark_revoked_and_hide(self, numbers: Sequence[int], until: float | None) -> list[Any]:
         found = []
         with (
             self.store.read_connection() if until is None else self.store.write_transaction(synced=True) as db
         ):
             rows = db.execute(
-                f"SELECT {messages.STORED} FROM messages WHERE id IN ({_sql_placeholders(numbers)}) AND owner IS NULL",
+                f"SELECT {messages.STORED_ROW_COLUMNS} FROM messages WHERE id IN "
+                f"({_sql_placeholders(numbers)}) AND owner IS NULL",
                 tuple(numbers),
             ).fetchall()
-            for stored in (StoredRow(*row) for row in rows):
+            for stored in (StoredMessageRow(*row) for row in rows):
                 try:
-                    payload = to_payload(stored, str(stored.id))
+                    payload = row_to_kombu_payload(stored, str(stored.id))
                 except MalformedEnvelope:
                     # A worker will dead-letter it.
                     continue
@@ -329,7 +351,7 @@ class Channel(LeasingChannel, SendingChannel):
                 if until is not None:
                     db.execute(
                         "UPDATE messages SET envelope = ?, due = ? WHERE id = ?",
-                        (mark_revoked(stored.envelope), until, stored.id),
+                        (add_revoked_header(stored.envelope), until, stored.id),
                     )
                 found.append(self.Message(payload, channel=self))
         return found

@@ -23,8 +23,8 @@ from weakref import WeakValueDictionary
 from celeriac.clock import Clock, boot_id
 from celeriac.private_files import open_private_file
 from celeriac.transports.sqlite import messages, queues
-from celeriac.transports.sqlite.envelope import StoredRow
-from celeriac.transports.sqlite.messages import DeadLetterRule
+from celeriac.transports.sqlite.envelope import StoredMessageRow
+from celeriac.transports.sqlite.messages import DeadLetterPolicy
 
 _SLOTS = 8192
 _SLOT = struct.Struct("<q")
@@ -35,17 +35,17 @@ _FLOCK = struct.Struct("hhqqi0q")
 
 
 #: This process's own pages. Closing a second descriptor of one would release its lock.
-_open: WeakValueDictionary[Path, StartedMessages] = WeakValueDictionary()
+_open: WeakValueDictionary[Path, RunningMessageIdsFile] = WeakValueDictionary()
 
 
-class StartedMessages:
+class RunningMessageIdsFile:
     """A memory-mapped file that lists the ids of a consumer's running messages, up to 8,192 at a time.
 
     Other processes read it after a crash, to find out which tasks had started.
     """
 
     def __init__(self, folder: Path, consumer: int) -> None:
-        self._path = consumer_file_path(folder, consumer)
+        self._path = running_ids_file_path(folder, consumer)
         self._descriptor = open_private_file(self._path, os.O_RDWR | os.O_TRUNC)
         fcntl.lockf(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, _SLOTS * _SLOT.size)
         os.ftruncate(self._descriptor, _SLOTS * _SLOT.size)
@@ -70,7 +70,7 @@ class StartedMessages:
             _SLOT.pack_into(self._map, slot * _SLOT.size, 0)
             self._free.append(slot)
 
-    def page_bytes(self) -> bytes:
+    def read_bytes(self) -> bytes:
         """Return the contents of the file without opening it again, which would release its lock."""
         return self._map[:]
 
@@ -81,7 +81,7 @@ class StartedMessages:
         os.close(self._descriptor)
 
 
-class LivenessLock:
+class ConsumerKeepAliveLock:
     """Prevents a consumer from being considered dead while any process has this descriptor open.
 
     The lock belongs to the open file, so it can be passed to another process and outlives the consumer. Only Linux has
@@ -92,7 +92,7 @@ class LivenessLock:
     """
 
     def __init__(self, folder: Path, consumer: int) -> None:
-        self._descriptor = os.open(consumer_file_path(folder, consumer), os.O_RDWR | os.O_CLOEXEC)
+        self._descriptor = os.open(running_ids_file_path(folder, consumer), os.O_RDWR | os.O_CLOEXEC)
         command = getattr(fcntl, "F_OFD_SETLK", None) if sys.platform == "linux" else None
         if command is not None:
             lock = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, _GUARDED_AT, 1, 0)
@@ -103,16 +103,16 @@ class LivenessLock:
         return self._descriptor
 
 
-def consumer_file_path(folder: Path, consumer: int) -> Path:
+def running_ids_file_path(folder: Path, consumer: int) -> Path:
     return folder / f"{consumer}.page"
 
 
-def started_message_ids(folder: Path, consumer: int) -> set[int]:
+def read_running_message_ids(folder: Path, consumer: int) -> set[int]:
     """Return the ids of a consumer's running messages, or an empty set if the file that lists them is missing."""
-    path = consumer_file_path(folder, consumer)
+    path = running_ids_file_path(folder, consumer)
     own = _open.get(path)
     try:
-        content = own.page_bytes() if own is not None else path.read_bytes()
+        content = own.read_bytes() if own is not None else path.read_bytes()
     # The page was deleted, or has just been closed.
     except (OSError, ValueError):
         return set()
@@ -126,7 +126,7 @@ def has_consumer_process_exited(folder: Path, consumer: int) -> bool:
     Never call this for a consumer of this process, because closing the file would release its lock.
     """
     try:
-        descriptor = os.open(consumer_file_path(folder, consumer), os.O_RDWR | os.O_CLOEXEC)
+        descriptor = os.open(running_ids_file_path(folder, consumer), os.O_RDWR | os.O_CLOEXEC)
     except OSError:
         return False
     try:
@@ -139,7 +139,7 @@ def has_consumer_process_exited(folder: Path, consumer: int) -> bool:
         os.close(descriptor)
 
 
-class ReapResult(NamedTuple):
+class DeadConsumerCleanupResult(NamedTuple):
     """What happened to a dead consumer's messages: how many were requeued, and which became dead letters."""
 
     consumer: int
@@ -165,17 +165,17 @@ def renew_lease(db: sqlite3.Connection, consumer: int, clock: Clock) -> bool:
     )
 
 
-def register_queue(db: sqlite3.Connection, consumer: int, queue: str) -> None:
+def register_consumer_on_queue(db: sqlite3.Connection, consumer: int, queue: str) -> None:
     """Register the consumer on a queue, which keeps a temporary queue alive."""
     db.execute("INSERT OR IGNORE INTO readers VALUES (?, ?)", (consumer, queue))
 
 
-def unregister_queue(db: sqlite3.Connection, consumer: int, queue: str, now: float) -> None:
+def unregister_consumer_from_queue(db: sqlite3.Connection, consumer: int, queue: str, now: float) -> None:
     if db.execute("DELETE FROM readers WHERE consumer = ? AND queue = ?", (consumer, queue)).rowcount:
-        queues.on_consumer_removed(db, queue, now)
+        queues.delete_or_expire_queue_if_unused(db, queue, now)
 
 
-def oldest_consumer(db: sqlite3.Connection) -> int | None:
+def oldest_consumer_id(db: sqlite3.Connection) -> int | None:
     """Return the id of the oldest consumer. Maintenance that only one process needs to do is assigned to it."""
     number: int | None = db.execute("SELECT min(id) FROM consumers").fetchone()[0]
     return number
@@ -194,9 +194,9 @@ def find_dead_consumers(db: sqlite3.Connection, folder: Path, clock: Clock) -> l
     ]
 
 
-def reap_consumer(
-    db: sqlite3.Connection, folder: Path, consumer: int, rule: DeadLetterRule, now: float
-) -> ReapResult | None:
+def remove_dead_consumer_and_requeue(
+    db: sqlite3.Connection, folder: Path, consumer: int, rule: DeadLetterPolicy, now: float
+) -> DeadConsumerCleanupResult | None:
     """Remove a dead consumer and requeue its messages, counting a crash against those that were running.
 
     Return None if another process has already removed it.
@@ -204,29 +204,32 @@ def reap_consumer(
     row = db.execute("DELETE FROM consumers WHERE id = ? RETURNING name", (consumer,)).fetchone()
     if row is None:
         return None
-    running = started_message_ids(folder, consumer)
+    running = read_running_message_ids(folder, consumer)
     held = db.execute("SELECT id, queue FROM messages WHERE owner = ?", (consumer,)).fetchall()
     letters = tuple(
         letter
         for message, _ in held
         if message in running
-        and (letter := messages.record_crash(db, consumer, message, rule, now)) is not None
+        and (letter := messages.count_crash_and_requeue_or_dead_letter(db, consumer, message, rule, now))
+        is not None
     )
     messages.requeue(
         db, ((consumer, message) for message, _ in held if message not in running), redelivered=True
     )
-    _unregister_queues(db, consumer, now)
+    _unregister_consumer_from_all_queues(db, consumer, now)
     touched = {queue for _, queue in held}
     if letters:
         touched.add(rule.queue)
-    return ReapResult(consumer, str(row[0]), len(held), letters, frozenset(touched))
+    return DeadConsumerCleanupResult(consumer, str(row[0]), len(held), letters, frozenset(touched))
 
 
-def take_over_messages(db: sqlite3.Connection, successor: int, dead: int, now: float) -> list[StoredRow]:
+def take_over_dead_consumer_messages(
+    db: sqlite3.Connection, successor: int, dead: int, now: float
+) -> list[StoredMessageRow]:
     """Transfer a dead consumer's messages to `successor` without counting a crash, and return them oldest first."""
     db.execute("DELETE FROM consumers WHERE id = ?", (dead,))
-    _unregister_queues(db, dead, now)
-    return messages.transfer_messages(db, dead, successor)
+    _unregister_consumer_from_all_queues(db, dead, now)
+    return messages.transfer_messages_to_consumer(db, dead, successor)
 
 
 def unregister_consumer(db: sqlite3.Connection, consumer: int, now: float) -> set[str]:
@@ -236,12 +239,12 @@ def unregister_consumer(db: sqlite3.Connection, consumer: int, now: float) -> se
     }
     db.execute("UPDATE messages SET owner = NULL, redelivered = 1 WHERE owner = ?", (consumer,))
     db.execute("DELETE FROM consumers WHERE id = ?", (consumer,))
-    _unregister_queues(db, consumer, now)
+    _unregister_consumer_from_all_queues(db, consumer, now)
     return touched
 
 
-def _unregister_queues(db: sqlite3.Connection, consumer: int, now: float) -> None:
+def _unregister_consumer_from_all_queues(db: sqlite3.Connection, consumer: int, now: float) -> None:
     names = db.execute("SELECT queue FROM readers WHERE consumer = ?", (consumer,)).fetchall()
     db.execute("DELETE FROM readers WHERE consumer = ?", (consumer,))
     for (name,) in names:
-        queues.on_consumer_removed(db, name, now)
+        queues.delete_or_expire_queue_if_unused(db, name, now)

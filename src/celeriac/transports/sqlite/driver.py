@@ -15,7 +15,7 @@ class SQLiteDriver(Driver):
     """The driver for `sqlite://` URLs."""
 
     def open_admin(self, settings: BrokerSettings) -> BrokerAdmin:
-        return SQLiteAdmin(parse_url(settings.absolute_url))
+        return SQLiteAdmin(parse_url(settings.url_with_absolute_path))
 
     def check_writable(self, channel: Any) -> None:
         channel.queue_declare(PROBE_QUEUE)

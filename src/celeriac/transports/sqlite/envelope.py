@@ -10,11 +10,17 @@ from kombu.utils.json import dumps
 
 from celeriac import wire
 from celeriac.compat import json
-from celeriac.transports.payload import Body, MalformedEnvelope, decode_envelope, effective_ttl_s, future_eta
+from celeriac.transports.payload import (
+    Body,
+    MalformedEnvelope,
+    decode_envelope,
+    effective_ttl_s,
+    eta_if_in_future,
+)
 from celeriac.transports.payload import to_dead_letter as payload_to_letter
 
 
-class Row(msgspec.Struct, frozen=True):
+class NewMessageRow(msgspec.Struct, frozen=True):
     """A message to be inserted. Times are seconds since the epoch."""
 
     queue: str
@@ -29,7 +35,7 @@ class Row(msgspec.Struct, frozen=True):
     once: str | None = None
 
 
-class StoredRow(msgspec.Struct, frozen=True):
+class StoredMessageRow(msgspec.Struct, frozen=True):
     """A stored message. `deliveries` counts the worker crashes during earlier deliveries."""
 
     id: int
@@ -44,10 +50,12 @@ class StoredRow(msgspec.Struct, frozen=True):
     body: Body
 
 
-def to_row(message: Mapping[str, Any], queue: str, now: float, message_ttl_s: float | None = None) -> Row:
+def payload_to_message_row(
+    message: Mapping[str, Any], queue: str, now: float, message_ttl_s: float | None = None
+) -> NewMessageRow:
     """Convert a kombu payload into a row, moving the `celeriac-once` header to `once`."""
     headers = dict(message["headers"] or {})
-    properties = {key: value for key, value in message["properties"].items() if key not in _OURS}
+    properties = {key: value for key, value in message["properties"].items() if key not in _BROKER_PROPERTIES}
     once = headers.pop(wire.ONCE, None)
     task_id, task = headers.get("id"), headers.get("task")
     ttl_s = effective_ttl_s(headers, properties, message_ttl_s)
@@ -57,29 +65,29 @@ def to_row(message: Mapping[str, Any], queue: str, now: float, message_ttl_s: fl
         "headers": headers,
         "properties": properties,
     }
-    return Row(
+    return NewMessageRow(
         queue=queue,
         priority=_clamp_priority(properties.get("priority")),
-        due=future_eta(headers, now),
+        due=eta_if_in_future(headers, now),
         expires=None if ttl_s is None else now + ttl_s,
         sent=now,
         task_id=task_id if isinstance(task_id, str) else None,
         task=task if isinstance(task, str) else None,
-        envelope=(json.encode_json(envelope) or dumps(envelope)).encode(),
+        envelope=(json.try_fast_json_encode(envelope) or dumps(envelope)).encode(),
         body=message["body"],
         once=None if once is None else str(once),
     )
 
 
 #: The properties that the broker sets on delivery.
-_OURS = frozenset({"delivery_info", "delivery_tag", "body_encoding"})
+_BROKER_PROPERTIES = frozenset({"delivery_info", "delivery_tag", "body_encoding"})
 
 
 def _clamp_priority(value: object) -> int:
     return min(max(value, 0), 9) if isinstance(value, int) else 0
 
 
-def to_payload(stored: StoredRow, tag: str) -> dict[str, Any]:
+def row_to_kombu_payload(stored: StoredMessageRow, tag: str) -> dict[str, Any]:
     """Convert a row into a kombu payload.
 
     Raises:
@@ -101,7 +109,7 @@ def to_payload(stored: StoredRow, tag: str) -> dict[str, Any]:
 
 
 def to_dead_letter(
-    stored: StoredRow, broker: str, reason: str, why: str, now: float
+    stored: StoredMessageRow, broker: str, reason: str, why: str, now: float
 ) -> tuple[bytes, Body, str]:
     """Convert a row into a dead letter, and return its envelope, body and id.
 

@@ -19,7 +19,7 @@ from celeriac.stores.sqlite import (
     NewerFileError,
     open_sqlite,
 )
-from celeriac.transports.sqlite.location import BrokerUrl
+from celeriac.transports.sqlite.location import ParsedBrokerUrl
 
 #: How long a process waits for another's lock.
 PATIENCE_S = LOCK_WAIT_S
@@ -136,7 +136,9 @@ def _to_broker_error(error: sqlite3.Error, path: Path) -> BrokerError:
     return BrokerUnavailable("BROKER-008", f"SQLite failed: {error}.", at=str(path))
 
 
-def connect(location: BrokerUrl, *, read_only: bool = False, lock_wait_s: float = PATIENCE_S) -> Connection:
+def open_broker_file(
+    location: ParsedBrokerUrl, *, read_only: bool = False, lock_wait_s: float = PATIENCE_S
+) -> Connection:
     """Open the broker's file, creating it if necessary. Each statement waits up to `lock_wait_s` for a lock.
 
     Raises:

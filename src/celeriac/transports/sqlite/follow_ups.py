@@ -20,7 +20,7 @@ from celeriac.transports.sending import OutgoingMessage
 _FLOW_CONTROL_HEADERS = frozenset({wire.KEY, wire.PLACE, wire.CLAIM, wire.TICKET, wire.AFTER, wire.HELD})
 
 
-def sync_now_or_with_outcome(outgoing: Sequence[OutgoingMessage], sync: Callable[[], None]) -> None:
+def sync_disk_now_or_before_result(outgoing: Sequence[OutgoingMessage], sync: Callable[[], None]) -> None:
     """Sync the broker's file to disk now, or defer the sync if the message is the running task's retry or next step.
 
     A deferred sync runs before the task's result is stored.
@@ -30,7 +30,7 @@ def sync_now_or_with_outcome(outgoing: Sequence[OutgoingMessage], sync: Callable
         task is not None
         and task.acks_late
         and len(outgoing) == 1
-        and _is_follow_up(outgoing[0], task.request)
+        and _is_retry_or_next_chain_step(outgoing[0], task.request)
     ):
         # Other result backends write immediately.
         sync_before_outcome = getattr(task.backend, "sync_before_outcome", None)
@@ -40,7 +40,7 @@ def sync_now_or_with_outcome(outgoing: Sequence[OutgoingMessage], sync: Callable
     sync()
 
 
-def _is_follow_up(message: OutgoingMessage, request: Any) -> bool:
+def _is_retry_or_next_chain_step(message: OutgoingMessage, request: Any) -> bool:
     headers = message.message["headers"] or {}
     task_id = headers.get("id")
     if request.called_directly or request.is_eager or not task_id:

@@ -16,7 +16,7 @@ from pathlib import Path
 from celeriac.errors import BrokerError
 from celeriac.stores.forks import reset_after_fork, reset_if_forked
 from celeriac.transports.sending import OutgoingMessage
-from celeriac.transports.sqlite.store import Store
+from celeriac.transports.sqlite.store import BrokerFileConnection
 
 #: Stores the messages of one send in a transaction, and returns their queues.
 Write = Callable[[sqlite3.Connection, Sequence[OutgoingMessage]], set[str]]
@@ -29,7 +29,7 @@ class _PendingSend:
         self.outgoing, self.write = outgoing, write
         self.touched: set[str] = set()
         self.error: Exception | None = None
-        self.is_over = False
+        self.is_finished = False
 
 
 class GroupCommit:
@@ -40,29 +40,31 @@ class GroupCommit:
         self._writing = threading.Lock()
         reset_after_fork(self, GroupCommit.__init__)
 
-    def send(self, store: Store, outgoing: Sequence[OutgoingMessage], write: Write) -> set[str]:
+    def send(
+        self, store: BrokerFileConnection, outgoing: Sequence[OutgoingMessage], write: Write
+    ) -> set[str]:
         """Store all messages or none, and return their queues. Errors of `write` and `store` are propagated."""
         reset_if_forked()
-        mine = _PendingSend(outgoing, write)
+        own_send = _PendingSend(outgoing, write)
         if threading.current_thread() is threading.main_thread():
             # A signal handler can raise here even after the commit, which would leave other threads' sends in doubt.
-            _write_sends_in_one_transaction(store, [mine])
-            return mine.touched
-        self._waiting.append(mine)
+            _write_sends_in_one_transaction(store, [own_send])
+            return own_send.touched
+        self._waiting.append(own_send)
         try:
-            while not mine.is_over:
+            while not own_send.is_finished:
                 with self._writing:
-                    if not mine.is_over:
+                    if not own_send.is_finished:
                         self._write_pending_sends(store)
         except BaseException:
             with suppress(ValueError):
-                self._waiting.remove(mine)
+                self._waiting.remove(own_send)
             raise
-        if mine.error is not None:
-            raise mine.error
-        return mine.touched
+        if own_send.error is not None:
+            raise own_send.error
+        return own_send.touched
 
-    def _write_pending_sends(self, store: Store) -> None:
+    def _write_pending_sends(self, store: BrokerFileConnection) -> None:
         sends = [self._waiting.popleft() for _ in range(min(len(self._waiting), _MAX_SENDS))]
         try:
             _write_sends_in_one_transaction(store, sends)
@@ -73,10 +75,10 @@ class GroupCommit:
             self._waiting.extendleft(reversed(sends))
             raise
         for send in sends:
-            send.is_over = True
+            send.is_finished = True
 
 
-def _write_sends_in_one_transaction(store: Store, sends: Sequence[_PendingSend]) -> None:
+def _write_sends_in_one_transaction(store: BrokerFileConnection, sends: Sequence[_PendingSend]) -> None:
     """Write sends in one transaction. If there are several, an error in one is stored on it and spares the others."""
     with store.write_transaction() as db:
         for send in sends:
@@ -97,6 +99,6 @@ def _write_sends_in_one_transaction(store: Store, sends: Sequence[_PendingSend])
 _gatherings: dict[Path, GroupCommit] = {}
 
 
-def group_commit_for(path: Path) -> GroupCommit:
+def get_group_commit_for_file(path: Path) -> GroupCommit:
     """Return this process's `GroupCommit` for a broker file, creating it if necessary."""
     return _gatherings.setdefault(path, GroupCommit())

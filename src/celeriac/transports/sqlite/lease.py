@@ -9,13 +9,13 @@ from uuid import uuid4
 from celeriac.clock import Clock
 from celeriac.events import emit
 from celeriac.transports import lease
-from celeriac.transports.lease import TICK_S
+from celeriac.transports.lease import UPKEEP_INTERVAL_S
 from celeriac.transports.sqlite import consumers, messages, notifier, queues
-from celeriac.transports.sqlite.consumers import StartedMessages
-from celeriac.transports.sqlite.location import BrokerUrl
-from celeriac.transports.sqlite.messages import DeadLetterRule
-from celeriac.transports.sqlite.notifier import PipeNotifier
-from celeriac.transports.sqlite.store import Store
+from celeriac.transports.sqlite.consumers import RunningMessageIdsFile
+from celeriac.transports.sqlite.location import ParsedBrokerUrl
+from celeriac.transports.sqlite.messages import DeadLetterPolicy
+from celeriac.transports.sqlite.notifier import ConsumerWakeupPipe
+from celeriac.transports.sqlite.store import BrokerFileConnection
 
 _REAP_EVERY_S = 1.0
 _SWEEP_EVERY_S = 5.0
@@ -31,68 +31,68 @@ class Lease(lease.Lease):
 
     def __init__(
         self,
-        location: BrokerUrl,
+        location: ParsedBrokerUrl,
         *,
         name: str | None,
         lease_s: float,
-        rule: DeadLetterRule,
+        rule: DeadLetterPolicy,
         clock: Clock,
         on_tick: Callable[[], None],
     ) -> None:
         super().__init__(name=name, lease_s=lease_s, on_tick=on_tick)
-        self._store = Store(location)
+        self._store = BrokerFileConnection(location)
         self._folder = location.folder
         self._rule = rule
         self._clock = clock
         self._queues: set[str] = set()
         self._renewed = self._reaped = clock.steady()
         self._swept, self._has_more = 0.0, False
-        self.waker = PipeNotifier(self._folder, f"{os.getpid()}-{uuid4().hex[:12]}")
-        self.number, self.page = self._register()
+        self.waker = ConsumerWakeupPipe(self._folder, f"{os.getpid()}-{uuid4().hex[:12]}")
+        self.number, self.page = self._register_consumer()
         self._reap_dead_consumers()
         self._loop.start()
 
-    def _register(self) -> tuple[int, StartedMessages]:
+    def _register_consumer(self) -> tuple[int, RunningMessageIdsFile]:
         with self._store.write_transaction() as db:
             number = consumers.register_consumer(
                 db, name=self._name, host=self._host, lease_s=self._lease_s, clock=self._clock
             )
             for queue in self._queues:
-                consumers.register_queue(db, number, queue)
+                consumers.register_consumer_on_queue(db, number, queue)
             # Create the page before the commit. A consumer without a page would be considered dead.
-            return number, StartedMessages(self._folder, number)
+            return number, RunningMessageIdsFile(self._folder, number)
 
     def register_queue(self, queue: str) -> None:
         """Register as a consumer of a queue, and subscribe to its notifications."""
-        with self._changing:
+        with self._state_lock:
             self._queues.add(queue)
             self.waker.subscribe(queue)
             with self._store.write_transaction() as db:
-                consumers.register_queue(db, self.number, queue)
+                consumers.register_consumer_on_queue(db, self.number, queue)
 
     def unregister_queue(self, queue: str) -> None:
-        with self._changing:
+        with self._state_lock:
             self._queues.discard(queue)
             self.waker.unsubscribe(queue)
             with self._store.write_transaction() as db:
-                consumers.unregister_queue(db, self.number, queue, self._clock.wall())
+                consumers.unregister_consumer_from_queue(db, self.number, queue, self._clock.wall())
 
-    def on_expired(self, number: int) -> None:
+    def reregister_after_expiry(self, number: int) -> None:
         """Register this process under a new consumer id after its lease expired.
 
         Nothing happens if `number` is not the current id.
         """
-        with self._changing:
+        with self._state_lock:
             if number == self.number:
                 emit("broker", "broker.lease_lapsed", consumer=self._name, returned="all that it held")
                 self.page.close()
-                self.number, self.page = self._register()
+                self.number, self.page = self._register_consumer()
                 self.waker.wake()
 
-    def _release(self) -> None:
+    def _requeue_messages_and_end_lease(self) -> None:
         with self._store.write_transaction() as db:
-            touched = consumers.unregister_consumer(db, self.number, self._clock.wall())
-        notifier.notify(self._folder, touched)
+            queue_names = consumers.unregister_consumer(db, self.number, self._clock.wall())
+        notifier.wake_queue_consumers(self._folder, queue_names)
 
     def _disconnect(self) -> None:
         # This releases the page's lock, so other consumers requeue any messages that are left.
@@ -100,10 +100,10 @@ class Lease(lease.Lease):
         self.waker.close()
         self._store.close()
 
-    def _renew_if_due(self) -> None:
+    def _renew_and_reap_if_due(self) -> None:
         now = self._clock.steady()
         if now - self._renewed >= self._lease_s / 5:
-            self._renew()
+            self._renew_or_reregister()
             self._renewed = now
         if now - self._reaped >= min(_REAP_EVERY_S, self._lease_s / 3):
             self._reap_dead_consumers()
@@ -112,45 +112,47 @@ class Lease(lease.Lease):
             self._has_more = self._delete_expired_or_reclaim_space()
             self._swept = now
 
-    def _renew(self) -> None:
+    def _renew_or_reregister(self) -> None:
         with self._store.write_transaction() as db:
             alive = consumers.renew_lease(db, self.number, self._clock)
         if not alive:
-            self.on_expired(self.number)
+            self.reregister_after_expiry(self.number)
 
     def _reap_dead_consumers(self) -> None:
         """Requeue the messages of consumers whose process has exited or whose lease has expired."""
         with self._store.read_connection() as db:
-            gone = consumers.find_dead_consumers(db, self._folder, self._clock)
-        for number in gone:
+            dead_consumers = consumers.find_dead_consumers(db, self._folder, self._clock)
+        for number in dead_consumers:
             if number == self.number:
                 # The next renewal reveals whether another consumer has reaped this one.
                 continue
             with self._store.write_transaction() as db:
                 # Check again under the write lock, because it may have renewed its lease.
-                is_still_gone = number in consumers.find_dead_consumers(db, self._folder, self._clock)
-                done = (
-                    consumers.reap_consumer(db, self._folder, number, self._rule, self._clock.wall())
-                    if is_still_gone
+                is_still_dead = number in consumers.find_dead_consumers(db, self._folder, self._clock)
+                cleanup = (
+                    consumers.remove_dead_consumer_and_requeue(
+                        db, self._folder, number, self._rule, self._clock.wall()
+                    )
+                    if is_still_dead
                     else None
                 )
-            if done is None:
+            if cleanup is None:
                 continue
             (self._folder / f"{number}.page").unlink(missing_ok=True)
-            if done.returned:
-                emit("broker", "broker.lease_lapsed", consumer=done.name, returned=done.returned)
-            for letter in done.letters:
+            if cleanup.returned:
+                emit("broker", "broker.lease_lapsed", consumer=cleanup.name, returned=cleanup.returned)
+            for letter in cleanup.letters:
                 emit("broker", "broker.poison", letter=letter)
-            notifier.notify(self._folder, done.queues)
+            notifier.wake_queue_consumers(self._folder, cleanup.queues)
 
     def _delete_expired_or_reclaim_space(self) -> bool:
         """Delete some expired messages and queues, or else reclaim disk space. Return whether more work remains."""
         now = self._clock.wall()
         with self._store.read_connection() as db:
             needed = messages.has_expired_messages(db, now) or queues.has_unused_queues(db, now)
-            is_oldest_consumer = consumers.oldest_consumer(db) == self.number
+            is_oldest_consumer = consumers.oldest_consumer_id(db) == self.number
         if needed:
             with self._store.write_transaction() as db:
                 messages.delete_expired_messages(db, now)
                 queues.delete_unused_queues(db, now)
-        return needed or (is_oldest_consumer and self._store.reclaim_space(TICK_S / 2))
+        return needed or (is_oldest_consumer and self._store.reclaim_space(UPKEEP_INTERVAL_S / 2))

@@ -17,7 +17,7 @@ _PREFIX = "sqlite:///"
 _LEASE_MIN_S = 0.5
 
 
-class BrokerUrl(msgspec.Struct, frozen=True):
+class ParsedBrokerUrl(msgspec.Struct, frozen=True):
     """The settings in an SQLite broker's URL.
 
     Attributes:
@@ -35,7 +35,7 @@ class BrokerUrl(msgspec.Struct, frozen=True):
         return self.path.with_name(self.path.name + ".d")
 
 
-def parse_url(url: str) -> BrokerUrl:
+def parse_url(url: str) -> ParsedBrokerUrl:
     """Parse `sqlite:///relative.db` or `sqlite:////absolute.db`, with optional `durability` and `lease` parameters.
 
     The path is not percent-decoded.
@@ -63,4 +63,4 @@ def parse_url(url: str) -> BrokerUrl:
             ),
             fix="write three slashes and a file path, four for an absolute one; the minimum lease is 500ms",
         )
-    return BrokerUrl(Path(path).absolute(), "relaxed" if durability == "relaxed" else "full", lease_s)
+    return ParsedBrokerUrl(Path(path).absolute(), "relaxed" if durability == "relaxed" else "full", lease_s)

@@ -8,13 +8,13 @@ from typing import NamedTuple
 
 from celeriac.transports.sending import queue_full_error
 from celeriac.transports.sqlite import queues
-from celeriac.transports.sqlite.envelope import Row, StoredRow, to_dead_letter
+from celeriac.transports.sqlite.envelope import NewMessageRow, StoredMessageRow, to_dead_letter
 from celeriac.wire import REVOKED
 
-STORED = "id, queue, priority, deliveries, redelivered, sent, task_id, task, envelope, body"
+STORED_ROW_COLUMNS = "id, queue, priority, deliveries, redelivered, sent, task_id, task, envelope, body"
 
 
-class DeadLetterRule(NamedTuple):
+class DeadLetterPolicy(NamedTuple):
     """The dead-letter queue, the number of worker crashes after which a message goes there, and the broker's id."""
 
     queue: str
@@ -23,7 +23,11 @@ class DeadLetterRule(NamedTuple):
 
 
 def insert_message(
-    db: sqlite3.Connection, row: Row, *, is_new_work: bool = True, bounds: queues.QueueLimits | None = None
+    db: sqlite3.Connection,
+    row: NewMessageRow,
+    *,
+    is_new_work: bool = True,
+    bounds: queues.QueueLimits | None = None,
 ) -> bool:
     """Store a message, or return False if its deduplication key is already known.
 
@@ -33,12 +37,12 @@ def insert_message(
     Raises:
         QueueFull: If the message is new work and the queue is full.
     """
-    bounds = bounds or queues.queue_limits(db, row.queue)
+    bounds = bounds or queues.read_queue_limits(db, row.queue)
     if bounds is None:
         queues.declare_queue(db, row.queue, now=row.sent)
     elif is_new_work and bounds.max_length is not None and bounds.length >= bounds.max_length:
         raise queue_full_error(row.queue, bounds.length, bounds.max_length)
-    if row.once is not None and not _is_new_dedup_key(db, row.once, row.sent):
+    if row.once is not None and not _insert_dedup_key_if_new(db, row.once, row.sent):
         return False
     db.execute(
         "INSERT INTO messages (queue, priority, due, expires, sent, task_id, task, envelope, body)"
@@ -58,7 +62,7 @@ def insert_message(
     return True
 
 
-def _is_new_dedup_key(db: sqlite3.Connection, key: str, now: float) -> bool:
+def _insert_dedup_key_if_new(db: sqlite3.Connection, key: str, now: float) -> bool:
     return db.execute("INSERT OR IGNORE INTO receipts VALUES (?, ?)", (key, now)).rowcount == 1
 
 
@@ -73,7 +77,7 @@ def promote_delayed_early(db: sqlite3.Connection, queue: str, at_most: int) -> i
     return db.execute(f"UPDATE messages SET due = NULL WHERE id IN ({earliest})", (queue, at_most)).rowcount
 
 
-def next_due_time(db: sqlite3.Connection, names: Sequence[str]) -> float | None:
+def next_delayed_message_due_time(db: sqlite3.Connection, names: Sequence[str]) -> float | None:
     """Return when the next delayed message in these queues is due, in seconds since the epoch."""
     placeholders = ",".join("?" * len(names))
     row = db.execute(
@@ -94,7 +98,7 @@ def has_ready_messages(db: sqlite3.Connection, names: Sequence[str], now: float)
     )
 
 
-def is_lease_valid(db: sqlite3.Connection, owner: int) -> bool:
+def is_consumer_registered(db: sqlite3.Connection, owner: int) -> bool:
     """Return whether a consumer is still registered."""
     return db.execute("SELECT 1 FROM consumers WHERE id = ?", (owner,)).fetchone() is not None
 
@@ -104,46 +108,48 @@ def queue_of_message(db: sqlite3.Connection, message: int) -> str | None:
     return str(row[0]) if row else None
 
 
-def fetch(
+def lease_ready_messages(
     db: sqlite3.Connection, owner: int, names: Sequence[str], limit: int, now: float
-) -> list[StoredRow]:
+) -> list[StoredMessageRow]:
     """Lease up to `limit` ready messages to `owner`, in queue order and then by descending priority."""
-    return _modify_ready_messages(db, "UPDATE messages SET owner = ?", (owner,), names, limit, now)
+    return _update_or_delete_next_ready(db, "UPDATE messages SET owner = ?", (owner,), names, limit, now)
 
 
-def fetch_and_delete(db: sqlite3.Connection, names: Sequence[str], limit: int, now: float) -> list[StoredRow]:
+def pop_ready_messages(
+    db: sqlite3.Connection, names: Sequence[str], limit: int, now: float
+) -> list[StoredMessageRow]:
     """Delete and return up to `limit` ready messages, for consumers that do not acknowledge."""
-    return _modify_ready_messages(db, "DELETE FROM messages", (), names, limit, now)
+    return _update_or_delete_next_ready(db, "DELETE FROM messages", (), names, limit, now)
 
 
-def _modify_ready_messages(
+def _update_or_delete_next_ready(
     db: sqlite3.Connection,
     statement: str,
     values: tuple[int, ...],
     names: Sequence[str],
     limit: int,
     now: float,
-) -> list[StoredRow]:
+) -> list[StoredMessageRow]:
     """Apply an UPDATE or DELETE to the next ready messages, and return them in delivery order."""
-    found: list[StoredRow] = []
+    found: list[StoredMessageRow] = []
     for name in names:
         rows = db.execute(
             f"{statement} WHERE id IN (SELECT id FROM messages"
             " WHERE queue = ? AND owner IS NULL AND due IS NULL AND (expires IS NULL OR expires > ?)"
-            f" ORDER BY priority DESC, id LIMIT ?) RETURNING {STORED}",
+            f" ORDER BY priority DESC, id LIMIT ?) RETURNING {STORED_ROW_COLUMNS}",
             (*values, name, now, limit - len(found)),
         ).fetchall()
-        found += sorted((StoredRow(*row) for row in rows), key=_delivery_sort_key)
+        found += sorted((StoredMessageRow(*row) for row in rows), key=_delivery_sort_key)
         if len(found) >= limit:
             break
     return found
 
 
-def _delivery_sort_key(stored: StoredRow) -> tuple[int, int]:
+def _delivery_sort_key(stored: StoredMessageRow) -> tuple[int, int]:
     return -stored.priority, stored.id
 
 
-def ack(db: sqlite3.Connection, held: Iterable[tuple[int, int]]) -> int:
+def delete_acked_messages(db: sqlite3.Connection, held: Iterable[tuple[int, int]]) -> int:
     """Delete messages by (owner, id), and return how many the owners still held."""
     return sum(
         db.execute("DELETE FROM messages WHERE id = ? AND owner = ?", (message, owner)).rowcount
@@ -162,24 +168,28 @@ def requeue(db: sqlite3.Connection, held: Iterable[tuple[int, int]], *, redelive
     )
 
 
-def transfer_messages(db: sqlite3.Connection, owner: int, successor: int) -> list[StoredRow]:
+def transfer_messages_to_consumer(
+    db: sqlite3.Connection, owner: int, successor: int
+) -> list[StoredMessageRow]:
     """Transfer all of a consumer's messages to another, and return them oldest first."""
-    rows = db.execute(f"UPDATE messages SET owner = ? WHERE owner = ? RETURNING {STORED}", (successor, owner))
-    return sorted((StoredRow(*row) for row in rows.fetchall()), key=lambda stored: stored.id)
+    rows = db.execute(
+        f"UPDATE messages SET owner = ? WHERE owner = ? RETURNING {STORED_ROW_COLUMNS}", (successor, owner)
+    )
+    return sorted((StoredMessageRow(*row) for row in rows.fetchall()), key=lambda stored: stored.id)
 
 
-def record_crash(
-    db: sqlite3.Connection, owner: int, message: int, rule: DeadLetterRule, now: float
+def count_crash_and_requeue_or_dead_letter(
+    db: sqlite3.Connection, owner: int, message: int, rule: DeadLetterPolicy, now: float
 ) -> str | None:
     """Count a crash for a started message and requeue it. At the limit, dead-letter it and return the letter's id."""
     row = db.execute(
         "UPDATE messages SET owner = NULL, redelivered = 1, deliveries = deliveries + 1 WHERE id = ? AND owner = ?"
-        f" RETURNING {STORED}",
+        f" RETURNING {STORED_ROW_COLUMNS}",
         (message, owner),
     ).fetchone()
     if row is None or row[3] < rule.after:
         return None
-    stored = StoredRow(*row)
+    stored = StoredMessageRow(*row)
     if REVOKED.encode() in stored.envelope:
         # The next worker will revoke it without running it.
         return None
@@ -188,7 +198,12 @@ def record_crash(
 
 
 def dead_letter(
-    db: sqlite3.Connection, stored: StoredRow, rule: DeadLetterRule, reason: str, why: str, now: float
+    db: sqlite3.Connection,
+    stored: StoredMessageRow,
+    rule: DeadLetterPolicy,
+    reason: str,
+    why: str,
+    now: float,
 ) -> str | None:
     """Replace a message with a dead letter, and return the letter's id."""
     if stored.queue == rule.queue and reason == "poison":
@@ -196,7 +211,7 @@ def dead_letter(
         db.execute("UPDATE messages SET owner = NULL WHERE id = ?", (stored.id,))
         return None
     envelope, body, letter = to_dead_letter(stored, rule.broker, reason, why, now)
-    if queues.queue_limits(db, rule.queue) is None:
+    if queues.read_queue_limits(db, rule.queue) is None:
         queues.declare_queue(db, rule.queue, now=now)
     # Insert instead of updating, because a message that was consumed without acknowledgement has no row.
     db.execute("DELETE FROM messages WHERE id = ?", (stored.id,))
@@ -208,7 +223,7 @@ def dead_letter(
 
 
 #: How long a deduplication key is remembered.
-RECEIPTS_KEPT_S = 30 * 86400.0
+DEDUP_KEY_TTL_S = 30 * 86400.0
 
 
 def has_expired_messages(db: sqlite3.Connection, now: float) -> bool:
@@ -216,17 +231,17 @@ def has_expired_messages(db: sqlite3.Connection, now: float) -> bool:
     found = db.execute(
         "SELECT EXISTS (SELECT 1 FROM messages WHERE expires <= ? AND owner IS NULL)"
         " OR EXISTS (SELECT 1 FROM (SELECT at FROM receipts ORDER BY rowid LIMIT 1) WHERE at < ?)",
-        (now, now - RECEIPTS_KEPT_S),
+        (now, now - DEDUP_KEY_TTL_S),
     ).fetchone()
     return bool(found[0])
 
 
 def delete_expired_messages(db: sqlite3.Connection, now: float) -> None:
-    """Delete up to `AT_ONCE` expired messages that are not leased, and as many expired deduplication keys."""
+    """Delete up to `DELETE_BATCH_SIZE` expired messages that are not leased, and as many expired deduplication keys."""
     expired = "SELECT id FROM messages WHERE expires <= ? AND owner IS NULL LIMIT ?"
-    db.execute(f"DELETE FROM messages WHERE id IN ({expired})", (now, queues.AT_ONCE))
+    db.execute(f"DELETE FROM messages WHERE id IN ({expired})", (now, queues.DELETE_BATCH_SIZE))
     oldest = "SELECT rowid AS number, at FROM receipts ORDER BY rowid LIMIT ?"
     db.execute(
         f"DELETE FROM receipts WHERE rowid IN (SELECT number FROM ({oldest}) WHERE at < ?)",
-        (queues.AT_ONCE, now - RECEIPTS_KEPT_S),
+        (queues.DELETE_BATCH_SIZE, now - DEDUP_KEY_TTL_S),
     )

@@ -16,10 +16,10 @@ from pathlib import Path
 from urllib.parse import quote
 
 from celeriac.private_files import make_private_folder
-from celeriac.transports.waker import Waker
+from celeriac.transports.waker import EventLoopWaker
 
 
-class PipeNotifier(Waker):
+class ConsumerWakeupPipe(EventLoopWaker):
     """The named pipe through which publishers wake one consumer when its queues have new messages."""
 
     def __init__(self, folder: Path, name: str) -> None:
@@ -36,9 +36,9 @@ class PipeNotifier(Waker):
         """Receive notifications for a queue."""
         pipes = _queue_pipe_directory(self._folder, queue)
         make_private_folder(pipes)
-        place = pipes / self._name
-        if not place.exists():
-            place.hardlink_to(self._path)
+        pipe = pipes / self._name
+        if not pipe.exists():
+            pipe.hardlink_to(self._path)
 
     def unsubscribe(self, queue: str) -> None:
         """Stop receiving notifications for a queue."""
@@ -46,30 +46,30 @@ class PipeNotifier(Waker):
 
     def close(self) -> None:
         super().close()
-        for place in self._folder.glob(f"q-*/{self._name}"):
-            place.unlink(missing_ok=True)
+        for pipe in self._folder.glob(f"q-*/{self._name}"):
+            pipe.unlink(missing_ok=True)
         self._path.unlink(missing_ok=True)
 
 
-def notify(folder: Path, queues: Iterable[str]) -> None:
+def wake_queue_consumers(folder: Path, queues: Iterable[str]) -> None:
     """Wake every consumer of these queues."""
     for queue in queues:
         try:
-            places = os.scandir(_queue_pipe_directory(folder, queue))
+            pipes = os.scandir(_queue_pipe_directory(folder, queue))
         except FileNotFoundError:
             continue
-        with places:
-            for place in places:
-                _write_to_pipe(place.path)
+        with pipes:
+            for pipe in pipes:
+                _write_wakeup_to_pipe(pipe.path)
 
 
-def _write_to_pipe(place: str) -> None:
+def _write_wakeup_to_pipe(pipe: str) -> None:
     try:
-        descriptor = os.open(place, os.O_WRONLY | os.O_NONBLOCK)
+        descriptor = os.open(pipe, os.O_WRONLY | os.O_NONBLOCK)
     except OSError as error:
         # The pipe has no reader.
         if error.errno == errno.ENXIO:
-            Path(place).unlink(missing_ok=True)
+            Path(pipe).unlink(missing_ok=True)
         elif error.errno != errno.ENOENT:
             raise
         return

@@ -6,7 +6,7 @@ import sqlite3
 from typing import NamedTuple
 
 #: The maximum number of rows deleted in one transaction, so that senders are not blocked for long.
-AT_ONCE = 500
+DELETE_BATCH_SIZE = 500
 
 
 class QueueLimits(NamedTuple):
@@ -40,7 +40,7 @@ def declare_queue(
     )
 
 
-def queue_limits(db: sqlite3.Connection, name: str) -> QueueLimits | None:
+def read_queue_limits(db: sqlite3.Connection, name: str) -> QueueLimits | None:
     """Return a queue's limits, or None if it does not exist."""
     row = db.execute(
         "SELECT max_length, when_full, message_ttl_s, length FROM queues WHERE name = ?", (name,)
@@ -48,20 +48,20 @@ def queue_limits(db: sqlite3.Connection, name: str) -> QueueLimits | None:
     return QueueLimits(*row) if row else None
 
 
-def count_waiting(db: sqlite3.Connection, name: str) -> int:
+def count_ready_and_delayed(db: sqlite3.Connection, name: str) -> int:
     """Count a queue's ready and delayed messages."""
     return int(
         db.execute("SELECT count(*) FROM messages WHERE queue = ? AND owner IS NULL", (name,)).fetchone()[0]
     )
 
 
-def purge(db: sqlite3.Connection, name: str) -> int:
-    """Delete up to `AT_ONCE` ready or delayed messages, and return their number."""
+def purge_message_batch(db: sqlite3.Connection, name: str) -> int:
+    """Delete up to `DELETE_BATCH_SIZE` ready or delayed messages, and return their number."""
     waiting = "SELECT id FROM messages WHERE queue = ? AND owner IS NULL LIMIT ?"
-    return db.execute(f"DELETE FROM messages WHERE id IN ({waiting})", (name, AT_ONCE)).rowcount
+    return db.execute(f"DELETE FROM messages WHERE id IN ({waiting})", (name, DELETE_BATCH_SIZE)).rowcount
 
 
-def delete(db: sqlite3.Connection, name: str) -> None:
+def delete_queue(db: sqlite3.Connection, name: str) -> None:
     """Delete a queue with its messages and bindings."""
     db.execute("DELETE FROM messages WHERE queue = ?", (name,))
     db.execute("DELETE FROM bindings WHERE queue = ?", (name,))
@@ -73,13 +73,13 @@ def has_consumers(db: sqlite3.Connection, name: str) -> bool:
     return db.execute("SELECT 1 FROM readers WHERE queue = ? LIMIT 1", (name,)).fetchone() is not None
 
 
-def on_consumer_removed(db: sqlite3.Connection, name: str, now: float) -> None:
+def delete_or_expire_queue_if_unused(db: sqlite3.Connection, name: str, now: float) -> None:
     """If a queue has lost its last consumer, delete it or start its expiry, depending on its declaration."""
     if has_consumers(db, name):
         return
     row = db.execute("SELECT auto_delete FROM queues WHERE name = ?", (name,)).fetchone()
     if row and row[0]:
-        delete(db, name)
+        delete_queue(db, name)
     else:
         db.execute(
             "UPDATE queues SET unused_since = ? WHERE name = ? AND unused_ttl_s IS NOT NULL", (now, name)
@@ -100,14 +100,14 @@ def has_unused_queues(db: sqlite3.Connection, now: float) -> bool:
 def delete_unused_queues(db: sqlite3.Connection, now: float) -> None:
     """Delete the queues that have had no consumer for longer than their expiry."""
     for (name,) in db.execute(_UNUSED, (now,)).fetchall():
-        delete(db, name)
+        delete_queue(db, name)
 
 
 def declare_exchange(db: sqlite3.Connection, name: str, type_: str) -> None:
     db.execute("INSERT OR IGNORE INTO exchanges VALUES (?, ?)", (name, type_))
 
 
-def exchange_type(db: sqlite3.Connection, name: str) -> str | None:
+def read_exchange_type(db: sqlite3.Connection, name: str) -> str | None:
     row = db.execute("SELECT type FROM exchanges WHERE name = ?", (name,)).fetchone()
     return str(row[0]) if row else None
 

@@ -15,17 +15,17 @@ from celeriac.transports.sending import (
     BlockingQueueFull,
     OutgoingMessage,
     PublishBatch,
-    match_bindings,
-    retry_while_full,
+    find_queues_matching_bindings,
+    retry_while_queue_full,
 )
 from celeriac.transports.sqlite import messages, notifier, queues
-from celeriac.transports.sqlite.envelope import to_row
-from celeriac.transports.sqlite.follow_ups import sync_now_or_with_outcome
-from celeriac.transports.sqlite.group_commit import group_commit_for
-from celeriac.transports.sqlite.store import Store
+from celeriac.transports.sqlite.envelope import payload_to_message_row
+from celeriac.transports.sqlite.follow_ups import sync_disk_now_or_before_result
+from celeriac.transports.sqlite.group_commit import get_group_commit_for_file
+from celeriac.transports.sqlite.store import BrokerFileConnection
 
 
-class SendingChannel(virtual.Channel):
+class PublishingChannel(virtual.Channel):
     """Publishes messages, and stores exchanges, queues and bindings in the file so that all processes share them."""
 
     supports_fanout = True
@@ -35,7 +35,7 @@ class SendingChannel(virtual.Channel):
 
     def __init__(self, connection: Any, **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
-        self.store: Store = connection.store
+        self.store: BrokerFileConnection = connection.store
         self._sender = MessageWriter(self.store, connection.clock, connection.room_patience_s)
         self._declared: set[tuple[Any, ...]] = set()
 
@@ -50,7 +50,7 @@ class SendingChannel(virtual.Channel):
     ) -> None:
         super().exchange_declare(exchange, type, *args, **kwargs)
         name = exchange or f"amq.{type or 'direct'}"
-        if self._is_first_declaration("exchange", name, type):
+        if self._record_declaration_if_new("exchange", name, type):
             with self.store.write_transaction() as db:
                 queues.declare_exchange(db, name, type or "direct")
 
@@ -78,13 +78,13 @@ class SendingChannel(virtual.Channel):
         if declared["unused_ttl_s"] is not None:
             # The queue may have expired with its bindings, and declaring it again restarts its expiry.
             self._declared -= {entry for entry in self._declared if queue in (entry[1], entry[-1])}
-        if self._is_first_declaration("queue", queue, *declared.values()):
+        if self._record_declaration_if_new("queue", queue, *declared.values()):
             with self.store.write_transaction() as db:
                 queues.declare_queue(db, queue, now=self.connection.clock.wall(), **declared)
 
     def _has_queue(self, queue: str, **kwargs: Any) -> bool:
         with self.store.read_connection() as db:
-            return queues.queue_limits(db, queue) is not None
+            return queues.read_queue_limits(db, queue) is not None
 
     def queue_bind(
         self,
@@ -95,7 +95,7 @@ class SendingChannel(virtual.Channel):
         **kwargs: Any,
     ) -> None:
         name = exchange or "amq.direct"
-        if self._is_first_declaration("binding", name, routing_key, queue):
+        if self._record_declaration_if_new("binding", name, routing_key, queue):
             with self.store.write_transaction() as db:
                 queues.bind(db, name, routing_key or "", queue)
 
@@ -115,11 +115,11 @@ class SendingChannel(virtual.Channel):
         self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any
     ) -> None:
         with self.store.write_transaction() as db:
-            if (if_empty and queues.count_waiting(db, queue)) or (
+            if (if_empty and queues.count_ready_and_delayed(db, queue)) or (
                 if_unused and queues.has_consumers(db, queue)
             ):
                 return
-            queues.delete(db, queue)
+            queues.delete_queue(db, queue)
         self._declared.clear()
 
     def list_bindings(self) -> list[tuple[str, str, str]]:
@@ -130,7 +130,7 @@ class SendingChannel(virtual.Channel):
         with self.store.read_connection() as db:
             return [(key, "", queue) for key, queue in queues.list_bindings(db, exchange)]
 
-    def _is_first_declaration(self, *declared: Any) -> bool:
+    def _record_declaration_if_new(self, *declared: Any) -> bool:
         """Return True the first time this channel makes a declaration. Sending recreates a deleted queue."""
         if declared in self._declared:
             return False
@@ -139,13 +139,13 @@ class SendingChannel(virtual.Channel):
 
     def _size(self, queue: str) -> int:
         with self.store.read_connection() as db:
-            return queues.count_waiting(db, queue)
+            return queues.count_ready_and_delayed(db, queue)
 
     def _purge(self, queue: str) -> int:
-        purged, last = 0, queues.AT_ONCE
-        while last == queues.AT_ONCE:
+        purged, last = 0, queues.DELETE_BATCH_SIZE
+        while last == queues.DELETE_BATCH_SIZE:
             with self.store.write_transaction() as db:
-                last = queues.purge(db, queue)
+                last = queues.purge_message_batch(db, queue)
             purged += last
         return purged
 
@@ -175,9 +175,9 @@ def _ms_to_seconds(milliseconds: object) -> float | None:
 class MessageWriter:
     """Stores messages and notifies their consumers."""
 
-    def __init__(self, store: Store, clock: Clock, timeout_s: float) -> None:
+    def __init__(self, store: BrokerFileConnection, clock: Clock, timeout_s: float) -> None:
         self._store = store
-        self._gathering = group_commit_for(store.location.path)
+        self._group_commit = get_group_commit_for_file(store.location.path)
         self._clock = clock
         self._timeout_s = timeout_s
 
@@ -189,44 +189,48 @@ class MessageWriter:
             Unroutable: If no queue is bound for a message.
             BrokerError: If the file is unavailable or corrupt.
         """
-        touched = retry_while_full(lambda: self._store_all(outgoing), self._timeout_s)
+        touched = retry_while_queue_full(lambda: self._insert_via_group_commit(outgoing), self._timeout_s)
         # Notify first, so that a worker starts while this process waits for the disk.
-        notifier.notify(self._store.location.folder, touched)
+        notifier.wake_queue_consumers(self._store.location.folder, touched)
         if touched and any(message.is_persistent for message in outgoing):
-            sync_now_or_with_outcome(outgoing, self._store.sync)
+            sync_disk_now_or_before_result(outgoing, self._store.sync_to_disk)
 
-    def _store_all(self, outgoing: Sequence[OutgoingMessage]) -> set[str]:
-        if not any(message.exchange == "" for message in outgoing) and not self._has_bindings(outgoing):
+    def _insert_via_group_commit(self, outgoing: Sequence[OutgoingMessage]) -> set[str]:
+        if not any(message.exchange == "" for message in outgoing) and not self._is_any_message_routable(
+            outgoing
+        ):
             return set()
-        return self._gathering.send(self._store, outgoing, self._insert_messages)
+        return self._group_commit.send(self._store, outgoing, self._insert_messages)
 
     def _insert_messages(self, db: sqlite3.Connection, outgoing: Sequence[OutgoingMessage]) -> set[str]:
         touched = set()
         now = self._clock.wall()
         for message in outgoing:
-            for queue in route(db, message):
-                _store_one(db, message, queue, now)
+            for queue in find_destination_queues(db, message):
+                _insert_message_if_queue_has_room(db, message, queue, now)
                 touched.add(queue)
         return touched
 
-    def _has_bindings(self, outgoing: Sequence[OutgoingMessage]) -> bool:
+    def _is_any_message_routable(self, outgoing: Sequence[OutgoingMessage]) -> bool:
         """Check for bindings before taking the write lock, because most events have no listener."""
         with self._store.read_connection() as db:
-            return any(route(db, message) for message in outgoing)
+            return any(find_destination_queues(db, message) for message in outgoing)
 
 
-def _store_one(db: sqlite3.Connection, message: OutgoingMessage, queue: str, now: float) -> None:
-    bounds = queues.queue_limits(db, queue)
-    row = to_row(message.message, queue, now, bounds.message_ttl_s if bounds else None)
+def _insert_message_if_queue_has_room(
+    db: sqlite3.Connection, message: OutgoingMessage, queue: str, now: float
+) -> None:
+    bounds = queues.read_queue_limits(db, queue)
+    row = payload_to_message_row(message.message, queue, now, bounds.message_ttl_s if bounds else None)
     try:
-        messages.insert_message(db, row, is_new_work=message.is_new_work, bounds=bounds)
+        messages.insert_message(db, row, is_new_work=message.is_subject_to_max_length, bounds=bounds)
     except QueueFull as full:
         if bounds is not None and bounds.when_full == "block":
             raise BlockingQueueFull(full) from full
         raise
 
 
-def route(db: sqlite3.Connection, message: OutgoingMessage) -> list[str]:
+def find_destination_queues(db: sqlite3.Connection, message: OutgoingMessage) -> list[str]:
     """Return the queues that a message is routed to.
 
     Raises:
@@ -235,5 +239,5 @@ def route(db: sqlite3.Connection, message: OutgoingMessage) -> list[str]:
     exchange, routing_key = message.exchange, message.routing_key
     if not exchange:
         return [routing_key]
-    kind = message.type or queues.exchange_type(db, exchange) or "direct"
-    return match_bindings(message, kind, queues.list_bindings(db, exchange))
+    kind = message.type or queues.read_exchange_type(db, exchange) or "direct"
+    return find_queues_matching_bindings(message, kind, queues.list_bindings(db, exchange))

@@ -11,22 +11,22 @@ from celeriac.stores.forks import no_fork, protect_inherited_from_gc, reset_afte
 from celeriac.stores.wal import WriteAheadLog
 from celeriac.transports.sqlite import file
 from celeriac.transports.sqlite.file import translating_errors
-from celeriac.transports.sqlite.location import BrokerUrl
+from celeriac.transports.sqlite.location import ParsedBrokerUrl
 
 
-class Store:
+class BrokerFileConnection:
     """A thread-safe and fork-safe connection that opens on first use.
 
     Failures raise `BrokerUnavailable` or `BrokerCorrupt`.
     """
 
-    def __init__(self, location: BrokerUrl, timeout_s: float = file.PATIENCE_S) -> None:
+    def __init__(self, location: ParsedBrokerUrl, timeout_s: float = file.PATIENCE_S) -> None:
         self.location = location
         self._timeout_s = timeout_s
         self._lock = threading.RLock()
         self._connection: sqlite.Connection | None = None
         self._log: WriteAheadLog | None = None
-        reset_after_fork(self, Store._forget_connection)
+        reset_after_fork(self, BrokerFileConnection._drop_connection_after_fork)
 
     @contextmanager
     def read_connection(self) -> Iterator[sqlite.Connection]:
@@ -38,19 +38,19 @@ class Store:
     def write_transaction(self, *, synced: bool = False) -> Iterator[sqlite.Connection]:
         """Run the block as one transaction.
 
-        With `synced`, the block ends by calling `sync`. Fetches and acknowledgements do not need that, because a power
-        failure that undoes them only causes a redelivery.
+        With `synced`, the block ends by calling `sync_to_disk`. Fetches and acknowledgements do not need that, because
+        a power failure that undoes them only causes a redelivery.
         """
         with no_fork, self._lock, translating_errors(self.location.path):
             connection = self._ensure_connection()
             log = self._log = self._log or WriteAheadLog(connection)
             with sqlite.write_transaction(connection):
                 yield connection
-            log.restart_if_long(connection)
+            log.checkpoint_if_too_large(connection)
             if synced:
-                self.sync()
+                self.sync_to_disk()
 
-    def sync(self) -> None:
+    def sync_to_disk(self) -> None:
         """Wait until the committed transactions are on disk, unless durability is relaxed."""
         if self.location.durability == "full":
             with no_fork, self._lock, translating_errors(self.location.path):
@@ -59,7 +59,7 @@ class Store:
 
     def _ensure_connection(self) -> sqlite.Connection:
         if self._connection is None:
-            self._connection = file.connect(self.location, lock_wait_s=self._timeout_s)
+            self._connection = file.open_broker_file(self.location, lock_wait_s=self._timeout_s)
         return self._connection
 
     def broker_file_id(self) -> str:
@@ -80,7 +80,7 @@ class Store:
             if connection is not None:
                 connection.close()
 
-    def _forget_connection(self) -> None:
+    def _drop_connection_after_fork(self) -> None:
         # Closing the parent's connection could delete the write-ahead log that the parent is using.
         protect_inherited_from_gc(self._connection, self._log)
         self._connection, self._log = None, None

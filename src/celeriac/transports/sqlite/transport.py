@@ -13,8 +13,8 @@ from celeriac.transports.sqlite.channel import Channel
 from celeriac.transports.sqlite.file import PATIENCE_S
 from celeriac.transports.sqlite.lease import Lease
 from celeriac.transports.sqlite.location import parse_url
-from celeriac.transports.sqlite.messages import DeadLetterRule
-from celeriac.transports.sqlite.store import Store
+from celeriac.transports.sqlite.messages import DeadLetterPolicy
+from celeriac.transports.sqlite.store import BrokerFileConnection
 from celeriac.transports.transport import LeasingTransport
 
 
@@ -41,8 +41,8 @@ class Transport(LeasingTransport, virtual.Transport):
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
         self.location = parse_url(client.hostname)
-        self.store = Store(self.location, float(self._options.get("send_within", PATIENCE_S)))
-        self._rule: DeadLetterRule | None = None
+        self.store = BrokerFileConnection(self.location, float(self._options.get("send_within", PATIENCE_S)))
+        self._rule: DeadLetterPolicy | None = None
 
     def driver_version(self) -> str:
         return sqlite3.sqlite_version
@@ -51,9 +51,9 @@ class Transport(LeasingTransport, virtual.Transport):
         return uri
 
     @property
-    def dead_letter_policy(self) -> DeadLetterRule:
+    def dead_letter_policy(self) -> DeadLetterPolicy:
         if self._rule is None:
-            self._rule = DeadLetterRule(self.letters_queue, self.letters_after, self.store.broker_file_id())
+            self._rule = DeadLetterPolicy(self.letters_queue, self.letters_after, self.store.broker_file_id())
         return self._rule
 
     def close_connection(self, connection: Any) -> None:
@@ -67,7 +67,7 @@ class Transport(LeasingTransport, virtual.Transport):
             lease_s=float(self._options.get("lease", self.location.lease_s)),
             rule=self.dead_letter_policy,
             clock=self.clock,
-            on_tick=self._run_maintenance,
+            on_tick=self._run_channel_maintenance,
         )
 
     # The name of earlier releases.

@@ -11,23 +11,23 @@ from kombu.transport import virtual
 
 from celeriac.events import emit
 from celeriac.transports.payload import MalformedEnvelope, decode_envelope, to_dead_letter
-from celeriac.transports.sqs.leases import LEASE_S, VisibilityLeases
-from celeriac.transports.sqs.queues import QueueChannel, visibility_timeout_for
-from celeriac.transports.sqs.receiving import WAIT_S, Receiver
+from celeriac.transports.sqs.leases import LEASE_S, VisibilityTimeoutRenewer
+from celeriac.transports.sqs.queues import PublishingChannel, visibility_timeout_until_eta
+from celeriac.transports.sqs.receiving import LONG_POLL_S, QueuePollingThread
 
 
-class Channel(QueueChannel):
+class Channel(PublishingChannel):
     """A channel that receives in background threads. Its transport delivers the messages in the consumer's thread."""
 
-    default_wait_time_seconds = WAIT_S
+    default_wait_time_seconds = LONG_POLL_S
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._receivers: dict[str, Receiver] = {}
-        self._ended: list[Receiver] = []
+        self._receivers: dict[str, QueuePollingThread] = {}
+        self._stopped_receivers: list[QueuePollingThread] = []
         # Clients by queue URL. The threads use these, because their last call may outlive the connection.
         self._clients: dict[str, Any] = {}
-        self._leases = VisibilityLeases(
+        self._leases = VisibilityTimeoutRenewer(
             self._clients.__getitem__,
             lambda: self.qos.prefetch_count,
             int(self.transport_options.get("lease", LEASE_S)),
@@ -42,11 +42,15 @@ class Channel(QueueChannel):
         virtual.Channel.basic_consume(self, queue, no_ack, callback, consumer_tag, **kwargs)
         if queue not in self._receivers:
             self._queue_url(queue)
-            self._receivers[queue] = Receiver(
+            self._receivers[queue] = QueuePollingThread(
                 queue,
                 url=lambda: self._queue_url(queue),
-                receive=lambda url, count, wait_s: self._receive(url, count, wait_s, is_leased=not no_ack),
-                take=lambda url, message: self._accept_message(url, queue, message, is_leased=not no_ack),
+                receive=lambda url, count, wait_s: self._receive_from_sqs(
+                    url, count, wait_s, is_leased=not no_ack
+                ),
+                take=lambda url, message: self._deliver_or_hide_until_due(
+                    url, queue, message, is_leased=not no_ack
+                ),
                 leases=None if no_ack else self._leases,
                 wait_s=int(self.wait_time_seconds),
             )
@@ -58,48 +62,48 @@ class Channel(QueueChannel):
             receiver = self._receivers.pop(queue, None)
             if receiver is not None:
                 receiver.stop()
-                self._ended.append(receiver)
+                self._stopped_receivers.append(receiver)
 
     def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
         super().basic_qos(prefetch_size, prefetch_count, apply_global)
-        self._leases.notify_limit_changed()
+        self._leases.notify_prefetch_limit_changed()
 
     def basic_get(self, queue: str, no_ack: bool = False, **kwargs: Any) -> Any:
         url = self._queue_url(queue)
-        for message in self._receive(url, 1, 0, is_leased=not no_ack):
+        for message in self._receive_from_sqs(url, 1, 0, is_leased=not no_ack):
             payload = self._to_kombu_payload(url, queue, message, is_leased=not no_ack)
             if payload is not None:
                 if not no_ack:
                     self._leases.start_renewing(url, [message["ReceiptHandle"]])
-                got = self.Message(payload, channel=self)
+                kombu_message = self.Message(payload, channel=self)
                 if not no_ack:
-                    self.qos.append(got, got.delivery_tag)
-                return got
+                    self.qos.append(kombu_message, kombu_message.delivery_tag)
+                return kombu_message
         return None
 
     def close(self) -> None:
         """Requeue the unacknowledged messages. This can block until the current long poll ends."""
         if self.closed:
             return
-        receivers = [*self._receivers.values(), *self._ended]
+        receivers = [*self._receivers.values(), *self._stopped_receivers]
         for receiver in receivers:
             receiver.stop()
         for receiver in receivers:
             receiver.join()
-        self.connection.return_to_queue(self)
+        self.connection.requeue_undelivered_of_channel(self)
         super().close()
         self._leases.close()
 
     # Acknowledging.
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
-        url = self._queue_url_of(delivery_tag)
+        url = self._queue_url_of_delivery_tag(delivery_tag)
         if url is not None:
             self._leases.delete_message(url, delivery_tag)
             self.qos.ack(delivery_tag)
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
-        url = self._queue_url_of(delivery_tag)
+        url = self._queue_url_of_delivery_tag(delivery_tag)
         if url is None:
             return
         queue = self.qos.get(delivery_tag).delivery_info.get("routing_key")
@@ -116,12 +120,12 @@ class Channel(QueueChannel):
 
     def return_to_queue(self, url: str, handle: str) -> None:
         """Make a message visible to other consumers immediately."""
-        self._leases.release_with_delay(url, handle, 0)
+        self._leases.make_visible_after_delay(url, handle, 0)
 
     def requeue_message(self, message: Any) -> None:
         self.return_to_queue(message.delivery_info["sqs_queue"], message.delivery_tag)
 
-    def _queue_url_of(self, delivery_tag: str) -> str | None:
+    def _queue_url_of_delivery_tag(self, delivery_tag: str) -> str | None:
         try:
             return str(self.qos.get(delivery_tag).delivery_info["sqs_queue"])
         except KeyError:
@@ -135,7 +139,9 @@ class Channel(QueueChannel):
             self._clients[url] = self.sqs(queue=self.canonical_queue_name(queue))
         return url
 
-    def _receive(self, url: str, count: int, wait_s: int, *, is_leased: bool) -> list[dict[str, Any]]:
+    def _receive_from_sqs(
+        self, url: str, count: int, wait_s: int, *, is_leased: bool
+    ) -> list[dict[str, Any]]:
         found = self._clients[url].receive_message(
             QueueUrl=url,
             MaxNumberOfMessages=count,
@@ -149,14 +155,16 @@ class Channel(QueueChannel):
                 self._leases.delete_message(url, message["ReceiptHandle"])
         return messages
 
-    def _accept_message(self, url: str, queue: str, message: dict[str, Any], *, is_leased: bool) -> None:
+    def _deliver_or_hide_until_due(
+        self, url: str, queue: str, message: dict[str, Any], *, is_leased: bool
+    ) -> None:
         """Pass a message to the consumer. If it is not due soon, hide it until it is, within the limit of SQS."""
         payload = self._to_kombu_payload(url, queue, message, is_leased=is_leased)
         if payload is None:
             return
-        hiding_s = visibility_timeout_for(payload["headers"]) if is_leased else None
-        if hiding_s is not None:
-            self._leases.release_with_delay(url, message["ReceiptHandle"], hiding_s)
+        invisible_s = visibility_timeout_until_eta(payload["headers"]) if is_leased else None
+        if invisible_s is not None:
+            self._leases.make_visible_after_delay(url, message["ReceiptHandle"], invisible_s)
         else:
             self.connection.enqueue_delivery(self, queue, payload)
 
@@ -164,7 +172,7 @@ class Channel(QueueChannel):
         self, url: str, queue: str, message: dict[str, Any], *, is_leased: bool
     ) -> dict[str, Any] | None:
         """Convert an SQS message to a kombu payload. If it is malformed, dead-letter it and return None."""
-        raw = self.unwrap_body(message["Body"])
+        raw = self.decode_optional_base64_body(message["Body"])
         handle = message["ReceiptHandle"]
         try:
             payload = self._decode_envelope(raw)
@@ -203,8 +211,8 @@ class Channel(QueueChannel):
         return payload
 
     def _dead_letter(self, queue: str, raw: bytes, message_id: str, why: str) -> None:
-        letters = self.transport_options.get("letters_queue", "celeriac.dead")
-        whole, body, _ = to_dead_letter(
+        dead_letter_queue = self.transport_options.get("letters_queue", "celeriac.dead")
+        letter_payload, body, _ = to_dead_letter(
             None,
             raw,
             named_after=message_id,
@@ -216,9 +224,9 @@ class Channel(QueueChannel):
         )
         letter = self.prepare_message(
             body,
-            content_type=whole["content-type"],
-            content_encoding=whole["content-encoding"],
-            headers=whole["headers"],
+            content_type=letter_payload["content-type"],
+            content_encoding=letter_payload["content-encoding"],
+            headers=letter_payload["headers"],
         )
-        self.basic_publish(letter, "", letters)
+        self.basic_publish(letter, "", dead_letter_queue)
         emit("broker", "broker.set_aside", queue=queue, reason=why)

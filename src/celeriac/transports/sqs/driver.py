@@ -6,7 +6,7 @@ from collections.abc import Collection
 from typing import Any
 
 from celeriac.transports.admin import BrokerAdmin, QueueState
-from celeriac.transports.generic import CountingAdmin, GenericDriver
+from celeriac.transports.generic import CountOnlyBrokerAdmin, GenericDriver
 from celeriac.transports.settings import BrokerSettings
 
 
@@ -17,7 +17,7 @@ class SqsDriver(GenericDriver):
         return SqsAdmin(settings)
 
 
-class SqsAdmin(CountingAdmin):
+class SqsAdmin(CountOnlyBrokerAdmin):
     """Reports approximate message counts. SQS does not report consumers or message ages."""
 
     def read_queues(self, connection: Any, only: Collection[str] | None) -> list[QueueState]:

@@ -31,22 +31,22 @@ _REFUSED = (
 )
 
 
-def error_code(error: BaseException) -> str:
+def sqs_error_code(error: BaseException) -> str:
     """Return the SQS error code, or "" if SQS did not respond."""
     return str(error.response["Error"]["Code"]) if isinstance(error, exceptions.ClientError) else ""
 
 
-def is_transient(error: BaseException) -> bool:
+def is_transient_error(error: BaseException) -> bool:
     """Return whether an error is temporary: SQS did not respond, had a server error, or is throttling requests."""
     if not isinstance(error, exceptions.ClientError):
         return not isinstance(error, exceptions.ParamValidationError)
     status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
-    return status >= 500 or status == 429 or error_code(error).rpartition(".")[2] in _BUSY
+    return status >= 500 or status == 429 or sqs_error_code(error).rpartition(".")[2] in _BUSY
 
 
 def is_missing_queue(error: BaseException) -> bool:
     """Return whether an error means that the queue does not exist."""
-    return error_code(error).rpartition("#")[2] in _MISSING
+    return sqs_error_code(error).rpartition("#")[2] in _MISSING
 
 
 def to_broker_error(error: Exception, at: str) -> BrokerError:
@@ -59,7 +59,7 @@ def to_broker_error(error: Exception, at: str) -> BrokerError:
             at=at,
             fix="give the process a role, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or write sqs://KEY:SECRET@",
         )
-    if error_code(error) in _REFUSED:
+    if sqs_error_code(error) in _REFUSED:
         return BrokerUnavailable(
             "BROKER-062",
             f"SQS refuses this caller: {detail}.",
@@ -80,7 +80,7 @@ def to_broker_error(error: Exception, at: str) -> BrokerError:
             at=at,
             fix="start a worker, which creates the queue, or create it yourself",
         )
-    if not is_transient(error):
+    if not is_transient_error(error):
         return BrokerError("BROKER-065", f"SQS refused a request: {detail}.", at=at)
     return BrokerUnavailable(
         "BROKER-066",

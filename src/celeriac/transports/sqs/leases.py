@@ -13,7 +13,7 @@ from itertools import groupby
 from typing import Any
 
 from celeriac.events import emit
-from celeriac.transports.sqs.errors import FAILURES, is_transient
+from celeriac.transports.sqs.errors import FAILURES, is_transient_error
 
 #: The maximum number of messages in one SQS call.
 BATCH_MAX = 10
@@ -21,7 +21,7 @@ BATCH_MAX = 10
 LEASE_S = 60
 
 
-class VisibilityLeases:
+class VisibilityTimeoutRenewer:
     """Keeps extending the visibility timeout of a channel's unacknowledged SQS messages. Thread-safe.
 
     Args:
@@ -38,20 +38,20 @@ class VisibilityLeases:
         self._limit = limit
         self._changed = threading.Condition()
         # Serializes visibility changes, so that a late renewal cannot hide a requeued message.
-        self._calling = threading.Lock()
+        self._visibility_lock = threading.Lock()
         self._held: dict[str, str] = {}
         # Acknowledged messages that could not be deleted yet.
-        self._owed: dict[str, str] = {}
-        self._claimed = 0
+        self._pending_deletions: dict[str, str] = {}
+        self._reserved_capacity = 0
         self._thread: threading.Thread | None = None
         self._is_closed = False
 
     # Capacity.
 
-    def capacity(self) -> int:
+    def free_prefetch_capacity(self) -> int:
         """Return how many messages may be requested now, up to the SQS limit of ten."""
         with self._changed:
-            return self._capacity()
+            return self._free_prefetch_capacity()
 
     def reserve_capacity(self, timeout_s: float) -> int:
         """Wait for capacity and reserve it until the caller calls `release_capacity`.
@@ -60,9 +60,9 @@ class VisibilityLeases:
             The number of messages reserved, or 0 after a timeout.
         """
         with self._changed:
-            self._changed.wait_for(lambda: self._is_closed or self._capacity(), timeout_s)
-            claimed = 0 if self._is_closed else self._capacity()
-            self._claimed += claimed
+            self._changed.wait_for(lambda: self._is_closed or self._free_prefetch_capacity(), timeout_s)
+            claimed = 0 if self._is_closed else self._free_prefetch_capacity()
+            self._reserved_capacity += claimed
             return claimed
 
     def release_capacity(self, claimed: int) -> None:
@@ -70,17 +70,21 @@ class VisibilityLeases:
         `start_renewing`.
         """
         with self._changed:
-            self._claimed -= claimed
+            self._reserved_capacity -= claimed
             self._changed.notify_all()
 
-    def notify_limit_changed(self) -> None:
+    def notify_prefetch_limit_changed(self) -> None:
         """Wake the waiting threads after the limit has changed."""
         with self._changed:
             self._changed.notify_all()
 
-    def _capacity(self) -> int:
+    def _free_prefetch_capacity(self) -> int:
         limit = self._limit()
-        return BATCH_MAX if not limit else max(min(limit - len(self._held) - self._claimed, BATCH_MAX), 0)
+        return (
+            BATCH_MAX
+            if not limit
+            else max(min(limit - len(self._held) - self._reserved_capacity, BATCH_MAX), 0)
+        )
 
     # Held messages.
 
@@ -99,18 +103,18 @@ class VisibilityLeases:
         try:
             self._client(url).delete_message(QueueUrl=url, ReceiptHandle=handle)
         except FAILURES as error:
-            emit("broker", "sqs.not_deleted", queue=queue_name_of(url), error=error)
+            emit("broker", "sqs.not_deleted", queue=queue_name_from_url(url), error=error)
             with self._changed:
-                self._owed[handle] = url
-        self._forget(handle)
+                self._pending_deletions[handle] = url
+        self._stop_tracking_message(handle)
 
-    def release_with_delay(self, url: str, handle: str, seconds: int) -> None:
+    def make_visible_after_delay(self, url: str, handle: str, seconds: int) -> None:
         """Release a message and make it visible again after `seconds`, or immediately if that is 0.
 
         If the call fails, the message becomes visible when its lease expires.
         """
-        with self._calling:
-            self._forget(handle)
+        with self._visibility_lock:
+            self._stop_tracking_message(handle)
             try:
                 self._client(url).change_message_visibility(
                     QueueUrl=url, ReceiptHandle=handle, VisibilityTimeout=seconds
@@ -119,14 +123,14 @@ class VisibilityLeases:
                 emit(
                     "broker",
                     "sqs.not_given_back",
-                    queue=queue_name_of(url),
+                    queue=queue_name_from_url(url),
                     lease_s=self.lease_s,
                     error=error,
                 )
 
     def stop_renewing(self, handle: str) -> None:
         """Stop renewing a message's lease, without changing its visibility timeout."""
-        self._forget(handle)
+        self._stop_tracking_message(handle)
 
     def close(self) -> None:
         """Stop renewing leases. Messages that are still held are redelivered when their leases expire."""
@@ -135,7 +139,7 @@ class VisibilityLeases:
             self._is_closed = True
             self._changed.notify_all()
 
-    def _forget(self, handle: str) -> None:
+    def _stop_tracking_message(self, handle: str) -> None:
         with self._changed:
             self._held.pop(handle, None)
             self._changed.notify_all()
@@ -156,49 +160,57 @@ class VisibilityLeases:
 
     def _retry_deletions(self) -> None:
         with self._changed:
-            owed = dict(self._owed)
-        for handle, url in owed.items():
+            pending_deletions = dict(self._pending_deletions)
+        for handle, url in pending_deletions.items():
             try:
                 self._client(url).delete_message(QueueUrl=url, ReceiptHandle=handle)
             except FAILURES as error:
-                if is_transient(error):
+                if is_transient_error(error):
                     return
             with self._changed:
-                self._owed.pop(handle, None)
+                self._pending_deletions.pop(handle, None)
 
     def renew(self) -> None:
         """Renew the leases of all held messages."""
         with self._changed:
-            held = sorted({**self._held, **self._owed}.items(), key=lambda item: item[1])
+            held = sorted({**self._held, **self._pending_deletions}.items(), key=lambda item: item[1])
         for url, group in groupby(held, key=lambda item: item[1]):
             handles = [handle for handle, _ in group]
             for start in range(0, len(handles), BATCH_MAX):
                 self._renew_batch(url, handles[start : start + BATCH_MAX])
 
     def _renew_batch(self, url: str, handles: Sequence[str]) -> None:
-        with self._calling:
+        with self._visibility_lock:
             with self._changed:
-                still = [handle for handle in handles if handle in self._held or handle in self._owed]
-            if not still:
+                held_handles = [
+                    handle for handle in handles if handle in self._held or handle in self._pending_deletions
+                ]
+            if not held_handles:
                 return
             entries = [
                 {"Id": str(number), "ReceiptHandle": handle, "VisibilityTimeout": self.lease_s}
-                for number, handle in enumerate(still)
+                for number, handle in enumerate(held_handles)
             ]
             try:
-                answer = self._client(url).change_message_visibility_batch(QueueUrl=url, Entries=entries)
+                response = self._client(url).change_message_visibility_batch(QueueUrl=url, Entries=entries)
             except FAILURES as error:
-                emit("broker", "sqs.not_renewed", queue=queue_name_of(url), count=len(still), error=error)
+                emit(
+                    "broker",
+                    "sqs.not_renewed",
+                    queue=queue_name_from_url(url),
+                    count=len(held_handles),
+                    error=error,
+                )
                 return
-        for failed in answer.get("Failed", ()):
+        for failed in response.get("Failed", ()):
             with self._changed:
                 # The usual cause is that the message has been acknowledged in the meantime.
-                is_held = still[int(failed["Id"])] in self._held
+                is_held = held_handles[int(failed["Id"])] in self._held
             if is_held:
                 reason = failed.get("Message") or failed.get("Code")
-                emit("broker", "sqs.not_renewed", queue=queue_name_of(url), count=1, error=reason)
+                emit("broker", "sqs.not_renewed", queue=queue_name_from_url(url), count=1, error=reason)
 
 
-def queue_name_of(url: str) -> str:
+def queue_name_from_url(url: str) -> str:
     """Return the name of the queue at a URL."""
     return url.rpartition("/")[2]

@@ -12,37 +12,37 @@ from kombu.transport.virtual.exchange import TopicExchange
 from celeriac import wire
 from celeriac.compat import sqs_transport as stock
 from celeriac.errors import BrokerError
-from celeriac.transports.driver import ChannelFeatures
-from celeriac.transports.payload import future_eta
+from celeriac.transports.driver import ChannelExtensions
+from celeriac.transports.payload import eta_if_in_future
 from celeriac.transports.sqs.errors import FAILURES, is_missing_queue, to_broker_error
 
 #: The longest delay that SQS accepts for a new message.
 LONGEST_DELAY_S = 900
 #: The longest that a received message can stay invisible: the SQS limit of 12 hours, minus a margin for the call.
-LONGEST_HIDING_S = 12 * 3600 - 60
+MAX_VISIBILITY_TIMEOUT_S = 12 * 3600 - 60
 #: The longest retention period in SQS, counted from sending. Queues created by this channel use it.
-KEPT_S = 14 * 24 * 3600
+MAX_RETENTION_S = 14 * 24 * 3600
 #: The shortest retention period that a queue can have.
-SHORTEST_KEPT_S = 60
+MIN_RETENTION_S = 60
 #: A task that is due within this time waits in the worker, whose timer has millisecond precision.
-SOON_S = 30.0
+DUE_SOON_S = 30.0
 
 
-def delay_seconds(headers: Mapping[str, Any]) -> int | None:
+def sqs_delay_for_eta(headers: Mapping[str, Any]) -> int | None:
     """Return the SQS delay in whole seconds for a message that is sent now, or None if it needs no delay."""
     return min(int(seconds_until_due(headers)), LONGEST_DELAY_S) or None
 
 
-def visibility_timeout_for(headers: Mapping[str, Any]) -> int | None:
+def visibility_timeout_until_eta(headers: Mapping[str, Any]) -> int | None:
     """Return how many whole seconds to hide a received message for, or None if it is due soon."""
     due_s = seconds_until_due(headers)
-    return min(int(due_s), LONGEST_HIDING_S) if due_s > SOON_S else None
+    return min(int(due_s), MAX_VISIBILITY_TIMEOUT_S) if due_s > DUE_SOON_S else None
 
 
 def seconds_until_due(headers: Mapping[str, Any]) -> float:
     """Return the seconds until a message is due, or 0 if it is due now."""
     now = time.time()
-    due = future_eta(headers, now)
+    due = eta_if_in_future(headers, now)
     return 0.0 if due is None else due - now
 
 
@@ -51,12 +51,12 @@ EVENTS_QUEUE = "celeriac.events"
 _EVENTS_EXCHANGE = "celeryev"
 _EVENTS = "task.#"
 #: The retention period of the events queue.
-_EVENTS_KEPT_S = 3600
+_EVENTS_RETENTION_S = 3600
 #: The suffix of Celery's remote control and reply queues.
 _MAILBOX = "celery.pidbox"
 #: The prefix of the queues on which `celery events` and Flower listen.
 _EVENT_QUEUES = "celeryev."
-_COUNTED = (
+_COUNT_ATTRIBUTES = (
     "ApproximateNumberOfMessages",
     "ApproximateNumberOfMessagesDelayed",
     "ApproximateNumberOfMessagesNotVisible",
@@ -69,10 +69,10 @@ _CLIENT = Config(
     connect_timeout=5, read_timeout=30, retries={"total_max_attempts": 2}, max_pool_connections=50
 )
 #: Transport options in seconds, with the same names as in py-amqp.
-_BOUNDS = ("connect_timeout", "read_timeout")
+_TIMEOUT_OPTIONS = ("connect_timeout", "read_timeout")
 
 
-class QueueChannel(ChannelFeatures, stock.Channel):
+class PublishingChannel(ChannelExtensions, stock.Channel):
     """An SQS channel that declares queues and publishes. It adds `message_counts` and `events_queue` to
     kombu's interface.
     """
@@ -85,7 +85,7 @@ class QueueChannel(ChannelFeatures, stock.Channel):
         except FAILURES as error:
             raise to_broker_error(error, "sqs") from error
         #: The retention period of each queue, by URL.
-        self._kept_s: dict[str, int] = {}
+        self._retention_s: dict[str, int] = {}
 
     def _new_queue(self, queue: str, **kwargs: Any) -> str:
         if queue.endswith(_MAILBOX) or queue.startswith(_EVENT_QUEUES):
@@ -103,7 +103,7 @@ class QueueChannel(ChannelFeatures, stock.Channel):
     def client_config(self, config: Config | None) -> Config:
         options = self.transport_options
         defaults = _CLIENT
-        if bounds := {name: options[name] for name in _BOUNDS if name in options}:
+        if bounds := {name: options[name] for name in _TIMEOUT_OPTIONS if name in options}:
             # A caller that sets its own timeouts also does its own retries.
             defaults = defaults.merge(Config(**bounds, retries={"total_max_attempts": 1}))
         defaults = defaults.merge(Config(**(options.get("client-config") or {})))
@@ -112,7 +112,10 @@ class QueueChannel(ChannelFeatures, stock.Channel):
     def queue_attributes(self, name: str, attributes: dict[str, str]) -> dict[str, str]:
         is_events = name == self.canonical_queue_name(EVENTS_QUEUE)
         # The default of four days is counted from sending, so a task with a longer delay would be lost.
-        return {**attributes, "MessageRetentionPeriod": str(_EVENTS_KEPT_S if is_events else KEPT_S)}
+        return {
+            **attributes,
+            "MessageRetentionPeriod": str(_EVENTS_RETENTION_S if is_events else MAX_RETENTION_S),
+        }
 
     def _has_queue(self, queue: str, **kwargs: Any) -> bool:
         """Query SQS. kombu always returns True, and creates the queue when its messages are counted."""
@@ -139,10 +142,12 @@ class QueueChannel(ChannelFeatures, stock.Channel):
         url = self.existing_queue_url(queue)
         try:
             client = self.sqs(queue=self.canonical_queue_name(queue))
-            response = client.get_queue_attributes(QueueUrl=url, AttributeNames=list(_COUNTED))["Attributes"]
+            response = client.get_queue_attributes(QueueUrl=url, AttributeNames=list(_COUNT_ATTRIBUTES))[
+                "Attributes"
+            ]
         except FAILURES as error:
             raise to_broker_error(error, queue) from error
-        ready, delayed, held = (int(response[name]) for name in _COUNTED)
+        ready, delayed, held = (int(response[name]) for name in _COUNT_ATTRIBUTES)
         return ready, delayed, held
 
     def _size(self, queue: str) -> int:
@@ -178,7 +183,7 @@ class QueueChannel(ChannelFeatures, stock.Channel):
         try:
             self._reject_eta_beyond_retention(queue, seconds_until_due(headers))
             # FIFO queues do not support per-message delays.
-            delay_s = None if queue.endswith(".fifo") else delay_seconds(headers)
+            delay_s = None if queue.endswith(".fifo") else sqs_delay_for_eta(headers)
             if delay_s is not None:
                 message["properties"].setdefault("delay_seconds", delay_s)
             super()._put(queue, message, **kwargs)
@@ -189,14 +194,14 @@ class QueueChannel(ChannelFeatures, stock.Channel):
             raise to_broker_error(error, queue) from error
 
     def _reject_eta_beyond_retention(self, queue: str, due_s: float) -> None:
-        if due_s < SHORTEST_KEPT_S:
+        if due_s < MIN_RETENTION_S:
             return
         url = self._new_queue(queue)
-        kept_s = self._kept_s.get(url)
+        kept_s = self._retention_s.get(url)
         if kept_s is None:
             client = self.sqs(queue=self.canonical_queue_name(queue))
             response = client.get_queue_attributes(QueueUrl=url, AttributeNames=["MessageRetentionPeriod"])
-            kept_s = self._kept_s[url] = int(response["Attributes"]["MessageRetentionPeriod"])
+            kept_s = self._retention_s[url] = int(response["Attributes"]["MessageRetentionPeriod"])
         if due_s >= kept_s:
             raise BrokerError(
                 "BROKER-068",

@@ -15,18 +15,18 @@ from collections.abc import Callable
 from typing import Any
 
 from celeriac.events import emit
-from celeriac.transports.sqs.leases import BATCH_MAX, VisibilityLeases
+from celeriac.transports.sqs.leases import BATCH_MAX, VisibilityTimeoutRenewer
 
 #: The duration of a long poll, which returns as soon as a message arrives. A stopping worker waits at most this
 #: long.
-WAIT_S = 5
-_LOOK_S = 1.0
+LONG_POLL_S = 5
+_CAPACITY_WAIT_S = 1.0
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.5, 10.0
 
 Message = dict[str, Any]
 
 
-class Receiver:
+class QueuePollingThread:
     """A thread that receives one queue's messages until it is stopped, and retries after any error.
 
     Args:
@@ -45,16 +45,18 @@ class Receiver:
         url: Callable[[], str],
         receive: Callable[[str, int, int], list[Message]],
         take: Callable[[str, Message], None],
-        leases: VisibilityLeases | None,
-        wait_s: int = WAIT_S,
+        leases: VisibilityTimeoutRenewer | None,
+        wait_s: int = LONG_POLL_S,
     ) -> None:
         self._queue = queue
-        self._url, self._receive, self._take = url, receive, take
+        self._url, self._receive, self._on_message = url, receive, take
         self._leases = leases
         self._wait_s = wait_s
-        self._is_flowing = False
+        self._last_poll_had_messages = False
         self._stopping = threading.Event()
-        self._thread = threading.Thread(target=self._run, name=f"celeriac-sqs-{queue}", daemon=True)
+        self._thread = threading.Thread(
+            target=self._poll_until_stopped, name=f"celeriac-sqs-{queue}", daemon=True
+        )
         self._thread.start()
 
     def stop(self) -> None:
@@ -65,7 +67,7 @@ class Receiver:
         """Wait for the current poll. Messages sent to an exited process would stay invisible for a whole lease."""
         self._thread.join(self._wait_s + 2.0)
 
-    def _run(self) -> None:
+    def _poll_until_stopped(self) -> None:
         pause_s = 0.0
         while not self._stopping.is_set():
             try:
@@ -74,7 +76,7 @@ class Receiver:
                 # Survive and report any error. Otherwise the queue would silently lose its consumer.
                 pause_s = min(pause_s * 2, _LONGEST_PAUSE_S) or _FIRST_PAUSE_S
                 emit("broker", "sqs.waiting", queue=self._queue, pause_s=pause_s, error=error)
-                self._is_flowing = False
+                self._last_poll_had_messages = False
                 self._stopping.wait(pause_s)
             else:
                 if pause_s:
@@ -86,33 +88,33 @@ class Receiver:
         leases, url = self._leases, self._url()
         if leases is None:
             for message in self._receive(url, BATCH_MAX, self._wait_s):
-                self._take(url, message)
-        elif self._is_flowing or not leases.capacity():
-            claimed = leases.reserve_capacity(_LOOK_S)
+                self._on_message(url, message)
+        elif self._last_poll_had_messages or not leases.free_prefetch_capacity():
+            claimed = leases.reserve_capacity(_CAPACITY_WAIT_S)
             try:
                 if claimed and not self._stopping.is_set():
                     messages = self._receive(url, claimed, 0)
-                    self._is_flowing = bool(messages)
-                    self._hold_or_requeue(leases, url, messages, claimed)
+                    self._last_poll_had_messages = bool(messages)
+                    self._accept_messages_and_requeue_surplus(leases, url, messages, claimed)
             finally:
                 leases.release_capacity(claimed)
         else:
-            messages = self._receive(url, leases.capacity(), self._wait_s)
-            self._is_flowing = bool(messages)
-            self._hold_or_requeue(leases, url, messages, leases.capacity())
+            messages = self._receive(url, leases.free_prefetch_capacity(), self._wait_s)
+            self._last_poll_had_messages = bool(messages)
+            self._accept_messages_and_requeue_surplus(leases, url, messages, leases.free_prefetch_capacity())
 
-    def _hold_or_requeue(
-        self, leases: VisibilityLeases, url: str, messages: list[Message], capacity: int
+    def _accept_messages_and_requeue_surplus(
+        self, leases: VisibilityTimeoutRenewer, url: str, messages: list[Message], capacity: int
     ) -> None:
         """Pass up to `capacity` received messages to the channel, and make the rest visible in SQS again."""
         accepted = [] if self._stopping.is_set() else messages[:capacity]
         leases.start_renewing(url, (message["ReceiptHandle"] for message in accepted))
         for message in messages[len(accepted) :]:
-            leases.release_with_delay(url, message["ReceiptHandle"], 0)
+            leases.make_visible_after_delay(url, message["ReceiptHandle"], 0)
         failure: Exception | None = None
         for message in accepted:
             try:
-                self._take(url, message)
+                self._on_message(url, message)
             except Exception as error:
                 # Let its lease expire. If it stayed held, it would not run until this process exited.
                 leases.stop_renewing(message["ReceiptHandle"])

@@ -9,16 +9,16 @@ from typing import Any
 
 from kombu.transport.SQS import Transport as KombuTransport
 
-from celeriac.compat.transports import consumer_callback
+from celeriac.compat.transports import consumer_callback_for_queue
 from celeriac.errors import BrokerUnavailable
 from celeriac.plan.brokers import SQS
 from celeriac.transports.sqs.channel import Channel
 from celeriac.transports.sqs.errors import FAILURES
-from celeriac.transports.transport import DeliveringTransport
-from celeriac.transports.waker import Waker
+from celeriac.transports.transport import EventLoopTransport
+from celeriac.transports.waker import EventLoopWaker
 
 
-class Transport(DeliveringTransport, KombuTransport):
+class Transport(EventLoopTransport, KombuTransport):
     """The transport for `sqs://`.
 
     It accepts these transport options in addition to kombu's:
@@ -36,7 +36,7 @@ class Transport(DeliveringTransport, KombuTransport):
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
         self._arrived: deque[tuple[Any, str, dict[str, Any]]] = deque()
-        self._waker: Waker | None = None
+        self._waker: EventLoopWaker | None = None
         self._lock = threading.Lock()
 
     def enqueue_delivery(self, channel: Any, queue: str, payload: dict[str, Any]) -> None:
@@ -44,7 +44,7 @@ class Transport(DeliveringTransport, KombuTransport):
         self._arrived.append((channel, queue, payload))
         self._request_immediate_iteration()
 
-    def return_to_queue(self, channel: Any) -> None:
+    def requeue_undelivered_of_channel(self, channel: Any) -> None:
         """Requeue the messages that a channel has received but not delivered to its consumer."""
         # Rotate the deque one item at a time, because other channels' receivers are still appending.
         for _ in range(len(self._arrived)):
@@ -60,11 +60,11 @@ class Transport(DeliveringTransport, KombuTransport):
         if url is not None:  # Without acks, the message has already been deleted.
             channel.return_to_queue(url, properties["delivery_tag"])
 
-    def _deliver_all(self) -> int:
+    def _deliver_available_messages(self) -> int:
         count = 0
         while self._arrived:
             channel, queue, payload = self._arrived.popleft()
-            if (consumer := consumer_callback(self, queue)) is not None:
+            if (consumer := consumer_callback_for_queue(self, queue)) is not None:
                 consumer(payload)
                 count += 1
             else:
@@ -74,7 +74,7 @@ class Transport(DeliveringTransport, KombuTransport):
     def _watched_descriptors(self) -> dict[int, Callable[[], Any]]:
         with self._lock:
             if self._waker is None:
-                self._waker = Waker()
+                self._waker = EventLoopWaker()
             return {self._waker.fileno(): self._waker.clear}
 
     def _request_immediate_iteration(self) -> None:

@@ -11,7 +11,7 @@ from celeriac.control.letters import letter_filter
 from celeriac.deadletters import CallEdit
 from celeriac.errors import TutorialError
 from celeriac.plan.brokers import connection_capabilities
-from celeriac.tutorial.session import Session
+from celeriac.tutorial.session import TutorialSession
 
 if TYPE_CHECKING:
     from celeriac.records import Letter, RunRecord
@@ -23,31 +23,31 @@ _HOW_TO_CHOOSE = 'set "{0}" and "{0}_args".'
 _TRIES = 3
 
 
-def retry_skip_reason(session: Session) -> str | None:
+def retry_skip_reason(session: TutorialSession) -> str | None:
     """Return why the retry step must be skipped, or None."""
     if session.roles.flaky is None:
         return "this step needs a task that succeeds after a retry; " + _HOW_TO_CHOOSE.format("flaky")
     return _NO_RECORDS if session.plan.records is None else None
 
 
-def dead_letter_skip_reason(session: Session) -> str | None:
+def dead_letter_skip_reason(session: TutorialSession) -> str | None:
     """Return why the dead letter step must be skipped, or None."""
     if session.roles.failing is None:
         return "this step needs a task that fails permanently; " + _HOW_TO_CHOOSE.format("failing")
     return None
 
 
-def killed_worker_skip_reason(session: Session) -> str | None:
+def killed_worker_skip_reason(session: TutorialSession) -> str | None:
     """Return why the killed worker step must be skipped, or None."""
     if session.roles.long is None:
         return "this step needs a task that runs for several seconds; " + _HOW_TO_CHOOSE.format("long")
     return _NO_RECORDS if session.plan.records is None else None
 
 
-def retry_step(session: Session) -> None:
+def demonstrate_retries(session: TutorialSession) -> None:
     """Show a task that succeeds after retries."""
     screen, roles = session.screen, session.roles
-    flaky = _require_task_call(roles.flaky)
+    flaky = _require_step_task_is_configured(roles.flaky)
     screen.print_text(
         """This task calls a service that is temporarily unavailable. Its policy in the plan sets the number of retries
         and the delay. Between attempts, the task waits in the broker and does not occupy a worker."""
@@ -55,26 +55,28 @@ def retry_step(session: Session) -> None:
     screen.print_code(f"{flaky}")
     screen.print_hint("the first attempts fail, and the last one succeeds.")
     session.prompt.wait("send it")
-    asked_before = roles.asked() if roles.asked else 0
+    requests_before = roles.asked() if roles.asked else 0
     sent = session.send_task(flaky)
     session.wait_until("the task to succeed", lambda: session.have_all_succeeded(sent))
-    seen = session.wait_until("the run to be recorded", lambda: _succeeded_run(session, sent))
-    screen.print_output(f"celeriac runs show {sent[:8]}", _format_run_history(seen))
-    attempts = seen.outcome.attempts
+    record = session.wait_until("the run to be recorded", lambda: _find_run_if_succeeded(session, sent))
+    screen.print_command_output(f"celeriac runs show {sent[:8]}", _format_run_history(record))
+    attempts = record.outcome.attempts
     if roles.asked is not None:
-        request_count = roles.asked() - asked_before
-        session.report_check(
+        request_count = roles.asked() - requests_before
+        session.print_check_and_raise_if_failed(
             f"it ran {attempts} times; the service received {request_count} calls and answered the last one",
             held=attempts == request_count > 1,
         )
     else:
-        session.report_check(f"it ran {attempts} times and succeeded", held=attempts > 1, found="it ran once")
+        session.print_check_and_raise_if_failed(
+            f"it ran {attempts} times and succeeded", held=attempts > 1, found="it ran once"
+        )
 
 
-def dead_letter_step(session: Session) -> None:
+def demonstrate_dead_letter_replay(session: TutorialSession) -> None:
     """Show a failed task's dead letter, then edit and replay it."""
     screen, roles = session.screen, session.roles
-    failing = _require_task_call(roles.failing)
+    failing = _require_step_task_is_configured(roles.failing)
     screen.print_text(
         """When a task has no retries left, its message is stored as a dead letter, along with the error and the
         traceback. It stays there until you replay or discard it."""
@@ -87,14 +89,14 @@ def dead_letter_step(session: Session) -> None:
         "the dead letter to be recorded", lambda: _dead_letters_for_task(session, sent)
     )
     found = letters[0]
-    screen.print_output(
+    screen.print_command_output(
         "celeriac dead list",
         [
             f"{found.id[:8]}  {found.task}  {found.reason}  attempts {found.attempts}",
             f"{found.exception}: {found.message}",
         ],
     )
-    session.report_check(
+    session.print_check_and_raise_if_failed(
         f"1 dead letter: {found.reason} after {found.attempts} attempt{'s' * (found.attempts > 1)}",
         held=len(letters) == 1,
         found=f"{len(letters)} dead letters",
@@ -110,21 +112,23 @@ def dead_letter_step(session: Session) -> None:
     session.prompt.wait("edit and replay it")
     session.letters.edit(found.id, CallEdit(args=list(roles.mended)))
     outcome = session.letters.replay([found.id])
-    session.report_check("1 dead letter was replayed", held=len(outcome.done) == 1, found=str(outcome.failed))
+    session.print_check_and_raise_if_failed(
+        "1 dead letter was replayed", held=len(outcome.done) == 1, found=str(outcome.failed)
+    )
     session.wait_until("the replayed task to succeed", lambda: session.counts.has_succeeded(sent))
     state = session.letters.show(found.id).letter.state
     result = str(session.app.AsyncResult(sent).result)[:60]
-    session.report_check(
+    session.print_check_and_raise_if_failed(
         f"the task returned {result}; its dead letter is marked {state}",
         held=state == "replayed",
         found=f"its dead letter is marked {state}",
     )
 
 
-def killed_worker_step(session: Session) -> None:
+def demonstrate_killed_worker_recovery(session: TutorialSession) -> None:
     """Kill a worker during a task, and show that another worker runs the task."""
     screen = session.screen
-    long = _require_task_call(session.roles.long)
+    long = _require_step_task_is_configured(session.roles.long)
     if not _broker_requeues_immediately(session):
         screen.print_text(
             """Skipped: this broker redelivers a dead worker's task only after the visibility timeout, which is an
@@ -151,55 +155,55 @@ def killed_worker_step(session: Session) -> None:
         if was_running:
             break
     pid = session.processes.kill(victim)
-    died = time.monotonic()
+    killed_at = time.monotonic()
     screen.print_warning(f"kill -9 {pid}: killed {victim} and its child processes")
     survivor = next(name for name in names if name != victim)
-    session.report_check(
+    session.print_check_and_raise_if_failed(
         "the task was still running",
         held=was_running,
         found="the task had just finished; try again",
     )
-    with screen.show_live_queues() as drawing:
-        show = lambda: drawing.redraw(session.count_queues())  # noqa: E731
+    with screen.show_live_queues() as display:
+        show = lambda: display.redraw(session.count_messages_in_queues())  # noqa: E731
         session.wait_until(
             "another worker to run it",
             lambda: _worker_that_last_started_task(session, sent, [survivor]),
             look=show,
         )
-        back = time.monotonic() - died
+        recovery_s = time.monotonic() - killed_at
         session.wait_until("the task to succeed", lambda: session.have_all_succeeded(sent), look=show)
-    screen.print_passed(f"{survivor} ran it {back:.1f} s after the kill, and it succeeded")
-    seen = session.wait_until("the run to be recorded", lambda: _succeeded_run(session, sent))
-    screen.print_output(f"celeriac runs show {sent[:8]}", _format_run_history(seen))
-    session.report_check(
-        f"the task started {seen.outcome.attempts} times and was not lost",
-        held=seen.outcome.attempts == 2,
-        found=f"the history has {seen.outcome.attempts} attempts",
+    screen.print_passed_check(f"{survivor} ran it {recovery_s:.1f} s after the kill, and it succeeded")
+    record = session.wait_until("the run to be recorded", lambda: _find_run_if_succeeded(session, sent))
+    screen.print_command_output(f"celeriac runs show {sent[:8]}", _format_run_history(record))
+    session.print_check_and_raise_if_failed(
+        f"the task started {record.outcome.attempts} times and was not lost",
+        held=record.outcome.attempts == 2,
+        found=f"the history has {record.outcome.attempts} attempts",
     )
 
 
-def _require_task_call(call: TaskCall | None) -> TaskCall:
+def _require_step_task_is_configured(call: TaskCall | None) -> TaskCall:
     if call is None:
         raise TutorialError("TUTOR-023", "no task is configured for this step.", fix="skip the step")
     return call
 
 
-def _succeeded_run(session: Session, task_id: str) -> RunRecord | None:
-    seen = session.counts.find_recorded_run(task_id)
-    return seen if seen is not None and seen.outcome.state == "succeeded" else None
+def _find_run_if_succeeded(session: TutorialSession, task_id: str) -> RunRecord | None:
+    record = session.counts.find_recorded_run(task_id)
+    return record if record is not None and record.outcome.state == "succeeded" else None
 
 
-def _worker_that_last_started_task(session: Session, task_id: str, names: list[str]) -> str | None:
+def _worker_that_last_started_task(session: TutorialSession, task_id: str, names: list[str]) -> str | None:
     """Return which of these workers started the task most recently, according to the history."""
-    seen = session.counts.find_recorded_run(task_id)
-    if seen is None or seen.outcome.state not in ("running", "succeeded"):
+    record = session.counts.find_recorded_run(task_id)
+    if record is None or record.outcome.state not in ("running", "succeeded"):
         return None
-    running = [event for event in seen.run.history if event.state == "running" and event.worker]
+    running = [event for event in record.run.history if event.state == "running" and event.worker]
     worker = running[-1].worker if running else None
     return next((name for name in names if worker and worker.startswith(f"{name}@")), None)
 
 
-def _dead_letters_for_task(session: Session, task_id: str) -> list[Letter]:
+def _dead_letters_for_task(session: TutorialSession, task_id: str) -> list[Letter]:
     return [
         candidate
         for candidate in session.letters.page(letter_filter(), limit=1000)
@@ -207,14 +211,14 @@ def _dead_letters_for_task(session: Session, task_id: str) -> list[Letter]:
     ]
 
 
-def _format_run_history(seen: RunRecord) -> list[str]:
-    first = seen.run.history[0].at
+def _format_run_history(record: RunRecord) -> list[str]:
+    first = record.run.history[0].at
     return [
         f"{event.at - first:5.1f}s  {event.state:<10}{event.worker or ''}"
-        for event in seen.run.history
+        for event in record.run.history
         if event.state not in ("received", "returned")
     ]
 
 
-def _broker_requeues_immediately(session: Session) -> bool:
+def _broker_requeues_immediately(session: TutorialSession) -> bool:
     return connection_capabilities(session.app.connection_for_read()).returns_at_once

@@ -8,28 +8,28 @@ import time
 from celeriac.control.processes import read_supervisor_state
 from celeriac.errors import TutorialError
 from celeriac.plan.brokers import capabilities_of
-from celeriac.plan.topology import flower_instances
-from celeriac.tutorial.session import Session
+from celeriac.plan.topology import flower_settings_by_process_name
+from celeriac.tutorial.session import TutorialSession
 
 
-def no_setup(session: Session) -> None:
+def skip_step_setup(session: TutorialSession) -> None:
     """Skip the setup, for a step that starts with no processes."""
 
 
-def start_skipped_processes(session: Session) -> None:
+def start_processes_of_skipped_steps(session: TutorialSession) -> None:
     """Start the processes that the skipped steps would have started."""
-    there = session.processes.names
+    already_running = session.processes.names
     started = (
         session.ensure_recorder(),
         session.ensure_worker(session.light_pool),
         session.ensure_worker(session.heavy_pool),
     )
-    new = [name for name in dict.fromkeys(started) if name not in there]
+    new = [name for name in dict.fromkeys(started) if name not in already_running]
     if new:
         session.screen.print_text(f"Started for this step: {', '.join(new)}.")
 
 
-def require_idle_broker(session: Session) -> None:
+def require_idle_broker(session: TutorialSession) -> None:
     """Check that no other workers or messages would distort the tutorial's counts.
 
     Raises:
@@ -43,7 +43,7 @@ def require_idle_broker(session: Session) -> None:
             at=str(session.plan.state_folder),
             fix="stop it while the tutorial runs",
         )
-    for queue in session.count_queues():
+    for queue in session.count_messages_in_queues():
         readers = queue.readers if queue.readers is not None else len(session.app.control.ping(timeout=1.0))
         if readers:
             raise TutorialError(
@@ -62,11 +62,12 @@ def require_idle_broker(session: Session) -> None:
             )
 
 
-def empty_queues_step(session: Session) -> None:
+def demonstrate_empty_queues(session: TutorialSession) -> None:
     """Show that the queues are empty and have no workers."""
     screen, plan = session.screen, session.plan
     screen.print_text(
-        f"""A queue holds messages until a worker takes them. This project sends to {_format_names(session.queues)}; the
+        f"""A queue holds messages until a worker takes them. This project sends to
+        {_join_names_with_and(session.queues)}; the
         broker is {plan.broker}{", a file, so no server is needed" if capabilities_of(plan.broker).is_file else ""}."""
     )
     screen.print_text(
@@ -76,16 +77,16 @@ def empty_queues_step(session: Session) -> None:
         screen.print_code(f"[pools.{name}]\nqueues = {json.dumps(plan.pools[name].queues)}")
     screen.print_hint("the waiting and workers columns are both 0.")
     session.prompt.wait("count the queues")
-    found = session.count_queues()
+    found = session.count_messages_in_queues()
     screen.print_command("celeriac queues")
     screen.print_queues(found)
-    session.report_check(
+    session.print_check_and_raise_if_failed(
         f"{len(found)} queues are empty and have no workers",
         held=all(not queue.ready and not queue.unacked and not queue.readers for queue in found),
     )
 
 
-def first_task_step(session: Session) -> None:
+def demonstrate_sending_without_workers(session: TutorialSession) -> None:
     """Send one task before any worker is running."""
     screen, light = session.screen, session.roles.light
     screen.print_text("Sending a task adds a message to its queue, and returns the task's id immediately.")
@@ -95,58 +96,61 @@ def first_task_step(session: Session) -> None:
     sent = session.send_task(light)
     screen.print_text(f"sent: task id {sent}")
     session.wait_until(
-        "the message to be counted", lambda: session.count_queue(session.light_queue).ready == 1
+        "the message to be counted", lambda: session.count_messages_in_queue(session.light_queue).ready == 1
     )
-    screen.print_queues(session.count_queues())
-    session.report_check(
+    screen.print_queues(session.count_messages_in_queues())
+    session.print_check_and_raise_if_failed(
         f"1 message is waiting in {session.light_queue}, and the task has no result yet",
         held=not session.counts.has_succeeded(sent),
         found="it already has a result",
     )
 
 
-def start_workers_step(session: Session) -> None:
+def demonstrate_starting_workers(session: TutorialSession) -> None:
     """Start the recorder and a worker of each pool."""
     screen = session.screen
     screen.print_text("First, start the recorder. It stores task history and dead letters.")
     screen.print_command("celeriac recorder")
     session.prompt.wait("start it")
     session.ensure_recorder()
-    screen.print_passed(f"the recorder is running (process {session.processes['recorder'].pid})")
+    screen.print_passed_check(f"the recorder is running (process {session.processes['recorder'].pid})")
     for pool in dict.fromkeys((session.light_pool, session.heavy_pool)):
-        _start_worker(session, pool)
+        _demonstrate_starting_one_worker(session, pool)
     if session.sent:
         session.wait_until("the waiting task to succeed", lambda: session.have_all_succeeded(*session.sent))
-        screen.print_passed(f"the waiting task, {session.sent[0][:8]}, succeeded")
+        screen.print_passed_check(f"the waiting task, {session.sent[0][:8]}, succeeded")
 
 
-def _start_worker(session: Session, pool: str) -> None:
+def _demonstrate_starting_one_worker(session: TutorialSession, pool: str) -> None:
     screen = session.screen
-    reads = session.plan.pools[pool].queues
-    screen.print_text(f"Next, start a worker of the pool {pool}, which consumes {_format_names(reads)}.")
+    consumed_queues = session.plan.pools[pool].queues
+    screen.print_text(
+        f"Next, start a worker of the pool {pool}, which consumes {_join_names_with_and(consumed_queues)}."
+    )
     screen.print_command(f"celeriac worker {pool}")
     screen.print_hint("the workers column changes from 0 to 1, and any waiting task runs.")
     session.prompt.wait("start it")
     name = session.ensure_worker(pool)
-    mine = [queue for queue in session.queues if queue in reads]
+    tutorial_queues = [queue for queue in session.queues if queue in consumed_queues]
     session.wait_until(
-        f"{name} to empty {_format_names(mine)}",
+        f"{name} to empty {_join_names_with_and(tutorial_queues)}",
         lambda: all(
             queue.readers != 0 and not queue.ready and not queue.unacked
-            for queue in session.counts.count_queues(tuple(mine))
+            for queue in session.counts.count_queues(tuple(tutorial_queues))
         ),
     )
-    screen.print_queues(session.count_queues())
-    screen.print_passed(
-        f"{name} is running (process {session.processes[name].pid}) and has emptied {_format_names(mine)}"
+    screen.print_queues(session.count_messages_in_queues())
+    screen.print_passed_check(
+        f"{name} is running (process {session.processes[name].pid}) and has emptied "
+        f"{_join_names_with_and(tutorial_queues)}"
     )
 
 
-def _format_names(names: tuple[str, ...] | list[str]) -> str:
+def _join_names_with_and(names: tuple[str, ...] | list[str]) -> str:
     return " and ".join(names) if len(names) < 3 else f"{', '.join(names[:-1])} and {names[-1]}"
 
 
-def chain_step(session: Session) -> None:
+def demonstrate_task_chain(session: TutorialSession) -> None:
     """Send one chain, and show which pool ran each task."""
     screen, roles = session.screen, session.roles
     screen.print_text(
@@ -158,24 +162,26 @@ def chain_step(session: Session) -> None:
         f"the heavy task runs in {session.heavy_pool}, and then the light task runs in {session.light_pool}."
     )
     session.prompt.wait("send it")
-    began = time.monotonic()
-    ids = session.send_chain()
+    started_at = time.monotonic()
+    ids = session.send_heavy_then_light_chain()
     session.wait_until("the chain to finish", lambda: session.have_all_succeeded(*ids))
-    took = time.monotonic() - began
+    elapsed_s = time.monotonic() - started_at
     passed = session.app.AsyncResult(ids[0]).result
-    screen.print_passed(f"both tasks succeeded in {took:.1f} s; the first returned {str(passed)[:60]}")
+    screen.print_passed_check(
+        f"both tasks succeeded in {elapsed_s:.1f} s; the first returned {str(passed)[:60]}"
+    )
     if session.plan.records is None:
         return
-    seen = session.wait_until("both runs to be recorded", lambda: _recorded_tasks_and_workers(session, ids))
-    screen.print_output("celeriac runs", [f"{task}  ran on {worker}" for task, worker in seen])
-    session.report_check(
+    runs = session.wait_until("both runs to be recorded", lambda: _recorded_tasks_and_workers(session, ids))
+    screen.print_command_output("celeriac runs", [f"{task}  ran on {worker}" for task, worker in runs])
+    session.print_check_and_raise_if_failed(
         "the history shows which worker ran each task",
-        held=all(worker for _, worker in seen),
-        found=f"recorded: {seen}",
+        held=all(worker for _, worker in runs),
+        found=f"recorded: {runs}",
     )
 
 
-def bulk_send_step(session: Session) -> None:
+def demonstrate_sending_many_chains(session: TutorialSession) -> None:
     """Send many chains, draw the queues as they move, and count every run."""
     screen, count = session.screen, session.roles.chains
     screen.print_text(
@@ -185,68 +191,72 @@ def bulk_send_step(session: Session) -> None:
         f"{session.heavy_queue} fills and drains; {session.light_queue} stays short, because its tasks are quick."
     )
     session.prompt.wait(f"send {count} chains")
-    began = time.monotonic()
+    started_at = time.monotonic()
     peak = 0
     chains: list[tuple[str, str]] = []
-    with screen.show_live_queues() as drawing:
+    with screen.show_live_queues() as display:
         for _ in range(count):
-            chains.append(session.send_chain())
+            chains.append(session.send_heavy_then_light_chain())
         unfinished = {task_id for ids in chains for task_id in ids}
 
         def redraw_queues() -> None:
             nonlocal peak
-            counts = session.count_queues()
+            counts = session.count_messages_in_queues()
             peak = max(peak, sum(queue.ready for queue in counts))
-            drawing.redraw(counts)
+            display.redraw(counts)
 
-        def has_progressed() -> bool:
+        def has_another_task_finished() -> bool:
             finished = [task_id for task_id in unfinished if session.have_all_succeeded(task_id)]
             unfinished.difference_update(finished)
             return bool(finished)
 
         # The timeout applies to each task, because slow tasks can take longer than that in total.
         while unfinished:
-            session.wait_until("the next task to finish", has_progressed, look=redraw_queues)
+            session.wait_until("the next task to finish", has_another_task_finished, look=redraw_queues)
         redraw_queues()
-    took = time.monotonic() - began
-    screen.print_passed(f"{2 * count} tasks succeeded in {took:.1f} s; the longest backlog was {peak}")
-    left = [queue for queue in session.count_queues() if queue.ready]
-    session.report_check("the queues are empty again", held=not left, found=f"not empty: {left}")
+    elapsed_s = time.monotonic() - started_at
+    screen.print_passed_check(
+        f"{2 * count} tasks succeeded in {elapsed_s:.1f} s; the longest backlog was {peak}"
+    )
+    nonempty_queues = [queue for queue in session.count_messages_in_queues() if queue.ready]
+    session.print_check_and_raise_if_failed(
+        "the queues are empty again", held=not nonempty_queues, found=f"not empty: {nonempty_queues}"
+    )
     if session.plan.records is not None:
-        _check_run_counts(session, [task_id for ids in chains for task_id in ids])
+        _check_each_task_ran_once(session, [task_id for ids in chains for task_id in ids])
 
 
-def _check_run_counts(session: Session, ids: list[str]) -> None:
+def _check_each_task_ran_once(session: TutorialSession, ids: list[str]) -> None:
     def recorded_attempt_counts() -> list[int]:
-        seen = [
+        runs = [
             run
             for run in map(session.counts.find_recorded_run, ids)
             if run and run.outcome.state == "succeeded"
         ]
-        return [run.outcome.attempts for run in seen] if len(seen) == len(ids) else []
+        return [run.outcome.attempts for run in runs] if len(runs) == len(ids) else []
 
     attempts = session.wait_until(f"{len(ids)} runs to be recorded", recorded_attempt_counts)
-    session.report_check(
+    session.print_check_and_raise_if_failed(
         f"the history has {len(attempts)} tasks, and each ran once",
         held=set(attempts) == {1},
         found=f"some ran {max(attempts)} times",
     )
 
 
-def _recorded_tasks_and_workers(session: Session, ids: tuple[str, ...]) -> list[tuple[str, str]]:
-    seen = [
+def _recorded_tasks_and_workers(session: TutorialSession, ids: tuple[str, ...]) -> list[tuple[str, str]]:
+    runs = [
         run for run in map(session.counts.find_recorded_run, ids) if run and run.outcome.state == "succeeded"
     ]
-    if len(seen) < len(ids):
+    if len(runs) < len(ids):
         return []
-    return [(str(run.run.description.task), str(run.outcome.worker or "")) for run in seen]
+    return [(str(run.run.description.task), str(run.outcome.worker or "")) for run in runs]
 
 
 def _format_signature(task: str, args: tuple[object, ...]) -> str:
     return f"{task.rpartition('.')[2]}.s({', '.join(map(repr, args))})"
 
 
-def monitoring_step(session: Session) -> None:
+def show_monitoring_commands(session: TutorialSession) -> None:
     """List the monitoring commands, and check that no task was lost."""
     screen = session.screen
     screen.print_text(
@@ -260,7 +270,9 @@ def monitoring_step(session: Session) -> None:
         ("celeriac dead list", "tasks that failed permanently, which you can edit and replay"),
     ):
         screen.print_command_hint(command, shows)
-    flowers = [(name, flower.address) for name, flower in flower_instances(session.plan).items()]
+    flowers = [
+        (name, flower.address) for name, flower in flower_settings_by_process_name(session.plan).items()
+    ]
     if flowers:
         for name, address in flowers:
             screen.print_text(f"`celeriac up` also starts {name}: http://{address}")
@@ -269,10 +281,10 @@ def monitoring_step(session: Session) -> None:
     if capabilities_of(session.plan.broker).has_management_api:
         screen.print_text("If RabbitMQ's management plugin is enabled, its web interface is on port 15672.")
     session.prompt.wait("check that no task was lost")
-    _verify_totals(session)
+    _check_no_task_was_lost(session)
 
 
-def _verify_totals(session: Session) -> None:
+def _check_no_task_was_lost(session: TutorialSession) -> None:
     sent = list(dict.fromkeys(session.sent))
     ended = (
         session.wait_until(
@@ -287,18 +299,18 @@ def _verify_totals(session: Session) -> None:
         else []
     )
     lost = sorted(set(sent) - set(ended))
-    session.report_check(
+    session.print_check_and_raise_if_failed(
         f"{len(sent)} tasks were sent, {len(ended)} succeeded, {len(lost)} were lost",
         held=not lost,
         found=f"missing: {lost}",
     )
-    letters = session.unresolved_session_letters()
-    session.report_check(
+    letters = session.unresolved_dead_letters_of_sent_tasks()
+    session.print_check_and_raise_if_failed(
         "no dead letters remain, and all queues are empty",
         held=not letters and _are_queues_empty(session),
         found=f"{len(letters)} dead letters remain",
     )
 
 
-def _are_queues_empty(session: Session) -> bool:
-    return all(not queue.ready and not queue.unacked for queue in session.count_queues())
+def _are_queues_empty(session: TutorialSession) -> bool:
+    return all(not queue.ready and not queue.unacked for queue in session.count_messages_in_queues())

@@ -7,45 +7,47 @@ from contextlib import closing, nullcontext
 from datetime import datetime
 
 from celeriac.control.schedules import ScheduleService
-from celeriac.tutorial.session import Session
+from celeriac.tutorial.session import TutorialSession
 
 #: The step waits for this many occurrences if they are due within _SOON_S. Otherwise it runs the schedule manually.
-_SLOTS = 3
+_OCCURRENCES = 3
 _SOON_S = 20.0
 
 
-def schedule_skip_reason(session: Session) -> str | None:
+def schedule_skip_reason(session: TutorialSession) -> str | None:
     """Return why the schedule step must be skipped, or None."""
     if session.roles.schedule is None and session.roles.ticking is None:
         return 'this step needs a schedule that is safe to run now; set "schedule".'
     return None
 
 
-def schedule_step(session: Session) -> None:
+def demonstrate_periodic_task(session: TutorialSession) -> None:
     """Show that each occurrence is sent once. If no occurrence is due soon, run the schedule manually."""
     roles = session.roles
-    ticking = (
+    temporary_schedule = (
         roles.ticking() if roles.schedule is None and roles.ticking else nullcontext(str(roles.schedule))
     )
-    with ticking as name, closing(ScheduleService(session.app)) as schedules:
-        slots = schedules.upcoming_runs([name], _SLOTS)[0].slots
+    with temporary_schedule as name, closing(ScheduleService(session.app)) as schedules:
+        occurrences = schedules.upcoming_runs([name], _OCCURRENCES)[0].slots
         session.screen.print_text(
             """The beat process sends scheduled tasks. You can run several beats: they elect a leader, so each scheduled
             time (a slot) is sent once."""
         )
         if roles.schedule is None:
             session.screen.print_text(f"This step adds a temporary periodic task, {name}, to the admin.")
-        if slots and slots[-1] - time.time() < _SOON_S:
-            _watch_scheduled_runs(session, schedules, name)
+        if occurrences and occurrences[-1] - time.time() < _SOON_S:
+            _start_beat_and_watch_scheduled_runs(session, schedules, name)
         else:
-            _run_schedule_manually(session, schedules, name, slots)
+            _run_schedule_manually(session, schedules, name, occurrences)
 
 
-def _watch_scheduled_runs(session: Session, schedules: ScheduleService, name: str) -> None:
+def _start_beat_and_watch_scheduled_runs(
+    session: TutorialSession, schedules: ScheduleService, name: str
+) -> None:
     screen = session.screen
     screen.print_command("celeriac beat")
     screen.print_command("celeriac schedule list")
-    screen.print_hint(f"{name} is sent repeatedly. The tutorial waits for {_SLOTS} slots.")
+    screen.print_hint(f"{name} is sent repeatedly. The tutorial waits for {_OCCURRENCES} slots.")
     session.prompt.wait("start the beat")
     session.ensure_beat()
     fired: dict[float, str] = {}
@@ -57,13 +59,13 @@ def _watch_scheduled_runs(session: Session, schedules: ScheduleService, name: st
             screen.print_text(
                 f"{datetime.fromtimestamp(report.last_slot):%H:%M:%S}  {report.task} sent as {report.task_id[:8]}"
             )
-        return len(fired) >= _SLOTS
+        return len(fired) >= _OCCURRENCES
 
-    session.wait_until(f"{_SLOTS} slots of {name}", has_fired_enough_times)
+    session.wait_until(f"{_OCCURRENCES} slots of {name}", has_fired_enough_times)
     session.processes.stop("beat")
     session.sent.extend(fired.values())
     session.wait_until("their tasks to succeed", lambda: session.have_all_succeeded(*fired.values()))
-    session.report_check(
+    session.print_check_and_raise_if_failed(
         f"{len(fired)} slots, {len(set(fired.values()))} tasks, all of them succeeded",
         held=len(set(fired.values())) == len(fired),
     )
@@ -80,16 +82,18 @@ def _watch_scheduled_runs(session: Session, schedules: ScheduleService, name: st
                 else []
             ),
         )
-        session.report_check("each of them ran once", held=all(run.outcome.attempts == 1 for run in runs))
+        session.print_check_and_raise_if_failed(
+            "each of them ran once", held=all(run.outcome.attempts == 1 for run in runs)
+        )
 
 
 def _run_schedule_manually(
-    session: Session, schedules: ScheduleService, name: str, slots: tuple[float, ...]
+    session: TutorialSession, schedules: ScheduleService, name: str, occurrences: tuple[float, ...]
 ) -> None:
     screen = session.screen
-    screen.print_output(
+    screen.print_command_output(
         f"celeriac schedule next {name}",
-        [f"{datetime.fromtimestamp(slot):%a %d %b %H:%M:%S}" for slot in slots],
+        [f"{datetime.fromtimestamp(occurrence):%a %d %b %H:%M:%S}" for occurrence in occurrences],
     )
     screen.print_command(f"celeriac schedule run {name}")
     screen.print_hint("the task runs now, in addition to its scheduled times.")
@@ -97,4 +101,4 @@ def _run_schedule_manually(
     sent = schedules.run_now(name)
     session.sent.append(sent)
     session.wait_until("its task to succeed", lambda: session.have_all_succeeded(sent))
-    screen.print_passed(f"{name} was sent as {sent[:8]} and succeeded")
+    screen.print_passed_check(f"{name} was sent as {sent[:8]} and succeeded")

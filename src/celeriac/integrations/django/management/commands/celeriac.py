@@ -11,7 +11,11 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from celeriac.errors import CeleriacError
 from celeriac.integrations.django.project import APP_PATH, project_plan
-from celeriac.integrations.project import exec_celeriac, project_environment, run_celeriac
+from celeriac.integrations.project import (
+    celeriac_subprocess_environment,
+    exec_celeriac,
+    run_celeriac_subprocess,
+)
 
 
 class Command(BaseCommand):
@@ -46,7 +50,7 @@ class Command(BaseCommand):
             CommandError: If the exit code is not 0.
         """
         arguments = options["arguments"]
-        code = run_celeriac(arguments, _subprocess_environment(arguments))
+        code = run_celeriac_subprocess(arguments, _subprocess_environment(arguments))
         if code:
             raise CommandError(f"celeriac ended with {code}", returncode=code)
 
@@ -57,4 +61,6 @@ def _subprocess_environment(arguments: list[str]) -> dict[str, str]:
     except CeleriacError as error:
         sys.stderr.write(f"{error}\n")
         sys.exit(2)
-    return project_environment(arguments, plan, APP_PATH, DJANGO_SETTINGS_MODULE=settings.SETTINGS_MODULE)
+    return celeriac_subprocess_environment(
+        arguments, plan, APP_PATH, DJANGO_SETTINGS_MODULE=settings.SETTINGS_MODULE
+    )

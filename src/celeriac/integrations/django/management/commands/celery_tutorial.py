@@ -19,17 +19,17 @@ from django.utils import timezone
 
 from celeriac.errors import CeleriacError
 from celeriac.integrations.django.project import APP_PATH, project_app, project_plan
-from celeriac.integrations.project import project_environment
+from celeriac.integrations.project import celeriac_subprocess_environment
 from celeriac.tutorial import (
     ROLES,
     STEPS,
     EnterPrompt,
-    NoPrompt,
-    Screen,
+    NonInteractivePrompt,
     TaskCall,
-    existing_project,
-    exit_on_signals,
-    read_tutorial_tasks,
+    TutorialScreen,
+    existing_project_session,
+    install_exit_signal_handlers,
+    parse_tutorial_task_settings,
     run_steps,
     select_steps,
 )
@@ -37,7 +37,7 @@ from celeriac.tutorial import (
 SETTING = "CELERIAC_TUTORIAL"
 _INTERRUPTED = 130
 #: The interval of the periodic task that the tutorial adds if no schedule is specified.
-_TICKS_EVERY_S = 2
+_PERIODIC_TASK_INTERVAL_S = 2
 
 
 class Command(BaseCommand):
@@ -55,10 +55,10 @@ class Command(BaseCommand):
         parser.add_argument(
             "--step", action="append", default=[], metavar="NAME", help="run only this step; can be repeated"
         )
-        for part, (kind, says) in ROLES.items():
-            read = {"task": str, "name": str, "number": int, "arguments": _parse_json_list}[kind]
+        for role, (kind, help_text) in ROLES.items():
+            parse = {"task": str, "name": str, "number": int, "arguments": _parse_json_list}[kind]
             metavar = {"arguments": "JSON", "number": "N"}.get(kind, "NAME")
-            parser.add_argument(f"--{part.replace('_', '-')}", type=read, metavar=metavar, help=says)
+            parser.add_argument(f"--{role.replace('_', '-')}", type=parse, metavar=metavar, help=help_text)
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Run the tutorial.
@@ -82,21 +82,21 @@ class Command(BaseCommand):
         app = project_app()
         app.loader.import_default_modules()
         app.finalize(auto=True)
-        overrides = {part: options[part] for part in ROLES if options[part] is not None}
-        roles = read_tutorial_tasks(
+        overrides = {role: options[role] for role in ROLES if options[role] is not None}
+        roles = parse_tutorial_task_settings(
             {**getattr(settings, SETTING, {}), **overrides}, app, at=f"settings.{SETTING}, or an option"
         )
         if apps.is_installed("django_celery_beat"):
             roles = replace(roles, ticking=partial(_temporary_periodic_task, roles.light))
-        screen = Screen()
-        prompt = NoPrompt() if options["no_input"] else EnterPrompt(screen)
-        exit_on_signals()
-        environ = project_environment(
+        screen = TutorialScreen()
+        prompt = NonInteractivePrompt() if options["no_input"] else EnterPrompt(screen)
+        install_exit_signal_handlers()
+        environ = celeriac_subprocess_environment(
             [], project_plan(), APP_PATH, DJANGO_SETTINGS_MODULE=settings.SETTINGS_MODULE
         )
         if options["no_color"]:
             os.environ["NO_COLOR"] = "1"
-        with existing_project(app, roles, screen, environ) as session:
+        with existing_project_session(app, roles, screen, environ) as session:
             session.prompt = prompt
             screen.print_title(f"Celeriac at work on {session.plan.name}")
             screen.print_text(
@@ -114,11 +114,11 @@ def _temporary_periodic_task(call: TaskCall) -> Iterator[str]:
     """Create a django-celery-beat periodic task for the duration of the block, and yield its name."""
     tables = apps.get_app_config("django_celery_beat")
     interval, is_new = tables.get_model("IntervalSchedule").objects.get_or_create(
-        every=_TICKS_EVERY_S, period="seconds"
+        every=_PERIODIC_TASK_INTERVAL_S, period="seconds"
     )
     # Set an expiry, so that the task does not keep running if the tutorial is killed.
     until = timezone.now() + timedelta(minutes=5)
-    name = f"{call.task.rpartition('.')[2]}, every {_TICKS_EVERY_S} seconds (tutorial)"
+    name = f"{call.task.rpartition('.')[2]}, every {_PERIODIC_TASK_INTERVAL_S} seconds (tutorial)"
     added, _ = tables.get_model("PeriodicTask").objects.update_or_create(
         name=name,
         defaults={"task": call.task, "args": json.dumps(call.args), "interval": interval, "expires": until},
@@ -133,9 +133,9 @@ def _temporary_periodic_task(call: TaskCall) -> Iterator[str]:
 
 def _parse_json_list(text: str) -> list[Any]:
     try:
-        read = json.loads(text)
+        parsed = json.loads(text)
     except ValueError as error:
         raise ArgumentTypeError(f"{text!r} is not JSON: {error}") from error
-    if not isinstance(read, list):
+    if not isinstance(parsed, list):
         raise ArgumentTypeError(f"{text!r} is not a JSON list of arguments, such as '[5]'")
-    return read
+    return parsed

@@ -8,9 +8,13 @@ from typing import Any, ParamSpec, TypeVar
 
 from celeriac.errors import SendingError
 from celeriac.publish.batching import EncodedMessage
-from celeriac.publish.outage import KEEPER, is_new_task
+from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, is_new_task_message
 from celeriac.publish.outbox.relay import get_relay
-from celeriac.publish.outbox.transactions import AsyncPsycopgTransaction, Transaction, transaction_of
+from celeriac.publish.outbox.transactions import (
+    AsyncPsycopgTransaction,
+    CallerTransaction,
+    wrap_caller_transaction,
+)
 
 #: The broker of inline tests. Their tasks run immediately, so they cannot wait for a commit.
 _INLINE_BROKER = "celeriac-inline:"
@@ -55,7 +59,7 @@ class OutboxContext:
         return run_in_block
 
     def __enter__(self) -> None:
-        transaction = transaction_of(self._database)
+        transaction = wrap_caller_transaction(self._database)
         if isinstance(transaction, AsyncPsycopgTransaction):
             raise SendingError(
                 "SEND-016",
@@ -69,7 +73,7 @@ class OutboxContext:
         self._close()
 
     async def __aenter__(self) -> None:
-        self._open(transaction_of(self._database))
+        self._open(wrap_caller_transaction(self._database))
 
     async def __aexit__(self, *_: object) -> None:
         self._close()
@@ -77,17 +81,17 @@ class OutboxContext:
         if isinstance(self._block.transaction, AsyncPsycopgTransaction):
             await self._block.transaction.flush()
 
-    def _open(self, transaction: Transaction) -> None:
-        self._block = _OutboxBlock(transaction)
-        self._token = KEEPER.set(self._block)
+    def _open(self, transaction: CallerTransaction) -> None:
+        self._block = _TransactionMessageStore(transaction)
+        self._token = CURRENT_OUTBOX_BLOCK.set(self._block)
 
     def _close(self) -> None:
         self._block.is_open = False
-        KEEPER.reset(self._token)
+        CURRENT_OUTBOX_BLOCK.reset(self._token)
 
 
-class _OutboxBlock:
-    def __init__(self, transaction: Transaction) -> None:
+class _TransactionMessageStore:
+    def __init__(self, transaction: CallerTransaction) -> None:
         self.transaction = transaction
         # A coroutine that was started in the block inherits its context and can outlive it.
         self.is_open = True
@@ -98,7 +102,7 @@ class _OutboxBlock:
             return False
         if str(app.conf.broker_url).startswith(_INLINE_BROKER):
             return False
-        self.transaction.write(messages, get_relay(app))
+        self.transaction.insert_messages(messages, get_relay(app))
         return True
 
 
@@ -106,5 +110,5 @@ def _belongs_in_outbox(app: Any, message: EncodedMessage) -> bool:
     # Retries and replacements end the running task with an exception, which rolls its transaction back.
     # Control commands are excluded because the caller is waiting for their replies.
     if message.is_task:
-        return is_new_task(message) and not message.headers.get("replaced_task_nesting")
+        return is_new_task_message(message) and not message.headers.get("replaced_task_nesting")
     return bool(message.exchange == app.conf.event_exchange)

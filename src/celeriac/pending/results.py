@@ -119,7 +119,7 @@ class PendingCounts:
 
 
 @dataclass(frozen=True)
-class LookupResult:
+class TaskLookupResult:
     """The result of searching for one task.
 
     Attributes:
@@ -133,7 +133,7 @@ class LookupResult:
 
 
 @dataclass(frozen=True)
-class ScanResult:
+class TaskScanResult:
     """The tasks that match a filter. `is_truncated` means that more tasks match than were requested."""
 
     tasks: tuple[PendingTask, ...]
@@ -142,7 +142,7 @@ class ScanResult:
 
 
 @dataclass(frozen=True)
-class RemovalResult:
+class TaskRemovalResult:
     """The ids of the tasks that were revoked and removed. The stores in `gaps` may still hold matching tasks."""
 
     ids: tuple[str, ...]
@@ -150,7 +150,7 @@ class RemovalResult:
 
 
 @dataclass(frozen=True)
-class ExportResult:
+class TaskExportResult:
     """The number of tasks that were moved to another broker, by queue. The stores in `gaps` may still hold tasks."""
 
     queues: Mapping[str, int]

@@ -32,17 +32,17 @@ def send_many(calls: Iterable[Call], *, app: Any = None) -> list[AsyncResult]:
         NotSent: If it accepted none.
         QueueFull: If a queue had no room for the first batch.
     """
-    given = list(calls)
-    if not given:
+    call_list = list(calls)
+    if not call_list:
         return []
-    app = app or _app_of_call(given[0])
+    app = app or _app_of_call(call_list[0])
     if app.conf.task_always_eager:
-        return [_send_call(app, call, None) for call in given]
+        return [_send_call(app, call, None) for call in call_list]
     with app.producer_or_acquire(None) as producer:
         # kombu has batches since 5.7.
         collecting: Any = getattr(producer, "collect_batch", None) or getattr(producer, "batch", nullcontext)
         with collecting():
-            return [_send_call(app, call, producer) for call in given]
+            return [_send_call(app, call, producer) for call in call_list]
 
 
 def _app_of_call(call: Call) -> Any:
@@ -54,10 +54,12 @@ def _send_call(app: Any, call: Call, producer: Any) -> AsyncResult:
     options = {} if producer is None else {"producer": producer}
     if isinstance(call, Signature):
         return call.apply_async(**options)
-    task, args, kwargs, own, *rest = (*call, *(None, {}, {})[len(call) - 1 :]) if len(call) < 4 else call
+    task, args, kwargs, call_options, *rest = (
+        (*call, *(None, {}, {})[len(call) - 1 :]) if len(call) < 4 else call
+    )
     if rest:
         raise TypeError("a call is (task, args, kwargs, options), where only the task is required")
-    options |= own or {}
+    options |= call_options or {}
     if isinstance(task, str):
         return app.send_task(task, args or (), kwargs or {}, **options)
     return task.apply_async(args or (), kwargs or {}, **options)

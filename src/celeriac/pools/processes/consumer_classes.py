@@ -8,12 +8,12 @@ from typing import Any
 
 from celery.worker.consumer.control import Control
 
-from celeriac.compat.worker import FixedPrefetch
-from celeriac.pools.processes.commands import command_handlers
+from celeriac.compat.worker import FixedPrefetchMixin
+from celeriac.pools.processes.commands import wrap_control_command_handlers
 from celeriac.pools.processes.rate_limits import SharedTokenBucket
 
 
-class IdleTaskConsumer:
+class NonConsumingTaskConsumer:
     """Wraps the parent's task consumer, so that it tracks its queues without consuming from them."""
 
     def __init__(self, consumer: Any) -> None:
@@ -28,10 +28,10 @@ class IdleTaskConsumer:
 
 
 @cache
-def parent_consumer_class(base: Any) -> Any:
+def build_parent_consumer_class(base: Any) -> Any:
     """Return a subclass of `base` that handles remote control and events, but consumes no tasks."""
 
-    class Parent(FixedPrefetch, base):
+    class ParentConsumer(FixedPrefetchMixin, base):
         """The parent's consumer. Its prefetch count is fixed, because each slot has its own."""
 
         #: The application's consumer class, from which the slots' class is derived.
@@ -43,16 +43,16 @@ def parent_consumer_class(base: Any) -> Any:
             self.pool.set_consumer(self)
             control = self.blueprint.steps.get(Control.name)
             if control is not None:
-                control.box.node.handlers = command_handlers(self.pool)
+                control.box.node.handlers = wrap_control_command_handlers(self.pool)
 
         def loop_args(self) -> tuple[Any, ...]:
             connection, consumer, *others = super().loop_args()[1:]
             self.pool.require_supported_broker(connection)
-            return (self, connection, IdleTaskConsumer(consumer), *others)
+            return (self, connection, NonConsumingTaskConsumer(consumer), *others)
 
         def register_with_event_loop(self, hub: Any) -> None:
             super().register_with_event_loop(hub)
-            self.pool.monitor_from_event_loop(hub)
+            self.pool.monitor_slots_from_event_loop(hub)
 
         def on_ready(self) -> None:
             super().on_ready()
@@ -73,25 +73,25 @@ def parent_consumer_class(base: Any) -> Any:
                 **options,
             }
             tasks: Any = self.task_consumer
-            self.task_consumer = IdleTaskConsumer(tasks)
+            self.task_consumer = NonConsumingTaskConsumer(tasks)
             try:
                 super().add_task_queue(queue, **binding)
             finally:
                 self.task_consumer = tasks
-            self.pool.broadcast("add_consumer", queue=queue, **binding)
+            self.pool.send_command_to_all_slots("add_consumer", queue=queue, **binding)
 
         def cancel_task_queue(self, queue: str) -> None:
             super().cancel_task_queue(queue)
-            self.pool.broadcast("cancel_consumer", queue=queue)
+            self.pool.send_command_to_all_slots("cancel_consumer", queue=queue)
 
-    return Parent
+    return ParentConsumer
 
 
 @cache
-def slot_consumer_class(base: Any) -> Any:
+def build_slot_consumer_class(base: Any) -> Any:
     """Return a subclass of `base` that only consumes tasks."""
 
-    class Steps(base.Blueprint):
+    class SlotBlueprint(base.Blueprint):
         """The bootsteps of a slot. The application's own bootsteps run only in the parent."""
 
         default_steps = (
@@ -104,14 +104,14 @@ def slot_consumer_class(base: Any) -> Any:
         def __init__(self, steps: Any = None, **options: Any) -> None:
             super().__init__((), **options)
 
-    class Slot(base):
+    class SlotConsumer(base):
         """The consumer in a slot's process."""
 
-        Blueprint = Steps
+        Blueprint = SlotBlueprint
 
         def register_with_event_loop(self, hub: Any) -> None:
             super().register_with_event_loop(hub)
-            self.controller.watch_wakeup_pipe(hub)
+            self.controller.register_wakeup_pipe_and_health_timer(hub)
 
         def on_close(self) -> None:
             self.controller.report_disconnected()
@@ -121,4 +121,4 @@ def slot_consumer_class(base: Any) -> Any:
             bucket = super().bucket_for_task(type)
             return bucket and SharedTokenBucket(self.controller.rate_limits, type.name, bucket.fill_rate)
 
-    return Slot
+    return SlotConsumer

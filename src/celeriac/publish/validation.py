@@ -12,7 +12,7 @@ from celeriac.errors import SendingError
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.runtime import sending_settings
 from celeriac.security import MessageGuard
-from celeriac.worker.check import LIMIT_BYTES, MalformedTask, require_safe_header
+from celeriac.worker.validation import LIMIT_BYTES, MalformedTask, require_safe_header
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -23,7 +23,7 @@ def is_task_message(body: Any, headers: dict[str, Any]) -> bool:
     return "task" in headers or (isinstance(body, dict) and "task" in body and "id" in body)
 
 
-class SecuredProducer:
+class EncryptingAndSigningProducer:
     """Wraps a third-party producer, and encrypts and signs task messages before passing them to it."""
 
     def __init__(self, producer: Any, guard: MessageGuard) -> None:
@@ -86,7 +86,7 @@ class ValidatingProducer(Producer):
         is_task = wire.DEATH not in headers and ("task" in headers or is_task_message(body, headers))
         if compression and is_task:
             packed = super().encode(body, serializer, content_type, content_encoding)
-            _validate_message(
+            _check_message_size(
                 len(packed[0]), LIMIT_BYTES, headers, "when decompressed, and a worker accepts at most"
             )
             body, content_type, content_encoding = packed
@@ -96,20 +96,22 @@ class ValidatingProducer(Producer):
                 try:
                     require_safe_header(headers, "id")
                 except MalformedTask as malformed:
-                    raise _unreadable_error(headers, malformed) from malformed
+                    raise _malformed_task_error(headers, malformed) from malformed
             if self.max_size_bytes is not None:
                 size = len(prepared[0])
                 for value in headers.values():  # On the hot path, and `sum` takes twice as long.
                     if type(value) is str:
                         size += len(value)
                 if size > self.max_size_bytes:
-                    follows = headers.get("retries") or wire.GENERATION in headers or wire.HELD in headers
-                    bound = self.max_size_bytes + (_GROWTH_BYTES if follows else 0)
-                    _validate_message(size, bound, headers, "and [sending].max_size allows")
+                    is_republished = (
+                        headers.get("retries") or wire.GENERATION in headers or wire.HELD in headers
+                    )
+                    bound = self.max_size_bytes + (_GROWTH_BYTES if is_republished else 0)
+                    _check_message_size(size, bound, headers, "and [sending].max_size allows")
         return prepared
 
 
-def _validate_message(size: int, max_size: int, headers: dict[str, Any], allowed: str) -> None:
+def _check_message_size(size: int, max_size: int, headers: dict[str, Any], allowed: str) -> None:
     if size > max_size:
         raise Unsendable(
             "SEND-006",
@@ -125,9 +127,9 @@ def _format_mib(size_bytes: int) -> str:
     return f"{size_bytes / 2**20:.1f} MiB ({size_bytes} bytes)"
 
 
-def _unreadable_error(headers: dict[str, Any], why: MalformedTask) -> Unsendable:
+def _malformed_task_error(headers: dict[str, Any], error: MalformedTask) -> Unsendable:
     return Unsendable(
         "SEND-007",
-        f"workers would reject the message of {headers['task']}: {why}. Nothing was sent.",
+        f"workers would reject the message of {headers['task']}: {error}. Nothing was sent.",
         fix="give a task_id of 1 to 1024 characters, like str(uuid4()), or none",
     )

@@ -27,7 +27,7 @@ _BYPASS_S = 2.0
 _MAX_NAMED_TASKS = 3
 
 
-class MessageStore(Protocol):
+class OutboxMessageStore(Protocol):
     """Stores messages instead of publishing them."""
 
     is_open: bool
@@ -38,16 +38,16 @@ class MessageStore(Protocol):
 
 
 #: The `celeriac.outbox()` block that the current code is running in.
-KEEPER: ContextVar[MessageStore | None] = ContextVar("celeriac-keeper", default=None)
+CURRENT_OUTBOX_BLOCK: ContextVar[OutboxMessageStore | None] = ContextVar("celeriac-keeper", default=None)
 
 
 def is_in_outbox_block() -> bool:
     """Return whether a send belongs to a transaction. In another thread, it could outlast the block."""
-    keeper = KEEPER.get()
-    return keeper is not None and keeper.is_open
+    outbox_block = CURRENT_OUTBOX_BLOCK.get()
+    return outbox_block is not None and outbox_block.is_open
 
 
-class OutageFallback:
+class SpoolOrRaiseFallback:
     """An app's fallback for messages that cannot be published.
 
     Args:
@@ -59,19 +59,19 @@ class OutageFallback:
     def __init__(self, app: Celery, spool: Spool | None, takes_once: bool) -> None:
         self._app = app
         self.spool = spool
-        self._takes_once = takes_once
+        self._broker_deduplicates = takes_once
         self._bypass_until = 0.0
 
     def store_instead_of_publishing(self, messages: Sequence[EncodedMessage]) -> bool:
         """Store messages in the outbox, or in the spool after a recent failure. Return False to publish them."""
-        keeper = KEEPER.get()
-        if keeper is not None and keeper.store_messages(self._app, messages):
+        outbox_block = CURRENT_OUTBOX_BLOCK.get()
+        if outbox_block is not None and outbox_block.store_messages(self._app, messages):
             return True
         if self.spool is None or time.monotonic() > self._bypass_until:
             return False
         return self._try_to_spool([messages], "the broker is away")
 
-    def mark_recovered(self) -> None:
+    def mark_broker_recovered(self) -> None:
         """Resume publishing directly, because the broker has recovered."""
         self._bypass_until = 0.0
 
@@ -98,7 +98,7 @@ class OutageFallback:
         if self._try_to_spool(left, str(error)):
             self._bypass_until = time.monotonic() + _BYPASS_S
             return
-        unsent = [message for step in left for message in step]
+        unsent = [message for batch in left for message in batch]
         if not any(message.is_task for message in unsent):
             raise CommandNotSent(str(error)) from error
         for message in unsent:
@@ -128,13 +128,13 @@ class OutageFallback:
         raise error
 
     def _try_to_spool(self, left: Sequence[Sequence[EncodedMessage]], why: str) -> bool:
-        if self.spool is None or not all(is_new_task(message) for step in left for message in step):
+        if self.spool is None or not all(is_new_task_message(message) for batch in left for message in batch):
             return False
-        for step in left:
+        for batch in left:
             # Other brokers can accept part of a batch, so spool their messages separately to avoid duplicates.
-            for record in [step] if self._takes_once else [[message] for message in step]:
+            for record in [batch] if self._broker_deduplicates else [[message] for message in batch]:
                 self.spool.store_messages(record)
-            for message in step:
+            for message in batch:
                 emit("tasks", "send.spooled", task_id=message.task_id, queue=message.queue, why=why)
         return True
 
@@ -145,7 +145,7 @@ class OutageFallback:
         left: Sequence[Sequence[EncodedMessage]],
         in_doubt: bool,
     ) -> NotSent:
-        unsent = [message for step in left for message in step]
+        unsent = [message for batch in left for message in batch]
         queues = ", ".join(f'"{name}"' for name in sorted({message.queue for message in unsent}))
         at = str(self._app.conf.broker_write_url)
         # kombu wraps the transport's errors.
@@ -165,7 +165,7 @@ class OutageFallback:
             not_sent = NotSent(
                 "SEND-001",
                 f"the broker is not accepting tasks for {queues}: {reason}. "
-                f"{_describe_tasks(unsent)} cannot be sent. {ending}",
+                f"{_format_task_names_and_ids(unsent)} cannot be sent. {ending}",
                 at=at,
                 fix=f"{fix}; [sending].spool would store tasks on disk during an outage",
             )
@@ -173,19 +173,20 @@ class OutageFallback:
             return not_sent
         failure = PartlySent(
             "SEND-002",
-            f"{len(sent)} tasks were sent, {len(unsent)} for {queues} were not ({_describe_tasks(unsent)}): {reason}.",
+            f"{len(sent)} tasks were sent, {len(unsent)} for {queues} were not "
+            f"({_format_task_names_and_ids(unsent)}): {reason}.",
             sent=[message.task_id or "" for message in sent],
-            unsent=[message.task_id or "" for step in left[1:] for message in step]
+            unsent=[message.task_id or "" for batch in left[1:] for message in batch]
             if in_doubt
             else [message.task_id or "" for message in unsent],
             in_doubt=[message.task_id or "" for message in left[0]] if in_doubt else (),
             at=at,
             fix="resend the tasks in this error's `unsent` attribute with the same ids",
         )
-        self._fail_chords(unsent, failure)
+        self._fail_partly_sent_chords(unsent, failure)
         return failure
 
-    def _fail_chords(self, unsent: Sequence[EncodedMessage], failure: PartlySent) -> None:
+    def _fail_partly_sent_chords(self, unsent: Sequence[EncodedMessage], failure: PartlySent) -> None:
         """Fail the chords whose header was only partly sent. Their bodies would otherwise stay pending forever."""
         chords = {message.headers.get("group"): message.chord for message in unsent if message.chord}
         for chord in chords.values():
@@ -197,18 +198,18 @@ class OutageFallback:
                 self._app.backend.chord_error_from_stack(body, failure)
 
 
-def is_new_task(message: EncodedMessage) -> bool:
+def is_new_task_message(message: EncodedMessage) -> bool:
     """Return whether a message is a new task, which may be stored in the spool or the outbox.
 
     Retries and callbacks are excluded. The task that sends them stays unacknowledged at the broker until they are
     published, which is safer.
     """
     headers = message.headers
-    follows = headers.get("retries") or wire.DEATH in headers or follows_from_a_task()
-    return message.is_task and not follows
+    is_follow_up = headers.get("retries") or wire.DEATH in headers or follows_from_a_task()
+    return message.is_task and not is_follow_up
 
 
-def _describe_tasks(messages: Sequence[EncodedMessage]) -> str:
+def _format_task_names_and_ids(messages: Sequence[EncodedMessage]) -> str:
     names = [f"{message.headers.get('task')}[{message.task_id}]" for message in messages[:_MAX_NAMED_TASKS]]
     more = len(messages) - len(names)
     return ", ".join(names) + (f" and {more} more" if more else "")

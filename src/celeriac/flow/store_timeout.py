@@ -21,7 +21,7 @@ _SKIP_S = 2.0
 _IDLE_EXIT_S = 60.0
 
 
-class _DaemonThreads:
+class _DaemonThreadPool:
     """Daemon threads that are started on demand. A stuck one holds up neither other calls nor the process's exit."""
 
     def __init__(self) -> None:
@@ -62,7 +62,7 @@ class _DaemonThreads:
             del function, future, outcome, value
 
 
-class StoreDeadline:
+class StoreTimeoutRunner:
     """Runs store operations with a timeout.
 
     Args:
@@ -74,11 +74,11 @@ class StoreDeadline:
     def __init__(self, timeout_s: float, *, is_file: bool = False) -> None:
         self._timeout_s = timeout_s
         self._is_file = is_file
-        self._helpers = ProcessLocal(_DaemonThreads)
+        self._thread_pool = ProcessLocal(_DaemonThreadPool)
         self._skip_until = 0.0
 
     @property
-    def is_failing_fast(self) -> bool:
+    def is_skipping_store_after_timeout(self) -> bool:
         """Whether a recent timeout makes `run_with_timeout` fail without trying."""
         return time.monotonic() < self._skip_until
 
@@ -88,11 +88,11 @@ class StoreDeadline:
         Raises:
             CoordinationUnavailable: After a timeout. The operation may still take effect.
         """
-        if not self.is_failing_fast:
+        if not self.is_skipping_store_after_timeout:
             if self._is_file:
-                return self._run_on_sqlite(operation)
+                return self._run_with_sqlite_lock_timeout(operation)
             try:
-                future = self._helpers.get().submit(operation)
+                future = self._thread_pool.get().submit(operation)
             except RuntimeError:  # No thread can be started while the interpreter is shutting down.
                 return operation()
             if wait([future], self._timeout_s * (1 + messages // 100)).done:
@@ -104,7 +104,7 @@ class StoreDeadline:
             fix="check the server, or raise [sending].deadline",
         )
 
-    def _run_on_sqlite(self, operation: Callable[[], T]) -> T:
+    def _run_with_sqlite_lock_timeout(self, operation: Callable[[], T]) -> T:
         started_at, token = time.monotonic(), MAX_LOCK_WAIT_S.set(self._timeout_s)
         try:
             return operation()

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 from celery.worker.consumer.events import Events
 
-from celeriac.pools.processes.child import SlotController
-from celeriac.pools.processes.rate_limits import RateLimitFile
-from celeriac.pools.processes.roles import slot_consumer_class
-from celeriac.pools.processes.slot import Slot
+from celeriac.pools.processes.child import SlotProcessController
+from celeriac.pools.processes.consumer_classes import build_slot_consumer_class
+from celeriac.pools.processes.rate_limits import SharedRateLimitFile
+from celeriac.pools.processes.slot import SlotProcessHandle
 
 if TYPE_CHECKING:
     import socket
@@ -19,20 +19,20 @@ if TYPE_CHECKING:
 
     from celery import Celery
 
-    from celeriac.pools.processes.messages import CurrentMessageFile
-    from celeriac.pools.processes.slot_memory import SlotMemory
+    from celeriac.pools.processes.dead_slot_messages import RunningMessageCopyFile
+    from celeriac.pools.processes.slot_memory import SlotSharedMemory
 
 
-class SlotStarter:
+class SlotProcessForker:
     """Forks the slots of one worker. `options` are Celery's pool options."""
 
     def __init__(self, app: Celery, hostname: str, options: dict[str, Any]) -> None:
         self._app, self._hostname, self._options = app, hostname, options
-        self._rate_limits = RateLimitFile()
+        self._rate_limits = SharedRateLimitFile()
         #: Whether new slots may run tasks at once, because the worker has finished starting.
         self.is_worker_ready = False
 
-    def preload(self) -> None:
+    def preload_before_fork(self) -> None:
         """Create the objects that all slots need before forking, so that they share the memory."""
         app = self._app
         app.finalize()
@@ -41,7 +41,9 @@ class SlotStarter:
         gc.collect()
         gc.freeze()
 
-    def start(self, slot: Slot, *, others: Iterable[Slot], consumer: Any, hub: Any) -> None:
+    def start(
+        self, slot: SlotProcessHandle, *, others: Iterable[SlotProcessHandle], consumer: Any, hub: Any
+    ) -> None:
         """Fork a process for a slot.
 
         Args:
@@ -66,17 +68,20 @@ class SlotStarter:
             if hub is not None:
                 hub.poller.close()
 
-        def run_slot(
-            memory: SlotMemory, line: Connection, copy: CurrentMessageFile, descriptors: socket.socket
+        def run_slot_until_stopped(
+            memory: SlotSharedMemory,
+            pipe: Connection,
+            copy: RunningMessageCopyFile,
+            descriptors: socket.socket,
         ) -> int:
-            return SlotController(
+            return SlotProcessController(
                 self._app,
                 self._hostname,
                 memory,
-                line,
+                pipe,
                 copy=copy,
                 descriptors=descriptors,
-                consumer=slot_consumer_class(type(consumer).base_class),
+                consumer=build_slot_consumer_class(type(consumer).base_class),
                 options=options,
                 settings=settings,
                 prefetched=slot.prefetched,
@@ -85,7 +90,7 @@ class SlotStarter:
                 is_worker_ready=self.is_worker_ready,
             ).run_until_stopped()
 
-        slot.start(run_slot, close_inherited_resources)
+        slot.start(run_slot_until_stopped, close_inherited_resources)
 
 
 def sends_task_events(consumer: Any) -> bool:

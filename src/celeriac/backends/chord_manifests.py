@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from celery import Celery
 
 #: The maximum number of chords being sent. Older entries belong to sends that were abandoned.
-_SENDING_MAX = 1000
+_MAX_CHORDS_BEING_SENT = 1000
 #: The content type of the message in which a body is encrypted or signed.
 _JSON = "application/json"
 
@@ -43,7 +43,7 @@ class ChordManifest(msgspec.Struct, frozen=True, kw_only=True):
     may_be_unsent: bool = False
 
 
-class PendingChords:
+class ChordsBeingSent:
     """The body and header of each chord that this process is sending, kept until Celery reports its size."""
 
     def __init__(self) -> None:
@@ -51,7 +51,7 @@ class PendingChords:
 
     def remember_chord(self, group_id: str, results: Any, body: Any) -> None:
         """Remember a chord until its size is known."""
-        while len(self._chords) >= _SENDING_MAX:
+        while len(self._chords) >= _MAX_CHORDS_BEING_SENT:
             self._chords.pop(next(iter(self._chords)), None)
         self._chords[group_id] = (results, body)
 
@@ -64,12 +64,14 @@ class PendingChords:
         if body is None:
             return b""
         parts = (
-            [list(ids) for ids in _chord_header_entries(results)] if isinstance(results, list | tuple) else []
+            [list(ids) for ids in _header_task_and_ancestor_ids(results)]
+            if isinstance(results, list | tuple)
+            else []
         )
         try:
             encoded = json.loads(kombu_json.dumps(body))
             note = {"at": time.time(), "parts": parts, **_encrypt_or_sign_body(app, group_id, encoded)}
-            if getattr(app.amqp, "waits_for_commit", False):
+            if getattr(app.amqp, "is_sending_in_transaction", False):
                 note["unsent"] = True
             return json.dumps(note).encode()
         except (TypeError, ValueError, RecursionError):
@@ -93,10 +95,10 @@ def decode_manifest(app: Celery, group_id: str, note: bytes) -> ChordManifest:
     )
 
 
-def _chord_header_entries(results: Any) -> Iterator[tuple[str, ...]]:
+def _header_task_and_ancestor_ids(results: Any) -> Iterator[tuple[str, ...]]:
     for result in results:
         if isinstance(result, ResultSet):
-            yield from _chord_header_entries(result.results)
+            yield from _header_task_and_ancestor_ids(result.results)
         else:
             yield (str(result.id), *_ancestor_ids(result.parent))
 
@@ -107,7 +109,7 @@ def _ancestor_ids(result: Any) -> Iterator[str]:
         if isinstance(result, AsyncResult):
             yield str(result.id)
         else:
-            for ids in _chord_header_entries(result.results):
+            for ids in _header_task_and_ancestor_ids(result.results):
                 yield from ids
         result = result.parent
 

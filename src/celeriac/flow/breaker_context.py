@@ -52,17 +52,17 @@ class breaker:  # noqa: N801 - used as a decorator and in `with`, like contextli
 
     def __enter__(self) -> Self:
         """Raise `BreakerOpen` if the breaker is open, or `AppError` if the current app has no plan."""
-        guarding = _current_flow_control().guard_with_breaker(self._settings, self._failure_classes)
-        guarding.__enter__()
-        _entered.set((*_entered.get(), guarding))
+        breaker_context = _current_flow_control().guard_with_breaker(self._settings, self._failure_classes)
+        breaker_context.__enter__()
+        _entered.set((*_entered.get(), breaker_context))
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool | None:
-        *outer, guarding = _entered.get()
+        *outer, breaker_context = _entered.get()
         _entered.set(tuple(outer))
-        return guarding.__exit__(kind, error, trace)
+        return breaker_context.__exit__(kind, error, trace)
 
     def __call__(self, function: F) -> F:
         """Decorate a function or a coroutine function, so that each call runs under the breaker."""
@@ -82,12 +82,12 @@ class breaker:  # noqa: N801 - used as a decorator and in `with`, like contextli
 
 
 def _current_flow_control() -> FlowControl:
-    gate = getattr(getattr(current_app, "celeriac", None), "gate", None)
-    if not isinstance(gate, FlowControl):
+    flow = getattr(getattr(current_app, "celeriac", None), "gate", None)
+    if not isinstance(flow, FlowControl):
         raise AppError(
             "APP-033",
             "a breaker was entered, but the current Celery app has no plan",
             known=["celeriac.create_app(plan)", "celeriac.adopt(app)"],
             fix="call celeriac.create_app() or celeriac.adopt() before using the breaker",
         )
-    return gate
+    return flow

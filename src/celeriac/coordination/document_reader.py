@@ -12,8 +12,8 @@ from celeriac.coordination.protocol import Coordination
 from celeriac.errors import CoordinationUnavailable
 from celeriac.stores.forks import no_fork
 
-_WAITS_S = 1.0
-_VALUE = "SELECT value FROM celeriac_documents WHERE key = ? AND lapses_at IS NULL"
+_LOCK_TIMEOUT_S = 1.0
+_VALUE_QUERY = "SELECT value FROM celeriac_documents WHERE key = ? AND lapses_at IS NULL"
 
 
 class DocumentReader(Protocol):
@@ -36,13 +36,13 @@ class SQLiteDocumentReader:
         self._path = path
 
     def read(self, key: str) -> bytes | None:
-        row = self._first_row(_VALUE, key)
+        row = self._fetch_first_row(_VALUE_QUERY, key)
         return None if row is None else bytes(row[0])
 
     def may_have_permit_queues(self) -> bool:
-        return self._first_row("SELECT 1 FROM celeriac_limits LIMIT 1") is not None
+        return self._fetch_first_row("SELECT 1 FROM celeriac_limits LIMIT 1") is not None
 
-    def _first_row(self, query: str, *parameters: str) -> Any:
+    def _fetch_first_row(self, query: str, *parameters: str) -> Any:
         if not self._path.exists():
             return None
         try:
@@ -50,7 +50,9 @@ class SQLiteDocumentReader:
             with (
                 no_fork,
                 closing(
-                    sqlite3.connect(f"file:{quote(str(self._path))}?mode=ro", uri=True, timeout=_WAITS_S)
+                    sqlite3.connect(
+                        f"file:{quote(str(self._path))}?mode=ro", uri=True, timeout=_LOCK_TIMEOUT_S
+                    )
                 ) as file,
             ):
                 return file.execute(query, parameters).fetchone()

@@ -8,12 +8,12 @@ from dataclasses import dataclass
 
 from celeriac.pools.autoscale.decision import (
     ArrivalRateAndDuration,
-    Backlog,
-    Demand,
+    QueueBacklog,
     ScalingBounds,
     ScalingDecision,
     ScalingState,
     ScalingTiming,
+    WorkloadDemand,
     decide_scaling,
 )
 
@@ -51,14 +51,14 @@ class ScalingController:
         self._is_shared = is_shared
         # Use a longer cool-down for workers, which take seconds to start.
         self.pace = ScalingTiming.from_max_waits(max_waits_s.values(), least_s=5.0 if is_shared else 15.0)
-        self._memory = ScalingState()
-        self._meter = RateEstimator(self.pace.arrivals_s)
-        self._filled_at: dict[str, float] = {}
+        self._state = ScalingState()
+        self._estimator = ArrivalRateAndDurationEstimator(self.pace.arrivals_s)
+        self._nonempty_since: dict[str, float] = {}
 
     def decide_size(
         self,
         bounds: ScalingBounds,
-        sights: Iterable[QueueSample],
+        samples: Iterable[QueueSample],
         *,
         units: int,
         running: int,
@@ -70,24 +70,24 @@ class ScalingController:
 
         Args:
             bounds: The configured range.
-            sights: The latest measurement of each queue.
+            samples: The latest measurement of each queue.
             units: The current number of units.
             running: The number of running tasks.
             ended: The number of tasks that have finished since startup.
             now: Monotonic seconds.
             held: The number of prefetched tasks that have not started.
         """
-        seen = [sample for sample in sights if sample.name in self._max_waits_s]
-        waiting = sum(self._worker_share_of_messages(sample) for sample in seen) + held
-        rates = self._meter.add_sample(now, ended=ended, running=running, waiting=waiting)
-        lines = [self._estimate_backlog(sample, rates, running, now) for sample in seen]
+        relevant = [sample for sample in samples if sample.name in self._max_waits_s]
+        waiting = sum(self._worker_share_of_messages(sample) for sample in relevant) + held
+        rates = self._estimator.add_sample(now, ended=ended, running=running, waiting=waiting)
+        backlogs = [self._estimate_backlog(sample, rates, running, now) for sample in relevant]
         if held:
-            lines.append(Backlog(messages=held, max_wait_s=self._shortest_max_wait()))
-        demand = Demand(lines=tuple(lines), running=running, rates=rates)
+            backlogs.append(QueueBacklog(messages=held, max_wait_s=self._shortest_max_wait()))
+        demand = WorkloadDemand(lines=tuple(backlogs), running=running, rates=rates)
         decision = decide_scaling(
-            bounds, self.pace, self._memory, demand, units=units, now=now, slots_each=self._slots_each
+            bounds, self.pace, self._state, demand, units=units, now=now, slots_each=self._slots_each
         )
-        self._memory = decision.memory
+        self._state = decision.memory
         return decision
 
     def _worker_share_of_messages(self, sample: QueueSample) -> float:
@@ -100,24 +100,24 @@ class ScalingController:
 
     def _estimate_backlog(
         self, sample: QueueSample, rates: ArrivalRateAndDuration, running: int, now: float
-    ) -> Backlog:
+    ) -> QueueBacklog:
         share = self._worker_share_of_messages(sample)
         age_s = sample.oldest_age_s
         if not sample.messages:
-            self._filled_at.pop(sample.name, None)
+            self._nonempty_since.pop(sample.name, None)
         elif age_s is None:
-            age_s = now - self._filled_at.setdefault(sample.name, now)
+            age_s = now - self._nonempty_since.setdefault(sample.name, now)
             if rates.task_s is not None and running:
                 # A queue can stay non-empty while its tasks move through quickly.
                 age_s = min(age_s, share * rates.task_s / running)
-        return Backlog(messages=share, oldest_age_s=age_s, max_wait_s=self._max_waits_s[sample.name])
+        return QueueBacklog(messages=share, oldest_age_s=age_s, max_wait_s=self._max_waits_s[sample.name])
 
 
 #: The time constant of the moving average of task duration, which changes slowly.
 _DURATION_WINDOW_S = 120.0
 
 
-class RateEstimator:
+class ArrivalRateAndDurationEstimator:
     """Estimates the arrival rate and the task duration with exponential moving averages.
 
     Args:
@@ -136,18 +136,21 @@ class RateEstimator:
         """
         last, self._last = self._last, (at, ended, running + waiting)
         if last is None or ended < last[1] or at <= last[0]:
-            return self._current_rates()
+            return self._current_estimates()
         elapsed, new = at - last[0], ended - last[1]
         # Arrivals are the finished tasks plus the increase in waiting and running tasks.
         arrivals = max(new + running + waiting - last[2], 0.0)
-        of_arrivals, of_tasks = math.exp(-elapsed / self._arrivals_s), math.exp(-elapsed / _DURATION_WINDOW_S)
-        self._seconds = self._seconds * of_arrivals + elapsed
-        self._arrived = self._arrived * of_arrivals + arrivals
-        self._busy_s = self._busy_s * of_tasks + running * elapsed
-        self._ended = self._ended * of_tasks + new
-        return self._current_rates()
+        arrivals_decay, duration_decay = (
+            math.exp(-elapsed / self._arrivals_s),
+            math.exp(-elapsed / _DURATION_WINDOW_S),
+        )
+        self._seconds = self._seconds * arrivals_decay + elapsed
+        self._arrived = self._arrived * arrivals_decay + arrivals
+        self._busy_s = self._busy_s * duration_decay + running * elapsed
+        self._ended = self._ended * duration_decay + new
+        return self._current_estimates()
 
-    def _current_rates(self) -> ArrivalRateAndDuration:
+    def _current_estimates(self) -> ArrivalRateAndDuration:
         if self._ended < 1 or not self._seconds:
             return ArrivalRateAndDuration()
         return ArrivalRateAndDuration(

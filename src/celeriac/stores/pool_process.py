@@ -17,43 +17,43 @@ _STOPPING = 0
 class PoolProcessState:
     """Flags that a worker shares with its pool processes: whether it is stopping, and which are storing a result.
 
-    `is_ours` is true in a pool process.
+    `is_pool_process` is true in a pool process.
     """
 
     def __init__(self) -> None:
-        self.is_ours = False
+        self.is_pool_process = False
         self._shared = mmap.mmap(-1, _BYTES)
         self._pid = self._depth = 0
         # Celery's signals are untyped.
         signals: Any = celery_signals
-        signals.worker_init.connect(lambda **_: self._set_stopping(stopping=False), weak=False)
-        signals.worker_shutting_down.connect(lambda **_: self._set_stopping(stopping=True), weak=False)
+        signals.worker_init.connect(lambda **_: self._set_worker_stopping(stopping=False), weak=False)
+        signals.worker_shutting_down.connect(lambda **_: self._set_worker_stopping(stopping=True), weak=False)
         signals.worker_process_init.connect(self._register_pool_process, weak=False)
 
     @property
-    def is_stopping(self) -> bool:
+    def is_worker_stopping(self) -> bool:
         """Whether the worker is shutting down."""
         return self._shared[_STOPPING] == 1
 
-    def _set_stopping(self, *, stopping: bool) -> None:
+    def _set_worker_stopping(self, *, stopping: bool) -> None:
         self._shared[_STOPPING] = stopping
 
     def _register_pool_process(self, **_: Any) -> None:
-        self.is_ours, self._pid = True, os.getpid() % _BYTES
+        self.is_pool_process, self._pid = True, os.getpid() % _BYTES
         self._shared[self._pid] = 0
 
     def __enter__(self) -> None:
         """Mark this process as storing the outcome of a task that has already returned."""
-        if self.is_ours:
+        if self.is_pool_process:
             self._depth += 1
             self._shared[self._pid] = 1
 
     def __exit__(self, *_: object) -> None:
-        if self.is_ours:
+        if self.is_pool_process:
             self._depth -= 1
             self._shared[self._pid] = self._depth > 0
 
-    def is_storing_outcome(self, pid: int) -> bool:
+    def is_process_storing_result(self, pid: int) -> bool:
         """Return whether a pool process is storing an outcome, in which case time limits no longer apply."""
         return self._shared[pid % _BYTES] == 1
 

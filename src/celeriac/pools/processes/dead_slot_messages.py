@@ -22,12 +22,12 @@ from typing import Any
 
 from kombu.message import Message
 
-from celeriac.compat.kombu import mark_acked
-from celeriac.security import original_message
-from celeriac.transports.driver import channel_features
+from celeriac.compat.kombu import mark_acked_without_notifying_broker
+from celeriac.security import message_before_decryption
+from celeriac.transports.driver import channel_extensions_or_default
 
-_HEAD = struct.Struct("<QQ")
-_PARTS = (
+_FILE_HEADER = struct.Struct("<QQ")
+_MESSAGE_FIELDS = (
     "body",
     "delivery_tag",
     "content_type",
@@ -46,7 +46,7 @@ def open_anonymous_file() -> int:
         return os.dup(file.fileno())
 
 
-class CurrentMessageFile:
+class RunningMessageCopyFile:
     """A file with a slot's current message. The parent creates it before forking."""
 
     def __init__(self) -> None:
@@ -55,9 +55,9 @@ class CurrentMessageFile:
     def write(self, message: Any) -> None:
         """Store a message, replacing the previous one."""
         # Store the message as it was received, still encrypted, because a dead letter contains the original.
-        received = original_message(message)
+        received = message_before_decryption(message)
         body = received.body
-        parts = {name: getattr(received, name, getattr(message, name)) for name in _PARTS}
+        parts = {name: getattr(received, name, getattr(message, name)) for name in _MESSAGE_FIELDS}
         parts["body"] = bytes(body) if isinstance(body, memoryview) else body
         if "compression" in received.headers:
             # The body is already decompressed, and must not be decompressed again.
@@ -66,28 +66,30 @@ class CurrentMessageFile:
             }
         channel, tag = message.channel, message.delivery_tag
         # Celeriac's channel renumbers deliveries, so store the broker's original tag.
-        settled_by = channel_features(channel).current_broker_tag(tag)
-        packed = pickle.dumps((parts, settled_by), pickle.HIGHEST_PROTOCOL)
-        place = getattr(channel, "channel_id", 0) or 0
-        os.pwrite(self._file, _HEAD.pack(len(packed), place) + packed, 0)
+        broker_tag = channel_extensions_or_default(channel).current_broker_tag(tag)
+        packed = pickle.dumps((parts, broker_tag), pickle.HIGHEST_PROTOCOL)
+        channel_number = getattr(channel, "channel_id", 0) or 0
+        os.pwrite(self._file, _FILE_HEADER.pack(len(packed), channel_number) + packed, 0)
 
-    def read(self, tag: str, wire: InheritedConnection | None = None, *, is_acked: bool) -> Message | None:
+    def read(
+        self, tag: str, wire: DuplicatedRabbitMQSocket | None = None, *, is_acked: bool
+    ) -> Message | None:
         """Return the stored message if it has this delivery tag, and otherwise None.
 
         `wire` is the connection on which to settle the message, unless it has already been acknowledged.
         """
-        head = os.pread(self._file, _HEAD.size, 0)
-        if len(head) < _HEAD.size:
+        head = os.pread(self._file, _FILE_HEADER.size, 0)
+        if len(head) < _FILE_HEADER.size:
             return None
-        length, place = _HEAD.unpack(head)
+        length, channel_number = _FILE_HEADER.unpack(head)
         # Only this worker's own child can write to the file.
-        parts, settled_by = pickle.loads(os.pread(self._file, length, _HEAD.size))  # noqa: S301
+        parts, broker_tag = pickle.loads(os.pread(self._file, length, _FILE_HEADER.size))  # noqa: S301
         if str(parts["delivery_tag"]) != tag:
             return None
-        parts["delivery_tag"] = settled_by
-        message = Message(channel=wire.channel(place) if wire is not None else None, **parts)
+        parts["delivery_tag"] = broker_tag
+        message = Message(channel=wire.channel(channel_number) if wire is not None else None, **parts)
         if is_acked:
-            mark_acked(message)
+            mark_acked_without_notifying_broker(message)
         return message
 
     def close(self) -> None:
@@ -96,7 +98,7 @@ class CurrentMessageFile:
 
 #: The frame type, channel and length, followed by the class and method ids.
 _START = ">BHLHH"
-_SETTLED = struct.Struct(_START + "QBB")
+_ACK_OR_REJECT = struct.Struct(_START + "QBB")
 #: The reply code, the length of the reply text, and the ids of the failing method, which are zero.
 _CLOSE = struct.Struct(_START + "HBHHB")
 _CLOSED = struct.Struct(_START + "B")
@@ -107,15 +109,15 @@ _NORMAL = 200
 _TIMEOUT_S = 5.0
 
 
-class InheritedConnection:
+class DuplicatedRabbitMQSocket:
     """A duplicate of a slot's RabbitMQ socket. It takes ownership of `descriptor`."""
 
     def __init__(self, descriptor: int) -> None:
         self._socket = socket.socket(fileno=descriptor)
 
-    def channel(self, number: int) -> Channel:
+    def channel(self, number: int) -> AckOnlyChannel:
         """Return the channel with this number."""
-        return Channel(self, number)
+        return AckOnlyChannel(self, number)
 
     def send_and_await_reply(self, frames: bytes, expected_reply: bytes) -> None:
         """Send frames and wait for the expected reply, skipping any data that was meant for the dead process.
@@ -138,11 +140,11 @@ class InheritedConnection:
         self._socket.close()
 
 
-class Channel:
+class AckOnlyChannel:
     """The minimal channel interface that a kombu message needs for `ack` and `reject`."""
 
-    def __init__(self, wire: InheritedConnection, number: int) -> None:
-        self._wire, self._number = wire, number
+    def __init__(self, wire: DuplicatedRabbitMQSocket, number: int) -> None:
+        self._connection, self._number = wire, number
         self.no_ack_consumers: set[str] = set()
 
     def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
@@ -155,13 +157,13 @@ class Channel:
 
     def _ack_or_reject_and_close(self, method: int, tag: int, bits: int) -> None:
         """Acknowledge or reject the slot's message, and close the channel."""
-        settled = _pack_method_frame(_SETTLED, self._number, _BASIC, method, tag, bits)
-        close = _pack_method_frame(_CLOSE, self._number, _CHANNEL, _CHANNEL_CLOSE, _NORMAL, 0, 0, 0)
-        self._wire.send_and_await_reply(
-            settled + close, _pack_method_frame(_CLOSED, self._number, _CHANNEL, _CHANNEL_CLOSED)
+        settled = _pack_amqp_method_frame(_ACK_OR_REJECT, self._number, _BASIC, method, tag, bits)
+        close = _pack_amqp_method_frame(_CLOSE, self._number, _CHANNEL, _CHANNEL_CLOSE, _NORMAL, 0, 0, 0)
+        self._connection.send_and_await_reply(
+            settled + close, _pack_amqp_method_frame(_CLOSED, self._number, _CHANNEL, _CHANNEL_CLOSED)
         )
 
 
-def _pack_method_frame(of: struct.Struct, channel: int, *payload: int) -> bytes:
+def _pack_amqp_method_frame(layout: struct.Struct, channel: int, *payload: int) -> bytes:
     # Seven octets come before the payload, and one after it.
-    return of.pack(_METHOD, channel, of.size - 8, *payload, _END)
+    return layout.pack(_METHOD, channel, layout.size - 8, *payload, _END)

@@ -20,7 +20,12 @@ from celeriac.compat.worker import signal_receivers
 from celeriac.events import emit
 from celeriac.plan import Plan, Pool
 from celeriac.plan.brokers import connection_capabilities
-from celeriac.plan.workers import POOLS, cpu_count, named_executor, worker_settings
+from celeriac.plan.workers import (
+    POOLS,
+    cpu_count,
+    explicitly_configured_executor,
+    pool_with_defaults_and_env_overrides,
+)
 
 #: Each slot has its own broker connections, so a pool with more slots than this and than CPUs uses `prefork`.
 MAX_SLOTS = 32
@@ -56,19 +61,21 @@ def choose_executor(plan: Plan, pool: str, load_app: Callable[[], Celery]) -> Ex
         load_app: Returns the pool's app with its tasks imported. It is not called if the plan names the executor.
     """
     declared = plan.pools[pool]
-    if (named := named_executor(declared)) is not None:
+    if (named := explicitly_configured_executor(declared)) is not None:
         source = "the plan" if declared.executor else f'the profile "{declared.profile}"'
         return ExecutorChoice(named, f"{source} specifies it")
     app: Any = load_app()
     if app.conf.value_set_for("worker_pool"):
-        return ExecutorChoice(_executor_name(app.conf.worker_pool), "the worker_pool setting specifies it")
-    reason = next(_reasons_for_prefork(app, worker_settings(declared)), None)
+        return ExecutorChoice(
+            _executor_name_of_pool_class(app.conf.worker_pool), "the worker_pool setting specifies it"
+        )
+    reason = next(_reasons_for_prefork(app, pool_with_defaults_and_env_overrides(declared)), None)
     if reason is not None:
         return ExecutorChoice("prefork", reason, is_automatic=True)
     return ExecutorChoice("processes", "it is the default, and nothing requires prefork", is_automatic=True)
 
 
-def install_executor_choice(app: Celery, plan: Plan, pool: str) -> None:
+def install_executor_selection_bootstep(app: Celery, plan: Plan, pool: str) -> None:
     """Make the app's worker choose its executor at startup, and log the choice."""
 
     class ExecutorStep(bootsteps.Step):
@@ -76,15 +83,15 @@ def install_executor_choice(app: Celery, plan: Plan, pool: str) -> None:
 
         def __init__(self, worker: Any, **options: Any) -> None:
             super().__init__(worker, **options)
-            choice = _apply_choice(worker, choose_executor(plan, pool, lambda: app))
+            choice = _switch_worker_to_chosen_executor(worker, choose_executor(plan, pool, lambda: app))
             emit("worker", "worker.executor", executor=choice.executor, reason=choice.reason)
 
     app.steps["worker"].add(ExecutorStep)
 
 
-def _apply_choice(worker: Any, choice: ExecutorChoice) -> ExecutorChoice:
+def _switch_worker_to_chosen_executor(worker: Any, choice: ExecutorChoice) -> ExecutorChoice:
     """Switch a worker that was started with `-P prefork` to the chosen executor, and return the choice in effect."""
-    current = _executor_name(worker.pool_cls)
+    current = _executor_name_of_pool_class(worker.pool_cls)
     if choice.is_automatic and (current, choice.executor) == ("prefork", "processes"):
         worker.pool_cls = symbol_by_name(POOLS["processes"])
         worker.consumer_cls = symbol_by_name(worker.pool_cls.casting)(symbol_by_name(worker.consumer_cls))
@@ -94,7 +101,7 @@ def _apply_choice(worker: Any, choice: ExecutorChoice) -> ExecutorChoice:
     return choice
 
 
-def _executor_name(pool_class: str | type) -> str:
+def _executor_name_of_pool_class(pool_class: str | type) -> str:
     if isinstance(pool_class, str):
         path = ALIASES.get(pool_class, pool_class)
     else:
@@ -113,7 +120,7 @@ def _reasons_for_prefork(app: Any, pool: Pool) -> Iterator[str]:
     yield from _broker_reasons_for_prefork(app, pool)
     yield from _connection_reasons_for_prefork(app, pool)
     for description, implementation in _iter_main_process_extensions(app):
-        path = _import_path(implementation)
+        path = _import_path_of(implementation)
         if not path.startswith(("celery.", "celeriac.")):
             yield f"the {description} {path} expects tasks to pass through the main process"
 
@@ -151,7 +158,7 @@ def _connection_reasons_for_prefork(app: Any, pool: Pool) -> Iterator[str]:
 def _iter_main_process_extensions(app: Any) -> Iterator[tuple[str, object]]:
     """Yield the code that `prefork` runs in the main process, with a description of each piece."""
     for blueprint in ("worker", "consumer"):
-        for step in sorted(app.steps[blueprint], key=_import_path):
+        for step in sorted(app.steps[blueprint], key=_import_path_of):
             yield "bootstep", step
     for setting in _COMPONENT_SETTINGS:
         if component := app.conf.get(setting):
@@ -167,7 +174,7 @@ def _iter_main_process_extensions(app: Any) -> Iterator[tuple[str, object]]:
         yield "remote control command", command
 
 
-def _import_path(implementation: object) -> str:
+def _import_path_of(implementation: object) -> str:
     if isinstance(implementation, str):
         return implementation
     named: Any = implementation if hasattr(implementation, "__qualname__") else type(implementation)

@@ -8,23 +8,23 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from celeriac.events import emit
-from celeriac.pools.processes.slot import Slot
-from celeriac.pools.processes.slot_memory import SlotRun
+from celeriac.pools.processes.slot import SlotProcessHandle
+from celeriac.pools.processes.slot_memory import RunningTaskRecord
 from celeriac.pools.processes.slow_tasks import SLOW_S
 from celeriac.stores.loops import BackgroundLoop
-from celeriac.transports.lease import TICK_S
+from celeriac.transports.lease import UPKEEP_INTERVAL_S
 
 if TYPE_CHECKING:
     from celery import Celery
 
 
-class LeaseKeeper:
+class SlotLeaseRenewer:
     """Renews the leases of busy slots, and requeues the messages that are prefetched behind their tasks.
 
     It connects to the broker when it first sees a running task. `slots` returns the pool's current slots.
     """
 
-    def __init__(self, app: Celery, slots: Callable[[], Iterable[Slot]]) -> None:
+    def __init__(self, app: Celery, slots: Callable[[], Iterable[SlotProcessHandle]]) -> None:
         self._app, self._slots = app, slots
         self._connection: Any = None
         #: The consumer id of each slot, and the time at which its lease should be renewed.
@@ -34,9 +34,9 @@ class LeaseKeeper:
         self._loop = BackgroundLoop(
             "slot-leases",
             self._maintain_slot_leases,
-            TICK_S,
-            on_error=_report_error,
-            on_stop=self._disconnect,
+            UPKEEP_INTERVAL_S,
+            on_error=_log_broker_error,
+            on_stop=self._close_broker_connection,
         )
 
     def start(self) -> None:
@@ -52,41 +52,41 @@ class LeaseKeeper:
     def _maintain_slot_leases(self) -> None:
         try:
             for slot in list(self._slots()):
-                if (running := slot.running_consumer()) is not None:
+                if (running := slot.consumer_id_and_current_run()) is not None:
                     consumer, run = running
-                    self._renew_if_due(slot, consumer)
-                    self._requeue_if_stalled(slot, run)
+                    self._renew_lease_if_due(slot, consumer)
+                    self._requeue_prefetched_if_task_is_slow(slot, run)
         except Exception:
-            self._disconnect()
+            self._close_broker_connection()
             raise
 
-    def _renew_if_due(self, slot: Slot, consumer: str) -> None:
+    def _renew_lease_if_due(self, slot: SlotProcessHandle, consumer: str) -> None:
         now = time.monotonic()
         renewed_consumer, due_at = self._renewals.get(slot.number, ("", 0.0))
         if consumer != renewed_consumer or now >= due_at:
-            lease_s = self._channel().renew_consumer(consumer)
+            lease_s = self._get_broker_channel().renew_other_consumer_lease(consumer)
             self._renewals[slot.number] = consumer, now + min(lease_s / 5, 1.0)
 
-    def _requeue_if_stalled(self, slot: Slot, run: SlotRun) -> None:
+    def _requeue_prefetched_if_task_is_slow(self, slot: SlotProcessHandle, run: RunningTaskRecord) -> None:
         is_stalled = run.prefetched and time.monotonic() - run.since > SLOW_S
         if is_stalled and self._requeued.get(slot.number) != (slot.pid, run.number):
-            with slot.lock_prefetched(run) as messages:
+            with slot.lock_prefetched_messages(run) as messages:
                 if messages:
-                    self._channel().requeue_undelivered(messages)
+                    self._get_broker_channel().requeue_other_consumer_prefetched(messages)
             self._requeued[slot.number] = slot.pid, run.number
 
-    def _channel(self) -> Any:
+    def _get_broker_channel(self) -> Any:
         if self._connection is None:
             self._connection = self._app.connection_for_read()
             self._connection.ensure_connection(max_retries=0)
         return self._connection.default_channel
 
-    def _disconnect(self) -> None:
+    def _close_broker_connection(self) -> None:
         connection, self._connection = self._connection, None
         if connection is not None:
             with suppress(Exception):  # It may already be broken.
                 connection.release()
 
 
-def _report_error(error: Exception) -> None:
+def _log_broker_error(error: Exception) -> None:
     emit("broker", "broker.trouble", error=getattr(error, "message", repr(error)))

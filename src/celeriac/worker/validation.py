@@ -23,9 +23,9 @@ from kombu.asynchronous.timer import to_timestamp
 from kombu.exceptions import DecodeError
 
 #: The maximum length of a task id or name, which are used in keys and log lines.
-_NAME_CHARS = 1024
+_MAX_NAME_CHARS = 1024
 #: The maximum depth of lists and objects. Pickling uses two stack frames per level, and Python allows 1000.
-_NESTING = 400
+_MAX_NESTING = 400
 
 _LIST = (list, tuple)
 _NO_LIMITS = [None, None]
@@ -68,22 +68,22 @@ def validate_task_message(message: Any) -> None:
     headers = message.headers
     if type(payload) is dict:
         _check_header_fields({**payload, **headers})
-        _check_arguments(payload.get("args", ()), payload.get("kwargs", {}))
+        _check_argument_types(payload.get("args", ()), payload.get("kwargs", {}))
         _check_canvas(payload)
     else:
         _check_header_fields(headers)
         if not isinstance(payload, _LIST) or len(payload) != 3:
             raise MalformedTask("the body is not a list of arguments, keyword arguments and canvas")
         args, kwargs, canvas = payload
-        _check_arguments(args, kwargs)
+        _check_argument_types(args, kwargs)
         if canvas is not None:
             if not isinstance(canvas, dict):
                 raise MalformedTask(f"the canvas is {_type_name(canvas)}, not an object")
             _check_canvas(canvas)
-    _check_nesting(message.body, payload)
+    _check_nesting_depth(message.body, payload)
 
 
-def backend_request_fields(message: Any) -> dict[str, Any]:
+def request_fields_for_result_backend(message: Any) -> dict[str, Any]:
     """Return the ids and canvas fields that Celery's backends need for a task that has no request object."""
     payload = message.payload
     if isinstance(payload, dict):
@@ -96,8 +96,8 @@ def require_safe_header(headers: Mapping[str, Any], field: str) -> None:
     name = headers.get(field)
     if type(name) is not str:
         raise MalformedTask(f'header "{field}" is {_type_name(name)}, not text')
-    if not name or len(name) > _NAME_CHARS:
-        raise MalformedTask(f'header "{field}" has {len(name)} characters, not 1 to {_NAME_CHARS}')
+    if not name or len(name) > _MAX_NAME_CHARS:
+        raise MalformedTask(f'header "{field}" has {len(name)} characters, not 1 to {_MAX_NAME_CHARS}')
     if not name.isascii():
         try:
             name.encode()
@@ -123,7 +123,7 @@ def _check_header_fields(headers: Mapping[str, Any]) -> None:
         _check_time_header(headers, "expires")
     limits = get("timelimit")
     if limits is not None and limits != _NO_LIMITS:
-        _check_time_limits(limits)
+        _check_time_limit_header(limits)
 
 
 @lru_cache(maxsize=256)
@@ -139,16 +139,16 @@ def _check_time_header(headers: Mapping[str, Any], field: str) -> None:
     if not isinstance(text, str | datetime):
         raise MalformedTask(f'header "{field}" is {_type_name(text)}, not a time')
     try:
-        moment = maybe_iso8601(text)
-        if moment is None:
+        parsed = maybe_iso8601(text)
+        if parsed is None:
             raise MalformedTask(f'header "{field}" is empty')
         # The worker's timer does the same conversion, which fails for dates near the limits of `datetime`.
-        to_timestamp(timezone.to_system(maybe_make_aware(moment)))
+        to_timestamp(timezone.to_system(maybe_make_aware(parsed)))
     except (ValueError, TypeError, AttributeError, OverflowError, OSError) as error:
         raise MalformedTask(f'header "{field}" is not a time: {str(error)[:200]}') from None
 
 
-def _check_time_limits(limits: Any) -> None:
+def _check_time_limit_header(limits: Any) -> None:
     if not isinstance(limits, _LIST) or len(limits) != 2:
         raise MalformedTask('header "timelimit" is not a pair')
     for limit in limits:
@@ -158,7 +158,7 @@ def _check_time_limits(limits: Any) -> None:
             raise MalformedTask('header "timelimit" holds something other than seconds')
 
 
-def _check_arguments(args: Any, kwargs: Any) -> None:
+def _check_argument_types(args: Any, kwargs: Any) -> None:
     if not isinstance(args, _LIST):
         raise MalformedTask(f"the arguments are {_type_name(args)}, not a list")
     if not isinstance(kwargs, dict):
@@ -187,14 +187,14 @@ def _is_signature(value: Any) -> bool:
     return isinstance(value, dict) and type(value.get("task")) is str
 
 
-def _check_nesting(body: Any, payload: Any) -> None:
-    if isinstance(body, bytes) and (len(body) <= _NESTING or _has_too_few_brackets_to_nest_deeply(body)):
+def _check_nesting_depth(body: Any, payload: Any) -> None:
+    if isinstance(body, bytes) and (len(body) <= _MAX_NESTING or _has_too_few_brackets_to_nest_deeply(body)):
         return
     level, depth = [payload], 0
     while level:
         depth += 1
-        if depth > _NESTING:
-            raise MalformedTask(f"the body nests more than {_NESTING} levels")
+        if depth > _MAX_NESTING:
+            raise MalformedTask(f"the body nests more than {_MAX_NESTING} levels")
         level = [
             inner
             for value in level
@@ -206,10 +206,10 @@ def _check_nesting(body: Any, payload: Any) -> None:
 def _has_too_few_brackets_to_nest_deeply(body: bytes) -> bool:
     """Return whether a body has too few brackets to nest deeply. `find` is 50 times faster here than `count`."""
     for bracket in (b"[", b"{"):
-        place = -1
-        for _ in range(_NESTING // 2 + 1):
-            place = body.find(bracket, place + 1)
-            if place < 0:
+        index = -1
+        for _ in range(_MAX_NESTING // 2 + 1):
+            index = body.find(bracket, index + 1)
+            if index < 0:
                 break
         else:
             return False
@@ -223,22 +223,22 @@ def _type_name(value: Any) -> str:
 #: The maximum size of a decompressed body.
 LIMIT_BYTES = 128 * 1024 * 1024
 
-_OPENERS: dict[str, Callable[[], Any]] = {
+_DECOMPRESSORS: dict[str, Callable[[], Any]] = {
     "application/x-gzip": zlib.decompressobj,
     "application/x-bz2": bz2.BZ2Decompressor,
     "application/x-lzma": lzma.LZMADecompressor,
 }
 
 
-def limit_decompression(limit_bytes: int = LIMIT_BYTES) -> None:
+def install_size_limited_decompressors(limit_bytes: int = LIMIT_BYTES) -> None:
     """Replace kombu's gzip, bzip2 and LZMA decompressors with ones that limit the output size."""
-    for content_type, opener in _OPENERS.items():
+    for content_type, opener in _DECOMPRESSORS.items():
         encoder, _ = compression.get_encoder(content_type)
-        compression.register(encoder, _limited_decompressor(opener, limit_bytes), content_type)
+        compression.register(encoder, _make_size_limited_decompressor(opener, limit_bytes), content_type)
 
 
-def _limited_decompressor(opener: Callable[[], Any], limit_bytes: int) -> Callable[[bytes], bytes]:
-    def decompress(packed: bytes) -> bytes:
+def _make_size_limited_decompressor(opener: Callable[[], Any], limit_bytes: int) -> Callable[[bytes], bytes]:
+    def decompress_within_limit(packed: bytes) -> bytes:
         unpacker = opener()
         body: bytes = unpacker.decompress(packed, limit_bytes + 1)
         if len(body) > limit_bytes:
@@ -247,4 +247,4 @@ def _limited_decompressor(opener: Callable[[], Any], limit_bytes: int) -> Callab
             raise DecodeError("the packed body is cut off")
         return body
 
-    return decompress
+    return decompress_within_limit

@@ -36,7 +36,7 @@ REASONS: dict[str, BlockedReason] = {
 _GROUP_SEPARATOR = "\x1f"
 
 
-class Limit(NamedTuple):
+class PermitQueueSpec(NamedTuple):
     """The name, kind and capacity of a permit queue in which a task may have to wait.
 
     Attributes:
@@ -52,7 +52,7 @@ class Limit(NamedTuple):
     sweep_after: timedelta = RESEND_AFTER
 
 
-class ParkedGroup(NamedTuple):
+class ParkedTaskGroup(NamedTuple):
     """The kind, limit family and broker queue by which parked tasks are grouped for counting."""
 
     kind: str
@@ -67,7 +67,7 @@ def digest_if_too_long(text: str, max_length: int = 150) -> str:
     return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()
 
 
-class KeyNames:
+class StoreKeyNames:
     """Builds and parses a plan's keys in the coordination store. They are prefixed, so plans can share a store."""
 
     def __init__(self, plan_name: str) -> None:
@@ -83,13 +83,13 @@ class KeyNames:
         kind, _, subject = name.removeprefix(self.prefix).partition("/")
         return kind, subject
 
-    def parked_group_label(self, group: ParkedGroup) -> str:
+    def parked_group_label(self, group: ParkedTaskGroup) -> str:
         """Return the string under which a group of parked tasks is stored."""
         return self.prefix + _GROUP_SEPARATOR.join(group)
 
-    def parse_group_label(self, label: str) -> ParkedGroup:
+    def parse_group_label(self, label: str) -> ParkedTaskGroup:
         """Parse a stored group label into its kind, family and queue."""
-        return ParkedGroup(*label.removeprefix(self.prefix).split(_GROUP_SEPARATOR, 2))
+        return ParkedTaskGroup(*label.removeprefix(self.prefix).split(_GROUP_SEPARATOR, 2))
 
     def document_key(self, name: str) -> str:
         """Return the key of a document that exists once for the plan."""

@@ -20,25 +20,27 @@ Copied = Mapping[str, tuple[str, ...]]
 
 
 #: Whether each fast path is enabled, by name.
-_answers: dict[str, bool] = {}
+_enabled_by_path: dict[str, bool] = {}
 
 
-def may_be_fast(path: str, copied: Copied) -> bool:
+def is_fast_path_enabled(path: str, copied: Copied) -> bool:
     """Return whether a fast path is enabled and all the functions that it copies have known source.
 
     `path` is its name in CELERIAC_SLOW_PATHS. The answer is computed once per process.
     """
-    answer = _answers.get(path)
-    if answer is None:
+    is_enabled = _enabled_by_path.get(path)
+    if is_enabled is None:
         slow = os.environ.get(VARIABLE, "").split(",")
-        answer = _answers[path] = not (path in slow or "all" in slow or changed_functions(copied))
-    return answer
+        is_enabled = _enabled_by_path[path] = not (
+            path in slow or "all" in slow or functions_with_changed_source(copied)
+        )
+    return is_enabled
 
 
-def changed_functions(copied: Copied) -> dict[str, str]:
+def functions_with_changed_source(copied: Copied) -> dict[str, str]:
     """Return the functions whose source has an unknown digest, each with that digest."""
-    now = {name: source_digest(name) for name in copied}
-    return {name: found for name, found in now.items() if found not in copied[name]}
+    digests = {name: source_digest(name) for name in copied}
+    return {name: found for name, found in digests.items() if found not in copied[name]}
 
 
 def source_digest(name: str) -> str:
@@ -53,15 +55,15 @@ def source_digest(name: str) -> str:
         elif isinstance(found, cached_property):
             found = found.func
         code = found.__code__
-        lines = _source_lines(code.co_filename)
+        lines = _read_source_file_lines(code.co_filename)
     except (ImportError, KeyError, AttributeError, OSError, UnicodeError):
         return ""
-    return sha256("\n".join(_code_lines(code, lines)).encode()).hexdigest()[:12]
+    return sha256("\n".join(_function_lines_without_comments(code, lines)).encode()).hexdigest()[:12]
 
 
-def _code_lines(code: CodeType, lines: Sequence[str]) -> Iterator[str]:
+def _function_lines_without_comments(code: CodeType, lines: Sequence[str]) -> Iterator[str]:
     """Yield a function's source lines without comments, blank lines and its docstring."""
-    first, numbers = code.co_firstlineno, set(_line_numbers(code))
+    first, numbers = code.co_firstlineno, set(_code_line_numbers(code))
     body = min(numbers - {first}, default=first)
     is_head = True
     for number in range(first, max(numbers) + 1):
@@ -72,11 +74,11 @@ def _code_lines(code: CodeType, lines: Sequence[str]) -> Iterator[str]:
 
 
 @lru_cache(maxsize=8)
-def _source_lines(path: str) -> list[str]:
+def _read_source_file_lines(path: str) -> list[str]:
     return Path(path).read_text("utf-8").splitlines()
 
 
-def _line_numbers(code: CodeType) -> Iterator[int]:
+def _code_line_numbers(code: CodeType) -> Iterator[int]:
     """Yield the numbers of the lines that contain a function's code, including nested functions."""
     yield code.co_firstlineno
     for _, _, line in code.co_lines():
@@ -84,4 +86,4 @@ def _line_numbers(code: CodeType) -> Iterator[int]:
             yield line
     for const in code.co_consts:
         if isinstance(const, CodeType):
-            yield from _line_numbers(const)
+            yield from _code_line_numbers(const)
