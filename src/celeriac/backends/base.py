@@ -58,7 +58,7 @@ class ResultBackend(Backend):
         raise NotImplementedError
 
     def check_write_allowed(self, task_id: str, run: TaskAttempt) -> ResultWriteDecision:
-        """Return whether a write by this attempt would be accepted."""
+        """Return whether this attempt may store a result. A stored success or a later attempt prevents that."""
         raise NotImplementedError
 
     def sync_before_outcome(self, sync: Callable[[], None]) -> None:
@@ -151,7 +151,7 @@ class ResultBackend(Backend):
         store_result: bool = True,
         state: str = states.SUCCESS,
     ) -> None:
-        """Add a success to its chord, and then store it.
+        """Report a task's success to its chord, if it has one, and then store the result.
 
         The order matters if the worker dies in between. Celery skips a redelivered task whose SUCCESS is stored, so its
         chord part would be missing forever. In this order the task runs again, and its part is counted once.
@@ -254,7 +254,10 @@ class ResultBackend(Backend):
     def _store_result_for_each_batched_call(
         self, task_id: str, result: Any, state: str, traceback: str | None, request: Any
     ) -> None:
-        """Store a batch's outcome for each of its calls. This must precede the batch's own outcome, which ends it."""
+        """Store a batch task's result under the task id of each call that was merged into the batch.
+
+        This must happen before the batch's own result is stored, because that marks the batch as finished.
+        """
         calls = (getattr(request, "headers", None) or {}).get(wire.CALLS)
         if not calls:
             return

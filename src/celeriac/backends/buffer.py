@@ -178,7 +178,7 @@ class ResultBuffer:
                 self.flush()
 
     def try_flush_results_of_task(self, task_id: str) -> None:
-        """Write one task's results ahead of the others, without waiting for the disk syncs.
+        """Write one task's buffered results now, leaving the other results and the pending disk syncs for later.
 
         If the store fails, the results stay buffered and the next flush reports the error.
         """
@@ -197,7 +197,10 @@ class ResultBuffer:
                 self._buffered = [entry for entry in self._buffered if id(entry) not in written]
 
     def _try_flush(self, *, waits: bool = False) -> None:
-        """Flush unless another thread is flushing, or with `waits` after it. The background thread retries errors."""
+        """Flush the buffer, and leave any error for the background thread to retry.
+
+        If another thread is flushing, return immediately, or wait for that thread if `waits` is true.
+        """
         if self._write_lock.acquire(blocking=waits):
             try:
                 self.flush()

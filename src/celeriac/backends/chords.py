@@ -36,7 +36,7 @@ _LAST_POSITION = 2**31
 
 
 class ChordAction(Enum):
-    """The action to take after a part has arrived."""
+    """What to do with a chord after one of its header tasks has finished."""
 
     WAIT = "wait"
     STORED = "wait; the part's result has been stored with it"
@@ -70,7 +70,7 @@ class HeaderTaskOutcome(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FinishedHeaderTask(msgspec.Struct, frozen=True):
-    """A finished part, with the value that its task returned or raised."""
+    """A finished task of a chord's header, with the value that it returned or the exception that it raised."""
 
     task_id: str
     failed: bool
@@ -78,14 +78,14 @@ class FinishedHeaderTask(msgspec.Struct, frozen=True):
 
 
 class ChordProgress(NamedTuple):
-    """The number of parts that a chord has, and the number that have finished."""
+    """The number of tasks in a chord's header, and how many of them have finished."""
 
     size: int
     arrived: int
 
 
 class ChordStore(Protocol):
-    """A store's chord state.
+    """The storage in which a result backend tracks the progress of chords.
 
     An unfinished chord is kept until it fires, because a dead letter can be replayed at any time, unless
     `result_chord_expires` is set. A fired chord is remembered as long as results are, so that late duplicates are
@@ -93,7 +93,7 @@ class ChordStore(Protocol):
     """
 
     def set_expected_size(self, group_id: str, size: int, note: bytes = b"") -> None:
-        """Store the chord's size, and its manifest from `celeriac.backends.chord_manifests`."""
+        """Store the number of header tasks, and the manifest (`note`) that lists their ids and the chord's body."""
 
     def count_task_added_to_chord(self, group_id: str, task_id: str) -> None:
         """Count a task that was added to the chord. Repeating the call has no effect."""
@@ -102,33 +102,39 @@ class ChordStore(Protocol):
         """Store the structure of a header that contains nested groups."""
 
     def record_header_task_outcome(self, part: HeaderTaskOutcome) -> ChordAction:
-        """Store a part's outcome and return the action to take.
+        """Store a header task's outcome, and return whether to keep waiting or to finish the chord.
 
         The task's stored result takes precedence. A superseded attempt is not counted, and a failure after a stored
         success counts as that success.
         """
 
     def read_finished_header_tasks(self, group_id: str) -> list[FinishedHeaderTask]:
-        """Return the finished parts in header order, or none if the chord has fired."""
+        """Return the finished header tasks in order, or an empty list if the body has already been published."""
 
     def read_nested_header_structure(self, group_id: str) -> Payload | None:
         """Return the header's structure, if it was stored."""
 
     def list_open_chords(self) -> dict[str, ChordProgress]:
-        """Return the open chords that have a manifest."""
+        """Return the progress of each unfinished chord whose body and header task ids were stored, by group id."""
 
     def read_stored_body_and_header_ids(self, group_id: str) -> bytes | None:
-        """Return the manifest of an open chord."""
+        """Return the encoded body and header task ids of an unfinished chord, or None if they were not stored."""
 
     def mark_fired(self, group_id: str) -> None:
-        """Record that the body was published, and delete the parts."""
+        """Record that the chord's body was published, and delete the outcomes of its header tasks."""
 
     def mark_failed(self, group_id: str) -> None:
-        """Record that the errbacks were called. The parts are kept, because a replay can mend the chord."""
+        """Record that the chord's errbacks were called.
+
+        The outcomes of its header tasks are kept, because the chord can still complete if the failed ones are replayed.
+        """
 
 
 def decide_chord_action(size: int | None, arrived: int, failed: int, state: str) -> ChordAction:
-    """Return the action for a chord's counts and state. `size` is None until all parts have been sent."""
+    """Decide whether a chord keeps waiting, finishes, or completes after an earlier failure.
+
+    `size` is None until all header tasks have been sent.
+    """
     if state == "fired" or size is None or arrived < size:
         return ChordAction.WAIT
     if state == "open":
@@ -142,7 +148,7 @@ class _UnrevokableGroupResult(GroupResult):
 
 
 class _UnrevokableGroup(group):
-    """The body of a failed chord. Celery would revoke its members, after which mending could not run them."""
+    """A group whose tasks Celery cannot revoke. It wraps a failed chord's body, so that a replay can still run it."""
 
     def freeze(self, *args: Any, **kwargs: Any) -> Any:
         result: Any = super().freeze(*args, **kwargs)
@@ -161,17 +167,17 @@ class ChordBackend(ResultBackend):
 
     @property
     def keep_chords_s(self) -> float | None:
-        """How long an unfinished chord is kept after its last change, or None to keep it until it fires."""
+        """How long an unfinished chord is kept after its last change, or None to keep it until it completes."""
         chord_expires = self.app.conf.get("result_chord_expires")
         return None if chord_expires is None else self.prepare_expires(chord_expires) or None
 
     @property
     def keep_fired_s(self) -> float | None:
-        """How long a fired chord is remembered, or None for no expiry."""
+        """How long a chord is remembered after its body was published, or None for no expiry."""
         return self.keep_chords_s or self.expires or None
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        """Store the chord's size. Celery calls this before it sends the last part."""
+        """Store the number of tasks in a chord's header. Celery calls this before it sends the last of them."""
         self.call_with_retries(
             self.chords.set_expected_size,
             group_id,
@@ -184,7 +190,7 @@ class ChordBackend(ResultBackend):
         self.call_with_retries(self.chords.count_task_added_to_chord, chord_id, result.id)
 
     def apply_chord(self, header_result_args: tuple[Any, ...], body: Any, **_: Any) -> None:
-        """Remember the chord for its manifest, and store the header's structure if it is nested."""
+        """Remember a chord's body and header until its size is known, and store a nested header's structure."""
         self._chords_being_sent.remember_chord(header_result_args[0], header_result_args[1], body)
         if not isinstance(header_result_args[1], list | tuple):
             # A generator header is flat, and reading it here would exhaust it.
@@ -197,7 +203,7 @@ class ChordBackend(ResultBackend):
     def on_chord_part_return(
         self, request: Any, state: str, result: Any, propagate: Any = None, **_: Any
     ) -> None:
-        """Add a part's outcome. If it was the last one, fire, mend or fail the chord.
+        """Record a header task's outcome. After the last one, publish the chord's body or call its errbacks.
 
         Raises:
             kombu.exceptions.OperationalError: If the body cannot be published. The part is then redelivered, and fires
@@ -235,14 +241,17 @@ class ChordBackend(ResultBackend):
         )
 
     def record_part_and_finish_chord(self, part: HeaderTaskOutcome, body: Any) -> ChordAction:
-        """Count a part, and finish the chord if it was the last one. Raises the errors of `on_chord_part_return`."""
+        """Record a header task's outcome, and finish the chord if it was the last one.
+
+        This raises the same errors as `on_chord_part_return`.
+        """
         step: ChordAction = self.call_with_retries(self.chords.record_header_task_outcome, part)
         if step.completes_chord:
             self.end_chord(part.group_id, body, is_mended=step is ChordAction.MEND)
         return step
 
     def end_chord(self, group_id: str, body: Any, *, is_mended: bool = False) -> None:
-        """Publish the body of a complete chord, or fail it if a part has failed."""
+        """Publish the body of a chord whose header has finished, or fail the chord if a header task has failed."""
         # The body and the errbacks may read the results of the parts.
         BUFFER.flush()
         body = maybe_signature(body, app=self.app)
@@ -263,7 +272,7 @@ class ChordBackend(ResultBackend):
             emit("backends", "chord.mended", group_id=group_id)
 
     def encode_part_outcome(self, task_id: str, state: str, value: Any) -> Payload:
-        """Encode a part's outcome. `value` has been through `encode_result`."""
+        """Encode the state and value of a chord's header task. `value` is the output of `encode_result`."""
         payload: Payload = self.encode({"status": state, "result": value})
         return payload
 
@@ -281,7 +290,10 @@ class ChordBackend(ResultBackend):
         self.call_with_retries(self.chords.mark_fired, group_id)
 
     def fail_chord(self, group_id: str, body: Signature, failure: ChordError) -> None:
-        """Fail the body and call its errbacks. The chord can still be mended."""
+        """Mark a chord's body as failed and call its errbacks.
+
+        Replaying the failed header tasks can still complete the chord.
+        """
         emit("backends", "chord.failed", group_id=group_id, error=failure)
         if not self.app.conf.task_allow_error_cb_on_chord_header:
             _remove_errbacks_of_enclosing_chord(body)
@@ -300,7 +312,7 @@ class ChordBackend(ResultBackend):
     def _fail_skipped_header_tasks(
         self, signature: Mapping[str, Any], state: str, error: BaseException
     ) -> None:
-        """Count the last tasks of a canvas that will not run as failed parts of their chord, if they have one."""
+        """Report the last tasks of a canvas that will never run as failed, to the chord whose header contains them."""
         for task in last_tasks_of_canvas(signature):
             options = task["options"]
             if options.get("chord") and options.get("task_id") and options.get("group_index") is not None:
@@ -327,7 +339,7 @@ class ChordBackend(ResultBackend):
                 self.on_chord_part_return(request, states.FAILURE, error)
 
     def join_part_values(self, group_id: str, parts: list[FinishedHeaderTask]) -> list[Any]:
-        """Return the parts' values, nested like the header."""
+        """Return the results of a chord's header tasks, as nested lists if the header contains groups."""
         header = self.call_with_retries(self.chords.read_nested_header_structure, group_id)
         if header is None:
             return [part.value for part in parts]

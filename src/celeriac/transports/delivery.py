@@ -120,7 +120,7 @@ class MessageDeliverer(ABC, Generic[Item]):
         )
 
     def request_fetch(self) -> None:
-        """Fetch in the next iteration."""
+        """Make the next event loop iteration fetch messages from the broker."""
         self._should_fetch = True
         if self.next_due_time is not None and self.next_due_time <= self._clock.wall():
             # A full pool cannot fetch, so a due time in the past would wake the loop again at once.

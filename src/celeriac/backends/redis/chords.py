@@ -98,7 +98,7 @@ class RedisChordStore:
         )
 
     def _try_claim_failed_chord_recovery(self, part: HeaderTaskOutcome) -> bool:
-        """Claim the right to publish the body of a failed chord, if all of its parts have now succeeded."""
+        """Try to become the process that publishes a failed chord's body, if all header tasks have now succeeded."""
         if any(finished.failed for finished in self.read_finished_header_tasks(part.group_id)):
             return False
         claim = self._group_key(part.group_id, ".c")
@@ -263,7 +263,7 @@ class LegacyChordStore:
     def record_header_task_outcome(
         self, part: HeaderTaskOutcome, keys_of_task: tuple[str, str]
     ) -> ChordAction:
-        """Store a part's outcome and return the action to take."""
+        """Store a header task's outcome, and return whether to keep waiting or to finish the chord."""
         size, added, arrived, failed, state = self._store.run(
             "former_arrive",
             [*self._chord_and_parts_keys(part.group_id), *keys_of_task],
@@ -279,7 +279,7 @@ class LegacyChordStore:
         return decide_chord_action(int(size) + added if size else None, arrived, failed, state.decode())
 
     def read_finished_header_tasks(self, group_id: str) -> list[tuple[str, bool, Payload]]:
-        """Return the task id, failure flag and payload of each finished part, in header order."""
+        """Return the task id, failure flag and payload of each finished header task, in order."""
         found: dict[bytes, bytes] = self._store.client.hgetall(self._chord_and_parts_keys(group_id)[1])
         named = [(name.decode().partition(":"), stored) for name, stored in found.items()]
         named.sort(key=lambda item: int(item[0][0]))
@@ -291,11 +291,14 @@ class LegacyChordStore:
         return found
 
     def mark_fired(self, group_id: str) -> None:
-        """Record that the body was published, and delete the parts."""
+        """Record that the chord's body was published, and delete the outcomes of its header tasks."""
         self._store.run("former_fired", self._chord_and_parts_keys(group_id), [self._keep_fired_ms])
 
     def mark_failed(self, group_id: str) -> None:
-        """Record that the errbacks were called. The parts are kept, because a replay can recover the chord."""
+        """Record that the chord's errbacks were called.
+
+        The outcomes of its header tasks are kept, because the chord can still complete if the failed ones are replayed.
+        """
         self._store.run(
             "former_note", self._chord_and_parts_keys(group_id), ["set", "state", "failed", self._keep_ms]
         )

@@ -131,7 +131,10 @@ class PublishingChannel(virtual.Channel):
             return [(key, "", queue) for key, queue in queues.list_bindings(db, exchange)]
 
     def _record_declaration_if_new(self, *declared: Any) -> bool:
-        """Return True the first time this channel makes a declaration. Sending recreates a deleted queue."""
+        """Remember a declaration, and return whether this channel is making it for the first time.
+
+        Repeating it is unnecessary, because publishing recreates a deleted queue.
+        """
         if declared in self._declared:
             return False
         self._declared.add(declared)
