@@ -123,10 +123,17 @@ class SqlChordStore:
                 "WHERE group_id = :id",
                 {**chord, "arrived": arrived, "failed": failed},
             )
-        return decide_chord_action(None if size is None else size + added, arrived, failed, state)
+            action = decide_chord_action(None if size is None else size + added, arrived, failed, state)
+            if action is ChordAction.WAIT and self._store_header_task_result(part):
+                return ChordAction.STORED
+        return action
 
     def _begin_header_task_transaction(self, part: HeaderTaskOutcome) -> AbstractContextManager[Execute]:
         return self._database.transaction()
+
+    def _store_header_task_result(self, part: HeaderTaskOutcome) -> bool:
+        """Write `part.result` in the part's transaction if the database supports that, and return whether it did."""
+        return False
 
     def _store_header_task_outcome(self, execute: Execute, part: HeaderTaskOutcome) -> tuple[int, int]:
         """Store one header task's outcome, and return how the chord's finished and failed counts change."""

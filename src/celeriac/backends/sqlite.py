@@ -17,7 +17,7 @@ from celeriac.backends.chords import HeaderTaskOutcome
 from celeriac.backends.sql import SqlBackend
 from celeriac.backends.sql_chords import SqlChordStore
 from celeriac.backends.sql_tables import Execute
-from celeriac.backends.sqlite_file import SQLiteResultsDatabase
+from celeriac.backends.sqlite_file import SQLiteResultsDatabase, write_result_unless_superseded
 from celeriac.backends.waiting import ResultChangeSubscription
 from celeriac.errors import ResultsError
 
@@ -41,9 +41,16 @@ class SQLiteChordStore(SqlChordStore):
         # Until its task is acknowledged, a part that a power failure undoes is counted again after the redelivery.
         return self._database.transaction(syncs_before_ack=not part.failed)
 
+    def _store_header_task_result(self, part: HeaderTaskOutcome) -> bool:
+        return part.result is not None and write_result_unless_superseded(
+            self._database.connection(), part.result
+        )
+
 
 class SQLiteBackend(SqlBackend):
     """Stores results, groups and chords in an SQLite file."""
+
+    stores_result_with_part = True
 
     def __init__(self, app: Celery, url: str | None = None, **kwargs: Any) -> None:
         path = path_from_url(url or "")

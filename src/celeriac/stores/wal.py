@@ -16,6 +16,9 @@ import weakref
 
 from celeriac.stores.space import SPARE_BYTES
 
+#: Twice the log's size limit, in pages of the default size.
+_AUTOMATIC_CHECKPOINT_PAGES = 2 * SPARE_BYTES // 4096
+
 
 class WriteAheadLog:
     """The write-ahead log of one SQLite connection, which can be synced to disk outside the write lock.
@@ -32,6 +35,8 @@ class WriteAheadLog:
         is_wal = connection.execute("PRAGMA journal_mode").fetchone()[0] == "wal"
         connection.execute(f"PRAGMA synchronous = {'NORMAL' if is_wal else 'FULL'}")
         if is_wal:
+            # Leave checkpoints to `checkpoint_if_too_large`. SQLite's own remain as a fallback for other writes.
+            connection.execute(f"PRAGMA wal_autocheckpoint = {_AUTOMATIC_CHECKPOINT_PAGES}")
             path = connection.execute("SELECT CAST(file AS blob) FROM pragma_database_list").fetchone()[0]
             try:
                 # SQLite has no locks on this file, so closing a second descriptor releases none.
@@ -56,10 +61,11 @@ class WriteAheadLog:
     def checkpoint_if_too_large(self, connection: sqlite3.Connection) -> None:
         """Checkpoint and restart the write-ahead log if it has outgrown its size limit. Call this after a commit.
 
-        SQLite's automatic checkpoint cannot finish while other processes keep writing. The log would then grow, and
-        every commit would run another checkpoint. This one briefly blocks writers, and gives up if the file is busy.
+        SQLite's automatic checkpoint cannot finish while other processes keep writing, so each commit would repeat it,
+        with two disk syncs. This one briefly blocks writers, and gives up if the file is busy.
         """
-        if self._descriptor is not None and os.fstat(self._descriptor).st_size > SPARE_BYTES:
+        # After fstat, Linux gives the next write a precise timestamp, and syncing that costs another disk write.
+        if self._descriptor is not None and os.lseek(self._descriptor, 0, os.SEEK_END) > SPARE_BYTES:
             try:
                 connection.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
             except sqlite3.OperationalError:

@@ -170,6 +170,19 @@ def test_chord_parts_share_one_sync_in_the_flush_before_their_acks(app, disk, bu
     assert disk.durable_rows("results.db", "chord_parts") == 3
 
 
+def test_chord_part_and_its_result_are_committed_together(app, disk, buffer):
+    buffer.begin()
+    statements = []
+    app.backend.file.connection().set_trace_callback(statements.append)
+
+    run_in_worker(app, "echo", "part", group="group", group_index=0, chord=next_step(app)[0])
+
+    assert statements.count("COMMIT") == 1
+    assert statements[-1] == "COMMIT"
+    assert count_rows(disk.directory / "results.db", "results") == 1
+    assert count_rows(disk.directory / "results.db", "chord_parts") == 1
+
+
 def test_failed_sync_holds_back_the_results_and_is_repeated(app, disk, buffer, monkeypatch):
     def fail(descriptor):
         raise OSError(errno.EIO, "Input/output error")
@@ -218,10 +231,8 @@ def test_file_without_a_log_is_synced_by_sqlite(tmp_path):
         assert db.execute("PRAGMA synchronous").fetchone() == (2,)
 
 
-def test_log_restarts_when_automatic_checkpoints_do_not_keep_up(tmp_path):
+def test_log_restarts_at_its_size_limit(tmp_path):
     with closing(BrokerFileConnection(ParsedBrokerUrl(tmp_path / "broker.db"))) as store:
-        with store.read_connection() as db:
-            db.execute("PRAGMA wal_autocheckpoint = 0")
         for number in range(30):
             with store.write_transaction() as db:
                 db.execute("INSERT INTO meta VALUES (?, hex(zeroblob(200000)))", (str(number),))

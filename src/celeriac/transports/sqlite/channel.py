@@ -49,9 +49,10 @@ class SQLiteDeliverer(delivery.MessageDeliverer[FetchedRow]):
     def _fetch_batch(self, wall: float) -> Sequence[FetchedRow]:
         acking, no_ack_queues = self._channel.consumed_queues_by_ack_mode()
         with self._channel.store.read_connection() as db:
-            if not messages.has_ready_messages(db, acking + no_ack_queues, wall):
-                self.next_due_time = messages.next_delayed_message_due_time(db, acking + no_ack_queues)
-                return ()
+            fetch_at = messages.next_fetch_time(db, acking + no_ack_queues, wall)
+        if fetch_at is None or fetch_at > wall:
+            self.next_due_time = fetch_at
+            return ()
         return self._fetch_rows_and_send_acks(acking, no_ack_queues, wall)
 
     def _fetch_rows_and_send_acks(

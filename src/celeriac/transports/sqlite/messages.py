@@ -77,25 +77,19 @@ def promote_delayed_early(db: sqlite3.Connection, queue: str, at_most: int) -> i
     return db.execute(f"UPDATE messages SET due = NULL WHERE id IN ({earliest})", (queue, at_most)).rowcount
 
 
-def next_delayed_message_due_time(db: sqlite3.Connection, names: Sequence[str]) -> float | None:
-    """Return when the next delayed message in these queues is due, in seconds since the epoch."""
-    placeholders = ",".join("?" * len(names))
-    row = db.execute(
-        f"SELECT min(due) FROM messages WHERE due IS NOT NULL AND queue IN ({placeholders})", tuple(names)
-    ).fetchone()
-    return None if row[0] is None else float(row[0])
+def next_fetch_time(db: sqlite3.Connection, names: Sequence[str], now: float) -> float | None:
+    """Return when a fetch from these queues may find a message, without taking the write lock.
 
-
-def has_ready_messages(db: sqlite3.Connection, names: Sequence[str], now: float) -> bool:
-    """Return whether a fetch may find a message, without taking the write lock."""
-    if db.execute("SELECT 1 FROM messages WHERE due <= ? LIMIT 1", (now,)).fetchone():
-        return True
-    return any(
-        db.execute(
-            "SELECT 1 FROM messages WHERE queue = ? AND owner IS NULL AND due IS NULL LIMIT 1", (name,)
-        ).fetchone()
-        for name in names
-    )
+    That is `now` if a message is ready or due, otherwise the time at which the next one is due, or None.
+    """
+    in_queues = f"queue IN ({','.join('?' * len(names))})"
+    fetch_at: float | None = db.execute(
+        f"SELECT CASE WHEN EXISTS (SELECT 1 FROM messages WHERE {in_queues} AND owner IS NULL AND due IS NULL)"
+        " OR EXISTS (SELECT 1 FROM messages WHERE due <= ?) THEN ?"
+        f" ELSE (SELECT min(due) FROM messages WHERE due IS NOT NULL AND {in_queues}) END",
+        (*names, now, now, *names),
+    ).fetchone()[0]
+    return fetch_at
 
 
 def is_consumer_registered(db: sqlite3.Connection, owner: int) -> bool:
