@@ -108,7 +108,9 @@ def left_in(backend: Any) -> int:
     if isinstance(backend, PostgresBackend):
         tables = ("results", "groups", "chords", "chord_parts")
         with backend.database.autocommit_executor() as execute:
-            return sum(execute(f"SELECT count(*) FROM celeriac_{table}", {}).scalar() for table in tables)
+            return sum(
+                execute(f"SELECT count(*) FROM celeriac_{table}", {}).fetchone()[0] for table in tables
+            )
     if isinstance(backend, SQLiteBackend):
         counts = [
             f"(SELECT count(*) FROM {table})" for table in ("results", "groups", "chords", "chord_parts")

@@ -134,7 +134,7 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
 
     def _drop_inherited_subscription(self) -> None:
         protect_inherited_from_gc(
-            self.result_consumer.detach_subscription(), vars(self).pop("_watcher", None)
+            self.result_consumer.detach_subscription(), self.__dict__.pop("_watcher", None)
         )
 
     @cached_property
