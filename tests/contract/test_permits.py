@@ -173,9 +173,9 @@ def test_a_task_behind_a_dead_holder_is_handed_off(queue: Queue, eventually: Eve
         ]
 
     assert (handoffs or eventually(sweep, within=60)) == [queue.stored("b")]
-    assert queue.permits.handoffs(queue.name) == [queue.stored("b")]
+    assert queue.permits.released_unconfirmed_tasks(queue.name) == [queue.stored("b")]
     assert queue.permits.confirm_released_tasks_published([(queue.stored("b"), LONG)]) == []
-    assert queue.permits.handoffs(queue.name) == []
+    assert queue.permits.released_unconfirmed_tasks(queue.name) == []
     assert queue.acquire("b")
 
 
@@ -208,7 +208,7 @@ def test_a_late_confirmation_does_not_erase_a_task_that_was_parked_again(
     permits.confirm_released_tasks_published([(queue.stored("b"), LONG)])
     assert queue.release("a") == [newer]
     permits.confirm_released_tasks_published([(queue.stored("b"), LONG)])
-    assert permits.handoffs(queue.name) == [newer]
+    assert permits.released_unconfirmed_tasks(queue.name) == [newer]
 
 
 def test_a_second_message_with_the_same_id_does_not_overwrite_the_first(

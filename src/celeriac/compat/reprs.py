@@ -27,7 +27,7 @@ _SCALARS = frozenset({int, float, bool, type(None)})
 _BRACKETS: dict[type, tuple[str, str]] = {dict: ("{", "}"), list: ("[", "]"), tuple: ("(", ")")}
 
 
-class _NeedsCelery(Exception):
+class _NeedsStockSaferepr(Exception):
     """A value is too long, contains itself, or has a type that the fast path does not support."""
 
 
@@ -38,7 +38,7 @@ def fast_saferepr(value: Any, max_chars: int | None, levels: int | None = DEFAUL
             text = _repr_within_length_limit(value, max_chars, levels, ())
             if len(text) < max_chars:
                 return text
-        except _NeedsCelery:
+        except _NeedsStockSaferepr:
             pass
     described: str = saferepr(value, max_chars, levels)  # type: ignore[arg-type]
     return described
@@ -52,12 +52,12 @@ def _repr_within_length_limit(value: Any, max_chars: int, levels: int, parents: 
     if kind is str and len(value) < max_chars:
         return "'" + value.replace("'", "\\'") + "'"
     if kind not in _BRACKETS:
-        raise _NeedsCelery
+        raise _NeedsStockSaferepr
     opening, closing = ("(", ",)") if kind is tuple and len(value) == 1 else _BRACKETS[kind]
     if levels <= 0:
         return f"{opening}...{closing}"
     if id(value) in parents:
-        raise _NeedsCelery
+        raise _NeedsStockSaferepr
     parents += (id(value),)
     parts = []
     for item in value:
@@ -73,10 +73,10 @@ def _repr_within_length_limit(value: Any, max_chars: int, levels: int, parents: 
                 f"{_repr_within_length_limit(value[item], max_chars, levels - 1, parents)}"
             )
         else:
-            raise _NeedsCelery
+            raise _NeedsStockSaferepr
         max_chars -= len(part)
         if max_chars <= 0:
-            raise _NeedsCelery
+            raise _NeedsStockSaferepr
         parts.append(part)
     return f"{opening}{', '.join(parts)}{closing}"
 

@@ -236,7 +236,7 @@ class PermitStore(Protocol):
     def iter_parked_messages(self, prefix: str) -> Iterator[ParkedMessage]:
         """Yield the parked tasks of all limits with this prefix. Those of one limit are in order."""
 
-    def handoffs(self, prefix: str) -> list[ParkedMessage]:
+    def released_unconfirmed_tasks(self, prefix: str) -> list[ParkedMessage]:
         """Return the tasks that have been released, but whose publishing has not been confirmed."""
 
     def remove_parked_task(self, limit: str, ticket: str) -> bool:

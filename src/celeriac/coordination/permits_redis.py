@@ -203,7 +203,7 @@ class RedisPermitStore:
                 _pair_limits_with_tickets(names, self._run_permit_script("tickets", names, -1))
             )
 
-    def handoffs(self, prefix: str) -> list[ParkedMessage]:
+    def released_unconfirmed_tasks(self, prefix: str) -> list[ParkedMessage]:
         candidates = set(self._read_unconfirmed_releases())
         # Release e689fc88 does not list its hand-offs, but an abandoned one makes its limit due.
         if names := self._due_limit_names([prefix], _CHUNK):

@@ -518,7 +518,7 @@ class SqlPermitStore:
     def iter_parked_messages(self, prefix: str) -> Iterator[ParkedMessage]:
         return self._iter_parked_messages_matching(_starts_with_condition(_row.limit_name, prefix))
 
-    def handoffs(self, prefix: str) -> list[ParkedMessage]:
+    def released_unconfirmed_tasks(self, prefix: str) -> list[ParkedMessage]:
         return _parse_parked_messages(
             self._fetch_rows(_STORED.where(IS_HANDOFF, _starts_with_condition(_row.limit_name, prefix)))
         )

@@ -42,12 +42,12 @@ from celeriac.publish.publisher import BrokerSendAttempt, CallMerged
 
 T = TypeVar("T")
 _FULL_POLL_S = 0.1
-#: How long a sender of plain tasks remembers which queues have blocked tasks, and how long after an outage.
+#: How long a sender caches which queues have blocked tasks: normally, and after the store was unavailable.
 _BLOCKED_CHECK_S, _BLOCKED_CHECK_RETRY_S = 0.1, 30.0
 
 
 class _SendProgress:
-    """Publishes the messages of one send, and keeps track of those that any store has accepted.
+    """Publishes the messages of one send, and tracks which of them the broker, the spool or the store has accepted.
 
     Attributes:
         accepted: The ids of the calls that will run.
@@ -60,7 +60,7 @@ class _SendProgress:
         self._unconfirmed: list[EncodedMessage] = []
 
     def mark_messages_accepted(self, messages: Sequence[EncodedMessage]) -> None:
-        """Note that messages were published, parked or spooled."""
+        """Record that messages were published, parked or spooled."""
         self.accepted += _task_ids(messages)
         self._unconfirmed += messages
 
@@ -94,7 +94,7 @@ class _SendProgress:
         return remaining
 
     def unsent_messages(self, messages: Sequence[EncodedMessage]) -> list[EncodedMessage]:
-        """Return the messages that no store has. Merged calls share an id, and are stored in order."""
+        """Return the messages that were not accepted anywhere. Merged calls share an id, and are accepted in order."""
         stored, unsent = Counter([*self.accepted, *self._in_doubt]), []
         for message, task_id in zip(messages, _task_ids(messages), strict=True):
             stored[task_id] -= 1
@@ -103,7 +103,7 @@ class _SendProgress:
         return unsent
 
     def partial_send_error(self, error: Exception, unsent: Sequence[EncodedMessage]) -> PartlySent | None:
-        """Return an error that accounts for every call, or None if `error` does so."""
+        """Return an error that lists the sent and unsent tasks, or None if `error` should be raised as it is."""
         if isinstance(error, PartlySent):
             error.sent, error.in_doubt = tuple(self.accepted), tuple(self._in_doubt)
             error.unsent = tuple(_task_ids(unsent))
@@ -126,7 +126,7 @@ class _SendProgress:
 
 
 class FlowAdmission:
-    """Implements the publisher's `FlowAdmission` protocol for one app."""
+    """Applies an app's flow control to the messages that its publisher sends."""
 
     def __init__(
         self,
@@ -151,7 +151,7 @@ class FlowAdmission:
     def add_flow_headers_and_claim_uniqueness(
         self, headers: dict[str, Any], properties: dict[str, Any], unsent: Callable[[str], bool] | None
     ) -> tuple[dict[str, Any] | None, CallMerged | None]:
-        """Complete a call's identity and request its claim. See `celeriac.publish.publisher.FlowAdmissionProtocol`."""
+        """Add a call's flow-control headers, and claim it if it is unique."""
         if has_flow_headers_of_another_task(headers):
             for name in CALL_HEADERS:
                 headers.pop(name, None)
@@ -183,7 +183,7 @@ class FlowAdmission:
                     snapshot, lambda item: unsent(item.task_id), self._deadline_s / 4
                 )
             )
-        except Exception as error:  # The result backend is involved too. Equal calls still run one at a time.
+        except Exception as error:  # The result backend is involved too. Duplicates still run one at a time.
             emit("flow", "limit.blind", task=task, error=str(error))
             return headers, None
         return _apply_duplicate_decision(decision, headers, properties)
@@ -205,7 +205,7 @@ class FlowAdmission:
                 self._run_with_store_deadline(release_claims_and_reservations, len(messages))
 
     def bounded_queue_has_blocked_tasks(self, messages: Sequence[EncodedMessage]) -> bool:
-        """Return whether blocked tasks take up room in a queue that one of these plain messages goes to."""
+        """Return whether one of these messages goes to a queue whose blocked tasks count against its `max_length`."""
         queues = {
             item.queue
             for item in messages
@@ -386,7 +386,7 @@ class FlowAdmission:
         return [label for label in labels if names.parse_group_label(label).kind in REASONS]
 
     def _is_store_visible_to_workers(self, messages: Sequence[Headers]) -> bool:
-        """Return False if no worker would find what this process stores."""
+        """Return False if the coordination store is a local file that no worker reads."""
         if not self._context.store_may_be_unreachable_for_workers or any(
             wire.BLOCKED in headers for headers in messages
         ):
@@ -438,7 +438,7 @@ def _task_ids(messages: Sequence[EncodedMessage]) -> list[str]:
 
 
 def _is_retry_or_deferral(headers: Headers) -> bool:
-    """Return whether a message continues a task that was accepted earlier."""
+    """Return whether a message is a retry, a deferral or a replay of a task that was accepted earlier."""
     return bool(headers.get("retries")) or wire.HELD in headers or wire.GENERATION in headers
 
 

@@ -63,7 +63,7 @@ def export_blocked_tasks(source: FlowContext, app: Celery) -> Iterator[Mapping[s
     permits, prefix = source.permits, source.names.prefix
     limits_in_use = _copy_permit_reservations(source, target.context)
     for entries, is_parked in (
-        (permits.handoffs(prefix), False),
+        (permits.released_unconfirmed_tasks(prefix), False),
         (permits.iter_parked_messages(prefix), True),
     ):
         tasks = (

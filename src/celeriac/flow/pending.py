@@ -273,7 +273,9 @@ class BlockedTaskStore:
 
     def _released_tasks_not_yet_published(self) -> list[_BlockedTask]:
         return list(
-            self._decode_parked_messages(self._context.permits.handoffs(self._names.prefix), is_leaving=True)
+            self._decode_parked_messages(
+                self._context.permits.released_unconfirmed_tasks(self._names.prefix), is_leaving=True
+            )
         )
 
     def _duplicate_calls_from_older_version(self) -> list[_BlockedTask]:

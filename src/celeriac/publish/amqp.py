@@ -206,14 +206,17 @@ class TaskMessageSender:
         exchange: Any = None,
         routing_key: str | None = None,
         queue: Any = None,
-        **said: Any,
+        **options: Any,
     ) -> Any:
-        """Send a task message. `said` holds the other options of Celery's sender, and unknown ones become
+        """Send a task message. `options` holds the other options of Celery's sender, and unknown ones become
         properties.
         """
-        if "after" in said:
-            said["headers"] = {**(said.get("headers") or {}), **dependency_headers(said.pop("after"))}
-        if (said.get("serializer") or self._serializer) != "json":
+        if "after" in options:
+            options["headers"] = {
+                **(options.get("headers") or {}),
+                **dependency_headers(options.pop("after")),
+            }
+        if (options.get("serializer") or self._serializer) != "json":
             add_downstream_tasks_header(message[0], message[2])
         guard = self._guard
         if guard is not None:
@@ -221,21 +224,21 @@ class TaskMessageSender:
             producer = (
                 producer if isinstance(producer, Publisher) else EncryptingAndSigningProducer(producer, guard)
             )
-        retry = said.get("retry")
+        retry = options.get("retry")
         retry = self._retry if retry is None else retry
         needs_stock_sender = not isinstance(producer, Publisher) or signals.task_sent.receivers
         if needs_stock_sender or (retry and follows_from_a_task()):
-            return self._stock_sender(producer, name, message, exchange, routing_key, queue, **said)
+            return self._stock_sender(producer, name, message, exchange, routing_key, queue, **options)
         headers, properties, body, sent_event = message
-        route = self._resolve_route(exchange, routing_key, queue, said)
-        policy = {**self._policy, **(said.pop("retry_policy", None) or {})}
-        serializer = said.pop("serializer", None) or self._serializer
-        compression = said.pop("compression", None) or self._compression
-        timeout, confirm_timeout = said.pop("timeout", None), said.pop("confirm_timeout", None)
-        dispatcher = said.pop("event_dispatcher", None)
-        headers.update(said.pop("headers", None) or {})
-        said.pop("retry", None)
-        properties.update(said)
+        route = self._resolve_route(exchange, routing_key, queue, options)
+        policy = {**self._policy, **(options.pop("retry_policy", None) or {})}
+        serializer = options.pop("serializer", None) or self._serializer
+        compression = options.pop("compression", None) or self._compression
+        timeout, confirm_timeout = options.pop("timeout", None), options.pop("confirm_timeout", None)
+        dispatcher = options.pop("event_dispatcher", None)
+        headers.update(options.pop("headers", None) or {})
+        options.pop("retry", None)
+        properties.update(options)
         run: Callable[..., Any] = call
         if signals.before_task_publish.receivers:
             if producer.is_collecting_batch_in_this_thread:
@@ -316,20 +319,26 @@ class TaskMessageSender:
         return last
 
     def _send_published_signal_and_event(
-        self, name: str, message: Any, way: MessageRoute, producer: Any, dispatcher: Any, **retrying: Any
+        self,
+        name: str,
+        message: Any,
+        route: MessageRoute,
+        producer: Any,
+        dispatcher: Any,
+        **retry_options: Any,
     ) -> None:
         """Send the `after_task_publish` signal and the `task-sent` event for a published message."""
         headers, _, body, event = message
         signals.after_task_publish.send(
-            sender=name, body=body, headers=headers, exchange=way.exchange, routing_key=way.routing_key
+            sender=name, body=body, headers=headers, exchange=route.exchange, routing_key=route.routing_key
         )
         # A merged call has no task of its own, so it must not create a run.
         if event and wire.MERGED_INTO not in headers:
-            exchange = way.exchange.name if isinstance(way.exchange, Exchange) else way.exchange
-            event.update(queue=way.queue, exchange=exchange, routing_key=way.routing_key)
+            exchange = route.exchange.name if isinstance(route.exchange, Exchange) else route.exchange
+            event.update(queue=route.queue, exchange=exchange, routing_key=route.routing_key)
             if wire.SENT in headers:
                 event["sent_at"] = headers[wire.SENT]
-            (dispatcher or self._amqp.event_dispatcher).publish("task-sent", event, producer, **retrying)
+            (dispatcher or self._amqp.event_dispatcher).publish("task-sent", event, producer, **retry_options)
 
 
 def _chord_body_of_message(body: Any) -> Any:

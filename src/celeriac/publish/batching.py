@@ -85,7 +85,7 @@ def publish_batch(
     `declare` declares an entity unless that has already been done. Errors from the channel propagate.
 
     Raises:
-        Refused: If the broker accepted only some of the messages.
+        PartlyRejected: If the broker accepted only some of the messages.
     """
     if channel.connection is None:
         # RabbitMQ closes the connection after an invalid message. This error makes the publisher reconnect.

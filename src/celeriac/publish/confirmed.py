@@ -36,7 +36,7 @@ def publish_to_exchange(channel: Any, message: Any, arguments: Mapping[str, Any]
 
     Raises:
         Unroutable: If the message is mandatory and no queue is bound for it.
-        Refused: If a queue rejects a task.
+        PartlyRejected: If a queue rejects a task.
     """
     try:
         publish_and_await_confirms(channel, [(message, arguments)])
@@ -54,7 +54,7 @@ def publish_to_queue(
     """Publish one message to a queue, declaring the entities in `declare` again if the queue has been deleted.
 
     Raises:
-        Refused: If the queue is full.
+        PartlyRejected: If the queue is full.
         RecoverableConnectionError: If the queue still does not exist.
     """
     try:
@@ -78,7 +78,7 @@ def publish_and_await_confirms(channel: Any, messages: Sequence[tuple[Any, Mappi
     The messages use a dedicated channel of the same connection. After a connection error, their status is unknown.
 
     Raises:
-        Refused: If a queue is full or does not exist.
+        PartlyRejected: If a queue is full or does not exist.
     """
     connection = channel.connection
     connection.process_available_frames()

@@ -293,11 +293,11 @@ class Publisher(ValidatingProducer):
                 self._merged_callbacks.append(done)
         raise merged
 
-    def encode_message(self, body: Any, **said: Any) -> EncodedMessage:
+    def encode_message(self, body: Any, **options: Any) -> EncodedMessage:
         """Return the task message that `publish` would send for these arguments."""
         before, self._collected = self._collected, []
         try:
-            self.publish(body, **said)
+            self.publish(body, **options)
             return self._collected[0]
         finally:
             self._collected = before

@@ -197,7 +197,7 @@ class Spool:
 _ATTEMPT = "celeriac-attempt"
 
 
-class Unreadable(ValueError):
+class UnreadableRecord(ValueError):
     """A record is damaged."""
 
 
@@ -233,11 +233,11 @@ def _encode_message(message: EncodedMessage, idempotency_key: str) -> dict[str, 
 
 
 def decode_record(payload: bytes) -> list[EncodedMessage]:
-    """Deserialize a record. Raise `Unreadable` for any invalid input."""
+    """Deserialize a record. Raise `UnreadableRecord` for any invalid input."""
     try:
         return [_decode_message(entry) for entry in loads(payload)]
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
-        raise Unreadable(f"the record cannot be read: {error!r}") from error
+        raise UnreadableRecord(f"the record cannot be read: {error!r}") from error
 
 
 def _decode_message(fields: dict[str, Any]) -> EncodedMessage:

@@ -33,22 +33,22 @@ class EncryptingAndSigningProducer:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._producer, name)
 
-    def publish(self, body: Any, *args: Any, **said: Any) -> Any:
+    def publish(self, body: Any, *args: Any, **options: Any) -> Any:
         """Publish through the wrapped producer."""
-        headers = said.get("headers")
+        headers = options.get("headers")
         if headers is not None and is_task_message(body, headers):
-            compression = said.pop("compression", None) or self._producer.compression
+            compression = options.pop("compression", None) or self._producer.compression
             encoded = self._guard.protect_outgoing(
                 body,
                 headers,
-                said,
-                serializer=said.pop("serializer", None) or self._producer.serializer,
+                options,
+                serializer=options.pop("serializer", None) or self._producer.serializer,
                 compression=compression,
             )
             body = encoded.body
-            said |= encoded._asdict()
-            del said["body"]
-        return self._producer.publish(body, *args, **said)
+            options |= encoded._asdict()
+            del options["body"]
+        return self._producer.publish(body, *args, **options)
 
 
 #: Extra size allowed when an accepted task is published again, as in a retry, because its headers grow.

@@ -16,7 +16,7 @@ from celeriac.errors import TaskError
 from celeriac.tasks.event_loops import run_in_process_loop
 
 #: The asyncio executor's greenlets have a method with this name, which runs a coroutine on the pool's loop.
-DRIVER = "celeriac_drive"
+DRIVER = "celeriac_run_coroutine"
 
 #: Context managers that wrap every task's coroutine. Frameworks use them to clean up in the same loop.
 AROUND: list[Callable[[], AbstractAsyncContextManager[None]]] = []

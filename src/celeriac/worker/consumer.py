@@ -323,7 +323,7 @@ def build_validating_task_strategy(task: Any, app: Any, consumer: Any, **options
     fast_handler = build_fast_message_handler(task, app, consumer)
 
     def task_message_handler(
-        message: Any, body: Any, ack: Any, reject: Any, callbacks: Any, **more: Any
+        message: Any, body: Any, ack: Any, reject: Any, callbacks: Any, **extra_options: Any
     ) -> Any:
         validate_task_message(message)
         if REVOKED in message.headers:
@@ -339,6 +339,6 @@ def build_validating_task_strategy(task: Any, app: Any, consumer: Any, **options
             ack, reject = message.ack_log_error, message.reject_log_error
         if fast_handler is not None and body is None and fast_handler(message, ack, reject, callbacks):
             return None
-        return handle(message, body, ack, reject, callbacks, **more)
+        return handle(message, body, ack, reject, callbacks, **extra_options)
 
     return task_message_handler

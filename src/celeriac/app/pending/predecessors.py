@@ -115,7 +115,7 @@ class LostDependencyDetector:
 
     def _iter_messages_blocked_by_flow_control(self) -> Iterator[EncodedMessage]:
         permits, prefix = self._context.permits, self._context.names.prefix
-        for stored in chain(permits.iter_parked_messages(prefix), permits.handoffs(prefix)):
+        for stored in chain(permits.iter_parked_messages(prefix), permits.released_unconfirmed_tasks(prefix)):
             with suppress(ValueError):
                 yield decode_stored_message(stored.message)
 

@@ -23,7 +23,7 @@ from celeriac.publish.draining import (
     make_stored_message_sender,
     publish_and_delete_records,
 )
-from celeriac.publish.spool import SpoolRecord, Unreadable, decode_record
+from celeriac.publish.spool import SpoolRecord, UnreadableRecord, decode_record
 from celeriac.runtime import runtime_of
 from celeriac.transports.generic import broker_unreachable_error
 
@@ -81,7 +81,7 @@ def _summarize_messages_in_record(record: SpoolRecord) -> list[_StoredMessageSum
             )
             for message in decode_record(record.payload)
         ]
-    except Unreadable:
+    except UnreadableRecord:
         return [_StoredMessageSummary(_TaskSummaryHeaders(), "", UNKNOWN_QUEUE, [])] * record.tasks
 
 
@@ -225,7 +225,7 @@ def _revoke_and_delete_tasks_in_page(
                 if ids
                 else []
             )
-        except Unreadable:
+        except UnreadableRecord:
             continue
         if messages and (revoked := revoke(messages)):
             page.delete(record, revoked)

@@ -180,7 +180,7 @@ class CoroutineBridgeGreenlet(greenlet):
             function = None
             function = self._switch_to_parent(_FINISHED)
 
-    def celeriac_drive(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+    def celeriac_run_coroutine(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Run a coroutine to completion, passing each future that it awaits to the parent greenlet."""
         send: Callable[[Any], Any] = coroutine.send
         value: Any = None

@@ -51,8 +51,8 @@ def drain_outbox(outbox: Outbox, send: StoredMessageSender) -> tuple[int, bool]:
         The number of tasks published, and whether rows remain, for example because a queue is full.
 
     Raises:
-        Away: If the broker is unavailable.
-        Busy: If another process is publishing from the same SQLite file.
+        BrokerOutage: If the broker is unavailable.
+        OutboxLocked: If another process is publishing from the same SQLite file.
     """
     published, last_id, full_queues = 0, 0, set[str]()
     while True:
@@ -69,7 +69,7 @@ def drain_outbox(outbox: Outbox, send: StoredMessageSender) -> tuple[int, bool]:
 
 
 class RelayWakeup:
-    """The work that one transaction leaves for a relay.
+    """Records what a transaction has written, so that the relay can act on it after the commit.
 
     Attributes:
         queues: The queues into which it has inserted tasks directly.

@@ -97,7 +97,7 @@ def wrap_caller_transaction(database: Any) -> CallerTransaction:
 
 
 class _UninsertedMessages:
-    """Messages that have yet to be inserted, and the wakeup that records where they went."""
+    """Encoded messages that still have to be inserted in the caller's transaction."""
 
     def __init__(self, messages: Sequence[EncodedMessage], wakeup: RelayWakeup) -> None:
         self.wakeup = wakeup
