@@ -227,7 +227,9 @@ def _install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
     if plan.outbox_url is not None:
         _install_outbox_relay_in_workers(app)
     if len(plan.brokers) > 1:
-        app.steps["worker"].add(symbol_by_name("celeriac.app.pending.forwarding:ForwardingStep"))
+        app.steps["worker"].add(
+            symbol_by_name("celeriac.app.pending.forwarding:FallbackTaskForwardingBootstep")
+        )
     enable_message_encryption_and_signing(app, plan)
     app.conf[POLICIES_SETTING] = plan_with_only_policies(plan)
     # This applies to every process, because the recorder reads the messages that workers could not decompress.
@@ -247,7 +249,7 @@ def _install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
     )
     install_pause_watcher(app)
     install_sweeper(app)
-    app.steps["worker"].add("celeriac.app.pending.predecessors:PredecessorStep")
+    app.steps["worker"].add("celeriac.app.pending.predecessors:LostDependencyDetectorBootstep")
     if plan.records is not None:
         enable_task_events(app)
 

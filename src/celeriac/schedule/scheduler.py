@@ -51,7 +51,7 @@ class DueTimeScheduleQueue:
         """When work is next due, in epoch seconds. 0 means immediately, and infinity means never."""
         return 0.0 if self._reading is not None else self._due_times[0] if self._due_times else math.inf
 
-    def refresh(self) -> None:
+    def load_changed_schedules(self) -> None:
         """Read the next batch of added, changed or removed schedules."""
         if self._reading is None:
             if not self._reader.may_have_changed_since_last_read():
@@ -213,7 +213,7 @@ class Scheduler(InMemoryBeatScheduler):
             self._schedule_queue = None
             return self._leadership.seconds_until_next_attempt
         schedule_queue = self._get_or_rebuild_schedule_queue(term)
-        schedule_queue.refresh()
+        schedule_queue.load_changed_schedules()
         due = schedule_queue.pop_due(DISPATCH_BATCH_SIZE)
         if due:
             schedule_queue.requeue_schedules(self._process_due_schedules(due))

@@ -50,7 +50,7 @@ class ChildProcess:
 
     Attributes:
         pid: The process id, which is also the id of its process group.
-        ready: Set when the process reports on its lifeline that it is ready.
+        ready: Set when the process notifies the supervisor that it is ready.
         exit_code: None while the process is running. A negative value is the signal that killed it.
     """
 

@@ -31,7 +31,7 @@ def move_tasks_from_fallback_brokers(pending: PendingTasks, app: Celery) -> None
                     emit("app", "broker.forwarded", count=count, broker=redacted(store.url))
 
 
-class ForwardingStep(bootsteps.StartStopStep):
+class FallbackTaskForwardingBootstep(bootsteps.StartStopStep):
     """The worker step that calls `move_tasks_from_fallback_brokers` every few seconds."""
 
     def __init__(self, worker: Any, **options: Any) -> None:

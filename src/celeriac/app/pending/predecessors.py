@@ -129,7 +129,7 @@ def _as_bytes(body: bytes | str) -> bytes:
     return body.encode(errors="replace") if isinstance(body, str) else body
 
 
-class PredecessorStep(bootsteps.Step):
+class LostDependencyDetectorBootstep(bootsteps.Step):
     """The worker bootstep that lets the flow-control sweeper detect lost dependencies."""
 
     def __init__(self, worker: Any, **options: Any) -> None:

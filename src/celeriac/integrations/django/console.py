@@ -27,7 +27,7 @@ _ACTOR_STATE_KEY = "who"
 
 # The console puts its own CSRF token in each form, which also works without a session.
 @csrf_exempt
-def console(request: HttpRequest, path: str) -> HttpResponse:
+def console_view(request: HttpRequest, path: str) -> HttpResponse:
     """Check the user's permissions and pass the request to the console."""
     user: Any = request.user
     if not (user.is_active and user.is_staff):
@@ -61,4 +61,4 @@ def _console_wsgi_bridge() -> WsgiToAsgiBridge:
     )
 
 
-urlpatterns = [re_path(r"^(?P<path>.*)$", console, name="celeriac-console")]
+urlpatterns = [re_path(r"^(?P<path>.*)$", console_view, name="celeriac-console")]
