@@ -71,7 +71,7 @@ class Outbox:
             limit: The maximum number of rows.
 
         Raises:
-            Busy: If another process is publishing from the same SQLite file.
+            OutboxLocked: If another process is publishing from the same SQLite file.
         """
         if not self._has_table():
             yield []
