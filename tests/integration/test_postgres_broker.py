@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
 from urllib.parse import urlsplit
@@ -21,7 +21,10 @@ from kombu import Connection, Consumer, Exchange, Queue
 from kombu.exceptions import ChannelError
 
 from celeriac import wire
-from celeriac.errors import BrokerError, BrokerUnavailable, QueueFull
+from celeriac.backends.buffer import PendingResultWrite
+from celeriac.backends.order import TaskAttempt
+from celeriac.backends.postgres_database import PostgresDatabase
+from celeriac.errors import BrokerError, BrokerUnavailable, QueueFull, ResultsUnavailable
 from celeriac.plan.postgres import parse_broker_url
 from celeriac.transports import registry
 from celeriac.transports.postgres.rows import to_json
@@ -514,6 +517,61 @@ def test_threads_and_kombu_connections_share_few_sessions(broker: Broker) -> Non
     eventually(lambda: broker.sessions() == 0)
 
 
+def outcome(task_id: str, payload: bytes = b"{}") -> PendingResultWrite:
+    return PendingResultWrite(task_id, "SUCCESS", payload, TaskAttempt(None, None, None, None), None)
+
+
+def test_results_use_the_session_of_the_broker(broker: Broker) -> None:
+    connection = broker.connect()
+    with closing(PostgresDatabase(broker.url)) as results:
+        send(connection, "x")
+        assert results.write([outcome("1", b"\0\xff"), outcome("2", b""), outcome("3", b"third")]) == []
+        assert results.write([outcome("4"), outcome("3", b"late")]) == [outcome("3", b"late")]
+        with results.autocommit_executor() as execute:
+            session = execute("SELECT pg_backend_pid()", {}).fetchall()
+        assert connection.transport.database.execute_if_tables_exist("SELECT pg_backend_pid()") == session
+        assert broker.sessions() == 1
+    payloads = broker.value("SELECT array_agg(payload ORDER BY task_id) FROM celeriac_results")
+    assert payloads == [b"\0\xff", b"", b"third", b"{}"]
+    assert connection.transport.database.execute_if_tables_exist("SELECT pg_backend_pid()") == session
+
+
+def test_busy_results_do_not_starve_the_broker(broker: Broker) -> None:
+    connection = broker.connect()
+    with closing(PostgresDatabase(broker.url)) as results, ThreadPoolExecutor(1) as threads:
+        with ExitStack() as transactions:
+            for _ in range(8):
+                transactions.enter_context(results.transaction())
+            send(connection, "sent meanwhile")
+            assert drain(connection) == ["sent meanwhile"]
+            waiting = threads.submit(results.write, [outcome("1")])
+            eventually(lambda: connection.transport.database.pool._waiters["results"])
+        assert waiting.result(60) == []
+
+
+def test_results_connection_that_the_server_closed_is_replaced_silently(broker: Broker, caplog: Any) -> None:
+    with closing(PostgresDatabase(broker.url)) as results:
+        results.write([outcome("before")])
+        query = "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE application_name = %s"
+        assert broker.value(query, broker.schema)
+        results.write([outcome("after")])
+        with pytest.raises(ResultsUnavailable, match="RESULT-033"), results.transaction() as execute:
+            execute(f"DELETE FROM {broker.schema}.celeriac_results", {})
+            assert broker.value(query, broker.schema)
+        results.write([outcome("last")])
+    assert broker.count("results") == 3
+    assert not [record for record in caplog.records if record.exc_info]
+
+
+def test_send_whose_commit_fails_is_not_confirmed(broker: Broker) -> None:
+    connection = broker.connect()
+    send(connection, "stored")
+    broker.session.execute("ALTER TABLE celeriac_messages ADD UNIQUE (queue) DEFERRABLE INITIALLY DEFERRED")
+    with pytest.raises(BrokerUnavailable, match="duplicate key"):
+        send(connection, "refused")
+    assert broker.count("messages") == 1
+
+
 def test_consumer_works_with_a_single_connection(broker: Broker) -> None:
     sender = broker.connect()
     sender.default_channel.ensure_tables()
@@ -651,12 +709,12 @@ def test_delayed_message_is_rewritten_only_if_unchanged(broker: Broker) -> None:
     send(connection, "old", id="1", task="t", eta=in_seconds(3600))
     message = channel.find_delayed_task_message(["jobs"], "1")
     headers = {"id": "1", "task": "t"}
-    assert channel.rewrite(
+    assert channel.replace_delayed_message(
         message, wire.RewrittenMessage(headers, time.time() + 60, b"new", "text/plain", "utf-8")
     )
-    assert not channel.rewrite(message, wire.RewrittenMessage(headers, 0.0))
+    assert not channel.replace_delayed_message(message, wire.RewrittenMessage(headers, 0.0))
     assert get(connection) is None
-    assert channel.rewrite(
+    assert channel.replace_delayed_message(
         channel.find_delayed_task_message(["jobs"], "1"), wire.RewrittenMessage(headers, 0.0)
     )
     assert drain(connection) == ["new"]

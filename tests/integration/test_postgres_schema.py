@@ -39,7 +39,7 @@ def test_stores_leave_the_tables_of_the_application_alone(postgres_server, tmp_p
         with closing(open_coordination(plan.coordination)) as coordination:
             assert coordination.acquire("beat", "me", timedelta(minutes=5))
         with closing(PostgresDatabase(plan.results)) as results, results.autocommit_executor() as execute:
-            assert execute("SELECT count(*) FROM jobs.celeriac_results", {}).scalar() == 0
+            assert execute("SELECT count(*) FROM jobs.celeriac_results", {}).fetchone() == (0,)
 
         assert has_current_schema(plan.state, tmp_path)
         tables = application.execute(_TABLES).fetchall()

@@ -60,7 +60,7 @@ def hold(key):
 """
 
 #: A worker's threads open further connections when a stall of the machine makes them wait for a busy one.
-SPARE_CONNECTIONS = 10
+SPARE_CONNECTIONS = 12
 
 ShopFactory = Callable[..., tuple[Project, Celery]]
 
@@ -181,9 +181,9 @@ def test_worker_runs_behind_pgbouncer_in_transaction_mode(executor, make_shop, p
 
 @pytest.mark.parametrize(
     ("executor", "concurrency", "documented"),
-    [("prefork", 4, 13), ("threads", 32, 5), ("solo", 1, 5), ("asyncio", 32, 5), ("processes", 4, 21)],
+    [("prefork", 4, 11), ("threads", 32, 3), ("solo", 1, 3), ("asyncio", 32, 3), ("processes", 4, 15)],
 )
-@pytest.mark.full(except_for=["threads-32-5"])
+@pytest.mark.full(except_for=["threads-32-3"])
 def test_busy_worker_uses_few_connections_and_no_open_transaction(
     executor, concurrency, documented, make_shop, database
 ):

@@ -83,4 +83,4 @@ def test_compose_keeps_the_schema_and_allows_enough_connections():
     )
     (text,) = render(plan, "compose").values()
     assert '@postgres:5432/shop?schema=jobs"' in text
-    assert int(re.search(r"max_connections=(\d+)", text)[1]) > 4 * 50
+    assert int(re.search(r"max_connections=(\d+)", text)[1]) > 2 * 3 * 50

@@ -22,6 +22,7 @@ from celeriac.backends import BACKENDS, postgres_database
 from celeriac.errors import ResultsUnavailable
 from celeriac.plan import read_plan
 from servers.postgres_server import PostgresServer
+from servers.redis_server import free_port
 
 PLAN = """\
 [celeriac]
@@ -160,9 +161,9 @@ def test_waiter_gets_its_result_after_all_connections_are_terminated(
 def test_read_from_a_frozen_server_times_out(
     app: Celery, postgres_server: PostgresServer, monkeypatch: pytest.MonkeyPatch, time_budget
 ) -> None:
-    monkeypatch.setattr(postgres_database, "ANSWER_TIMEOUT_S", 1.0)
     app.conf.result_backend_max_retries = 0
     app.backend.store_result("t", 1, "SUCCESS")
+    monkeypatch.setattr(postgres_database, "_LIMITS", postgres_database._LIMITS._replace(reply_timeout_s=1.0))
     postmaster = psutil.Process(postgres_server.pid)
     family = [postmaster, *postmaster.children()]
     try:
@@ -210,7 +211,7 @@ def test_concurrent_writers_store_one_result_for_each_task(place: str) -> None:
 
 
 def test_unavailable_server_is_a_coded_error() -> None:
-    app = Celery("t", backend="postgresql://shop:secret@127.0.0.1:1/shop", set_as_current=False)
+    app = Celery("t", backend=f"postgresql://shop:secret@127.0.0.1:{free_port()}/shop", set_as_current=False)
     app.loader.override_backends = BACKENDS
     app.conf.update(result_backend_always_retry=False)
     with pytest.raises(ResultsUnavailable) as refused:

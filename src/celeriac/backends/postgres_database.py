@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import importlib.util
-import threading
+import re
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import lru_cache
 from typing import Any
 
-from sqlalchemy import Connection, Engine, TextClause, create_engine, inspect, text
-from sqlalchemy.exc import DBAPIError
-from sqlalchemy.exc import TimeoutError as PoolTimeout
+import msgspec
 
 from celeriac.backends.buffer import PendingResultWrite
 from celeriac.backends.sql_tables import (
@@ -26,14 +24,7 @@ from celeriac.backends.sql_tables import (
 from celeriac.errors import ResultsError, ResultsUnavailable
 from celeriac.origin import install_command
 from celeriac.plan.postgres import PostgresUrl, parse_url
-from celeriac.stores.forks import reset_after_fork, reset_if_forked
-from celeriac.stores.postgres import create_schema
-from celeriac.stores.sql import (
-    ForkSafePool,
-    disable_prepared_statements_if_pooled,
-    is_transient_database_error,
-    reset_pool_after_fork,
-)
+from celeriac.stores.postgres import TRANSIENT_STATES
 from celeriac.stores.sqlite import AdaptiveBatchSize
 
 if importlib.util.find_spec("psycopg") is None:
@@ -45,10 +36,18 @@ if importlib.util.find_spec("psycopg") is None:
 
 import psycopg
 
-from celeriac.stores.postgres_connection import TimeoutConnection
+from celeriac.stores.postgres_connection import (
+    AutocommitConnection,
+    connect,
+    create_tables,
+    read_format_version,
+)
+from celeriac.stores.postgres_pool import PoolLimits, get_shared_connection_pool
 
-CONNECT_TIMEOUT_S = 5
-ANSWER_TIMEOUT_S = 10.0
+_LIMITS = PoolLimits(
+    "results", max_connections=8, connect_timeout_s=5.0, reply_timeout_s=10.0, is_parallel=True
+)
+_FORMAT_TABLE = "celeriac_results_format"
 #: Finished tasks are announced on this channel. A notification is limited to 8000 bytes.
 CHANNEL = "celeriac_results"
 _KEYS_PER_NOTIFICATION = 400
@@ -59,7 +58,8 @@ _DELETE_BATCH_S, _MAX_DELETE_ROWS = 0.2, 1000
 
 #: Each listening connection holds this advisory lock in shared mode ("CelL" in ASCII).
 LISTENER_LOCK = 0x43656C4C
-_NOTIFY = text(f"SELECT pg_notify('{CHANNEL}', marks) FROM unnest(CAST(:marks AS text[])) AS marks")
+#: A parameter in the notation that SQLite uses too.
+_PARAMETER = re.compile(r"(?<![:\w]):(\w+)")
 
 
 def _build_postgres_dialect(url: PostgresUrl) -> Dialect:
@@ -84,32 +84,56 @@ def _build_postgres_dialect(url: PostgresUrl) -> Dialect:
     )
 
 
-def _build_result_upsert_statement(dialect: Dialect) -> TextClause:
-    """Return the statement that stores results, and returns each stored id and whether a process may be listening.
+def _build_result_upsert_statement(dialect: Dialect) -> str:
+    """Return the statement that stores the results of `_encode_batch`.
+
+    Its value lists the stored ids, and says whether a process may be listening.
 
     A single statement is atomic. Rows are written in key order, so that two writers cannot deadlock. A writer that
     acquires `LISTENER_LOCK` knows that nobody listens, and delays a new listener's first read until the commit.
     """
     upsert = upsert_results_statement(
         dialect,
-        "SELECT task_id, state, ready, payload, line, generation, retries, deliveries, "
+        "SELECT task_id, state, ready, substr(CAST($2 AS bytea), start, size), line, generation, retries, deliveries, "
         "clock_timestamp() + keep_s * interval '1 second' FROM incoming ORDER BY task_id",
     )
-    return text(f"""
+    return f"""
 WITH incoming AS (
-    SELECT * FROM unnest(
-        CAST(:task_ids AS text[]), CAST(:states AS text[]), CAST(:readies AS boolean[]), CAST(:payloads AS bytea[]),
-        CAST(:lines AS text[]), CAST(:generations AS bigint[]), CAST(:retries AS bigint[]),
-        CAST(:deliveries AS bigint[]), CAST(:keeps AS float8[])
-    ) AS i (task_id, state, ready, payload, line, generation, retries, deliveries, keep_s)
+    SELECT * FROM json_to_recordset($1) AS i (
+        task_id text, state text, ready boolean, start integer, size integer, line text, generation bigint,
+        retries bigint, deliveries bigint, keep_s float8
+    )
 ), stored AS ({upsert} RETURNING r.task_id)
-SELECT task_id, (SELECT NOT pg_try_advisory_xact_lock({LISTENER_LOCK})) FROM stored
-""")
+SELECT json_build_array(ARRAY(SELECT task_id FROM stored), NOT pg_try_advisory_xact_lock({LISTENER_LOCK}))
+"""
+
+
+def _encode_batch(batch: Sequence[PendingResultWrite]) -> tuple[str, bytes]:
+    """Return the columns of some results as JSON, and their concatenated payloads."""
+    rows, start = [], 1
+    for outcome in batch:
+        run = outcome.run
+        rows.append(
+            {
+                "task_id": escape_id_for_database(outcome.task_id),
+                "state": escape_id_for_database(outcome.state),
+                "ready": outcome.is_ready,
+                "start": start,
+                "size": len(outcome.payload),
+                "line": run.line and escape_id_for_database(run.line),
+                "generation": run.generation,
+                "retries": run.retries,
+                "deliveries": run.deliveries,
+                "keep_s": outcome.keep_s,
+            }
+        )
+        start += len(outcome.payload)
+    return msgspec.json.encode(rows).decode(), b"".join(outcome.payload for outcome in batch)
 
 
 def schema_sql(url: PostgresUrl) -> str:
     """Return the statements that create the result tables in an existing schema."""
-    table = url.qualified_table_name("celeriac_results_format")
+    table = url.qualified_table_name(_FORMAT_TABLE)
     return (
         f"{schema_statements(_build_postgres_dialect(url))}\n"
         f"CREATE TABLE {table} (version integer NOT NULL);\n"
@@ -123,7 +147,7 @@ def hash_task_id_for_notification(task_id: str) -> str:
 
 
 class PostgresDatabase:
-    """A thread-safe and fork-safe `ResultsDatabase` on PostgreSQL."""
+    """A thread-safe and fork-safe `ResultsDatabase` on PostgreSQL. It shares its connections with the broker."""
 
     def __init__(self, url: str) -> None:
         """Prepare to connect on first use.
@@ -144,53 +168,37 @@ class PostgresDatabase:
         self.dialect = _build_postgres_dialect(self._url)
         self.step = AdaptiveBatchSize(_DELETE_BATCH_S, _MAX_DELETE_ROWS)
         self._write_statement = _build_result_upsert_statement(self.dialect)
-        self._engine: Engine = create_engine(
-            "postgresql+psycopg://",
-            creator=self._connect,
-            poolclass=ForkSafePool,
-            isolation_level="AUTOCOMMIT",
-        )
-        self._preparing = threading.Lock()
-        self._is_prepared = False
-        reset_after_fork(self, PostgresDatabase._reset_after_fork)
+        self._pool = get_shared_connection_pool(self._url)
+        self._has_tables = False
 
     @contextmanager
     def autocommit_executor(self) -> Iterator[Execute]:
-        with self._translate_errors():
-            self._ensure_tables()
-            with self._engine.connect() as connection:
-                yield _make_statement_executor(connection)
+        with self._session() as session:
+            yield _make_statement_executor(session)
 
     @contextmanager
     def transaction(self) -> Iterator[Execute]:
-        with self._translate_errors():
-            self._ensure_tables()
-            with self._begin_transaction() as connection:
-                yield _make_statement_executor(connection)
+        with self._session() as session:
+            # After an exception the pool closes the connection, which rolls the transaction back.
+            session.execute("BEGIN ISOLATION LEVEL READ COMMITTED", prepare=False)
+            yield _make_statement_executor(session)
+            session.commit()
 
     def write(self, outcomes: Sequence[PendingResultWrite]) -> list[PendingResultWrite]:
         refused: list[PendingResultWrite] = []
         for batch in _split_into_batches_of_distinct_tasks(outcomes):
-            values = {
-                "task_ids": [escape_id_for_database(outcome.task_id) for outcome in batch],
-                "states": [escape_id_for_database(outcome.state) for outcome in batch],
-                "readies": [outcome.is_ready for outcome in batch],
-                "payloads": [outcome.payload for outcome in batch],
-                "lines": [outcome.run.line and escape_id_for_database(outcome.run.line) for outcome in batch],
-                "generations": [outcome.run.generation for outcome in batch],
-                "retries": [outcome.run.retries for outcome in batch],
-                "deliveries": [outcome.run.deliveries for outcome in batch],
-                "keeps": [outcome.keep_s for outcome in batch],
-            }
-            with self._translate_errors():
-                self._ensure_tables()
-                with self._engine.connect() as connection:
-                    stored = {row[0]: row[1] for row in connection.execute(self._write_statement, values)}
-                    if any(stored.values()):
-                        _notify_finished_tasks(
-                            connection, [outcome.task_id for outcome in batch if outcome.is_ready]
-                        )
-            refused += [outcome for outcome in batch if escape_id_for_database(outcome.task_id) not in stored]
+            values = _encode_batch(batch)
+            with self._session() as session:
+                ids, has_listener = msgspec.json.decode(session.fetch_value(self._write_statement, *values))
+                if ids and has_listener:
+                    _notify_finished_tasks(
+                        session, [outcome.task_id for outcome in batch if outcome.is_ready]
+                    )
+            if len(ids) < len(batch):
+                stored = set(ids)
+                refused += [
+                    outcome for outcome in batch if escape_id_for_database(outcome.task_id) not in stored
+                ]
         return refused
 
     def task_ids_to_query_parameter(self, task_ids: Sequence[str]) -> Sequence[str]:
@@ -201,96 +209,81 @@ class PostgresDatabase:
         return False
 
     @contextmanager
-    def open_listen_connection(self) -> Iterator[TimeoutConnection | None]:
-        """Yield a dedicated autocommit connection for LISTEN, or None behind a pooler, where LISTEN does not work."""
-        with self._translate_errors(), self._connect() as connection:
-            connection.autocommit = True
-            yield None if connection.prepare_threshold is None else connection
+    def open_listen_connection(self) -> Iterator[AutocommitConnection | None]:
+        """Yield a dedicated connection for LISTEN, or None behind a pooler, where LISTEN does not work."""
+        with (
+            self._translate_errors(),
+            closing(connect(self._url, _LIMITS.connect_timeout_s, _LIMITS.reply_timeout_s)) as session,
+        ):
+            if session.is_pooled:
+                session.close()
+            yield None if session.is_pooled else session
 
     def close(self) -> None:
-        """Close all connections."""
-        reset_if_forked()
-        self._engine.dispose()
-
-    def _connect(self) -> TimeoutConnection:
-        defaults: dict[str, Any] = {
-            "connect_timeout": CONNECT_TIMEOUT_S,
-            "application_name": "celeriac results",
-        }
-        connection = TimeoutConnection.connect(**defaults | self._url.connect_arguments())
-        connection.timeout_s = ANSWER_TIMEOUT_S
-        disable_prepared_statements_if_pooled(connection)
-        return connection
+        """Close the connections, unless the broker is using them too."""
+        self._pool.remove_user(self)
 
     @contextmanager
-    def _begin_transaction(self) -> Iterator[Connection]:
-        with self._engine.connect() as connection, connection.begin():
-            # Do not change the connection's isolation level instead. Early SQLAlchemy 2.0 releases do not restore
-            # autocommit afterwards, so every later write would be rolled back.
-            connection.exec_driver_sql("BEGIN ISOLATION LEVEL READ COMMITTED")
-            yield connection
-
-    def _ensure_tables(self) -> None:
-        if self._is_prepared:
-            return
-        reset_if_forked()
-        with self._preparing:
-            if not self._is_prepared:
-                with self._begin_transaction() as connection:
-                    _create_tables(connection, self._url)
-                self._is_prepared = True
-
-    def _reset_after_fork(self) -> None:
-        self._preparing = threading.Lock()
-        reset_pool_after_fork(self._engine)
+    def _session(self) -> Iterator[AutocommitConnection]:
+        with self._translate_errors(), self._pool.borrow_connection(self, _LIMITS) as session:
+            if not self._has_tables:
+                _ensure_tables(session, self._url)
+                self._has_tables = True
+            yield session
 
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:
         try:
             yield
-        except DBAPIError as error:
-            if is_transient_database_error(error, self._engine):
-                raise self._unavailable_error(error) from error
+        except psycopg.Error as error:
+            reason = (str(error).strip() or type(error).__name__).splitlines()[0].rstrip(".")
+            if _is_transient(error):
+                raise ResultsUnavailable(
+                    "RESULT-033",
+                    f"the result backend on PostgreSQL is unavailable: {reason}.",
+                    at=self.at,
+                    fix="check that the server is running, accepts this user, and has free connections and disk space",
+                ) from error
             raise ResultsError(
                 "RESULT-034",
-                f"PostgreSQL rejected a statement of the result backend: {_error_first_line(error)}.",
+                f"PostgreSQL rejected a statement of the result backend: {reason}.",
                 at=self.at,
                 fix="allow this user to create and use tables, or use a separate database for results",
             ) from error
-        except (PoolTimeout, psycopg.OperationalError) as error:
-            raise self._unavailable_error(error) from error
-
-    def _unavailable_error(self, error: Exception) -> ResultsUnavailable:
-        return ResultsUnavailable(
-            "RESULT-033",
-            f"the result backend on PostgreSQL is unavailable: {_error_first_line(error)}.",
-            at=self.at,
-            fix="check that the server is running, accepts this user, and has free connections and disk space",
-        )
 
 
-def _notify_finished_tasks(connection: Connection, task_ids: Sequence[str]) -> None:
+def _is_transient(error: psycopg.Error) -> bool:
+    if error.sqlstate is None:
+        return isinstance(error, psycopg.OperationalError | psycopg.InterfaceError)
+    # A fatal error has ended the session, whatever its cause.
+    return error.sqlstate.startswith(TRANSIENT_STATES) or error.diag.severity_nonlocalized in (
+        "FATAL",
+        "PANIC",
+    )
+
+
+def _notify_finished_tasks(session: AutocommitConnection, task_ids: Sequence[str]) -> None:
     """Announce finished tasks in a transaction of their own.
 
     NOTIFY holds a server-wide lock until its commit ends. A transaction that writes no rows commits without waiting
     for the disk or a replica.
     """
     keys = [hash_task_id_for_notification(task_id) for task_id in task_ids]
-    starts = range(0, len(keys), _KEYS_PER_NOTIFICATION)
-    if marks := [" ".join(keys[start : start + _KEYS_PER_NOTIFICATION]) for start in starts]:
-        # The results are already stored, and waiters also poll.
-        with suppress(DBAPIError):
-            connection.execute(_NOTIFY, {"marks": marks})
+    # The results are already stored, and waiters also poll.
+    with suppress(psycopg.Error):
+        for start in range(0, len(keys), _KEYS_PER_NOTIFICATION):
+            marks = " ".join(keys[start : start + _KEYS_PER_NOTIFICATION])
+            session.fetch_value("SELECT pg_notify($1, $2)", CHANNEL, marks)
 
 
 @lru_cache(maxsize=200)
-def _cached_text_clause(statement: str) -> TextClause:
-    return text(statement)
+def _to_psycopg_notation(statement: str) -> str:
+    return _PARAMETER.sub(r"%(\1)s", statement.replace("%", "%%"))
 
 
-def _make_statement_executor(connection: Connection) -> Execute:
+def _make_statement_executor(session: AutocommitConnection) -> Execute:
     def execute(statement: str, values: Mapping[str, Any]) -> Any:
-        return connection.execute(_cached_text_clause(statement), values)
+        return session.execute(_to_psycopg_notation(statement), values)
 
     return execute
 
@@ -310,33 +303,15 @@ def _split_into_batches_of_distinct_tasks(
     return rounds
 
 
-def _error_first_line(error: Exception) -> str:
-    """Return the first line of the server's or driver's error message."""
-    message = str(getattr(error, "orig", None) or error).strip() or type(error).__name__
-    return message.splitlines()[0].rstrip(".")
-
-
-def _create_tables(connection: Connection, url: PostgresUrl) -> None:
-    """Create the tables in the caller's transaction, unless they exist.
+def _ensure_tables(session: AutocommitConnection, url: PostgresUrl) -> None:
+    """Create the tables, unless they exist.
 
     Raises:
         ResultsError: If a newer release created them (RESULT-032).
     """
-    if _has_tables(connection, url):
-        return
-    connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": _SCHEMA_LOCK})
-    # Another process may have created them while this one waited for the lock.
-    if not _has_tables(connection, url):
-        create_schema(connection.exec_driver_sql, url.schema)
-        connection.exec_driver_sql(schema_sql(url))
-
-
-def _has_tables(connection: Connection, url: PostgresUrl) -> bool:
-    # Query the catalog, because `to_regclass` can cache a negative answer.
-    if not inspect(connection).has_table("celeriac_results_format", url.schema):
-        return False
-    table = url.qualified_table_name("celeriac_results_format")
-    version = connection.exec_driver_sql(f"SELECT max(version) FROM {table}").scalar() or 0
+    version = read_format_version(session, url, _FORMAT_TABLE)
+    if version is None:
+        version = create_tables(session, url, _FORMAT_TABLE, schema_sql(url), _SCHEMA_LOCK)
     if version > VERSION:
         raise ResultsError(
             "RESULT-032",
@@ -344,4 +319,3 @@ def _has_tables(connection: Connection, url: PostgresUrl) -> bool:
             known=[str(VERSION)],
             fix="upgrade celeriac here, or give results another database",
         )
-    return True

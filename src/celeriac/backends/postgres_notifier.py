@@ -6,7 +6,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 
 from celeriac.backends.postgres_database import (
     CHANNEL,
@@ -15,7 +15,7 @@ from celeriac.backends.postgres_database import (
     hash_task_id_for_notification,
 )
 from celeriac.errors import ResultsError
-from celeriac.stores.forks import ProcessLocal, delay_forks, reset_after_fork, reset_if_forked
+from celeriac.stores.forks import ProcessLocal, reset_after_fork, reset_if_forked
 
 #: How often a waiter reads without a notification, because the listening connection may have been lost.
 _FALLBACK_READ_S = 1.0
@@ -101,10 +101,7 @@ class ResultNotifier:
     def _listen_for_results_until_idle(self) -> None:
         while not self._stop_if_idle():
             try:
-                with ExitStack() as stack:
-                    # Name resolution and TLS setup take process-wide locks, which a fork must not inherit.
-                    with delay_forks():
-                        connection = stack.enter_context(self.database.open_listen_connection())
+                with self.database.open_listen_connection() as connection:
                     if connection is not None:
                         # Writers notify only while a listener holds this lock.
                         connection.execute(

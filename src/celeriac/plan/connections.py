@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
+from celeriac.plan.brokers import capabilities_of, default_results_url
 from celeriac.plan.model import Plan
 from celeriac.plan.topology import list_plan_processes
 from celeriac.plan.workers import explicitly_configured_executor, max_worker_concurrency
 
-#: Broker statements, LISTEN, results, and one that the other stores share.
-_PER_WORKER = _PER_SERVICE = 4
-#: For each slot, by executor. A `prefork` slot does not listen.
-_PER_SLOT = {"processes": 4, "prefork": 3}
+#: One for the statements of the broker and the results, LISTEN, and one that the other stores share.
+_PER_PROCESS = 3
 
 
 def estimate_connections(plan: Plan, cpus: int) -> int:
@@ -17,10 +16,14 @@ def estimate_connections(plan: Plan, cpus: int) -> int:
 
     It assumes that all stores share the broker's server. A pool whose size depends on the host has `cpus` slots.
     """
-    total = _PER_SERVICE * sum(process.kind != "worker" for process in list_plan_processes(plan))
+    shares_results = plan.results in (plan.broker, default_results_url(plan.broker))
+    per_process = _PER_PROCESS + (capabilities_of(plan.results).is_postgres and not shares_results)
+    # A `prefork` slot does not listen.
+    per_slot = {"processes": per_process, "prefork": per_process - 1}
+    total = per_process * sum(process.kind != "worker" for process in list_plan_processes(plan))
     for pool in plan.pools.values():
         slots = max_worker_concurrency(pool) or cpus
         total += pool.workers.max * (
-            _PER_WORKER + slots * _PER_SLOT.get(explicitly_configured_executor(pool) or "processes", 0)
+            per_process + slots * per_slot.get(explicitly_configured_executor(pool) or "processes", 0)
         )
     return total

@@ -1,10 +1,15 @@
-"""Creation of the PostgreSQL schema that Celeriac's stores share."""
+"""The schema that Celeriac's stores on PostgreSQL share, and the errors that they retry."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
 
+#: The SQLSTATE of a write on a standby, including a demoted primary.
+READ_ONLY_STATE = "25006"
+#: The SQLSTATE prefixes of transient failures: lost connections, deadlocks, exhausted resources, lock conflicts,
+#: operator intervention, system errors and idle-transaction timeouts.
+TRANSIENT_STATES = ("08", "40", "53", "55006", "55P03", "57", "58", "25P03", READ_ONLY_STATE)
 #: The advisory lock that is held while a schema is created ("CelS" in ASCII).
 _SCHEMA_LOCK = 0x43656C53
 

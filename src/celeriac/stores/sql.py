@@ -30,7 +30,7 @@ from celeriac.stores.forks import (
     reset_after_fork,
     reset_if_forked,
 )
-from celeriac.stores.postgres import create_schema
+from celeriac.stores.postgres import READ_ONLY_STATE, TRANSIENT_STATES, create_schema
 
 if TYPE_CHECKING:
     from sqlite3 import Cursor
@@ -41,11 +41,6 @@ _GROW_AFTER_S, _FIRST_CONNECTION_S, _BUSY_POLL_S = 0.03, 0.5, 0.001
 _SURPLUS_KEPT_S = 30.0
 #: The execution option in which a PostgreSQL engine keeps its `PostgresUrl`.
 _URL_OPTION = "celeriac_url"
-#: The SQLSTATE of a write on a standby, including a demoted primary.
-_READ_ONLY = "25006"
-#: The SQLSTATE prefixes of transient failures: lost connections, deadlocks, exhausted resources, lock conflicts,
-#: operator intervention, system errors and idle-transaction timeouts.
-_TRANSIENT_STATES = ("08", "40", "53", "55006", "55P03", "57", "58", "25P03", _READ_ONLY)
 
 
 def open_engine(url: str, folder: Path) -> Engine:
@@ -179,9 +174,9 @@ def is_transient_database_error(error: DBAPIError, engine: Engine) -> bool:
     if state is None:
         # Either the server was not reached, or an SQLite file is locked, full or cannot be opened.
         return isinstance(error, OperationalError) or error.connection_invalidated
-    if state == _READ_ONLY:
+    if state == READ_ONLY_STATE:
         engine.dispose()
-    return error.connection_invalidated or state.startswith(_TRANSIENT_STATES)
+    return error.connection_invalidated or state.startswith(TRANSIENT_STATES)
 
 
 def _create_sqlite_engine(parsed: URL, folder: Path) -> Engine:

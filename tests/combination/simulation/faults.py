@@ -24,6 +24,7 @@ import redis
 from greenlet import getcurrent
 from psycopg.pq import TransactionStatus
 
+from celeriac.stores.postgres_connection import AutocommitConnection
 from simulation.scheduler import EPOCH, SCHEDULER, Process
 
 T = TypeVar("T")
@@ -31,10 +32,10 @@ T = TypeVar("T")
 _WRITES = ("INSERT", "UPDATE", "DELETE", "REPLACE")
 #: More hand-offs than this mean that a task is going round in circles.
 _HAND_OFFS_AT_START, _HAND_OFFS_PER_S = 500, 30
-#: The store that a PostgreSQL connection belongs to, by its application name.
-_POSTGRES_STORES = {"celeriac broker": "broker", "celeriac results": "results", "outbox": "outbox"}
+#: A statement of the result backend, which shares its connections with the broker.
+_POSTGRES_RESULTS = re.compile(r"celeriac_(results|groups|chord)|^BEGIN")
 #: A statement that changes rows, including a call of one of the broker's functions.
-_POSTGRES_WRITE = re.compile(r"INSERT INTO|DELETE FROM|UPDATE \S+ (AS \w+ )?SET|FROM \S+\.celeriac_\w+\(")
+_POSTGRES_WRITE = re.compile(r"INSERT INTO|DELETE FROM|UPDATE \S+ (AS \w+ )?SET|\.celeriac_\w+\(")
 _HARNESS = "simulation"
 _CLOCK_KEY = "simulation:clock"
 
@@ -250,16 +251,27 @@ def _intercept_sqlite() -> None:
 
 
 def _intercept_postgres() -> None:
-    cursor, commit, execute = psycopg.Connection.cursor, psycopg.Connection.commit, psycopg.Cursor.execute
+    commit, execute, fetch_value = (
+        psycopg.Connection.commit,
+        psycopg.Cursor.execute,
+        AutocommitConnection.fetch_value,
+    )
 
-    def cursor_intercepted(connection: Any, *args: Any, **options: Any) -> Any:
+    def run(connection: Any, query: str, send: Callable[[], T]) -> T:
         if not hasattr(connection, "store"):
-            name = connection.info.parameter_status("application_name")
-            connection.store = _POSTGRES_STORES.get(name, "coordination")
             SCHEDULER.process.cleanups.append(lambda: _disconnect(connection))
+        connection.store = _postgres_store(connection, query)
         INJECTOR.reach(connection.store, psycopg.OperationalError)
         INJECTOR.update_server_clock()
-        return cursor(connection, *args, **options)
+        is_committed = connection.autocommit and connection.info.transaction_status == TransactionStatus.IDLE
+        if is_committed and _POSTGRES_WRITE.search(query):
+            return INJECTOR.hand_off(connection.store, send, psycopg.OperationalError)
+        reply = send()
+        if "pg_notify" in query:
+            notifications.count += 1
+            for fiber in notifications.waiters:
+                SCHEDULER.wake(fiber)
+        return reply
 
     def commit_intercepted(connection: Any) -> None:
         store = getattr(connection, "store", "coordination")
@@ -270,18 +282,11 @@ def _intercept_postgres() -> None:
             raise
 
     def execute_intercepted(cursor: Any, query: Any, *args: Any, **options: Any) -> Any:
-        connection = cursor.connection
-        is_committed = connection.autocommit and connection.info.transaction_status == TransactionStatus.IDLE
-        if is_committed and _POSTGRES_WRITE.search(str(query)):
-            return INJECTOR.hand_off(
-                connection.store, lambda: execute(cursor, query, *args, **options), psycopg.OperationalError
-            )
-        execute(cursor, query, *args, **options)
-        if "pg_notify" in str(query):
-            notifications.count += 1
-            for fiber in notifications.waiters:
-                SCHEDULER.wake(fiber)
-        return cursor
+        return run(cursor.connection, str(query), lambda: execute(cursor, query, *args, **options))
+
+    def fetch_value_intercepted(session: AutocommitConnection, statement: str, *values: str | bytes) -> bytes:
+        query = f"{statement} {values[0]!r}" if "pg_notify" in statement else statement
+        return run(session, query, lambda: fetch_value(session, statement, *values))
 
     def notifies_intercepted(connection: Any, *, timeout: float) -> Iterator[psycopg.Notify]:
         """Wait in simulated time. A round trip then collects every notification that has been committed."""
@@ -298,8 +303,14 @@ def _intercept_postgres() -> None:
 
     notifications = SimpleNamespace(count=0, waiters=[])
     psycopg.Connection.seen_notifications = 0
-    psycopg.Connection.cursor, psycopg.Connection.commit = cursor_intercepted, commit_intercepted
+    psycopg.Connection.commit, AutocommitConnection.fetch_value = commit_intercepted, fetch_value_intercepted
     psycopg.Cursor.execute, psycopg.Connection.notifies = execute_intercepted, notifies_intercepted
+
+
+def _postgres_store(connection: Any, query: str) -> str:
+    if isinstance(connection, AutocommitConnection):
+        return "results" if _POSTGRES_RESULTS.search(query) else "broker"
+    return "outbox" if connection.info.parameter_status("application_name") == "outbox" else "coordination"
 
 
 def _disconnect(connection: Any) -> None:

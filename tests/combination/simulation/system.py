@@ -20,6 +20,7 @@ from celery.worker import state
 
 import celeriac
 from celeriac.app.pending import PendingTasks
+from celeriac.backends import postgres_notifier
 from celeriac.backends.buffer import BUFFER
 from celeriac.control import broker, cancelling, letters, moving, pausing, rescheduling
 from celeriac.coordination import tables
@@ -28,9 +29,9 @@ from celeriac.pending import TaskFilter
 from celeriac.plan import read_plan
 from celeriac.publish.outbox.table import outbox_table
 from celeriac.security.encryption import new_key
+from celeriac.stores import postgres_pool
 from celeriac.stores import redis as redis_store
 from celeriac.stores import sql as sql_store
-from celeriac.transports.postgres import database as postgres_database
 from celeriac.transports.sqlite import group_commit
 from celeriac.worker.crashes import LOCAL_CRASH_COUNTS
 from simulation.history import Observation
@@ -84,7 +85,8 @@ def install() -> None:
         ProcessVariable(
             state.requests.copy, lambda own: (state.requests.clear(), state.requests.update(own)), dict
         ),
-        attribute(postgres_database, "_pools", WeakValueDictionary),
+        attribute(postgres_pool, "_pools", WeakValueDictionary),
+        attribute(postgres_notifier, "_notifiers", WeakValueDictionary),
         attribute(group_commit, "_gatherings", dict),
         attribute(state, "should_stop"),
         attribute(kombu.asynchronous.hub, "_current_loop"),

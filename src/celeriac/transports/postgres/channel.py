@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -74,7 +75,7 @@ class Channel(LeasingChannel, MessageEditingChannel):
     def note_possible_new_messages(self, queue: str | None) -> None:
         """Note that a queue may have new messages, or that any may have if `queue` is None."""
         if queue is None or queue in self.consumed_queue_names:
-            self._delivery.note_possible_new_messages()
+            self._delivery.schedule.record_notification(time.monotonic())
 
     def _fetch_one(self, queue: str, *, no_ack: bool) -> FetchedMessage | None:
         fetched = self._delivery.fetch_messages_and_send_acks(

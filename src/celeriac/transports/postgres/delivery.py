@@ -1,26 +1,20 @@
-"""Claiming batches of messages, and deciding when an idle consumer queries the server again."""
+"""Claiming batches of messages."""
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from celeriac.transports import delivery
-from celeriac.transports.delivery import BATCH_MAX, POLL_INTERVAL_S
+from celeriac.transports.delivery import BATCH_MAX
 from celeriac.transports.postgres.database import SLOW_TIMEOUT_S
 from celeriac.transports.postgres.lease import random_bigint
-from celeriac.transports.postgres.notifier import COALESCE_S
+from celeriac.transports.postgres.pacing import FetchSchedule
 from celeriac.transports.postgres.rows import UnackedMessageRef, message_ids_by_claim, to_json, to_stored_row
 from celeriac.transports.sqlite.envelope import StoredMessageRow, row_to_kombu_payload
 from celeriac.wire import REVOKED
 
-#: Without notifications, the polling interval grows from the first value to the second while the queues stay empty.
-_POLL_MIN_S, _POLL_MAX_S = 0.005, 0.1
-#: Every idle consumer receives each notification. One whose last few fetches were empty waits between fetches, longer
-#: after each, so that many idle consumers do not all query the server for every task.
-_MISSES_ALLOWED, _PAUSE_STEP_S, _PAUSE_MAX_S = 4, 0.002, 0.05
 _CURSORS_KEPT = 100
 
 
@@ -59,10 +53,7 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self._cursors: dict[frozenset[str], _FetchCursor] = {}
-        #: The number of consecutive empty fetches.
-        self._empty_fetches = 0
-        self._queried_at = self._notified_at = -math.inf
-        self._due_at = math.inf
+        self.schedule = FetchSchedule()
 
     def payload_if_deliverable(self, item: FetchedMessage) -> dict[str, Any] | None:
         transport, (held, stored) = self._channel.connection, item
@@ -93,30 +84,16 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
 
     # Scheduling.
 
-    def note_possible_new_messages(self) -> None:
-        """Record that a consumed queue may have messages. This method is thread-safe."""
-        self._notified_at = time.monotonic()
-
     def allow_immediate_query(self) -> None:
-        """Reset the backoff after empty fetches, so that the next event loop iteration queries the server."""
-        self._empty_fetches = 0
+        """End any backoff or pause, so that the next event loop iteration queries the server."""
+        self.schedule.reset()
         self.request_fetch()
 
     def _next_fetch_time(self) -> float:
-        if not self._empty_fetches:
-            return -math.inf
-        poll_s = POLL_INTERVAL_S
-        if not self._channel.connection.notifier.is_listening:
-            poll_s = min(_POLL_MIN_S * self._empty_fetches, _POLL_MAX_S)
-        next_at, notified_at = min(self._queried_at + poll_s, self._due_at), self._notified_at
-        if notified_at + COALESCE_S <= self._queried_at:
-            return next_at
-        wanted_at = notified_at if notified_at >= self._queried_at else notified_at + COALESCE_S
-        if self._empty_fetches >= _MISSES_ALLOWED and not self._channel.has_only_no_ack_queues():
-            wanted_at = max(
-                wanted_at, self._queried_at + min(self._empty_fetches * _PAUSE_STEP_S, _PAUSE_MAX_S)
-            )
-        return min(next_at, wanted_at)
+        return self.schedule.next_fetch_at(
+            is_listening=self._channel.connection.notifier.is_listening,
+            is_competing=not self._channel.has_only_no_ack_queues(),
+        )
 
     def _fetch_batch(self, wall: float) -> Sequence[FetchedMessage]:
         self.next_due_time = None
@@ -124,16 +101,21 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         if self._channel.lease.is_failing:
             return ()
         if (now := time.monotonic()) >= self._next_fetch_time():
-            self._queried_at, self._due_at = now, math.inf
-            self._empty_fetches += 1
-            acking, no_ack = self._channel.consumed_queues_by_ack_mode()
-            if fetched := self.fetch_messages_and_send_acks(
-                acking, no_ack, self._next_fetch_size(), BATCH_MAX
-            ):
-                self._empty_fetches = 0
+            self.schedule.record_start(now)
+            (acking, no_ack), capacity = self._channel.consumed_queues_by_ack_mode(), self._next_fetch_size()
+            fetched = self.fetch_messages_and_send_acks(acking, no_ack, capacity, BATCH_MAX)
+            limit = min(self._channel.queue_order.fetch_limit_per_queue(capacity, acking), BATCH_MAX)
+            self.schedule.record_batch(len(fetched), limit)
+            if fetched:
                 return fetched
         self.next_due_time = self._clock.wall() + max(self._next_fetch_time() - time.monotonic(), 0.0)
         return ()
+
+    def _flush_acks_unless_pool_busy(self) -> None:
+        """Write pending acknowledgements, unless the fetch at the end of a pause will carry them."""
+        is_fetch_scheduled = self._channel.has_event_loop and self._channel.next_due_time is not None
+        if self.is_stopped or not (is_fetch_scheduled and self.schedule.is_accumulating):
+            super()._flush_acks_unless_pool_busy()
 
     # Fetching.
 
@@ -185,8 +167,7 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         cursor.position, cursor.due_from = summary["position"], summary["due_from"]
         self._cursors[frozenset(queues)] = cursor
         if summary["due_in_s"] is not None:
-            # A due message remains if another consumer is making it ready.
-            self._due_at = time.monotonic() + max(summary["due_in_s"], _POLL_MIN_S)
+            self.schedule.record_due_message(time.monotonic(), summary["due_in_s"])
         if not rows and not summary["is_leased"]:
             lease.renew()
         fetched = [

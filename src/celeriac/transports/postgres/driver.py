@@ -7,9 +7,12 @@ from typing import Any
 from celeriac.transports.driver import Driver
 from celeriac.transports.postgres import errors
 from celeriac.transports.postgres.admin import PostgresAdmin
-from celeriac.transports.postgres.database import BrokerDatabase, ConnectionOptions, ConnectionPool
+from celeriac.transports.postgres.database import BrokerDatabase, ConnectionOptions
 from celeriac.transports.postgres.schema import TABLES
 from celeriac.transports.settings import BrokerSettings
+
+# isort: split
+from celeriac.stores.postgres_pool import ConnectionPool
 
 _ADMIN_OPTIONS = ConnectionOptions(connect_timeout=3.0, max_connections=1)
 _MISSING_PRIVILEGE = """
@@ -30,8 +33,8 @@ class PostgresDriver(Driver):
 
     def open_admin(self, settings: BrokerSettings) -> PostgresAdmin:
         # Its own connection keeps slow searches from delaying the renewal of a lease in the same process.
-        pool = ConnectionPool(errors.parse_broker_url_or_raise(settings.url))
-        return PostgresAdmin(BrokerDatabase(pool, _ADMIN_OPTIONS))
+        url = errors.parse_broker_url_or_raise(settings.url)
+        return PostgresAdmin(BrokerDatabase(url, _ADMIN_OPTIONS, ConnectionPool(url)))
 
     def check_writable(self, channel: Any) -> None:
         """Check the server's mode and the user's privileges, without writing anything."""

@@ -66,7 +66,7 @@ class Lease(lease.Lease):
         timeout_s = min(options.socket_timeout, max(options.lease / 3, _MIN_TIMEOUT_S))
         self._database = transport.database
         self._renewal_database = BrokerDatabase(
-            self._database.pool, options._replace(socket_timeout=timeout_s)
+            self._database.url, options._replace(socket_timeout=timeout_s)
         )
         self._queues: dict[str, None] = {}
         self._stored_queues: list[str] = []

@@ -17,12 +17,15 @@ from weakref import WeakKeyDictionary
 from celeriac.errors import BrokerError, PlanError
 from celeriac.plan.postgres import PostgresUrl
 from celeriac.stores.forks import ProcessLocal, protect_inherited_from_gc, reset_after_fork, reset_if_forked
-from celeriac.transports.postgres.database import BrokerDatabase, ConnectionOptions, ConnectionPool, connect
+from celeriac.transports.postgres.database import BrokerDatabase, ConnectionOptions
+from celeriac.transports.postgres.pacing import COALESCE_S
 
 # isort: split
 import psycopg
 
-COALESCE_S = 0.005
+from celeriac.stores.postgres_connection import connect
+from celeriac.stores.postgres_pool import ConnectionPool
+
 #: How long the listener takes to notice that it is not needed, and how long it waits before it reconnects.
 _CHECK_S = 0.25
 _RECONNECT_S = 1.0
@@ -55,17 +58,16 @@ class QueueNotifier:
         self._notified_at: dict[str, float] = {}
         self.is_listening = False
 
-    def notify(self, database: BrokerDatabase, queues: Iterable[str], *, coalesce: bool = True) -> None:
+    def notify(self, database: BrokerDatabase, queues: Iterable[str]) -> None:
         """Wake the consumers of these queues. A failure is ignored, because they also poll."""
-        now, names = time.monotonic(), set(queues)
-        if coalesce:
-            names = {name for name in names if now - self._notified_at.get(name, -1.0) >= COALESCE_S}
+        now = time.monotonic()
+        names = {name for name in queues if now - self._notified_at.get(name, -1.0) >= COALESCE_S}
         if len(self._notified_at) > _QUEUES_REMEMBERED:
             self._notified_at.clear()
         for name in names:
             self._notified_at[name] = now
-            with suppress(BrokerError):
-                database.execute_if_tables_exist("SELECT pg_notify(%s, %s)", (self._channel, name))
+            with suppress(BrokerError), database.borrow_connection() as session:
+                session.fetch_value("SELECT pg_notify($1, $2)", self._channel, name)
             if not self.is_listening:
                 self._call_subscribers(name)
 
@@ -100,7 +102,7 @@ class QueueNotifier:
                     self._listener = None
                     return
             try:
-                with closing(connect(self._url, options)) as session:
+                with closing(connect(self._url, options.connect_timeout, options.socket_timeout)) as session:
                     if session.is_pooled:
                         # `_listener` stays set, so that no other thread tries again.
                         return
@@ -121,13 +123,14 @@ class QueueNotifier:
                 self.is_listening = False
 
 
-_notifiers: WeakKeyDictionary[ConnectionPool, QueueNotifier] = WeakKeyDictionary()
+_notifiers: WeakKeyDictionary[ConnectionPool, dict[str | None, QueueNotifier]] = WeakKeyDictionary()
 _notifiers_lock = ProcessLocal(threading.Lock)
 
 
-def get_shared_notifier(pool: ConnectionPool) -> QueueNotifier:
-    """Return this process's notifier for the database of a pool."""
+def get_shared_notifier(database: BrokerDatabase) -> QueueNotifier:
+    """Return this process's notifier for a broker."""
     with _notifiers_lock.get():
-        if pool not in _notifiers:
-            _notifiers[pool] = QueueNotifier(pool.url)
-        return _notifiers[pool]
+        by_schema = _notifiers.setdefault(database.pool, {})
+        if database.url.schema not in by_schema:
+            by_schema[database.url.schema] = QueueNotifier(database.url)
+        return by_schema[database.url.schema]

@@ -8,6 +8,8 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import msgspec
+
 from celeriac.transports.postgres.rows import (
     ATTEMPT,
     MessageColumns,
@@ -121,8 +123,8 @@ class MessageWriter:
         if not any(message.is_persistent for message in outgoing):
             request["transient"] = True
         try:
-            ((reply,),) = self._transport.database.execute_creating_tables(
-                "SELECT * FROM {schema}.celeriac_send(%s, %b)", (to_json(request), b"".join(content))
+            encoded_reply = self._transport.database.fetch_value_creating_tables(
+                "SELECT {schema}.celeriac_send($1, $2)", to_json(request), b"".join(content)
             )
         except BaseException:
             for message in outgoing:
@@ -130,6 +132,7 @@ class MessageWriter:
             raise
         # The receipt of a retried send stays until it expires, because the first attempt may still be on its way.
         self._confirmed = None if earlier else receipt
+        reply = msgspec.json.decode(encoded_reply)
         for queue, count in reply["lengths"].items():
             room = bounds[queue]["max_length"] - count["length"] - adds[queue]
             self._counts[queue] = _BoundedQueueCount(time.monotonic(), int(room * _UNCOUNTED_SHARE), count)

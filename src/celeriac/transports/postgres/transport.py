@@ -12,11 +12,8 @@ from celeriac.errors import BrokerUnavailable
 from celeriac.plan.brokers import POSTGRES
 from celeriac.redaction import redacted_url
 from celeriac.transports.postgres.channel import Channel
-from celeriac.transports.postgres.database import (
-    BrokerDatabase,
-    ConnectionOptions,
-    get_shared_connection_pool,
-)
+from celeriac.transports.postgres.database import BrokerDatabase, ConnectionOptions
+from celeriac.transports.postgres.errors import parse_broker_url_or_raise
 from celeriac.transports.postgres.lease import Lease
 from celeriac.transports.postgres.notifier import get_shared_notifier
 from celeriac.transports.postgres.sending import MessageWriter
@@ -29,8 +26,8 @@ class Transport(LeasingTransport, virtual.Transport):
     It accepts the options of `LeasingTransport`, and these:
 
     - `connect_timeout`, `socket_timeout`: The seconds allowed for connecting (5) and for one statement (10).
-    - `max_connections`: The number of connections that all threads of a process share for statements (2). A process
-      that consumes has one more for notifications.
+    - `max_connections`: The number of connections that all threads of a process may use for the broker's statements
+      (2). A process that consumes has one more for notifications.
     """
 
     capabilities = POSTGRES
@@ -49,10 +46,10 @@ class Transport(LeasingTransport, virtual.Transport):
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
         self.database = BrokerDatabase(
-            get_shared_connection_pool(client.hostname),
+            parse_broker_url_or_raise(client.hostname),
             ConnectionOptions.from_transport_options(self._options),
         )
-        self.notifier = get_shared_notifier(self.database.pool)
+        self.notifier = get_shared_notifier(self.database)
         self.writer = MessageWriter(self)
         #: The statements that declared each queue and its bindings.
         self.declarations: dict[str, dict[object, tuple[str, Any]]] = {}

@@ -1,0 +1,185 @@
+"""The connections to a PostgreSQL database that the broker and the result backend of one process share."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import defaultdict, deque
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from queue import Empty, Queue
+from typing import NamedTuple
+from weakref import WeakSet, WeakValueDictionary
+
+import psycopg
+
+from celeriac.plan.postgres import PostgresUrl
+from celeriac.polling import wait_until_readable
+from celeriac.stores.forks import ProcessLocal, protect_inherited_from_gc, reset_after_fork, reset_if_forked
+from celeriac.stores.postgres_connection import AutocommitConnection, connect
+
+#: How long a thread waits for a busy connection before it opens another, and how long that one then stays unused.
+_GROW_AFTER_S, _SPARE_IDLE_S = 0.02, 30.0
+
+
+class PoolLimits(NamedTuple):
+    """How one store may use the pool.
+
+    Attributes:
+        max_connections: The number of connections that the store may use at the same time.
+        reply_timeout_s: How long it waits for a reply, and for a free connection.
+        is_parallel: Whether its threads open another connection instead of first waiting for each other.
+    """
+
+    store: str
+    max_connections: float
+    connect_timeout_s: float
+    reply_timeout_s: float
+    is_parallel: bool = False
+
+
+class _ConnectionSlot:
+    """One place in the connection pool. It holds a connection once that has been opened."""
+
+    session: AutocommitConnection | None = None
+    store = ""
+    returned_at = 0.0
+
+    def close(self) -> None:
+        if self.session is not None:
+            self.session.close()
+
+
+class _Waiter(NamedTuple):
+    limits: PoolLimits
+    inbox: Queue[_ConnectionSlot]
+
+
+class ConnectionPool:
+    """A thread-safe and fork-safe pool, which opens a further connection only while threads are waiting.
+
+    Each store has its own limit, and serves its threads in order. Neither blocked result writes nor busy senders can
+    therefore starve the renewal of a lease.
+
+    Attributes:
+        broker_schemas: The schemas that are known to contain the broker's tables.
+    """
+
+    def __init__(self, url: PostgresUrl) -> None:
+        self._url = url
+        self.broker_schemas: set[str | None] = set()
+        self._idle: deque[_ConnectionSlot] = deque()
+        self._users: WeakSet[object] = WeakSet()
+        self._reset_after_fork()
+        reset_after_fork(self, ConnectionPool._reset_after_fork)
+
+    def _reset_after_fork(self) -> None:
+        protect_inherited_from_gc(*self._idle)
+        self._lock = threading.RLock()
+        self._idle = deque()
+        # Weak sets, so that a slot that an exception from a signal handler kept from being released is not lost.
+        self._lent: defaultdict[str, WeakSet[_ConnectionSlot]] = defaultdict(WeakSet)
+        self._waiters: defaultdict[str, deque[_Waiter]] = defaultdict(deque)
+
+    def __del__(self) -> None:
+        reset_if_forked()
+        for slot in self._idle:
+            slot.close()
+
+    @contextmanager
+    def borrow_connection(self, user: object, limits: PoolLimits) -> Iterator[AutocommitConnection]:
+        """Lend a connection for the block, and close it if the block fails. Raise psycopg's exceptions."""
+        reset_if_forked()
+        slot = self._acquire(user, limits)
+        try:
+            session = slot.session
+            # An idle connection is readable only if the server has closed it.
+            if session is None or session.closed or wait_until_readable([session.fileno()], 0):
+                slot.close()
+                session = slot.session = connect(self._url, limits.connect_timeout_s, limits.reply_timeout_s)
+            session.timeout_s = limits.reply_timeout_s
+            yield session
+        except BaseException:
+            # A signal may have interrupted a statement, or the server may be a demoted primary.
+            slot.close()
+            raise
+        finally:
+            self._release(slot)
+
+    def remove_user(self, user: object) -> None:
+        """Unregister a user of the pool, and close the idle connections if no user remains."""
+        reset_if_forked()
+        with self._lock:
+            self._users.discard(user)
+            while self._idle and not self._users:
+                self._idle.popleft().close()
+
+    def _acquire(self, user: object, limits: PoolLimits) -> _ConnectionSlot:
+        with self._lock:
+            self._users.add(user)
+            if slot := self._take(limits):
+                return slot
+            waiter, waiters = _Waiter(limits, Queue()), self._waiters[limits.store]
+            waiters.append(waiter)
+        deadline, wait_s = time.monotonic() + limits.reply_timeout_s, _GROW_AFTER_S
+        try:
+            while True:
+                with suppress(Empty):
+                    return waiter.inbox.get(timeout=wait_s)
+                wait_s = min(wait_s * 2, 1.0)
+                with self._lock:
+                    if waiter.inbox.empty() and (slot := self._take(limits, has_waited=True)):
+                        waiters.remove(waiter)
+                        return slot
+                    if waiter.inbox.empty() and time.monotonic() > deadline:
+                        waiters.remove(waiter)
+                        break
+        except BaseException:
+            with self._lock, suppress(ValueError):
+                waiters.remove(waiter)
+            if not waiter.inbox.empty():
+                self._release(waiter.inbox.get())
+            raise
+        raise psycopg.OperationalError("all connections of this process are busy")
+
+    def _take(self, limits: PoolLimits, *, has_waited: bool = False) -> _ConnectionSlot | None:
+        """Return an idle or a new slot, or None if the caller has to wait."""
+        lent = self._lent[limits.store]
+        if len(lent) >= limits.max_connections:
+            return None
+        if self._idle:
+            slot = self._idle.pop()
+        elif has_waited or (limits.is_parallel and lent) or not any(self._lent.values()):
+            slot = _ConnectionSlot()
+        else:
+            return None
+        slot.store = limits.store
+        lent.add(slot)
+        return slot
+
+    def _release(self, slot: _ConnectionSlot) -> None:
+        with self._lock:
+            self._lent[slot.store].discard(slot)
+            if slot.session is not None and not slot.session.closed:
+                slot.returned_at = time.monotonic()
+                self._idle.append(slot)
+                if slot.returned_at - self._idle[0].returned_at > _SPARE_IDLE_S:
+                    self._idle.popleft().close()
+            for waiters in self._waiters.values():
+                while waiters and (free := self._take(waiters[0].limits)):
+                    waiters.popleft().inbox.put(free)
+
+
+_pools: WeakValueDictionary[PostgresUrl, ConnectionPool] = WeakValueDictionary()
+_pools_lock = ProcessLocal(threading.Lock)
+
+
+def get_shared_connection_pool(url: PostgresUrl) -> ConnectionPool:
+    """Return this process's pool for a database. URLs that differ only in their schema have the same one."""
+    key = replace(url, at="", schema=None)
+    with _pools_lock.get():
+        pool = _pools.get(key)
+        if pool is None:
+            pool = _pools[key] = ConnectionPool(url)
+        return pool

@@ -1,0 +1,88 @@
+"""When a consumer queries the server. Times are those of the monotonic clock."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+
+from celeriac.transports.delivery import POLL_INTERVAL_S
+
+#: A process notifies each queue at most once in this time, so consumers fetch again this long after a notification.
+COALESCE_S = 0.005
+#: Without notifications, the polling interval grows from the first value to the second while the queues stay empty.
+_POLL_MIN_S, _POLL_MAX_S = 0.005, 0.1
+#: Every idle consumer receives each notification. One whose last few fetches were empty waits between fetches, longer
+#: after each, so that many idle consumers do not all query the server for every task.
+_MISSES_ALLOWED, _BACKOFF_STEP_S, _BACKOFF_MAX_S = 4, 0.002, 0.05
+#: Messages arrive in a stream if this many notifications arrive within this time, and if one of the last few batches
+#: had at least this many messages. Chains and senders that wait for their results do not keep that up during pauses.
+_STREAM_NOTIFICATIONS, _STREAM_WINDOW_S = 16, 0.12
+_STREAM_FETCHES, _STREAM_BATCH = 8, 4
+#: The interval between fetches during a stream. The two commits of each batch compete with those of the senders.
+STREAM_PAUSE_S = 0.015
+
+
+class FetchSchedule:
+    """Decides when a channel fetches next, from its notifications and the sizes of its batches."""
+
+    def __init__(self) -> None:
+        #: The number of consecutive empty fetches.
+        self._empty_fetches = 0
+        self._fetched_at = self._notified_at = -math.inf
+        self._due_at = math.inf
+        #: When the latest notifications arrived. Those of several senders at nearly the same time count once.
+        self._notification_times = deque([-math.inf] * _STREAM_NOTIFICATIONS, _STREAM_NOTIFICATIONS)
+        self._small_batches = _STREAM_FETCHES
+        self._has_emptied_queues = False
+
+    def reset(self) -> None:
+        """Allow a fetch immediately."""
+        self._empty_fetches, self._has_emptied_queues = 0, False
+
+    def record_notification(self, now: float) -> None:
+        """Record that a consumed queue may have messages. Any thread may call this."""
+        self._notified_at = now
+        if now - self._notification_times[-1] >= COALESCE_S / 2:
+            self._notification_times.append(now)
+
+    def record_start(self, now: float) -> None:
+        """Record the start of a fetch. Unless `record_batch` follows, it counts as empty."""
+        self._fetched_at, self._due_at = now, math.inf
+        self._empty_fetches, self._has_emptied_queues = self._empty_fetches + 1, False
+
+    def record_batch(self, size: int, limit: int) -> None:
+        """Record the size of a fetched batch, and how many messages one queue could have contributed."""
+        self._has_emptied_queues = size < limit
+        self._small_batches = 0 if size >= _STREAM_BATCH else self._small_batches + 1
+        if size:
+            self._empty_fetches = 0
+
+    def record_due_message(self, now: float, due_in_s: float) -> None:
+        """Record when the next delayed message is due."""
+        # A due message remains if another consumer is making it ready.
+        self._due_at = now + max(due_in_s, _POLL_MIN_S)
+
+    @property
+    def is_accumulating(self) -> bool:
+        """Whether the consumer is keeping up with a stream of messages, and pauses to get larger batches."""
+        return (
+            self._has_emptied_queues
+            and self._small_batches < _STREAM_FETCHES
+            and self._fetched_at - self._notification_times[0] < _STREAM_WINDOW_S
+        )
+
+    def next_fetch_at(self, *, is_listening: bool, is_competing: bool) -> float:
+        """Return when the next fetch is due. `is_competing` says whether other consumers may share the queues."""
+        if self.is_accumulating:
+            return self._fetched_at + STREAM_PAUSE_S
+        if not self._empty_fetches:
+            return -math.inf
+        poll_s = POLL_INTERVAL_S if is_listening else min(_POLL_MIN_S * self._empty_fetches, _POLL_MAX_S)
+        next_at, notified_at = min(self._fetched_at + poll_s, self._due_at), self._notified_at
+        if notified_at + COALESCE_S <= self._fetched_at:
+            return next_at
+        wanted_at = notified_at if notified_at >= self._fetched_at else notified_at + COALESCE_S
+        if self._empty_fetches >= _MISSES_ALLOWED and is_competing:
+            backoff_s = min(self._empty_fetches * _BACKOFF_STEP_S, _BACKOFF_MAX_S)
+            wanted_at = max(wanted_at, self._fetched_at + backoff_s)
+        return min(next_at, wanted_at)

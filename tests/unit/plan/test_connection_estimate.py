@@ -1,0 +1,31 @@
+"""The estimate of a plan's connections agrees with the PostgreSQL guide."""
+
+from __future__ import annotations
+
+import pytest
+
+from celeriac.plan import Plan, Pool, Queue
+from celeriac.plan.connections import estimate_connections
+
+BROKER = "postgresql://db/shop"
+
+
+@pytest.mark.parametrize(
+    ("executor", "results", "per_worker"),
+    [
+        ("processes", "", 27),
+        ("prefork", "", 19),
+        ("threads", "", 3),
+        ("processes", BROKER, 27),
+        ("processes", "redis://cache/0", 27),
+        ("processes", "postgresql://db/results", 36),
+    ],
+)
+def test_connections_of_each_further_worker(executor, results, per_worker):
+    def estimate(replicas: int) -> int:
+        pool = Pool(queues=("a",), executor=executor, concurrency=8, replicas=replicas)
+        return estimate_connections(
+            Plan(broker=BROKER, results=results, queues={"a": Queue()}, pools={"a": pool}), 2
+        )
+
+    assert estimate(2) - estimate(1) == per_worker

@@ -1,0 +1,57 @@
+"""A consumer of the PostgreSQL broker pauses between fetches only while messages arrive in a fast stream."""
+
+from __future__ import annotations
+
+import pytest
+
+from celeriac.transports.postgres.pacing import STREAM_PAUSE_S, FetchSchedule
+
+LIMIT = 100
+
+
+def pause_after(schedule: FetchSchedule, now: float, size: int) -> float:
+    """Record a fetch, and return how long the next one is delayed."""
+    schedule.record_start(now)
+    schedule.record_batch(size, LIMIT)
+    return max(schedule.next_fetch_at(is_listening=True, is_competing=True) - now, 0.0)
+
+
+def notified(interval_s: float, senders: int = 1) -> FetchSchedule:
+    """Return a schedule that has received regular notifications until the time 10."""
+    schedule = FetchSchedule()
+    for number in range(40, 0, -1):
+        for sender in range(senders):
+            schedule.record_notification(10 - number * interval_s + sender * 0.0001)
+    return schedule
+
+
+def test_stream_is_fetched_after_a_pause():
+    assert pause_after(notified(0.005), 10, size=6) == pytest.approx(STREAM_PAUSE_S)
+
+
+def test_backlog_is_fetched_without_a_pause():
+    assert pause_after(notified(0.005), 10, size=LIMIT) == 0
+
+
+def test_chain_is_fetched_without_a_pause():
+    assert pause_after(notified(0.005), 10, size=1) == 0
+
+
+def test_senders_that_wait_for_their_results_end_the_pauses():
+    assert pause_after(notified(STREAM_PAUSE_S, senders=8), 10, size=8) == 0
+
+
+def test_requeue_ends_a_pause():
+    schedule = notified(0.005)
+    pause_after(schedule, 10, size=6)
+    schedule.reset()
+    assert schedule.next_fetch_at(is_listening=True, is_competing=True) <= 10
+
+
+def test_consumer_waits_for_a_notification_after_the_stream_has_ended():
+    schedule = notified(0.005)
+    pause_after(schedule, 10, size=6)
+    pauses = [pause_after(schedule, 10 + number * STREAM_PAUSE_S, size=0) for number in range(1, 5)]
+    assert (pauses[0], pauses[-1]) == pytest.approx((STREAM_PAUSE_S, 1.0))
+    schedule.record_notification(10.5)
+    assert schedule.next_fetch_at(is_listening=True, is_competing=True) == 10.5
