@@ -14,9 +14,12 @@ import pytest
 
 from celeriac.backends.postgres_database import PostgresDatabase as Results
 from celeriac.coordination import Coordination, open_coordination
-from celeriac.errors import CoordinationUnavailable, RecordsUnavailable, ResultsUnavailable
+from celeriac.errors import CeleriacError, CoordinationUnavailable, RecordsUnavailable, ResultsUnavailable
+from celeriac.plan import Plan
+from celeriac.publish.outbox.store import Outbox
 from celeriac.records import DeadLetterStore, Letter, LetterFilter
 from servers.postgres_server import PostgresServer
+from servers.redis_server import free_port
 
 FIRST = "the first of many"
 
@@ -108,6 +111,23 @@ def test_write_fails_as_unavailable_and_then_recovers(
                 with pytest.raises(unavailable):
                     write(store, "during")
         assert write(store, "after")
+
+
+def test_refused_connection_is_reported_in_one_line(tmp_path: Path) -> None:
+    url = f"postgresql://shop@127.0.0.1:{free_port()}/shop"
+    with (
+        closing(DeadLetterStore(url, tmp_path)) as records,
+        closing(open_coordination(url)) as store,
+        closing(Outbox(Plan(broker=url, folder=tmp_path))) as outbox,
+    ):
+        for use in (
+            lambda: records.count(LetterFilter()),
+            lambda: store.claim("one", "me", timedelta(seconds=30)),
+            outbox.stats,
+        ):
+            with pytest.raises(CeleriacError, match="unavailable") as raised:
+                use()
+            assert "\n" not in raised.value.message
 
 
 def test_stores_reconnect_after_their_sessions_are_terminated(database: Database, tmp_path: Path) -> None:

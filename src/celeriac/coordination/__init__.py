@@ -84,6 +84,7 @@ def tables_exist(url: str, folder: Path = Path()) -> bool:
         is_transient_database_error,
         open_connection,
         open_engine_if_database_exists,
+        outage_reason,
     )
 
     with open_engine_if_database_exists(url, folder) as engine:
@@ -96,7 +97,7 @@ def tables_exist(url: str, folder: Path = Path()) -> bool:
             if is_transient_database_error(error, engine):
                 raise CoordinationUnavailable(
                     "COORD-006",
-                    f"the coordination store is unavailable: {error.orig}.",
+                    f"the coordination store is unavailable: {outage_reason(error)}.",
                     at=redacted(url),
                     fix="start the server, stop the process that locks the file, or free some disk space",
                 ) from error

@@ -67,6 +67,7 @@ from celeriac.stores.sql import (
     is_transient_database_error,
     open_connection,
     open_engine,
+    outage_reason,
 )
 
 if TYPE_CHECKING:
@@ -404,14 +405,14 @@ class SqlCoordination:
             if is_transient_database_error(error, self._engine):
                 raise CoordinationUnavailable(
                     "COORD-006",
-                    f"the coordination store is unavailable: {error.orig}.",
+                    f"the coordination store is unavailable: {outage_reason(error)}.",
                     at=self.redacted_url,
                     fix="start the server, release its lock, or free some space",
                 ) from error
             if self._is_ready and getattr(error.orig, "sqlstate", None) in _ACCESS_LOST:
                 raise CoordinationUnavailable(
                     "COORD-006",
-                    f"the coordination store is unavailable: {str(error.orig).splitlines()[0]}.",
+                    f"the coordination store is unavailable: {outage_reason(error)}.",
                     at=self.redacted_url,
                     fix="grant this user access to Celeriac's schema and tables",
                 ) from error

@@ -28,6 +28,7 @@ from celeriac.stores.sql import (
     open_connection,
     open_engine,
     open_engine_if_database_exists,
+    outage_reason,
 )
 from celeriac.stores.sqlite import AdaptiveBatchSize, reclaim_space
 
@@ -180,7 +181,7 @@ class Database:
                 ) from error
             raise RecordsUnavailable(
                 "RECORD-007",
-                f"the records are unavailable: {error.orig}.",
+                f"the records are unavailable: {outage_reason(error)}.",
                 at=self.at,
                 fix="start the server, release its lock, or free some space; dead letters wait in their queue",
             ) from error

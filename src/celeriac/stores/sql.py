@@ -164,6 +164,11 @@ def open_engine_if_database_exists(url: str, folder: Path) -> Iterator[Engine | 
         close_engine(engine)
 
 
+def outage_reason(error: DBAPIError) -> str:
+    """Return the first line of the driver's message, without a full stop. libpq's further lines are generic advice."""
+    return str(error.orig).strip().partition("\n")[0].rstrip(".")
+
+
 def is_transient_database_error(error: DBAPIError, engine: Engine) -> bool:
     """Return whether an error is transient, so that the same statement may succeed later.
 

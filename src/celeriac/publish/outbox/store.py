@@ -20,7 +20,7 @@ from celeriac.publish.outbox.databases import open_outbox_database, schema_of_au
 from celeriac.publish.outbox.table import TABLE, DatabaseInfo, SchemaTablesAndPrivileges
 from celeriac.publish.spool import SpoolRecord
 from celeriac.stores.locks import hold_file_lock
-from celeriac.stores.sql import close_engine, create_missing_schema, open_connection
+from celeriac.stores.sql import close_engine, create_missing_schema, open_connection, outage_reason
 
 #: The advisory lock that is held while the managed table is created ("CelO" in ASCII).
 _CREATION_LOCK = 0x43656C4F
@@ -243,7 +243,7 @@ class Outbox:
                 self._is_table_expected = False
                 raise SendingError(
                     "SEND-015",
-                    f"the outbox database is unavailable: {str(error.orig).strip()}. Its tasks are not lost.",
+                    f"the outbox database is unavailable: {outage_reason(error)}. Its tasks are not lost.",
                     at=self.at,
                     fix="start the database; if a privilege is missing, have its owner run `celeriac render sql`",
                 ) from error
@@ -252,7 +252,7 @@ class Outbox:
                     raise missing_outbox_table_error(self.at) from error
             raise SendingError(
                 "SEND-015",
-                f"the outbox database is unavailable: {str(error.orig).strip()}. Its tasks are not lost.",
+                f"the outbox database is unavailable: {outage_reason(error)}. Its tasks are not lost.",
                 at=self.at,
                 fix="start the database, or correct [sending.outbox].database",
             ) from error
