@@ -4,5 +4,6 @@ Each broker has a directory here and an entry in `celeriac.plan.brokers.REGISTRY
 `driver` and `admin`. Other packages reach a broker through `registry`, using the `settings` of their plan or app.
 
 The remaining modules are building blocks for drivers: the event loop integration (`transport`), consuming under a
-lease (`channel`, `lease`, `delivery`), unacknowledged messages (`unacked`) and publishing (`sending`).
+lease (`channel`, `lease`, `delivery`), unacknowledged messages (`unacked`) and publishing (`sending`). The SQLite
+and PostgreSQL drivers also share `sql` and `message_rows`.
 """

@@ -12,9 +12,9 @@ from hypothesis import HealthCheck, settings
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from celeriac.clock import Clock
+from celeriac.transports.message_rows import payload_to_message_row
 from celeriac.transports.sqlite import consumers, messages, queues
 from celeriac.transports.sqlite.consumers import RunningMessageIdsFile
-from celeriac.transports.sqlite.envelope import payload_to_message_row
 from celeriac.transports.sqlite.location import ParsedBrokerUrl
 from celeriac.transports.sqlite.messages import DeadLetterPolicy
 from celeriac.transports.sqlite.store import BrokerFileConnection

@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from contextlib import suppress
-from typing import Any, Literal
 
-from celeriac import wire
 from celeriac.transports.admin import (
     ConsumerState,
     DeferredMessageCount,
     MessageLocation,
     MessageMatch,
     QueueState,
-    to_message_match,
 )
-from celeriac.transports.payload import MalformedEnvelope, decode_envelope
 from celeriac.transports.postgres.database import SLOW_TIMEOUT_S, BrokerDatabase
 from celeriac.transports.postgres.rows import escape_text_for_postgres
 from celeriac.transports.postgres.schema import NOW
+from celeriac.transports.sql import SqlAdmin
 
 #: One statement, so that a message that changes its state meanwhile is counted once.
 _QUEUES = f"""
@@ -64,10 +60,8 @@ ORDER BY id LIMIT %(limit)s
 """
 
 
-class PostgresAdmin:
+class PostgresAdmin(SqlAdmin):
     """The `BrokerAdmin` for PostgreSQL. A database without the broker's tables is reported as an empty broker."""
-
-    is_searchable = True
 
     def __init__(self, database: BrokerDatabase) -> None:
         self._database = database
@@ -96,6 +90,7 @@ class PostgresAdmin:
 
     def consumers(self) -> list[ConsumerState]:
         """Return the consumers that hold a lease, including dead ones that have not been reaped."""
+        rows = self._database.execute_if_tables_exist(_CONSUMERS)
         return [
             ConsumerState(
                 id=str(number),
@@ -106,14 +101,8 @@ class PostgresAdmin:
                 unacked=unacked,
                 running=running,
             )
-            for number, name, host, pid, queues, unacked, running in self._database.execute_if_tables_exist(
-                _CONSUMERS
-            )
+            for number, name, host, pid, queues, unacked, running in rows
         ]
-
-    def workers_without_lease(self) -> list[str]:
-        """Return no names, because every consumer of this broker holds a lease."""
-        return []
 
     def find(self, task_id: str, queue: str | None = None) -> MessageLocation | None:
         """Locate a task's newest message."""
@@ -122,39 +111,18 @@ class PostgresAdmin:
         )
         if not rows:
             return None
-        name, task, owner, due, sent, deliveries, envelope, is_running, ahead = rows[0]
-        headers: dict[str, Any] = {}
-        with suppress(MalformedEnvelope):
-            headers = decode_envelope(envelope)["headers"]
-        state: Literal["ready", "delayed", "fetched", "running"] = "ready" if due is None else "delayed"
-        consumer = None
-        if owner is not None:
-            state = "running" if is_running else "fetched"
-            consumer = next((found for found in self.consumers() if found.id == str(owner)), None)
-        return MessageLocation(
-            queue=name,
-            task=task,
-            state=state,
-            ahead=ahead,
-            due_at=due,
-            sent_at=sent,
-            consumer=consumer,
-            deliveries=deliveries,
-            key=str(headers.get(wire.KEY) or ""),
-            deferred_by=headers.get(wire.BLOCKED),
-            preview=wire.task_preview_from_headers(headers),
+        _, _, owner, *_, is_running, ahead = rows[0]
+        holders = [] if owner is None else [found for found in self.consumers() if found.id == str(owner)]
+        return self._to_location(
+            rows[0], is_running=is_running, ahead=ahead, consumer=next(iter(holders), None)
         )
 
     def search_messages(self, text: str, at_most: int = 100) -> list[MessageMatch]:
         """Return the tasks whose messages contain `text`. This reads all messages."""
         values = {"text": text.encode("utf-8", "surrogatepass"), "limit": at_most}
-        matches = []
-        for envelope, body in self._database.execute_if_tables_exist(
-            _SEARCH, values, timeout_s=SLOW_TIMEOUT_S
-        ):
-            with suppress(MalformedEnvelope):
-                matches.append(to_message_match(decode_envelope(envelope)["headers"], body))
-        return [match for match in matches if match is not None]
+        return self._to_matches(
+            self._database.execute_if_tables_exist(_SEARCH, values, timeout_s=SLOW_TIMEOUT_S)
+        )
 
     def close(self) -> None:
         self._database.close()

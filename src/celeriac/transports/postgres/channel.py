@@ -9,6 +9,7 @@ from typing import Any
 from celeriac.errors import BrokerError, BrokerUnavailable
 from celeriac.events import emit
 from celeriac.transports.channel import LeasingChannel
+from celeriac.transports.message_rows import to_dead_letter
 from celeriac.transports.postgres.delivery import FetchedMessage, PostgresDeliverer
 from celeriac.transports.postgres.editing import MessageEditingChannel
 from celeriac.transports.postgres.lease import random_bigint, renew_lease_and_reap_expired
@@ -20,7 +21,6 @@ from celeriac.transports.postgres.rows import (
     to_json,
     to_stored_row,
 )
-from celeriac.transports.sqlite.envelope import to_dead_letter
 
 #: Replaces a message with its dead letter. A message that was consumed without acknowledgement has no row any more.
 _DEAD_LETTER = """

@@ -8,11 +8,11 @@ from typing import Any, NamedTuple
 
 from celeriac.transports import delivery
 from celeriac.transports.delivery import BATCH_MAX
+from celeriac.transports.message_rows import StoredMessageRow, row_to_kombu_payload
 from celeriac.transports.postgres.database import SLOW_TIMEOUT_S
 from celeriac.transports.postgres.lease import random_bigint
 from celeriac.transports.postgres.pacing import FetchSchedule
 from celeriac.transports.postgres.rows import UnackedMessageRef, message_ids_by_claim, to_json, to_stored_row
-from celeriac.transports.sqlite.envelope import StoredMessageRow, row_to_kombu_payload
 from celeriac.wire import REVOKED
 
 _CURSORS_KEPT = 100

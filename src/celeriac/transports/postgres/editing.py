@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
-from celeriac.transports.payload import MalformedEnvelope
 from celeriac.transports.postgres.database import SLOW_TIMEOUT_S
 from celeriac.transports.postgres.queues import PublishingChannel
 from celeriac.transports.postgres.rows import (
@@ -17,11 +16,10 @@ from celeriac.transports.postgres.rows import (
     to_stored_row,
 )
 from celeriac.transports.postgres.schema import NOW
-from celeriac.transports.sqlite.envelope import row_to_kombu_payload
-from celeriac.wire import REVOKED, MessageFilter, RewrittenMessage, add_revoked_header, rewrite_envelope
+from celeriac.transports.sql import Waiting
+from celeriac.wire import MessageFilter, RewrittenMessage, add_revoked_header, rewrite_envelope
 
-#: The number of rows in one search, and the number of messages that are read or revoked at once.
-_ROWS_PER_SEARCH, _ROWS_PER_PAGE = 5000, 200
+_WAITING = {"delayed": "due IS NOT NULL", "ready": "due IS NULL", "all": "true"}
 _MESSAGES = (
     f"SELECT {STORED_ROW_COLUMNS} FROM {{schema}}.celeriac_messages AS m JOIN "
     f"{{schema}}.celeriac_payloads AS p USING (id)"
@@ -55,75 +53,35 @@ FROM changed WHERE m.id = changed.id RETURNING m.id
 class MessageEditingChannel(PublishingChannel):
     """Implements `celeriac.transports.driver.EditableChannel`."""
 
-    def hide_and_revoke_matching(
-        self, queues: Sequence[str], choice: MessageFilter, until: float | None
-    ) -> Iterator[list[Any]]:
-        """Find matching queued messages, mark them as revoked, hide them until `until`, and yield them in batches.
-
-        A worker revokes the tasks that have not been deleted with `delete_hidden_messages` by then. If `until` is None,
-        nothing is changed.
-        """
-        # A listing begins with the delayed messages, as on Redis, so that a caller can stop after them.
-        for condition in ("due IS NOT NULL", "due IS NULL") if until is None else ("true",):
-            for ids in self._find_matching_message_ids(queues, choice, condition):
-                messages = self._read_unrevoked_task_messages(
-                    "m.id = ANY(%s::bigint[]) AND m.owner IS NULL", to_postgres_array_literal(ids)
-                )
-                if until is not None and messages:
-                    values = {
-                        "ids": to_postgres_array_literal(message.celeriac_stored.id for message in messages),
-                        "envelopes": [
-                            add_revoked_header(message.celeriac_stored.envelope) for message in messages
-                        ],
-                        "until": until,
-                    }
-                    hidden = {
-                        number for (number,) in self.database.execute_creating_tables(_WITHDRAW, values)
-                    }
-                    messages = [message for message in messages if message.celeriac_stored.id in hidden]
-                yield messages
-
-    def _find_matching_message_ids(
-        self, queues: Sequence[str], choice: MessageFilter, condition: str
-    ) -> Iterator[list[int]]:
-        task_ids = (
-            None if choice.ids is None else [escape_text_for_postgres(task_id) for task_id in choice.ids]
+    def _search_waiting_tasks(
+        self, queues: Sequence[str], choice: MessageFilter, waiting: Waiting, after_id: int, limit: int
+    ) -> list[Any]:
+        task_ids = None if choice.ids is None else list(map(escape_text_for_postgres, choice.ids))
+        return self.database.execute_if_tables_exist(
+            "SELECT id, task_id, task, sent FROM {schema}.celeriac_messages"
+            f" WHERE id > %(after_id)s AND owner IS NULL AND {_WAITING[waiting]} AND task IS NOT NULL"
+            " AND queue = ANY(%(queues)s) AND (%(ids)s::text[] IS NULL OR task_id = ANY(%(ids)s))"
+            " ORDER BY id LIMIT %(limit)s",
+            {"after_id": after_id, "queues": list(queues), "ids": task_ids, "limit": limit},
+            timeout_s=SLOW_TIMEOUT_S,
         )
-        # The first search is short, because most listings need only one page.
-        last, limit = 0, _ROWS_PER_PAGE
-        while True:
-            rows = self.database.execute_if_tables_exist(
-                "SELECT id, task_id, task, sent FROM {schema}.celeriac_messages"
-                f" WHERE id > %(last)s AND owner IS NULL AND {condition} AND task IS NOT NULL"
-                " AND queue = ANY(%(queues)s) AND (%(ids)s::text[] IS NULL OR task_id = ANY(%(ids)s))"
-                " ORDER BY id LIMIT %(limit)s",
-                {"last": last, "queues": list(queues), "ids": task_ids, "limit": limit},
-                timeout_s=SLOW_TIMEOUT_S,
-            )
-            ids = [row[0] for row in rows if choice.matches(*row[1:])]
-            for start in range(0, len(ids), _ROWS_PER_PAGE):
-                yield ids[start : start + _ROWS_PER_PAGE]
-            if len(rows) < limit:
-                return
-            last, limit = rows[-1][0], min(limit * 2, _ROWS_PER_SEARCH)
 
-    def _read_unrevoked_task_messages(self, condition: str, *values: Any) -> list[Any]:
-        """Return the messages that meet a condition, except for malformed and revoked ones."""
-        messages = []
-        for row in self.database.execute_if_tables_exist(
-            f"{_MESSAGES} WHERE {condition} ORDER BY m.id", values
-        ):
-            stored = to_stored_row(row)
-            try:
-                payload = row_to_kombu_payload(stored, str(stored.id))
-            except MalformedEnvelope:
-                # A worker will dead-letter it.
-                continue
-            if REVOKED not in payload["headers"]:
-                message: Any = self.Message(payload, channel=self)
-                message.celeriac_stored = stored
-                messages.append(message)
-        return messages
+    def _mark_revoked_and_hide(self, ids: Sequence[int], until: float | None) -> list[Any]:
+        condition = "m.id = ANY(%s::bigint[]) AND m.owner IS NULL"
+        messages = self._read_unrevoked_messages(condition, to_postgres_array_literal(ids))
+        if until is None or not messages:
+            return messages
+        values = {
+            "ids": to_postgres_array_literal(message.celeriac_stored.id for message in messages),
+            "envelopes": [add_revoked_header(message.celeriac_stored.envelope) for message in messages],
+            "until": until,
+        }
+        hidden = {number for (number,) in self.database.execute_creating_tables(_WITHDRAW, values)}
+        return [message for message in messages if message.celeriac_stored.id in hidden]
+
+    def _read_unrevoked_messages(self, condition: str, *values: Any) -> list[Any]:
+        rows = self.database.execute_if_tables_exist(f"{_MESSAGES} WHERE {condition} ORDER BY m.id", values)
+        return self._to_unrevoked_messages(map(to_stored_row, rows))
 
     def delete_hidden_messages(self, messages: Sequence[Any]) -> None:
         """Delete messages that `hide_and_revoke_matching` returned, after writing their buffered results."""
@@ -137,9 +95,8 @@ class MessageEditingChannel(PublishingChannel):
     def mark_reserved_tasks_revoked(self, queues: Sequence[str], ids: Collection[str]) -> None:
         """Mark claimed tasks as revoked, so that they do not run again if their worker dies."""
         condition = "m.owner IS NOT NULL AND m.queue = ANY(%s) AND m.task_id = ANY(%s)"
-        for message in self._read_unrevoked_task_messages(
-            condition, list(queues), [escape_text_for_postgres(task_id) for task_id in ids]
-        ):
+        task_ids = list(map(escape_text_for_postgres, ids))
+        for message in self._read_unrevoked_messages(condition, list(queues), task_ids):
             stored = message.celeriac_stored
             self.database.execute_creating_tables(
                 "UPDATE {schema}.celeriac_payloads SET envelope = %s WHERE id = %s",
@@ -160,12 +117,8 @@ class MessageEditingChannel(PublishingChannel):
     def find_delayed_task_message(self, queues: Sequence[str], task_id: str) -> Any:
         """Return the delayed message of a task, or None if these queues have none."""
         condition = "m.due IS NOT NULL AND m.queue = ANY(%s) AND m.task_id = %s"
-        return next(
-            iter(
-                self._read_unrevoked_task_messages(condition, list(queues), escape_text_for_postgres(task_id))
-            ),
-            None,
-        )
+        messages = self._read_unrevoked_messages(condition, list(queues), escape_text_for_postgres(task_id))
+        return messages[0] if messages else None
 
     def replace_delayed_message(self, message: Any, new: RewrittenMessage) -> bool:
         """Replace a message that `find_delayed_task_message` returned. Return False if it has changed or is

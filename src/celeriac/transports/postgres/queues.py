@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property
 from typing import Any
 from uuid import uuid4
 
 from kombu.exceptions import ChannelError
-from kombu.transport import virtual
-from kombu.transport.base import to_rabbitmq_queue_arguments
 
 from celeriac.transports.postgres.database import SLOW_TIMEOUT_S, BrokerDatabase
 from celeriac.transports.postgres.schema import NOW
-from celeriac.transports.sending import OutgoingMessage, PublishBatch
+from celeriac.transports.sql import SqlChannel
 
 #: The number of messages that a purge deletes in one transaction.
 _PURGE_BATCH_SIZE = 20_000
@@ -49,17 +47,13 @@ class LazyQueueDeclareReply:
         return self.queue if index == 0 else tuple(self)[index]
 
 
-class PublishingChannel(virtual.Channel):
+class PublishingChannel(SqlChannel):
     """Publishes messages, and stores exchanges, queues and bindings in the database."""
-
-    supports_fanout = True
-    supports_batch_publish = True
-    # Bodies are stored unchanged, as text or bytes.
-    body_encoding = None
 
     def __init__(self, connection: Any, **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
         self.database: BrokerDatabase = connection.database
+        self._sender = connection.writer
 
     def ensure_tables(self) -> None:
         """Create the broker's tables, unless they exist."""
@@ -89,10 +83,6 @@ class PublishingChannel(virtual.Channel):
             )
         self.state.exchanges.pop(exchange, None)
 
-    def prepare_queue_arguments(self, arguments: Mapping[str, Any], **options: Any) -> Any:
-        """Add a `Queue`'s `expires`, `message_ttl` and `max_length` to the arguments of its declaration."""
-        return to_rabbitmq_queue_arguments(arguments, **options)
-
     def queue_declare(self, queue: str | None = None, passive: bool = False, **kwargs: Any) -> Any:
         name = queue or f"amq.gen-{uuid4()}"
         if not passive:
@@ -108,12 +98,7 @@ class PublishingChannel(virtual.Channel):
         arguments = kwargs.get("arguments") or {}
         if max_length := arguments.get("x-max-length"):
             self.connection.queue_bounds.setdefault(queue, {"max_length": max_length, "when_full": "reject"})
-        values = {
-            "name": queue,
-            "message_ttl_s": _ms_to_seconds(arguments.get("x-message-ttl")),
-            "unused_ttl_s": _ms_to_seconds(arguments.get("x-expires")),
-            "auto_delete": bool(kwargs.get("auto_delete")),
-        }
+        values = {"name": queue, **self._queue_expiry_columns(kwargs)}
         self.connection.declare_and_remember(queue, None, _DECLARE_QUEUE, values)
 
     def queue_bind(
@@ -181,26 +166,6 @@ class PublishingChannel(virtual.Channel):
 
     # Publishing.
 
-    def basic_publish(
-        self, message: Mapping[str, Any], exchange: str, routing_key: str, **kwargs: Any
-    ) -> None:
-        self.connection.writer.send((self.build_outgoing_message(message, exchange, routing_key),))
-
-    def build_outgoing_message(
-        self, message: Mapping[str, Any], exchange: str, routing_key: str
-    ) -> OutgoingMessage:
-        declared = self.state.exchanges.get(exchange)
-        return OutgoingMessage(
-            message, exchange or "", routing_key or "", declared["type"] if declared else None
-        )
-
-    def create_publish_batch(self, max_size: int) -> PublishBatch:
-        return PublishBatch(self, self.connection.writer, max_size)
-
     def wake_consumers(self, queues: Iterable[str]) -> None:
         """Notify the consumers of messages that another connection has committed."""
         self.connection.notify_queue_consumers(queues)
-
-
-def _ms_to_seconds(milliseconds: object) -> float | None:
-    return milliseconds / 1000 if isinstance(milliseconds, int | float) else None

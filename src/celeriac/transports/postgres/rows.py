@@ -1,4 +1,4 @@
-"""Conversion between messages and the values that PostgreSQL stores. Envelopes are the same as on SQLite."""
+"""Conversion between messages and the values that PostgreSQL stores."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import msgspec
 
 from celeriac import wire
 from celeriac.transports.admin import DEFERRAL_REASONS
+from celeriac.transports.message_rows import StoredMessageRow, payload_to_message_row
 from celeriac.transports.payload import Body
-from celeriac.transports.sqlite.envelope import StoredMessageRow, payload_to_message_row
 
 #: The property under which a message remembers an unconfirmed send, as on Redis.
 ATTEMPT = "celeriac-attempt"

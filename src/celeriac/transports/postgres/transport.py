@@ -6,9 +6,6 @@ from collections.abc import Iterable
 from importlib.metadata import version
 from typing import Any
 
-from kombu.transport import virtual
-
-from celeriac.errors import BrokerUnavailable
 from celeriac.plan.brokers import POSTGRES
 from celeriac.redaction import redacted_url
 from celeriac.transports.postgres.channel import Channel
@@ -17,10 +14,10 @@ from celeriac.transports.postgres.errors import parse_broker_url_or_raise
 from celeriac.transports.postgres.lease import Lease
 from celeriac.transports.postgres.notifier import get_shared_notifier
 from celeriac.transports.postgres.sending import MessageWriter
-from celeriac.transports.transport import LeasingTransport
+from celeriac.transports.sql import SqlTransport
 
 
-class Transport(LeasingTransport, virtual.Transport):
+class Transport(SqlTransport):
     """The transport for `postgresql://user:password@host/database?schema=name` and `django://ALIAS`.
 
     It accepts the options of `LeasingTransport`, and these:
@@ -32,16 +29,9 @@ class Transport(LeasingTransport, virtual.Transport):
 
     capabilities = POSTGRES
     Channel = Channel
-    can_parse_url = True
     default_port = 5432
     driver_type = "postgresql"
     driver_name = "psycopg"
-    implements = virtual.Transport.implements.extend(
-        asynchronous=True,
-        batch_publish=True,
-        exchange_type=frozenset(["direct", "topic", "fanout"]),
-    )
-    connection_errors = (*virtual.Transport.connection_errors, BrokerUnavailable)
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager, suppress
-from typing import Any, Literal
+from contextlib import contextmanager
 
 from celeriac import wire
 from celeriac.clock import SYSTEM, Clock, boot_id
@@ -16,9 +15,8 @@ from celeriac.transports.admin import (
     MessageLocation,
     MessageMatch,
     QueueState,
-    to_message_match,
 )
-from celeriac.transports.payload import MalformedEnvelope, decode_envelope
+from celeriac.transports.sql import SqlAdmin
 from celeriac.transports.sqlite import consumers, file
 from celeriac.transports.sqlite.file import translating_errors
 from celeriac.transports.sqlite.location import ParsedBrokerUrl
@@ -51,10 +49,8 @@ WHERE instr(text, '"{wire.BLOCKED}"') AND json_valid(text) GROUP BY queue, reaso
 """
 
 
-class SQLiteAdmin:
+class SQLiteAdmin(SqlAdmin):
     """The `BrokerAdmin` for SQLite. A missing file is reported as an empty broker and is not created."""
-
-    is_searchable = True
 
     def __init__(self, location: ParsedBrokerUrl, clock: Clock = SYSTEM) -> None:
         self._location = location
@@ -127,10 +123,6 @@ class SQLiteAdmin:
             running=len(running),
         )
 
-    def workers_without_lease(self) -> list[str]:
-        """Return no names, because every consumer of this broker holds a lease."""
-        return []
-
     def find(self, task_id: str, queue: str | None = None) -> MessageLocation | None:
         """Locate a task's newest message."""
         with self._read_connection() as db:
@@ -138,42 +130,24 @@ class SQLiteAdmin:
             if db is None or (queue is not None and not db.execute(_HAS_MESSAGES, (queue,)).fetchone()):
                 return None
             row = db.execute(
-                "SELECT id, queue, task, owner, due, sent, deliveries, priority, envelope FROM messages"
+                "SELECT queue, task, owner, due, sent, deliveries, envelope, id, priority FROM messages"
                 " WHERE task_id = ? AND queue = coalesce(?, queue) ORDER BY id DESC LIMIT 1",
                 (task_id, queue),
             ).fetchone()
             if row is None:
                 return None
-            number, name, task, owner, due, sent, deliveries, priority, envelope = row
-            state: Literal["ready", "delayed", "fetched", "running"] = "ready"
-            ahead, headers = None, _decode_envelope_headers(envelope)
+            name, _, owner, due, *_, number, priority = row
+            is_running, ahead, consumer = False, None, None
             if owner is not None:
-                state = (
-                    "running"
-                    if number in consumers.read_running_message_ids(self._location.folder, owner)
-                    else "fetched"
-                )
-            elif due is not None:
-                state = "delayed"
-            else:
+                is_running = number in consumers.read_running_message_ids(self._location.folder, owner)
+                consumer = self._read_consumer_state(db, owner)
+            elif due is None:
                 ahead = db.execute(
                     "SELECT count(*) FROM messages WHERE queue = ? AND owner IS NULL AND due IS NULL"
                     " AND (priority > ? OR (priority = ? AND id < ?))",
                     (name, priority, priority, number),
                 ).fetchone()[0]
-            return MessageLocation(
-                queue=name,
-                task=task,
-                state=state,
-                ahead=ahead,
-                due_at=due,
-                sent_at=sent,
-                consumer=None if owner is None else self._read_consumer_state(db, owner),
-                deliveries=deliveries,
-                key=str(headers.get(wire.KEY) or ""),
-                deferred_by=headers.get(wire.BLOCKED),
-                preview=wire.task_preview_from_headers(headers),
-            )
+            return self._to_location(row, is_running=is_running, ahead=ahead, consumer=consumer)
 
     def search_messages(self, text: str, at_most: int = 100) -> list[MessageMatch]:
         """Return the tasks whose messages contain `text`. This reads all messages."""
@@ -185,20 +159,9 @@ class SQLiteAdmin:
                 " AND (instr(body, ?) OR instr(envelope, ?)) ORDER BY id LIMIT ?",
                 (text, text, at_most),
             ).fetchall()
-        found = []
-        for envelope, body in rows:
-            with suppress(MalformedEnvelope):
-                found.append(to_message_match(decode_envelope(envelope)["headers"], body))
-        return [item for item in found if item is not None]
+        return self._to_matches(rows)
 
     def close(self) -> None:
         if self._connection is not None:
             self._connection.close()
             self._connection = None
-
-
-def _decode_envelope_headers(envelope: bytes) -> dict[str, Any]:
-    try:
-        return dict(decode_envelope(envelope)["headers"])
-    except MalformedEnvelope:
-        return {}

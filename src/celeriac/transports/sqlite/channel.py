@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Sequence
 from typing import Any
 
 from celeriac.events import emit
 from celeriac.transports import delivery
 from celeriac.transports.channel import LeasingChannel
 from celeriac.transports.delivery import BATCH_MAX
-from celeriac.transports.payload import MalformedEnvelope
+from celeriac.transports.message_rows import StoredMessageRow, row_to_kombu_payload
+from celeriac.transports.sql import Waiting
 from celeriac.transports.sqlite import consumers, messages, notifier
 from celeriac.transports.sqlite.consumers import ConsumerKeepAliveLock
-from celeriac.transports.sqlite.envelope import StoredMessageRow, row_to_kombu_payload
 from celeriac.transports.sqlite.queues import read_queue_limits
 from celeriac.transports.sqlite.sending import PublishingChannel
 from celeriac.wire import REVOKED, MessageFilter, RewrittenMessage, add_revoked_header, rewrite_envelope
@@ -21,10 +20,12 @@ from celeriac.wire import REVOKED, MessageFilter, RewrittenMessage, add_revoked_
 #: The number of the consumer that fetched a row (0 without acknowledgements), and the row.
 FetchedRow = tuple[int, StoredMessageRow]
 
-#: The number of rows in one read, and the number revoked in one transaction.
-_ROWS_PER_READ, _ROWS_PER_WRITE = 5000, 200
-#: As a subquery, this uses the index of delayed messages.
-_IS_DELAYED = "id IN (SELECT id FROM messages WHERE due IS NOT NULL)"
+#: As a subquery, the first condition uses the index of delayed messages.
+_WAITING = {
+    "delayed": "id IN (SELECT id FROM messages WHERE due IS NOT NULL)",
+    "ready": "due IS NULL",
+    "all": "1",
+}
 
 
 class SQLiteDeliverer(delivery.MessageDeliverer[FetchedRow]):
@@ -226,26 +227,6 @@ class Channel(LeasingChannel, PublishingChannel):
         with self.store.write_transaction() as db:
             return messages.promote_delayed_early(db, queue, at_most)
 
-    def hide_and_revoke_matching(
-        self, queues: Sequence[str], choice: MessageFilter, until: float | None
-    ) -> Iterator[list[Any]]:
-        """Find matching queued messages, mark them as revoked, hide them until `until`, and yield them in batches.
-
-        A worker revokes the tasks that have not been deleted with `delete_hidden_messages` by then. If `until` is None,
-        nothing is changed.
-        """
-        # A listing begins with the delayed messages, as on Redis, so that a caller can stop after them.
-        for condition in (_IS_DELAYED, "due IS NULL") if until is None else ("1",):
-            # The first read is short, because most listings need only one page.
-            last, limit = 0, _ROWS_PER_WRITE
-            while True:
-                rows, last = self._read_next_matching_message_ids(queues, choice, last, condition, limit)
-                limit = min(limit * 2, _ROWS_PER_READ)
-                for start in range(0, len(rows), _ROWS_PER_WRITE):
-                    yield self._mark_revoked_and_hide(rows[start : start + _ROWS_PER_WRITE], until)
-                if not last:
-                    break
-
     def mark_reserved_tasks_revoked(self, queues: Sequence[str], ids: Collection[str]) -> None:
         """Mark leased tasks as revoked, so that they do not run again if their worker dies."""
         with self.store.write_transaction(synced=True) as db:
@@ -255,13 +236,12 @@ class Channel(LeasingChannel, PublishingChannel):
                 f" AND queue IN ({_sql_placeholders(queues)})",
                 (*ids, *queues),
             ).fetchall()
-            for stored in (StoredMessageRow(*row) for row in rows):
-                with suppress(MalformedEnvelope):
-                    row_to_kombu_payload(stored, str(stored.id))
-                    db.execute(
-                        "UPDATE messages SET envelope = ? WHERE id = ?",
-                        (add_revoked_header(stored.envelope), stored.id),
-                    )
+            for message in self._to_unrevoked_messages(StoredMessageRow(*row) for row in rows):
+                stored = message.celeriac_stored
+                db.execute(
+                    "UPDATE messages SET envelope = ? WHERE id = ?",
+                    (add_revoked_header(stored.envelope), stored.id),
+                )
 
     def delete_hidden_messages(self, messages: Sequence[Any]) -> None:
         """Delete messages that `hide_and_revoke_matching` returned, after writing their buffered results."""
@@ -282,13 +262,8 @@ class Channel(LeasingChannel, PublishingChannel):
                 f" AND queue IN ({_sql_placeholders(queues)})",
                 (task_id, *queues),
             ).fetchone()
-        if row is None:
-            return None
-        stored = StoredMessageRow(*row)
-        payload = row_to_kombu_payload(stored, str(stored.id))
-        message: Any = self.Message(payload, channel=self)
-        message.celeriac_stored = stored
-        return None if REVOKED in payload["headers"] else message
+        found = self._to_unrevoked_messages([StoredMessageRow(*row)] if row else [])
+        return found[0] if found else None
 
     def replace_delayed_message(self, message: Any, new: RewrittenMessage) -> bool:
         """Replace a message that `find_delayed_task_message` returned. Return False if it has changed or is
@@ -313,48 +288,39 @@ class Channel(LeasingChannel, PublishingChannel):
         notifier.wake_queue_consumers(self.store.location.folder, {stored.queue})
         return bool(updated)
 
-    def _read_next_matching_message_ids(
-        self, queues: Sequence[str], choice: MessageFilter, last: int, condition: str, limit: int
-    ) -> tuple[list[int], int]:
-        """Return the ids of the next matching messages, and the id to continue from (0 at the end)."""
+    def _search_waiting_tasks(
+        self, queues: Sequence[str], choice: MessageFilter, waiting: Waiting, after_id: int, limit: int
+    ) -> list[Any]:
         by_id = f" AND task_id IN ({_sql_placeholders(choice.ids)})" if choice.ids is not None else ""
         # This only saves work, because `matches` decides. GLOB and fnmatch differ in their character sets.
         glob = (
             "*" if choice.task is None or "[" in choice.task or not choice.task.isprintable() else choice.task
         )
         with self.store.read_connection() as db:
-            rows = db.execute(
-                f"SELECT id, task_id, task, sent FROM messages WHERE id > ? AND owner IS NULL AND {condition}"
+            return db.execute(
+                f"SELECT id, task_id, task, sent FROM messages WHERE id > ? AND owner IS NULL AND {_WAITING[waiting]}"
                 f" AND +queue IN ({_sql_placeholders(queues)}){by_id} AND task GLOB ? ORDER BY id LIMIT ?",
-                (last, *queues, *(choice.ids or ()), glob, limit),
+                (after_id, *queues, *(choice.ids or ()), glob, limit),
             ).fetchall()
-        found = [row[0] for row in rows if choice.matches(*row[1:])]
-        return found, rows[-1][0] if len(rows) == limit else 0
 
-    def _mark_revoked_and_hide(self, numbers: Sequence[int], until: float | None) -> list[Any]:
-        found = []
+    def _mark_revoked_and_hide(self, ids: Sequence[int], until: float | None) -> list[Any]:
         with (
             self.store.read_connection() if until is None else self.store.write_transaction(synced=True) as db
         ):
             rows = db.execute(
                 f"SELECT {messages.STORED_ROW_COLUMNS} FROM messages WHERE id IN "
-                f"({_sql_placeholders(numbers)}) AND owner IS NULL",
-                tuple(numbers),
+                f"({_sql_placeholders(ids)}) AND owner IS NULL",
+                tuple(ids),
             ).fetchall()
-            for stored in (StoredMessageRow(*row) for row in rows):
-                try:
-                    payload = row_to_kombu_payload(stored, str(stored.id))
-                except MalformedEnvelope:
-                    # A worker will dead-letter it.
-                    continue
-                if REVOKED in payload["headers"]:
-                    continue
-                if until is not None:
-                    db.execute(
-                        "UPDATE messages SET envelope = ?, due = ? WHERE id = ?",
-                        (add_revoked_header(stored.envelope), until, stored.id),
-                    )
-                found.append(self.Message(payload, channel=self))
+            found = self._to_unrevoked_messages(StoredMessageRow(*row) for row in rows)
+            if until is not None:
+                db.executemany(
+                    "UPDATE messages SET envelope = ?, due = ? WHERE id = ?",
+                    [
+                        (add_revoked_header(stored.envelope), until, stored.id)
+                        for stored in (message.celeriac_stored for message in found)
+                    ],
+                )
         return found
 
 

@@ -22,8 +22,8 @@ from weakref import WeakValueDictionary
 
 from celeriac.clock import Clock, boot_id
 from celeriac.private_files import open_private_file
+from celeriac.transports.message_rows import StoredMessageRow
 from celeriac.transports.sqlite import messages, queues
-from celeriac.transports.sqlite.envelope import StoredMessageRow
 from celeriac.transports.sqlite.messages import DeadLetterPolicy
 
 _SLOTS = 8192

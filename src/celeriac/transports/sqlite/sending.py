@@ -3,35 +3,27 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
-
-from kombu.transport import virtual
-from kombu.transport.base import to_rabbitmq_queue_arguments
 
 from celeriac.clock import Clock
 from celeriac.errors import QueueFull
+from celeriac.transports.message_rows import payload_to_message_row
 from celeriac.transports.sending import (
     BlockingQueueFull,
     OutgoingMessage,
-    PublishBatch,
     find_queues_matching_bindings,
     retry_while_queue_full,
 )
+from celeriac.transports.sql import SqlChannel
 from celeriac.transports.sqlite import messages, notifier, queues
-from celeriac.transports.sqlite.envelope import payload_to_message_row
 from celeriac.transports.sqlite.follow_ups import sync_disk_now_or_before_result
 from celeriac.transports.sqlite.group_commit import get_group_commit_for_file
 from celeriac.transports.sqlite.store import BrokerFileConnection
 
 
-class PublishingChannel(virtual.Channel):
+class PublishingChannel(SqlChannel):
     """Publishes messages, and stores exchanges, queues and bindings in the file so that all processes share them."""
-
-    supports_fanout = True
-    supports_batch_publish = True
-    # Bodies are stored unchanged, as text or bytes.
-    body_encoding = None
 
     def __init__(self, connection: Any, **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
@@ -61,19 +53,13 @@ class PublishingChannel(virtual.Channel):
         self.state.exchanges.pop(exchange, None)
         self._declared.clear()
 
-    def prepare_queue_arguments(self, arguments: Mapping[str, Any], **options: Any) -> Any:
-        """Add a `Queue`'s `expires`, `message_ttl` and `max_length` to the arguments of its declaration."""
-        return to_rabbitmq_queue_arguments(arguments, **options)
-
     def _new_queue(self, queue: str, **kwargs: Any) -> None:
         arguments = kwargs.get("arguments") or {}
         bounds = self.connection.queue_bounds.get(queue, {})
         declared = {
             "max_length": bounds.get("max_length") or arguments.get("x-max-length"),
             "when_full": bounds.get("when_full", "reject" if "x-max-length" in arguments else "block"),
-            "message_ttl_s": _ms_to_seconds(arguments.get("x-message-ttl")),
-            "unused_ttl_s": _ms_to_seconds(arguments.get("x-expires")),
-            "auto_delete": bool(kwargs.get("auto_delete")),
+            **self._queue_expiry_columns(kwargs),
         }
         if declared["unused_ttl_s"] is not None:
             # The queue may have expired with its bindings, and declaring it again restarts its expiry.
@@ -151,28 +137,6 @@ class PublishingChannel(virtual.Channel):
                 last = queues.purge_message_batch(db, queue)
             purged += last
         return purged
-
-    # Publishing.
-
-    def basic_publish(
-        self, message: Mapping[str, Any], exchange: str, routing_key: str, **kwargs: Any
-    ) -> None:
-        self._sender.send((self.build_outgoing_message(message, exchange, routing_key),))
-
-    def build_outgoing_message(
-        self, message: Mapping[str, Any], exchange: str, routing_key: str
-    ) -> OutgoingMessage:
-        declared = self.state.exchanges.get(exchange)
-        return OutgoingMessage(
-            message, exchange or "", routing_key or "", declared["type"] if declared else None
-        )
-
-    def create_publish_batch(self, max_size: int) -> PublishBatch:
-        return PublishBatch(self, self._sender, max_size)
-
-
-def _ms_to_seconds(milliseconds: object) -> float | None:
-    return milliseconds / 1000 if isinstance(milliseconds, int | float) else None
 
 
 class MessageWriter:

@@ -5,20 +5,17 @@ from __future__ import annotations
 import sqlite3
 from typing import Any
 
-from kombu.transport import virtual
-
-from celeriac.errors import BrokerUnavailable
 from celeriac.plan.brokers import SQLITE
+from celeriac.transports.sql import SqlTransport
 from celeriac.transports.sqlite.channel import Channel
 from celeriac.transports.sqlite.file import PATIENCE_S
 from celeriac.transports.sqlite.lease import Lease
 from celeriac.transports.sqlite.location import parse_url
 from celeriac.transports.sqlite.messages import DeadLetterPolicy
 from celeriac.transports.sqlite.store import BrokerFileConnection
-from celeriac.transports.transport import LeasingTransport
 
 
-class Transport(LeasingTransport, virtual.Transport):
+class Transport(SqlTransport):
     """The transport for `sqlite:///path?durability=full|relaxed&lease=10s`.
 
     It accepts the options of `LeasingTransport`. `lease` overrides the URL, and `send_within` also limits the wait for
@@ -27,16 +24,9 @@ class Transport(LeasingTransport, virtual.Transport):
 
     capabilities = SQLITE
     Channel = Channel
-    can_parse_url = True
     default_port = None
     driver_type = "sqlite"
     driver_name = "sqlite3"
-    implements = virtual.Transport.implements.extend(
-        asynchronous=True,
-        batch_publish=True,
-        exchange_type=frozenset(["direct", "topic", "fanout"]),
-    )
-    connection_errors = (*virtual.Transport.connection_errors, BrokerUnavailable)
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)

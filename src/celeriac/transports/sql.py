@@ -1,0 +1,180 @@
+"""Base classes for the SQLite and PostgreSQL brokers, which store each message as a row of a table."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Literal
+
+from kombu.transport import virtual
+from kombu.transport.base import to_rabbitmq_queue_arguments
+
+from celeriac import wire
+from celeriac.errors import BrokerUnavailable
+from celeriac.transports.admin import ConsumerState, MessageLocation, MessageMatch, to_message_match
+from celeriac.transports.message_rows import StoredMessageRow, row_to_kombu_payload
+from celeriac.transports.payload import Body, MalformedEnvelope, decode_envelope
+from celeriac.transports.sending import BatchSender, OutgoingMessage, PublishBatch
+from celeriac.transports.transport import LeasingTransport
+
+#: The number of rows in one search, and the number of messages that are read or revoked at once.
+_ROWS_PER_SEARCH, _ROWS_PER_PAGE = 5000, 200
+
+#: Which of the messages that no consumer holds a search includes.
+Waiting = Literal["delayed", "ready", "all"]
+
+
+class SqlTransport(LeasingTransport, virtual.Transport):
+    """A kombu transport whose URL is parsed by the driver."""
+
+    can_parse_url = True
+    implements = virtual.Transport.implements.extend(
+        asynchronous=True,
+        batch_publish=True,
+        exchange_type=frozenset(["direct", "topic", "fanout"]),
+    )
+    connection_errors = (*virtual.Transport.connection_errors, BrokerUnavailable)
+
+
+class SqlChannel(virtual.Channel):
+    """A kombu channel that publishes through a `BatchSender`, and searches its queues page by page."""
+
+    supports_fanout = True
+    supports_batch_publish = True
+    # Bodies are stored unchanged, as text or bytes.
+    body_encoding = None
+
+    _sender: BatchSender
+
+    # Declaring.
+
+    def prepare_queue_arguments(self, arguments: Mapping[str, Any], **options: Any) -> Any:
+        """Add a `Queue`'s `expires`, `message_ttl` and `max_length` to the arguments of its declaration."""
+        return to_rabbitmq_queue_arguments(arguments, **options)
+
+    @staticmethod
+    def _queue_expiry_columns(declaration: Mapping[str, Any]) -> dict[str, Any]:
+        """Return when a queue and its messages are deleted, from the keyword arguments of `queue_declare`."""
+        arguments = declaration.get("arguments") or {}
+        return {
+            "message_ttl_s": _ms_to_seconds(arguments.get("x-message-ttl")),
+            "unused_ttl_s": _ms_to_seconds(arguments.get("x-expires")),
+            "auto_delete": bool(declaration.get("auto_delete")),
+        }
+
+    # Publishing.
+
+    def basic_publish(
+        self, message: Mapping[str, Any], exchange: str, routing_key: str, **kwargs: Any
+    ) -> None:
+        self._sender.send((self.build_outgoing_message(message, exchange, routing_key),))
+
+    def build_outgoing_message(
+        self, message: Mapping[str, Any], exchange: str, routing_key: str
+    ) -> OutgoingMessage:
+        declared = self.state.exchanges.get(exchange)
+        return OutgoingMessage(
+            message, exchange or "", routing_key or "", declared["type"] if declared else None
+        )
+
+    def create_publish_batch(self, max_size: int) -> PublishBatch:
+        return PublishBatch(self, self._sender, max_size)
+
+    # Listing and cancelling.
+
+    @abstractmethod
+    def _search_waiting_tasks(
+        self, queues: Sequence[str], choice: wire.MessageFilter, waiting: Waiting, after_id: int, limit: int
+    ) -> Sequence[Sequence[Any]]:
+        """Return the id, task id, task name and send time of the next rows that may match `choice`, by id."""
+
+    @abstractmethod
+    def _mark_revoked_and_hide(self, ids: Sequence[int], until: float | None) -> list[Any]:
+        """Return one page of `hide_and_revoke_matching`, without the rows that a consumer has fetched meanwhile."""
+
+    def hide_and_revoke_matching(
+        self, queues: Sequence[str], choice: wire.MessageFilter, until: float | None
+    ) -> Iterator[list[Any]]:
+        """Find matching queued messages, mark them as revoked, hide them until `until`, and yield them in batches.
+
+        A worker revokes the tasks that have not been deleted with `delete_hidden_messages` by then. If `until` is None,
+        nothing is changed.
+        """
+        # A listing begins with the delayed messages, as on Redis, so that a caller can stop after them.
+        passes: tuple[Waiting, ...] = ("delayed", "ready") if until is None else ("all",)
+        for waiting in passes:
+            # The first search is short, because most listings need only one page.
+            after_id, limit = 0, _ROWS_PER_PAGE
+            while True:
+                rows = self._search_waiting_tasks(queues, choice, waiting, after_id, limit)
+                ids = [row[0] for row in rows if choice.matches(*row[1:])]
+                for start in range(0, len(ids), _ROWS_PER_PAGE):
+                    yield self._mark_revoked_and_hide(ids[start : start + _ROWS_PER_PAGE], until)
+                if len(rows) < limit:
+                    break
+                after_id, limit = rows[-1][0], min(limit * 2, _ROWS_PER_SEARCH)
+
+    def _to_unrevoked_messages(self, rows: Iterable[StoredMessageRow]) -> list[Any]:
+        """Convert rows into kombu messages, each with its row in `celeriac_stored`. Skip malformed and revoked ones."""
+        messages = []
+        for stored in rows:
+            try:
+                payload = row_to_kombu_payload(stored, str(stored.id))
+            except MalformedEnvelope:
+                # A worker will dead-letter it.
+                continue
+            if wire.REVOKED not in payload["headers"]:
+                message: Any = self.Message(payload, channel=self)
+                message.celeriac_stored = stored
+                messages.append(message)
+        return messages
+
+
+class SqlAdmin:
+    """The parts of a `BrokerAdmin` that do not depend on the database."""
+
+    is_searchable = True
+
+    def workers_without_lease(self) -> list[str]:
+        """Return no names, because every consumer of this broker holds a lease."""
+        return []
+
+    @staticmethod
+    def _to_location(
+        row: Sequence[Any], *, is_running: bool, ahead: int | None, consumer: ConsumerState | None
+    ) -> MessageLocation:
+        """Describe a message whose row starts with its queue, task, owner, due, sent, deliveries and envelope."""
+        queue, task, owner, due, sent, deliveries, envelope = row[:7]
+        headers: dict[str, Any] = {}
+        with suppress(MalformedEnvelope):
+            headers = decode_envelope(envelope)["headers"]
+        state: Literal["ready", "delayed", "fetched", "running"] = "ready" if due is None else "delayed"
+        if owner is not None:
+            state = "running" if is_running else "fetched"
+        return MessageLocation(
+            queue=queue,
+            task=task,
+            state=state,
+            ahead=ahead,
+            due_at=due,
+            sent_at=sent,
+            consumer=consumer,
+            deliveries=deliveries,
+            key=str(headers.get(wire.KEY) or ""),
+            deferred_by=headers.get(wire.BLOCKED),
+            preview=wire.task_preview_from_headers(headers),
+        )
+
+    @staticmethod
+    def _to_matches(rows: Iterable[tuple[bytes, Body]]) -> list[MessageMatch]:
+        """Convert envelopes and bodies into search results, skipping those that are malformed or not tasks."""
+        matches = []
+        for envelope, body in rows:
+            with suppress(MalformedEnvelope):
+                matches.append(to_message_match(decode_envelope(envelope)["headers"], body))
+        return [match for match in matches if match is not None]
+
+
+def _ms_to_seconds(milliseconds: object) -> float | None:
+    return milliseconds / 1000 if isinstance(milliseconds, int | float) else None
