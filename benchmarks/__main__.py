@@ -85,16 +85,16 @@ def main(
         else:
             click.echo(f"\n{tables.tuned_table(measured)}\n")
         if is_complete:
-            path = report.write_run(kind, {**report.machine(load), "rounds": measured})
+            path = report.write_run(kind, {**report.describe_machine(load), "rounds": measured})
             click.echo(f"Wrote {path}")
             if publishes:
-                publish.publish(path)
+                publish.publish_results(path)
 
 
 def _select_defaults(only: tuple[str, ...], workloads: tuple[str, ...], scale: float) -> Measurers:
     keys = {system.key for system in defaults.SYSTEMS}
     return {
-        system.name: partial(defaults.measure, system, workloads, scale)
+        system.name: partial(defaults.measure_supported_workloads, system, workloads, scale)
         for system in defaults.SYSTEMS
         if not only or system.key in only or _matches(system.name, tuple(set(only) - keys))
     }
@@ -102,7 +102,9 @@ def _select_defaults(only: tuple[str, ...], workloads: tuple[str, ...], scale: f
 
 def _select_tuned(only: tuple[str, ...], scale: float, *, stored: bool) -> Measurers:
     systems = [system for system in tuned.SYSTEMS if _matches(system.name, only)] if only else tuned.PUBLISHED
-    return {system.name: partial(measures.measure, system, scale, stored=stored) for system in systems}
+    return {
+        system.name: partial(measures.measure_system_once, system, scale, stored=stored) for system in systems
+    }
 
 
 def _matches(name: str, texts: tuple[str, ...]) -> bool:

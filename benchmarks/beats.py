@@ -42,7 +42,7 @@ queues = ["default", "due", "probe"]
 """
 
 
-class Beat(NamedTuple):
+class SchedulerUnderTest(NamedTuple):
     """A scheduler to benchmark.
 
     Attributes:
@@ -76,22 +76,22 @@ class Beat(NamedTuple):
 
 
 BEATS = (
-    Beat(
+    SchedulerUnderTest(
         "Celery's beat, schedules in code", "stock", scheduler="celery.beat:PersistentScheduler", each_ms=1.0
     ),
-    Beat("RedBeat", "redbeat", (LARGE_COUNT, LARGEST_COUNT), "redbeat.RedBeatScheduler"),
-    Beat(
+    SchedulerUnderTest("RedBeat", "redbeat", (LARGE_COUNT, LARGEST_COUNT), "redbeat.RedBeatScheduler"),
+    SchedulerUnderTest(
         "django-celery-beat's DatabaseScheduler",
         "stock-django",
         scheduler="django_celery_beat.schedulers:DatabaseScheduler",
         each_ms=1.0,
     ),
-    Beat("Celeriac, schedules in code", "ours", (LARGE_COUNT, LARGEST_COUNT)),
-    Beat("Celeriac, django-celery-beat's tables", "ours-django", (LARGE_COUNT, LARGEST_COUNT)),
+    SchedulerUnderTest("Celeriac, schedules in code", "ours", (LARGE_COUNT, LARGEST_COUNT)),
+    SchedulerUnderTest("Celeriac, django-celery-beat's tables", "ours-django", (LARGE_COUNT, LARGEST_COUNT)),
 )
 
 
-class Row(NamedTuple):
+class SchedulerMeasurements(NamedTuple):
     """The measurements for one scheduler and number of schedules."""
 
     name: str
@@ -99,7 +99,7 @@ class Row(NamedTuple):
     figures: dict[str, float]
 
 
-def measure_beat(beat: Beat, schedules: int, directory: Path) -> dict[str, float]:
+def measure_beat(beat: SchedulerUnderTest, schedules: int, directory: Path) -> dict[str, float]:
     """Run one scheduler and measure it.
 
     Returns:
@@ -114,7 +114,7 @@ def measure_beat(beat: Beat, schedules: int, directory: Path) -> dict[str, float
     """
     (directory / "redis").mkdir()
     with running_redis(directory / "redis") as redis, Redis.from_url(redis.url) as client:
-        environ = _environ(beat, schedules, directory, redis)
+        environ = _scheduler_environ(beat, schedules, directory, redis)
         if beat.is_stored:
             _store_schedules("rest", directory, environ | _due_time_environ(0))
         due = _due_time_environ(beat.starts_within_s(schedules))
@@ -139,7 +139,7 @@ def measure_beat(beat: Beat, schedules: int, directory: Path) -> dict[str, float
 def _measure_process(
     process: psutil.Popen, client: Redis, started: float, due_at: int, is_baseline: bool
 ) -> dict[str, float]:
-    _wait(lambda: client.llen("probe"), "the scheduler sent no task")
+    _wait_until(lambda: client.llen("probe"), "the scheduler sent no task")
     start_s = time.monotonic() - started
     if is_baseline:
         return {"mb": process.memory_info().rss / 1e6}
@@ -151,7 +151,7 @@ def _measure_process(
     idle = (sum(process.cpu_times()[:2]) - start_cpu_s) / _IDLE_S
     time.sleep(max(0.0, due_at - 0.1 - time.time()))
     client.delete("due")
-    _wait(lambda: client.llen("due") >= DUE_COUNT, f"fewer than {DUE_COUNT} due tasks were sent")
+    _wait_until(lambda: client.llen("due") >= DUE_COUNT, f"fewer than {DUE_COUNT} due tasks were sent")
     due_s = time.time() - due_at
     stopped = time.monotonic()
     process.send_signal(signal.SIGTERM)
@@ -162,7 +162,7 @@ def _measure_process(
     }  # fmt: skip
 
 
-def _wait(done: Callable[[], object], timeout_message: str) -> None:
+def _wait_until(done: Callable[[], object], timeout_message: str) -> None:
     deadline = time.monotonic() + _STEP_TIMEOUT_S
     while not done():
         if time.monotonic() > deadline:
@@ -170,7 +170,9 @@ def _wait(done: Callable[[], object], timeout_message: str) -> None:
         time.sleep(0.01)
 
 
-def _environ(beat: Beat, schedules: int, directory: Path, redis: RedisServer) -> dict[str, str]:
+def _scheduler_environ(
+    beat: SchedulerUnderTest, schedules: int, directory: Path, redis: RedisServer
+) -> dict[str, str]:
     plan = directory / "celeriac.toml"
     plan.write_text(PLAN.format(broker=redis.url))
     return {
@@ -199,7 +201,7 @@ def _store_schedules(part: str, directory: Path, environ: dict[str, str]) -> Non
     subprocess.run(command, env=environ, cwd=directory, check=True)
 
 
-def measure_beats(only: str = "") -> list[Row]:
+def measure_beats(only: str = "") -> list[SchedulerMeasurements]:
     """Measure each scheduler at each of its schedule counts.
 
     A baseline run with few schedules is subtracted to find the memory per schedule.
@@ -218,7 +220,9 @@ def measure_beats(only: str = "") -> list[Row]:
                 click.echo(f"failed: {error}")
                 continue
             bytes_per_schedule = (figures["mb"] - baseline["mb"]) * 1e6 / (schedules - BASELINE_COUNT)
-            rows.append(Row(beat.name, schedules, figures | {"bytes_each": bytes_per_schedule}))
+            rows.append(
+                SchedulerMeasurements(beat.name, schedules, figures | {"bytes_each": bytes_per_schedule})
+            )
             click.echo(
                 f"{beat.name}, {schedules:,}: "
                 + ", ".join(f"{k} {v:.2f}" for k, v in rows[-1].figures.items())
@@ -226,7 +230,7 @@ def measure_beats(only: str = "") -> list[Row]:
     return rows
 
 
-def _measure_in_scratch_directory(beat: Beat, schedules: int) -> dict[str, float]:
+def _measure_in_scratch_directory(beat: SchedulerUnderTest, schedules: int) -> dict[str, float]:
     with tempfile.TemporaryDirectory(prefix="bench-", dir=_ROOT / "build") as directory:
         return measure_beat(beat, schedules, Path(directory))
 
@@ -234,7 +238,7 @@ def _measure_in_scratch_directory(beat: Beat, schedules: int) -> dict[str, float
 def write_beats(rows: list[tuple[str, int, dict[str, float]]]) -> Path:
     """Write the measurements to a results file, and return its path."""
     beats = [{"name": name, "schedules": schedules, **figures} for name, schedules, figures in rows]
-    environment = report.machine(os.getloadavg()[0])
+    environment = report.describe_machine(os.getloadavg()[0])
     return report.write_run(
         "beats", {**environment, "unit": "seconds, MB, bytes; idle: share of a core", "beats": beats}
     )

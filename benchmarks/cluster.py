@@ -16,9 +16,9 @@ from typing import NamedTuple
 from tests.servers.redis_cluster import running_cluster
 from tests.servers.redis_server import running_redis
 
-from benchmarks.depths import measured
+from benchmarks.depths import system_under_test
 from benchmarks.processes import cpu_time_s, scratch_directory
-from benchmarks.runner import Runner
+from benchmarks.runner import BenchmarkRunner
 
 ROUNDS, TASKS = 3, 30_000
 # Two queues for each of the three masters.
@@ -37,7 +37,7 @@ replicas = 2
 """
 
 
-class Servers(NamedTuple):
+class RedisServers(NamedTuple):
     """The broker URL and each master's process ID."""
 
     url: str
@@ -45,26 +45,26 @@ class Servers(NamedTuple):
 
 
 @contextmanager
-def _one_server(directory: Path) -> Iterator[Servers]:
+def _one_server(directory: Path) -> Iterator[RedisServers]:
     with running_redis(directory) as redis:
-        yield Servers(redis.url, [redis.pid])
+        yield RedisServers(redis.url, [redis.pid])
 
 
 @contextmanager
-def _masters(directory: Path, masters: int) -> Iterator[Servers]:
+def _cluster_masters(directory: Path, masters: int) -> Iterator[RedisServers]:
     with running_cluster(directory, masters, options=("--appendonly", "no")) as cluster:
-        yield Servers(cluster.url, [node.pid for node in cluster.nodes])
+        yield RedisServers(cluster.url, [node.pid for node in cluster.nodes])
 
 
 # Maps each layout's name to a function that runs it in a directory.
 LAYOUTS = {
     "one server": _one_server,
-    "a cluster of one master": lambda directory: _masters(directory, 1),
-    "a cluster of three": lambda directory: _masters(directory, 3),
+    "a cluster of one master": lambda directory: _cluster_masters(directory, 1),
+    "a cluster of three": lambda directory: _cluster_masters(directory, 3),
 }
 
 
-def measure(layout: str, directory: Path, tasks: int, *, stored: bool) -> dict[str, float]:
+def measure_drain_rate(layout: str, directory: Path, tasks: int, *, stored: bool) -> dict[str, float]:
     """Fill six queues and drain them with two workers.
 
     Returns:
@@ -77,7 +77,7 @@ def measure(layout: str, directory: Path, tasks: int, *, stored: bool) -> dict[s
     """
     (directory / "servers").mkdir(parents=True)
     with LAYOUTS[layout](directory / "servers") as servers:
-        system, plan = measured(), directory / "celeriac.toml"
+        system, plan = system_under_test(), directory / "celeriac.toml"
         queues = "".join(f"[queues.{name}]\n" for name in QUEUES)
         plan.write_text(PLAN.format(broker=servers.url, queues=queues, names=list(QUEUES)))
         environ = {
@@ -87,7 +87,7 @@ def measure(layout: str, directory: Path, tasks: int, *, stored: bool) -> dict[s
             "BENCH_TICKS": str(directory / "ticks"),
             "CELERY_LOGLEVEL": "WARNING",
         }
-        runner = Runner(system, directory, environ)
+        runner = BenchmarkRunner(system, directory, environ)
         before = _cpu_s_by_master(servers)
         sent = runner.send("over_queues", tasks)
         filled = _cpu_s_by_master(servers)
@@ -114,7 +114,7 @@ def measure(layout: str, directory: Path, tasks: int, *, stored: bool) -> dict[s
     }
 
 
-def _cpu_s_by_master(servers: Servers) -> list[float]:
+def _cpu_s_by_master(servers: RedisServers) -> list[float]:
     return [cpu_time_s([each]) for each in servers.process_ids]
 
 
@@ -126,7 +126,9 @@ def main(rounds: int, tasks: int) -> None:
         for number in range(rounds):
             for index, (layout, stored) in enumerate(variants):
                 directory = scratch / f"{number}-{index}"
-                measurements[layout, stored].append(measure(layout, directory, tasks, stored=stored))
+                measurements[layout, stored].append(
+                    measure_drain_rate(layout, directory, tasks, stored=stored)
+                )
     print("CPU time is in µs per task, and rates are in tasks per second.")
     for (layout, stored), samples in measurements.items():
         medians = {figure: statistics.median(sample[figure] for sample in samples) for figure in samples[0]}

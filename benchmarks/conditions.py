@@ -19,8 +19,8 @@ from tests.servers.redis_server import RedisServer, running_redis
 
 from benchmarks.latency_proxy import running_proxy
 from benchmarks.processes import scratch_directory
-from benchmarks.runner import Runner
-from benchmarks.systems import STOCK, SYSTEMS, System, environ_of
+from benchmarks.runner import BenchmarkRunner
+from benchmarks.systems import STOCK, SYSTEMS, SystemUnderTest, environ_of
 
 ROUNDS = 1
 SENDERS = 8
@@ -35,11 +35,11 @@ _COMPARED = (
 _HISTORY_TABLES = "\n[records]\n[metrics]\n"
 
 
-def _runner(system: System, directory: Path, redis: RedisServer) -> Runner:
-    return Runner(system, directory, environ_of(system, directory, redis, stored=True))
+def _create_runner(system: SystemUnderTest, directory: Path, redis: RedisServer) -> BenchmarkRunner:
+    return BenchmarkRunner(system, directory, environ_of(system, directory, redis, stored=True))
 
 
-def _measure_drain(runner: Runner, tasks: int, **environ: str) -> float:
+def _measure_drain(runner: BenchmarkRunner, tasks: int, **environ: str) -> float:
     """Fill the queue, run the workers, and return the tasks per second."""
     runner.send("in_bulk" if runner.system.sends_in_bulk else "one_by_one", tasks)
     with runner.workers(runner.system.workers, **environ):
@@ -48,9 +48,11 @@ def _measure_drain(runner: Runner, tasks: int, **environ: str) -> float:
     return (runner.sent - 1) / (progress.last - progress.first)
 
 
-def measure_drain_with_latency(system: System, directory: Path, redis: RedisServer, tasks: int) -> float:
+def measure_drain_with_latency(
+    system: SystemUnderTest, directory: Path, redis: RedisServer, tasks: int
+) -> float:
     """Measure the drain rate with 1 ms of round-trip latency between the workers and the server."""
-    runner = _runner(system, directory, redis)
+    runner = _create_runner(system, directory, redis)
     (directory / "far").mkdir()
     with running_proxy(redis.port) as port:
         environ = environ_of(system, directory / "far", replace(redis, port=port), stored=True)
@@ -58,32 +60,34 @@ def measure_drain_with_latency(system: System, directory: Path, redis: RedisServ
 
 
 def measure_drain_with_events(
-    system: System, directory: Path, redis: RedisServer, tasks: int
+    system: SystemUnderTest, directory: Path, redis: RedisServer, tasks: int
 ) -> float | None:
     """Measure the drain rate with task events enabled. Return None for systems without events."""
     if system.app == "stock":
         system = replace(system, workers=tuple((*command, "-E") for command in system.workers))
     elif not system.is_ours:
         return None
-    runner = _runner(system, directory, redis)
+    runner = _create_runner(system, directory, redis)
     if system.is_ours:
         plan = directory / "celeriac.toml"
         plan.write_text(plan.read_text() + _HISTORY_TABLES)
     return _measure_drain(runner, tasks)
 
 
-def measure_concurrent_sends(system: System, directory: Path, redis: RedisServer, tasks: int) -> float:
+def measure_concurrent_sends(
+    system: SystemUnderTest, directory: Path, redis: RedisServer, tasks: int
+) -> float:
     """Return the combined send rate of eight processes, with one call per task."""
-    runner = _runner(system, directory, redis)
+    runner = _create_runner(system, directory, redis)
     runner.environ["BENCH_START"] = str(time.monotonic() + _STARTUP_S)
     with ThreadPoolExecutor(SENDERS) as threads:
         sent = list(threads.map(lambda _: runner.send("one_by_one", tasks // SENDERS), range(SENDERS)))
     return runner.sent / (max(timing["ended"] for timing in sent) - min(timing["started"] for timing in sent))
 
 
-def measure_send_latency(system: System, directory: Path, redis: RedisServer, tasks: int) -> float:
+def measure_send_latency(system: SystemUnderTest, directory: Path, redis: RedisServer, tasks: int) -> float:
     """Return the median time in milliseconds that a caller waits to send one task to idle workers."""
-    runner = _runner(system, directory, redis)
+    runner = _create_runner(system, directory, redis)
     runner.send("one_by_one", 200)
     with runner.workers(system.workers):
         runner.wait()
@@ -91,7 +95,7 @@ def measure_send_latency(system: System, directory: Path, redis: RedisServer, ta
 
 
 # Maps each column heading to its measurement function.
-CONDITIONS: dict[str, Callable[[System, Path, RedisServer, int], float | None]] = {
+CONDITIONS: dict[str, Callable[[SystemUnderTest, Path, RedisServer, int], float | None]] = {
     "drain, 1 ms latency": measure_drain_with_latency,
     "drain, with events": measure_drain_with_events,
     f"{SENDERS} senders": measure_concurrent_sends,
@@ -116,11 +120,11 @@ def main(rounds: int, scale: float) -> None:
                         print(f"{round_number + 1} {system.name}, {condition}: {figure:,.1f}", flush=True)
     print(f"| | {' | '.join(CONDITIONS)} | if a worker is killed |\n|---|{'---:|' * len(CONDITIONS)}---|")
     for system in systems:
-        cells = [_cell(measurements, system.name, condition) for condition in CONDITIONS]
+        cells = [_format_table_cell(measurements, system.name, condition) for condition in CONDITIONS]
         print(f"| {system.name} | {' | '.join(cells)} | {system.loses or 'its tasks run again'} |")
 
 
-def _cell(measurements: dict[tuple[str, str], list[float]], name: str, condition: str) -> str:
+def _format_table_cell(measurements: dict[tuple[str, str], list[float]], name: str, condition: str) -> str:
     if (name, condition) not in measurements:
         return ""
     figure = statistics.median(measurements[name, condition])

@@ -80,7 +80,7 @@ queues = ["default", "low"]
 """
 
 
-def fill(state: str) -> None:
+def fill_records(state: str) -> None:
     """Put a million runs and a hundred thousand dead letters on record."""
     now = time.time()
     with closing(DeadLetterStore(state)) as records:
@@ -92,11 +92,11 @@ def fill(state: str) -> None:
             ]
         )
     with closing(RunStore(state)) as runs:
-        runs.store_runs(_run(number, now) for number in range(_ORIGINALS))
+        runs.store_runs(_sample_run(number, now) for number in range(_ORIGINALS))
     engine = open_engine(state, Path())
     with engine.begin() as connection:
-        _copy(connection, runs_table, RUNS, ("task_id",), ("began_at", "seen_at"))
-        _copy(connection, letters_table, LETTERS, ("id", "task_id", "digest"), ("died_at",))
+        _duplicate_rows(connection, runs_table, RUNS, ("task_id",), ("began_at", "seen_at"))
+        _duplicate_rows(connection, letters_table, LETTERS, ("id", "task_id", "digest"), ("died_at",))
     with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
         # As PostgreSQL does by itself after a while.
         connection.execute(text("VACUUM ANALYZE" if engine.dialect.name == "postgresql" else "ANALYZE"))
@@ -140,7 +140,7 @@ def fill_statistics(state: str) -> None:
     engine.dispose()
 
 
-def _copy(
+def _duplicate_rows(
     connection: Connection, table: Table, count: int, keys: Sequence[str], moments: Sequence[str]
 ) -> None:
     """Copy the rows of a table until there are `count`, giving each copy new keys and an earlier time."""
@@ -157,7 +157,7 @@ def _copy(
     connection.execute(table.insert().from_select(list(table.c), select(*copied).join(numbers, true())))
 
 
-def _run(number: int, now: float) -> Run:
+def _sample_run(number: int, now: float) -> Run:
     started, state = now - 5 * number / _ORIGINALS, "failed" if number % 50 == 0 else "succeeded"
     return Run(
         task_id=f"run-{number:04}",
@@ -177,20 +177,20 @@ def _run(number: int, now: float) -> Run:
     )
 
 
-def get(address: str) -> bytes:
+def fetch_page(address: str) -> bytes:
     """Return what is served at an address."""
     with urllib.request.urlopen(address, timeout=_TIMEOUT_S) as answer:
         body: bytes = answer.read()
         return body
 
 
-def look(address: str) -> tuple[float, float]:
+def time_page_loads(address: str) -> tuple[float, float]:
     """Return how long a page took, the median of three looks in ms, and its size in KB."""
     elapsed = []
     for _ in range(_REQUESTS_PER_PAGE):
         time.sleep(_PAUSE_S)
         started = time.perf_counter()
-        body = get(address)
+        body = fetch_page(address)
         elapsed.append(time.perf_counter() - started)
     return statistics.median(elapsed) * 1000, len(body) / 1000
 
@@ -204,7 +204,7 @@ def first_view(root: str, address: str, console: psutil.Process) -> tuple[float,
         with suppress(urllib.error.HTTPError):
             urllib.request.urlopen(action, timeout=_TIMEOUT_S)
         started = time.perf_counter()
-        get(address)
+        fetch_page(address)
         elapsed.append(time.perf_counter() - started)
         cpu_after = _settled_cpu_s(console)
     return statistics.median(elapsed) * 1000, (cpu_after - cpu_before) / _REQUESTS_PER_PAGE * 1000
@@ -225,7 +225,7 @@ def memory_mb(processes: Sequence[psutil.Process]) -> float:
 
 
 @contextmanager
-def serving(commands: Sequence[Sequence[str]], log: Path) -> Iterator[tuple[str, list[psutil.Process]]]:
+def running_site(commands: Sequence[Sequence[str]], log: Path) -> Iterator[tuple[str, list[psutil.Process]]]:
     """Run commands with {port} set to a free port. Once the site responds, yield its address and the processes."""
     port = free_port()
     root = f"http://127.0.0.1:{port}"
@@ -243,7 +243,7 @@ def serving(commands: Sequence[Sequence[str]], log: Path) -> Iterator[tuple[str,
 
 def _is_responding(root: str) -> bool:
     try:
-        return bool(get(f"{root}/tasks"))
+        return bool(fetch_page(f"{root}/tasks"))
     except OSError:
         return False
 
@@ -280,19 +280,19 @@ def main(postgres: bool, keep: Path | None) -> None:
         (folder / "celeriac.toml").write_text(PLAN.format(state=state))
         os.environ["CELERIAC_PLAN"] = str(folder / "celeriac.toml")
         if not (folder / "filled").exists():
-            fill(state)
+            fill_records(state)
             send_pending(folder)
             (folder / "filled").touch()
         fill_statistics(state)
-        root, processes = stack.enter_context(serving([CONSOLE], folder / "console.log"))
+        root, processes = stack.enter_context(running_site([CONSOLE], folder / "console.log"))
         click.echo(f"load {os.getloadavg()[0]:.1f}, memory {memory_mb(processes):.0f} MB")
-        found = re.search(rb"/failures/(\w{16})", get(f"{root}/failures"))
+        found = re.search(rb"/failures/(\w{16})", fetch_page(f"{root}/failures"))
         assert found is not None, "the page of failures shows none"
         click.echo("| page | first view (ms) | CPU (ms) | refresh (ms) | KB |\n|---|---:|---:|---:|---:|")
         for page in PAGES:
             url = root + page.format(fault=found[1].decode())
             first_ms, cpu_ms = first_view(root, url, processes[0])
-            refresh_ms, size = look(url)
+            refresh_ms, size = time_page_loads(url)
             click.echo(f"| `{page}` | {first_ms:.0f} | {cpu_ms:.0f} | {refresh_ms:.0f} | {size:.0f} |")
         click.echo(f"memory {memory_mb(processes):.0f} MB after all pages")
 

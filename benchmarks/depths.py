@@ -17,8 +17,8 @@ from tests.servers.redis_server import running_redis
 
 from benchmarks import ticks
 from benchmarks.processes import scratch_directory
-from benchmarks.runner import Runner
-from benchmarks.systems import SYSTEMS, System, environ_of
+from benchmarks.runner import BenchmarkRunner
+from benchmarks.systems import SYSTEMS, SystemUnderTest, environ_of
 
 DEEP, SHALLOW, SHALLOW_TIMES = 1_000_000, 10_000, 5
 # The most messages that workers will consume from the deep queue, and how many of them are timed.
@@ -26,7 +26,7 @@ _CONSUMED, _MEASURED = 60_000, 40_000
 _CHUNK = 2_000
 
 
-def measured() -> System:
+def system_under_test() -> SystemUnderTest:
     """Return the system under test: two Celeriac `solo` workers."""
     return next(system for system in SYSTEMS if system.name == "Celeriac, solo × 2")
 
@@ -40,10 +40,10 @@ def measure_depths(directory: Path) -> dict[str, float]:
     Raises:
         TimeoutError, RuntimeError: If a task does not run exactly once.
     """
-    system = measured()
+    system = system_under_test()
     (directory / "redis").mkdir()
     with running_redis(directory / "redis") as redis, Redis.from_url(redis.url) as client:
-        runner = Runner(system, directory, environ_of(system, directory, redis, stored=False))
+        runner = BenchmarkRunner(system, directory, environ_of(system, directory, redis, stored=False))
         runner.send("one_by_one", 1)
         template = client.lindex("default", 0)
         rates = []
@@ -75,7 +75,7 @@ def measure_depths(directory: Path) -> dict[str, float]:
     }
 
 
-def _rate(start_progress: ticks.Progress, end_progress: ticks.Progress) -> float:
+def _rate(start_progress: ticks.CompletionProgress, end_progress: ticks.CompletionProgress) -> float:
     return (end_progress.finished - start_progress.finished) / (end_progress.last - start_progress.last)
 
 

@@ -16,7 +16,7 @@ import click
 from celery import Celery
 from tests.servers.redis_server import RedisServer, running_redis
 
-from benchmarks.console import CONSOLE, get, look, memory_mb, serving, wait_until
+from benchmarks.console import CONSOLE, fetch_page, memory_mb, running_site, time_page_loads, wait_until
 from benchmarks.systems import PROGRAMS
 
 TASKS = 100_000
@@ -31,7 +31,7 @@ queues = ["default"]
 """
 
 
-class Site(NamedTuple):
+class MonitoringTool(NamedTuple):
     """A monitoring tool's commands and the pages to compare.
 
     `count` takes the tool's URL and returns the number of tasks that it has recorded.
@@ -42,35 +42,37 @@ class Site(NamedTuple):
     count: Callable[[str], int]
 
 
-def sites(redis: RedisServer) -> dict[str, Site]:
+def monitoring_tools(redis: RedisServer) -> dict[str, MonitoringTool]:
     """Return both tools by name, configured for this Redis server."""
     last = _task_id(TASKS - 1)
     table = {"draw": 1, "start": 0, "length": 50, "order[0][column]": 0, "order[0][dir]": "desc"}
     rows = f"/tasks/datatable?{urlencode(table | {'columns[0][data]': 'received'})}"
     flower = (str(PROGRAMS / "celery"), "-b", redis.url, "flower", "--address=127.0.0.1", "--port={port}")
     return {
-        "Flower": Site(
+        "Flower": MonitoringTool(
             ((*flower, f"--max-tasks={2 * TASKS}"),),
             {
                 "the tasks seen last": rows,
                 "a search of arguments": f"{rows}&{urlencode({'search[value]': 'partner-7'})}",
                 "a task": f"/task/{last}",
             },
-            lambda root: int(get(root + rows).split(b'"recordsTotal": ')[1].split(b",")[0].rstrip(b"}")),
+            lambda root: int(
+                fetch_page(root + rows).split(b'"recordsTotal": ')[1].split(b",")[0].rstrip(b"}")
+            ),
         ),
-        "Celeriac": Site(
+        "Celeriac": MonitoringTool(
             ((str(PROGRAMS / "celeriac"), "recorder"), CONSOLE),
             {
                 "the tasks seen last": "/tasks",
                 "a search of arguments": "/tasks?q=partner-7",
                 "a task": f"/tasks/{last}",
             },
-            _recorded,
+            _count_succeeded_runs,
         ),
     }
 
 
-def _recorded(_root: str) -> int:
+def _count_succeeded_runs(_root: str) -> int:
     with sqlite3.connect(".celeriac/records.db") as records:
         return int(records.execute("SELECT count(*) FROM runs WHERE state = 'succeeded'").fetchone()[0])
 
@@ -110,20 +112,22 @@ def main() -> None:
         (folder / "celeriac.toml").write_text(PLAN.format(redis=redis.url))
         os.chdir(folder)
         os.environ["CELERIAC_PLAN"] = str(folder / "celeriac.toml")
-        both, log = sites(redis), folder / "sites.log"
+        both, log = monitoring_tools(redis), folder / "sites.log"
         rows: dict[str, list[float]] = {}
         with ExitStack() as stack:
-            at = {name: stack.enter_context(serving(site.commands, log)) for name, site in both.items()}
+            at = {name: stack.enter_context(running_site(site.commands, log)) for name, site in both.items()}
             rows["MB, no task yet"] = [memory_mb(processes) for _, processes in at.values()]
             publish_events(redis)
             for name, site in both.items():
                 wait_until(lambda site=site, name=name: site.count(at[name][0]) >= TASKS, log)  # type: ignore[misc]
             rows["MB"] = [memory_mb(processes) for _, processes in at.values()]
             for page in both["Flower"].pages:
-                rows[f"ms, {page}"] = [look(at[name][0] + site.pages[page])[0] for name, site in both.items()]
+                rows[f"ms, {page}"] = [
+                    time_page_loads(at[name][0] + site.pages[page])[0] for name, site in both.items()
+                ]
         rows["tasks known after a restart"] = []
         for site in both.values():
-            with serving(site.commands, log) as (root, _):
+            with running_site(site.commands, log) as (root, _):
                 rows["tasks known after a restart"].append(site.count(root))
         click.echo(f"| {TASKS:,} tasks | {' | '.join(both)} |\n|---|{'---:|' * len(both)}")
         for name, figures in rows.items():

@@ -7,10 +7,10 @@ from pathlib import Path
 
 from tests.servers.redis_server import running_redis
 
-from benchmarks.depths import measured
+from benchmarks.depths import system_under_test
 from benchmarks.processes import scratch_directory
-from benchmarks.runner import Runner
-from benchmarks.systems import STOCK, System, environ_of
+from benchmarks.runner import BenchmarkRunner
+from benchmarks.systems import STOCK, SystemUnderTest, environ_of
 
 TASKS, ROUNDS = 10_000, 3
 
@@ -25,7 +25,7 @@ def measure_groups(directory: Path, rounds: int = ROUNDS) -> dict[str, float]:
     """
     durations: dict[str, list[float]] = {"stock": [], "ours": []}
     for number in range(rounds):
-        for label, system in (("stock", STOCK), ("ours", measured())):
+        for label, system in (("stock", STOCK), ("ours", system_under_test())):
             run_directory = directory / f"{label}-{number}"
             run_directory.mkdir()
             durations[label].append(_time_group_send(system, run_directory))
@@ -35,11 +35,11 @@ def measure_groups(directory: Path, rounds: int = ROUNDS) -> dict[str, float]:
     }
 
 
-def _time_group_send(system: System, directory: Path) -> float:
+def _time_group_send(system: SystemUnderTest, directory: Path) -> float:
     """Return the duration of the call in seconds."""
     (directory / "redis").mkdir()
     with running_redis(directory / "redis") as redis:
-        runner = Runner(system, directory, environ_of(system, directory, redis, stored=True))
+        runner = BenchmarkRunner(system, directory, environ_of(system, directory, redis, stored=True))
         sent = runner.send("as_group", TASKS)
     return float(sent["ended"] - sent["started"])
 

@@ -62,7 +62,7 @@ def ship(order): ...
 """
 
 
-class Timing(NamedTuple):
+class CommandTiming(NamedTuple):
     """The median elapsed and CPU time of `celeriac queues`, including start-up, and its report of the paused queue."""
 
     wall_s: float
@@ -138,7 +138,7 @@ def cpu_share(duration_s: float) -> float:
     return (used_s() - before) / duration_s
 
 
-def time_queues(directory: Path) -> Timing:
+def time_queues(directory: Path) -> CommandTiming:
     """Run `celeriac queues` several times."""
     command, wall_s, cpu_s = [sys.executable, "-m", "celeriac", "queues", "--json"], [], []
     for _ in range(ROUNDS):
@@ -146,10 +146,10 @@ def time_queues(directory: Path) -> Timing:
         output = subprocess.run(command, cwd=directory, capture_output=True, check=True).stdout
         wall_s.append(time.perf_counter() - started)
         cpu_s.append(sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - used_s)
-    return Timing(statistics.median(wall_s), statistics.median(cpu_s), json.loads(output)["queues"][1])
+    return CommandTiming(statistics.median(wall_s), statistics.median(cpu_s), json.loads(output)["queues"][1])
 
 
-def measure(store: str, keys: int) -> str:
+def measure_idle_store(store: str, keys: int) -> str:
     """Return the figures for one store."""
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-")))
@@ -190,4 +190,4 @@ def measure(store: str, keys: int) -> str:
 
 if __name__ == "__main__":
     for name in sys.argv[2:] or ("Redis", "SQLite"):
-        print(measure(name, int(sys.argv[1]) if len(sys.argv) > 1 else KEYS), flush=True)
+        print(measure_idle_store(name, int(sys.argv[1]) if len(sys.argv) > 1 else KEYS), flush=True)

@@ -85,7 +85,7 @@ def cost_ms(task: Any) -> float:
 
 
 @contextmanager
-def running(directory: Path) -> Iterator[Any]:
+def running_redis_and_worker(directory: Path) -> Iterator[Any]:
     """Start Redis and a two-process worker, and yield an app that can send the tasks in `_CODE`."""
     (directory / "celeriac.toml").write_text(_PLAN)
     (directory / "bench_tasks.py").write_text(_CODE)
@@ -126,7 +126,7 @@ def main(rounds: int) -> None:
     """Print all figures."""
     with (
         scratch_directory() as scratch,
-        running(scratch) as app,
+        running_redis_and_worker(scratch) as app,
     ):
         throughput = measure_limits(app, rounds)
         print(

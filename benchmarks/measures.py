@@ -9,10 +9,10 @@ from redis import Redis
 from tests.servers.redis_server import RedisServer, running_redis
 
 from benchmarks.processes import memory_mb, scratch_directory
-from benchmarks.runner import Runner
-from benchmarks.systems import NAPS_AT_ONCE, System, environ_of
+from benchmarks.runner import BenchmarkRunner
+from benchmarks.systems import NAPS_AT_ONCE, SystemUnderTest, environ_of
 
-# Each measurement sends this share of `System.tasks`.
+# Each measurement sends this share of `SystemUnderTest.tasks`.
 TASK_SHARE = 0.4
 LARGE_TASKS, LARGE_BYTES = 600, 100_000
 IO_BOUND_TASKS = 2_000
@@ -20,7 +20,7 @@ IO_BOUND_TASKS = 2_000
 Figures = dict[str, float]
 
 
-def measure(system: System, scale: float = 1.0, *, stored: bool = True) -> Figures:
+def measure_system_once(system: SystemUnderTest, scale: float = 1.0, *, stored: bool = True) -> Figures:
     """Measure one system once.
 
     Returns:
@@ -52,12 +52,12 @@ def measure(system: System, scale: float = 1.0, *, stored: bool = True) -> Figur
 
 
 @contextmanager
-def _new_runner(system: System, *, stored: bool) -> Iterator[tuple[Runner, RedisServer]]:
+def _new_runner(system: SystemUnderTest, *, stored: bool) -> Iterator[tuple[BenchmarkRunner, RedisServer]]:
     with scratch_directory() as directory, running_redis(directory) as redis:
-        yield Runner(system, directory, environ_of(system, directory, redis, stored=stored)), redis
+        yield BenchmarkRunner(system, directory, environ_of(system, directory, redis, stored=stored)), redis
 
 
-def _measure_sends(runner: Runner, redis: RedisServer, count: int) -> Figures:
+def _measure_sends(runner: BenchmarkRunner, redis: RedisServer, count: int) -> Figures:
     """Fill the queue while no worker is running."""
     figures: Figures = {}
     with Redis.from_url(redis.url) as client:
@@ -72,13 +72,13 @@ def _measure_sends(runner: Runner, redis: RedisServer, count: int) -> Figures:
     return figures
 
 
-def _measure_drain(runner: Runner) -> float:
+def _measure_drain(runner: BenchmarkRunner) -> float:
     """Return the tasks per second between the first and the last completion."""
     progress = runner.wait()
     return (runner.sent - 1) / (progress.last - progress.first)
 
 
-def _measure_end_to_end(runner: Runner, count: int, payload_bytes: int = 0) -> float:
+def _measure_end_to_end(runner: BenchmarkRunner, count: int, payload_bytes: int = 0) -> float:
     """Return the tasks per second between the first send and the last completion."""
     timing = runner.send(
         "one_by_one", count, kind="load" if payload_bytes else "noop", payload_bytes=payload_bytes

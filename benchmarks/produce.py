@@ -18,7 +18,7 @@ PAUSE_S = (0.02, 0.10)
 TASK_TIMEOUT_S = 10.0
 
 
-def send(app: Any, how: str, kind: str, arguments: list[tuple[Any, ...]]) -> dict[str, float]:
+def send_all_tasks(app: Any, how: str, kind: str, arguments: list[tuple[Any, ...]]) -> dict[str, float]:
     """Send all tasks with the app's function named `how`, and return the timestamps and CPU time.
 
     If BENCH_START is set, wait until that monotonic time, so that several producers start together.
@@ -31,7 +31,7 @@ def send(app: Any, how: str, kind: str, arguments: list[tuple[Any, ...]]) -> dic
     return {"started": started, "ended": time.monotonic(), "processor_s": time.process_time() - cpu_before_s}
 
 
-def idle(app: Any, kind: str, arguments: list[tuple[Any, ...]]) -> dict[str, list[float]]:
+def send_to_idle_worker(app: Any, kind: str, arguments: list[tuple[Any, ...]]) -> dict[str, list[float]]:
     """Send one task at a time to an idle worker.
 
     Returns:
@@ -62,7 +62,13 @@ def main(module: str, what: str, kind: str, count: str, payload_bytes: str, firs
     numbers = range(int(first), int(first) + int(count))
     payload = ("x" * int(payload_bytes),) if int(payload_bytes) else ()
     arguments = [(number, *payload) for number in numbers]
-    print(json.dumps(idle(app, kind, arguments) if what == "idle" else send(app, what, kind, arguments)))
+    print(
+        json.dumps(
+            send_to_idle_worker(app, kind, arguments)
+            if what == "idle"
+            else send_all_tasks(app, what, kind, arguments)
+        )
+    )
 
 
 if __name__ == "__main__":

@@ -27,7 +27,7 @@ _SOFTWARE = {
 }
 
 
-def publish(path: Path, root: Path = ROOT) -> None:
+def publish_results(path: Path, root: Path = ROOT) -> None:
     """Update the pages under `root` from a results file, and delete the older files of its kind."""
     for (page, marker), text in render_sections(path).items():
         replace_section(root / page, marker, text)
@@ -101,4 +101,4 @@ def _load_warning(run: dict[str, Any]) -> str:
 
 if __name__ == "__main__":
     for results_file in map(Path, sys.argv[1:]) if len(sys.argv) > 1 else newest_runs():
-        publish(results_file)
+        publish_results(results_file)

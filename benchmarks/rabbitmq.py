@@ -12,12 +12,12 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.servers.rabbitmq_server import Node, running_node
+from tests.servers.rabbitmq_server import RabbitMQNode, running_node
 from tests.servers.redis_server import running_redis
 
 from benchmarks.processes import cpu_time_s, scratch_directory
-from benchmarks.runner import Runner
-from benchmarks.systems import STOCK, SYSTEMS, System, environ_of
+from benchmarks.runner import BenchmarkRunner
+from benchmarks.systems import STOCK, SYSTEMS, SystemUnderTest, environ_of
 
 ROUNDS = 3
 _NAMES = ("Celery, prefork 2", "Celery, solo × 2", "Celeriac, solo × 2", "Celeriac, processes 2")
@@ -26,10 +26,10 @@ _RATES = ("bulk_enqueue", "drain", "end_to_end")
 _COMPONENTS = ("sender", "workers", "rabbitmq", "redis")
 
 
-class Configuration(NamedTuple):
+class SystemAndQueueType(NamedTuple):
     """A combination of a system and a queue type."""
 
-    system: System
+    system: SystemUnderTest
     queue: str
 
     @property
@@ -37,18 +37,18 @@ class Configuration(NamedTuple):
         return f"{self.system.name}, {self.queue} queue"
 
 
-def configurations() -> list[Configuration]:
+def configurations_to_compare() -> list[SystemAndQueueType]:
     """Return the combinations to compare, starting with stock Celery's prefork."""
     systems = [system for system in SYSTEMS if system.name in _NAMES]
     return [
-        Configuration(system, queue)
+        SystemAndQueueType(system, queue)
         for system in systems
         for queue in (("quorum", "classic") if system.is_ours else ("classic",))
     ]
 
 
-def measure(
-    configuration: Configuration, directory: Path, node: Node, scale: float = 1.0
+def measure_rates_and_cpu(
+    configuration: SystemAndQueueType, directory: Path, node: RabbitMQNode, scale: float = 1.0
 ) -> dict[str, float]:
     """Return rates in tasks per second and CPU times in µs per task, with results stored.
 
@@ -68,7 +68,7 @@ def measure(
             broker=broker,
             queue=f'type = "{configuration.queue}"',
         )
-        runner = Runner(system, directory / "bench", environ)
+        runner = BenchmarkRunner(system, directory / "bench", environ)
         sent = runner.send("in_bulk", count)
         figures = {"bulk_enqueue": count / (sent["ended"] - sent["started"])}
         with runner.workers(system.workers) as workers:
@@ -92,15 +92,17 @@ def measure(
 def main(rounds: int, scale: float) -> None:
     """Print a table of medians, with each rate's ratio to stock Celery's prefork."""
     measurements: dict[str, list[dict[str, float]]] = {
-        configuration.name: [] for configuration in configurations()
+        configuration.name: [] for configuration in configurations_to_compare()
     }
     with scratch_directory() as scratch:
         directory = scratch
         (directory / "rabbitmq").mkdir()
         with running_node(directory / "rabbitmq", management=True) as node:
             for number in range(rounds):
-                for index, configuration in enumerate(configurations()):
-                    figures = measure(configuration, directory / f"{number}-{index}", node, scale)
+                for index, configuration in enumerate(configurations_to_compare()):
+                    figures = measure_rates_and_cpu(
+                        configuration, directory / f"{number}-{index}", node, scale
+                    )
                     measurements[configuration.name].append(figures)
                     print(
                         number + 1,

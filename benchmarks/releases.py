@@ -72,14 +72,14 @@ for line in sys.stdin:
 """
 
 
-class Cost(NamedTuple):
+class TaskCost(NamedTuple):
     """The CPU time of the sender, the worker and Redis together, and the elapsed time, in µs per task."""
 
     cpu_us: float
     wall_us: float
 
 
-class Release:
+class ReleaseUnderTest:
     """The sender and the worker of one release."""
 
     def __init__(self, stack: ExitStack, python: str, broker: str, executor: str, server_pid: int) -> None:
@@ -100,7 +100,7 @@ class Release:
             subprocess.Popen([python, "-c", _SENDER], cwd=directory, text=True, bufsize=1, **pipes)
         )
 
-    def take_turn(self) -> Cost:
+    def take_turn(self) -> TaskCost:
         """Send and run one turn's tasks. A gate task occupies the worker's only slot until all have been sent."""
         port = self._gate.getsockname()[1]
         self._send("gate", port)
@@ -114,7 +114,7 @@ class Release:
             self._send("gate", port)
         with self._gate.accept()[0]:
             cpu_s, wall_s = _cpu_s(processes) - cpu_before_s, time.perf_counter() - started
-        return Cost(cpu_s / self._count * 1e6, wall_s / self._count * 1e6)
+        return TaskCost(cpu_s / self._count * 1e6, wall_s / self._count * 1e6)
 
     def _send(self, name: str, number: int) -> None:
         print(name, number, file=self._sender.stdin)
@@ -126,15 +126,15 @@ def _cpu_s(processes: list[psutil.Process]) -> float:
     return sum(sum(process.cpu_times()[:2]) for process in processes)
 
 
-def compare(other_python: str, executor: str, rounds: int) -> str:
+def compare_release_costs(other_python: str, executor: str, rounds: int) -> str:
     """Return the median costs of both releases, and the median of each round's ratio."""
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-")))
         server = stack.enter_context(running_redis(directory))
         (server_process,) = psutil.Process().children()
-        ours = Release(stack, sys.executable, server.database(1), executor, server_process.pid)
-        other = Release(stack, other_python, server.database(2), executor, server_process.pid)
-        costs: dict[Release, list[Cost]] = {ours: [], other: []}
+        ours = ReleaseUnderTest(stack, sys.executable, server.database(1), executor, server_process.pid)
+        other = ReleaseUnderTest(stack, other_python, server.database(2), executor, server_process.pid)
+        costs: dict[ReleaseUnderTest, list[TaskCost]] = {ours: [], other: []}
         for number in range(rounds + 1):
             for release in (ours, other) if number % 2 else (other, ours):
                 costs[release].append(release.take_turn())
@@ -151,4 +151,7 @@ def compare(other_python: str, executor: str, rounds: int) -> str:
 
 if __name__ == "__main__":
     for name in _EXECUTORS:
-        print(compare(sys.argv[1], name, int(sys.argv[2]) if len(sys.argv) > 2 else ROUNDS), flush=True)
+        print(
+            compare_release_costs(sys.argv[1], name, int(sys.argv[2]) if len(sys.argv) > 2 else ROUNDS),
+            flush=True,
+        )

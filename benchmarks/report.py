@@ -20,7 +20,7 @@ _PACKAGES = (
 )  # fmt: skip
 
 
-def machine(load_before: float) -> dict[str, Any]:
+def describe_machine(load_before: float) -> dict[str, Any]:
     """Describe the machine and the software versions."""
     server = subprocess.run(["redis-server", "--version"], stdout=subprocess.PIPE, text=True, check=False)
     saq_path = [str(path) for path in SAQ_PROGRAMS.parent.glob("lib/*/site-packages")]
@@ -46,7 +46,8 @@ def write_run(kind: str, content: dict[str, Any]) -> Path:
     now = datetime.now(UTC)
     path = RESULTS / f"{now:%Y-%m-%d-%H%M}-{kind}.json"
     path.write_text(
-        json.dumps(rounded({"measured_at": now.isoformat(timespec="seconds"), **content}), indent=1) + "\n"
+        json.dumps(round_floats({"measured_at": now.isoformat(timespec="seconds"), **content}), indent=1)
+        + "\n"
     )
     return path
 
@@ -58,10 +59,10 @@ def _cpu_model() -> str:
     return platform.machine()
 
 
-def rounded(value: Any) -> Any:
+def round_floats(value: Any) -> Any:
     """Recursively round floats to three decimal places."""
     if isinstance(value, float):
         return round(value, 3)
     if isinstance(value, dict):
-        return {key: rounded(item) for key, item in value.items()}
-    return [rounded(item) for item in value] if isinstance(value, list) else value
+        return {key: round_floats(item) for key, item in value.items()}
+    return [round_floats(item) for item in value] if isinstance(value, list) else value

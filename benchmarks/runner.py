@@ -12,13 +12,13 @@ from typing import Any
 
 from benchmarks import ticks
 from benchmarks.processes import child_environ, log_tail, running_processes
-from benchmarks.systems import System
+from benchmarks.systems import SystemUnderTest
 
 
-class Runner:
+class BenchmarkRunner:
     """Runs a system's producer and workers, and counts the tasks that are expected to finish."""
 
-    def __init__(self, system: System, folder: Path, environ: dict[str, str]) -> None:
+    def __init__(self, system: SystemUnderTest, folder: Path, environ: dict[str, str]) -> None:
         self.system = system
         self.folder = folder
         self.ticks = folder / "ticks"
@@ -63,7 +63,7 @@ class Runner:
         """Run workers for the duration of the block, and yield their process IDs."""
         return running_processes(commands, self.folder, self.environ | environ)
 
-    def wait(self, finished: int | None = None) -> ticks.Progress:
+    def wait(self, finished: int | None = None) -> ticks.CompletionProgress:
         """Wait until `finished` tasks have run, or all sent tasks by default.
 
         Raises:

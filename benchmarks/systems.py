@@ -17,7 +17,7 @@ NAPS_AT_ONCE = 1000
 
 
 @dataclass(frozen=True)
-class System:
+class SystemUnderTest:
     """A task queue and its worker configuration.
 
     Attributes:
@@ -53,11 +53,11 @@ def _program(name: str) -> str:
     return str(PROGRAMS / name)
 
 
-def _stock(*arguments: str) -> tuple[str, ...]:
+def _stock_celery_system(*arguments: str) -> tuple[str, ...]:
     return (_program("celery"), "-A", "benchmarks.apps.stock", "worker", "-l", "WARNING", *arguments)
 
 
-def _celeriac(pool: str, replica: int = 1) -> tuple[str, ...]:
+def _celeriac_system(pool: str, replica: int = 1) -> tuple[str, ...]:
     arguments = ("-A", "benchmarks.apps.ours:app", "worker", pool, "--replica", str(replica))
     return (_program("celeriac"), *arguments)
 
@@ -66,93 +66,95 @@ _PER_PROCESS = str(NAPS_AT_ONCE // 2)
 _LOSES_FETCHED_MESSAGE = "a newly fetched message may be lost"
 
 
-def _taskiq(*options: str) -> tuple[str, ...]:
+def _taskiq_system(*options: str) -> tuple[str, ...]:
     arguments = ("worker", "benchmarks.apps.with_taskiq:broker", "--workers", "2", "--log-level", "WARNING")
     return (_program("taskiq"), *arguments, *options)
 
 
-def _saq() -> tuple[str, ...]:
+def _saq_system() -> tuple[str, ...]:
     return (str(SAQ_PROGRAMS / "saq"), "benchmarks.apps.with_saq.settings", "--workers", "2")
 
 
-def _dramatiq(threads: str) -> tuple[str, ...]:
+def _dramatiq_system(threads: str) -> tuple[str, ...]:
     return (_program("dramatiq"), "benchmarks.apps.with_dramatiq", "-p", "2", "-t", threads)
 
 
-def _huey(*options: str) -> tuple[str, ...]:
+def _huey_system(*options: str) -> tuple[str, ...]:
     return (_program("huey_consumer"), "benchmarks.apps.with_huey.huey", "-l", "/dev/null", *options)
 
 
-STOCK = System(
+STOCK = SystemUnderTest(
     "Celery, prefork 2",
     "stock",
-    (_stock("-P", "prefork", "-c", "2"),),
+    (_stock_celery_system("-P", "prefork", "-c", "2"),),
     4_000,
-    nappers=tuple(_stock("-P", "gevent", "-c", _PER_PROCESS, "-n", f"{name}@%h") for name in "ab"),
+    nappers=tuple(
+        _stock_celery_system("-P", "gevent", "-c", _PER_PROCESS, "-n", f"{name}@%h") for name in "ab"
+    ),
     sends_in_bulk=True,
     loses=_LOSES_FETCHED_MESSAGE,
 )
 SYSTEMS = (
     STOCK,
-    System(
+    SystemUnderTest(
         "Celery, solo × 2",
         "stock",
-        (_stock("-P", "solo", "-n", "a@%h"), _stock("-P", "solo", "-n", "b@%h")),
+        (_stock_celery_system("-P", "solo", "-n", "a@%h"), _stock_celery_system("-P", "solo", "-n", "b@%h")),
         4_000,
         sends_in_bulk=True,
         loses=_LOSES_FETCHED_MESSAGE,
     ),
-    System(
+    SystemUnderTest(
         "taskiq, streams, 2 processes",
         "with_taskiq",
-        (_taskiq(),),
+        (_taskiq_system(),),
         8_000,
-        nappers=(_taskiq("--max-async-tasks", _PER_PROCESS),),
+        nappers=(_taskiq_system("--max-async-tasks", _PER_PROCESS),),
         sends_in_bulk=True,
     ),
-    System(
+    SystemUnderTest(
         "saq, 2 processes",
         "with_saq",
-        (_saq(),),
+        (_saq_system(),),
         8_000,
-        nappers=(_saq(),),
+        nappers=(_saq_system(),),
         sends_in_bulk=True,
         programs=SAQ_PROGRAMS,
     ),
-    System(
+    SystemUnderTest(
         "dramatiq, 2 × 8 threads",
         "with_dramatiq",
-        (_dramatiq("8"),),
+        (_dramatiq_system("8"),),
         6_000,
-        nappers=(_dramatiq(_PER_PROCESS),),
+        nappers=(_dramatiq_system(_PER_PROCESS),),
     ),
-    System(
+    SystemUnderTest(
         "huey, 2 processes",
         "with_huey",
-        (_huey("-k", "process", "-w", "2"),),
+        (_huey_system("-k", "process", "-w", "2"),),
         10_000,
         loses="running tasks are lost",
     ),
-    System(
+    SystemUnderTest(
         "Celeriac, solo × 2",
         "ours",
-        (_celeriac("solo"), _celeriac("solo", 2)),
+        (_celeriac_system("solo"), _celeriac_system("solo", 2)),
         20_000,
         sends_in_bulk=True,
     ),
-    System(
+    SystemUnderTest(
         "Celeriac, processes 2",
         "ours",
-        (_celeriac("processes"),),
+        (_celeriac_system("processes"),),
         20_000,
-        nappers=(_celeriac("asyncio"), _celeriac("asyncio", 2)),
+        nappers=(_celeriac_system("asyncio"), _celeriac_system("asyncio", 2)),
         sends_in_bulk=True,
     ),
-    System("Celeriac, prefork 2", "ours", (_celeriac("prefork"),), 6_000, sends_in_bulk=True),
-    System(
+    SystemUnderTest("Celeriac, prefork 2", "ours", (_celeriac_system("prefork"),), 6_000, sends_in_bulk=True),
+    SystemUnderTest(
         "Celeriac on SQLite, solo × 2",
         "ours",
-        (_celeriac("solo"), _celeriac("solo", 2)),
+        (_celeriac_system("solo"), _celeriac_system("solo", 2)),
         10_000,
         sends_in_bulk=True,
         is_embedded=True,
@@ -196,7 +198,13 @@ replicas = 2
 
 
 def environ_of(
-    system: System, folder: Path, redis: RedisServer, *, stored: bool, broker: str = "", queue: str = ""
+    system: SystemUnderTest,
+    folder: Path,
+    redis: RedisServer,
+    *,
+    stored: bool,
+    broker: str = "",
+    queue: str = "",
 ) -> dict[str, str]:
     """Return a system's environment variables. For Celeriac, also write the plan to `folder`.
 

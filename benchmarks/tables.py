@@ -52,7 +52,9 @@ def defaults_table(rounds: Rounds) -> str:
             else:
                 cells.append(_format_ratio(statistics.median(ratios)))
         rows.append([_label(name), *cells])
-    return _markdown(["Default settings", *(WORKLOADS[workload].heading for workload in workloads)], rows)
+    return _markdown_table(
+        ["Default settings", *(WORKLOADS[workload].heading for workload in workloads)], rows
+    )
 
 
 def cpu_table(rounds: Rounds) -> str:
@@ -67,7 +69,7 @@ def cpu_table(rounds: Rounds) -> str:
             cells.append(" + ".join(f"{statistics.median(s[part] for s in samples):,.0f}" for part in parts))
         rows.append([name, *cells])
     headings = (WORKLOADS[workload].heading for workload in workloads)
-    return _markdown(["CPU µs: sender + workers + Redis", *headings], rows)
+    return _markdown_table(["CPU µs: sender + workers + Redis", *headings], rows)
 
 
 def tuned_table(rounds: Rounds) -> str:
@@ -92,7 +94,7 @@ def tuned_table(rounds: Rounds) -> str:
             else:
                 cells.append(f"{figures[column]:,.0f}")
         rows.append([_label(name), *cells])
-    return _markdown(["Tuned settings", *(heading for heading, _ in _TUNED_COLUMNS.values())], rows)
+    return _markdown_table(["Tuned settings", *(heading for heading, _ in _TUNED_COLUMNS.values())], rows)
 
 
 def beats_table(rows: Sequence[dict[str, Any]]) -> str:
@@ -137,6 +139,6 @@ def _format_ratio(ratio: float) -> str:
     return f"{ratio:.1f}×" if ratio >= 0.095 else f"{ratio:.2f}×"
 
 
-def _markdown(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+def _markdown_table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     header, *body = (f"| {' | '.join(cells)} |" for cells in (headings, *rows))
     return "\n".join([header, "|---|" + "---:|" * (len(headings) - 1), *body])

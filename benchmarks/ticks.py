@@ -24,7 +24,7 @@ _BYTES = _RECORD.size + NUMBERS // 8
 START_TIMEOUT_S, STALL_TIMEOUT_S = 60.0, 30.0
 
 
-class _Page:
+class _ThreadCompletionRecord:
     """One thread's completion record. Its greenlets can share it, because `add` never yields."""
 
     def __init__(self) -> None:
@@ -41,12 +41,12 @@ class _Page:
         _RECORD.pack_into(self._map, 0, self._finished, self._first, time.monotonic())
 
 
-_pages: dict[int, _Page] = {}
+_pages: dict[int, _ThreadCompletionRecord] = {}
 # A forked child must not write into the record of the thread it was forked from.
 os.register_at_fork(after_in_child=_pages.clear)
 
 
-class Progress(NamedTuple):
+class CompletionProgress(NamedTuple):
     """A measurement's task count and its first and last completion times, which are 0.0 if it has none."""
 
     finished: int
@@ -59,17 +59,17 @@ def tick(number: int) -> None:
     thread = threading.get_native_id()
     page = _pages.get(thread)
     if page is None:
-        page = _pages[thread] = _Page()
+        page = _pages[thread] = _ThreadCompletionRecord()
     page.add(number)
 
 
-def read(directory: Path) -> Progress:
+def read(directory: Path) -> CompletionProgress:
     """Sum the records of all threads."""
     records = [record for record in map(_read_record, directory.iterdir()) if record[0]]
     if not records:
-        return Progress(0, 0.0, 0.0)
+        return CompletionProgress(0, 0.0, 0.0)
     counts, first_times, last_times = zip(*records, strict=True)
-    return Progress(sum(counts), min(first_times), max(last_times))
+    return CompletionProgress(sum(counts), min(first_times), max(last_times))
 
 
 def _read_record(path: Path) -> tuple[int, float, float]:
@@ -86,7 +86,7 @@ def count_distinct(directory: Path) -> int:
     return bits.bit_count()
 
 
-def wait_for(directory: Path, target: int, *, distinct: bool = True) -> Progress:
+def wait_for(directory: Path, target: int, *, distinct: bool = True) -> CompletionProgress:
     """Wait until `target` tasks have finished. With `distinct`, duplicate runs do not count.
 
     Raises:

@@ -10,14 +10,14 @@ import shutil
 import subprocess
 import sys
 
-from check_links import ROOT, local_links, pages
+from check_links import ROOT, local_links, markdown_pages
 
 SOURCE = ROOT / "build" / "site-source"
 
 
 def main() -> int:
     shutil.rmtree(SOURCE, ignore_errors=True)
-    for page in pages():
+    for page in markdown_pages():
         for path in (page, *(target for _, target, _ in local_links(page))):
             if path.is_file():
                 copy = SOURCE / path.relative_to(ROOT)

@@ -15,14 +15,14 @@ HEADING = re.compile(r"^#{1,6} +(.+?) *$", re.MULTILINE)
 ANCHOR = re.compile(r'<a id="([^"]+)">')
 
 
-def pages() -> list[Path]:
+def markdown_pages() -> list[Path]:
     """Return the Markdown files in the root, docs/, examples/ and benchmarks/."""
     folders = ("docs", "examples", "benchmarks")
     found = [*ROOT.glob("*.md"), *(page for folder in folders for page in (ROOT / folder).rglob("*.md"))]
     return sorted(page for page in found if ".venv" not in page.relative_to(ROOT).parts)
 
 
-def anchors(page: Path) -> set[str]:
+def page_anchors(page: Path) -> set[str]:
     """Return the page's anchors. Those of headings are derived as on GitHub."""
     text = FENCE.sub("", page.read_text())
     names = set(ANCHOR.findall(text))
@@ -44,18 +44,18 @@ def local_links(page: Path) -> Iterator[tuple[str, Path, str]]:
             yield link, (page.parent / path).resolve() if path else page, anchor
 
 
-def broken_in(page: Path) -> Iterator[str]:
+def broken_links_in(page: Path) -> Iterator[str]:
     """Yield a message for each broken link on the page."""
     for link, target, anchor in local_links(page):
         if not target.is_relative_to(ROOT) or not target.exists():
             yield f"{page.relative_to(ROOT)}: {link} does not exist"
-        elif anchor and target.suffix == ".md" and anchor not in anchors(target):
+        elif anchor and target.suffix == ".md" and anchor not in page_anchors(target):
             yield f"{page.relative_to(ROOT)}: {link}: no heading #{anchor}"
 
 
 def main() -> int:
-    checked = pages()
-    broken = [each for page in checked for each in broken_in(page)]
+    checked = markdown_pages()
+    broken = [each for page in checked for each in broken_links_in(page)]
     for each in broken:
         print(each, file=sys.stderr)
     print(f"links: {len(checked)} pages, {len(broken)} broken links")

@@ -47,7 +47,7 @@ _BOUNDS = re.compile(r"  \[[\d<=]*x[\d<>=]+\]$|; [\d<=]*x[\d<>=]+(?=\]$)")
 _SAID_ABOVE = {"Print one JSON document.", "Do not ask."}
 
 
-def commands(command: click.Command, path: str) -> Iterator[tuple[str, click.Command, click.Context]]:
+def walk_commands(command: click.Command, path: str) -> Iterator[tuple[str, click.Command, click.Context]]:
     """Yield a command and its subcommands recursively, in the order of its help."""
     context = click.Context(command, info_name=path, obj=Project())
     if path != "celeriac":
@@ -56,10 +56,10 @@ def commands(command: click.Command, path: str) -> Iterator[tuple[str, click.Com
         for name in command.list_commands(context):
             below = command.get_command(context, name)
             if below is not None and not below.hidden:
-                yield from commands(below, f"{path} {name}")
+                yield from walk_commands(below, f"{path} {name}")
 
 
-def shared(group: click.Command) -> list[click.Option]:
+def shared_options(group: click.Command) -> list[click.Option]:
     """Return the options that at least three of a group's commands share."""
     below = group.commands.values() if isinstance(group, click.Group) and group is not cli else ()
     options = [each for command in below for each in command.params if isinstance(each, click.Option)]
@@ -68,7 +68,7 @@ def shared(group: click.Command) -> list[click.Option]:
     return [each for each in alike.values() if each.name not in _EVERYWHERE and each.help not in _SAID_ABOVE]
 
 
-def section(path: str, command: click.Command, context: click.Context, above: set[str | None]) -> str:
+def render_command(path: str, command: click.Command, context: click.Context, above: set[str | None]) -> str:
     """Render a command as Markdown. `above` has the help texts that its group has already documented."""
     depth = "#" * (1 + path.count(" "))
     options = [
@@ -81,14 +81,14 @@ def section(path: str, command: click.Command, context: click.Context, above: se
     text = [f"\n{depth} {path}\n"]
     if usage:
         text.append(f"\n`{path} {' '.join(usage)}`\n")
-    text.append(f"\n{_prose(command.help or '')}\n")
-    if common := listed(shared(command), context):
+    text.append(f"\n{_help_summary(command.help or '')}\n")
+    if common := render_options(shared_options(command), context):
         text.append(f"\nOptions shared by its subcommands:\n{common}")
-    text.append(listed([each for each in options if each not in told_above], context))
+    text.append(render_options([each for each in options if each not in told_above], context))
     return "".join(text)
 
 
-def listed(options: list[click.Option], context: click.Context) -> str:
+def render_options(options: list[click.Option], context: click.Context) -> str:
     """Render options as a Markdown list, or return "" if there are none."""
     lines = [option_line(each, context) for each in options if not each.hidden]
     return "\n" + "".join(lines) if lines else ""
@@ -102,34 +102,34 @@ def option_line(option: click.Option, context: click.Context) -> str:
     return f"- `{flags}`: {says}\n"
 
 
-def _prose(text: str) -> str:
+def _help_summary(text: str) -> str:
     """Return the first paragraph of a command's help and its preformatted (\\b) blocks."""
     promise, *rest = inspect.cleandoc(text).split("\n\n")
     lists = [f"```\n{part[2:]}\n```" for part in rest if part.startswith("\b\n")]
     return "\n\n".join([promise, *lists])
 
 
-def page() -> str:
+def render_page() -> str:
     """Return the text of the page."""
     root = click.Context(cli, info_name="celeriac")
     everywhere = [each for each in cli.params if isinstance(each, click.Option)]
-    parts = [HEAD, listed(everywhere, root)]
+    parts = [HEAD, render_options(everywhere, root)]
     above: set[str | None] = set()
-    for path, command, context in commands(cli, "celeriac"):
+    for path, command, context in walk_commands(cli, "celeriac"):
         if path.count(" ") == 1:
             above = set()
-        parts.append(section(path, command, context, above))
-        above |= {each.help for each in shared(command)}
+        parts.append(render_command(path, command, context, above))
+        above |= {each.help for each in shared_options(command)}
     return "".join(parts)
 
 
 def main(arguments: list[str]) -> int:
     if "--check" in arguments:
-        if PAGE.exists() and PAGE.read_text() == page():
+        if PAGE.exists() and PAGE.read_text() == render_page():
             return 0
         print("docs/reference/cli.md is not current: run `make docs`", file=sys.stderr)
         return 1
-    PAGE.write_text(page())
+    PAGE.write_text(render_page())
     return 0
 
 

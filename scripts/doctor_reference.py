@@ -43,7 +43,7 @@ JSON = """
 """
 
 
-def page() -> str:
+def render_page() -> str:
     """Return the text of the page."""
     told = [(rule, *_words(rule.about)) for rule in RULES]
     parts = [
@@ -59,8 +59,8 @@ def _words(about: str) -> tuple[str, str]:
 
 def main(arguments: list[str]) -> int:
     if "--check" not in arguments:
-        PAGE.write_text(page())
-    elif PAGE.read_text() != page():
+        PAGE.write_text(render_page())
+    elif PAGE.read_text() != render_page():
         print("docs/reference/doctor.md is not current: run `make docs`", file=sys.stderr)
         return 1
     return 0

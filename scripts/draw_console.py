@@ -29,7 +29,7 @@ BROKE = (
 SHOWN = "9b0c6c1e-3f0d-4a52-b7e4-6a1d0e55c0de"
 
 
-def fill(plan: Plan) -> None:
+def record_sample_data(plan: Plan) -> None:
     """Record sample failures and one task's history."""
     now = time.time()
     failed = [
@@ -61,7 +61,7 @@ def main() -> None:
     """Take the screenshots."""
     with tempfile.TemporaryDirectory() as folder:
         plan = made_in(Path(folder))
-        fill(plan)
+        record_sample_data(plan)
         with served(plan, app_of(plan)) as site, running_browser() as browser:
             for scheme in ("light", "dark"):
                 context = browser.chromium.new_context(

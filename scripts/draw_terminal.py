@@ -45,7 +45,7 @@ def charge(order, cents):
 """
 
 
-class Terminal:
+class RecordingTerminal:
     """Runs commands in a pseudo-terminal and records their coloured output."""
 
     def __init__(self, folder: Path) -> None:
@@ -104,7 +104,7 @@ def main() -> None:
             while b"ready" not in up.stdout.readline():
                 pass
             time.sleep(3)
-            terminal = Terminal(folder)
+            terminal = RecordingTerminal(folder)
             terminal.run("celeriac status")
             task_id = re.search(r"[0-9a-f-]{36}", terminal.run("celeriac send shop.charge 1042 4999"))
             assert task_id is not None

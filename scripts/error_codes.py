@@ -60,6 +60,7 @@ LABELS = {
             template timeout timezone url user value variable version worker""",
         )
     },
+    "capabilities": "broker",
     "cause": "error",
     "cron": "expression",
     "folder": "directory",
@@ -70,6 +71,7 @@ LABELS = {
     "letter_id": "id",
     "format_duration": "duration",
     "format_size": "size",
+    "mismatch": "reason",
     "strerror": "error",
     "task_id": "task id",
     "task_name": "task",
@@ -235,7 +237,7 @@ def sites_by_code() -> dict[str, list[ErrorSite]]:
     return dict(sorted(sites.items()))
 
 
-def families() -> dict[str, tuple[str, str]]:
+def error_families_by_prefix() -> dict[str, tuple[str, str]]:
     """Return the exception class and the subject of each code prefix."""
     tree = ast.get_docstring(ast.parse((SOURCE / "celeriac" / "errors.py").read_text())) or ""
     return {prefix: (class_name, subject) for class_name, prefix, subject in FAMILY.findall(tree)}
@@ -243,18 +245,20 @@ def families() -> dict[str, tuple[str, str]]:
 
 def render_page(sites: dict[str, list[ErrorSite]]) -> str:
     lines = [HEAD]
-    for prefix, (class_name, subject) in families().items():
+    for prefix, (class_name, subject) in error_families_by_prefix().items():
         lines += [f"## {prefix}: {subject}\n", f"Exception class: `{class_name}`.\n"]
         lines += ["| Code | Message | Fix |", "|---|---|---|"]
         for code, uses in sites.items():
             for index, site in enumerate(uses if code.startswith(f"{prefix}-") else ()):
                 label = code if index else f'<a id="{code.lower()}"></a>**{code}**'
-                lines.append(f"| {label} | {_cell(site.messages)} | {_cell(site.fixes) or NO_FIX} |")
+                lines.append(
+                    f"| {label} | {_format_table_cell(site.messages)} | {_format_table_cell(site.fixes) or NO_FIX} |"
+                )
         lines.append("")
     return "\n".join(lines)
 
 
-def _cell(texts: Iterable[str]) -> str:
+def _format_table_cell(texts: Iterable[str]) -> str:
     return "<br>*or* ".join(map(_escape, texts))
 
 
@@ -266,7 +270,7 @@ def _escape(text: str) -> str:
 
 def find_problems(sites: dict[str, list[ErrorSite]]) -> Iterator[str]:
     """Report codes that are reused, have no message or have an undeclared prefix."""
-    prefixes = families()
+    prefixes = error_families_by_prefix()
     for code, uses in sites.items():
         if len({site.module.rpartition("/")[0] for site in uses}) > 1:
             yield f"{code} has different messages in several packages: {', '.join(site.module for site in uses)}"

@@ -13,7 +13,7 @@ from pathlib import Path
 from celeriac.events import VOCABULARY
 from celeriac.observe.metrics.counting import UNDEFINED_NAMES_MAX
 from celeriac.observe.metrics.counts import NAMES_MAX
-from celeriac.observe.metrics.names import BYTES, COUNTED, DERIVED, READ, SECONDS, Family
+from celeriac.observe.metrics.names import BYTES, COUNTED, DERIVED, READ, SECONDS, MetricFamily
 
 FOLDER = Path(__file__).resolve().parents[1] / "docs" / "reference"
 
@@ -56,7 +56,7 @@ def metrics_page() -> str:
         ("Conventional Celery metric names, derived from the same data", DERIVED),
     ):
         parts += [f"\n## {heading}\n\n| metric | kind | labels | meaning |\n|---|---|---|---|\n"]
-        parts += [_row(family) for family in families]
+        parts += [_format_table_row(family) for family in families]
     return "".join(parts)
 
 
@@ -73,13 +73,13 @@ def events_page() -> str:
     return "".join(parts)
 
 
-def _row(family: Family) -> str:
+def _format_table_row(family: MetricFamily) -> str:
     name = f"{family.name}_total" if family.kind == "counter" else family.name
     labels = ", ".join(f"`{label}`" for label in family.labels)
-    return f"| `{name}` | {family.kind} | {labels} | {_cell(family.says)} |\n"
+    return f"| `{name}` | {family.kind} | {labels} | {_format_table_cell(family.says)} |\n"
 
 
-def _cell(text: str) -> str:
+def _format_table_cell(text: str) -> str:
     return " ".join(text.split()).replace("|", "\\|")
 
 

@@ -14,8 +14,8 @@ from typing import Any, get_args
 import msgspec
 
 from celeriac.plan.kinds import (
-    Field,
     FieldType,
+    PlanKeyField,
     describe_accepted_values,
     parse_struct_docstring,
     table_fields_by_name,
@@ -214,24 +214,30 @@ _TYPE_LABELS = {
 }
 
 
-def page() -> str:
+def render_page() -> str:
     """Return the text of the page."""
     head = {name: field for name, field in table_fields_by_name(Plan).items() if name in HEAD_KEYS}
     parts = [
         HEAD.format(example=f"```toml\n{EXAMPLE}```"),
-        _section("[celeriac]", "", parse_struct_docstring(Plan).fields, head),
+        _render_table_section("[celeriac]", "", parse_struct_docstring(Plan).fields, head),
     ]
     headings: dict[type[msgspec.Struct], list[str]] = {}
-    for struct, heading in _tables(Plan):
+    for struct, heading in _walk_tables(Plan):
         headings.setdefault(struct, []).append(f"[{heading}]")
     for struct, names in headings.items():
         docs = parse_struct_docstring(struct)
-        parts.append(_section(" and ".join(names), docs.summary, docs.fields, table_fields_by_name(struct)))
-    parts.append(TAIL.format(profiles=_profiles()))
+        parts.append(
+            _render_table_section(
+                " and ".join(names), docs.summary, docs.fields, table_fields_by_name(struct)
+            )
+        )
+    parts.append(TAIL.format(profiles=_render_profiles()))
     return "\n".join(parts)
 
 
-def _tables(parent: type[msgspec.Struct], prefix: str = "") -> Iterator[tuple[type[msgspec.Struct], str]]:
+def _walk_tables(
+    parent: type[msgspec.Struct], prefix: str = ""
+) -> Iterator[tuple[type[msgspec.Struct], str]]:
     """Yield every struct nested in `parent`, with the name of its TOML table."""
     for name, field in table_fields_by_name(parent).items():
         kind, table = field.kind, prefix + name
@@ -240,17 +246,20 @@ def _tables(parent: type[msgspec.Struct], prefix: str = "") -> Iterator[tuple[ty
             table += '."GLOB"' if table == "tasks" else ".NAME"
         if kind.struct:
             yield kind.struct, table
-            yield from _tables(kind.struct, f"{table}.")
+            yield from _walk_tables(kind.struct, f"{table}.")
 
 
-def _section(heading: str, summary: str, texts: dict[str, str], fields: dict[str, Field]) -> str:
+def _render_table_section(
+    heading: str, summary: str, texts: dict[str, str], fields: dict[str, PlanKeyField]
+) -> str:
     lines = [f"## `{heading}`", ""]
     if summary:
-        lines += [_cell(summary), ""]
+        lines += [_format_table_cell(summary), ""]
     lines += ["| Key | Type | Default | Description |", "|---|---|---|---|"]
     for name, field in fields.items():
         lines.append(
-            f"| `{name}` | {_type_label(field.kind)} | {_default(field)} | {_cell(texts.get(name, ''))} |"
+            f"| `{name}` | {_type_label(field.kind)} | {_format_default(field)} | "
+            f"{_format_table_cell(texts.get(name, ''))} |"
         )
     return "\n".join([*lines, ""])
 
@@ -259,29 +268,29 @@ def _type_label(kind: FieldType) -> str:
     description = describe_accepted_values(kind)
     for long, short in _TYPE_LABELS.items():
         description = description.replace(long, short)
-    return _cell(description)
+    return _format_table_cell(description)
 
 
-def _default(field: Field) -> str:
+def _format_default(field: PlanKeyField) -> str:
     if field.required:
         return "required"
     default = default_value_as_toml(field.kind, field.default)
     if default in (None, "", [], {}):
         return ""
-    return f"`{_toml(default)}`"
+    return f"`{_format_toml_value(default)}`"
 
 
-def _toml(value: Any) -> str:
+def _format_toml_value(value: Any) -> str:
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, str):
         return f'"{value}"'
     if isinstance(value, list):
-        return f"[{', '.join(map(_toml, value))}]"
+        return f"[{', '.join(map(_format_toml_value, value))}]"
     return str(value)
 
 
-def _profiles() -> str:
+def _render_profiles() -> str:
     columns = ("executor", "concurrency", "prefetch", "max_tasks_per_child", "max_memory_per_child")
     lines = [f"| profile | {' | '.join(columns)} |", "|---" * (len(columns) + 1) + "|"]
     for profile in get_args(ProfileName):
@@ -305,14 +314,14 @@ def _profile_cells(profile: ProfileName, columns: tuple[str, ...]) -> Iterator[s
             yield f"`{value}`"
 
 
-def _cell(text: str) -> str:
+def _format_table_cell(text: str) -> str:
     return text.replace("|", "\\|")
 
 
 def main(arguments: list[str]) -> int:
     if "--check" not in arguments:
-        PAGE.write_text(page())
-    elif PAGE.read_text() != page():
+        PAGE.write_text(render_page())
+    elif PAGE.read_text() != render_page():
         print("docs/reference/plan.md is not current: run `make docs`", file=sys.stderr)
         return 1
     return 0

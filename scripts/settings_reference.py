@@ -57,7 +57,7 @@ and policy when the app is finalized.
 """
 
 
-def page() -> str:
+def render_page() -> str:
     """Return the text of the page."""
     settings = "".join(
         f"| `{setting.name}` | {_format_value(setting.value)} | {setting.why} |\n" for setting in SETTINGS
@@ -78,8 +78,8 @@ def _format_value(value: Any) -> str:
 
 def main(arguments: list[str]) -> int:
     if "--check" not in arguments:
-        PAGE.write_text(page())
-    elif PAGE.read_text() != page():
+        PAGE.write_text(render_page())
+    elif PAGE.read_text() != render_page():
         print("docs/reference/settings.md is not current: run `make docs`", file=sys.stderr)
         return 1
     return 0

@@ -65,7 +65,7 @@ def pytest_configure(config: pytest.Config) -> None:
         keep_temporary_files_in_memory()
     if not getattr(config.option, "numprocesses", None):
         # The xdist controller starts no servers, so only its workers need a janitor.
-        janitor.follow()
+        janitor.mark_descendants()
     if is_soak(config):
         config.pluginmanager.register(SoakFigures())
 

@@ -9,9 +9,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from benchmarks.autoscale.arrivals import DAYS
-from benchmarks.autoscale.drawing import draw
-from benchmarks.autoscale.rules import rules
-from benchmarks.autoscale.simulation import Outcome, simulate
+from benchmarks.autoscale.drawing import draw_slots_and_backlog
+from benchmarks.autoscale.rules import create_scaling_rules
+from benchmarks.autoscale.simulation import SimulationResult, simulate
 
 _RESULTS = Path(__file__).parent.parent / "results"
 # The hours to plot for each workload. Plotting the full duration would hide the detail.
@@ -29,13 +29,13 @@ def main() -> None:
     written: dict[str, dict[str, dict[str, float]]] = {}
     stem = f"{datetime.now(UTC):%Y-%m-%d-%H%M}-autoscale"
     for day in (item for item in DAYS if options.only in (None, item.name)):
-        first: dict[str, Outcome] = {}
+        first: dict[str, SimulationResult] = {}
         written[day.name] = {}
         print(f"\n{day.name}: {day.says}\n")
         print("| rule | late | p99 wait | slot-hours | changes | turns |")
         print("|---|---|---|---|---|---|")
-        for name in rules(day):
-            runs = [simulate(day, rules(day)[name], seed) for seed in range(options.seeds)]
+        for name in create_scaling_rules(day):
+            runs = [simulate(day, create_scaling_rules(day)[name], seed) for seed in range(options.seeds)]
             first[name] = runs[0]
             figures = [item.figures() for item in runs]
             median = {key: statistics.median(item[key] for item in figures) for key in figures[0]}
@@ -47,7 +47,9 @@ def main() -> None:
         if options.only:
             continue
         plotted = {name: item for name, item in first.items() if not name.startswith("fixed")}
-        (options.output / f"{stem}-{day.name}.svg").write_text(draw(day, plotted, _DRAWN_HOURS[day.name]))
+        (options.output / f"{stem}-{day.name}.svg").write_text(
+            draw_slots_and_backlog(day, plotted, _DRAWN_HOURS[day.name])
+        )
     if options.only:
         return
     results = {"seeds": options.seeds, "days": {day.name: day.says for day in DAYS}, "medians": written}

@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from html import escape
 
-from benchmarks.autoscale.arrivals import Day
-from benchmarks.autoscale.simulation import Outcome
+from benchmarks.autoscale.arrivals import ArrivalPattern
+from benchmarks.autoscale.simulation import SimulationResult
 
 _WIDTH, _HEIGHT, _LEFT, _TOP, _GAP = 900, 90, 190, 46, 22
 
 
-def draw(day: Day, outcomes: Mapping[str, Outcome], hours: float) -> str:
+def draw_slots_and_backlog(
+    day: ArrivalPattern, outcomes: Mapping[str, SimulationResult], hours: float
+) -> str:
     """Plot the first `hours` with one band per rule. Slots (blue) and backlog (grey) have separate scales."""
     end = hours * 3600
     max_backlog = max([n for it in outcomes.values() for at, n in it.waiting if at <= end], default=1) or 1
@@ -33,8 +35,8 @@ def draw(day: Day, outcomes: Mapping[str, Outcome], hours: float) -> str:
             f'<text x="10" y="{top + 54}" fill="#555">{figures["slot_hours"]:g} slot-hours</text>',
             f'<text x="10" y="{top + 70}" fill="#555">{figures["changes"]} changes</text>',
             f'<rect x="{_LEFT}" y="{top}" width="{_WIDTH}" height="{_HEIGHT}" fill="#f6f6f6"/>',
-            _line(outcome.waiting, end, max_backlog, top, "#999", 1.0),
-            _line(outcome.slots, end, day.most, top, "#1f6fb4", 1.6),
+            _svg_polyline(outcome.waiting, end, max_backlog, top, "#999", 1.0),
+            _svg_polyline(outcome.slots, end, day.most, top, "#1f6fb4", 1.6),
         ]
     parts.append(f'<text x="{_LEFT}" y="{height - 8}" fill="#555">0 h</text>')
     parts.append(
@@ -43,7 +45,7 @@ def draw(day: Day, outcomes: Mapping[str, Outcome], hours: float) -> str:
     return "\n".join([*parts, "</svg>", ""])
 
 
-def _line(
+def _svg_polyline(
     steps: Sequence[tuple[float, int]], end: float, most: float, top: float, colour: str, width: float
 ) -> str:
     def y(value: float) -> float:

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 from typing import Protocol
 
-from benchmarks.autoscale.arrivals import Day
+from benchmarks.autoscale.arrivals import ArrivalPattern
 from celeriac.pools.autoscale import (
     ArrivalRateAndDuration,
     ArrivalRateAndDurationEstimator,
@@ -20,7 +20,7 @@ from celeriac.pools.autoscale import (
 
 
 @dataclass(frozen=True, kw_only=True)
-class Sight:
+class ScalingInput:
     """A rule's input. `now` is in seconds from the start, and `units` includes those still starting."""
 
     now: float
@@ -31,7 +31,7 @@ class Sight:
     units: int
 
 
-class Rule(Protocol):
+class ScalingRule(Protocol):
     """An autoscaling rule.
 
     Attributes:
@@ -45,10 +45,10 @@ class Rule(Protocol):
     starts_within_s: float
     sees_arrivals: bool
 
-    def units(self, sight: Sight) -> int: ...
+    def units(self, sight: ScalingInput) -> int: ...
 
 
-class Fixed:
+class FixedSlotsRule:
     """A constant number of slots."""
 
     every_s, starts_within_s, sees_arrivals, slots_each = 3600.0, 0.0, False, 1
@@ -56,23 +56,23 @@ class Fixed:
     def __init__(self, slots: int) -> None:
         self._slots = slots
 
-    def units(self, sight: Sight) -> int:
+    def units(self, sight: ScalingInput) -> int:
         return self._slots
 
 
-class Celery:
+class CeleryAutoscalerRule:
     """Celery 5.7's Autoscaler. It scales by reserved messages, and prefetches for its maximum slots."""
 
     every_s, starts_within_s, sees_arrivals, slots_each = 30.0, 0.2, True, 1
     _keepalive_s = 30.0
 
-    def __init__(self, day: Day) -> None:
+    def __init__(self, day: ArrivalPattern) -> None:
         self._day = day
         self._grown_at: float | None = None
         self._received_at: float | None = None
         self._seen = 0
 
-    def units(self, sight: Sight) -> int:
+    def units(self, sight: ScalingInput) -> int:
         received = sight.ended + sight.running + sight.ready
         if received > self._seen:
             self._seen, self._received_at = received, sight.now
@@ -88,7 +88,7 @@ class Celery:
         return sight.units
 
 
-class Keda:
+class KedaRule:
     """Requests ceil(messages ÷ slots) workers through a default HorizontalPodAutoscaler.
 
     KEDA's metrics adapter is polled every 15 s. The tolerance is 0.1, scaling up adds 4 pods or 100% per 15
@@ -98,12 +98,12 @@ class Keda:
 
     every_s, starts_within_s, sees_arrivals = 15.0, 3.0, False
 
-    def __init__(self, day: Day) -> None:
+    def __init__(self, day: ArrivalPattern) -> None:
         self.slots_each = day.slots_each
         self._least, self._most = day.least // day.slots_each, day.most // day.slots_each
         self._advice: list[tuple[float, int]] = []
 
-    def units(self, sight: Sight) -> int:
+    def units(self, sight: ScalingInput) -> int:
         messages = sight.ready + sight.running
         ratio = messages / (self.slots_each * max(sight.units, 1))
         advice = sight.units if abs(ratio - 1) <= 0.1 else math.ceil(messages / self.slots_each)
@@ -114,7 +114,7 @@ class Keda:
         return min(sight.units, max(entry for _, entry in self._advice))
 
 
-class Celeriac:
+class CeleriacAutoscalerRule:
     """Celeriac's autoscaler, evaluated once per second.
 
     It scales a worker's slots if `slots_each` is 1, and otherwise the workers of `celeriac up`. With
@@ -123,7 +123,7 @@ class Celeriac:
 
     every_s, sees_arrivals = 1.0, False
 
-    def __init__(self, day: Day, *, slots_each: int = 1, is_blind: bool = False) -> None:
+    def __init__(self, day: ArrivalPattern, *, slots_each: int = 1, is_blind: bool = False) -> None:
         self.slots_each = slots_each
         self.starts_within_s = 0.2 if slots_each == 1 else 3.0
         self._day, self._is_blind = day, is_blind
@@ -131,7 +131,7 @@ class Celeriac:
         self._pace = ScalingTiming.from_max_waits([day.max_wait_s], least_s=5.0 if slots_each == 1 else 15.0)
         self._memory, self._meter = ScalingState(), ArrivalRateAndDurationEstimator(self._pace.arrivals_s)
 
-    def units(self, sight: Sight) -> int:
+    def units(self, sight: ScalingInput) -> int:
         rates = self._meter.add_sample(
             sight.now, ended=sight.ended, running=sight.running, waiting=sight.ready
         )
@@ -154,14 +154,14 @@ class Celeriac:
         return decision.units
 
 
-def rules(day: Day) -> dict[str, Rule]:
+def create_scaling_rules(day: ArrivalPattern) -> dict[str, ScalingRule]:
     """Return a new instance of each rule, by name."""
     return {
-        "fixed, least": Fixed(day.least),
-        "fixed, most": Fixed(day.most),
-        "Celery's autoscaler": Celery(day),
-        "KEDA's rule, workers": Keda(day),
-        "KEDA's number, our pace": Celeriac(day, is_blind=True),
-        "Celeriac, slots": Celeriac(day),
-        "Celeriac, workers": Celeriac(day, slots_each=day.slots_each),
+        "fixed, least": FixedSlotsRule(day.least),
+        "fixed, most": FixedSlotsRule(day.most),
+        "Celery's autoscaler": CeleryAutoscalerRule(day),
+        "KEDA's rule, workers": KedaRule(day),
+        "KEDA's number, our pace": CeleriacAutoscalerRule(day, is_blind=True),
+        "Celeriac, slots": CeleriacAutoscalerRule(day),
+        "Celeriac, workers": CeleriacAutoscalerRule(day, slots_each=day.slots_each),
     }

@@ -8,14 +8,14 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
-from benchmarks.autoscale.arrivals import Day
-from benchmarks.autoscale.rules import Rule, Sight
+from benchmarks.autoscale.arrivals import ArrivalPattern
+from benchmarks.autoscale.rules import ScalingInput, ScalingRule
 
 _ARRIVE, _END, _READY, _LOOK = range(4)
 
 
 @dataclass(kw_only=True)
-class Outcome:
+class SimulationResult:
     """The result of a simulation.
 
     Attributes:
@@ -47,7 +47,7 @@ class Outcome:
         }
 
 
-def simulate(day: Day, rule: Rule, seed: int) -> Outcome:
+def simulate(day: ArrivalPattern, rule: ScalingRule, seed: int) -> SimulationResult:
     """Simulate a workload. A removed slot finishes its task first, and is charged from startup to exit."""
     random = Random(seed)
     end = day.hours * 3600
@@ -59,12 +59,12 @@ def simulate(day: Day, rule: Rule, seed: int) -> Outcome:
     heapq.heappush(events, (0.0, _LOOK, -1, 0.0))
     queue: deque[tuple[float, float]] = deque()
     units = day.least // rule.slots_each
-    outcome = Outcome(tasks=len(arrivals), slots=[(0.0, units * rule.slots_each)])
+    outcome = SimulationResult(tasks=len(arrivals), slots=[(0.0, units * rule.slots_each)])
     ready, running, ended, number, last, sign = units, 0, 0, len(arrivals), 0.0, 0
 
     def look(now: float) -> None:
         nonlocal units, ready, number, sign
-        sight = Sight(
+        sight = ScalingInput(
             now=now,
             ready=len(queue),
             oldest_age_s=now - queue[0][0] if queue else None,

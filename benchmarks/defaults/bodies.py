@@ -41,14 +41,14 @@ def make_order(number: int) -> Order:
     }
 
 
-def summarize(order: Order) -> dict[str, int]:
+def expected_order_summary(order: Order) -> dict[str, int]:
     """Return the result that `process_order` is expected to store."""
     return {"number": order["number"], "items": sum(line["quantity"] for line in order["lines"])}
 
 
 def process_order(order: Order) -> dict[str, int]:
     tick(order["number"])
-    return summarize(order)
+    return expected_order_summary(order)
 
 
 def increment(number: int) -> int:

@@ -30,7 +30,7 @@ SEQUENTIAL_LIMIT_S = 2.0
 IDLE_SHARE, IDLE_INTERVAL_S, IDLE_TIMEOUT_S = 0.2, 0.1, 10.0
 
 
-class Client:
+class WorkloadClient:
     """Sends a workload through one app and verifies its results."""
 
     def __init__(self, app: ModuleType, worker_pid: int, server_pid: int) -> None:
@@ -118,7 +118,7 @@ async def _resolve(value: Any) -> Any:
 
 def _run_workload(module: str, name: str, scale: float, worker_pid: int, server_pid: int) -> dict[str, float]:
     app, workload = importlib.import_module(module), WORKLOADS[name]
-    client = Client(app, worker_pid, server_pid)
+    client = WorkloadClient(app, worker_pid, server_pid)
 
     async def run() -> dict[str, float]:
         await client.warm_up(workload)

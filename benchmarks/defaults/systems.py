@@ -31,12 +31,12 @@ queues = ["default"]
 _REDIS_PLAN = PLAN.format(broker='broker = "${BENCH_REDIS_URL}"')
 _HISTORY = '\n[records]\n\n[metrics]\naddress = "127.0.0.1:${BENCH_METRICS_PORT}"\n'
 
-#: One workload's figures, which `Client.measure` describes.
+#: One workload's figures, which `WorkloadClient.measure` describes.
 Figures = dict[str, float]
 
 
 @dataclass(frozen=True)
-class System:
+class DefaultConfigSystem:
     """A task queue and the command that starts its workers.
 
     Attributes:
@@ -55,7 +55,7 @@ class System:
     can_lose_tasks: bool = False
 
 
-STOCK = System(
+STOCK = DefaultConfigSystem(
     "celery",
     "Stock Celery",
     "with_celery",
@@ -63,19 +63,23 @@ STOCK = System(
     can_lose_tasks=True,
 )
 SYSTEMS = (
-    System("redis", "Celeriac on Redis", "with_celery", ("celeriac", "up"), _REDIS_PLAN),
-    System(
+    DefaultConfigSystem("redis", "Celeriac on Redis", "with_celery", ("celeriac", "up"), _REDIS_PLAN),
+    DefaultConfigSystem(
         "history",
         "Celeriac on Redis, with history and metrics",
         "with_celery",
         ("celeriac", "up"),
         _REDIS_PLAN + _HISTORY,
     ),
-    System("sqlite", "Celeriac on SQLite", "with_celery", ("celeriac", "up"), PLAN.format(broker="")),
+    DefaultConfigSystem(
+        "sqlite", "Celeriac on SQLite", "with_celery", ("celeriac", "up"), PLAN.format(broker="")
+    ),
     STOCK,
-    System("dramatiq", "dramatiq", "with_dramatiq", ("dramatiq", f"{_APPS}.with_dramatiq")),
-    System("taskiq", "taskiq", "with_taskiq", ("taskiq", "worker", f"{_APPS}.with_taskiq:broker")),
-    System(
+    DefaultConfigSystem("dramatiq", "dramatiq", "with_dramatiq", ("dramatiq", f"{_APPS}.with_dramatiq")),
+    DefaultConfigSystem(
+        "taskiq", "taskiq", "with_taskiq", ("taskiq", "worker", f"{_APPS}.with_taskiq:broker")
+    ),
+    DefaultConfigSystem(
         "huey",
         "huey",
         "with_huey",
@@ -85,8 +89,8 @@ SYSTEMS = (
 )
 
 
-def measure(
-    system: System, workloads: Sequence[str] = tuple(WORKLOADS), scale: float = 1.0
+def measure_supported_workloads(
+    system: DefaultConfigSystem, workloads: Sequence[str] = tuple(WORKLOADS), scale: float = 1.0
 ) -> dict[str, Figures]:
     """Run the workloads that a system supports, and return the figures of each."""
     with running_system(system) as run_workload:
@@ -94,7 +98,9 @@ def measure(
 
 
 @contextmanager
-def running_system(system: System, **variables: str) -> Iterator[Callable[[str, float], Figures | None]]:
+def running_system(
+    system: DefaultConfigSystem, **variables: str
+) -> Iterator[Callable[[str, float], Figures | None]]:
     """Start a system with a new Redis server and directory, and with additional environment variables.
 
     Yields:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from benchmarks.defaults.bodies import CHAIN_LENGTH, CHORD_SIZE, make_order, summarize
+from benchmarks.defaults.bodies import CHAIN_LENGTH, CHORD_SIZE, expected_order_summary, make_order
 
 
 @dataclass(frozen=True)
@@ -33,7 +33,7 @@ class Workload:
 
 
 WORKLOADS = {
-    "delay": Workload("`delay()`, 1 KB of JSON", "send_order", 4000, 1, make_order, summarize),
+    "delay": Workload("`delay()`, 1 KB of JSON", "send_order", 4000, 1, make_order, expected_order_summary),
     "chain": Workload(
         f"Chain of {CHAIN_LENGTH}", "send_chain", 1000, CHAIN_LENGTH, int, lambda first: first + CHAIN_LENGTH
     ),
@@ -46,5 +46,7 @@ WORKLOADS = {
         lambda members: sum(members) + len(members),
     ),
     "retry": Workload("One retry", "send_flaky", 1500, 2, int, int),
-    "get": Workload("`delay().get()`", "send_order", 1000, 1, make_order, summarize, is_sequential=True),
+    "get": Workload(
+        "`delay().get()`", "send_order", 1000, 1, make_order, expected_order_summary, is_sequential=True
+    ),
 }

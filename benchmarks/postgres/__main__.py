@@ -20,7 +20,7 @@ from benchmarks import report, ticks
 from benchmarks.__main__ import load_when_quiet
 from benchmarks.postgres import systems
 from benchmarks.processes import cpu_time_s, process_tree, scratch_directory
-from benchmarks.runner import Runner
+from benchmarks.runner import BenchmarkRunner
 from benchmarks.systems import STOCK, environ_of
 
 STOCK_NAME = "Celery on Redis, results stored"
@@ -70,19 +70,21 @@ def main(rounds: int, scale: float, only: str, loaded: bool) -> None:
 def measure_system(name: str, server: PostgresServer, scale: float) -> Measurement:
     if name == STOCK_NAME:
         with scratch_directory() as directory, running_redis(directory) as redis:
-            runner = Runner(STOCK, directory, environ_of(STOCK, directory, redis, stored=True))
-            return _measure(runner, redis.pid, scale, PEER_IDLE_SAMPLES)
+            runner = BenchmarkRunner(STOCK, directory, environ_of(STOCK, directory, redis, stored=True))
+            return _measure_drain_and_latency(runner, redis.pid, scale, PEER_IDLE_SAMPLES)
     [entry] = [entry for entry in systems.SYSTEMS if entry.system.name == name]
     with systems.open_runner(entry, server) as runner:
-        return _measure(
+        return _measure_drain_and_latency(
             runner, server.pid, scale, IDLE_SAMPLES if entry is systems.STORED else PEER_IDLE_SAMPLES
         )
 
 
-def _measure(runner: Runner, server_pid: int, scale: float, idle_samples: int) -> Measurement:
+def _measure_drain_and_latency(
+    runner: BenchmarkRunner, server_pid: int, scale: float, idle_samples: int
+) -> Measurement:
     """Measure the drain of a backlog, single sends to running workers, and the latency of idle workers."""
     with _warm_workers(runner) as workers:
-        measurement = _drain(runner, workers, server_pid, int(runner.system.tasks * scale))
+        measurement = _measure_backlog_drain(runner, workers, server_pid, int(runner.system.tasks * scale))
         count = int(SINGLE_SENDS * scale)
         sent = runner.send("one_by_one", count)
         measurement["end_to_end"] = count / (runner.wait().last - sent["started"])
@@ -97,7 +99,7 @@ def measure_backlogs(server: PostgresServer, scale: float) -> Measurement:
     """Measure Celeriac's drain rate with a small backlog and with a large one, with results ignored."""
     with systems.open_runner(systems.IGNORED, server) as runner:
         with _warm_workers(runner) as workers:
-            shallow = [_drain(runner, workers, server.pid, SHALLOW) for _ in range(3)]
+            shallow = [_measure_backlog_drain(runner, workers, server.pid, SHALLOW) for _ in range(3)]
         runner.check()
         finished, depth = runner.sent, int(DEEP * scale)
         with ThreadPoolExecutor(2) as senders:
@@ -112,7 +114,7 @@ def measure_backlogs(server: PostgresServer, scale: float) -> Measurement:
 
 
 @contextmanager
-def _warm_workers(runner: Runner) -> Iterator[list[int]]:
+def _warm_workers(runner: BenchmarkRunner) -> Iterator[list[int]]:
     with runner.workers(runner.system.workers) as workers:
         # Send until both processes have run tasks. Each has its own file of completions.
         for _ in range(20):
@@ -125,7 +127,9 @@ def _warm_workers(runner: Runner) -> Iterator[list[int]]:
         yield workers
 
 
-def _drain(runner: Runner, workers: Sequence[int], server_pid: int, count: int) -> Measurement:
+def _measure_backlog_drain(
+    runner: BenchmarkRunner, workers: Sequence[int], server_pid: int, count: int
+) -> Measurement:
     """Suspend the workers while `count` tasks are sent, so that the drain includes no start-up."""
     finished, processes = runner.sent, process_tree(workers)
     for process in processes:
@@ -140,7 +144,11 @@ def _drain(runner: Runner, workers: Sequence[int], server_pid: int, count: int) 
 
 
 def _time_drain(
-    runner: Runner, workers: Sequence[int], server_pid: int, first: ticks.Progress, target: int
+    runner: BenchmarkRunner,
+    workers: Sequence[int],
+    server_pid: int,
+    first: ticks.CompletionProgress,
+    target: int,
 ) -> Measurement:
     worker_s, server_s = cpu_time_s(workers), systems.server_cpu_s(server_pid)
     last = runner.wait(target)

@@ -34,7 +34,7 @@ SELECT count(*) FROM pg_stat_activity WHERE state = 'idle in transaction' AND ba
 
 
 @dataclass(frozen=True)
-class Sample:
+class ServerSample:
     """Cumulative figures of one server. The CPU time is that of the server, the worker and the sender."""
 
     finished: int
@@ -54,9 +54,9 @@ class LoadedServer:
             [(value,)] = connection.execute(statement, parameters)
         return value
 
-    def sample(self) -> Sample:
+    def sample(self) -> ServerSample:
         cpu_s = systems.server_cpu_s(self.server.pid) + cpu_time_s(self.process_ids)
-        return Sample(ticks.read(self.ticks).finished, cpu_s, int(self.query(_SIZE)) / 1e6)
+        return ServerSample(ticks.read(self.ticks).finished, cpu_s, int(self.query(_SIZE)) / 1e6)
 
 
 @contextmanager
@@ -94,8 +94,8 @@ def main(minutes: float) -> None:
         for number in range(1, 11):
             time.sleep(max(started + number * interval_s - time.monotonic(), 0))
             samples.append((control.sample(), blocked.sample()))
-            click.echo(_row(f"{number * interval_s / 60:g}", *samples[-2:], interval_s))
-        click.echo(_row("All", samples[0], samples[-1], minutes * 60))
+            click.echo(_format_table_row(f"{number * interval_s / 60:g}", *samples[-2:], interval_s))
+        click.echo(_format_table_row("All", samples[0], samples[-1], minutes * 60))
         if (control.query(_SNAPSHOTS, minutes * 60), blocked.query(_SNAPSHOTS, minutes * 60)) != (0, 1):
             raise RuntimeError("the snapshot did not stay open on exactly one server")
     if minutes >= 10:
@@ -106,7 +106,9 @@ def main(minutes: float) -> None:
         click.echo(f"\nWrote {path}")
 
 
-def _row(label: str, earlier: Sequence[Sample], later: Sequence[Sample], duration_s: float) -> str:
+def _format_table_row(
+    label: str, earlier: Sequence[ServerSample], later: Sequence[ServerSample], duration_s: float
+) -> str:
     counts = [end.finished - start.finished for start, end in zip(earlier, later, strict=True)]
     if not all(counts):
         raise RuntimeError(f"a worker finished no task in {duration_s:g} s")

@@ -17,8 +17,8 @@ from tests.servers.postgres_server import DURABLE, PostgresServer, running_postg
 
 from benchmarks import report
 from benchmarks.processes import cpu_time_s, scratch_directory
-from benchmarks.runner import Runner
-from benchmarks.systems import PROGRAMS, System
+from benchmarks.runner import BenchmarkRunner
+from benchmarks.systems import PROGRAMS, SystemUnderTest
 
 _PACKAGES = ("psycopg", "procrastinate", "pgqueuer", "asyncpg")
 
@@ -50,7 +50,7 @@ class PostgresSystem:
         install: The command that creates its tables, if it needs one.
     """
 
-    system: System
+    system: SystemUnderTest
     stores_results: bool = False
     install: tuple[str, ...] = ()
 
@@ -59,33 +59,33 @@ def celeriac_worker(pool: str) -> tuple[str, ...]:
     return (str(PROGRAMS / "celeriac"), "-A", "benchmarks.apps.ours:app", "worker", pool)
 
 
-def _celeriac(*, stores_results: bool) -> PostgresSystem:
+def _celeriac_system(*, stores_results: bool) -> PostgresSystem:
     name = f"Celeriac, results {'stored' if stores_results else 'ignored'}"
-    return PostgresSystem(System(name, "ours", (celeriac_worker("main"),), 20_000), stores_results)
+    return PostgresSystem(SystemUnderTest(name, "ours", (celeriac_worker("main"),), 20_000), stores_results)
 
 
-def _pgqueuer(name: str, batch_size: int) -> PostgresSystem:
+def _pgqueuer_system(name: str, batch_size: int) -> PostgresSystem:
     worker = (sys.executable, "-m", "benchmarks.apps.with_pgqueuer", str(batch_size))
-    system = System(name, "with_pgqueuer", (worker, worker), 12_000)
+    system = SystemUnderTest(name, "with_pgqueuer", (worker, worker), 12_000)
     return PostgresSystem(system, install=(str(PROGRAMS / "pgq"), "install"))
 
 
-def _procrastinate() -> PostgresSystem:
+def _procrastinate_system() -> PostgresSystem:
     program = (
         str(PROGRAMS / "procrastinate"),
         "--app=benchmarks.apps.with_procrastinate.app",
         "--log-level=warning",
     )
     worker = (*program, "worker", "--concurrency=10")
-    system = System("procrastinate, concurrency 10", "with_procrastinate", (worker, worker), 2_000)
+    system = SystemUnderTest("procrastinate, concurrency 10", "with_procrastinate", (worker, worker), 2_000)
     return PostgresSystem(system, install=(*program, "schema", "--apply"))
 
 
-STORED, IGNORED = _celeriac(stores_results=True), _celeriac(stores_results=False)
-PGQUEUER = _pgqueuer("pgqueuer", 10)
+STORED, IGNORED = _celeriac_system(stores_results=True), _celeriac_system(stores_results=False)
+PGQUEUER = _pgqueuer_system("pgqueuer", 10)
 # The default batch is 10. This one matches Celeriac's prefetch.
-PGQUEUER_TUNED = _pgqueuer("pgqueuer, batches of 100", 100)
-PROCRASTINATE = _procrastinate()
+PGQUEUER_TUNED = _pgqueuer_system("pgqueuer, batches of 100", 100)
+PROCRASTINATE = _procrastinate_system()
 SYSTEMS = (STORED, IGNORED, PGQUEUER, PGQUEUER_TUNED, PROCRASTINATE)
 
 
@@ -95,7 +95,7 @@ def running_server() -> AbstractContextManager[PostgresServer]:
 
 
 @contextmanager
-def open_runner(entry: PostgresSystem, server: PostgresServer) -> Iterator[Runner]:
+def open_runner(entry: PostgresSystem, server: PostgresServer) -> Iterator[BenchmarkRunner]:
     """Yield a runner on a new database. Drop the database afterwards, so that its vacuum affects no other system."""
     url = server.new_database()
     name = url.rpartition("/")[2]
@@ -115,7 +115,7 @@ def open_runner(entry: PostgresSystem, server: PostgresServer) -> Iterator[Runne
             "PGUSER": "postgres",
             "PGDATABASE": name,
         }
-        runner = Runner(entry.system, directory, environ)
+        runner = BenchmarkRunner(entry.system, directory, environ)
         if entry.install:
             subprocess.run(entry.install, env=runner.environ, check=True, capture_output=True)
         yield runner
@@ -131,7 +131,7 @@ def server_cpu_s(pid: int) -> float:
 
 def describe_environment(server: PostgresServer, load: float) -> dict[str, Any]:
     """Describe the machine, the software versions and the server's durability settings."""
-    environment = report.machine(load)
+    environment = report.describe_machine(load)
     with psycopg.connect(server.url) as connection:
         query = "SELECT name, setting FROM pg_settings WHERE name = ANY(%s)"
         environment["server"] = dict(connection.execute(query, (["server_version", *DURABLE],)).fetchall())

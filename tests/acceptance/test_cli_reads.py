@@ -168,7 +168,7 @@ def test_invalid_send_exits_with_code_2(shop, words, code):
     assert "Traceback" not in refused.stderr
 
 
-def test_an_unknown_task_can_be_sent_if_asked_to(shop):
+def test_unregistered_task_can_be_sent_on_request(shop):
     task_id = send(shop, "elsewhere.task", "--unchecked")
     assert why(shop, task_id)["verdict"] == "waiting"
 

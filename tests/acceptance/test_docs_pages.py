@@ -28,7 +28,7 @@ def test_the_api_reference_is_current():
     assert checked.returncode == 0, checked.stderr
 
 
-def test_every_link_between_pages_leads_somewhere():
+def test_links_between_pages_are_not_broken():
     checked = run("scripts/check_links.py")
     assert checked.returncode == 0, checked.stderr
 

@@ -43,12 +43,12 @@ def asked(made, code):
     return json.loads(done.stdout.splitlines()[-1])
 
 
-def test_the_page_on_testing(project):
+def test_code_samples_of_the_testing_page_run(project):
     made, _ = written(project, (HOW_TO / "testing.md").read_text())
     pass_their_own_tests(made, 4)
 
 
-def test_the_section_on_flask(project):
+def test_flask_code_samples_run(project):
     made, _ = written(project, section("Flask"))
     pass_their_own_tests(made, 1)
     up = made.start("flask", "--app", "shop", "celeriac", "up")
@@ -64,7 +64,7 @@ def test_the_section_on_flask(project):
 
 
 @pytest.mark.full
-def test_the_section_on_fastapi(project):
+def test_fastapi_code_samples_run(project):
     made, _ = written(project, section("FastAPI"))
     pass_their_own_tests(made, 1)
     plain = re.findall(r"```python\n(from celeriac.integrations.asgi.*?)```", section("FastAPI"), re.DOTALL)
@@ -83,7 +83,7 @@ def test_the_section_on_fastapi(project):
 
 
 @pytest.mark.full
-def test_the_section_on_django(project):
+def test_django_code_samples_run(project):
     made, shown = written(project, section("Django"))
     assert made.run("django-admin", "startproject", "mysite", ".").returncode == 0
     made.write("shop/__init__.py", "")

@@ -119,7 +119,7 @@ def test_manual_run_is_refused_while_the_previous_run_is_unfinished(
     assert read(made, "run", "guarded")["task_id"] != forced
 
 
-def test_an_unknown_schedule_is_named_with_the_known_ones(project: Callable[..., Project]) -> None:
+def test_unknown_schedule_error_lists_the_known_schedules(project: Callable[..., Project]) -> None:
     refused = project(plan=PLAN, tasks=TASKS).celeriac("schedule", "pause", "reprot")
     assert refused.returncode == 1
     assert "SCHED-005" in refused.stderr

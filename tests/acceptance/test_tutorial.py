@@ -86,7 +86,7 @@ def test_no_input_is_required_without_a_terminal(place):
     assert "--no-input" in done.stderr
 
 
-def test_a_step_that_does_not_exist_is_named_with_the_nearest_one(place):
+def test_unknown_step_error_suggests_the_closest_name(place):
     done = place.celeriac("tutorial", "--no-input", "--step", "bulkk")
     assert done.returncode == 1
     assert "TUTOR-002" in done.stderr

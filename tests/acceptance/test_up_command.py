@@ -25,7 +25,7 @@ def test_command_runs_with_workers_that_stop_when_it_exits(project):
     assert not (shop.folder / ".celeriac" / "up.json").exists()
 
 
-def test_the_exit_code_is_the_commands_own(project):
+def test_up_exits_with_the_exit_code_of_the_command(project):
     shop = project()
     assert shop.celeriac("up", "--", sys.executable, "-c", "raise SystemExit(7)", within=60).returncode == 7
 

@@ -109,7 +109,7 @@ def test_batch_is_handed_off_until_it_is_confirmed(
     assert permits.active_limit_names(limit, 10) == []
 
 
-def test_a_limit_is_due_when_its_first_call_has_waited(
+def test_batch_is_due_when_its_first_call_has_waited(
     permits: PermitStore, limit: str, eventually: Eventually
 ) -> None:
     gather(permits, [call(limit, "a")], timedelta(milliseconds=1))

@@ -185,7 +185,7 @@ def test_lost_message_is_resent_and_only_one_copy_runs(
 
 
 @pytest.mark.parametrize("rule", [REPLACE, AGAIN, DuplicateCallRule("replace", ends_at_start=True)])
-def test_the_newest_call_runs_last_when_a_slow_message_is_taken_for_lost(
+def test_newest_call_runs_last_when_a_slow_message_is_presumed_lost(
     tasks: Callable[[DuplicateCallRule], Tasks], rule: DuplicateCallRule
 ) -> None:
     one = tasks(rule)

@@ -300,7 +300,7 @@ def test_only_one_concurrent_swap_succeeds(url: str, name: str) -> None:
     with_version.close()
 
 
-def test_under_a_term_only_its_holder_writes(store: Coordination, name: str) -> None:
+def test_only_the_lease_holder_can_write_under_its_term(store: Coordination, name: str) -> None:
     term = store.acquire(name, "a", LONG)
     assert term is not None
     assert store.compare_and_swap(name, ABSENT, b"one", under=term)

@@ -161,7 +161,7 @@ def test_a_lease_that_expired_unnoticed_can_still_be_renewed(queue: Queue, event
     assert not queue.acquire("b")
 
 
-def test_a_task_behind_a_dead_holder_is_handed_off(queue: Queue, eventually: Eventually) -> None:
+def test_parked_task_is_released_when_the_permit_holder_dies(queue: Queue, eventually: Eventually) -> None:
     assert queue.acquire("a", ttl=timedelta(milliseconds=300))
     handoffs = queue.park("b")
 

@@ -43,13 +43,13 @@ def test_dead_letter_round_trips(records):
     assert records.get("a") == replace(letter, recorded_at=1000.0)
 
 
-def test_a_letter_inserted_again_is_kept_once(records):
+def test_dead_letter_inserted_twice_is_stored_once(records):
     assert records.insert_letters([LETTER, LETTER]) == 1
     assert records.insert_letters([LETTER]) == 0
     assert records.count(EVERY) == 1
 
 
-def test_the_same_death_captured_twice_is_one_letter_though_the_times_differ(records):
+def test_failure_captured_twice_with_different_times_is_one_dead_letter(records):
     records.insert_letters([LETTER])
     assert records.insert_letters([replace(LETTER, died_at=101.0)]) == 0
 
@@ -61,7 +61,7 @@ def test_different_message_with_the_same_id_is_stored_too(records):
     assert {letter.body for letter in records.find(EVERY)} == {LETTER.body, b"other"}
 
 
-def test_a_task_id_that_dies_again_after_its_letter_was_discarded_is_a_new_letter(records):
+def test_task_that_fails_again_after_a_discard_gets_a_new_dead_letter(records):
     records.insert_letters([LETTER])
     records.discard("a")
     assert records.insert_letters([LETTER]) == 0, "the old letter, delivered again"
@@ -76,7 +76,7 @@ def test_only_one_concurrent_claim_succeeds(records):
     assert won.count(True) == 1
 
 
-def test_a_claim_taken_over_can_no_longer_be_settled_by_its_first_holder(records):
+def test_first_holder_cannot_finish_a_replay_that_was_taken_over(records):
     records.insert_letters([LETTER])
     records.claim("a", "first", "default")
     assert records.take_over_replay("a", "second", "first")
@@ -86,7 +86,7 @@ def test_a_claim_taken_over_can_no_longer_be_settled_by_its_first_holder(records
     assert records.get("a").state == "replayed"
 
 
-def test_a_released_letter_waits_again(records):
+def test_dead_letter_is_waiting_again_after_its_claim_is_released(records):
     records.insert_letters([LETTER])
     records.claim("a", "mine", "other")
     assert records.release_claim("a", "mine")

@@ -101,7 +101,7 @@ def test_concurrent_recorders_lose_no_events(runs, records_url):
     assert all(seen.outcome.attempts == 4 for seen in runs.find(EVERY))
 
 
-def test_a_letter_ends_the_run_that_is_on_record(runs, letters):
+def test_dead_letter_ends_the_recorded_run(runs, letters):
     runs.store_runs([run("a", (1.0, "received"), (2.0, "running"))])
     letters.insert_letters([LETTER])
     seen = runs.get("a")
@@ -116,7 +116,7 @@ def test_error_of_the_failure_event_wins_over_the_dead_letter(runs, letters):
     assert runs.get("a").run.mishap.error == "TimeLimitExceeded(60)"
 
 
-def test_a_run_that_is_recorded_after_its_letter_finds_it(runs, letters):
+def test_run_recorded_after_its_dead_letter_is_linked_to_it(runs, letters):
     letters.insert_letters([LETTER])
     assert runs.count(EVERY) == 0, "a letter alone makes no run"
     runs.store_runs([run("a", (1.0, "received"), (2.0, "running"))])

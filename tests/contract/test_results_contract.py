@@ -166,7 +166,7 @@ def test_a_forgotten_result_is_gone(app: Celery, backend: Any) -> None:
     assert backend.get_state("t") == "PENDING"
 
 
-def test_an_ignored_result_leaves_nothing(backend: Any) -> None:
+def test_ignored_result_is_not_stored(backend: Any) -> None:
     backend.mark_as_done("t", 1, request=a_run("t", ignore_result=True))
     assert not backend.task_result_exists("t")
 
@@ -517,7 +517,9 @@ def test_a_body_published_just_before_the_kill_is_published_again_under_the_same
     assert first.headers["id"] == second.headers["id"]
 
 
-def test_a_failed_part_fails_the_chord_when_all_parts_are_in(three: Any, sent: Any, backend: Any) -> None:
+def test_failed_header_task_fails_the_chord_once_all_have_finished(
+    three: Any, sent: Any, backend: Any
+) -> None:
     three(0, ValueError("bad rows"))
     assert backend.get_state(three.body_id) == "PENDING"
     three(1, 1)
@@ -590,7 +592,7 @@ def test_a_part_delivered_again_while_its_chord_fires_publishes_no_second_body(
     assert _argument(body) == [0, 1, 2]
 
 
-def test_a_part_replayed_before_the_others_are_in_does_not_fail_the_chord(three: Any, sent: Any) -> None:
+def test_header_task_replayed_before_the_others_finish_does_not_fail_the_chord(three: Any, sent: Any) -> None:
     three(0, ValueError())
     three(0, 0, headers={"celeriac-replay": 1})
     three(1, 1)
@@ -781,7 +783,7 @@ def test_state_without_a_task_id_is_rejected_and_does_not_block_later_results(ba
         BUFFER.end()
 
 
-def test_a_nested_header_gives_the_body_its_shape(app: Celery, backend: Any, sent: Any) -> None:
+def test_body_receives_results_nested_like_the_header(app: Celery, backend: Any, sent: Any) -> None:
     body = dict(app.signature("total", task_id="body"))
     inner = app.GroupResult("inner", [app.AsyncResult("p1"), app.AsyncResult("p2")])
     backend.apply_chord(("g", [app.AsyncResult("p0"), inner]), body)

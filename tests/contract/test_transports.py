@@ -139,7 +139,7 @@ def test_messages_of_one_priority_come_in_the_order_they_were_sent(broker: Broke
 
 
 @not_on_sqs
-def test_large_messages_come_whole_and_in_order_among_small_ones(broker: Broker) -> None:
+def test_large_and_small_messages_arrive_intact_and_in_order(broker: Broker) -> None:
     connection = broker.connect()
     sizes = [0, 10, 20_000, 10, 10, 3_000_000, *[200_000] * 12, 0, *[10] * 30, 20_000, 0]
     bodies = [f"{number}:" + "x" * size for number, size in enumerate(sizes)]
@@ -387,7 +387,7 @@ def test_a_full_queue_that_blocks_lets_its_sender_wait_for_room(broker: Broker) 
 
 
 @leasing_only
-def test_a_retry_is_taken_even_by_a_full_queue(broker: Broker) -> None:
+def test_full_queue_accepts_a_retry(broker: Broker) -> None:
     connection = broker.connect(queues={"jobs": {"max_length": 1, "when_full": "reject"}})
     send(connection, "first")
     send(connection, "retry", headers={"task": "t", "id": "1", "retries": 1})
@@ -422,7 +422,7 @@ def test_late_forget_does_not_delete_a_newer_message(broker: Broker) -> None:
 
 @leasing_only
 @pytest.mark.skipif(not hasattr(Producer, "batch"), reason="kombu has batches since 5.7")
-def test_a_batch_is_sent_whole_or_not_at_all(broker: Broker) -> None:
+def test_batch_is_sent_atomically(broker: Broker) -> None:
     connection = broker.connect()
     producer = connection.Producer()
     with producer.batch():

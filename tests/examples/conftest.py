@@ -11,7 +11,7 @@ SMOKE_TESTS = {
     "test_assistant.py": "test_a_worker_killed_in_the_middle_of_its_work_loses_nothing",
     "test_cluster.py": "test_every_order_is_confirmed_though_a_master_is_killed",
     "test_installing.py": "test_an_empty_environment_runs_every_command_that_the_pages_show",
-    "test_portfolio.py": "test_all_ten_items_hold_on_redis",
+    "test_portfolio.py": "test_ten_checklist_items_pass_on_redis",
     "test_showcase.py": "test_picture_ordered_in_the_browser_is_rendered_published_and_announced",
     "test_worker_celery_etl.py": "test_the_demo_runs_on_redis_and_postgres",
 }

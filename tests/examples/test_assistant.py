@@ -12,7 +12,7 @@ import pytest
 from redis import Redis
 from ruamel.yaml import YAML
 
-from servers.assistant import WITHIN_S, Assistant, held_by_the_broker, new_assistant
+from servers.assistant import WITHIN_S, Assistant, new_assistant, task_ids_in_broker
 from servers.redis_tls_server import PASSWORD, USER, TlsRedisServer
 from servers.waiting import eventually
 
@@ -155,7 +155,7 @@ def test_a_worker_killed_in_the_middle_of_its_work_loses_nothing(production, red
 
     def accounted_for() -> bool:
         missing = sent - set(production.mail())
-        return len(missing) <= SLOTS_OF_LOW and missing <= held_by_the_broker(redis)
+        return len(missing) <= SLOTS_OF_LOW and missing <= task_ids_in_broker(redis)
 
     eventually(accounted_for, within=WITHIN_S, every=0.5)
     assert production.worker_process("low_priority").pid != killed.pid

@@ -14,7 +14,7 @@ import pytest
 
 from servers.assistant import WITHIN_S, Assistant, new_assistant
 from servers.redis_server import RedisServer
-from servers.slots import SlotWatch
+from servers.slots import SlotCountMonitor
 from servers.waiting import eventually
 
 #: of the plan: what high_priority may wait
@@ -96,7 +96,7 @@ def test_slots_follow_a_burst_from_the_first_late_task_to_the_last_freed_slot(
     new_burst: Callable[..., Burst], record_property: Record
 ) -> None:
     burst = new_burst()
-    with SlotWatch(burst.assistant.folder, "high_priority") as watch:
+    with SlotCountMonitor(burst.assistant.folder, "high_priority") as watch:
         calm = {"high_priority-1": 2, "high_priority-2": 2}
         eventually(lambda: watch.changes and watch.now.slots == calm, within=WITHIN_S)
         sent = burst.send(240)
@@ -124,7 +124,7 @@ def test_workers_and_their_slots_follow_a_burst(
     new_burst: Callable[..., Burst], record_property: Record
 ) -> None:
     burst = new_burst(replicas="{ min = 1, max = 3 }")
-    with SlotWatch(burst.assistant.folder, "high_priority") as watch:
+    with SlotCountMonitor(burst.assistant.folder, "high_priority") as watch:
         eventually(lambda: watch.changes and len(watch.now.slots) == 1, within=WITHIN_S)
         sent = burst.send(900)
         runs = burst.runs(sent)
@@ -138,7 +138,7 @@ def test_workers_and_their_slots_follow_a_burst(
     assert told["first_freed_s"] > told["last_began_s"], told
 
 
-def figures(runs: list[dict[str, Any]], watch: SlotWatch) -> dict[str, Any]:
+def figures(runs: list[dict[str, Any]], watch: SlotCountMonitor) -> dict[str, Any]:
     """Say when what happened, in seconds since the first task was sent, and how long tasks waited."""
     start = min(run["sent_at"] for run in runs)
     began = [began_at(run) - start for run in runs]

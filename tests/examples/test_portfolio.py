@@ -27,7 +27,7 @@ from ruamel.yaml import YAML
 from celeriac.security import new_key, new_signing_pair
 from servers.browser import Browser
 from servers.example import Example
-from servers.http_receiver import HttpReceiver, receiving
+from servers.http_receiver import HttpReceiver, running_http_receiver
 from servers.postgres_server import PostgresServer
 from servers.project import Running
 from servers.redis_server import RedisServer, free_port
@@ -131,7 +131,7 @@ def mail() -> Iterator[Mail]:
 
 @pytest.fixture(scope="module")
 def sentry() -> Iterator[HttpReceiver]:
-    with receiving() as receiver:
+    with running_http_receiver() as receiver:
         yield receiver
 
 
@@ -158,7 +158,7 @@ def site(
         made.close()
 
 
-def test_all_ten_items_hold_on_redis(site: Portfolio) -> None:
+def test_ten_checklist_items_pass_on_redis(site: Portfolio) -> None:
     said = site.target("checklist", within=120)
     assert said.count("[x]") == 10, said
     assert "Redis connection established" in said

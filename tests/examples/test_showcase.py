@@ -19,7 +19,7 @@ from playwright.sync_api import Page
 
 from servers.browser import Browser
 from servers.example import Example
-from servers.http_receiver import HttpReceiver, receiving
+from servers.http_receiver import HttpReceiver, running_http_receiver
 from servers.postgres_server import PostgresServer
 from servers.project import Running
 from servers.rabbitmq_server import RabbitMQServer
@@ -153,7 +153,7 @@ def quiet(tmp_path_factory: pytest.TempPathFactory, rabbitmq_server: RabbitMQSer
 
 @pytest.fixture(scope="module")
 def subscriber() -> Iterator[HttpReceiver]:
-    with receiving() as receiver:
+    with running_http_receiver() as receiver:
         yield receiver
 
 

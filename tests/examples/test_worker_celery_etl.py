@@ -161,7 +161,7 @@ def test_a_schedule_sent_now_writes_its_report(on_redis: Etl, running: Running) 
     eventually(lambda: {p.name for p in (on_redis.folder / "reports").glob("*")} - before, within=WITHIN_S)
 
 
-def test_a_failed_task_is_seen_in_flower_and_brought_back_by_its_letter(
+def test_failed_task_appears_in_flower_and_its_dead_letter_can_be_replayed(
     on_redis: Etl, running: Running, browser: Browser
 ) -> None:
     source = on_redis.write("prices.csv", "date,kategory,value,count\n2026-01-01,pens,3.0,2\n")

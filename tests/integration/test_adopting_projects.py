@@ -263,7 +263,7 @@ def test_import_error_of_the_project_is_shown_unchanged(place, code, text, said)
     assert not (place.folder / "celeriac.toml").exists()
 
 
-def test_an_import_that_hangs_and_floods_is_ended(place):
+def test_import_that_hangs_and_floods_its_output_is_terminated(place):
     place.write("tasks.py", "while True: print('x' * 10_000)\n")
     with pytest.raises(AdoptError) as caught:
         snapshot_app_in_subprocess(place.folder, "tasks", deadline_s=2.0)

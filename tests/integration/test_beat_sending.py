@@ -50,7 +50,7 @@ def declared(**options: Any) -> DeclaredSchedule:
     return DeclaredSchedule(name="sum", task="add", slots=slots, args=(1, 2), options=options)
 
 
-def test_a_slot_is_stored_once_however_often_it_is_sent(app: Celery, sender: SchedulePublisher) -> None:
+def test_occurrence_is_enqueued_once_however_often_it_is_sent(app: Celery, sender: SchedulePublisher) -> None:
     other = SchedulePublisher(app)
     for each in (sender, other, sender):
         each.send(declared(), "id-1", SLOT, "schedule:1")

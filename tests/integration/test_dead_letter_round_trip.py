@@ -156,7 +156,7 @@ def test_one_part_of_a_group_is_replayed_alone(shop, eventually):
     assert eventually(lambda: sorted(ran(shop)) == ["price 1", "price 3", "price 7"])
 
 
-def test_a_replay_retries_from_the_start_and_dies_as_the_next_generation(shop, eventually):
+def test_replay_restarts_its_retries_and_fails_as_the_next_generation(shop, eventually):
     task_id = send(shop, "retried", "nothing")
     first = the_letter(shop, eventually)
     assert first["attempts"] == 2
@@ -211,7 +211,7 @@ def test_export_contains_the_raw_and_the_decoded_body(shop, eventually):
     assert dead(shop, "export").stdout.strip() == line
 
 
-def test_an_editor_changes_the_call(shop, eventually):
+def test_arguments_can_be_changed_in_an_editor(shop, eventually):
     send(shop, "price", BAD_ROW)
     letter = the_letter(shop, eventually)
     shop.environ["EDITOR"] = "sed -i s/x/5/"

@@ -13,7 +13,7 @@ from jsonschema import Draft202012Validator
 from ruamel.yaml import YAML
 
 from celeriac.deploy.targets import read_plan_with_variable_defaults, render
-from servers.custom_resources import complaints
+from servers.custom_resources import schema_violations
 
 ROOT = Path(__file__).resolve().parents[2]
 SCHEMAS = ROOT / "src" / "celeriac" / "deploy" / "schemas"
@@ -91,7 +91,7 @@ def test_fixture_renders_every_kind_of_object(rendered: dict[str, Any]) -> None:
 
 def test_every_object_matches_its_controllers_types(rendered: dict[str, Any], tmp_path: Path) -> None:
     where = list(rendered)
-    found = complaints(list(rendered.values()), tmp_path)
+    found = schema_violations(list(rendered.values()), tmp_path)
     assert found == [], f"{found}\n{dict(enumerate(where))}"
 
 
@@ -135,7 +135,7 @@ def test_the_schemas_find_a_wrong_value_and_a_misspelt_field(rendered: dict[str,
 def test_controller_types_reject_a_wrong_value_and_a_misspelt_field(
     rendered: dict[str, Any], tmp_path: Path
 ) -> None:
-    found = complaints(flawed(rendered), tmp_path)
+    found = schema_violations(flawed(rendered), tmp_path)
     assert [line[0] for line in found if line[0] != " "].count("0") == 0
     assert any(line.startswith("1:") and "pollingInterval" in line for line in found)
     assert any(line.startswith("2:") and "behaviour" in line for line in found)

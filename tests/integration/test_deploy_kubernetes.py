@@ -127,7 +127,7 @@ def test_autoscaled_deployment_has_no_replica_count(project: Path) -> None:
     assert base["Deployment", "celery-worker-high"]["spec"]["replicas"] == 2
 
 
-def test_a_changed_plan_rolls_the_pods(plan: Plan) -> None:
+def test_changed_plan_triggers_a_rollout(plan: Plan) -> None:
     def checksum(given: Plan) -> str:
         text = render(given, "kubernetes")["base/celery-worker-high.yaml"]
         return next(line for line in text.splitlines() if "checksum/plan" in line)

@@ -82,7 +82,7 @@ def read(text: str, version: str) -> list[Any]:
 
 @settings(SEEDED, max_examples=8)
 @given(text=TEXTS)
-def test_every_file_reads_back(text: str, tmp_path: Path) -> None:
+def test_every_rendered_file_can_be_parsed(text: str, tmp_path: Path) -> None:
     plan = planned(tmp_path, text)
     for target in ("compose", "kubernetes"):
         for path, written in render(plan, target).items():

@@ -74,7 +74,7 @@ def test_short():
 
 
 @pytest.mark.full
-def test_a_soak_keeps_the_figures_of_its_long_tests_only(tmp_path):
+def test_soak_run_saves_measurements_of_long_tests_only(tmp_path):
     (tmp_path / "test_soaked.py").write_text(SOAKED)
     results = tmp_path / "results"
     options = [

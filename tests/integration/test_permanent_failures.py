@@ -164,7 +164,7 @@ every_pool = pytest.mark.parametrize("pool", POOLS)
 
 
 @every_pool
-def test_a_task_that_raises_is_a_failure_and_one_letter(shops, pool):
+def test_task_that_raises_fails_with_one_dead_letter(shops, pool):
     shop = shops[pool]
     sent = shop.send("shop.fail", "out of stock")
     with pytest.raises(ValueError, match="out of stock"):
@@ -239,7 +239,7 @@ def test_rejected_task_is_dead_lettered_and_ignored_task_is_not(shops, pool):
     assert shop.letters_of(ignored) == []
 
 
-def test_a_task_past_its_hard_limit_is_one_letter_and_its_errback_runs_once(shops):
+def test_hard_time_limit_creates_one_dead_letter_and_calls_the_errback_once(shops):
     shop = shops["prefork"]
     noted = shop.project.folder / "noted"
     noted.write_text("")

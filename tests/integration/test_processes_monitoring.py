@@ -23,7 +23,9 @@ def get(url: str) -> str:
 
 
 @pytest.mark.full
-def test_one_worker_is_seen_scaled_and_counted(project: Callable[..., Project]) -> None:
+def test_processes_appear_as_one_worker_that_can_be_scaled_and_measured(
+    project: Callable[..., Project],
+) -> None:
     metrics, flower = free_port(), free_port()
     plan = PLAN.replace("concurrency = 2", "autoscale = { min = 1, max = 3 }").replace(
         "[queues.default]", '[queues.default]\nmax_wait = "1s"'

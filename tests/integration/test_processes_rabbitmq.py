@@ -30,7 +30,7 @@ def test_a_hard_limit_ends_the_task_once(shop: Shop) -> None:
     assert len(shop.runs("hard")) == 1
 
 
-def test_a_task_that_kills_its_process_is_a_letter_after_three_runs(shop: Shop) -> None:
+def test_task_that_kills_its_process_is_dead_lettered_after_three_runs(shop: Shop) -> None:
     assert "WorkerLostError" in shop.ask("out = end(t.poison.delay())")
     assert len(shop.runs("poison")) == 3
 

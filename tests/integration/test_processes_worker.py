@@ -115,7 +115,7 @@ def test_a_soft_limit_is_raised_in_the_task(shop: Shop) -> None:
     assert shop.slots() == before
 
 
-def test_a_task_that_kills_its_process_is_a_letter_after_three_deliveries(shop: Shop) -> None:
+def test_task_that_kills_its_process_is_dead_lettered_after_three_deliveries(shop: Shop) -> None:
     assert "WorkerLostError" in shop.ask("out = end(t.poison.delay())")
     assert len(shop.runs("poison")) == 3
 

@@ -50,7 +50,7 @@ def live():
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("queue_type", ["classic", "quorum"])
 @pytest.mark.full(except_for=["quorum"])
-def test_a_task_that_kills_its_worker_is_a_letter_after_three_runs(
+def test_task_that_kills_its_worker_is_dead_lettered_after_three_runs(
     rabbitmq_server: RabbitMQServer,
     project: Callable[..., Project],
     eventually: Callable[..., Any],

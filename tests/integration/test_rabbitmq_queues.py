@@ -14,7 +14,7 @@ import pytest
 from kombu import Connection
 
 from servers.project import Project
-from servers.rabbitmq_server import RabbitMQServer, has_newer, running_rabbitmq
+from servers.rabbitmq_server import RabbitMQServer, has_newer_rabbitmq, running_rabbitmq
 from servers.redis_server import RedisServer
 
 PLAN = """\
@@ -150,7 +150,7 @@ def test_stock_and_celeriac_processes_share_quorum_queues(
 def test_remote_control_works_without_transient_non_exclusive_queues(
     tmp_path: Path, project: Callable[..., Project]
 ) -> None:
-    if not has_newer():
+    if not has_newer_rabbitmq():
         pytest.skip("needs RabbitMQ 4, which scripts/install-servers makes as root")
     refusing = "deprecated_features.permit.transient_nonexcl_queues = false\n"
     with running_rabbitmq(tmp_path, settings=refusing) as server:

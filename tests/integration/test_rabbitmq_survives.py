@@ -15,7 +15,7 @@ from kombu import Connection
 
 from servers.kills import keys, kill_workers, lines
 from servers.project import Project, Running
-from servers.rabbitmq_server import Node, RabbitMQServer, running_node
+from servers.rabbitmq_server import RabbitMQNode, RabbitMQServer, running_node
 from servers.redis_faults import Proxy
 
 TASKS = """\
@@ -84,7 +84,7 @@ PROCESSES = {"CELERY_CUSTOM_WORKER_POOL": "celeriac.pools.processes:TaskPool"}
 
 
 @pytest.fixture
-def node(tmp_path: Path) -> Iterator[Node]:
+def node(tmp_path: Path) -> Iterator[RabbitMQNode]:
     folder = tmp_path / "server"
     folder.mkdir()
     try:
@@ -97,7 +97,7 @@ def node(tmp_path: Path) -> Iterator[Node]:
 
 
 @pytest.fixture
-def proxy(node: Node) -> Iterator[Proxy]:
+def proxy(node: RabbitMQNode) -> Iterator[Proxy]:
     line = Proxy(node.server.port)
     yield line
     line.close()
@@ -166,7 +166,11 @@ def test_nothing_accepted_is_lost_when_workers_are_killed(
 @pytest.mark.parametrize("executor", ["solo", "threads", "prefork", "processes"])
 @pytest.mark.full(except_for=["threads"])
 def test_worker_recovers_after_the_broker_is_killed_frozen_or_disconnected(
-    executor: str, node: Node, proxy: Proxy, project: Callable[..., Project], eventually: Callable[..., Any]
+    executor: str,
+    node: RabbitMQNode,
+    proxy: Proxy,
+    project: Callable[..., Project],
+    eventually: Callable[..., Any],
 ) -> None:
     url = f"amqp://guest:guest@127.0.0.1:{proxy.port}//"
     queue_type = "quorum" if executor in ("solo", "prefork") else "classic"
@@ -233,7 +237,7 @@ def test_a_task_that_runs_while_the_connection_is_lost_runs_once(
 
 @pytest.mark.full
 def test_pause_and_resume_during_an_outage_repeat_no_task(
-    node: Node, project: Callable[..., Project], eventually: Callable[..., Any]
+    node: RabbitMQNode, project: Callable[..., Project], eventually: Callable[..., Any]
 ) -> None:
     shop = project(plan=PLAN, tasks=NOTED, environ={"SHOP_BROKER": node.server.url})
     busy = shop.start_celeriac("worker", "web")

@@ -173,7 +173,7 @@ concurrency = 2
 
 @pytest.mark.parametrize("rounds", [1, pytest.param(10, marks=[pytest.mark.soak, pytest.mark.timeout(1800)])])
 @pytest.mark.full
-def test_a_worker_runs_full_while_slots_move_by_the_dozen(
+def test_busy_worker_keeps_running_while_many_hash_slots_migrate(
     rounds: int,
     cluster: RedisCluster,
     project: Callable[..., Project],

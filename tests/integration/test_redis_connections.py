@@ -26,7 +26,7 @@ from celeriac.backends.redis.backend import SentinelBackend
 from celeriac.errors import BrokerError, BrokerUnavailable
 from celeriac.stores.redis import open_redis
 from celeriac.stores.redis_scripts import ScriptRunner
-from celeriac.stores.scripts import Script
+from celeriac.stores.scripts import LuaScript
 from celeriac.transports.location import to_kombu_url_and_transport_if_redis
 from celeriac.transports.redis.keys import KeyNames
 from servers.redis_faults import FaultyRedis
@@ -78,7 +78,7 @@ def goes_through(connection: Connection, body: str, within: float = 60.0) -> Non
     assert body in got
 
 
-def test_a_unix_socket(tmp_path: Path) -> None:
+def test_broker_connects_over_a_unix_socket(tmp_path: Path) -> None:
     path = tmp_path / "server" / "redis.sock"
     with (
         started(tmp_path / "server", "--unixsocket", str(path)),
@@ -87,7 +87,7 @@ def test_a_unix_socket(tmp_path: Path) -> None:
         goes_through(connection, "by a socket")
 
 
-def test_a_plan_with_a_unix_socket(tmp_path: Path) -> None:
+def test_plan_can_use_a_unix_socket(tmp_path: Path) -> None:
     path = tmp_path / "server" / "redis.sock"
     with started(tmp_path / "server", "--unixsocket", str(path)):
         plan = celeriac.Plan(broker=f"redis+socket://{path}", folder=tmp_path)
@@ -407,7 +407,7 @@ def _is_empty(watched: Watched) -> bool:
 def test_script_runs_after_the_server_closes_the_connection(tmp_path: Path) -> None:
     with started(tmp_path / "redis") as server:
         client = open_redis(server.url)
-        runner, script = ScriptRunner(client.connection_pool), Script("return ARGV[1]")
+        runner, script = ScriptRunner(client.connection_pool), LuaScript("return ARGV[1]")
         assert runner.run(script, ["key"], ["first"]) == b"first"
         client.client_kill_filter(_type="normal", skipme=True)
         assert runner.run(script, ["key"], ["second"]) == b"second"

@@ -178,7 +178,7 @@ def test_consumer_reconnects_although_redis_py_health_checks_are_enabled(server:
     assert worker.works(60) == ["task"]
 
 
-def test_a_send_outlasts_a_refusal_that_is_shorter_than_its_deadline(
+def test_send_succeeds_if_redis_accepts_writes_again_before_the_deadline(
     server: RedisServer, tmp_path: Path
 ) -> None:
     def send_within(seconds: float) -> None:

@@ -215,7 +215,7 @@ def test_stock_worker_can_read_the_messages_of_a_group(redis_app: Celery, redis:
 
 
 @pytest.mark.parametrize("broker", ["redis", "sqlite"])
-def test_a_batch_that_does_not_fit_is_refused_whole(
+def test_batch_that_does_not_fit_is_rejected_entirely(
     broker: str, redis_server: Any, redis: Redis, tmp_path: Path
 ) -> None:
     url = redis_server.database(6) if broker == "redis" else "sqlite:///broker.db"

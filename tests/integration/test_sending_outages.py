@@ -115,7 +115,7 @@ def test_send_to_a_frozen_server_fails_at_the_deadline(
     assert {first.id, last.id} <= set(_waiting(server))
 
 
-def test_a_send_outlasts_a_short_outage(server: FaultyRedis, tmp_path: Path) -> None:
+def test_send_succeeds_after_a_short_outage(server: FaultyRedis, tmp_path: Path) -> None:
     app = _app(server.url, tmp_path)
     add = app.tasks["away.add"]
     add.delay()
@@ -181,7 +181,7 @@ def test_spool_does_not_duplicate_a_task_whose_reply_was_lost(
     assert _waiting(server).count(late) == 1
 
 
-def test_a_full_spool_refuses_with_its_size(tmp_path: Path) -> None:
+def test_full_spool_error_reports_its_size(tmp_path: Path) -> None:
     app = _app(f"redis://{AWAY}/0", tmp_path, spool=Spool(max_size=4096))
     add = app.tasks["away.add"]
     with pytest.raises(NotSent) as raised:

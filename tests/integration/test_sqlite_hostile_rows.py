@@ -92,7 +92,7 @@ def test_unusual_but_valid_envelope_is_delivered(tmp_path: Path) -> None:
         message.ack()
 
 
-def test_a_hostile_row_in_the_letters_queue_is_readable_too(tmp_path: Path) -> None:
+def test_malformed_row_in_the_dead_letter_queue_is_readable(tmp_path: Path) -> None:
     with Connection(f"sqlite:///{tmp_path}/broker.db") as connection:
         connection.Producer().publish(1, routing_key=DEAD.name, declare=[DEAD], serializer="json")
         with sqlite3.connect(tmp_path / "broker.db") as rows:
@@ -124,7 +124,7 @@ def test_malformed_row_from_basic_get_becomes_a_dead_letter(tmp_path: Path, no_a
         assert letter_from_message(letter).reason == "malformed"
 
 
-def test_a_task_id_that_dies_again_becomes_a_letter_again(tmp_path: Path) -> None:
+def test_task_id_that_fails_again_is_dead_lettered_again(tmp_path: Path) -> None:
     with Connection(f"sqlite:///{tmp_path}/broker.db") as connection:
         for _ in range(2):
             headers = {"id": "nightly", "task": "t", "bad": {"__type__": "alien", "__value__": 1}}

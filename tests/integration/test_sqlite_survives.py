@@ -296,7 +296,7 @@ def test_worker_survives_a_full_disk(
     assert busy.is_running()
 
 
-def test_a_read_only_disk_is_refused_with_the_remedy(small_disk: Path) -> None:
+def test_read_only_disk_error_includes_a_fix(small_disk: Path) -> None:
     with Connection(f"sqlite:///{small_disk}/broker.db") as connection:
         publish(connection, 1)
     subprocess.run(["mount", "-o", "remount,ro", str(small_disk)], check=True)

@@ -155,7 +155,7 @@ def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
 
 
 @pytest.mark.parametrize("kind", MALFORMED)
-def test_a_malformed_message_is_a_letter_and_the_next_task_runs_within_a_second(shop, kind, time_budget):
+def test_malformed_message_is_dead_lettered_and_the_next_task_runs_promptly(shop, kind, time_budget):
     shop.publish(**MALFORMED[kind])
     began = time.monotonic()
     assert shop.app.send_task("shop.add", (2, 3)).get(timeout=60) == 5
@@ -198,7 +198,7 @@ def test_zip_bomb_becomes_a_dead_letter_without_being_decompressed(shop):
     assert letter.body == packed
 
 
-def test_an_unknown_task_is_a_letter_and_a_failure_that_ends_its_chord(shop):
+def test_unknown_task_is_dead_lettered_and_fails_its_chord(shop):
     unknown = shop.app.signature("shop.unknown", (1,))
     ended = chord([shop.app.signature("shop.add", (1, 1)), unknown], app=shop.app)(
         shop.app.signature("shop.total")

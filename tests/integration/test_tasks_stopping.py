@@ -113,7 +113,7 @@ def shop(tmp_path: Any) -> Iterator[Any]:
         each.project.close()
 
 
-def test_a_task_dropped_by_cold_shutdowns_is_not_counted_as_a_death(shop):
+def test_task_interrupted_by_cold_shutdowns_is_not_counted_as_a_crash(shop):
     shop = shop(conf="worker_soft_shutdown_timeout=0.0")
     sent = shop.app.send_task("shop.wait", ("slow", 600))
     for run in (1, 2, 3):

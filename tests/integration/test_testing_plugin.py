@@ -107,7 +107,7 @@ from celery import chain, chord, current_app, group
 import shop
 
 
-def test_a_send_has_run_when_it_returns(celeriac_sent, celeriac_letters, celeriac_retried):
+def test_sent_task_has_run_when_delay_returns(celeriac_sent, celeriac_letters, celeriac_retried):
     assert shop.pay.delay(5).get(timeout=1) == 5
     sent = celeriac_sent.one(shop.pay, args=(5,), queue="low")
     assert sent.id and sent.kwargs == {}
@@ -136,7 +136,7 @@ def test_a_letter_can_be_replayed(celeriac_letters):
     celeriac_letters.one(state="waiting", exception=ValueError)
 
 
-def test_what_a_task_sends_runs_after_it(celeriac_sent):
+def test_subtasks_run_after_the_task_that_sends_them(celeriac_sent):
     shop.RUNS.clear()
     shop.order.delay(3)
     assert shop.RUNS == ["order begins", "order ends", "receipt"]
@@ -158,7 +158,7 @@ def test_delays_do_not_wait_and_expiry_holds(celeriac_sent, celeriac_letters):
     celeriac_letters.none()
 
 
-def test_a_task_that_leaves_becomes_poison(celeriac_letters):
+def test_task_that_exits_its_process_becomes_poison(celeriac_letters):
     shop.leave.delay()
     celeriac_letters.one(shop.leave, reason="poison")
 
@@ -180,7 +180,7 @@ def test_each_test_begins_with_nothing(celeriac_sent, celeriac_letters):
     celeriac_letters.none()
 
 
-def test_messages_say_what_was_there_instead(celeriac_sent):
+def test_failed_expectation_shows_the_actual_entries(celeriac_sent):
     shop.pay.delay(5)
     with pytest.raises(AssertionError) as failure:
         celeriac_sent.one(shop.pay, args=(6,))

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from servers.http_receiver import HttpReceiver, receiving
+from servers.http_receiver import HttpReceiver, running_http_receiver
 from servers.project import Project
 
 PLAN = """\
@@ -77,7 +77,7 @@ flush and flush()
 
 @pytest.fixture
 def receiver() -> Iterator[HttpReceiver]:
-    with receiving() as it:
+    with running_http_receiver() as it:
         yield it
 
 
@@ -234,7 +234,7 @@ def test_sentry_celery_integration_names_the_failed_task(
         ('[sentry]\ndsn = "http://public@127.0.0.1:1/7"', "APP-041", "sentry_sdk"),
     ],
 )
-def test_a_missing_extra_is_named_with_its_remedy(
+def test_missing_extra_error_includes_a_fix(
     project: Callable[..., Project], table: str, code: str, module: str
 ) -> None:
     shop = project(plan=PLAN.format(table=table), tasks=TASKS)

@@ -95,7 +95,7 @@ def new_assistant(folder: Path, **environ: str) -> Assistant:
     )
 
 
-def held_by_the_broker(redis: Redis) -> set[str]:
+def task_ids_in_broker(redis: Redis) -> set[str]:
     """Return the ids of all tasks that have a message in Redis."""
     text = b" ".join(
         part

@@ -118,7 +118,7 @@ def _exit_code(answers: socket.socket, arguments: Sequence[str], within: float) 
 COMMAND_LINE = CommandLine()
 
 
-def become_a_command(requests: socket.socket) -> bool:
+def fork_for_each_request(requests: socket.socket) -> bool:
     """Fork for each request. Return True in the child that runs it, and False once pytest has exited."""
     while True:
         said, descriptors, _, _ = socket.recv_fds(requests, REQUEST_BYTES, 4)
@@ -132,7 +132,7 @@ def become_a_command(requests: socket.socket) -> bool:
             command = os.fork()
             if command == 0:
                 os.close(answers)
-                _settle_in(*json.loads(said), streams)
+                _apply_command_environment(*json.loads(said), streams)
                 return True
             os.write(answers, f"{command}\n".encode())
             _, status = os.waitpid(command, 0)
@@ -140,10 +140,10 @@ def become_a_command(requests: socket.socket) -> bool:
             os._exit(0)
         for each in descriptors:
             os.close(each)
-        _reap()
+        _reap_exited_processes()
 
 
-def _reap() -> None:
+def _reap_exited_processes() -> None:
     """Reap the intermediate processes that have exited."""
     while True:
         try:
@@ -154,7 +154,9 @@ def _reap() -> None:
             return
 
 
-def _settle_in(arguments: list[str], folder: str, environ: dict[str, str], streams: list[int]) -> None:
+def _apply_command_environment(
+    arguments: list[str], folder: str, environ: dict[str, str], streams: list[int]
+) -> None:
     """Set the directory, environment, arguments and streams of the command."""
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
@@ -183,7 +185,7 @@ def preload() -> None:
     gc.freeze()
 
 
-def run_to_the_end() -> int:
+def run_celeriac_command() -> int:
     """Run `celeriac` with this process's arguments, and return its exit code."""
     from celeriac_probe.entry import main
 
@@ -207,5 +209,5 @@ if __name__ == "__main__":
         os._exit(codes[-1])
 
     preload()
-    if become_a_command(socket.socket(fileno=int(sys.argv[1]))):
-        codes.append(run_to_the_end())
+    if fork_for_each_request(socket.socket(fileno=int(sys.argv[1]))):
+        codes.append(run_celeriac_command())

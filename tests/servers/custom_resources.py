@@ -33,7 +33,7 @@ for (const [at, [module, kind, object]] of JSON.parse(readFileSync(0, "utf8")).e
 """
 
 
-def complaints(objects: list[Any], folder: Path) -> list[str]:
+def schema_violations(objects: list[Any], folder: Path) -> list[str]:
     """List the fields that a cluster would reject or drop. Each line starts with the object's number.
 
     `folder` is an empty working directory.
@@ -46,10 +46,10 @@ def complaints(objects: list[Any], folder: Path) -> list[str]:
         found.append(
             [f"@kubernetes-models/{_PACKAGES[group]}/{group}/{version}/{each['kind']}", each["kind"], each]
         )
-    return _refused(found, folder) + _unknown(found, folder)
+    return _rejected_fields(found, folder) + _unknown_fields(found, folder)
 
 
-def _refused(objects: list[Any], folder: Path) -> list[str]:
+def _rejected_fields(objects: list[Any], folder: Path) -> list[str]:
     (folder / "validate.mjs").write_text(_VALIDATE)
     node = shutil.which("node")
     assert node is not None, "npm is here, and node is not"
@@ -66,7 +66,7 @@ def _refused(objects: list[Any], folder: Path) -> list[str]:
     return asked.stdout.splitlines()
 
 
-def _unknown(objects: list[Any], folder: Path) -> list[str]:
+def _unknown_fields(objects: list[Any], folder: Path) -> list[str]:
     """Find unknown fields by compiling the objects as TypeScript literals, which may not have extra properties."""
     lines = [
         f'export const n{at}: import("{module}").I{kind} = {json.dumps(each)};'

@@ -173,11 +173,11 @@ class DjangoSite:
         server = self.project.start(
             sys.executable, "manage.py", "runserver", "--noreload", url.removeprefix("http://")
         )
-        eventually(lambda: _answers(f"{url}/admin/login/", server), within=within)
+        eventually(lambda: _is_responding(f"{url}/admin/login/", server), within=within)
         return url
 
 
-def _answers(url: str, server: Running) -> bool:
+def _is_responding(url: str, server: Running) -> bool:
     if not server.is_running():
         raise RuntimeError(f"the site ended with {server.process.returncode}:\n{server.log}")
     try:

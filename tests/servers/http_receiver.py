@@ -23,7 +23,7 @@ class HttpReceiver:
 
 
 @contextmanager
-def receiving() -> Iterator[HttpReceiver]:
+def running_http_receiver() -> Iterator[HttpReceiver]:
     """Run a receiver until the block ends."""
     receiver = HttpReceiver()
 

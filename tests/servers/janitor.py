@@ -19,7 +19,7 @@ import psutil
 VARIABLE = "TESTS_OF_CELERIAC"
 
 
-def follow() -> None:
+def mark_descendants() -> None:
     """Mark all processes that this one starts from now on, so that they are killed when it exits."""
     os.environ[VARIABLE] = mark = uuid.uuid4().hex
     ours = subprocess.Popen(
@@ -33,7 +33,7 @@ def follow() -> None:
     _kept.append(ours)
 
 
-def watch(process_id: int) -> None:
+def register_process(process_id: int) -> None:
     """Register a process that overwrites its environment, as redis-server does to set its title."""
     for janitor in _kept:
         assert janitor.stdin is not None
@@ -45,7 +45,7 @@ def watch(process_id: int) -> None:
 _kept: list[subprocess.Popen[bytes]] = []
 
 
-def clear(mark: str) -> None:
+def kill_marked_processes(mark: str) -> None:
     """Kill every process that has the marker."""
     for process in psutil.process_iter():
         try:
@@ -62,5 +62,5 @@ if __name__ == "__main__":
         with suppress(psutil.NoSuchProcess):
             process.kill()
     # Repeat once, to catch processes that were being started during the first pass.
-    clear(sys.argv[1])
-    clear(sys.argv[1])
+    kill_marked_processes(sys.argv[1])
+    kill_marked_processes(sys.argv[1])

@@ -216,10 +216,10 @@ class Project:
                 continue
         for running in self._started:
             running.process.wait(STOPS_WITHIN_S)
-        eventually(lambda: not any(map(_lives, leftovers.values())), within=STOPS_WITHIN_S)
+        eventually(lambda: not any(map(_is_alive, leftovers.values())), within=STOPS_WITHIN_S)
 
 
-def _lives(process: psutil.Process) -> bool:
+def _is_alive(process: psutil.Process) -> bool:
     """Return whether a process is alive. An orphan stays listed as a zombie until init reaps it."""
     try:
         return bool(process.status() != psutil.STATUS_ZOMBIE)

@@ -110,25 +110,27 @@ def running_node(
     settings: str = "",
     is_oldest: bool = False,
     files: Sequence[Path] = (),
-) -> Iterator[Node]:
+) -> Iterator[RabbitMQNode]:
     """Like `running_rabbitmq`, but yield a node that can be killed, frozen and restarted."""
-    root = None if is_oldest or not has_newer() else NEWER
-    node = _started(folder, management, settings, root, files)
+    root = None if is_oldest or not has_newer_rabbitmq() else NEWER
+    node = _start_node(folder, management, settings, root, files)
     try:
         yield node
     finally:
         node.kill()
 
 
-def has_newer() -> bool:
+def has_newer_rabbitmq() -> bool:
     """Return whether a RabbitMQ newer than the system's is installed and can be started."""
     return NEWER.is_dir() and not NEWER.samefile("/") and os.geteuid() == 0
 
 
-def _started(folder: Path, management: bool, settings: str, root: Path | None, files: Sequence[Path]) -> Node:
+def _start_node(
+    folder: Path, management: bool, settings: str, root: Path | None, files: Sequence[Path]
+) -> RabbitMQNode:
     """Start a node on four free ports. Another process may take one of them before the node binds it."""
     for attempt in range(1, TRIES + 1):
-        node = Node(folder / f"node-{attempt}", management, settings, root, files)
+        node = RabbitMQNode(folder / f"node-{attempt}", management, settings, root, files)
         try:
             node.wait()
         except TimeoutError:
@@ -141,7 +143,7 @@ def _started(folder: Path, management: bool, settings: str, root: Path | None, f
     raise AssertionError("unreachable")
 
 
-class Node:
+class RabbitMQNode:
     """One RabbitMQ server and its epmd. `root` is the root directory to run it in, or None for the host."""
 
     def __init__(

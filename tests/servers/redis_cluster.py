@@ -91,7 +91,7 @@ class RedisCluster:
                 with Redis(
                     port=node.port, host="127.0.0.1", socket_timeout=1.0, decode_responses=True
                 ) as client:
-                    if not _is_whole(client, len(self.nodes)):
+                    if not _is_cluster_ready(client, len(self.nodes)):
                         return False
                     role = client.info("replication")
                     if role["role"] == "slave" and role["master_link_status"] != "up":
@@ -121,14 +121,14 @@ def running_cluster(
             home.mkdir(parents=True)
             nodes.append(FaultyRedis(home, *CLUSTERED, *options, port=_free_port()))
             stack.callback(nodes[-1].kill)
-        form(nodes, masters)
+        form_cluster(nodes, masters)
         cluster, give_up_at = RedisCluster(nodes, folder), time.monotonic() + FORMS_WITHIN_S
         while not cluster.is_whole():
             _pause(give_up_at)
         yield cluster
 
 
-def form(nodes: Sequence[FaultyRedis], masters: int) -> None:
+def form_cluster(nodes: Sequence[FaultyRedis], masters: int) -> None:
     """Join servers into a cluster. The first ones become masters, and the others their replicas in turn."""
     from redis import Redis
     from redis.exceptions import ResponseError
@@ -138,8 +138,8 @@ def form(nodes: Sequence[FaultyRedis], masters: int) -> None:
     try:
         for number, client in enumerate(clients[:masters]):
             first, last = 16384 * number // masters, 16384 * (number + 1) // masters - 1
-            client.execute_command("CLUSTER ADDSLOTSRANGE" if _has_ranges(client) else "CLUSTER ADDSLOTS", *(
-                (first, last) if _has_ranges(client) else range(first, last + 1)
+            client.execute_command("CLUSTER ADDSLOTSRANGE" if _has_slot_ranges(client) else "CLUSTER ADDSLOTS", *(
+                (first, last) if _has_slot_ranges(client) else range(first, last + 1)
             ))  # fmt: skip
             client.execute_command("CLUSTER SET-CONFIG-EPOCH", number + 1)
         for client in clients[1:]:
@@ -154,7 +154,7 @@ def form(nodes: Sequence[FaultyRedis], masters: int) -> None:
                 else:
                     break
         for client in clients:
-            while not _is_whole(client, len(nodes)):
+            while not _is_cluster_ready(client, len(nodes)):
                 _pause(give_up_at)
     finally:
         for client in clients:
@@ -173,12 +173,12 @@ def _free_port() -> int:
             return port
 
 
-def _has_ranges(client: object) -> bool:
+def _has_slot_ranges(client: object) -> bool:
     version = client.info("server")["redis_version"]  # type: ignore[attr-defined]
     return int(version.split(".")[0]) >= 7
 
 
-def _is_whole(client: object, nodes: int) -> bool:
+def _is_cluster_ready(client: object, nodes: int) -> bool:
     said = client.execute_command("CLUSTER INFO")  # type: ignore[attr-defined]
     told = (
         said if isinstance(said, dict) else dict(each.split(":") for each in said.splitlines() if ":" in each)

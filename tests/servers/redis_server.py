@@ -86,7 +86,7 @@ def running_redis(folder: Path) -> Iterator[RedisServer]:
     command = [program, "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder)]
     command += ["--save", "", "--appendonly", "no", "--logfile", str(log), "--daemonize", "no"]
     process = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)
-    janitor.watch(process.pid)
+    janitor.register_process(process.pid)
     try:
         _wait_until_it_answers(port, process, log)
         yield RedisServer(port, folder, process.pid)

@@ -13,7 +13,7 @@ from celeriac_probe import heartbeats
 LOOK_EVERY_S = 0.2
 
 
-class Change(NamedTuple):
+class SlotCountChange(NamedTuple):
     """The slot count of each live worker, `at` seconds after monitoring began."""
 
     at: float
@@ -24,7 +24,7 @@ class Change(NamedTuple):
         return sum(self.slots.values())
 
 
-class SlotWatch:
+class SlotCountMonitor:
     """A context manager that appends to `changes` whenever a slot count changes."""
 
     def __init__(self, folder: Path, pool: str) -> None:
@@ -34,7 +34,7 @@ class SlotWatch:
         self._ends = threading.Event()
         self._thread = threading.Thread(target=self._look, daemon=True)
         self.began = time.time()
-        self.changes: list[Change] = []
+        self.changes: list[SlotCountChange] = []
 
     def __enter__(self) -> Self:
         self._thread.start()
@@ -47,11 +47,11 @@ class SlotWatch:
         self._thread.join()
 
     @property
-    def now(self) -> Change:
+    def now(self) -> SlotCountChange:
         return self.changes[-1]
 
     @property
-    def most(self) -> Change:
+    def most(self) -> SlotCountChange:
         return max(self.changes, key=lambda each: each.total)
 
     def _look(self) -> None:
@@ -60,4 +60,4 @@ class SlotWatch:
             alive = {it.name.partition("@")[0]: it.slots for it in found if it.alive}
             slots = {name: many for name, many in alive.items() if name.startswith(f"{self._pool}-")}
             if not self.changes or slots != self.changes[-1].slots:
-                self.changes.append(Change(round(time.time() - self.began, 1), slots))
+                self.changes.append(SlotCountChange(round(time.time() - self.began, 1), slots))

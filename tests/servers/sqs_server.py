@@ -68,7 +68,7 @@ def running_sqs(folder: Path) -> Iterator[SqsServer]:
             stderr=subprocess.STDOUT,
             start_new_session=True,
         )
-    janitor.watch(process.pid)
+    janitor.register_process(process.pid)
     try:
         _wait_until_it_answers(port, process, log)
         yield SqsServer(port)

@@ -23,7 +23,7 @@ import pytest
 from soak_history import History
 
 from servers.postgres_server import DURABLE, PostgresServer, running_postgres
-from servers.rabbitmq_server import has_newer, running_node
+from servers.rabbitmq_server import has_newer_rabbitmq, running_node
 from servers.redis_cluster import running_cluster
 from servers.redis_faults import FaultyRedis
 from servers.waiting import eventually
@@ -139,7 +139,7 @@ def backend(request, tmp_path) -> Iterator[Backend]:
             if request.param == "redis":
                 yield Backend(*[redis.url] * 3, lambda: restart(redis), redis.frozen)
                 return
-            if not has_newer():
+            if not has_newer_rabbitmq():
                 pytest.skip("RabbitMQ 4 is not installed: run scripts/install-servers")
             node = stack.enter_context(running_node(tmp_path))
 

@@ -24,5 +24,5 @@ def test_a_process_of_this_host_is_known_to_have_ended():
 
 
 @pytest.mark.parametrize("holder", ["", "a host alone", f"{socket.gethostname()}:no number"])
-def test_a_holder_that_names_no_process_is_believed_to_live(holder):
+def test_holder_without_a_process_id_is_presumed_alive(holder):
     assert lease_holder_may_be_alive(holder)

@@ -56,7 +56,7 @@ def test_publish_updates_both_pages_and_deletes_superseded_results(tmp_path):
     for name in names:
         (tmp_path / name).write_text(json.dumps(run))
 
-    publish.publish(tmp_path / names[2], root=tmp_path)
+    publish.publish_results(tmp_path / names[2], root=tmp_path)
 
     for page in pages:
         assert tables.defaults_table(ROUNDS) in (tmp_path / page).read_text()

@@ -31,7 +31,7 @@ def test_the_more_urgent_the_work_the_bigger_its_number(plan):
 
 def test_each_kind_of_work_has_its_workers(plan):
     found = {
-        name: (pool.executor, pool.concurrency, pool.workers.min, pool.workers.max)
+        name: (pool.executor, pool.concurrency, pool.replica_range.min, pool.replica_range.max)
         for name, pool in plan.pools.items()
         if name != "everything"
     }

@@ -53,7 +53,7 @@ from celeriac.publish.shared import SharedPublisher
 from celeriac.runtime import POLICIES_SETTING, Runtime, attach_runtime, plan_with_only_policies
 from celeriac.security import install_message_guard
 from celeriac.tasks.policy import (
-    apply_policies,
+    apply_policies_to_all_tasks,
     apply_policy_to_bound_tasks,
     apply_policy_to_new_tasks,
     merge_declared_policy_with_plan,
@@ -259,7 +259,7 @@ def _install_celeriac_on_app(app: Celery, plan: Plan) -> Celery:
         apply_policy_to_new_tasks(app)
 
     def apply_task_policies_on_finalize(**_: Any) -> None:
-        apply_policies(app)
+        apply_policies_to_all_tasks(app)
 
     events: Any = app
     events.on_after_configure.connect(apply_plan_after_app_configured, weak=False)

@@ -159,7 +159,11 @@ class ResultBackend(Backend):
         should_store = store_result and not (request and request.ignore_result)
         with SLOT:
             if request and request.chord:
-                outcome = self._build_part_result(task_id, result, state, request) if should_store else None
+                outcome = (
+                    self._build_result_to_store_with_chord_part(task_id, result, state, request)
+                    if should_store
+                    else None
+                )
                 if self._add_success_to_chord(request, state, result, outcome):
                     return
             if should_store:
@@ -176,19 +180,21 @@ class ResultBackend(Backend):
         self.on_chord_part_return(request, state, result)
         return False
 
-    def _build_part_result(
+    def _build_result_to_store_with_chord_part(
         self, task_id: str, result: Any, state: str, request: Any
     ) -> PendingResultWrite | None:
         """Return the result to store along with a chord part, or None if it must be stored separately."""
         if not self.stores_result_with_part:
             return None
         is_batch = wire.CALLS in (getattr(request, "headers", None) or ())
-        if is_batch or request.chain or self._is_customized:
+        if is_batch or request.chain or self._has_overridden_store_methods:
             return None
-        return self._build_outcome(task_id, self.encode_result(result, state), state, None, request)
+        return self._build_pending_result_write(
+            task_id, self.encode_result(result, state), state, None, request
+        )
 
     @cached_property
-    def _is_customized(self) -> bool:
+    def _has_overridden_store_methods(self) -> bool:
         """Whether an application's subclass overrides a method that storing a result with its part would bypass."""
         methods = (self.store_result, self._store_result, self.on_chord_part_return)
         return any(not getattr(method, "__module__", "").startswith("celeriac.") for method in methods)
@@ -282,10 +288,10 @@ class ResultBackend(Backend):
         request: Any = None,
         **_: Any,
     ) -> Any:
-        BUFFER.put(self, self._build_outcome(task_id, result, state, traceback, request))
+        BUFFER.put(self, self._build_pending_result_write(task_id, result, state, traceback, request))
         return result
 
-    def _build_outcome(
+    def _build_pending_result_write(
         self, task_id: str, result: Any, state: str, traceback: str | None, request: Any
     ) -> PendingResultWrite:
         if not task_id:

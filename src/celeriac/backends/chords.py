@@ -215,17 +215,19 @@ class ChordBackend(ResultBackend):
             # Celery passes each remaining step of a failed chain as one task, even if the step is a group.
             self._fail_skipped_header_tasks(vars(request), state, result)
             return
-        self.record_part_and_finish_chord(self._build_part(request, state, result), request.chord)
+        self.record_part_and_finish_chord(
+            self._build_header_task_outcome(request, state, result), request.chord
+        )
 
     def _add_success_to_chord(
         self, request: Any, state: str, result: Any, outcome: PendingResultWrite | None
     ) -> bool:
         if outcome is None or not request.group or request.id != outcome.task_id:
             return super()._add_success_to_chord(request, state, result, outcome)
-        part = self._build_part(request, state, result, outcome)
+        part = self._build_header_task_outcome(request, state, result, outcome)
         return self.record_part_and_finish_chord(part, request.chord) is ChordAction.STORED
 
-    def _build_part(
+    def _build_header_task_outcome(
         self, request: Any, state: str, result: Any, outcome: PendingResultWrite | None = None
     ) -> HeaderTaskOutcome:
         # The store compares the part with the task's stored result, so write any buffered one first.
@@ -405,14 +407,16 @@ def _remove_errbacks_of_enclosing_chord(body: Signature) -> None:
     if not enclosing:
         return
     inherited = [
-        errback for task in (enclosing, *last_tasks_of_canvas(enclosing)) for errback in _errbacks(task)
+        errback
+        for task in (enclosing, *last_tasks_of_canvas(enclosing))
+        for errback in _errbacks_of_signature(task)
     ]
     for task in (body, *tasks):
-        if errbacks := _errbacks(task):
+        if errbacks := _errbacks_of_signature(task):
             task["options"]["link_error"] = [errback for errback in errbacks if errback not in inherited]
 
 
-def _errbacks(signature: Mapping[str, Any]) -> list[Any]:
+def _errbacks_of_signature(signature: Mapping[str, Any]) -> list[Any]:
     return list(maybe_list(signature["options"].get("link_error")) or ())
 
 

@@ -15,8 +15,8 @@ import msgspec
 from celeriac.backends.buffer import PendingResultWrite
 from celeriac.backends.sql_tables import (
     VERSION,
-    Dialect,
     Execute,
+    SqlDialect,
     escape_id_for_database,
     schema_statements,
     upsert_results_statement,
@@ -62,9 +62,9 @@ LISTENER_LOCK = 0x43656C4C
 _PARAMETER = re.compile(r"(?<![:\w]):(\w+)")
 
 
-def _build_postgres_dialect(url: PostgresUrl) -> Dialect:
+def _build_postgres_dialect(url: PostgresUrl) -> SqlDialect:
     prefix = url.qualified_table_name("celeriac_")
-    return Dialect(
+    return SqlDialect(
         prefix=prefix,
         types={
             "boolean": "boolean",
@@ -84,7 +84,7 @@ def _build_postgres_dialect(url: PostgresUrl) -> Dialect:
     )
 
 
-def _build_result_upsert_statement(dialect: Dialect) -> str:
+def _build_result_upsert_statement(dialect: SqlDialect) -> str:
     """Return the statement that stores the results of `_encode_batch`.
 
     Its value lists the stored ids, and says whether a process may be listening.

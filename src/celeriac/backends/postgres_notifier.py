@@ -60,10 +60,10 @@ class ResultNotifier:
 
     def __init__(self, database: PostgresDatabase) -> None:
         self.database = database
-        self._reset()
-        reset_after_fork(self, ResultNotifier._reset)
+        self._reset_after_fork()
+        reset_after_fork(self, ResultNotifier._reset_after_fork)
 
-    def _reset(self) -> None:
+    def _reset_after_fork(self) -> None:
         self._lock = threading.Lock()
         self._subscribers: dict[str, set[ResultSubscription]] = {}
         self._last_wait_at = 0.0

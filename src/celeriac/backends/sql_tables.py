@@ -17,7 +17,7 @@ VERSION = 1
 Execute = Callable[[str, Mapping[str, Any]], Any]
 
 
-class Dialect(NamedTuple):
+class SqlDialect(NamedTuple):
     """The SQL fragments that differ between databases.
 
     Attributes:
@@ -55,7 +55,7 @@ class ResultsDatabase(Protocol):
         step: The batch size for deletions.
     """
 
-    dialect: Dialect
+    dialect: SqlDialect
     step: AdaptiveBatchSize
 
     def autocommit_executor(self) -> AbstractContextManager[Execute]:
@@ -68,13 +68,13 @@ class ResultsDatabase(Protocol):
         """Store outcomes in order with `upsert_results_statement`, and return those that were rejected."""
 
     def task_ids_to_query_parameter(self, task_ids: Sequence[str]) -> Any:
-        """Convert ids to the parameter that `Dialect.one_of` expects."""
+        """Convert ids to the parameter that `SqlDialect.one_of` expects."""
 
     def reclaim_space(self, for_s: float) -> bool:
         """Reclaim disk space for up to `for_s`, and return whether more can be reclaimed."""
 
 
-def schema_statements(sql: Dialect) -> str:
+def schema_statements(sql: SqlDialect) -> str:
     """Return the schema's statements, each ending with a semicolon and a newline."""
     return _TABLES.format(p=sql.prefix, index=sql.prefix.rpartition(".")[2], **sql.types)
 
@@ -123,13 +123,13 @@ CREATE TABLE {p}chord_parts (
 """
 
 
-def unexpired_condition(sql: Dialect) -> str:
+def unexpired_condition(sql: SqlDialect) -> str:
     """Return the SQL condition that the row with the alias `r` has not expired."""
     return f"(r.expires_at IS NULL OR r.expires_at > {sql.now})"
 
 
 def written_by_later_attempt_condition(
-    sql: Dialect, line: str, generation: str, retries: str, deliveries: str
+    sql: SqlDialect, line: str, generation: str, retries: str, deliveries: str
 ) -> str:
     """Return the condition that result `r` was written by a later attempt than the given one."""
     return (
@@ -138,7 +138,7 @@ def written_by_later_attempt_condition(
     )
 
 
-def upsert_results_statement(sql: Dialect, source: str) -> str:
+def upsert_results_statement(sql: SqlDialect, source: str) -> str:
     """Return the statement that stores results according to the rules in `order`.
 
     `source` is a VALUES or SELECT clause that provides all columns in table order.
@@ -155,7 +155,7 @@ def upsert_results_statement(sql: Dialect, source: str) -> str:
     )
 
 
-def stored_result_and_superseded_query(sql: Dialect) -> str:
+def stored_result_and_superseded_query(sql: SqlDialect) -> str:
     """Return a query for the state and payload of `:task_id`, and whether a later attempt wrote them."""
     is_late = written_by_later_attempt_condition(
         sql,

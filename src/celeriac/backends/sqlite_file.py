@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 from celeriac.backends.buffer import BUFFER, PendingResultWrite
 from celeriac.backends.sql_tables import (
     VERSION,
-    Dialect,
     Execute,
+    SqlDialect,
     escape_id_for_database,
     schema_statements,
     upsert_results_statement,
@@ -32,7 +32,7 @@ from celeriac.stores.wal import WriteAheadLog
 #: Identifies a results file ("CelR" in ASCII).
 APPLICATION_ID = 0x43656C52
 _NOW = "((julianday('now') - 2440587.5) * 86400.0)"
-SQLITE = Dialect(
+SQLITE = SqlDialect(
     prefix="",
     types={
         "boolean": "integer",

@@ -40,7 +40,7 @@ from celeriac.redaction import shell_quote
 if TYPE_CHECKING:
     from celery import Celery
 
-    from celeriac.control.letters import LetterView, Outcome
+    from celeriac.control.letters import LetterOperationResult, LetterView
 
 
 @click.command("list")
@@ -314,7 +314,7 @@ def _predict_replay_failure(app: Celery, view: LetterView) -> str | None:
 
 
 def _print_replay_or_discard_outcome(
-    verb: str, done: str, outcome: Outcome, *, dry_run: bool, as_json: bool
+    verb: str, done: str, outcome: LetterOperationResult, *, dry_run: bool, as_json: bool
 ) -> int:
     """Print an operation's outcome and return the exit code."""
     if as_json:

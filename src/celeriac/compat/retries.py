@@ -61,12 +61,12 @@ def _build_exception_info(error: BaseException, frames: Any) -> Any:
     info: Any = stock_einfo.ExceptionInfo.__new__(stock_einfo.ExceptionInfo)
     info.type, info.internal = type(error), False
     info.tb = _cache_by_traceback_locations(stock_einfo.Traceback, frames)
-    info.traceback = format_exception(error)
+    info.traceback = format_exception_with_cached_frames(error)
     info.exception = stock_einfo.ExceptionWithTraceback(error, info.traceback)
     return info
 
 
-def format_exception(error: BaseException) -> str:
+def format_exception_with_cached_frames(error: BaseException) -> str:
     """Return the same text as `traceback.format_exception`, reusing the text of frames that were seen before."""
     chain = _chained_exceptions(error)
     messages = traceback.format_exception(error, limit=0)

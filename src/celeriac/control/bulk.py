@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Literal
 
 from celeriac.control import cancelling
 from celeriac.control.acting import audited_action, format_count
-from celeriac.control.letters import DeadLetterService, Outcome
+from celeriac.control.letters import DeadLetterService, LetterOperationResult
 from celeriac.control.operations import OperationProgress, OperationStopped
 from celeriac.plan import Plan
 from celeriac.records import LetterFilter
@@ -127,7 +127,7 @@ def _batches_until_stopped(ids: Sequence[str], progress: OperationProgress) -> I
         yield ids[start : start + _BATCH]
 
 
-def _add_outcome_to_progress(outcome: Outcome, progress: OperationProgress) -> None:
+def _add_outcome_to_progress(outcome: LetterOperationResult, progress: OperationProgress) -> None:
     progress.advance(len(outcome.done))
     for failure in outcome.failed:
         progress.record_failure(failure.error)

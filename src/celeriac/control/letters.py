@@ -18,7 +18,7 @@ from celeriac.deadletters import (
     DeadLetterRecorder,
     DeadLetterReplayer,
     DecodedCall,
-    Unreadable,
+    UnreadableTaskCall,
     already_resolved_error,
     decode_call,
     decode_call_or_empty,
@@ -55,18 +55,18 @@ class LetterView(msgspec.Struct, frozen=True, kw_only=True):
     children: tuple[str, ...]
 
 
-class Failure(msgspec.Struct, frozen=True, kw_only=True):
+class LetterOperationFailure(msgspec.Struct, frozen=True, kw_only=True):
     """A letter for which an operation failed, with the error message."""
 
     letter: str
     error: str
 
 
-class Outcome(msgspec.Struct, frozen=True, kw_only=True):
+class LetterOperationResult(msgspec.Struct, frozen=True, kw_only=True):
     """The ids of the letters for which an operation succeeded, or would in a dry run, and the failures."""
 
     done: tuple[str, ...]
-    failed: tuple[Failure, ...]
+    failed: tuple[LetterOperationFailure, ...]
 
 
 def letter_filter(
@@ -175,7 +175,7 @@ class DeadLetterService:
         children = tuple(self._records.ids(LetterFilter(replay_of=letter.id)))
         try:
             call = decode_call(letter, self._app.conf.accept_content, message_guard_of(self._app))
-        except Unreadable as error:
+        except UnreadableTaskCall as error:
             return LetterView(letter=letter, call=None, unreadable=str(error), children=children)
         return LetterView(letter=letter, call=call, unreadable=None, children=children)
 
@@ -191,7 +191,7 @@ class DeadLetterService:
         """Return a letter's call, or None if it cannot be decoded."""
         try:
             return decode_call(letter, self._app.conf.accept_content, message_guard_of(self._app))
-        except Unreadable:
+        except UnreadableTaskCall:
             return None
 
     def waiting_letter_ids_of_tasks(self, task_ids: Sequence[str]) -> list[str]:
@@ -232,7 +232,7 @@ class DeadLetterService:
         force: bool = False,
         dry_run: bool = False,
         on_progress: Callable[[], object] = lambda: None,
-    ) -> Outcome:
+    ) -> LetterOperationResult:
         """Send the tasks of these dead letters again, continuing after any failure.
 
         See `DeadLetterReplayer.replay` for `queue` and `force`.
@@ -269,7 +269,7 @@ class DeadLetterService:
 
     def discard(
         self, ids: Sequence[str], *, dry_run: bool = False, on_progress: Callable[[], object] = lambda: None
-    ) -> Outcome:
+    ) -> LetterOperationResult:
         """Discard letters permanently. They remain visible until their retention period ends."""
         if dry_run:
             return _apply_to_each_letter(ids, self._require_unresolved_letter, on_progress)
@@ -307,7 +307,7 @@ class DeadLetterService:
             fields["call"] = msgspec.structs.asdict(
                 decode_call(letter, self._app.conf.accept_content, message_guard_of(self._app))
             )
-        except Unreadable:
+        except UnreadableTaskCall:
             fields["call"] = None
         return fields
 
@@ -362,7 +362,7 @@ class DeadLetterService:
 
 def _apply_to_each_letter(
     ids: Sequence[str], operation: Callable[[str], object], on_progress: Callable[[], object]
-) -> Outcome:
+) -> LetterOperationResult:
     return _collect_successes_and_failures(
         ((letter_id, _run_catching_error(operation, letter_id)) for letter_id in ids), on_progress
     )
@@ -378,22 +378,24 @@ def _run_catching_error(operation: Callable[[str], object], letter_id: str) -> C
 
 def _collect_successes_and_failures(
     results: Iterable[tuple[str, CeleriacError | None]], on_progress: Callable[[], object]
-) -> Outcome:
+) -> LetterOperationResult:
     done: list[str] = []
-    failed: list[Failure] = []
+    failed: list[LetterOperationFailure] = []
     for letter_id, error in results:
         if error is None:
             done.append(letter_id)
         else:
-            failed.append(Failure(letter=letter_id, error=str(error)))
+            failed.append(LetterOperationFailure(letter=letter_id, error=str(error)))
         on_progress()
-    return Outcome(done=tuple(done), failed=tuple(failed))
+    return LetterOperationResult(done=tuple(done), failed=tuple(failed))
 
 
-def _describe_outcome_for_audit_log(done: str, outcome: Outcome) -> str:
+def _describe_outcome_for_audit_log(done: str, outcome: LetterOperationResult) -> str:
     failed = f", {format_count(len(outcome.failed), 'failure')}" if outcome.failed else ""
     return f"{done} {format_count(len(outcome.done), 'letter')}{failed}"
 
 
-# The name of earlier releases.
+# The names of earlier releases.
 Letters = DeadLetterService
+Failure = LetterOperationFailure
+Outcome = LetterOperationResult

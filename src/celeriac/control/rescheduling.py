@@ -13,7 +13,7 @@ from celeriac.compat.sending import describe_argument_mismatch
 from celeriac.control.acting import audited_action
 from celeriac.control.cancelling import unsupported_operation_error
 from celeriac.control.verdict import format_local_time
-from celeriac.deadletters import CallEdit, Unreadable, decode_call, edit_letter_call
+from celeriac.deadletters import CallEdit, UnreadableTaskCall, decode_call, edit_letter_call
 from celeriac.deadletters.call import decrypt_letter, encrypt_letter
 from celeriac.deadletters.letter import body_bytes
 from celeriac.errors import BrokerError
@@ -141,7 +141,7 @@ def _apply_new_eta_and_arguments(
     else:
         try:
             decode_call(letter, app.conf.accept_content, guard)
-        except Unreadable as error:
+        except UnreadableTaskCall as error:
             raise BrokerError(
                 "BROKER-027",
                 f"the call of task {headers['id']} cannot be changed: {error}. Nothing was changed.",

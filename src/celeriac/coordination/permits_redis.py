@@ -26,7 +26,7 @@ from celeriac.coordination.permits import (
     summarize_parked_positions,
 )
 from celeriac.coordination.permits_scripts import LIMIT_KEYS, SCRIPTS, SHARED_KEYS, to_ms
-from celeriac.stores.scripts import EncodedScriptKeys, Script
+from celeriac.stores.scripts import EncodedScriptKeys, LuaScript
 
 T = TypeVar("T")
 #: Limits per script call. A script blocks the server while it runs.
@@ -59,7 +59,9 @@ class RedisPermitStore:
     """
 
     def __init__(
-        self, run: Callable[[Script, EncodedScriptKeys, Sequence[Any]], Any], key: Callable[[str, str], str]
+        self,
+        run: Callable[[LuaScript, EncodedScriptKeys, Sequence[Any]], Any],
+        key: Callable[[str, str], str],
     ) -> None:
         self._run_script = run
         self._key = key

@@ -31,7 +31,7 @@ from celeriac.coordination.permits import (
     REFUSED,
     RESEND_AFTER,
 )
-from celeriac.stores.scripts import ALSO_WHEN_FULL, Script
+from celeriac.stores.scripts import ALSO_WHEN_FULL, LuaScript
 
 SHARED_KEYS = ("places", "limits", "index", "indexed", "aliases", "handoffs")
 LIMIT_KEYS = ("running", "runs", "called", "waiting", "messages")
@@ -539,6 +539,6 @@ _READING = {
     "summarize": _SUMMARIZE,
     "count": _COUNT,
 }
-SCRIPTS = {name: Script(_PRELUDE + text) for name, text in (_ADDING | _READING).items()} | {
-    name: Script(ALSO_WHEN_FULL + _PRELUDE + text) for name, text in _DRAINING.items()
+SCRIPTS = {name: LuaScript(_PRELUDE + text) for name, text in (_ADDING | _READING).items()} | {
+    name: LuaScript(ALSO_WHEN_FULL + _PRELUDE + text) for name, text in _DRAINING.items()
 }

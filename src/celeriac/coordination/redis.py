@@ -32,7 +32,7 @@ from celeriac.plan.brokers import redis_key_prefix_from_url
 from celeriac.stores.redis import open_redis
 from celeriac.stores.redis_errors import classify_error, error_message
 from celeriac.stores.redis_scripts import ScriptRunner
-from celeriac.stores.scripts import ALSO_WHEN_FULL, EncodedScriptKeys, Script
+from celeriac.stores.scripts import ALSO_WHEN_FULL, EncodedScriptKeys, LuaScript
 
 _NOW = "local t = redis.call('TIME'); local now = t[1] * 1000 + math.floor(t[2] / 1000)\n"
 
@@ -226,7 +226,7 @@ class RedisCoordination:
             "turn": _REQUEST_RATE_SLOT,
         }  # fmt: skip
         scripts = reads | {name: ALSO_WHEN_FULL + text for name, text in writes.items()}
-        self._scripts = {name: Script(text) for name, text in scripts.items()}
+        self._scripts = {name: LuaScript(text) for name, text in scripts.items()}
         self.permits: PermitStore = RedisPermitStore(self._run_script, self._redis_key)
 
     @property
@@ -353,7 +353,7 @@ class RedisCoordination:
         return self._run_script(self._scripts[name], keys, args)
 
     def _run_script(
-        self, script: Script, keys: Sequence[str] | EncodedScriptKeys, arguments: Sequence[Any]
+        self, script: LuaScript, keys: Sequence[str] | EncodedScriptKeys, arguments: Sequence[Any]
     ) -> Any:
         with self._translate_errors():
             return self._runner.run(script, keys, arguments)

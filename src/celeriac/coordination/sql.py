@@ -62,8 +62,8 @@ from celeriac.coordination.tables import (
 from celeriac.errors import CoordinationError, CoordinationUnavailable
 from celeriac.stores.sql import (
     close_engine,
-    dialect_insert,
     display_url,
+    insert_function_for_dialect,
     is_transient_database_error,
     open_connection,
     open_engine,
@@ -91,7 +91,7 @@ class SqlCoordination:
         self._engine = open_engine(url, folder)
         self._clock = clock
         self._is_sqlite = self._engine.dialect.name == "sqlite"
-        self._insert = dialect_insert(self._engine.dialect)
+        self._insert = insert_function_for_dialect(self._engine.dialect)
         self._is_ready = False
         self._clock_offset_s = 0.0
         self._pruned_at = clock.steady()

@@ -5,7 +5,7 @@ to the database, and `DeadLetterReplayer` publishes it to a task queue again. Ea
 source only after the destination has confirmed it, so a crash can repeat a step but cannot lose a letter.
 """
 
-from celeriac.deadletters.call import DecodedCall, Unreadable, decode_call
+from celeriac.deadletters.call import DecodedCall, UnreadableTaskCall, decode_call
 from celeriac.deadletters.edit import CallEdit, decode_call_or_empty, edit_letter_call, parse_path_value_pairs
 from celeriac.deadletters.letter import letter_from_message
 from celeriac.deadletters.lost_parts import LostChordMonitor
@@ -28,7 +28,7 @@ __all__ = [
     "LetterPublisher",
     "LostChordMonitor",
     "ReplayResult",
-    "Unreadable",
+    "UnreadableTaskCall",
     "already_resolved_error",
     "decode_call",
     "decode_call_or_empty",

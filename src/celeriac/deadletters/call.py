@@ -38,7 +38,7 @@ class DecodedCall(msgspec.Struct, frozen=True, kw_only=True):
     protocol: int = 2
 
 
-class Unreadable(Exception):
+class UnreadableTaskCall(Exception):
     """The message is not a valid task call. The exception message gives the reason."""
 
 
@@ -51,31 +51,33 @@ def decode_call(letter: Letter, accept_content: list[str], guard: MessageGuard |
         guard: The app's message security, if it has any.
 
     Raises:
-        Unreadable: If the message is malformed or the guard rejects it.
+        UnreadableTaskCall: If the message is malformed or the guard rejects it.
     """
     if guard is not None:
         try:
             letter = decrypt_letter(letter, guard)
         except SecurityError as refusal:
-            raise Unreadable(refusal.message) from refusal
+            raise UnreadableTaskCall(refusal.message) from refusal
     body = _decode_body(letter, accept_content)
     if "task" in letter.headers:
         return _decode_protocol_2_call(letter.headers, body)
     if not isinstance(body, dict):
-        raise Unreadable("neither the headers nor the body name a task")
+        raise UnreadableTaskCall("neither the headers nor the body name a task")
     task: Any = body.get("task")
     args, kwargs = body.get("args") or [], body.get("kwargs") or {}
     if not (_is_nonempty_string(task) and _is_nonempty_string(body.get("id"))):
-        raise Unreadable("neither the headers nor the body name a task and its id")
+        raise UnreadableTaskCall("neither the headers nor the body name a task and its id")
     if not (isinstance(args, list) and isinstance(kwargs, dict)):
-        raise Unreadable("its args are not a list, or its kwargs are not an object")
+        raise UnreadableTaskCall("its args are not a list, or its kwargs are not an object")
     return DecodedCall(task=task, args=args, kwargs=kwargs, embed={}, protocol=1)
 
 
 def _decode_body(letter: Letter, accept_content: list[str]) -> Any:
     accept = _prepare_accept(accept_content)
     if letter.content_type not in accept:
-        raise Unreadable(f"its content type is {letter.content_type!r}, which the app does not accept")
+        raise UnreadableTaskCall(
+            f"its content type is {letter.content_type!r}, which the app does not accept"
+        )
     try:
         if letter.content_type == JSON:
             return json.loads(letter.body)
@@ -83,20 +85,20 @@ def _decode_body(letter: Letter, accept_content: list[str]) -> Any:
             _dumps_json(_loads(letter.body, letter.content_type, letter.content_encoding, accept))
         )
     except (ValueError, TypeError, LookupError, RecursionError, KombuError) as error:
-        raise Unreadable(f"its body cannot be decoded ({error})") from error
+        raise UnreadableTaskCall(f"its body cannot be decoded ({error})") from error
 
 
 def _decode_protocol_2_call(headers: Mapping[str, Any], body: Any) -> DecodedCall:
     if not (_is_nonempty_string(headers.get("task")) and _is_nonempty_string(headers.get("id"))):
-        raise Unreadable("its headers lack the task name or the task id")
+        raise UnreadableTaskCall("its headers lack the task name or the task id")
     if not (isinstance(body, list) and len(body) == 3):
-        raise Unreadable("its body is not [args, kwargs, embed]")
+        raise UnreadableTaskCall("its body is not [args, kwargs, embed]")
     args, kwargs, embed = body
     if not (isinstance(args, list) and isinstance(kwargs, dict) and isinstance(embed, dict | None)):
-        raise Unreadable("its args are not a list, or its kwargs or embed are not objects")
+        raise UnreadableTaskCall("its args are not a list, or its kwargs or embed are not objects")
     for name, value in blank_invalid_task_headers(headers).items():
         if headers[name] != value:
-            raise Unreadable(f'its header "{name}" has an invalid value')
+            raise UnreadableTaskCall(f'its header "{name}" has an invalid value')
     return DecodedCall(task=headers["task"], args=args, kwargs=kwargs, embed=embed or {})
 
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from celeriac.deadletters.call import (
     JSON,
     DecodedCall,
-    Unreadable,
+    UnreadableTaskCall,
     blank_invalid_task_headers,
     decode_call,
     encrypt_letter,
@@ -48,7 +48,7 @@ def decode_call_or_empty(letter: Letter, app: Celery) -> DecodedCall:
     """Return a letter's call, or an empty call if its message cannot be decoded."""
     try:
         return decode_call(letter, app.conf.accept_content, message_guard_of(app))
-    except Unreadable:
+    except UnreadableTaskCall:
         # The callbacks of a forged message must not be signed with our key.
         embed = _recover_canvas_fields(letter) if message_guard_of(app) is None else dict(_EMPTY_EMBED)
         return DecodedCall(task=letter.task or "", args=[], kwargs={}, embed=embed)

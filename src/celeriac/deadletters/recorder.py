@@ -20,7 +20,7 @@ from celeriac.errors import BrokerUnavailable, RecordsError, RecordsUnavailable
 from celeriac.publish.shared import SharedPublisher
 from celeriac.records import Letter
 from celeriac.stopping import stop_on_signals
-from celeriac.transports.rabbitmq.delays import DELIVERY_COUNT, republish
+from celeriac.transports.rabbitmq.delays import DELIVERY_COUNT, republish_message_copy
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -175,7 +175,7 @@ class DeadLetterRecorder:
         if time.monotonic() < self._renew_after:
             return False
         try:
-            republish(self._publisher.publish, message, self._queue.name)
+            republish_message_copy(self._publisher.publish, message, self._queue.name)
         except Exception as error:  # Recording the letter is still possible, and makes the limit irrelevant.
             events.emit("deadletters", "rabbitmq.not_renewed", queue=self._queue.name, error=error)
             self._renew_after = time.monotonic() + _RENEW_BACKOFF_S

@@ -21,7 +21,7 @@ from kombu.exceptions import EncodeError
 from celeriac import events, wire
 from celeriac.alive import lease_holder_may_be_alive
 from celeriac.clock import SYSTEM, Clock
-from celeriac.deadletters.call import JSON, Unreadable, decode_call, decrypt_letter, encrypt_letter
+from celeriac.deadletters.call import JSON, UnreadableTaskCall, decode_call, decrypt_letter, encrypt_letter
 from celeriac.deadletters.gaps import fill_in_missing_chord_results
 from celeriac.errors import LetterError, QueueFull, SecurityError
 from celeriac.publish.shared import RawMessage, SharedPublisher
@@ -163,7 +163,7 @@ class DeadLetterReplayer:
         try:
             decode_call(letter, self._app.conf.accept_content, message_guard_of(self._app))
             fill_in_missing_chord_results(letter, self._app)
-        except Unreadable as error:
+        except UnreadableTaskCall as error:
             raise LetterError(
                 "LETTER-006",
                 f"dead letter {letter.id} cannot be replayed as it is: {error}.",

@@ -8,6 +8,6 @@ and they share one deadline. If a reading fails, only the rules that need it are
 """
 
 from celeriac.doctor.examination import DoctorReport, SkippedRule, run_rules, select_rules
-from celeriac.doctor.finding import Finding, Level, Rule
+from celeriac.doctor.finding import DoctorRule, Finding, Level
 
-__all__ = ["DoctorReport", "Finding", "Level", "Rule", "SkippedRule", "run_rules", "select_rules"]
+__all__ = ["DoctorReport", "DoctorRule", "Finding", "Level", "SkippedRule", "run_rules", "select_rules"]

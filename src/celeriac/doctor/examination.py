@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from celeriac.doctor.finding import Finding, Rule
+from celeriac.doctor.finding import DoctorRule, Finding
 from celeriac.doctor.rules import RULES
 from celeriac.doctor.snapshot import (
     READING_TIMEOUT_S,
@@ -56,7 +56,7 @@ def run_rules(
     plan: Plan,
     load: Callable[[], Celery],
     problems: Sequence[CeleriacError] = (),
-    rules: Iterable[Rule] = RULES,
+    rules: Iterable[DoctorRule] = RULES,
     within_s: float = READING_TIMEOUT_S,
 ) -> DoctorReport:
     """Evaluate rules against a plan's system. This changes nothing and raises nothing.
@@ -98,7 +98,7 @@ def run_rules(
     )
 
 
-def select_rules(named: Sequence[str]) -> tuple[Rule, ...]:
+def select_rules(named: Sequence[str]) -> tuple[DoctorRule, ...]:
     """Return the rules with the given names or codes, or all rules if none is given.
 
     Raises:
@@ -117,5 +117,5 @@ def select_rules(named: Sequence[str]) -> tuple[Rule, ...]:
     return tuple(rule for rule in RULES if not named or {rule.code, rule.name} & set(named))
 
 
-def _skipped_rule(rule: Rule, look: str, why: str) -> SkippedRule:
+def _skipped_rule(rule: DoctorRule, look: str, why: str) -> SkippedRule:
     return SkippedRule(code=rule.code, rule=rule.name, look=look, why=why)

@@ -35,7 +35,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     fix: str
 
 
-class Rule(msgspec.Struct, frozen=True, kw_only=True):
+class DoctorRule(msgspec.Struct, frozen=True, kw_only=True):
     """One check of `celeriac doctor`. Its code and name are stable across releases.
 
     Attributes:
@@ -56,12 +56,12 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
 
 def rule(
     *, code: str, name: str, level: Level, reads: tuple[str, ...] = (), needs_plan: bool = True
-) -> Callable[[Callable[[Any], Iterator[Finding]]], Rule]:
-    """Turn a function into a `Rule`, with its docstring as the description."""
+) -> Callable[[Callable[[Any], Iterator[Finding]]], DoctorRule]:
+    """Turn a function into a `DoctorRule`, with its docstring as the description."""
 
-    def make_rule(judge: Callable[[Any], Iterator[Finding]]) -> Rule:
+    def make_rule(judge: Callable[[Any], Iterator[Finding]]) -> DoctorRule:
         about = inspect.cleandoc(judge.__doc__ or "")
-        return Rule(
+        return DoctorRule(
             code=code, name=name, level=level, reads=reads, judge=judge, about=about, needs_plan=needs_plan
         )
 

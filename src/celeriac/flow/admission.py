@@ -280,7 +280,7 @@ class FlowAdmission:
             blocked._replace(message=with_deduplication_key(blocked.message)) for blocked in routing.blocked
         ]
         is_new = not any(_is_retry_or_deferral(message.headers) for message in messages)
-        was_skipping = self._store_deadline.is_skipping_store_after_timeout
+        was_skipping = self._store_timeout_runner.is_skipping_store_after_timeout
         try:
             handoffs = self._run_with_store_deadline(
                 lambda: self._dispatcher.park_blocked_messages(blocked, is_new=is_new), len(blocked)
@@ -403,10 +403,10 @@ class FlowAdmission:
 
     def _run_with_store_deadline(self, operation: Callable[[], T], messages: int = 1) -> T:
         _ = self._context.store  # Importing the driver does not count against the deadline.
-        return self._store_deadline.run_with_timeout(operation, messages)
+        return self._store_timeout_runner.run_with_timeout(operation, messages)
 
     @cached_property
-    def _store_deadline(self) -> StoreTimeoutRunner:
+    def _store_timeout_runner(self) -> StoreTimeoutRunner:
         if self._context.store_is_sqlite_file:
             # A file does not stop responding, but a busy machine can keep it locked for seconds.
             return StoreTimeoutRunner(self._deadline_s * 0.9, is_file=True)

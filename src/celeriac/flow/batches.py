@@ -64,14 +64,16 @@ class BatchCollector:
             self._names.permit_queue_name("batch", subject), "batch", 0, task, policy.batch.wait
         )
 
-    def emit_full_batches(self, limit: PermitQueueSpec) -> list[ParkedMessage]:
+    def build_full_batches(self, limit: PermitQueueSpec) -> list[ParkedMessage]:
         """Combine the parked calls into as many full batches as possible, and return the batches to publish."""
         batch = self._context.policy_for_task(limit.family).batch
         assert batch is not None
         parked = self._context.permits.read_limit_usage([limit.name])[0].parked
-        return self._emit_batches(limit.name, batch, parked // batch.size, min_size=batch.size)
+        return self._replace_parked_calls_with_batches(
+            limit.name, batch, parked // batch.size, min_size=batch.size
+        )
 
-    def emit_due_batches(self, limit: str) -> list[ParkedMessage]:
+    def build_due_batches(self, limit: str) -> list[ParkedMessage]:
         """Combine a queue's parked calls into at least one batch, even a partial one. Return the batches to publish."""
         permits = self._context.permits
         first = permits.first_parked_messages(limit, 1)
@@ -84,14 +86,16 @@ class BatchCollector:
             # The plan has changed, so each call runs by itself.
             return permits.release_next_parked_tasks(limit, UNLIMITED)
         count = max(permits.read_limit_usage([limit])[0].parked // batch.size, 1)
-        return self._emit_batches(limit, batch, count, min_size=1)
+        return self._replace_parked_calls_with_batches(limit, batch, count, min_size=1)
 
     def shortest_batch_wait(self) -> timedelta | None:
         """Return the shortest `wait` of the imported batch tasks, or None if there are none."""
         policies = self._context.registered_task_policies().values()
         return min((policy.batch.wait for policy in policies if policy.batch is not None), default=None)
 
-    def _emit_batches(self, limit: str, batch: Batch, count: int, min_size: int) -> list[ParkedMessage]:
+    def _replace_parked_calls_with_batches(
+        self, limit: str, batch: Batch, count: int, min_size: int
+    ) -> list[ParkedMessage]:
         handoffs: list[ParkedMessage] = []
         for _ in range(count):
             stored = self._context.permits.first_parked_messages(limit, batch.size)

@@ -191,7 +191,7 @@ class FlowControl:
             for limit in self.context.permits.active_limit_names(
                 self.context.names.permit_queue_name("batch", ""), UNLIMITED
             ):
-                self.dispatcher.publish_released_tasks(self.batches.emit_due_batches(limit))
+                self.dispatcher.publish_released_tasks(self.batches.build_due_batches(limit))
 
     def coordination_store_exists(self) -> bool:
         """Return whether the coordination store exists, without creating it."""

@@ -140,7 +140,7 @@ class TaskDependencyTracker:
                 state = outcomes[task_id] or self._context.read_result_state(task_id)
                 if state in states.READY_STATES:
                     if found is None or found.value != state.encode():
-                        self._store_outcome(task_id, state)
+                        self._store_final_task_state(task_id, state)
                     handoffs += store.permits.release_next_parked_tasks(queue.limit, UNLIMITED)
         return handoffs
 
@@ -277,7 +277,7 @@ class TaskDependencyTracker:
         except Exception:  # Each backend has its own errors. The sweeper asks again.
             return str(states.PENDING)
 
-    def _store_outcome(self, task_id: str, state: str) -> None:
+    def _store_final_task_state(self, task_id: str, state: str) -> None:
         store, key = self._context.store, task_outcome_document_key(task_id)
         while True:
             found = store.load_document(key)

@@ -309,7 +309,7 @@ class PermitDispatcher:
                 )
         for limit, message in {limit: message for message, limit in blocked}.items():
             if limit.kind == "batch":
-                handoffs += self._batches.emit_full_batches(limit)
+                handoffs += self._batches.build_full_batches(limit)
             elif limit.kind in ("after", "event") and self._dependencies.is_dependency_finished(
                 limit.name, message.headers
             ):

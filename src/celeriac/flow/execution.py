@@ -47,7 +47,7 @@ class _RunAttempt:
     is_waiting_for_shared_rate: bool = False
 
     @property
-    def task(self) -> str:
+    def task_name(self) -> str:
         return str(self.headers["task"])
 
     @property
@@ -135,13 +135,13 @@ class TaskRunLimitEnforcer:
                 limit,
                 f"{describe_dependency(*parse_dependency_header_item(headers[wire.AFTER][0]))} is waited for",
             )
-        if limit := self._rules.pause_blocking_task(run.policy, run.task, run.limit_key):
+        if limit := self._rules.pause_blocking_task(run.policy, run.task_name, run.limit_key):
             raise _must_queue_error(limit, f"{limit.family} is paused")
 
     def _acquire_permits(self, run: _RunAttempt, held: Collection[str]) -> None:
         limits: Sequence[PermitQueueSpec] = [
-            *self._rules.uniqueness_limit_for(run.policy, run.task, run.headers),
-            *self._rules.concurrency_limits_for(run.policy, run.task, run.limit_key),
+            *self._rules.uniqueness_limit_for(run.policy, run.task_name, run.headers),
+            *self._rules.concurrency_limits_for(run.policy, run.task_name, run.limit_key),
         ]
         ticket, position = permit_ticket_from_headers(run.headers), first_sent_at_us(run.headers)
         for limit in limits:
@@ -154,10 +154,10 @@ class TaskRunLimitEnforcer:
                 )
             except CoordinationError as error:
                 run.unused = []
-                emit("flow", "limit.blind", task=run.task, error=error.message)
+                emit("flow", "limit.blind", task=run.task_name, error=error.message)
                 raise NotNow(
                     "FLOW-013",
-                    f"{run.task} is deferred because its limits cannot be checked: {error.message}",
+                    f"{run.task_name} is deferred because its limits cannot be checked: {error.message}",
                     wait=OUTAGE_WAIT,
                     at=error.at,
                     fix=error.fix,
@@ -168,7 +168,7 @@ class TaskRunLimitEnforcer:
                 is_duplicate = limit.kind == "equal"
                 raise _must_queue_error(
                     limit,
-                    f"an equal {run.task} is running"
+                    f"an equal {run.task_name} is running"
                     if is_duplicate
                     else f"{explanations[limit.kind]} is reached",
                 )
@@ -176,7 +176,7 @@ class TaskRunLimitEnforcer:
 
     def _apply_rate_limits(self, run: _RunAttempt) -> None:
         task_id = run.headers["id"]
-        if rate := self._rules.task_rate_limit(run.policy, run.task, run.limit_key):
+        if rate := self._rules.task_rate_limit(run.policy, run.task_name, run.limit_key):
             rate.admit_or_defer_task(task_id, run.expires_in)
         if rate := self._rules.shared_rate_limit(run.policy):
             run.is_waiting_for_shared_rate = True

@@ -35,7 +35,7 @@ from celeriac.flow.dependencies import (
     task_outcome_document_key,
 )
 from celeriac.flow.dispatcher import reservation_ttl
-from celeriac.flow.identity import digest
+from celeriac.flow.identity import short_sha256_digest
 from celeriac.flow.key_names import PERMIT_KINDS
 from celeriac.flow.messages import decode_stored_message, encode_stored_message
 from celeriac.flow.overrides import READ_EVERY_S, LimitOverride, Pause, PauseAndOverrideStore
@@ -186,7 +186,7 @@ def _copy_permit_reservations(source: FlowContext, target: FlowContext) -> list[
 
 
 def _override_copied_marker_key(source: FlowContext, name: str, item: Pause | LimitOverride) -> str:
-    return f"moved:{digest(repr((source.plan.name, name, item)))}"
+    return f"moved:{short_sha256_digest(repr((source.plan.name, name, item)))}"
 
 
 def _mark_override_as_copied(

@@ -82,7 +82,7 @@ def is_unique_or_debounced(policy: Policy | None) -> bool:
     return policy is not None and (policy.unique is not None or policy.debounce is not None)
 
 
-def digest(text: str) -> str:
+def short_sha256_digest(text: str) -> str:
     """Return the 32-character digest that stands for a long or secret text."""
     return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:32]
 
@@ -99,7 +99,7 @@ def canonical_limit_key(task: Any, value: object) -> str:
         text = str(value)
     # Headers are not encrypted, so they must not reveal an argument that is.
     is_readable = len(text) <= _MAX_KEY_LENGTH and "\0" not in text and message_guard_of(task.app) is None
-    return text if is_readable else digest(text)
+    return text if is_readable else short_sha256_digest(text)
 
 
 def key_from_task_arguments(task: Any, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> str:
@@ -135,7 +135,7 @@ def deduplication_key(
     else:
         bound.apply_defaults()
         arguments = bound.arguments
-    return digest(_canonical_json(arguments, keeps_types=bool(policy.pickle)))
+    return short_sha256_digest(_canonical_json(arguments, keeps_types=bool(policy.pickle)))
 
 
 def require_key_argument(task: Any, key: str) -> None:
@@ -175,7 +175,7 @@ class CustomHeaderFingerprinter:
                 if previous.get(name) != significant.get(name) and (task, name) not in self._reported:
                     self._reported.add((task, name))
                     emit("flow", "flow.headers_differ", task=task, header=name)
-        return f"@{digest(_canonical_json(significant))[:24]}" if significant else ""
+        return f"@{short_sha256_digest(_canonical_json(significant))[:24]}" if significant else ""
 
     def _headers_that_distinguish_calls(self, headers: Mapping[str, Any]) -> dict[str, Any]:
         found = {

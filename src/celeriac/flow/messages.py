@@ -14,7 +14,7 @@ from celeriac import wire
 from celeriac.coordination.permits import task_id_of_ticket
 from celeriac.flow.key_names import digest_if_too_long
 from celeriac.publish.batching import EncodedMessage
-from celeriac.publish.spool import decode_record, encode_record
+from celeriac.publish.spool import decode_messages_from_record, encode_messages_as_record
 
 Headers = Mapping[str, Any]
 
@@ -97,7 +97,7 @@ def with_deduplication_key(message: EncodedMessage) -> EncodedMessage:
 
 def encode_stored_message(message: EncodedMessage) -> bytes:
     """Serialize a message for the coordination store."""
-    return encode_record([with_deduplication_key(message)])
+    return encode_messages_as_record([with_deduplication_key(message)])
 
 
 def decode_stored_message(payload: bytes) -> EncodedMessage:
@@ -106,5 +106,5 @@ def decode_stored_message(payload: bytes) -> EncodedMessage:
     Raises:
         ValueError: If the payload is not a message.
     """
-    (message,) = decode_record(payload)
+    (message,) = decode_messages_from_record(payload)
     return message

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from celeriac.coordination import ABSENT, Coordination, open_document_reader
 from celeriac.errors import CeleriacError, FlowError
-from celeriac.flow.identity import digest
+from celeriac.flow.identity import short_sha256_digest
 from celeriac.flow.key_names import StoreKeyNames
 from celeriac.plan import Plan, Policy, SharedLimit
 from celeriac.stores.forks import ProcessLocal
@@ -220,7 +220,7 @@ class PauseAndOverrideCache:
             kind, _, name = target.partition(":")
             if kind == "key":
                 # A long or encrypted key travels as its digest.
-                applies = key in (name, digest(name))
+                applies = key in (name, short_sha256_digest(name))
             else:
                 applies = fnmatchcase(task, name) if kind == "task" else queue == name
             if applies and pause.is_active(now):

@@ -79,7 +79,7 @@ class BlockedTaskStore:
 
     def count(self) -> Sequence[PendingCount]:
         """Count the blocked tasks by queue and reason, without reading their messages."""
-        if not self._store_exists():
+        if not self._coordination_store_exists():
             return []
         names, permits, now = self._names, self._context.permits, time.time()
         self._context.steering.refresh()
@@ -123,7 +123,7 @@ class BlockedTaskStore:
         """Return a blocked task with its reason, its position and the holders of the permits that it needs."""
         found = (
             self._find_task_and_queue_position(task_id, self._released_tasks_not_yet_published)
-            if self._store_exists()
+            if self._coordination_store_exists()
             else None
         )
         if found is None:
@@ -159,7 +159,7 @@ class BlockedTaskStore:
 
     def remove(self, selection: TaskFilter, queue: str | None, revoke: Revoke) -> Iterator[Sequence[str]]:
         """Revoke and remove the selected tasks."""
-        if not self._store_exists():
+        if not self._coordination_store_exists():
             return
         flow: FlowControl | None = None
         skipped: set[ParkedMessage] = set()
@@ -179,14 +179,14 @@ class BlockedTaskStore:
 
     def export(self, target: Celery) -> Iterator[Mapping[str, int]]:
         """Hand the blocked tasks, pauses and overrides over to an app with another coordination store."""
-        if self._store_exists():
+        if self._coordination_store_exists():
             yield from export_blocked_tasks(self._context, target)
 
     def close(self) -> None:
         """Close the connection to the store."""
         self._context.close()
 
-    def _store_exists(self) -> bool:
+    def _coordination_store_exists(self) -> bool:
         self._is_open = self._is_open or tables_exist(self._plan.coordination, self._plan.folder)
         return self._is_open
 
@@ -210,7 +210,7 @@ class BlockedTaskStore:
         )
 
     def _select_tasks(self, selection: TaskFilter, queue: str | None) -> Iterator[_BlockedTask]:
-        if not self._store_exists():
+        if not self._coordination_store_exists():
             return
         tasks: Iterable[_BlockedTask]
         if selection.ids is not None:

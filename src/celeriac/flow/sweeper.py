@@ -201,7 +201,7 @@ class BlockedTaskSweeper:
                 kind, family
             ):
                 return _SweepResult([], timedelta(seconds=1))  # Only another worker has imported the task.
-            return _SweepResult(self._batches.emit_due_batches(due.limit))
+            return _SweepResult(self._batches.build_due_batches(due.limit))
         if kind == "paused":
             self._context.steering.refresh()
             in_force = {

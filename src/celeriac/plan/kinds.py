@@ -89,7 +89,7 @@ class FieldType(msgspec.Struct, frozen=True, kw_only=True):
     struct: type[msgspec.Struct] | None = None
 
 
-class Field(msgspec.Struct, frozen=True, kw_only=True):
+class PlanKeyField(msgspec.Struct, frozen=True, kw_only=True):
     """The name, type and default of a key in a plan table."""
 
     name: str
@@ -99,7 +99,7 @@ class Field(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @cache
-def table_fields_by_name(struct: type[msgspec.Struct]) -> dict[str, Field]:
+def table_fields_by_name(struct: type[msgspec.Struct]) -> dict[str, PlanKeyField]:
     """Return the fields of a table of the plan, by name."""
     hints = get_type_hints(struct, include_extras=True)
     fields = {}
@@ -110,7 +110,7 @@ def table_fields_by_name(struct: type[msgspec.Struct]) -> dict[str, Field]:
         if field.default_factory is not msgspec.NODEFAULT:
             factory: Callable[[], Any] = field.default_factory
             default = factory()
-        fields[field.name] = Field(
+        fields[field.name] = PlanKeyField(
             name=field.name,
             kind=field_type_from_annotation(hints[field.name]),
             required=default is msgspec.NODEFAULT,

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from celeriac.plan.kinds import Field, FieldType, parse_struct_docstring, table_fields_by_name
+from celeriac.plan.kinds import FieldType, PlanKeyField, parse_struct_docstring, table_fields_by_name
 from celeriac.plan.locations import CELERIAC_TABLE_KEYS
 from celeriac.plan.model import Plan
 from celeriac.units import format_duration, format_size
@@ -63,7 +63,7 @@ def _object_schema(metadata: dict[str, Any], properties: dict[str, Any]) -> dict
     return {**metadata, "type": "object", "properties": properties, "additionalProperties": False}
 
 
-def _description_and_default_keywords(text: str | None, field: Field) -> dict[str, Any]:
+def _description_and_default_keywords(text: str | None, field: PlanKeyField) -> dict[str, Any]:
     metadata: dict[str, Any] = {"description": text} if text else {}
     default = default_value_as_toml(field.kind, field.default)
     if not field.required and default not in (None, "", [], {}):

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from celeriac.plan.kinds import Field, FieldType, describe_accepted_values, table_fields_by_name
+from celeriac.plan.kinds import FieldType, PlanKeyField, describe_accepted_values, table_fields_by_name
 from celeriac.plan.model import Plan
 from celeriac.plan.report import PlanPath, ProblemReport, spelling_suggestion_or_fix, truncate_text
 from celeriac.plan.suggestions import suggest_fix_for_unknown_table_key
@@ -55,7 +55,7 @@ class PlanValueConverter:
         return self._convert_struct_fields(table_fields_by_name(Plan), values, ())
 
     def _convert_struct_fields(
-        self, fields: dict[str, Field], values: Mapping[str, Any], path: PlanPath
+        self, fields: dict[str, PlanKeyField], values: Mapping[str, Any], path: PlanPath
     ) -> dict[str, Any]:
         converted = {}
         for name, value in values.items():
@@ -272,7 +272,7 @@ class PlanValueConverter:
         )
         return _INVALID
 
-    def _report_missing_key(self, field: Field, path: PlanPath) -> None:
+    def _report_missing_key(self, field: PlanKeyField, path: PlanPath) -> None:
         self._report.add(
             (*path, field.name),
             "PLAN-013",

@@ -14,7 +14,7 @@ from celeriac.publish.batching import EncodedMessage
 from celeriac.publish.confirmed import PartlyRejected
 from celeriac.publish.publisher import Publisher
 from celeriac.publish.shared import RaisingFallback, create_publishing_connection
-from celeriac.publish.spool import Spool, SpoolRecord, UnreadableRecord, decode_record
+from celeriac.publish.spool import Spool, SpoolRecord, UnreadableRecord, decode_messages_from_record
 from celeriac.runtime import runtime_of, sending_settings
 from celeriac.stores.loops import BackgroundLoop
 
@@ -91,7 +91,7 @@ def publish_and_delete_records(
     readable: list[tuple[SpoolRecord, list[EncodedMessage]]] = []
     for record in records:
         try:
-            readable.append((record, decode_record(record.payload)))
+            readable.append((record, decode_messages_from_record(record.payload)))
         except UnreadableRecord as unreadable:
             store.quarantine(record.number, str(unreadable))
     # The broker recognizes an unconfirmed send by its original batch, so such a record must be sent alone.

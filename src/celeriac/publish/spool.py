@@ -71,7 +71,7 @@ class Spool:
 
     def store_messages(self, messages: Sequence[EncodedMessage]) -> None:
         """Store messages as one record. Once this returns, they survive a power failure."""
-        payload = encode_record(messages)
+        payload = encode_messages_as_record(messages)
         with self._open_transaction() as db:
             size = len(payload)
             used_bytes = db.execute("SELECT coalesce(sum(bytes), 0) FROM records").fetchone()[0]
@@ -201,7 +201,7 @@ class UnreadableRecord(ValueError):
     """A record is damaged."""
 
 
-def encode_record(messages: Sequence[EncodedMessage]) -> bytes:
+def encode_messages_as_record(messages: Sequence[EncodedMessage]) -> bytes:
     """Serialize messages as a record, giving each an idempotency key."""
     record = uuid4().hex
     return dumps(
@@ -232,7 +232,7 @@ def _encode_message(message: EncodedMessage, idempotency_key: str) -> dict[str, 
     }
 
 
-def decode_record(payload: bytes) -> list[EncodedMessage]:
+def decode_messages_from_record(payload: bytes) -> list[EncodedMessage]:
     """Deserialize a record. Raise `UnreadableRecord` for any invalid input."""
     try:
         return [_decode_message(entry) for entry in loads(payload)]

@@ -9,7 +9,7 @@ from uuid import uuid4
 import msgspec
 from sqlalchemy import and_, insert, or_, select
 
-from celeriac.records.database import Database
+from celeriac.records.database import RecordsDatabase
 from celeriac.records.letter import escape_for_storage
 from celeriac.records.schema import audit
 
@@ -38,7 +38,7 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
     id: str = msgspec.field(default_factory=lambda: uuid4().hex)
 
 
-class AuditLog(Database):
+class AuditLog(RecordsDatabase):
     """The audit log in a records database."""
 
     def add_entry(self, entry: AuditEntry) -> None:

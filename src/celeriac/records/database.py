@@ -42,7 +42,7 @@ _POSTGRES_RUNS_LOCK = 0x72756E73
 _RECLAIM_SPACE_S = 0.05
 
 
-class Database:
+class RecordsDatabase:
     """A records database. Several threads and processes can use it concurrently.
 
     Methods raise `RecordsUnavailable` if the database is temporarily unavailable, and `RecordsError` otherwise.

@@ -19,7 +19,7 @@ from sqlalchemy import Connection, func, select
 from celeriac.records.faults import fault_id
 from celeriac.records.letter import Letter
 from celeriac.records.schema import letters
-from celeriac.stores.sql import dialect_insert
+from celeriac.stores.sql import insert_function_for_dialect
 
 _FIELDS = tuple(Letter.__struct_fields__)
 _dumps: Callable[[Any], str] = kombu_json.dumps
@@ -117,7 +117,7 @@ def insert_letters_if_new(
 def _insert_letter_rows(connection: Connection, rows: list[dict[str, Any]], *, has_faults: bool) -> int:
     if not has_faults:
         rows = [{name: value for name, value in row.items() if name != "fault"} for row in rows]
-    insert = dialect_insert(connection.dialect)
+    insert = insert_function_for_dialect(connection.dialect)
     # Count the returned rows, because PostgreSQL reports no row count for a bulk insert.
     statement = insert(letters).on_conflict_do_nothing(index_elements=["id"]).returning(letters.c.id)
     return len(connection.execute(statement, rows).all())

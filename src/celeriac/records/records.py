@@ -23,7 +23,7 @@ from sqlalchemy import (
     update,
 )
 
-from celeriac.records.database import Database, sql_glob_condition, sql_prefix_condition
+from celeriac.records.database import RecordsDatabase, sql_glob_condition, sql_prefix_condition
 from celeriac.records.faults import Fault
 from celeriac.records.letter import Letter, LetterCount, LetterFilter, State
 from celeriac.records.letter_rows import insert_letters_if_new, letter_from_row, letter_to_row, settled_at
@@ -45,7 +45,7 @@ _NEWEST_LETTER_OF_FAULT = (
 )
 
 
-class DeadLetterStore(Database):
+class DeadLetterStore(RecordsDatabase):
     """The dead letters in a records database."""
 
     def insert_letters(self, batch: Sequence[Letter]) -> int:

@@ -28,7 +28,7 @@ from sqlalchemy import (
 from sqlalchemy.sql.base import ReadOnlyColumnCollection
 
 from celeriac.records.database import (
-    Database,
+    RecordsDatabase,
     sql_glob_condition,
     sql_prefix_condition,
     sql_substring_condition,
@@ -92,7 +92,7 @@ _DEAD_LETTER_COLUMNS = (
 )
 
 
-class RunStore(Database):
+class RunStore(RecordsDatabase):
     """The task runs in a records database."""
 
     _has_stats_tables = False
@@ -308,7 +308,7 @@ def _run_filter_to_sql(wanted: RunFilter, dialect: str, columns: Columns = runs.
 def merge_and_store_runs(connection: Connection, batch: Iterable[Run]) -> int:
     """Merge runs with their stored history and dead letters, store them, and return the number of tasks.
 
-    The caller must hold the lock of `Database._transaction_with_merge_lock`.
+    The caller must hold the lock of `RecordsDatabase._transaction_with_merge_lock`.
     """
     merged, _ = _merge_with_stored_runs_and_letters(connection, batch)
     _upsert_runs(connection, merged)

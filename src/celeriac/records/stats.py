@@ -29,7 +29,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.dialects import postgresql, sqlite
 
-from celeriac.records.database import Database
+from celeriac.records.database import RecordsDatabase
 from celeriac.records.run import EventDetail, Run, RunEvent, RunRecord, compute_run_outcome
 from celeriac.records.tally import AttemptMeasurements, AttemptTotals
 
@@ -85,7 +85,7 @@ class StatsRow(NamedTuple):
     tally: AttemptTotals
 
 
-class StatsStore(Database):
+class StatsStore(RecordsDatabase):
     """The statistics in a records database."""
 
     def stats_by_task(
@@ -178,7 +178,7 @@ class StatsStore(Database):
 
 def create_stats_tables(connection: Connection) -> None:
     """Create the tables if they are missing. The caller must hold the lock of
-    `Database._transaction_with_merge_lock`.
+    `RecordsDatabase._transaction_with_merge_lock`.
     """
     _metadata.create_all(connection)
 
@@ -191,7 +191,7 @@ def add_attempts_to_stats(
     Comparing with the stored history means that an event which two recorders receive is counted once.
 
     Args:
-        connection: A transaction from `Database._transaction_with_merge_lock`.
+        connection: A transaction from `RecordsDatabase._transaction_with_merge_lock`.
         records: The updated runs.
         before: The previously stored runs by task id.
         now: The current time. Attempts that are too old for a period are not added to it.

@@ -122,7 +122,7 @@ class ProcessLocal(Generic[T]):
         self._factory = factory
         self._lock = threading.RLock()
         self._value: T | None = None
-        reset_after_fork(self, ProcessLocal._reset)
+        reset_after_fork(self, ProcessLocal._reset_after_fork)
 
     def get(self) -> T:
         """Return this process's value, creating it if necessary."""
@@ -142,7 +142,7 @@ class ProcessLocal(Generic[T]):
             value, self._value = self._value, None
         return value
 
-    def _reset(self) -> None:
+    def _reset_after_fork(self) -> None:
         if self._value is not None:
             protect_inherited_from_gc(self._value)
         self._lock, self._value = threading.RLock(), None

@@ -11,7 +11,7 @@ from celeriac.compat.redis_connection import create_unpooled_connection, socket_
 from celeriac.polling import wait_until_readable
 from celeriac.stores.forks import reset_after_fork, reset_if_forked
 from celeriac.stores.resp import Argument
-from celeriac.stores.scripts import EncodedScriptKeys, Script, encode_script_call
+from celeriac.stores.scripts import EncodedScriptKeys, LuaScript, encode_script_call
 
 
 class ScriptRunner:
@@ -23,7 +23,7 @@ class ScriptRunner:
         reset_after_fork(self, ScriptRunner._drop_connections_after_fork)
 
     def run(
-        self, script: Script, keys: Sequence[str] | EncodedScriptKeys, arguments: Sequence[Argument]
+        self, script: LuaScript, keys: Sequence[str] | EncodedScriptKeys, arguments: Sequence[Argument]
     ) -> Any:
         """Run a script once and return its reply, sending the source if the server has not cached it.
 

@@ -19,7 +19,7 @@ end
 _EVALSHA = b"$7\r\nEVALSHA\r\n$40\r\n%b\r\n"
 
 
-class Script:
+class LuaScript:
     """A Lua script, with its source (`text`) and the hash that EVALSHA uses (`sha`)."""
 
     def __init__(self, text: str) -> None:
@@ -37,7 +37,7 @@ class EncodedScriptKeys:
 
 
 def encode_script_call(
-    script: Script,
+    script: LuaScript,
     keys: Sequence[str] | EncodedScriptKeys,
     arguments: Sequence[Argument],
     *,
@@ -50,6 +50,6 @@ def encode_script_call(
     return b"".join((count, command, packed.wire, *encode_arguments(arguments)))
 
 
-def read_script(path: Path) -> Script:
+def read_script(path: Path) -> LuaScript:
     """Read a script from a `.lua` file."""
-    return Script(path.read_text())
+    return LuaScript(path.read_text())

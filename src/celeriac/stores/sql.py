@@ -76,7 +76,7 @@ def open_engine(url: str, folder: Path) -> Engine:
     return engine
 
 
-def dialect_insert(dialect: Dialect) -> Any:
+def insert_function_for_dialect(dialect: Dialect) -> Any:
     """Return the dialect's `insert`, which supports ON CONFLICT, without importing the other dialect."""
     return importlib.import_module(f"sqlalchemy.dialects.{dialect.name}").insert
 

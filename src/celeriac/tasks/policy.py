@@ -61,7 +61,7 @@ def merge_declared_policy_with_plan(plan: Plan, name: str, declared: Policy | No
     return msgspec.structs.replace(declared, **overrides)
 
 
-def apply_policy(task: Any, policy: Policy) -> None:
+def copy_policy_to_task_attributes(task: Any, policy: Policy) -> None:
     """Copy a policy into the attributes that Celery reads from a task instance or class.
 
     The queue is not copied, because the app's router selects it. `max_retries` is, so that the retry limit also
@@ -93,7 +93,7 @@ def _apply_result_settings(task: Any, results: TaskResults) -> None:
         task.result_compression = results.compression
 
 
-def apply_policies(app: Any) -> None:
+def apply_policies_to_all_tasks(app: Any) -> None:
     """Apply the policies to all registered tasks, including those that do not derive from `celeriac.Task`.
 
     This is idempotent, and never modifies `celery.Task` itself.
@@ -113,7 +113,7 @@ def apply_policies(app: Any) -> None:
         declared = getattr(task, "policy", None)
         policy = effective_policy(app, task.name, declared)
         if policy != declared:
-            apply_policy(task, policy)
+            copy_policy_to_task_attributes(task, policy)
         if policy.retry is not None:
             exception_classes(policy.retry.on)
         if policy.breaker is not None:
@@ -134,7 +134,7 @@ def apply_policy_to_bound_tasks(app: Any) -> None:
         wrap_apply_async(type(task))
         policy = effective_policy(app, task.name, getattr(task, "policy", None))
         if policy != Policy():
-            apply_policy(task, policy)
+            copy_policy_to_task_attributes(task, policy)
             clear_cached_send_options(task)
 
 
@@ -151,7 +151,7 @@ class _PolicyAnnotation:
         if wrap_apply_async(task) and task.name:
             policy = effective_policy(task.app, task.name, getattr(task, "policy", None))
             if policy != Policy():
-                apply_policy(task, policy)
+                copy_policy_to_task_attributes(task, policy)
 
     def annotate_any(self) -> None:
         """Leave the attributes of all tasks to the app's own annotations."""

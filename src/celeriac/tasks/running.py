@@ -31,7 +31,12 @@ from celeriac.errors import AppError, CoordinationError, NotNow, Unmet
 from celeriac.events import emit
 from celeriac.flow import FlowControl
 from celeriac.flow.exceptions import OUTAGE_WAIT, Deferred, Superseded, deferral_reason
-from celeriac.flow.identity import deduplication_key, digest, key_from_task_arguments, policy_has_flow_control
+from celeriac.flow.identity import (
+    deduplication_key,
+    key_from_task_arguments,
+    policy_has_flow_control,
+    short_sha256_digest,
+)
 from celeriac.flow.messages import time_header_to_epoch_seconds
 from celeriac.hooks import run_from_request
 from celeriac.plan import Policy
@@ -274,7 +279,7 @@ def _deferral_dedup_key(request: Any, headers: Mapping[str, Any]) -> str:
         headers.get(name) for name in (wire.PLACE, wire.EDITION, wire.GENERATION, wire.HELD, wire.DEATHS)
     ]
     queue = delivery.get("queue") or delivery.get("routing_key")
-    return wire.HELD_ONCE + digest(repr([request.id, request.retries, queue, *counters]))
+    return wire.HELD_ONCE + short_sha256_digest(repr([request.id, request.retries, queue, *counters]))
 
 
 def _record_success_for_dependents(task: Any, flow: FlowControl) -> None:

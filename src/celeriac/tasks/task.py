@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 import celery
 
 from celeriac.plan import Policy
-from celeriac.tasks.policy import REQUEST, STRATEGY, apply_policy, effective_policy
+from celeriac.tasks.policy import REQUEST, STRATEGY, copy_policy_to_task_attributes, effective_policy
 from celeriac.tasks.running import wrap_task_run
 from celeriac.tasks.sending import can_skip_send_policy, send_with_policy
 
@@ -35,7 +35,7 @@ class Task(celery.Task):
         """Apply the policy when Celery binds the task to its app."""
         super().on_bound(app)
         if cls.name:
-            apply_policy(cls, effective_policy(app, cls.name, cls.policy))
+            copy_policy_to_task_attributes(cls, effective_policy(app, cls.name, cls.policy))
 
     def apply_async(
         self,

@@ -69,9 +69,9 @@ class CountOnlyBrokerAdmin:
 
     def read_queues(self, connection: Any, only: Collection[str] | None) -> list[QueueState]:
         """Read the state of the queues over an open connection."""
-        return [_read_queue_state_passively(connection, name) for name in self.queue_names(only)]
+        return [_read_queue_state_passively(connection, name) for name in self.queue_names_to_report(only)]
 
-    def queue_names(self, only: Collection[str] | None) -> Collection[str]:
+    def queue_names_to_report(self, only: Collection[str] | None) -> Collection[str]:
         """Return the queues to report."""
         return self.settings.queues if only is None else only
 

@@ -10,16 +10,16 @@ from __future__ import annotations
 from celeriac.tutorial.processes import install_exit_signal_handlers
 from celeriac.tutorial.projects import existing_project_session, sample_project_session
 from celeriac.tutorial.roles import ROLES, TaskCall, TutorialTasks, parse_tutorial_task_settings
-from celeriac.tutorial.screen import EnterPrompt, NonInteractivePrompt, Prompt, TutorialScreen
+from celeriac.tutorial.screen import ContinuePrompt, EnterPrompt, NonInteractivePrompt, TutorialScreen
 from celeriac.tutorial.session import TutorialSession
 from celeriac.tutorial.tour import STEPS, run_steps, select_steps
 
 __all__ = [
     "ROLES",
     "STEPS",
+    "ContinuePrompt",
     "EnterPrompt",
     "NonInteractivePrompt",
-    "Prompt",
     "TaskCall",
     "TutorialScreen",
     "TutorialSession",

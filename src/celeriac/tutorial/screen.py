@@ -191,7 +191,7 @@ def _format_count_or_unknown(value: int | None) -> str:
     return "?" if value is None else str(value)
 
 
-class Prompt(Protocol):
+class ContinuePrompt(Protocol):
     """Decides when the tutorial continues."""
 
     def wait(self, what_comes: str) -> None:

@@ -21,7 +21,7 @@ from celeriac.runtime import runtime_of
 from celeriac.tutorial.counts import QueueAndTaskInspector, QueueMessageCounts
 from celeriac.tutorial.processes import TutorialProcessGroup, exit_if_signalled
 from celeriac.tutorial.roles import TaskCall, TutorialTasks
-from celeriac.tutorial.screen import NonInteractivePrompt, Prompt, TutorialScreen
+from celeriac.tutorial.screen import ContinuePrompt, NonInteractivePrompt, TutorialScreen
 
 if TYPE_CHECKING:
     from celeriac.records import Letter
@@ -54,7 +54,7 @@ class TutorialSession:
         self.plan: Plan = runtime_of(app).plan
         self.roles = roles
         self.screen = screen
-        self.prompt: Prompt = NonInteractivePrompt()
+        self.prompt: ContinuePrompt = NonInteractivePrompt()
         self.processes = TutorialProcessGroup(self.plan.folder, environ, logs)
         self.counts = QueueAndTaskInspector(self.plan, app)
         self.sent: list[str] = []

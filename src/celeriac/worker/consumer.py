@@ -28,7 +28,11 @@ from celeriac.plan.brokers import connection_capabilities
 from celeriac.redaction import sanitize
 from celeriac.runtime import DelayScheduler, release_tasks_waiting_on_ended_task, runtime_of
 from celeriac.security import message_guard_of
-from celeriac.tasks.policy import apply_policies, cap_soft_time_limit_at_hard_limit, set_default_time_limit
+from celeriac.tasks.policy import (
+    apply_policies_to_all_tasks,
+    cap_soft_time_limit_at_hard_limit,
+    set_default_time_limit,
+)
 from celeriac.transports.connection import Connection
 from celeriac.transports.driver import channel_extensions_or_default, transport_extensions_or_default
 from celeriac.transports.rabbitmq.alarms import ALARMS
@@ -59,7 +63,7 @@ class Consumer(CeleryConsumer):
     def __init__(self, on_task_request: Callable[[Any], None], **options: Any) -> None:
         app, worker = options["app"], options["controller"]
         # Apply policies before the pool forks, so that its processes inherit them.
-        apply_policies(app)
+        apply_policies_to_all_tasks(app)
         guard = message_guard_of(app)
         if guard is not None:
             guard.require_keys()
@@ -115,7 +119,7 @@ class Consumer(CeleryConsumer):
 
     def update_strategies(self) -> None:
         """Apply policies to newly registered tasks, then build the strategies of all tasks."""
-        apply_policies(self.app)
+        apply_policies_to_all_tasks(self.app)
         extend_custom_request_classes(self.app)
         for task in self.app.tasks.values():
             cap_soft_time_limit_at_hard_limit(task, self.controller.soft_time_limit)

@@ -321,15 +321,15 @@ def _disconnect(connection: Any) -> None:
 
 
 def _intercept_redis() -> None:
-    from celeriac.stores.scripts import Script
+    from celeriac.stores.scripts import LuaScript
 
-    define = Script.__init__
+    define = LuaScript.__init__
 
-    def define_intercepted(script: Script, text: str) -> None:
+    def define_intercepted(script: LuaScript, text: str) -> None:
         define(script, _REDIS_PRELUDE + text)
         _scripts[script.sha] = script.text
 
-    Script.__init__ = define_intercepted
+    LuaScript.__init__ = define_intercepted
     base = redis.connection.AbstractConnection
     send, read = base.send_packed_command, base.read_response
 

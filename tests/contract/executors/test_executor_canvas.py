@@ -138,7 +138,7 @@ def test_chunks_are_a_group_of_starmaps(shop: Any) -> None:
     assert cut.group().apply_async().get(timeout=WITHIN_S) == [[0, 2, 4, 6], [8, 10, 12, 14], [16, 18]]
 
 
-def test_a_link_is_called_with_the_value_and_an_immutable_one_without(shop: Any) -> None:
+def test_link_receives_the_result_unless_it_is_immutable(shop: Any) -> None:
     key = shop.key()
     result = shop.send(
         "add", 2, 3, link=[shop.sig("record", key), shop.sig("record", key, "fixed").set(immutable=True)]

@@ -44,7 +44,7 @@ def test_worker_command_is_found_in_every_kind_of_file(tmp_path, name, text):
     assert line.at.startswith(name)
 
 
-def test_the_same_worker_in_two_files_is_one(tmp_path):
+def test_same_worker_in_two_files_is_reported_once(tmp_path):
     for name in ("Procfile", "start.sh"):
         (tmp_path / name).write_text("celery -A shop worker -Q low\n")
     assert [line.at for line in find_celery_command_lines(tmp_path)] == ["Procfile:1"]
@@ -100,7 +100,7 @@ def test_beat_is_distinguished_from_a_worker_and_comments_are_ignored(tmp_path):
         "\0",
     ],
 )
-def test_no_line_however_odd_breaks_the_reading(tmp_path, text):
+def test_odd_command_lines_do_not_break_discovery(tmp_path, text):
     (tmp_path / "start.sh").write_text(text)
     find_celery_command_lines(tmp_path)
 

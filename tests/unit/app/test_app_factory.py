@@ -81,7 +81,7 @@ def test_namespaced_settings_override_the_defaults():
     assert adopted(namespaced).conf.task_acks_late is False
 
 
-def test_a_setting_that_celery_does_not_have_is_refused_with_the_nearest():
+def test_unknown_celery_setting_is_rejected_with_a_suggestion():
     with pytest.raises(AppError, match="task_acks_late") as refused:
         celeriac.create_app(plan(), task_ack_late=True)
     assert refused.value.code == "APP-001"
@@ -155,7 +155,7 @@ def test_sqlite_paths_are_taken_from_the_plans_folder_and_nothing_is_made_yet(tm
     assert not (tmp_path / ".celeriac").exists()
 
 
-def test_without_a_plan_file_the_defaults_are_around_the_working_folder(tmp_path, monkeypatch):
+def test_defaults_without_a_plan_file_use_the_working_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert celeriac.create_app().conf.broker_url == f"sqlite:///{tmp_path}/.celeriac/broker.db"
 
@@ -354,7 +354,7 @@ def test_app_without_a_plan_warns_of_its_default_broker(
     ("line", "setting"),
     [("import celeriac", ""), ("", 'broker_transport="celeriac.transports.sqlite.transport:Transport"')],
 )
-def test_a_stock_app_sends_to_the_embedded_broker_by_one_line(tmp_path: Path, line: str, setting: str):
+def test_stock_app_needs_one_line_to_use_the_embedded_broker(tmp_path: Path, line: str, setting: str):
     script = f"""{line}
 from celery import Celery
 print(Celery(broker="sqlite:///{tmp_path}/broker.db", {setting}).send_task("shop.add"))

@@ -92,7 +92,7 @@ def test_breakers_can_be_nested(app):
         pass
 
 
-def test_an_eager_task_has_no_broker_to_wait_at_and_raises(app):
+def test_open_breaker_raises_in_an_eager_task(app):
     @app.task(shared=False, name="shop.ruled")
     def ruled():
         raise KeyError("down")

@@ -61,7 +61,7 @@ def another_process(folder: Path, *urls: str, hold: bool = False) -> subprocess.
     )
 
 
-def test_the_first_that_answers_is_used(tmp_path, redis_server):
+def test_first_reachable_broker_is_used(tmp_path, redis_server):
     chosen = brokers.select_broker(plan_of(tmp_path, redis_server.url, FILE))
     assert (chosen.broker, chosen.because) == (redis_server.url, "1 of 2, it answers")
 
@@ -138,7 +138,7 @@ def test_a_broker_that_the_plan_does_not_name_is_refused(tmp_path):
         )
 
 
-def test_a_process_stays_with_its_choice(tmp_path):
+def test_process_keeps_the_broker_that_it_selected(tmp_path):
     in_the_way = tmp_path / "data"
     in_the_way.write_text("no folder")
     plan = plan_of(tmp_path, "sqlite:///data/broker.db", FILE)
@@ -198,7 +198,7 @@ def test_selection_file_contains_no_password(tmp_path, nobody, redis_server):
     assert b"secret" not in (tmp_path / choice.FILE).read_bytes()
 
 
-def test_a_plan_file_names_several_and_an_empty_variable_leaves_one_out(tmp_path):
+def test_empty_variable_removes_a_broker_from_the_list(tmp_path):
     path = tmp_path / "celeriac.toml"
     path.write_text('[celeriac]\nbroker = ["${REDIS_URL:-}", "sqlite:///.celeriac/broker.db"]\n')
     assert read_plan(path, environ={"REDIS_URL": "redis://h"}).brokers == ("redis://h", FILE)
@@ -226,7 +226,7 @@ def test_a_list_that_cannot_be_used_is_refused(tmp_path, written, code):
     assert [problem.code for problem in refused.value.problems] == [code]
 
 
-def test_a_bounded_queue_needs_a_bounding_broker_whichever_is_chosen():
+def test_bounded_queue_needs_every_listed_broker_to_support_max_length():
     from celeriac.plan import Queue
 
     plan = Plan(brokers=(FILE, "memory://"), coordination="redis://h", queues={"low": Queue(max_length=5)})

@@ -16,7 +16,7 @@ def test_plan_settings_override_defaults_and_app_settings_override_the_plan(tmp_
     assert (own.conf.worker_prefetch_multiplier, own.conf.task_acks_late) == (2, False)
 
 
-def test_a_setting_celery_does_not_know_is_named_with_the_nearest_one(tmp_path):
+def test_unknown_setting_error_suggests_the_closest_name(tmp_path):
     with pytest.raises(AppError) as caught:
         create_app(Plan(folder=tmp_path, celery={"task_ack_late": False}))
     assert caught.value.code == "APP-001"

@@ -21,7 +21,7 @@ def declared(broker: str) -> dict[str, Any]:
             "shop.ask": Policy(queue="high", priority=0),
         },
     )
-    return {queue.name: queue.max_priority for queue in create_app(plan).conf.consumed_task_queue_names}
+    return {queue.name: queue.max_priority for queue in create_app(plan).conf.task_queues}
 
 
 def test_on_rabbitmq_the_queues_that_get_priorities_are_declared_to_keep_them():
@@ -49,9 +49,7 @@ def quorum_queues(**celery: Any) -> list[str]:
     conf = create_app(plan).conf
     # RabbitMQ refuses a quorum queue with priorities.
     kinds = conf.broker_transport_options["quorum_queues"]
-    assert not [
-        queue.name for queue in conf.consumed_task_queue_names if queue.max_priority and queue.name in kinds
-    ]
+    assert not [queue.name for queue in conf.task_queues if queue.max_priority and queue.name in kinds]
     return kinds
 
 

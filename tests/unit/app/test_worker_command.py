@@ -36,7 +36,7 @@ def app(monkeypatch: pytest.MonkeyPatch) -> Celery:
     return app
 
 
-def test_a_worker_gets_its_options_and_its_exit_code_is_given(app: Celery) -> None:
+def test_worker_receives_its_options_and_its_exit_code_is_returned(app: Celery) -> None:
     assert run_worker(app, ["-Q", "high,low", "-c", "4", "-n", "web@here", "--loglevel", "WARNING"]) == 3
     told = {name: Worker.told[name] for name in ("queues", "concurrency", "hostname", "loglevel", "quiet")}
     assert told == {

@@ -18,5 +18,5 @@ def test_the_caller_may_ask_for_shorter_pauses_but_not_for_a_busy_loop() -> None
     assert max_poll_pause_s(0.5, None) == 0.5
 
 
-def test_a_read_that_takes_long_makes_a_longer_pause() -> None:
+def test_slow_read_lengthens_the_poll_interval() -> None:
     assert poll_interval_s(0.0, 0.2) == 0.4

@@ -37,7 +37,7 @@ def test_json_writes_durations_as_the_plan_does(capsys):
     assert shown["folder"] == "/x"
 
 
-def test_a_table_in_a_pipe_is_not_folded(capsys):
+def test_piped_table_is_not_wrapped(capsys):
     print_table(["a", "b"], [("x" * 150, 1)])
     assert "x" * 150 in capsys.readouterr().out
 

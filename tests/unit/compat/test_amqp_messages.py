@@ -83,7 +83,7 @@ def read_by_amqp(frames: bytes) -> tuple[list[Any], Message]:
 
 
 @pytest.mark.parametrize("body", [b"", b"[[1], {}, null]", b"x" * 300])
-def test_a_delivery_is_read_as_amqp_reads_it(body: bytes) -> None:
+def test_delivery_is_decoded_like_py_amqp(body: bytes) -> None:
     frames = delivered(Message(body, **PROPERTIES))
     found = decode_delivery(b"before" + frames + b"after", 6)
     assert found is not None
@@ -116,7 +116,7 @@ def test_another_frame_is_left_to_amqp() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", "[['żółw'], {}, null]", b"x" * 300])
-def test_a_message_is_written_as_amqp_writes_it(body: Any) -> None:
+def test_message_is_encoded_like_py_amqp(body: Any) -> None:
     arguments = dumps("Bssbb", (0, "shop", "default", True, False))
     ours = encode_publish_frames(7, Message(body, **PROPERTIES), "shop", "default", 1, 1000)
     assert ours == by_amqp(Message(body, **PROPERTIES), (60, 40), arguments)

@@ -52,7 +52,7 @@ def test_any_table_is_read_as_amqp_reads_it_whatever_came_before(tables):
         assert repr(read(table)) == repr(by_amqp(encode_table(table)))
 
 
-def test_a_layout_reads_other_texts_and_numbers():
+def test_cached_layout_decodes_tables_with_other_values():
     other = {**HEADERS, "id": "ż", "retries": -3, "sent": 7.25}
     assert repr(CachedFieldTableLayout(HEADERS).read(encode_table(other), 0)) == repr(other)
 

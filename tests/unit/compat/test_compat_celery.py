@@ -17,7 +17,7 @@ from celeriac.compat.celery import (
 )
 
 
-def test_the_apps_of_a_process_can_be_looked_at_and_put_back():
+def test_current_apps_can_be_saved_and_restored():
     before = default_and_current_apps()
     try:
         app = Celery("looked-at", set_as_current=False)

@@ -64,6 +64,6 @@ def test_fast_path_is_disabled_for_wrapped_code(monkeypatch):
 
 
 @pytest.mark.parametrize("slow", ["one,any", "all"])
-def test_a_fast_path_can_be_ruled_out(monkeypatch, slow):
+def test_fast_path_can_be_disabled(monkeypatch, slow):
     monkeypatch.setenv(source_digests.VARIABLE, slow)
     assert not is_fast_path_enabled("any", {SEND: (source_digest(SEND),)})

@@ -6,7 +6,7 @@ import traceback
 
 import pytest
 
-from celeriac.compat.retries import format_exception
+from celeriac.compat.retries import format_exception_with_cached_frames
 
 
 def plain(number):
@@ -75,4 +75,6 @@ def test_repeated_failures_keep_their_own_messages_and_lines(fail):
     for number in range(4):
         with pytest.raises(Exception) as raised:
             fail(number)
-        assert format_exception(raised.value) == "".join(traceback.format_exception(raised.value))
+        assert format_exception_with_cached_frames(raised.value) == "".join(
+            traceback.format_exception(raised.value)
+        )

@@ -78,7 +78,7 @@ def test_cross_site_form_is_rejected(console):
     )
 
 
-def test_every_answer_forbids_scripts_and_frames_of_others(console):
+def test_every_response_forbids_third_party_scripts_and_frames(console):
     asked = console()
     for path in ("/", "/failures", "/nothing/here", "/health", "/tasks?state=odd"):
         headers = asked.get(path).headers

@@ -57,7 +57,7 @@ def test_dry_run_previews_and_replay_performs_the_action(console):
         assert {it.name: it.ready for it in view.queues()}["default"] == 3
 
 
-def test_a_task_is_sent_again_with_another_call(console):
+def test_task_can_be_sent_again_with_other_arguments(console):
     asked = console()
     keep(asked.plan, letter(1, kwargs={"source": "b", "password": "geheim-77"}))
     call = asked.get("/tasks/task-0001/edit", headers=JSON)
@@ -203,7 +203,7 @@ def test_search_results_can_be_replayed_or_cancelled_in_bulk(console):
     assert sorted(states(asked.plan)) == ["replayed", "replayed", "replayed", "waiting"]
 
 
-def test_a_delayed_task_is_rescheduled_and_called_otherwise(console):
+def test_delayed_task_can_be_rescheduled_with_other_arguments(console):
     asked = console()
     sent = app_of(asked.plan).send_task("shop.import_row", [{"sku": 1}], countdown=3600).id
     assert 'name="eta"' in asked.get(f"/tasks/{sent}").text
@@ -241,7 +241,7 @@ def test_a_schedule_is_skipped_paused_until_a_time_and_run_now(console):
         assert view.find(task_id).queue == "default"
 
 
-def test_a_queue_is_emptied_and_the_letters_never_are(console):
+def test_queues_can_be_purged_except_the_dead_letter_queue(console):
     asked = console()
     app = app_of(asked.plan)
     for _ in range(3):

@@ -177,7 +177,7 @@ def test_a_discarded_letter_is_not_offered_for_replay():
         (NO_RESULT, [], False, "unknown", "not every store could be searched"),
     ],
 )
-def test_how_a_task_ended(outcome, letters, seen, verdict, words):
+def test_verdict_describes_how_a_task_ended(outcome, letters, seen, verdict, words):
     said, sentence, _ = describe_finished_task(outcome, letters, is_search_complete=seen)
     assert said == verdict
     assert words in sentence

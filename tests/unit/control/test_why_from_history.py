@@ -48,7 +48,7 @@ RAN_TWICE = (("running", "a"), ("retrying", "a"), ("running", "b"))
         ((("running", "a"), ("retrying", "a")), "lost-sight", "has been retrying since"),
     ],
 )
-def test_every_state_of_the_history_has_its_sentence(states, verdict, said):
+def test_every_recorded_state_has_an_explanation(states, verdict, said):
     found = describe_recorded_state(
         seen(*states, mishap=RunError(2.0, "ValueError('x')")), is_broker_seen=True
     )

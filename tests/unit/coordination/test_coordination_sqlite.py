@@ -152,7 +152,7 @@ def test_unreachable_server_is_unavailable_and_its_password_is_hidden() -> None:
         store.close()
 
 
-def test_a_driver_that_is_missing_is_named_with_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_driver_error_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     from celeriac.stores import redis as redis_store
     from celeriac.stores import sql as sql_store
 

@@ -9,7 +9,7 @@ from kombu.serialization import loads
 from msgspec.structs import replace
 
 from celeriac.deadletters import CallEdit, edit_letter_call, parse_path_value_pairs
-from celeriac.deadletters.call import Unreadable, decode_call
+from celeriac.deadletters.call import UnreadableTaskCall, decode_call
 from celeriac.errors import LetterError
 
 ACCEPT = ["json"]
@@ -37,7 +37,7 @@ def test_new_args_and_kwargs_replace_the_old_and_show_in_the_representation(benc
     assert (mended.headers["argsrepr"], mended.headers["kwargsrepr"]) == ("(5,)", "{'y': 6}")
 
 
-def test_the_chain_behind_a_task_survives_an_edit(bench):
+def test_edit_preserves_the_rest_of_the_chain(bench):
     add = bench.app.signature
     chain(add("shop.add", (1,)), add("shop.add", (2,))).apply_async()
     letter_id = bench.capture(bench.take())
@@ -69,7 +69,7 @@ def test_dates_in_arguments_that_were_not_touched_stay_dates(bench):
 
 
 @pytest.mark.parametrize("path", ["args.7", "args.x", "other.a", "args", "kwargs.a.b", ""])
-def test_a_path_that_leads_nowhere_is_refused(bench, path):
+def test_nonexistent_argument_path_is_rejected(bench, path):
     with pytest.raises(LetterError, match="LETTER-013"):
         edit_letter_call(bench.letter(1), CallEdit(values=((path, 1),)), bench.app)
 
@@ -89,7 +89,7 @@ def test_unreadable_message_can_be_repaired(bench):
         headers={"compression": "odd", "timelimit": "soon"},
         properties={},
     )
-    with pytest.raises(Unreadable):
+    with pytest.raises(UnreadableTaskCall):
         decode_call(broken, ACCEPT)
     with pytest.raises(LetterError, match="LETTER-012") as refused:
         edit_letter_call(broken, CallEdit(args=[1]), bench.app)
@@ -111,7 +111,7 @@ def test_content_the_app_does_not_accept_is_never_decoded(bench, tmp_path):
     letter = replace(
         bench.letter(1), body=pickle.dumps(Evil()), content_type="application/x-python-serialize"
     )
-    with pytest.raises(Unreadable, match="does not accept"):
+    with pytest.raises(UnreadableTaskCall, match="does not accept"):
         decode_call(letter, ACCEPT)
     edit_letter_call(letter, CallEdit(args=[1]), bench.app)
     assert not trap.exists()
@@ -131,7 +131,7 @@ def test_content_the_app_does_not_accept_is_never_decoded(bench, tmp_path):
     ],
 )
 def test_message_that_a_worker_cannot_run_is_unreadable(bench, headers, body):
-    with pytest.raises(Unreadable):
+    with pytest.raises(UnreadableTaskCall):
         decode_call(replace(bench.letter(1), headers=headers, body=body), ACCEPT)
 
 

@@ -77,7 +77,7 @@ def test_letter_with_non_object_headers_is_readable(headers):
     assert letter.reason == "malformed"
 
 
-def test_the_death_and_the_lineage_are_read():
+def test_failure_details_and_lineage_are_read():
     death = {"letter": "L", "reason": "timeout", "queue": "q", "died_at": 9, "attempts": 3, "worker": "w"}
     headers = {"task": "t", "id": "i", "root_id": "r", "parent_id": "p", "group": "g"}
     headers |= {wire.DEATH: death, wire.GENERATION: 2, wire.LETTER: "before"}
@@ -89,7 +89,7 @@ def test_the_death_and_the_lineage_are_read():
     assert wire.DEATH not in letter.headers
 
 
-def test_a_death_written_as_text_is_read_too():
+def test_failure_details_written_as_text_are_read():
     assert (
         letter_from_message(message(headers={wire.DEATH: '{"letter": "L", "reason": "poison"}'})).reason
         == "poison"
@@ -128,7 +128,7 @@ def test_without_a_task_id_the_brokers_long_id_names_the_letter_and_a_short_tag_
 
 
 @pytest.mark.parametrize("died_at", [float("nan"), float("inf"), -1, 1e300, "soon", None])
-def test_an_impossible_time_of_death_becomes_the_time_of_recording(died_at):
+def test_invalid_failure_time_is_replaced_by_the_recording_time(died_at):
     assert letter_from_message(message(headers={wire.DEATH: {"died_at": died_at}}), CLOCK).died_at == 5.0
 
 

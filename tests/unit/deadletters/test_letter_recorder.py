@@ -61,7 +61,7 @@ def test_catch_up_records_each_queued_letter_once(bench):
     assert bench.recorder.record_queued_letters() == 0
 
 
-def test_a_letter_that_was_recorded_but_not_acked_is_still_one(bench, monkeypatch):
+def test_dead_letter_recorded_but_not_acked_is_not_duplicated(bench, monkeypatch):
     (letter_id,) = dead(bench, 1)
 
     def killed(_batch):

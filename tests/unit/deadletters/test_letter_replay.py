@@ -165,7 +165,7 @@ def test_a_compressed_letter_is_replayed_so_that_a_worker_can_decode_it(bench):
     assert bench.take().payload[0] == ["x" * 500]
 
 
-def test_a_replay_that_dies_again_is_a_letter_of_the_next_generation(bench):
+def test_replay_that_fails_again_creates_the_next_generation(bench):
     letter = bench.letter(1)
     bench.replayer.replay(letter.id)
     again = bench.capture(bench.take())
@@ -201,7 +201,7 @@ def test_discarded_and_unknown_letters_cannot_be_replayed(bench):
         bench.replayer.replay("nobody")
 
 
-def test_a_letter_without_a_queue_needs_one_named(bench):
+def test_dead_letter_without_a_queue_needs_an_explicit_queue(bench):
     letter = replace(bench.letter(1), id="no-queue", queue="")
     bench.records.insert_letters([letter])
     with pytest.raises(LetterError, match="LETTER-007"):

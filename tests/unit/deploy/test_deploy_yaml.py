@@ -71,7 +71,7 @@ def read(text: str, version: str) -> Any:
         "\x85\u2028\ufeff\x1b[31m",
     ],
 )
-def test_a_text_stays_a_text(text, version):
+def test_strings_stay_strings(text, version):
     assert read(dump({"a": text, "b": [text]}), version) == {"a": text, "b": [text]}
 
 
@@ -98,7 +98,7 @@ def test_comment_in_a_list_of_mappings_is_indented():
     assert written == "a:\n  - m: 1\n    # why\n    t:\n      k: 2\n"
 
 
-def test_a_note_of_foreign_text_stays_a_comment():
+def test_comment_with_untrusted_text_stays_a_comment():
     text = "why\nevil: true\r\u2028more: 1"
     tree = {
         "a": CommentedValue(1, text),
@@ -108,7 +108,7 @@ def test_a_note_of_foreign_text_stays_a_comment():
     assert read(dump(tree), "1.1") == read(dump(tree), "1.2") == strip_comments_and_anchors(tree)
 
 
-def test_a_shared_table_is_written_once_and_named_again():
+def test_shared_mapping_uses_an_anchor_and_aliases():
     table = AnchoredMapping("env", {"K": "v"})
     assert dump({"x": table, "w": {"z": table}}) == "x: &env\n  K: v\nw:\n  z: *env\n"
 

@@ -191,7 +191,7 @@ def test_scaler_requires_metrics_in_the_plan(scaled, monkeypatch):
     assert code_of(scaled) == "DEPLOY-021"
 
 
-def test_the_head_names_the_keys_a_secret_must_have(tmp_path):
+def test_header_comment_lists_the_required_secret_keys(tmp_path):
     (tmp_path / "celeriac.toml").write_text(
         PLAN.format(
             broker="redis://r.example/0",

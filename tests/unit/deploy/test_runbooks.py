@@ -13,7 +13,7 @@ import pytest
 
 from celeriac.cli.main import cli
 from celeriac.deploy.prometheus import rule_groups
-from celeriac.deploy.prometheus.rules import Alert
+from celeriac.deploy.prometheus.rules import AlertRule
 from celeriac.plan import Metrics, Plan, Pool, Queue, Schedule
 from celeriac.plan.tables.queues import WhenFull
 from celeriac.units import format_duration
@@ -50,7 +50,7 @@ def test_every_alert_has_its_runbook_with_its_severity_and_wait():
 
 
 @pytest.mark.parametrize("alert", ALERTS, ids=lambda alert: alert.name)
-def test_runbook_url_leads_to_its_section_in_current_and_released_formats(alert: Alert):
+def test_runbook_url_leads_to_its_section_in_current_and_released_formats(alert: AlertRule):
     assert alert.runbook_url("docs/runbooks.md") == f"docs/runbooks.md#{alert.full_name.lower()}"
     moved = DOCS.parent / alert.runbook_url("docs/runbooks")
     assert f"(../runbooks.md#{alert.full_name.lower()})" in moved.read_text()

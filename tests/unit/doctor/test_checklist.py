@@ -47,7 +47,7 @@ def written(folder: Path, text: str) -> Path:
     return folder / "celeriac.toml"
 
 
-def test_a_plan_that_is_ready_keeps_all_fifteen_items(tmp_path):
+def test_production_ready_plan_passes_all_fifteen_items(tmp_path):
     plan = read_plan(written(tmp_path, READY), environ={"FLOWER_AUTH": "ann:pw"})
     items = evaluate_checklist(plan, JSON)
     assert len(items) == 15

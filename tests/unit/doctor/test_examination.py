@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.doctor import Rule, run_rules, select_rules
+from celeriac.doctor import DoctorRule, run_rules, select_rules
 from celeriac.doctor.rules import RULES
 from celeriac.doctor.snapshot import LazyBackgroundReading, ReadingUnavailable
 from celeriac.errors import CommandError
@@ -46,7 +46,7 @@ def test_failing_rule_does_not_affect_the_others(tmp_path):
         raise ZeroDivisionError("by zero")
         yield
 
-    rule = Rule(code="DOC-999", name="broken", level="trouble", reads=(), judge=broken)
+    rule = DoctorRule(code="DOC-999", name="broken", level="trouble", reads=(), judge=broken)
     plan = Plan(name="shop", folder=tmp_path)
     examined = run_rules(plan, lambda: None, rules=(rule, *select_rules(["broker-away"])))
     assert [(it.rule, it.why) for it in examined.unjudged] == [("broken", "ZeroDivisionError: by zero")]
@@ -68,6 +68,6 @@ def test_each_rule_has_a_unique_code_and_name():
     assert all(rule.about for rule in RULES)
 
 
-def test_the_page_in_the_docs_is_the_one_the_source_writes():
+def test_doctor_reference_is_current():
     root = Path(__file__).resolve().parents[3]
     subprocess.run([sys.executable, "scripts/doctor_reference.py", "--check"], cwd=root, check=True)

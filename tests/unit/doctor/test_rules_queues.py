@@ -13,7 +13,7 @@ MANY = {
 }
 
 
-def test_a_queue_with_messages_and_no_reader_is_named_with_its_figures_and_the_pool_to_start(system):
+def test_unconsumed_queue_is_reported_with_its_counts_and_the_pool_to_start(system):
     shop = system(**MANY)
     for _ in range(3):
         shop.send("shop.add", "low")

@@ -111,7 +111,7 @@ def test_dead_beat_is_reported_and_a_leading_beat_is_not(system):
     assert shop.found("beat-none") == []
 
 
-def test_a_beat_that_died_with_the_lease_is_named(system):
+def test_beat_that_died_holding_the_lease_is_reported(system):
     shop = system(**ONE, schedules={"report": SCHEDULE})
     shop.read("default")
     pid = ended_process()
@@ -188,7 +188,7 @@ def test_old_tasks_in_the_outbox_are_reported(system, monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize("store, rule", [("results", "results-away"), ("coordination", "coordination-away")])
-def test_a_store_that_does_not_answer_is_named(system, store, rule):
+def test_unresponsive_store_is_reported(system, store, rule):
     shop = system(**ONE, **{store: f"redis://:secret@127.0.0.1:{free_port()}/1"})
     (found,) = shop.found(rule)
     assert found.level == "trouble"

@@ -19,7 +19,7 @@ from celeriac.errors import AppError, CoordinationUnavailable, WrongCall
 from celeriac.plan import Security, Sending
 from celeriac.security import message_guard_of
 from celeriac.security.encryption import new_key
-from celeriac.tasks.policy import apply_policies
+from celeriac.tasks.policy import apply_policies_to_all_tasks
 from celeriac.testing.bench import bench
 from servers.messages import take_all
 
@@ -250,5 +250,5 @@ def test_a_task_that_takes_no_list_or_leaves_calls_out_is_refused(tmp_path: Path
         app = create_app(Plan(folder=tmp_path, broker=f"sqlite:///{tmp_path}/broker.db"))
         app.task(name="odd", shared=False, policy=Policy(batch=Batch(size=2), **more))(work)
         with pytest.raises(AppError, match=code):
-            apply_policies(app)
+            apply_policies_to_all_tasks(app)
         app.close()

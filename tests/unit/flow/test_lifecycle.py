@@ -55,7 +55,7 @@ from celeriac.publish.errors import PartlySent
 from celeriac.publish.fallback import SpoolOrRaiseFallback
 from celeriac.publish.publisher import BrokerSendAttempt
 from celeriac.security.encryption import new_key
-from celeriac.tasks.policy import apply_policies
+from celeriac.tasks.policy import apply_policies_to_all_tasks
 from celeriac.testing.inline import InlineWorker
 from servers.messages import take_all
 from servers.redis_server import running_redis
@@ -112,7 +112,7 @@ class Shop:
             return until() or (self.flow.sweeper.sweep_due_limits() and False)
 
         self.app.set_current()  # The pool runs the tasks of the current app.
-        apply_policies(self.app)
+        apply_policies_to_all_tasks(self.app)
         with closing(InlineWorker(self.app)) as worker:
             eventually(step, within=60)
         return self.ran
@@ -157,7 +157,7 @@ def test_blocked_calls_with_one_task_id_all_run(make: MakeShop) -> None:
     assert shop.work() == [0, 1, 2, 3]
 
 
-def test_a_rate_keeps_the_order_of_a_concurrency_of_one(make: MakeShop) -> None:
+def test_rate_limit_preserves_order_with_a_concurrency_of_one(make: MakeShop) -> None:
     shop = make(Policy(concurrency=1, rate="10/s"))
     results = [shop.a.delay(number) for number in range(6)]
     assert shop.work(results[-1].ready) == list(range(6))
@@ -279,11 +279,11 @@ def test_a_retry_with_changed_arguments_still_ends_its_claim(make: MakeShop) -> 
 def test_a_retry_or_deferral_returns_to_its_own_queue_and_not_to_the_topic(make: MakeShop) -> None:
     shop = make(tasks={"notify": Policy(rate="10/s")})
     topic = Exchange("events", "topic")
-    shop.app.conf.consumed_task_queue_names = [
+    shop.app.conf.task_queues = [
         BrokerQueue(name, topic, routing_key="order.#") for name in ("celery", "audit")
     ]
     with shop.app.connection() as connection:
-        for queue in shop.app.conf.consumed_task_queue_names:
+        for queue in shop.app.conf.task_queues:
             queue(connection.default_channel).declare()
 
     def notify(self: Any) -> None:
@@ -348,7 +348,7 @@ def test_the_retry_of_an_older_debounced_call_does_not_overwrite_a_newer_run(mak
     assert old.state == "REVOKED"
 
 
-def test_an_expired_call_does_not_take_its_replacement_along(make: MakeShop) -> None:
+def test_replacement_of_an_expired_call_still_runs(make: MakeShop) -> None:
     shop = make(REPLACE)
     shop.a.apply_async(("old",), expires=0.5)
     expires_at = time.time() + 0.5
@@ -639,7 +639,7 @@ def test_a_repeated_move_does_not_restore_an_override_that_was_reset(make_pair) 
     assert new_steering.limit_overrides() == {}
 
 
-def test_a_move_keeps_the_order_of_a_concurrency_of_one(make_pair) -> None:
+def test_move_preserves_order_with_a_concurrency_of_one(make_pair) -> None:
     old, new = make_pair(ONE_AT_A_TIME)
     for numbers in (range(3), range(3, 6)):
         for number in numbers:

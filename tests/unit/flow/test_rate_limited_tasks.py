@@ -52,7 +52,7 @@ def refusal(
         return refused
 
 
-def test_a_run_begins_and_the_next_waits_for_its_place(store, machine):
+def test_first_run_starts_and_the_next_waits_for_its_reservation(store, machine):
     made = flow(store)
     assert refusal(made, HOURLY, "search", "1") is None
     refused = refusal(made, HOURLY, "search", "2")

@@ -82,7 +82,7 @@ def test_a_call_that_was_not_sent_leaves_no_claim(app: Any, monkeypatch: pytest.
     assert len(take_all(app)) == 1
 
 
-def test_a_dead_letter_is_not_replayed_beside_an_equal_task(app: Any) -> None:
+def test_dead_letter_is_not_replayed_while_a_duplicate_is_active(app: Any) -> None:
     sync, runtime = app.tasks["sync"], app.celeriac
     first = sync.delay(1)
     (message,) = take_all(app)

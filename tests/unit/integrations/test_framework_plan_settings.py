@@ -54,7 +54,7 @@ def test_ambiguous_or_invalid_plan_setting_is_rejected(tmp_path, path, values, c
     assert raised.value.code == code
 
 
-def test_a_dict_beside_a_file_is_refused_for_the_command_line_would_take_the_file(tmp_path):
+def test_dict_plan_is_rejected_if_a_plan_file_also_exists(tmp_path):
     (tmp_path / "celeriac.toml").write_text("[celeriac]\n")
     with pytest.raises(IntegrationError, match="WEB-002"):
         asked(tmp_path, None, {"name": "second"})

@@ -58,7 +58,7 @@ def test_pool_filter_matches_its_workers_and_tasks_sent_to_its_queues():
     assert not group.includes_event({"type": "task-sent", "hostname": "gen1@sender", "queue": "default"})
 
 
-def test_without_flower_the_extra_is_named(monkeypatch):
+def test_missing_flower_error_names_the_extra(monkeypatch):
     monkeypatch.setattr(room.importlib.util, "find_spec", lambda name: None)
     with pytest.raises(AppError, match=r"\[flower\]"):
         run_flower(celeriac.create_app(PLAN), PLAN, Flower(), lambda: None)

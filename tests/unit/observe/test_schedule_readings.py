@@ -26,7 +26,7 @@ def read(folder: Path, **schedules: ScheduleReading) -> dict[str, dict[str, floa
     }
 
 
-def test_the_lag_is_how_far_the_last_fire_was_behind_its_slot(tmp_path: Path) -> None:
+def test_lag_is_the_delay_of_the_last_sent_occurrence(tmp_path: Path) -> None:
     found = read(
         tmp_path,
         late=ScheduleReading(slot=1000.0, sent_at=1007.5, due_at=None),
@@ -39,7 +39,7 @@ def test_the_lag_is_how_far_the_last_fire_was_behind_its_slot(tmp_path: Path) ->
     assert found["celeriac_schedule_overdue_seconds"] == {"late": 0.0, "early": 0.0, "never": 0.0}
 
 
-def test_a_slot_that_is_due_and_not_sent_is_overdue_for_as_long(tmp_path: Path) -> None:
+def test_unsent_occurrence_is_overdue_since_its_due_time(tmp_path: Path) -> None:
     due = ScheduleReading(slot=None, sent_at=None, due_at=time.time() - 30)
     overdue_s = read(tmp_path, daily=due)["celeriac_schedule_overdue_seconds"]["daily"]
     assert 29.99 <= overdue_s <= time.time() - due.due_at + 0.01

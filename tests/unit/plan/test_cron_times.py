@@ -25,7 +25,7 @@ FIELDS = ("minute", "hour", "day_of_month", "month_of_year", "day_of_week")
         " 0   9 * *\t* ",
     ],
 )
-def test_a_cron_time_has_no_fault(cron):
+def test_valid_cron_expression_is_accepted(cron):
     assert cron_validation_error(cron) is None
 
 

@@ -128,7 +128,7 @@ def test_variables_of_the_code_are_named_without_a_value(tmp_path, name):
 
 
 @pytest.mark.parametrize("address", ["prometheus:9090", "http://me:secret@p:9090", "ftp://p", "http://"])
-def test_where_prometheus_answers_is_a_url_without_a_password(tmp_path, address):
+def test_prometheus_address_must_be_a_url_without_a_password(tmp_path, address):
     assert codes(tmp_path, deploy=f'scaler = "prometheus"\nprometheus = "{address}"') == ["PLAN-117"]
 
 

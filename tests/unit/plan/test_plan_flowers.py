@@ -56,7 +56,7 @@ def test_invalid_flower_setting_is_reported(flower, code):
     assert codes(flower=flower, metrics=Metrics(address="127.0.0.1:9540")) == [code]
 
 
-def test_a_management_api_is_rabbitmqs():
+def test_management_api_requires_rabbitmq():
     assert codes(broker_api="http://h:15672") == ["PLAN-078"]
     assert codes(broker_api="http://h:15672", broker="amqp://h//") == []
 

@@ -36,7 +36,7 @@ def test_the_most_exact_glob_wins(task, glob):
     assert policy_for(PLAN, task).queue == glob
 
 
-def test_a_longer_beginning_wins_over_more_characters():
+def test_longer_literal_prefix_wins_over_more_characters():
     plan = Plan(tasks={"*.email.send": Policy(queue="more"), "sh*": Policy(queue="longer")})
     assert policy_for(plan, "shop.email.send").queue == "longer"
 

@@ -279,7 +279,7 @@ WARNINGS = {"PLAN-031", "PLAN-041", "PLAN-045", "PLAN-046", "PLAN-182", "PLAN-18
 
 
 @pytest.mark.parametrize(("broken", "code", "at"), RULES.values(), ids=RULES.keys())
-def test_a_broken_rule_is_found_alone_and_in_its_place(broken, code, at):
+def test_each_violation_is_reported_alone_with_its_location(broken, code, at):
     assert found(broken) == [(code, at)]
     [problem] = check(broken)
     assert problem.fix

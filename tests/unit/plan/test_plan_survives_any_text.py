@@ -73,7 +73,7 @@ def test_arbitrary_text_is_read_or_refused(read, text):
 @given(tokens=st.lists(TOKENS, max_size=60))
 @example(tokens=["[pools.web]\n", "concurrency = 0x" + "f" * 2000])
 @example(tokens=["[schedules.a]\ntask = 'a'\nevery = '1s'\nargs = [0x" + "f" * 20 + "]"])
-def test_anything_made_of_the_words_of_a_plan_is_read_or_refused(read, tokens):
+def test_any_combination_of_plan_tokens_is_read_or_rejected(read, tokens):
     read("".join(tokens))
 
 
@@ -123,5 +123,5 @@ HOSTILE = {
 
 
 @pytest.mark.parametrize("text", HOSTILE.values(), ids=HOSTILE.keys())
-def test_a_hostile_plan_is_judged_in_time(read, text):
+def test_hostile_plan_is_validated_promptly(read, text):
     read(text)

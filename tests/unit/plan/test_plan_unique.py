@@ -55,6 +55,6 @@ def test_compatible_options_are_accepted(policy):
     assert not codes(policy)
 
 
-def test_a_file_is_not_shared_by_machines():
+def test_sqlite_store_cannot_be_shared_between_machines():
     plan = Plan(broker="amqp://localhost", tasks={"a": Policy(unique=Unique())})
     assert "PLAN-235" in {each.code for each in check(plan)}

@@ -28,5 +28,5 @@ def test_celery_setting_with_a_dedicated_plan_key_is_rejected(tmp_path):
     assert "[celeriac].broker" in str(caught.value)
 
 
-def test_a_plan_in_python_is_judged_the_same():
+def test_python_plan_is_validated_like_a_file():
     assert [problem.code for problem in check(Plan(celery={"task_routes": {}}))] == ["PLAN-120"]

@@ -81,7 +81,7 @@ def test_arrivals_above_four_fifths_of_the_slots_need_more_before_anything_waits
     assert once(waiting(0, running=4, task_s=0.5, per_s=6.0), units=4) == 4
 
 
-def test_a_step_doubles_at_most() -> None:
+def test_one_scaling_step_at_most_doubles_the_size() -> None:
     assert once(waiting(500, 1.9), units=2) == 4
 
 
@@ -104,7 +104,7 @@ def test_a_queue_without_an_objective_counts_by_its_messages() -> None:
     assert once(demand, units=3) == 4
 
 
-def test_the_bounds_are_above_the_cool_down() -> None:
+def test_bounds_take_precedence_over_the_cool_down() -> None:
     just_now = ScalingState(grown_at=1000.0, shrunk_at=1000.0)
     assert decide_scaling(BOUNDS, PACE, just_now, IDLE, units=11, now=1000.0).units == 8
     assert decide_scaling(BOUNDS, PACE, just_now, IDLE, units=1, now=1000.0).units == 2

@@ -164,7 +164,7 @@ def test_concurrent_probes_agree_that_a_worker_is_dead(worker: Callable[..., Wor
 
 
 @pytest.mark.parametrize("arguments", [["--nonsense"], ["--stale", "soon"], ["--worker"]])
-def test_a_wrong_command_line_is_code_2(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_arguments_exit_with_code_2(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert run(arguments) == 2
     assert "fix:" in capsys.readouterr().err
 
@@ -210,7 +210,7 @@ def test_probe_imports_neither_celery_nor_kombu(worker: Callable[..., Worker], t
         (heartbeats.STOPPING, UNHEALTHY),
     ],
 )
-def test_a_worker_that_takes_no_tasks_lives_but_is_not_ready(tmp_path, worker, phase, expected):
+def test_worker_that_is_not_consuming_is_live_but_not_ready(tmp_path, worker, phase, expected):
     worker(phase=phase)
     assert check_workers(str(tmp_path), None, 10)[0] == HEALTHY
     code, line = check_workers(str(tmp_path), None, 10, ready=True)

@@ -27,7 +27,7 @@ def test_locked_database_is_reported_as_unavailable_and_recovers(tmp_path, monke
     records.close()
 
 
-def test_a_full_disk_is_named(tmp_path, monkeypatch):
+def test_full_disk_is_reported(tmp_path, monkeypatch):
     monkeypatch.setattr(sqlite, "LOCK_WAIT_S", 0.1)
     monkeypatch.setattr(database, "disk_is_full", lambda path: path == tmp_path / "records.db")
     records = DeadLetterStore("sqlite:///records.db", tmp_path)

@@ -64,7 +64,7 @@ def test_merge_is_commutative_and_idempotent(parts, random):
 
 @settings(deadline=None, max_examples=60)
 @given(some.lists(RUNS, min_size=1, max_size=8))
-def test_an_outcome_can_be_worked_out_of_anything_that_was_seen(parts):
+def test_outcome_can_be_derived_from_any_events(parts):
     outcome = compute_run_outcome(reduce(merge_runs, parts))
     assert outcome.began_at <= outcome.seen_at
     assert outcome.wait_s is None or outcome.wait_s >= 0
@@ -165,7 +165,7 @@ def test_run_time_is_the_reported_one_or_else_start_to_end():
     assert compute_run_outcome(seen("running")).run_s is None
 
 
-def test_a_task_retried_without_end_keeps_its_newest_sightings():
+def test_endlessly_retried_task_keeps_its_newest_events():
     run = seen(*["running", "retrying"] * SIGHTINGS_MAX)
     assert len(run.history) == SIGHTINGS_MAX
     assert run.history[-1].at == 2.0 * SIGHTINGS_MAX

@@ -226,7 +226,7 @@ def test_the_etl_template_has_the_layout_that_people_know():
         (answers(name="celery-worker-sales"), "NEW-004", 'write "worker-celery-sales"'),
     ],
 )
-def test_a_wrong_answer_is_refused_with_its_code_and_the_remedy(wrong, code, fix):
+def test_invalid_answer_is_rejected_with_a_code_and_a_fix(wrong, code, fix):
     with pytest.raises(ScaffoldError) as refused:
         validate_template_options(wrong)
     assert refused.value.code == code

@@ -82,7 +82,7 @@ def test_changes_on_both_sides_are_merged_if_git_has_the_base_version(project, t
 
 
 @pytest.mark.parametrize("with_git", [True, False])
-def test_a_change_that_cannot_be_merged_is_put_beside(project, templates, with_git):
+def test_unmergeable_change_is_written_to_a_separate_file(project, templates, with_git):
     if with_git:
         committed(project)
     edit(project / "README.md", "## Run it", "## How we run it")

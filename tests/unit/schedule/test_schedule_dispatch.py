@@ -555,7 +555,7 @@ def test_a_clock_that_is_set_back_sends_no_slot_again(bench: Bench) -> None:
     assert bench.sent() == [30, 60, 90]
 
 
-def test_a_name_of_any_length_has_a_page(bench: Bench) -> None:
+def test_schedule_name_of_any_length_has_a_ledger_entry(bench: Bench) -> None:
     leader = bench.leader()
     for name in ("x" * 500, "x" * 501, "é" * 300):
         page = leader.ledger.write(

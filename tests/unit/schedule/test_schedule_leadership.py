@@ -47,7 +47,7 @@ def test_one_leads_and_the_others_follow(beat: Callable[[], LeaderElection]) -> 
     assert len({each.holder for each in (a, b, c)}) == 3
 
 
-def test_a_leader_that_renews_leads_on(beat: Callable[[], LeaderElection], time: Time) -> None:
+def test_leader_that_renews_its_lease_stays_leader(beat: Callable[[], LeaderElection], time: Time) -> None:
     a, b = beat(), beat()
     term = a.acquire_or_renew_lease()
     for _ in range(100):
@@ -56,7 +56,7 @@ def test_a_leader_that_renews_leads_on(beat: Callable[[], LeaderElection], time:
         assert b.acquire_or_renew_lease() is None
 
 
-def test_a_silent_leader_is_followed_within_its_ttl_and_a_second(
+def test_silent_leader_is_replaced_within_its_ttl_plus_one_second(
     beat: Callable[[], LeaderElection], time: Time
 ) -> None:
     a, b = beat(), beat()

@@ -160,7 +160,7 @@ def test_solar_schedule_has_one_sunset_per_day_from_any_start() -> None:
         }
 
 
-def test_a_sun_that_does_not_set_is_waited_for() -> None:
+def test_solar_schedule_waits_through_polar_day() -> None:
     found = slots(sun="sunset", place="78.22, 15.65")
     following = found.next_occurrence_after(utc("2026-06-01T00:00"))
     assert following is not None

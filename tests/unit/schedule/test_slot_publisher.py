@@ -6,7 +6,7 @@ from celeriac.schedule.sending import ScheduledTask, SchedulePublisher
 from celeriac.schedule.slots import DeclaredSchedule
 
 
-def test_a_beat_that_leads_no_longer_sends_no_more_of_a_batch():
+def test_beat_stops_sending_a_batch_when_it_loses_leadership():
     app = Celery("shop", broker="memory://", set_as_current=False)
     slots = [
         ScheduledTask(DeclaredSchedule(name="tick", task="shop.tick", slots=None), f"id-{number}")

@@ -136,7 +136,7 @@ def test_a_body_in_another_message_is_refused():
 
 
 @given(st.integers(min_value=0), st.integers(min_value=0, max_value=7))
-def test_a_body_with_any_bit_turned_is_refused(place: int, bit: int):
+def test_body_with_any_bit_flipped_is_rejected(place: int, bit: int):
     parts = sent(guard())
     body = bytearray(parts["body"])
     body[place % len(body)] ^= 1 << bit
@@ -205,7 +205,7 @@ def test_forged_message_cannot_trigger_an_encrypted_task():
     assert refusal(guard(policies, encrypt=False), unlock).reason == "forged"
 
 
-def test_a_policy_may_leave_a_task_in_clear():
+def test_policy_can_exempt_a_task_from_encryption():
     by = guard({"shop.add": Policy(encrypt=False)})
     assert wire.SEALED not in sent(by)["headers"]
     guard({"shop.add": Policy(encrypt=False)}).unprotect_in_place(came(sent(by)))
@@ -247,7 +247,7 @@ def test_sender_cannot_send_or_trigger_forbidden_tasks():
     assert refusal(web(), chained).reason == "forbidden"
 
 
-def test_a_signed_message_that_is_packed_on_the_way_is_still_signed():
+def test_signature_survives_compression():
     app = celeriac.create_app(
         Plan(security=Security(senders=SENDERS, sender="web", signing_key=WEB[0]), broker="memory://")
     )

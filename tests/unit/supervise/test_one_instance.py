@@ -26,7 +26,7 @@ def test_second_supervisor_is_rejected_with_the_pid_of_the_first(tmp_path):
     assert str(os.getpid()) in refused.value.message
 
 
-def test_the_folder_is_free_again_after_the_first(tmp_path):
+def test_directory_is_free_after_the_first_instance_exits(tmp_path):
     with SupervisorLock(tmp_path):
         pass
     with SupervisorLock(tmp_path):
@@ -47,7 +47,7 @@ def test_state_file_is_readable_only_while_the_supervisor_runs(tmp_path):
     assert read_supervisor_state(plan) is None
 
 
-def test_a_state_file_left_by_a_killed_one_is_not_believed(tmp_path):
+def test_state_file_of_a_killed_instance_is_ignored(tmp_path):
     plan = Plan(folder=tmp_path)
     plan.state_folder.mkdir()
     with SupervisorLock(plan.state_folder) as instance:

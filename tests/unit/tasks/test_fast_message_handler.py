@@ -146,7 +146,7 @@ def test_no_task_event_is_sent_if_only_worker_events_are_enabled(deliver: Delive
     assert eventer.sent == []
 
 
-def test_the_signal_of_a_received_task_is_sent_on_the_short_way_too(deliver: Deliver) -> None:
+def test_fast_path_sends_the_task_received_signal(deliver: Deliver) -> None:
     received: list[str] = []
 
     def note(request: Any, **_: Any) -> None:

@@ -145,7 +145,7 @@ def test_hooks_are_called_at_each_lifecycle_event(app):
     ]
 
 
-def test_a_hook_that_raises_keeps_neither_the_task_nor_the_other_hooks(app, caplog):
+def test_hook_that_raises_stops_neither_the_task_nor_other_hooks(app, caplog):
     class Broken(celeriac.Hooks):
         def on_start(self, run):
             raise RuntimeError("oops")
@@ -198,7 +198,7 @@ def test_hooks_are_not_called_for_another_app(app, tmp_path):
     assert watch.seen == []
 
 
-def test_the_handler_of_letters_is_a_task_that_exists():
+def test_dead_letter_handler_must_be_a_registered_task():
     plan = Plan(letters=Letters(handler="shop.handle_dead_letter"))
     assert [it.code for it in check(plan, ["shop.other"])] == ["PLAN-084"]
     assert check(plan, ["shop.handle_dead_letter"]) == []

@@ -19,7 +19,7 @@ def bounded() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("name", ["gzip", "bzip2", "lzma"])
-def test_a_body_within_the_bound_is_unpacked_and_a_greater_one_stays_packed(name):
+def test_body_is_decompressed_only_within_the_size_limit(name):
     for size in (0, 1, 999, 1000):
         packed, content_type = compression.compress(b"x" * size, name)
         unpacked = Message(packed, headers={"compression": content_type})

@@ -11,7 +11,12 @@ from celery import Celery
 import celeriac
 from celeriac import Policy
 from celeriac.errors import AppError
-from celeriac.tasks.policy import REQUEST, STRATEGY, apply_policies, merge_declared_policy_with_plan
+from celeriac.tasks.policy import (
+    REQUEST,
+    STRATEGY,
+    apply_policies_to_all_tasks,
+    merge_declared_policy_with_plan,
+)
 
 
 def shop(**tasks: Policy) -> Celery:
@@ -81,7 +86,7 @@ def test_applying_policies_again_changes_nothing():
 
     app.finalize()
     before = (add.run, dict(vars(add)))
-    apply_policies(app)
+    apply_policies_to_all_tasks(app)
     assert (add.run, dict(vars(add))) == before
 
 
@@ -115,6 +120,6 @@ def test_invalid_rate_in_code_stops_the_worker_at_startup():
 
     app.finalize()
     with pytest.raises(AppError) as refused:
-        apply_policies(app)
+        apply_policies_to_all_tasks(app)
     assert refused.value.code == "APP-024"
     assert "shop.search" in refused.value.message

@@ -148,7 +148,7 @@ def test_memory_errors_and_exits_count_as_crashes_only_in_a_worker():
         big.pop_request()
 
 
-def test_an_exception_of_pythons_own_needs_no_module():
+def test_builtin_exception_needs_no_module_name():
     assert exception_classes(("OSError", "decimal.Inexact"))[0] is OSError
 
 

@@ -99,7 +99,7 @@ def test_an_ack_between_two_turns_of_the_loop_travels_with_the_next_fetch() -> N
     assert channel.written == [["1", "2"]], "a long turn does not keep them"
 
 
-def test_a_broker_that_cannot_send_many_more_gets_the_acks_soon() -> None:
+def test_acks_are_sent_early_when_the_prefetch_limit_is_near() -> None:
     holding = UnackedMessageTracker(Channel(has_loop=True))
     holding._acks_sent_at = time.monotonic() + 3600
     holding.ack_flush_threshold = 2

@@ -5,7 +5,7 @@ from __future__ import annotations
 from celeriac.transports.rabbitmq.deliveries import DeliveryTracker, RedeliveryKind
 
 
-def test_the_copy_of_an_ended_task_is_known_however_often_its_ack_is_lost() -> None:
+def test_redelivery_of_a_finished_task_is_recognized_after_repeated_ack_losses() -> None:
     deliveries = DeliveryTracker()
     deliveries.remove_delivery(deliveries.record_delivery(1, ("ended",)))
     for _ in range(3):

@@ -24,7 +24,7 @@ from celeriac.backends.buffer import ResultBuffer
 from celeriac.errors import BrokerUnavailable
 from celeriac.stores import wal
 from celeriac.stores.space import SPARE_BYTES
-from celeriac.tasks.policy import apply_policies
+from celeriac.tasks.policy import apply_policies_to_all_tasks
 from celeriac.transports.sqlite.location import ParsedBrokerUrl
 from celeriac.transports.sqlite.store import BrokerFileConnection
 
@@ -100,7 +100,7 @@ def app(tmp_path, disk, buffer) -> Iterator[Celery]:
     def retries(self):
         raise self.retry(countdown=60)
 
-    apply_policies(app)
+    apply_policies_to_all_tasks(app)
     yield app
     app.close()
 

@@ -52,7 +52,7 @@ def test_each_error_has_a_code_and_is_classified_as_transient_or_not(
     assert is_missing_queue(error) == (code == "BROKER-064")
 
 
-def test_without_boto3_the_extra_is_named() -> None:
+def test_missing_boto3_error_names_the_extra() -> None:
     ended = subprocess.run([sys.executable, "-c", NO_BOTO3], capture_output=True, text=True, check=False)
     assert ended.returncode != 0
     assert "BROKER-060" in ended.stderr

@@ -45,7 +45,7 @@ def test_only_readable_descriptors_are_returned() -> None:
                 os.close(descriptor)
 
 
-def test_an_end_that_was_hung_up_counts_as_readable() -> None:
+def test_closed_pipe_counts_as_readable() -> None:
     reading, writing = os.pipe()
     os.close(writing)
     try:

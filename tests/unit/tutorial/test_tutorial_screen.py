@@ -46,7 +46,7 @@ def test_every_number_stays_readable(width):
     assert line.split()[-3:] == ["12345", "?", "?"]
 
 
-def test_without_unicode_plain_letters_do():
+def test_ascii_is_used_without_unicode_support():
     text = drawn(80, legacy_windows=False, _environ={"TERM": "dumb"})
     paper = io.TextIOWrapper(io.BytesIO(), encoding="ascii", errors="strict")
     screen = TutorialScreen(Console(file=paper, width=80))

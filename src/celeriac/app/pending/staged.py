@@ -23,7 +23,7 @@ from celeriac.publish.draining import (
     make_stored_message_sender,
     publish_and_delete_records,
 )
-from celeriac.publish.spool import SpoolRecord, UnreadableRecord, decode_record
+from celeriac.publish.spool import SpoolRecord, UnreadableRecord, decode_messages_from_record
 from celeriac.runtime import runtime_of
 from celeriac.transports.generic import broker_unreachable_error
 
@@ -52,7 +52,9 @@ class _TaskSummaryHeaders(msgspec.Struct):
 
 
 class _StoredMessageSummary(msgspec.Struct):
-    """The fields of a stored message that identify it. Decoding only these is much faster than `decode_record`."""
+    """The fields of a stored message that identify it. Decoding only these is much faster than
+    `decode_messages_from_record`.
+    """
 
     headers: _TaskSummaryHeaders
     exchange: str | None
@@ -79,7 +81,7 @@ def _summarize_messages_in_record(record: SpoolRecord) -> list[_StoredMessageSum
             _StoredMessageSummary(
                 _TaskSummaryHeaders(message.task_id, message.headers.get("task")), "", message.queue, []
             )
-            for message in decode_record(record.payload)
+            for message in decode_messages_from_record(record.payload)
         ]
     except UnreadableRecord:
         return [_StoredMessageSummary(_TaskSummaryHeaders(), "", UNKNOWN_QUEUE, [])] * record.tasks
@@ -221,7 +223,7 @@ def _revoke_and_delete_tasks_in_page(
         ids = {entry.headers.id for entry in _tasks_in_record_matching_filter(record, selection, queue)}
         try:
             messages = (
-                [message for message in decode_record(record.payload) if message.task_id in ids]
+                [message for message in decode_messages_from_record(record.payload) if message.task_id in ids]
                 if ids
                 else []
             )

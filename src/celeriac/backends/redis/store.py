@@ -15,13 +15,13 @@ from celeriac.backends.order import TaskAttempt
 from celeriac.errors import ResultsError, ResultsUnavailable
 from celeriac.stores.redis_errors import RedisErrorKind, classify_error, error_message
 from celeriac.stores.redis_scripts import ScriptRunner
-from celeriac.stores.scripts import Script, read_script
+from celeriac.stores.scripts import LuaScript, read_script
 
 #: The scripts by file name. Each one is atomic.
 _SCRIPTS = {path.stem: read_script(path) for path in (Path(__file__).parent / "scripts").glob("*.lua")}
 #: `arrive.lua`, followed by `write.lua` for the task's result unless the chord is complete. The arguments of the latter
 #: come last. It returns "stored" instead of "wait" if it accepted the result.
-_SCRIPTS["arrive_and_write"] = Script(f"""
+_SCRIPTS["arrive_and_write"] = LuaScript(f"""
 local function arrive(KEYS, ARGV) {_SCRIPTS["arrive"].text.decode()} end
 local function write(KEYS, ARGV) {_SCRIPTS["write"].text.decode()} end
 local action = arrive(KEYS, ARGV)

@@ -19,7 +19,7 @@ from celeriac.console.page import (
 from celeriac.console.pages.task import authorize_and_audit_reveal, find_task_dead_letters, task_page_path
 from celeriac.control.acting import audited_action
 from celeriac.control.arguments import is_same_json_value, mask_arguments, restore_masked_values
-from celeriac.control.letters import OPEN, Outcome
+from celeriac.control.letters import OPEN, LetterOperationResult
 from celeriac.deadletters import CallEdit
 from celeriac.errors import ConsoleError, LetterError
 from celeriac.plan.tables.tasks import Arguments
@@ -85,7 +85,7 @@ def discard_dead_letter(context: ConsoleContext, request: PageRequest) -> Action
     return ActionResult("Discarded.", task_page_path(request.path["task"]), {"letter": letter.id})
 
 
-def _raise_if_replay_or_discard_failed(outcome: Outcome) -> None:
+def _raise_if_replay_or_discard_failed(outcome: LetterOperationResult) -> None:
     if outcome.failed:
         raise ConsoleError("CONSOLE-016", outcome.failed[0].error, fix="resolve this, then try again")
 

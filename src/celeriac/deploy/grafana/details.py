@@ -14,7 +14,7 @@ from celeriac.deploy.grafana.panels import (
     RED,
     Json,
     Panel,
-    Query,
+    PromQlQuery,
     heatmap_panel,
     stat_panel,
     table_panel,
@@ -105,18 +105,21 @@ def _queue_backlog_panel_row() -> PanelRow:
             time_series_panel(
                 "Messages",
                 "Messages at the broker, by state.",
-                *(Query(_queue_message_count_query(state), f"{{{{queue}}}} {state}") for state in states),
+                *(
+                    PromQlQuery(_queue_message_count_query(state), f"{{{{queue}}}} {state}")
+                    for state in states
+                ),
             ),
             time_series_panel(
                 "Sent and started, per second",
                 "Retries and redeliveries count as started, but not as sent.",
-                Query(sent, "{{queue}} sent"),
-                Query(started, "{{queue}} started"),
+                PromQlQuery(sent, "{{queue}} sent"),
+                PromQlQuery(started, "{{queue}} started"),
             ),
             time_series_panel(
                 "Time to clear the backlog",
                 "Estimated from the rate at which tasks are starting.",
-                Query(f"{_queue_message_count_query('ready')} / ({started} > 0)", "{{queue}}"),
+                PromQlQuery(f"{_queue_message_count_query('ready')} / ({started} > 0)", "{{queue}}"),
                 unit="s",
             ),
         ),
@@ -132,15 +135,15 @@ def _queue_latency_panel_row() -> PanelRow:
             time_series_panel(
                 "Oldest message and max_wait",
                 "A queue is late when its oldest task has waited longer than max_wait.",
-                Query(f"max by (queue) ({SELECT(names.QUEUE_OLDEST, _QUEUE)})", "{{queue}}"),
-                Query(f"max by (queue) ({SELECT(names.QUEUE_MAX_WAIT, _QUEUE)})", "{{queue}} max_wait"),
+                PromQlQuery(f"max by (queue) ({SELECT(names.QUEUE_OLDEST, _QUEUE)})", "{{queue}}"),
+                PromQlQuery(f"max by (queue) ({SELECT(names.QUEUE_MAX_WAIT, _QUEUE)})", "{{queue}} max_wait"),
                 unit="s",
             ),
             time_series_panel(
                 "Queue latency",
                 "The time from sending a task, or from its ETA, to its start.",
                 *(
-                    Query(f"histogram_quantile({quantile}, {waits})", f"{{{{queue}}}} {legend}")
+                    PromQlQuery(f"histogram_quantile({quantile}, {waits})", f"{{{{queue}}}} {legend}")
                     for quantile, legend in ((0.5, "p50"), (0.95, "p95"), (0.99, "p99"))
                 ),
                 unit="s",
@@ -155,8 +158,10 @@ def _queue_latency_panel_row() -> PanelRow:
 
 
 def _blocked_and_unpublished_tasks_panel_row() -> PanelRow:
-    def max_by_label_query(family: names.Family, label: str) -> Query:
-        return Query(f"max by (queue, {label}) ({SELECT(family, _QUEUE)})", f"{{{{queue}}}} {{{{{label}}}}}")
+    def max_by_label_query(family: names.MetricFamily, label: str) -> PromQlQuery:
+        return PromQlQuery(
+            f"max by (queue, {label}) ({SELECT(family, _QUEUE)})", f"{{{{queue}}}} {{{{{label}}}}}"
+        )
 
     return PanelRow(
         9,
@@ -185,11 +190,11 @@ def _queue_table_panel() -> Panel:
     return table_panel(
         "Queues",
         "The current state of the selected queues.",
-        ("ready", Query(_queue_message_count_query("ready")), "short"),
-        ("oldest", Query(f"max by (queue) ({SELECT(names.QUEUE_OLDEST, _QUEUE)})"), "s"),
-        ("max_wait", Query(f"max by (queue) ({SELECT(names.QUEUE_MAX_WAIT, _QUEUE)})"), "s"),
-        ("consumers", Query(f"max by (queue) ({SELECT(names.QUEUE_CONSUMERS, _QUEUE)})"), "short"),
-        ("dead letters", Query(f"max by (queue) ({SELECT(names.LETTERS, _QUEUE)})"), "short"),
+        ("ready", PromQlQuery(_queue_message_count_query("ready")), "short"),
+        ("oldest", PromQlQuery(f"max by (queue) ({SELECT(names.QUEUE_OLDEST, _QUEUE)})"), "s"),
+        ("max_wait", PromQlQuery(f"max by (queue) ({SELECT(names.QUEUE_MAX_WAIT, _QUEUE)})"), "s"),
+        ("consumers", PromQlQuery(f"max by (queue) ({SELECT(names.QUEUE_CONSUMERS, _QUEUE)})"), "short"),
+        ("dead letters", PromQlQuery(f"max by (queue) ({SELECT(names.LETTERS, _QUEUE)})"), "short"),
         key="queue",
     )
 
@@ -212,7 +217,7 @@ def task_dashboard(plan: Plan) -> Json:
     )
 
 
-def _counter_total_in_time_range_query(family: names.Family) -> str:
+def _counter_total_in_time_range_query(family: names.MetricFamily) -> str:
     return f"(sum(increase({SELECT(family, _TASK)}[$__range])) or vector(0))"
 
 
@@ -253,7 +258,7 @@ def _task_summary_row(plan: Plan) -> PanelRow:
 
 
 def _task_outcome_panel_row() -> PanelRow:
-    def rate_by_task_query(family: names.Family) -> str:
+    def rate_by_task_query(family: names.MetricFamily) -> str:
         return f"sum by (task) (rate({SELECT(family, _TASK)}{_RATE}))"
 
     failed, done = rate_by_task_query(names.FAILURES), rate_by_task_query(names.COMPLETIONS)
@@ -264,20 +269,20 @@ def _task_outcome_panel_row() -> PanelRow:
             time_series_panel(
                 "Completed, per second",
                 "Runs that succeeded.",
-                Query(done, "{{task}}"),
+                PromQlQuery(done, "{{task}}"),
                 stacked=True,
             ),
             time_series_panel(
                 "Failed, retried and dropped, per second",
                 "Runs that did not succeed.",
-                Query(failed, "{{task}} failed"),
-                Query(rate_by_task_query(names.RETRIES), "{{task}} retried"),
-                Query(dropped, "{{task}} {{reason}}"),
+                PromQlQuery(failed, "{{task}} failed"),
+                PromQlQuery(rate_by_task_query(names.RETRIES), "{{task}} retried"),
+                PromQlQuery(dropped, "{{task}} {{reason}}"),
             ),
             time_series_panel(
                 "Failures",
                 "The share of finished tasks that failed permanently.",
-                Query(f"{failed} / ({failed} + {done} > 0 or {failed} > 0)", "{{task}}"),
+                PromQlQuery(f"{failed} / ({failed} + {done} > 0 or {failed} > 0)", "{{task}}"),
                 unit="percentunit",
                 maximum=1,
             ),
@@ -296,7 +301,7 @@ def _task_run_time_panel_row() -> PanelRow:
                 "Run time",
                 "Includes failed runs.",
                 *(
-                    Query(f"histogram_quantile({quantile}, {runs})", f"{{{{task}}}} {legend}")
+                    PromQlQuery(f"histogram_quantile({quantile}, {runs})", f"{{{{task}}}} {legend}")
                     for quantile, legend in ((0.5, "p50"), (0.95, "p95"), (0.99, "p99"))
                 ),
                 unit="s",
@@ -307,7 +312,7 @@ def _task_run_time_panel_row() -> PanelRow:
             time_series_panel(
                 "Payload size, p99",
                 "Store arguments larger than a few kilobytes elsewhere, and pass a reference.",
-                Query(f"histogram_quantile(0.99, {sizes})", "{{task}}"),
+                PromQlQuery(f"histogram_quantile(0.99, {sizes})", "{{task}}"),
                 unit="bytes",
             ),
         ),
@@ -315,8 +320,8 @@ def _task_run_time_panel_row() -> PanelRow:
 
 
 def _task_table_panel() -> Panel:
-    def task_count_query(family: names.Family) -> Query:
-        return Query(f"sum by (task) (increase({SELECT(family, _TASK)}[$__range]))")
+    def task_count_query(family: names.MetricFamily) -> PromQlQuery:
+        return PromQlQuery(f"sum by (task) (increase({SELECT(family, _TASK)}[$__range]))")
 
     spent = SELECT(names.RUN, _TASK, part="sum")
     runs = SELECT(names.RUN, _TASK, part="count")
@@ -329,12 +334,12 @@ def _task_table_panel() -> Panel:
         ("retried", task_count_query(names.RETRIES), "short"),
         (
             "mean run time",
-            Query(
+            PromQlQuery(
                 f"sum by (task) (increase({spent}[$__range])) / (sum by (task) (increase({runs}[$__range])) > 0)"
             ),
             "s",
         ),
-        ("slots in use", Query(f"sum by (task) (rate({spent}[$__range]))"), "short"),
+        ("slots in use", PromQlQuery(f"sum by (task) (rate({spent}[$__range]))"), "short"),
         key="task",
     )
 
@@ -351,7 +356,7 @@ def pool_dashboard(plan: Plan) -> Json:
     )
 
 
-def _metric_sum_over_workers_query(family: names.Family) -> str:
+def _metric_sum_over_workers_query(family: names.MetricFamily) -> str:
     return f"sum({SELECT(family, _WORKER)})"
 
 
@@ -396,7 +401,7 @@ def _pool_summary_row() -> PanelRow:
 
 
 def _pool_usage_row() -> PanelRow:
-    def sum_by_pool_query(family: names.Family) -> str:
+    def sum_by_pool_query(family: names.MetricFamily) -> str:
         return f"sum by (pool) ({add_pool_label_from_worker_name(SELECT(family, _WORKER))})"
 
     return PanelRow(
@@ -405,18 +410,18 @@ def _pool_usage_row() -> PanelRow:
             time_series_panel(
                 "Workers",
                 "Workers that are ready to run tasks.",
-                Query(sum_by_pool_query(names.WORKER_UP), "{{pool}}"),
+                PromQlQuery(sum_by_pool_query(names.WORKER_UP), "{{pool}}"),
             ),
             time_series_panel(
                 "Slots",
                 "Total and busy slots.",
-                Query(sum_by_pool_query(names.WORKER_SLOTS), "{{pool}} slots"),
-                Query(sum_by_pool_query(names.WORKER_BUSY), "{{pool}} busy"),
+                PromQlQuery(sum_by_pool_query(names.WORKER_SLOTS), "{{pool}} slots"),
+                PromQlQuery(sum_by_pool_query(names.WORKER_BUSY), "{{pool}} busy"),
             ),
             time_series_panel(
                 "Busy slots",
                 "Add workers if this stays at 100% while tasks are waiting.",
-                Query(
+                PromQlQuery(
                     f"{sum_by_pool_query(names.WORKER_BUSY)} / {sum_by_pool_query(names.WORKER_SLOTS)}",
                     "{{pool}}",
                 ),
@@ -428,8 +433,8 @@ def _pool_usage_row() -> PanelRow:
 
 
 def _worker_table_panel() -> Panel:
-    def max_by_worker_query(family: names.Family) -> Query:
-        return Query(f"max by (worker) ({SELECT(family, _WORKER)})")
+    def max_by_worker_query(family: names.MetricFamily) -> PromQlQuery:
+        return PromQlQuery(f"max by (worker) ({SELECT(family, _WORKER)})")
 
     return table_panel(
         "Workers",

@@ -9,7 +9,7 @@ from celeriac.deploy.grafana.panels import (
     RED,
     Json,
     Panel,
-    Query,
+    PromQlQuery,
     stat_panel,
     table_panel,
     time_series_panel,
@@ -100,14 +100,14 @@ def _throughput_row() -> PanelRow:
             time_series_panel(
                 "Task outcomes per second",
                 "Finished runs, by outcome.",
-                *(Query(f"sum(rate({SELECT(family)}{_RATE}))", legend) for family, legend in ended),
+                *(PromQlQuery(f"sum(rate({SELECT(family)}{_RATE}))", legend) for family, legend in ended),
                 stacked=True,
             ),
             time_series_panel(
                 "Sent and finished, per second",
                 "Queues grow while tasks are sent faster than they finish.",
-                Query(f"sum(rate({SELECT(names.SUBMISSIONS)}{_RATE}))", "sent"),
-                Query(
+                PromQlQuery(f"sum(rate({SELECT(names.SUBMISSIONS)}{_RATE}))", "sent"),
+                PromQlQuery(
                     f"sum(rate({SELECT(names.COMPLETIONS)}{_RATE})) "
                     f"+ (sum(rate({SELECT(names.FAILURES)}{_RATE})) or vector(0))",
                     "finished",
@@ -116,7 +116,7 @@ def _throughput_row() -> PanelRow:
             time_series_panel(
                 "Busy slots by pool",
                 "The share of each pool's slots that are running a task.",
-                Query(
+                PromQlQuery(
                     f"sum by (pool) ({add_pool_label_from_worker_name(SELECT(names.WORKER_BUSY))}) "
                     f"/ sum by (pool) ({add_pool_label_from_worker_name(SELECT(names.WORKER_SLOTS))})",
                     "{{pool}}",
@@ -138,18 +138,20 @@ def _queue_backlog_and_latency_row(plan: Plan) -> PanelRow:
             time_series_panel(
                 "Ready messages by queue",
                 "Tasks that are waiting for a worker.",
-                Query(f"max by (queue) ({ready})", "{{queue}}"),
+                PromQlQuery(f"max by (queue) ({ready})", "{{queue}}"),
             ),
             time_series_panel(
                 "Oldest message by queue",
                 "How long the oldest ready task has waited.",
-                Query(f"max by (queue) ({SELECT(names.QUEUE_OLDEST, task_queues)})", "{{queue}}"),
+                PromQlQuery(f"max by (queue) ({SELECT(names.QUEUE_OLDEST, task_queues)})", "{{queue}}"),
                 unit="s",
             ),
             time_series_panel(
                 "Queue latency, p95",
                 "The time from sending a task to its start.",
-                Query(f"histogram_quantile(0.95, sum by (queue, le) (rate({waits}{_RATE})))", "{{queue}}"),
+                PromQlQuery(
+                    f"histogram_quantile(0.95, sum by (queue, le) (rate({waits}{_RATE})))", "{{queue}}"
+                ),
                 unit="s",
             ),
         ),
@@ -160,8 +162,12 @@ def _schedule_table_panel() -> Panel:
     return table_panel(
         "Schedules",
         "When each schedule was last sent, how late that was, and whether it is overdue.",
-        ("overdue", Query(f"max by (schedule) ({SELECT(names.SCHEDULE_OVERDUE)})"), "s"),
-        ("last sent late by", Query(f"max by (schedule) ({SELECT(names.SCHEDULE_LAG)})"), "s"),
-        ("last sent", Query(f"max by (schedule) ({SELECT(names.SCHEDULE_SENT)}) * 1000"), "dateTimeFromNow"),
+        ("overdue", PromQlQuery(f"max by (schedule) ({SELECT(names.SCHEDULE_OVERDUE)})"), "s"),
+        ("last sent late by", PromQlQuery(f"max by (schedule) ({SELECT(names.SCHEDULE_LAG)})"), "s"),
+        (
+            "last sent",
+            PromQlQuery(f"max by (schedule) ({SELECT(names.SCHEDULE_SENT)}) * 1000"),
+            "dateTimeFromNow",
+        ),
         key="schedule",
     )

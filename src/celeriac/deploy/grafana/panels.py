@@ -18,7 +18,7 @@ NEUTRAL: ThresholdSteps = ()
 BAD_ABOVE_ZERO: ThresholdSteps = ((ORANGE, 1),)
 
 
-class Query(msgspec.Struct, frozen=True):
+class PromQlQuery(msgspec.Struct, frozen=True):
     """A PromQL query. `legend` names each series, and can include labels such as {{queue}}."""
 
     expr: str
@@ -31,7 +31,7 @@ class Panel(msgspec.Struct, frozen=True, kw_only=True):
     title: str
     description: str
     kind: str
-    queries: tuple[Query, ...]
+    queries: tuple[PromQlQuery, ...]
     json: Json
     instant: bool = False
 
@@ -50,7 +50,7 @@ class Panel(msgspec.Struct, frozen=True, kw_only=True):
             **self.json,
         }
 
-    def _query_to_grafana_target(self, index: int, query: Query) -> Json:
+    def _query_to_grafana_target(self, index: int, query: PromQlQuery) -> Json:
         target: Json = {
             "refId": chr(ord("A") + index),
             "datasource": DATASOURCE,
@@ -72,7 +72,7 @@ def stat_panel(
         title=title,
         description=description,
         kind="stat",
-        queries=(Query(expr),),
+        queries=(PromQlQuery(expr),),
         json={
             "fieldConfig": {"defaults": {"unit": unit, **_color_threshold_config(steps)}, "overrides": []},
             "options": {
@@ -97,7 +97,7 @@ def up_down_status_panel(title: str, description: str, expr: str, *, bad: str, g
 def time_series_panel(
     title: str,
     description: str,
-    *queries: Query,
+    *queries: PromQlQuery,
     unit: str = "short",
     stacked: bool = False,
     maximum: float | None = None,
@@ -135,7 +135,7 @@ def heatmap_panel(title: str, description: str, expr: str) -> Panel:
         title=title,
         description=description,
         kind="heatmap",
-        queries=(Query(expr, "{{le}}"),),
+        queries=(PromQlQuery(expr, "{{le}}"),),
         json={
             "fieldConfig": {
                 "defaults": {"custom": {"scaleDistribution": {"type": "linear"}}},
@@ -152,7 +152,7 @@ def heatmap_panel(title: str, description: str, expr: str) -> Panel:
     )
 
 
-def table_panel(title: str, description: str, *columns: tuple[str, Query, str], key: str) -> Panel:
+def table_panel(title: str, description: str, *columns: tuple[str, PromQlQuery, str], key: str) -> Panel:
     """Return a table with a row for each value of the label `key`. Each column is a heading, a query and a unit."""
     names = {f"Value #{chr(ord('A') + index)}": heading for index, (heading, _, _) in enumerate(columns)}
     overrides = [

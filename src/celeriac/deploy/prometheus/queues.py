@@ -7,7 +7,7 @@ from datetime import timedelta
 
 from celeriac.deploy.prometheus.rules import (
     MINUTE,
-    Alert,
+    AlertRule,
     AlertTest,
     PromqlSelectorBuilder,
     RecordingRule,
@@ -65,7 +65,7 @@ def queue_rule_group(plan: Plan) -> RuleGroup:
     )
 
 
-def _queue_and_broker_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[Alert]:
+def _queue_and_broker_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[AlertRule]:
     queue = next(iter(plan.queues), "celery")
     late = next((name for name, settings in plan.queues.items() if settings.max_wait is not None), None)
     letters = f'queue="{plan.letters.queue}"'
@@ -77,7 +77,7 @@ def _queue_and_broker_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Itera
     yield _stuck_queue_alert(plan, select, late, task_queues)
     yield from _full_queue_alerts(plan, select)
     yield from _blocked_and_unpublished_task_alerts(plan, select, queue)
-    yield Alert(
+    yield AlertRule(
         name="QueueUnread",
         expr=f"{select.recording_rule_selector(CONSUMERS, task_queues)} == 0\n"
         f"and on (job, queue) {select.recording_rule_selector(MESSAGES, task_queues, _READY)} > 0\n"
@@ -125,7 +125,7 @@ def _queue_and_broker_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Itera
             ),
         ),
     )
-    yield Alert(
+    yield AlertRule(
         name="LettersUnrecorded",
         expr=f"max by (job, queue) ({select.recording_rule_selector(MESSAGES, letters, _READY)}) > 0",
         wait=10 * MINUTE,
@@ -142,8 +142,8 @@ def _queue_and_broker_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Itera
     )
 
 
-def _broker_down_alert(plan: Plan, select: PromqlSelectorBuilder) -> Alert:
-    return Alert(
+def _broker_down_alert(plan: Plan, select: PromqlSelectorBuilder) -> AlertRule:
+    return AlertRule(
         name="BrokerDown",
         expr=f"max by (job) ({select(names.BROKER_UP)}) == 0",
         wait=MINUTE,
@@ -164,13 +164,13 @@ def _broker_down_alert(plan: Plan, select: PromqlSelectorBuilder) -> Alert:
 
 def _latency_alerts(
     plan: Plan, select: PromqlSelectorBuilder, queue: str, task_queues: str
-) -> Iterator[Alert]:
+) -> Iterator[AlertRule]:
     bound = plan.queues[queue].max_wait
     assert bound is not None
     allowed = f"{bound.total_seconds():g}"
     max_wait_series = {_queue_metric_test_series(plan, names.QUEUE_MAX_WAIT.name, queue): f"{allowed}x40"}
     oldest = _queue_metric_test_series(plan, names.QUEUE_OLDEST.name, queue)
-    yield Alert(
+    yield AlertRule(
         name="QueueLate",
         expr=f"{select.recording_rule_selector(OLDEST, task_queues)}\n"
         f"> on (job, queue) {select.recording_rule_selector(MAX_WAIT)}\n{_unless_paused_clause(select)}",
@@ -189,7 +189,7 @@ def _latency_alerts(
         ),
     )
     runs = promtool_input_series(plan, f"{names.WAIT.name}_count", queue=queue)
-    yield Alert(
+    yield AlertRule(
         name="QueueBacklog",
         expr=f"{select.recording_rule_selector(BACKLOG, task_queues)}\n"
         f"> on (job, queue) {select.recording_rule_selector(MAX_WAIT)}\n{_unless_paused_clause(select)}",
@@ -220,7 +220,7 @@ def _latency_alerts(
 
 def _stuck_queue_alert(
     plan: Plan, select: PromqlSelectorBuilder, late: str | None, task_queues: str
-) -> Alert:
+) -> AlertRule:
     oldest, bound = (
         select.recording_rule_selector(OLDEST, task_queues),
         plan.alerts.oldest_age.total_seconds(),
@@ -257,7 +257,7 @@ def _stuck_queue_alert(
                 labels={"queue": late},
             )
         )
-    return Alert(
+    return AlertRule(
         name="QueueStuck",
         expr=f"({oldest} > on (job, queue) {STUCK_FACTOR} * {select.recording_rule_selector(MAX_WAIT)}\n"
         f"or ({oldest} unless on (job, queue) {select.recording_rule_selector(MAX_WAIT)}) > "
@@ -272,12 +272,12 @@ def _stuck_queue_alert(
     )
 
 
-def _full_queue_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[Alert]:
+def _full_queue_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[AlertRule]:
     for name, queue in plan.queues.items():
         if queue.max_length is None:
             continue
         threshold = queue.max_length * FULL_PERCENT // 100
-        yield Alert(
+        yield AlertRule(
             name="QueueFull",
             expr=f"sum by (job, queue) ({select.recording_rule_selector(MESSAGES, _queue_label_matcher(name))}) "
             f"> {threshold}",
@@ -305,10 +305,10 @@ def _full_queue_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[Al
 
 def _blocked_and_unpublished_task_alerts(
     plan: Plan, select: PromqlSelectorBuilder, queue: str
-) -> Iterator[Alert]:
+) -> Iterator[AlertRule]:
     """Yield the alerts for tasks that the broker's queue lengths do not include."""
     store_up = promtool_input_series(plan, names.STORE_UP.name, store="outbox")
-    yield Alert(
+    yield AlertRule(
         name="StoreDown",
         expr=f"max by (job, store) ({select(names.STORE_UP)}) == 0",
         wait=2 * MINUTE,
@@ -334,7 +334,7 @@ def _blocked_and_unpublished_task_alerts(
     threshold = plan.alerts.oldest_age
     by_limits = select(names.QUEUE_BLOCKED_OLDEST, 'reason=~"concurrency|rate"')
     too_old = f"{_test_value_just_above_threshold(threshold)}x40"
-    yield Alert(
+    yield AlertRule(
         name="TasksBlocked",
         expr=f"max by (job, queue, reason) ({by_limits}) > {threshold.total_seconds():g}",
         source=f"[alerts].oldest_age {format_duration(threshold)}",
@@ -356,7 +356,7 @@ def _blocked_and_unpublished_task_alerts(
     staged = promtool_input_series(plan, names.QUEUE_STAGED.name, queue=queue, store="spool")
     # A busy outbox is rarely empty when it is scraped, so require that the count is not going down either.
     count = select(names.QUEUE_STAGED)
-    yield Alert(
+    yield AlertRule(
         name="TasksNotPublished",
         expr=f"max by (job, queue, store) ({count} > 0 and resets({count}[5m]) == 0)",
         wait=10 * MINUTE,

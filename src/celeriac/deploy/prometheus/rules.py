@@ -11,7 +11,7 @@ from typing import Any, Literal
 import msgspec
 
 from celeriac.deploy.yaml import CommentedValue
-from celeriac.observe.metrics.names import Family
+from celeriac.observe.metrics.names import MetricFamily
 from celeriac.plan import Plan
 from celeriac.units import format_duration
 
@@ -33,7 +33,7 @@ class PromqlSelectorBuilder:
     def __init__(self, job: str) -> None:
         self._job = job
 
-    def __call__(self, family: Family, *matchers: str, part: str = "") -> str:
+    def __call__(self, family: MetricFamily, *matchers: str, part: str = "") -> str:
         """Return a selector for a metric.
 
         Args:
@@ -91,7 +91,7 @@ class AlertTest(msgspec.Struct, frozen=True, kw_only=True):
     labels: dict[str, str] = {}
 
 
-class Alert(msgspec.Struct, frozen=True, kw_only=True):
+class AlertRule(msgspec.Struct, frozen=True, kw_only=True):
     """An alerting rule with its tests.
 
     Attributes:
@@ -128,7 +128,7 @@ class RuleGroup(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     recordings: tuple[RecordingRule, ...] = ()
-    alerts: tuple[Alert, ...] = ()
+    alerts: tuple[AlertRule, ...] = ()
 
 
 def rules_file_content(plan: Plan, groups: tuple[RuleGroup, ...]) -> dict[str, Any]:
@@ -161,7 +161,7 @@ def _rule_group_yaml_entries(plan: Plan, group: RuleGroup) -> Iterator[dict[str,
         }
 
 
-def alert_labels(plan: Plan, alert: Alert) -> dict[str, str]:
+def alert_labels(plan: Plan, alert: AlertRule) -> dict[str, str]:
     """Return the labels that an alerting rule adds to its alert."""
     return {**plan.alerts.labels, **alert.labels, "severity": alert.severity}
 
@@ -196,7 +196,7 @@ def promtool_tests_file_content(plan: Plan, groups: tuple[RuleGroup, ...], rules
     }
 
 
-def _promtool_tests_for_alert(plan: Plan, alert: Alert) -> Iterator[dict[str, Any]]:
+def _promtool_tests_for_alert(plan: Plan, alert: AlertRule) -> Iterator[dict[str, Any]]:
     for number, case in enumerate(alert.tests, 1):
         identifying = {**alert.labels, **case.labels}
         label_text = "".join(f", {key} {value}" for key, value in identifying.items() if key != "job")
@@ -222,12 +222,12 @@ def _promtool_tests_for_alert(plan: Plan, alert: Alert) -> Iterator[dict[str, An
             }
 
 
-def _firing_alerts_selector(alert: Alert) -> str:
+def _firing_alerts_selector(alert: AlertRule) -> str:
     labels = {"alertname": alert.full_name, "alertstate": "firing", **alert.labels}
     return f"ALERTS{{{format_labels(labels)}}}"
 
 
-def _expected_firing_alert_test_series(plan: Plan, alert: Alert, case: AlertTest) -> str:
+def _expected_firing_alert_test_series(plan: Plan, alert: AlertRule, case: AlertTest) -> str:
     labels = {
         "alertname": alert.full_name,
         "alertstate": "firing",

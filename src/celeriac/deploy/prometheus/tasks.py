@@ -7,7 +7,7 @@ from datetime import timedelta
 
 from celeriac.deploy.prometheus.rules import (
     MINUTE,
-    Alert,
+    AlertRule,
     AlertTest,
     PromqlSelectorBuilder,
     RecordingRule,
@@ -52,7 +52,7 @@ def task_rule_group(plan: Plan) -> RuleGroup:
     )
 
 
-def _task_failure_and_dead_letter_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[Alert]:
+def _task_failure_and_dead_letter_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[AlertRule]:
     yield _failure_ratio_alert(plan, select)
     yield _unresolved_dead_letters_alert(plan, select)
     yield _new_dead_letters_alert(
@@ -76,13 +76,13 @@ def _task_failure_and_dead_letter_alerts(plan: Plan, select: PromqlSelectorBuild
     )
 
 
-def _failure_ratio_alert(plan: Plan, select: PromqlSelectorBuilder) -> Alert:
+def _failure_ratio_alert(plan: Plan, select: PromqlSelectorBuilder) -> AlertRule:
     allowed = plan.alerts.failures
     failed, done = (
         promtool_input_series(plan, "celeriac_task_failures_total", task="t"),
         promtool_input_series(plan, "celeriac_task_completions_total", task="t"),
     )
-    return Alert(
+    return AlertRule(
         name="TasksFail",
         expr=f"{select.recording_rule_selector(RATIO)} > {allowed / 100:g}\n"
         f"and on (job, task) {select.recording_rule_selector(FAILURES)} * 600 >= {MIN_FAILURES}",
@@ -112,9 +112,9 @@ def _failure_ratio_alert(plan: Plan, select: PromqlSelectorBuilder) -> Alert:
     )
 
 
-def _unresolved_dead_letters_alert(plan: Plan, select: PromqlSelectorBuilder) -> Alert:
+def _unresolved_dead_letters_alert(plan: Plan, select: PromqlSelectorBuilder) -> AlertRule:
     allowed = plan.alerts.letters
-    return Alert(
+    return AlertRule(
         name="LettersWait",
         expr=f"max by (job, queue) ({select(names.LETTERS)}) > {allowed}",
         source=f"[alerts].letters {allowed}",
@@ -146,7 +146,7 @@ def _new_dead_letters_alert(
     severity: Severity,
     summary: str,
     description: str,
-) -> Alert:
+) -> AlertRule:
     written = select(names.LETTERS_WRITTEN, f'reason=~"{regex_matching_any_name(reasons)}"')
     counted, before = (
         f"sum by (job, reason) ({expression})" for expression in (written, f"{written} offset 15m")
@@ -155,7 +155,7 @@ def _new_dead_letters_alert(
     was_scraped = f"max by (job) ({select.up_metric_selector} offset 15m) == 1"
     letters = promtool_input_series(plan, "celeriac_letters_written_total", reason=reasons[0])
     up = {promtool_input_series(plan, "up"): "1x40"}
-    return Alert(
+    return AlertRule(
         name=name,
         expr=f"{counted} - {before} > 0\nor ({counted} unless {before})\nand on (job) {was_scraped}",
         wait=timedelta(0),

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from celeriac.deploy.prometheus.queues import MESSAGES
 from celeriac.deploy.prometheus.rules import (
     MINUTE,
-    Alert,
+    AlertRule,
     AlertTest,
     PromqlSelectorBuilder,
     RecordingRule,
@@ -50,8 +50,8 @@ def worker_rule_group(plan: Plan) -> RuleGroup:
     )
 
 
-def _worker_and_pool_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[Alert]:
-    yield Alert(
+def _worker_and_pool_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[AlertRule]:
+    yield AlertRule(
         name="NotWatched",
         expr=f"absent({select.up_metric_selector} == 1)",
         wait=5 * MINUTE,
@@ -79,9 +79,9 @@ def _worker_and_pool_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterat
             yield _pool_saturated_alert(plan, select, name, pool.queues)
 
 
-def _hung_worker_alert(plan: Plan, select: PromqlSelectorBuilder) -> Alert:
+def _hung_worker_alert(plan: Plan, select: PromqlSelectorBuilder) -> AlertRule:
     age = promtool_input_series(plan, names.WORKER_BEAT_AGE.name, worker="web-1@a")
-    return Alert(
+    return AlertRule(
         name="WorkerHung",
         expr=f"{select(names.WORKER_BEAT_AGE)} > {HUNG_AFTER_S}",
         wait=2 * MINUTE,
@@ -104,10 +104,10 @@ def _ready_workers_query(select: PromqlSelectorBuilder, pool: str) -> str:
     return f"(sum by (job) ({workers}) or 0 * max by (job) ({select.up_metric_selector} == 1))"
 
 
-def _pool_down_alert(plan: Plan, select: PromqlSelectorBuilder, pool: str) -> Alert:
+def _pool_down_alert(plan: Plan, select: PromqlSelectorBuilder, pool: str) -> AlertRule:
     worker = promtool_input_series(plan, names.WORKER_UP.name, worker=f"{pool}-1@a")
     scrape_up_series = {promtool_input_series(plan, "up"): "1x40"}
-    return Alert(
+    return AlertRule(
         name="PoolDown",
         expr=f"{_ready_workers_query(select, pool)} == 0",
         source=f"[pools.{pool}].replicas",
@@ -130,7 +130,7 @@ def _pool_down_alert(plan: Plan, select: PromqlSelectorBuilder, pool: str) -> Al
     )
 
 
-def _too_few_workers_alert(plan: Plan, select: PromqlSelectorBuilder, pool: str, minimum: int) -> Alert:
+def _too_few_workers_alert(plan: Plan, select: PromqlSelectorBuilder, pool: str, minimum: int) -> AlertRule:
     def test_series_with_workers_up(count: int) -> dict[str, str]:
         workers = {
             promtool_input_series(plan, names.WORKER_UP.name, worker=f"{pool}-{number}@a"): "1x40"
@@ -138,7 +138,7 @@ def _too_few_workers_alert(plan: Plan, select: PromqlSelectorBuilder, pool: str,
         }
         return {promtool_input_series(plan, "up"): "1x40", **workers}
 
-    return Alert(
+    return AlertRule(
         name="WorkersMissing",
         expr=f"{_ready_workers_query(select, pool)} < {minimum}",
         source=f"[pools.{pool}].replicas",
@@ -157,7 +157,7 @@ def _too_few_workers_alert(plan: Plan, select: PromqlSelectorBuilder, pool: str,
 
 def _pool_saturated_alert(
     plan: Plan, select: PromqlSelectorBuilder, pool: str, queues: tuple[str, ...]
-) -> Alert:
+) -> AlertRule:
     pool_matcher = f'pool="{pool}"'
     slots = promtool_input_series(plan, names.WORKER_SLOTS.name, worker=f"{pool}-1@a")
     busy = promtool_input_series(plan, names.WORKER_BUSY.name, worker=f"{pool}-1@a")
@@ -168,7 +168,7 @@ def _pool_saturated_alert(
     )
     minutes = round(duration.total_seconds() / 60) + 20
     repetitions = f"x{minutes + 10}"
-    return Alert(
+    return AlertRule(
         name="PoolSaturated",
         expr=f"{select.recording_rule_selector(BUSY, pool_matcher)} >= "
         f"{select.recording_rule_selector(SLOTS, pool_matcher)}\nand on (job) "
@@ -208,13 +208,13 @@ def schedule_rule_group(plan: Plan) -> RuleGroup:
     )
 
 
-def _schedule_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[Alert]:
+def _schedule_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[AlertRule]:
     deadline = plan.beat.deadline
     bound = f"{deadline.total_seconds():g}"
     over = f"{deadline.total_seconds() + 1:g}"
     source = f"[beat].deadline {format_duration(deadline)}"
     overdue = promtool_input_series(plan, names.SCHEDULE_OVERDUE.name, schedule="s")
-    yield Alert(
+    yield AlertRule(
         name="ScheduleOverdue",
         expr=f"{select.recording_rule_selector(OVERDUE)} > {bound}",
         source=source,
@@ -232,7 +232,7 @@ def _schedule_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[Aler
     )
     lag = promtool_input_series(plan, names.SCHEDULE_LAG.name, schedule="s")
     sent = promtool_input_series(plan, names.SCHEDULE_SENT.name, schedule="s")
-    yield Alert(
+    yield AlertRule(
         name="ScheduleLate",
         # A daily schedule reports its last lag for a whole day, so only alert for the first hour.
         expr=f"{select.recording_rule_selector(LAG)} > {bound}\nand on (job, schedule) "

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from celeriac.doctor.finding import Rule
+from celeriac.doctor.finding import DoctorRule
 from celeriac.doctor.rules import broker, plan, postgres, schedules, stores, waiting, workers
 
 #: All rules, sorted by code.
-RULES: tuple[Rule, ...] = tuple(
+RULES: tuple[DoctorRule, ...] = tuple(
     sorted(
         (
             found
             for module in (plan, broker, postgres, workers, schedules, stores, waiting)
             for found in vars(module).values()
-            if isinstance(found, Rule)
+            if isinstance(found, DoctorRule)
         ),
         key=lambda found: found.code,
     )

@@ -18,7 +18,7 @@ from django.utils.text import Truncator
 from msgspec.structs import replace
 
 from celeriac.control.acting import Actor, acting_as
-from celeriac.control.letters import OPEN, DeadLetterService, Outcome
+from celeriac.control.letters import OPEN, DeadLetterService, LetterOperationResult
 from celeriac.errors import CeleriacError, LetterError
 from celeriac.integrations.django.admin_pages import redact_and_escape_text
 from celeriac.integrations.django.models import Letter
@@ -134,7 +134,7 @@ class DeadLetterAdminAction:
     verb: str
     done: str
     meaning: str
-    press: Callable[[DeadLetterService, Sequence[str]], Outcome]
+    press: Callable[[DeadLetterService, Sequence[str]], LetterOperationResult]
 
 
 REPLAY = DeadLetterAdminAction(

@@ -32,7 +32,7 @@ from celeriac.observe.metrics.names import (
     SPOOLED,
     SUBMISSIONS,
     WAIT,
-    Family,
+    MetricFamily,
 )
 from celeriac.observe.task_events import enable_sent_time_header
 from celeriac.stores.forks import reset_after_fork, reset_if_forked
@@ -211,13 +211,13 @@ class ProcessCounts:
             self._is_broken = True
             emit("observe", "metrics.uncounted", folder=self.folder, error=error)
 
-    def increment(self, family: Family, *labels: str) -> None:
+    def increment(self, family: MetricFamily, *labels: str) -> None:
         """Increment a counter by one."""
         file = self.counts_file
         if file is not None:
             file.increment((family.name, *labels))
 
-    def add_to_histogram(self, family: Family, value: float, *labels: str) -> None:
+    def add_to_histogram(self, family: MetricFamily, value: float, *labels: str) -> None:
         """Add a value to a histogram."""
         file = self.counts_file
         if file is not None:

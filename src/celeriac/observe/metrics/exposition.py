@@ -16,7 +16,7 @@ from prometheus_client.utils import floatToGoString
 from celeriac.observe.heartbeat import WorkerHealth, heartbeats_folder, read_worker_health
 from celeriac.observe.metrics import names
 from celeriac.observe.metrics.counts import CounterFileDirectory, Key, Values, counter_files_folder
-from celeriac.observe.metrics.names import COUNTED, DERIVED, Family
+from celeriac.observe.metrics.names import COUNTED, DERIVED, MetricFamily
 from celeriac.observe.metrics.sources import (
     BrokerQueueStates,
     BrokerSource,
@@ -36,7 +36,7 @@ from celeriac.transports.admin import DELAYED
 #: The samples of one metric family, by label values.
 Rows = dict[tuple[str, ...], Values]
 #: The samples of one scrape, by metric family.
-Readings = dict[Family, Rows]
+Readings = dict[MetricFamily, Rows]
 
 
 class MetricsCollector(Collector):
@@ -79,7 +79,7 @@ class MetricsCollector(Collector):
         return {family: found[family.name] for family in COUNTED}
 
 
-def build_metric_family(family: Family, rows: Rows) -> Metric:
+def build_metric_family(family: MetricFamily, rows: Rows) -> Metric:
     """Build a metric family. Rows of a different shape, which another release wrote, are omitted."""
     if family.kind == "histogram":
         histogram = HistogramMetricFamily(family.name, family.says, labels=family.labels)

@@ -16,7 +16,7 @@ SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 
 BYTES = (128.0, 512.0, 2048.0, 8192.0, 32_768.0, 131_072.0, 524_288.0, 2_097_152.0, 8_388_608.0)
 
 
-class Family(msgspec.Struct, frozen=True):
+class MetricFamily(msgspec.Struct, frozen=True):
     """A metric family.
 
     Attributes:
@@ -32,174 +32,180 @@ class Family(msgspec.Struct, frozen=True):
     buckets: tuple[float, ...] = SECONDS
 
 
-SUBMISSIONS = Family(
+SUBMISSIONS = MetricFamily(
     "celeriac_task_submissions",
     "counter",
     ("task", "queue"),
     "Tasks that were accepted. Retries, deferrals and calls that were merged into another task are not counted.",
 )
-REFUSED = Family(
+REFUSED = MetricFamily(
     "celeriac_sends_refused",
     "counter",
     ("queue", "why"),
     "Sends that raised an error because the queue was full or the broker was unavailable.",
 )
-SPOOLED = Family(
+SPOOLED = MetricFamily(
     "celeriac_sends_spooled", "counter", ("queue",), "Tasks stored in the spool instead of being sent."
 )
-SPOOL_TASKS = Family(
+SPOOL_TASKS = MetricFamily(
     "celeriac_spool_tasks",
     "gauge",
     ("state",),
     "Tasks in this host's spool: waiting for the broker, or quarantined because they cannot be sent.",
 )
-SPOOL_BYTES = Family("celeriac_spool_bytes", "gauge", (), "What this host's spool holds.")
-SPOOL_OLDEST = Family(
+SPOOL_BYTES = MetricFamily("celeriac_spool_bytes", "gauge", (), "What this host's spool holds.")
+SPOOL_OLDEST = MetricFamily(
     "celeriac_spool_oldest_age_seconds",
     "gauge",
     (),
     "How long the oldest task has waited in this host's spool.",
 )
-OUTBOX_TASKS = Family(
+OUTBOX_TASKS = MetricFamily(
     "celeriac_outbox_tasks",
     "gauge",
     ("state",),
     "Tasks in the outbox: committed and waiting to be sent, or quarantined because they cannot be sent.",
 )
-OUTBOX_OLDEST = Family(
+OUTBOX_OLDEST = MetricFamily(
     "celeriac_outbox_oldest_age_seconds",
     "gauge",
     (),
     "How long the oldest task has waited in the outbox.",
 )
-COMPLETIONS = Family("celeriac_task_completions", "counter", ("task",), "Runs that ended in success.")
-FAILURES = Family(
+COMPLETIONS = MetricFamily("celeriac_task_completions", "counter", ("task",), "Runs that ended in success.")
+FAILURES = MetricFamily(
     "celeriac_task_failures",
     "counter",
     ("task",),
     "Tasks that failed permanently, including those that crashed their process.",
 )
-RETRIES = Family("celeriac_task_retries", "counter", ("task",), "Runs that ended in a retry.")
-DROPS = Family(
+RETRIES = MetricFamily("celeriac_task_retries", "counter", ("task",), "Runs that ended in a retry.")
+DROPS = MetricFamily(
     "celeriac_task_drops",
     "counter",
     ("task", "reason"),
     "Tasks ended without an outcome: revoked, expired, ignored, or rejected by their own code.",
 )
-RUN = Family("celeriac_task_run_seconds", "histogram", ("task",), "Run time of a task, whatever its outcome.")
-WAIT = Family(
+RUN = MetricFamily(
+    "celeriac_task_run_seconds", "histogram", ("task",), "Run time of a task, whatever its outcome."
+)
+WAIT = MetricFamily(
     "celeriac_task_wait_seconds",
     "histogram",
     ("queue",),
     "Time from sending a task (or from its ETA, if later) until it starts.",
 )
-PAYLOAD = Family(
+PAYLOAD = MetricFamily(
     "celeriac_task_payload_bytes",
     "histogram",
     ("task",),
     "Size of each message body that a worker receives, including retries and redeliveries.",
     BYTES,
 )
-LETTERS_WRITTEN = Family("celeriac_letters_written", "counter", ("reason",), "Dead letters written.")
-EVENTS = Family(
+LETTERS_WRITTEN = MetricFamily("celeriac_letters_written", "counter", ("reason",), "Dead letters written.")
+EVENTS = MetricFamily(
     "celeriac_events", "counter", ("event",), "Events of the vocabulary (docs/reference/events.md)."
 )
 
-QUEUE_MESSAGES = Family(
+QUEUE_MESSAGES = MetricFamily(
     "celeriac_queue_messages",
     "gauge",
     ("queue", "state"),
     "Messages of all priorities, by state: ready, delayed, or unacked (held by a worker).",
 )
-QUEUE_OLDEST = Family(
+QUEUE_OLDEST = MetricFamily(
     "celeriac_queue_oldest_age_seconds",
     "gauge",
     ("queue",),
     "How long the oldest ready message has waited; 0 if none.",
 )
-QUEUE_CONSUMERS = Family("celeriac_queue_consumers", "gauge", ("queue",), "Consumers that read the queue.")
-QUEUE_MAX_WAIT = Family(
+QUEUE_CONSUMERS = MetricFamily(
+    "celeriac_queue_consumers", "gauge", ("queue",), "Consumers that read the queue."
+)
+QUEUE_MAX_WAIT = MetricFamily(
     "celeriac_queue_max_wait_seconds",
     "gauge",
     ("queue",),
     "The queue's max_wait. A message that waits longer is late.",
 )
-QUEUE_PAUSED = Family(
+QUEUE_PAUSED = MetricFamily(
     "celeriac_queue_paused", "gauge", ("queue",), "1 for a queue that is paused: no worker reads it."
 )
-QUEUE_BLOCKED = Family(
+QUEUE_BLOCKED = MetricFamily(
     "celeriac_queue_blocked_tasks",
     "gauge",
     ("queue", "reason"),
     "Tasks that are waiting for a limit, a circuit breaker, a batch, a dependency or an event.",
 )
-QUEUE_BLOCKED_OLDEST = Family(
+QUEUE_BLOCKED_OLDEST = MetricFamily(
     "celeriac_queue_blocked_oldest_age_seconds",
     "gauge",
     ("queue", "reason"),
     "How long the oldest blocked task has waited.",
 )
-QUEUE_STAGED = Family(
+QUEUE_STAGED = MetricFamily(
     "celeriac_queue_staged_tasks",
     "gauge",
     ("queue", "store"),
     "Tasks that were accepted but have not reached the broker: in the spool, the outbox or an inactive broker.",
 )
-QUEUE_RUNNABLE = Family(
+QUEUE_RUNNABLE = MetricFamily(
     "celeriac_queue_runnable_tasks",
     "gauge",
     ("queue",),
     "Tasks that additional workers could run now. It is 0 while the queue is paused.",
 )
-STORE_UP = Family(
+STORE_UP = MetricFamily(
     "celeriac_store_up",
     "gauge",
     ("store",),
     "1 if a store of pending tasks answered this scrape. If it is 0, the store's counts are absent, not zero.",
 )
-BROKER_UP = Family("celeriac_broker_up", "gauge", (), "1 if the broker answered this scrape.")
-BROKER_UNACKED = Family(
+BROKER_UP = MetricFamily("celeriac_broker_up", "gauge", (), "1 if the broker answered this scrape.")
+BROKER_UNACKED = MetricFamily(
     "celeriac_broker_unacked_messages",
     "gauge",
     (),
     "Messages that workers are holding, in all queues together.",
 )
-WORKER_UP = Family(
+WORKER_UP = MetricFamily(
     "celeriac_worker_up",
     "gauge",
     ("worker",),
     "1 if the worker's event loop is running, 0 if it is hung or has exited.",
 )
-WORKER_BEAT_AGE = Family(
+WORKER_BEAT_AGE = MetricFamily(
     "celeriac_worker_heartbeat_age_seconds", "gauge", ("worker",), "Time since the worker's last heartbeat."
 )
-WORKER_SLOTS = Family("celeriac_worker_slots", "gauge", ("worker",), "Tasks the worker can run at once.")
-WORKER_BUSY = Family("celeriac_worker_busy_slots", "gauge", ("worker",), "Tasks the worker runs now.")
-LETTERS = Family(
+WORKER_SLOTS = MetricFamily(
+    "celeriac_worker_slots", "gauge", ("worker",), "Tasks the worker can run at once."
+)
+WORKER_BUSY = MetricFamily("celeriac_worker_busy_slots", "gauge", ("worker",), "Tasks the worker runs now.")
+LETTERS = MetricFamily(
     "celeriac_letters", "gauge", ("queue",), "Recorded dead letters that have not been replayed or discarded."
 )
-SCHEDULE_LAG = Family(
+SCHEDULE_LAG = MetricFamily(
     "celeriac_schedule_lag_seconds",
     "gauge",
     ("schedule",),
     "How late the last occurrence of a schedule was sent.",
 )
-SCHEDULE_OVERDUE = Family(
+SCHEDULE_OVERDUE = MetricFamily(
     "celeriac_schedule_overdue_seconds",
     "gauge",
     ("schedule",),
     "How long the oldest unsent occurrence has been due; 0 if none is.",
 )
-SCHEDULE_SENT = Family(
+SCHEDULE_SENT = MetricFamily(
     "celeriac_schedule_last_sent_timestamp_seconds",
     "gauge",
     ("schedule",),
     "When a schedule was last sent; epoch seconds.",
 )
-BOOKS = Family(
+BOOKS = MetricFamily(
     "celeriac_metrics_books", "gauge", (), "Counter files that are in use or have not been merged yet."
 )
-BUILD = Family(
+BUILD = MetricFamily(
     "celeriac_build_info", "gauge", ("version",), "Always 1. The label is the version of Celeriac."
 )
 
@@ -249,23 +255,25 @@ READ = (
     BUILD,
 )
 
-CELERY_SUBMISSIONS = Family(
+CELERY_SUBMISSIONS = MetricFamily(
     "celery_task_submissions", "counter", ("task_name",), "As celeriac_task_submissions_total."
 )
-CELERY_COMPLETIONS = Family(
+CELERY_COMPLETIONS = MetricFamily(
     "celery_task_completions", "counter", ("task_name",), "As celeriac_task_completions_total."
 )
-CELERY_FAILURES = Family(
+CELERY_FAILURES = MetricFamily(
     "celery_task_failures", "counter", ("task_name",), "As celeriac_task_failures_total."
 )
-CELERY_RETRIES = Family("celery_task_retries", "counter", ("task_name",), "As celeriac_task_retries_total.")
-CELERY_DURATION = Family(
+CELERY_RETRIES = MetricFamily(
+    "celery_task_retries", "counter", ("task_name",), "As celeriac_task_retries_total."
+)
+CELERY_DURATION = MetricFamily(
     "celery_task_duration_seconds", "histogram", ("task_name",), "As celeriac_task_run_seconds."
 )
-CELERY_TASKS = Family(
+CELERY_TASKS = MetricFamily(
     "celery_tasks", "counter", ("status",), "Finished runs by status: success, failure, retry."
 )
-CELERY_PROCESSED = Family(
+CELERY_PROCESSED = MetricFamily(
     "celery_tasks_processed",
     "counter",
     ("task_name", "status"),

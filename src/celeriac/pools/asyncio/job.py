@@ -164,7 +164,7 @@ class CoroutineBridgeGreenlet(greenlet):
         # Copy the context, so that the function sees the caller's variables but cannot change them.
         self.gr_context = contextvars.copy_context()
 
-    def take_result(self) -> Any:
+    def pop_result_and_detach(self) -> Any:
         """Return the function's result, and drop all references to the task."""
         outcome, self.outcome = self.outcome, None
         self._task, self.gr_context = None, _EMPTY_CONTEXT
@@ -257,7 +257,7 @@ class AwaitableGreenletCall:
                 step, argument = bridge.throw, self._translate(error)
             except BaseException as error:
                 step, argument = bridge.throw, error
-        outcome = bridge.take_result()
+        outcome = bridge.pop_result_and_detach()
         if len(idle_bridges) < _MAX_IDLE_BRIDGES:
             idle_bridges.append(bridge)
         return outcome

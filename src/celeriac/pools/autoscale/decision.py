@@ -117,7 +117,7 @@ def decide_scaling(
     if units < bounds.least or units > bounds.most:
         target, reason = min(max(units, bounds.least), bounds.most), "outside the configured range"
     elif wanted > units:
-        if _has_elapsed(state.shrunk_at, timing.cool_down_s, now) and _has_elapsed(
+        if _has_duration_elapsed(state.shrunk_at, timing.cool_down_s, now) and _has_duration_elapsed(
             state.grown_at, GROW_EVERY_S, now
         ):
             target, reason = min(wanted, max(2 * units, 1), bounds.most), _describe_demand(demand)
@@ -126,7 +126,7 @@ def decide_scaling(
     else:
         enough = max(floor, bounds.least, *(need for _, need in state.needs))
         is_calm = state.watched_since is not None and now - state.watched_since >= timing.calm_s
-        cooled = _has_elapsed(state.grown_at, timing.cool_down_s, now) and _has_elapsed(
+        cooled = _has_duration_elapsed(state.grown_at, timing.cool_down_s, now) and _has_duration_elapsed(
             state.shrunk_at, timing.cool_down_s, now
         )
         if enough < units and is_calm and cooled:
@@ -146,7 +146,7 @@ def _scaling_units_for_slots(slots: float, slots_each: int) -> int:
     return math.ceil(slots / slots_each - _ROUNDING)
 
 
-def _has_elapsed(since: float | None, span_s: float, now: float) -> bool:
+def _has_duration_elapsed(since: float | None, span_s: float, now: float) -> bool:
     return since is None or now - since >= span_s
 
 

@@ -30,7 +30,7 @@ from celeriac.publish.outbox.destination import CallerConnection
 from celeriac.publish.outbox.direct import InsertStatement
 from celeriac.publish.outbox.relay import OutboxRelay, RelayWakeup
 from celeriac.publish.outbox.table import KINDS, NAME, TABLE
-from celeriac.publish.spool import encode_record
+from celeriac.publish.spool import encode_messages_as_record
 
 #: Executes a statement with `:name` parameters once for each mapping of values.
 ExecuteMany = Callable[[str, Sequence[dict[str, Any]]], object]
@@ -139,7 +139,7 @@ def _to_outbox_row(message: EncodedMessage) -> dict[str, Any]:
         "written_at": time.time(),
         "task": str(message.headers["task"]) if message.is_task else None,
         "task_id": message.task_id if message.is_task else None,
-        "payload": encode_record([message]),
+        "payload": encode_messages_as_record([message]),
     }
 
 

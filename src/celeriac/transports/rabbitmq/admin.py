@@ -38,7 +38,7 @@ class RabbitMQAdmin(CountOnlyBrokerAdmin):
         virtual_host = connection.virtual_host or "/"
         listing = self._query_management_api(management.list_queues, virtual_host)
         details = {queue["name"]: queue for queue in listing or ()}
-        names = dict.fromkeys(self.queue_names(only))
+        names = dict.fromkeys(self.queue_names_to_report(only))
         if only is None:
             names |= dict.fromkeys(name for name, queue in details.items() if _is_task_queue(queue))
         states = [self._read_queue_state(connection, name) for name in names]

@@ -25,7 +25,7 @@ from celeriac.transports.rabbitmq.deliveries import (
     RedeliveryKind,
     identify_message_across_redeliveries,
 )
-from celeriac.transports.rabbitmq.topology import Binding, ChannelDeclarations, QueueOptions
+from celeriac.transports.rabbitmq.topology import ChannelDeclarations, QueueBinding, QueueOptions
 from celeriac.transports.unacked import UnackedMessageTracker
 
 if TYPE_CHECKING:
@@ -158,7 +158,7 @@ class Channel(ChannelExtensions, ReopenableChannel):
         if self.owner is None:
             super().queue_bind(queue, exchange, routing_key, nowait, arguments)
             return
-        binding = Binding(exchange, routing_key, arguments)
+        binding = QueueBinding(exchange, routing_key, arguments)
         if not self.owner.topology.queue_outage_reason(queue):
             self.owner.topology.bind(queue, binding)
         bindings = self.declarations.bindings.setdefault(queue, [])

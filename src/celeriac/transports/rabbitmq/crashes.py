@@ -50,14 +50,14 @@ class RabbitMQCrashCounter:
     def add(self, task_id: str) -> None:
         """Record that a redelivered task is starting."""
 
-        def publish_marker(channel: Any) -> None:
+        def publish_start_marker(channel: Any) -> None:
             queue = _declare_marker_queue(channel, task_id).queue
             marker = channel.prepare_message(b"", content_encoding="binary", properties={"delivery_mode": 2})
             channel.basic_publish_confirm(marker, routing_key=queue, confirm_timeout=_CONFIRM_TIMEOUT_S)
 
         # During a resource alarm the marker would be blocked, and would delay the task that helps to end the alarm.
         if not ALARMS.get().is_server_blocking():
-            self._run_on_channel(publish_marker)
+            self._run_on_channel(publish_start_marker)
 
     def remove_latest_start_marker(self, task_id: str) -> None:
         """Undo the latest `add`, because the worker was stopped and did not crash."""

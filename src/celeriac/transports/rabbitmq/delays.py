@@ -34,7 +34,7 @@ __all__ = [
     "count_delayed_messages",
     "delay_exit_exchange_and_binding_key",
     "remove_delivery_history_headers",
-    "republish",
+    "republish_message_copy",
 ]
 
 #: The header in which a quorum queue counts how often it has requeued a message.
@@ -54,7 +54,9 @@ def remove_delivery_history_headers(headers: Mapping[str, Any]) -> dict[str, Any
     return {name: value for name, value in headers.items() if not name.startswith(_DELIVERY_HISTORY_HEADERS)}
 
 
-def republish(publish: Callable[..., None], message: Any, routing_key: str, exchange: str = "") -> None:
+def republish_message_copy(
+    publish: Callable[..., None], message: Any, routing_key: str, exchange: str = ""
+) -> None:
     """Publish a copy of a received message with a fresh delivery count. The caller must acknowledge the original.
 
     Args:
@@ -150,7 +152,7 @@ class RabbitMQTaskDelayer:
             if delay_s >= 1:
                 self._publish_to_delay_queue(message, queue, delay_s)
             else:
-                republish(self._publish, message, queue)
+                republish_message_copy(self._publish, message, queue)
         except Exception as error:
             emit(
                 "broker",
@@ -168,7 +170,7 @@ class RabbitMQTaskDelayer:
         for is_last_attempt in (False, True):
             exchange, routing_key = delay_queues.prepare_route_for_delay(queue, delay_s)
             try:
-                republish(self._publish, message, routing_key, exchange)
+                republish_message_copy(self._publish, message, routing_key, exchange)
                 break
             except (LookupError, NotFound) as error:
                 # A level, an exchange or a binding has been deleted since it was last checked.

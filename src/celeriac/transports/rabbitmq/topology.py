@@ -57,7 +57,7 @@ class QueueOptions(NamedTuple):
         return self.exclusive or self.auto_delete or not self.durable
 
 
-class Binding(NamedTuple):
+class QueueBinding(NamedTuple):
     """The parameters of a queue binding."""
 
     exchange: str
@@ -71,7 +71,7 @@ class ChannelDeclarations:
 
     exchanges: dict[str, dict[str, Any]] = field(default_factory=dict)
     queues: dict[str, QueueOptions] = field(default_factory=dict)
-    bindings: dict[str, list[Binding]] = field(default_factory=dict)
+    bindings: dict[str, list[QueueBinding]] = field(default_factory=dict)
 
 
 class _QueueOutage(NamedTuple):
@@ -127,7 +127,7 @@ class TopologyManager:
                 return reply
         return queue_declare_ok_t(name, 0, 0)
 
-    def bind(self, queue: str, binding: Binding) -> None:
+    def bind(self, queue: str, binding: QueueBinding) -> None:
         """Bind a queue to an exchange."""
         with self._temporary_channel() as channel:
             channel.queue_bind(

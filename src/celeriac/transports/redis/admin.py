@@ -18,7 +18,7 @@ from celeriac import wire
 from celeriac.errors import BrokerUnavailable
 from celeriac.stores.redis_errors import CONNECTION_ERRORS
 from celeriac.stores.resp import Argument
-from celeriac.stores.scripts import Script
+from celeriac.stores.scripts import LuaScript
 from celeriac.transports.admin import (
     DEFERRAL_REASONS,
     MAILBOX_SUFFIX,
@@ -35,7 +35,7 @@ from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.delivery import (
     FetchedMessage,
     UnackedMessageRef,
-    message_hash,
+    message_sha1,
     to_kombu_payload,
 )
 from celeriac.transports.redis.envelope import sent_time_from_tag
@@ -52,7 +52,7 @@ _MAX_COUNT_ATTEMPTS = 5
 _REDISCOVER_S = 30.0
 _DEFERRAL_GAP = 5000
 #: For a range of a queue's delayed messages, returns each reason for deferral, its count and its earliest place.
-_COUNT_DEFERRED = Script(
+_COUNT_DEFERRED = LuaScript(
     f"local REASON, PLACE = '\"{wire.BLOCKED}\":', '\"{wire.PLACE}\":'"
     """
 local function value_of(raw, header, pattern)
@@ -373,7 +373,7 @@ class RedisAdmin:
         if headers.get("id") != task_id:
             return None
         server, keys = self._get_client_and_key_names()
-        crashes = server.run_command("HGET", keys.crash_counts_key(queue), message_hash(raw))
+        crashes = server.run_command("HGET", keys.crash_counts_key(queue), message_sha1(raw))
         task = headers.get("task")
         return MessageLocation(
             queue=queue,

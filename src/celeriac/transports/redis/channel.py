@@ -17,7 +17,7 @@ from celeriac.transports.redis.delivery import (
     FetchedMessage,
     RedisDeliverer,
     UnackedMessageRef,
-    message_hash,
+    message_sha1,
     to_kombu_payload,
 )
 from celeriac.transports.redis.envelope import encode_kombu_envelope
@@ -222,7 +222,7 @@ class LeasingChannel(Leasing, PublishingChannel):
         letter_payload, body, letter = to_dead_letter(
             payload,
             body,
-            named_after=message_hash(fetched.raw),
+            named_after=message_sha1(fetched.raw),
             reason=reason,
             why=why,
             queue=held.queue,

@@ -13,7 +13,7 @@ from celeriac.errors import BrokerUnavailable
 from celeriac.stores.forks import reset_after_fork, reset_if_forked
 from celeriac.stores.redis_errors import CONNECTION_ERRORS
 from celeriac.stores.resp import Argument, encode_command
-from celeriac.stores.scripts import EncodedScriptKeys, Script, encode_script_call
+from celeriac.stores.scripts import EncodedScriptKeys, LuaScript, encode_script_call
 from celeriac.transports.redis.errors import to_broker_error
 
 #: How long a master waits for its replicas. It is shorter than any client's timeout.
@@ -80,7 +80,7 @@ class Client:
 
     def run_script(
         self,
-        script: Script,
+        script: LuaScript,
         keys: Sequence[str] | EncodedScriptKeys,
         arguments: Sequence[Argument],
         ahead: KeyTrackingCommands | None = None,
@@ -94,7 +94,7 @@ class Client:
 
     def run_script_and_wait_for_replicas(
         self,
-        script: Script,
+        script: LuaScript,
         keys: Sequence[str] | EncodedScriptKeys,
         arguments: Sequence[Argument],
         replicas: int,

@@ -13,7 +13,7 @@ from celeriac.errors import BrokerError, BrokerUnavailable
 from celeriac.stores.redis_cluster import ClusterTopology
 from celeriac.stores.redis_errors import CONNECTION_ERRORS
 from celeriac.stores.resp import Argument
-from celeriac.stores.scripts import EncodedScriptKeys, Script
+from celeriac.stores.scripts import EncodedScriptKeys, LuaScript
 from celeriac.transports.redis.client import Client, EncodedPushTransaction, KeyTrackingCommands
 from celeriac.transports.redis.errors import to_broker_error
 
@@ -56,7 +56,7 @@ class ClusterClient(Client, Generic[MasterClient]):
 
     def run_script(
         self,
-        script: Script,
+        script: LuaScript,
         keys: Sequence[str] | EncodedScriptKeys,
         arguments: Sequence[Argument],
         ahead: KeyTrackingCommands | None = None,
@@ -68,7 +68,7 @@ class ClusterClient(Client, Generic[MasterClient]):
 
     def run_script_and_wait_for_replicas(
         self,
-        script: Script,
+        script: LuaScript,
         keys: Sequence[str] | EncodedScriptKeys,
         arguments: Sequence[Argument],
         replicas: int,

@@ -329,7 +329,7 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         if entry is None:
             return None
         raw = entry[1:]
-        mark = message_hash(raw)
+        mark = message_sha1(raw)
         count = server.run_command("HGET", keys.crash_counts_key(held.queue), mark)
         if count is None:
             return FetchedMessage(held, int(entry[:1]), None, raw)
@@ -412,7 +412,7 @@ def _parse_fetch_reply(
             raw = messages[start : start + length]
             start += length
             deliveries = counts.get(place)
-            mark = "" if deliveries is None else message_hash(raw)
+            mark = "" if deliveries is None else message_sha1(raw)
             yield FetchedMessage(
                 UnackedMessageRef(queue, number if is_acked else 0, consumer, mark), priority, deliveries, raw
             )
@@ -420,6 +420,6 @@ def _parse_fetch_reply(
             place += 1
 
 
-def message_hash(raw: bytes) -> str:
+def message_sha1(raw: bytes) -> str:
     """Return the hash by which the scripts identify a message."""
     return hashlib.sha1(raw, usedforsecurity=False).hexdigest()

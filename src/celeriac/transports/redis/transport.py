@@ -47,7 +47,7 @@ class Transport(LeasingTransport, stock.Transport):
             name=self._options.get("consumer_name"),
             lease_s=self.lease_s,
             on_tick=self._run_channel_maintenance,
-            running=self._running_messages,
+            running=self._list_running_message_ids,
         )
 
     @property
@@ -59,7 +59,7 @@ class Transport(LeasingTransport, stock.Transport):
         """Return whether a channel of this connection consumes the queue."""
         return any(queue in channel.consumed_queue_names for channel in self.channels)
 
-    def _running_messages(self) -> list[tuple[str, int]]:
+    def _list_running_message_ids(self) -> list[tuple[str, int]]:
         """Return the queue and number of up to a thousand running messages."""
         started = [
             (held.queue, held.number) for channel in list(self.channels) for held in tuple(channel.started)

@@ -22,7 +22,7 @@ class SqsAdmin(CountOnlyBrokerAdmin):
 
     def read_queues(self, connection: Any, only: Collection[str] | None) -> list[QueueState]:
         states = []
-        for name in self.queue_names(only):
+        for name in self.queue_names_to_report(only):
             ready, delayed, unacked = connection.default_channel.message_counts(name)
             states.append(QueueState(name=name, ready=ready, delayed=delayed, unacked=unacked))
         return states
