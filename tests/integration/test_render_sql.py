@@ -71,6 +71,14 @@ def test_each_database_has_its_own_file():
     assert "hunter2secret" not in files["celeriac.sql"]
 
 
+def test_command_reads_the_url_from_a_variable_whose_default_is_not_postgres(project):
+    shop = project(plan='[celeriac]\nname = "shop"\nbroker = "${SHOP_BROKER:-sqlite:///broker.db}"\n')
+    shop.environ["SHOP_BROKER"] = "postgresql://ann:hunter2secret@db/shop?schema=jobs"
+    script = shop.celeriac("render", "sql").stdout
+    assert 'CREATE SCHEMA IF NOT EXISTS "jobs"' in script
+    assert "hunter2secret" not in script
+
+
 def test_plan_without_postgres_is_refused():
     with pytest.raises(DeployError, match="DEPLOY-032"):
         render(Plan(), "sql")

@@ -326,16 +326,21 @@ def complete_deploy_targets(_ctx: click.Context, _param: click.Parameter, incomp
 def render_command(project: Project, target: str, output: Path | None, compare: bool, force: bool) -> int:
     """Write the plan as files for Compose, Kubernetes, systemd and other tools.
 
-    TARGET is compose, dockerfile, env, grafana, helm, keda, kubernetes, prometheus, systemd or supervisor. A plan
+    TARGET is compose, dockerfile, env, grafana, helm, keda, kubernetes, prometheus, sql, systemd or supervisor. A plan
     produces the same files on every machine, because only variables without a default in the plan are read from the
-    environment. Files that were edited by hand are not overwritten without --force. --diff compares with DIR, or
-    with the plan's directory.
+    environment. For sql, all variables are read if the defaults do not use PostgreSQL. Files that were edited by hand
+    are not overwritten without --force. --diff compares with DIR, or with the plan's directory.
     """
     from celeriac.deploy.folder import RenderedFolder
     from celeriac.deploy.targets import render
     from celeriac.plan import check_container_readiness
 
     plan = read_plan_with_variable_defaults(project)
+    if target == "sql":
+        from celeriac.deploy.sql import has_postgres_store
+
+        # A generated project defaults to SQLite, and gets its database from a variable. The SQL contains no URL.
+        plan = plan if has_postgres_store(plan) else project.declared_plan
     files = render(plan, target)
     if target in _CONTAINER_TARGETS:
         for warning in check_container_readiness(plan):

@@ -37,7 +37,7 @@ def render(plan: Plan) -> dict[str, str]:
             "DEPLOY-032",
             "the plan stores nothing in PostgreSQL, so there are no tables to create",
             at=str(plan.source) if plan.source else None,
-            fix="write a postgresql:// URL in the plan itself, or select the environment that has one with --env",
+            fix="use a postgresql:// URL in the plan or its variables, or select an environment with --env",
         )
     return {
         "celeriac.sql" if index == 0 else f"celeriac-{next(iter(stores))}.sql": _render_sql_file_for_database(
@@ -45,6 +45,11 @@ def render(plan: Plan) -> dict[str, str]:
         )
         for index, stores in enumerate(databases.values())
     }
+
+
+def has_postgres_store(plan: Plan) -> bool:
+    """Return whether the plan keeps anything in PostgreSQL that `render` can create."""
+    return any(_iter_postgres_store_urls(plan))
 
 
 def _iter_postgres_store_urls(plan: Plan) -> Iterator[tuple[str, PostgresUrl]]:
