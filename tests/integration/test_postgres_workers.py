@@ -15,6 +15,7 @@ from celery.app.utils import filter_hidden_settings
 
 import celeriac
 from celeriac.errors import SendingError
+from celeriac.redaction import redacted_url
 from servers.kills import keys
 from servers.pgbouncer_server import running_pgbouncer
 from servers.project import Project
@@ -249,14 +250,17 @@ def test_refusal_gives_a_coded_error_and_the_worker_recovers(reason, code, execu
         ("no free connections", "BROKER-654"),
     ],
 )
-@pytest.mark.full
-def test_worker_that_starts_during_a_refusal_recovers(reason, code, make_shop, database):
-    shop, app = make_shop(database.url)
+@pytest.mark.parametrize("executor", ["threads", "processes"])
+@pytest.mark.full(except_for=["processes-no privilege to create-BROKER-652"])
+def test_worker_that_starts_during_a_refusal_recovers(reason, code, executor, make_shop, database):
+    shop, app = make_shop(database.url, executor)
     with database.refusing(reason):
         worker = shop.start_celeriac("worker", "web")
         worker.wait_for_log(code)
     assert app.send_task("shop.add", (1, 2)).get(timeout=90) == 3
     assert worker.is_running()
+    # Connecting backs off. Restarting the consumer would not, and would flood the server's log.
+    assert f"Cannot connect to {redacted_url(database.url)}: {code}" in worker.log
 
 
 @pytest.mark.parametrize(

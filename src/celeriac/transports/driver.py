@@ -83,6 +83,9 @@ class TransportExtensions:
         """The task queues that this connection should be consuming from, but cannot."""
         return []
 
+    def require_usable_broker(self) -> None:
+        """Make connecting fail, and therefore back off, while the broker accepts connections but cannot be used."""
+
     def prepare_worker(self, consumer: Any) -> None:
         """Prepare to deliver tasks to a worker. Called with Celery's consumer before it starts consuming."""
 

@@ -83,6 +83,11 @@ class Consumer(CeleryConsumer):
             delays.start_preventing_queue_expiry(lambda: list(queues.consume_from.values()))
         return connection
 
+    def ensure_connected(self, conn: Any) -> Any:
+        """Connect, and retry with growing pauses until the broker is usable."""
+        transport_extensions_or_default(conn.transport).require_usable_broker()
+        return super().ensure_connected(conn)
+
     def connection_for_write(self, url: Any = None, heartbeat: Any = None) -> Any:
         """Open the connection on which the event loop publishes events."""
         connection = super().connection_for_write(url, heartbeat)

@@ -41,6 +41,7 @@ class Transport(SqlTransport):
         )
         self.notifier = get_shared_notifier(self.database)
         self.writer = MessageWriter(self)
+        self._creates_tables_on_connect = False
         #: The statements that declared each queue and its bindings.
         self.declarations: dict[str, dict[object, tuple[str, Any]]] = {}
 
@@ -55,7 +56,13 @@ class Transport(SqlTransport):
         """Whether the server is reachable. During an outage the transport reconnects without raising errors."""
         return self.lease is None or bool(self.lease.reaches_server)
 
+    def require_usable_broker(self) -> None:
+        """Create the tables when connecting. Celery would restart its consumer without a pause if that failed later."""
+        self._creates_tables_on_connect = True
+
     def establish_connection(self) -> Any:
+        if self._creates_tables_on_connect:
+            self.database.has_tables(create=True)
         with self.database.borrow_connection():
             return super().establish_connection()
 
