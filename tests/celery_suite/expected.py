@@ -93,7 +93,7 @@ DIFFERENCES: tuple[Difference, ...] = (
     Difference(
         ("test_redis_backend.py::test_failure_expires",),
         ON_REDIS,
-        "reads the server beside the backend, and a worker in the same process gathers results for 2 ms",
+        "reads the server beside the backend, and a worker in the same process writes results in batches",
         is_steady=False,
     ),
     # What an executor is.

@@ -3,8 +3,9 @@
 Buffering is active only while a transport in this process has undertaken to call `flush` before it acknowledges.
 Elsewhere, such as in a prefork child or a web server, each result is written immediately.
 
-A background thread flushes 2 ms after the last result. Under load, the caller that adds a result flushes once the
-oldest is 20 ms old, which is much cheaper than switching threads for every batch.
+The transport flushes when it has delivered its batch of messages. Within a batch, the caller that adds a result
+flushes once the oldest is 20 ms old. A background thread writes the results that are left behind a slow task,
+2 to 20 ms after the last one.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ from celeriac.stores.forks import delay_forks, reset_after_fork, reset_if_forked
 
 #: The states that end an attempt.
 _FINAL_STATES = states.READY_STATES | {states.RETRY, "IGNORED"}
+#: How long the background thread waits for another result before it flushes.
 _LINGER_S = 0.002
+#: How often it checks the buffer while results keep arriving, and for how long after the last one.
+_POLL_INTERVAL_S, _POLL_FOR_S = 0.010, 0.100
 #: The age of the oldest buffered result at which the next `put` flushes.
 _MAX_AGE_S = 0.020
 #: The buffer's capacity. During an outage, a caller that exceeds it blocks on the store.
@@ -219,10 +223,9 @@ class ResultBuffer:
         while True:
             self._not_empty.wait()
             # Keep polling while results arrive. Waking this thread for each one would delay the task that adds it.
-            latest = self._newest_added_at
-            time.sleep(_LINGER_S)
+            time.sleep(_LINGER_S if self._buffered else _POLL_INTERVAL_S)
             if not self._buffered:
-                if self._newest_added_at != latest:
+                if self._clock() - self._newest_added_at < _POLL_FOR_S:
                     continue
                 # Clear before checking again, so that a concurrent `put` is not missed.
                 self._not_empty.clear()
@@ -231,7 +234,8 @@ class ResultBuffer:
                 self._not_empty.set()
             # Wait longer than `put` does, so that the two rarely compete.
             while self._buffered and (left_s := self._next_flush_time() - self._clock()) > 0:
-                time.sleep(left_s)
+                # Under load, waking every 2 ms would take the GIL from the task that is running.
+                time.sleep(max(left_s, _POLL_INTERVAL_S - _LINGER_S))
             try:
                 with delay_forks():
                     self.flush()

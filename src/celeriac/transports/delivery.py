@@ -15,6 +15,7 @@ import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
 from celeriac.clock import Clock
@@ -191,7 +192,7 @@ class MessageDeliverer(ABC, Generic[Item]):
         if not (self._should_fetch or is_due or now - self._polled_at >= self.poll_interval_s):
             return False
         if has_lingered := self._should_delay_fetch_for_larger_batch(now):
-            time.sleep(self._fetched_at + _LINGER_S - now)
+            self._linger()
             now = time.monotonic()
         self._polled_at = now
         # Clear the flag first, so that a notification during the fetch is not lost.
@@ -219,6 +220,13 @@ class MessageDeliverer(ABC, Generic[Item]):
             self._should_fetch = True
             self._fetched_at, self._is_batch_measured = time.monotonic(), False
         return bool(messages)
+
+    def _linger(self) -> None:
+        """Write the batch's results, so that no caller waits for them, and sleep until the next fetch is due."""
+        # The fetch repeats a failed write, and reports the error.
+        with suppress(Exception):
+            self._channel.flush_results_before_acks()
+        time.sleep(max(self._fetched_at + _LINGER_S - time.monotonic(), 0))
 
     def _should_delay_fetch_for_larger_batch(self, now: float) -> bool:
         """Return whether to linger: the last fetch was very recent, and all of its tasks have finished."""
