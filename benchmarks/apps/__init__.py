@@ -35,5 +35,5 @@ def stores() -> bool:
 
 
 def slots(default: int) -> int:
-    """Return a worker process's concurrency: BENCH_NAPPERS if it is set, and otherwise `usual`."""
+    """Return a worker process's concurrency: BENCH_NAPPERS if it is set, and otherwise `default`."""
     return int(os.environ["BENCH_NAPPERS"] or default)

@@ -22,8 +22,9 @@ def process_may_be_alive(host: str, pid: int) -> bool:
 
 
 def lease_holder_may_be_alive(holder: str) -> bool:
-    """Apply `process_may_be_alive` to a holder id of the form "host:pid:…". An id without a pid is assumed to
-    be running.
+    """Apply `process_may_be_alive` to a holder id of the form "host:pid:…".
+
+    An id without a pid is assumed to be running.
     """
     host, pid, *_ = (*holder.split(":"), "")
     return not pid.isdigit() or process_may_be_alive(host, int(pid))

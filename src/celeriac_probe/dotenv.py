@@ -50,8 +50,9 @@ _REFERENCE = re.compile(
 
 
 def decode_file_bytes(raw: bytes) -> str:
-    """Decode a file as UTF-8, or as the UTF-16 or UTF-32 that its first bytes indicate, and normalize its line
-    endings.
+    """Decode a file and normalize its line endings.
+
+    The encoding is UTF-8, unless the first bytes indicate UTF-16 or UTF-32.
 
     Raises:
         UnicodeDecodeError: If the bytes are not valid in that encoding.

@@ -1,8 +1,8 @@
 """The janitor, a process that cleans up after a killed pytest.
 
 It holds one end of a pipe to pytest. When pytest exits, even by SIGKILL, the janitor kills every process that has
-pytest's marker in its environment: servers, workers and their children. `follow` starts it as `python
-tests/servers/janitor.py MARK`.
+pytest's marker in its environment: servers, workers and their children. `mark_descendants` starts it as
+`python tests/servers/janitor.py MARK`.
 """
 
 from __future__ import annotations

@@ -38,8 +38,9 @@ class ResultChangeSubscription(Protocol):
 
 
 class WaitingBackend(Backend, SyncBackendMixin):
-    """A backend mixin that implements Celery's waiting methods with `subscribe_to_results` and
-    `read_finished_results`.
+    """A backend mixin that implements Celery's methods for waiting on results.
+
+    They are built on `subscribe_to_results` and `read_finished_results`.
     """
 
     def subscribe_to_results(

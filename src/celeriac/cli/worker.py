@@ -103,8 +103,9 @@ def worker_command(project: Project, pool: str, replica: int | None, purge_once:
 
 
 def purge_queues_once_per_deployment(plan: Plan, app: Celery) -> None:
-    """Empty the `purge_at_start` queues once per deployment. A failure is logged, and the worker
-    starts anyway.
+    """Empty the `purge_at_start` queues once per deployment.
+
+    A failure is logged, and the worker starts anyway.
     """
     import logging
 

@@ -4,7 +4,7 @@ Private names are wrapped in public functions and base classes, in the module fo
 explains why it is needed.
 
 Copies exist only for speed. A module lists the functions that it copies, with digests of their source (see
-`sources`). If the installed source differs, or other code has wrapped one of the functions, Celery's own
+`source_digests`). If the installed source differs, or other code has wrapped one of the functions, Celery's own
 implementation runs instead.
 
 The tests in `tests/unit/compat` report which private names have disappeared and which sources have changed.

@@ -89,8 +89,9 @@ def _make_struct_unpacker(fields: Iterable[tuple[int, str]]) -> Callable[..., tu
 
 
 def _copy_flat_container(value: list[Any] | dict[str, Any]) -> list[Any] | dict[str, Any]:
-    """Return an independent copy of a list or dict. Raise `UnsupportedTableValue` if it contains another list
-    or dict.
+    """Return an independent copy of a list or dict.
+
+    Raise `UnsupportedTableValue` if it contains another list or dict.
     """
     if any(
         isinstance(field_value, list | dict)

@@ -289,8 +289,9 @@ class SingleResultWeakMapping(weakref.ref[Any]):
 
 
 class LightweightPendingResultsMixin:
-    """A backend mixin that tracks pending results with `SingleResultWeakMapping`. It must precede
-    `AsyncBackendMixin`.
+    """A backend mixin that tracks pending results with `SingleResultWeakMapping`.
+
+    It must precede `AsyncBackendMixin`.
     """
 
     _pending_results: Any

@@ -145,7 +145,7 @@ _ADDED_INDEXES = (
 
 
 def create_tables(engine: Engine) -> None:
-    """Create any missing tables. This is fast if there are none.
+    """Create any missing tables. This is fast if all of them already exist.
 
     Raises:
         CoordinationError: If a newer version of Celeriac created the tables.

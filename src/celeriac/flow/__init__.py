@@ -9,9 +9,9 @@
     batches | dependencies | rules | leases | claims
     context
     overrides | messages | rates | breaker
-    identity | names
+    identity | key_names
 
-`pending` lists, removes and exports blocked tasks. `waiting` and `block` have the public functions.
+`pending` lists, removes and exports blocked tasks. `waiting` and `breaker_context` have the public functions.
 """
 
 from celeriac.flow.breaker import BreakerState, SharedBreaker

@@ -211,8 +211,9 @@ class TaskDependencyTracker:
         )
 
     def awaited_task_id(self, limit: str, headers: Headers) -> str | None:
-        """Return the id of the task that a queue is waiting for. The arguments are those of
-        `is_dependency_finished`.
+        """Return the id of the task that a queue is waiting for.
+
+        The arguments are those of `is_dependency_finished`.
         """
         return next(
             (

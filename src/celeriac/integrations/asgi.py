@@ -304,8 +304,9 @@ class HealthChecks:
         )
 
     def _log_error_and_return_its_code(self, error: BaseException) -> str:
-        """Log an error and return only its code or class. The endpoint is public, so it must not reveal hosts or
-        paths.
+        """Log an error and return only its code or class.
+
+        The endpoint is public, so it must not reveal hosts or paths.
         """
         detail = str(error) or type(error).__name__
         if detail != self._last_logged_error:

@@ -45,7 +45,10 @@ class RequiredExtra(msgspec.Struct, frozen=True):
 
 
 def required_extras(plan: Plan) -> tuple[RequiredExtra, ...]:
-    """Return the extras that a plan requires, each with the first key that requires it."""
+    """Return the package extras that a plan requires, each once, with a plan key that requires it.
+
+    That is the first such key whose feature is enabled, or the first of all if none is enabled.
+    """
     found: dict[str, RequiredExtra] = {}
     for requirement in _find_required_extras(plan):
         if requirement.extra not in found or (found[requirement.extra].is_idle and not requirement.is_idle):

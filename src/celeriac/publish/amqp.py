@@ -208,8 +208,9 @@ class TaskMessageSender:
         queue: Any = None,
         **options: Any,
     ) -> Any:
-        """Send a task message. `options` holds the other options of Celery's sender, and unknown ones become
-        properties.
+        """Send a task message.
+
+        `options` holds the other options of Celery's sender, and unknown ones become properties.
         """
         if "after" in options:
             options["headers"] = {

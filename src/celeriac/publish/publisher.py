@@ -109,8 +109,9 @@ class FlowAdmissionProtocol(Protocol):
     bounded_queues: frozenset[str]
 
     def bounded_queue_has_blocked_tasks(self, messages: Sequence[EncodedMessage]) -> bool:
-        """Return whether plain messages must go through `publish_or_park_messages`, because their bounded
-        queue has blocked tasks.
+        """Return whether the messages' bounded queue has blocked tasks.
+
+        If it has, even plain messages must go through `publish_or_park_messages`.
         """
 
     def add_flow_headers_and_claim_uniqueness(
@@ -464,8 +465,9 @@ class Publisher(ValidatingProducer):
     def _handle_full_queue(
         self, error: QueueFull, batch: list[EncodedMessage], queue: str, sent: list[EncodedMessage]
     ) -> list[EncodedMessage]:
-        """Call `UnsentMessageHandler.on_queue_full`. Spooled messages will run, so a later error must report
-        them as sent.
+        """Call `UnsentMessageHandler.on_queue_full`.
+
+        Spooled messages will run, so a later error must report them as sent.
         """
         remaining = self.fallback.on_queue_full(error, batch, queue, sent=sent)
         sent += [message for message in batch if not queue or message.queue == queue]

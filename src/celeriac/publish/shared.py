@@ -153,8 +153,9 @@ class SharedPublisher:
             publisher.publish_batches_with_retries(split_into_batches(prepared), True, {})
 
     def has_queue(self, queue: str) -> bool:
-        """Return whether the broker would store a message for this queue. Raise one of `broker_error_types` if it is
-        unreachable.
+        """Return whether the broker would store a message for this queue.
+
+        Raise one of `broker_error_types` if it is unreachable.
         """
         with self.locked_publisher() as publisher:
             connection = publisher.connection

@@ -177,8 +177,9 @@ class StatsStore(RecordsDatabase):
 
 
 def create_stats_tables(connection: Connection) -> None:
-    """Create the tables if they are missing. The caller must hold the lock of
-    `RecordsDatabase._transaction_with_merge_lock`.
+    """Create the tables if they are missing.
+
+    The caller must hold the lock of `RecordsDatabase._transaction_with_merge_lock`.
     """
     _metadata.create_all(connection)
 

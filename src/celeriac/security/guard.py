@@ -41,8 +41,9 @@ class ReceivedMessage(NamedTuple):
 
 
 def message_before_decryption(message: Any) -> Any:
-    """Return a message as it was before `MessageGuard.unprotect_in_place`, or the message itself if it was
-    not changed.
+    """Return a message as it was before `MessageGuard.unprotect_in_place`.
+
+    A message that was not changed is returned as it is.
     """
     return getattr(message, "celeriac_received", message)
 

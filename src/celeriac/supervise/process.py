@@ -35,8 +35,9 @@ _ERROR_CODE = re.compile(r"[A-Z]+-\d{3} ")
 
 
 class RestartBackoff:
-    """Restart delays that double from `FIRST_RESTART_DELAY` to `MAX_RESTART_DELAY`, and reset after a run that lasts
-    for `HEALTHY_RUN_DURATION`.
+    """Restart delays that double from `FIRST_RESTART_DELAY` to `MAX_RESTART_DELAY`.
+
+    They reset after a run that lasts for `HEALTHY_RUN_DURATION`.
 
     Attributes:
         failures: The number of consecutive short runs.

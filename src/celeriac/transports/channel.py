@@ -137,8 +137,9 @@ class LeasingChannel(ChannelExtensions, Channel):
         self._delivery.request_fetch()
 
     def is_in_delivery_loop(self) -> bool:
-        """Return whether the calling thread will reach `deliver_available_messages`, which writes the
-        acknowledgements.
+        """Return whether the calling thread will reach `deliver_available_messages`.
+
+        That method writes the acknowledgements.
         """
         return self._delivery.is_delivering_in_this_thread or (
             self.connection is not None and self.connection.loop_thread == threading.get_ident()

@@ -91,7 +91,10 @@ class SqlChannel(virtual.Channel):
 
     @abstractmethod
     def _mark_revoked_and_hide(self, ids: Sequence[int], until: float | None) -> list[Any]:
-        """Return one page of `hide_and_revoke_matching`, without the rows that a consumer has fetched meanwhile."""
+        """Mark the messages with these row ids as revoked, hide them from consumers until `until`, and return them.
+
+        Messages that a consumer has fetched since the search are skipped. If `until` is None, the messages are only read.
+        """
 
     def hide_and_revoke_matching(
         self, queues: Sequence[str], choice: wire.MessageFilter, until: float | None

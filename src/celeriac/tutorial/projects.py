@@ -174,8 +174,9 @@ def _estimate_prime_limit_for_duration(count_primes: Any, seconds: float) -> int
 def existing_project_session(
     app: Celery, roles: TutorialTasks, screen: TutorialScreen, environ: Mapping[str, str]
 ) -> Iterator[TutorialSession]:
-    """Yield a session for the user's project. On exit, stop the session's processes and discard the session's dead
-    letters.
+    """Yield a session for the user's project.
+
+    On exit, stop the session's processes and discard the session's dead letters.
 
     Args:
         app: The project's app, with its tasks already imported.

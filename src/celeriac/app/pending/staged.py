@@ -52,8 +52,9 @@ class _TaskSummaryHeaders(msgspec.Struct):
 
 
 class _StoredMessageSummary(msgspec.Struct):
-    """The fields of a stored message that identify it. Decoding only these is much faster than
-    `decode_messages_from_record`.
+    """The fields of a stored message that identify it.
+
+    Decoding only these is much faster than `decode_messages_from_record`.
     """
 
     headers: _TaskSummaryHeaders

@@ -14,8 +14,9 @@ LogLevel = Literal["DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL"]
 
 
 class Tracing(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """OpenTelemetry tracing of tasks, from publishing to execution. Adding the table enables it. Requires the `otel`
-    extra.
+    """OpenTelemetry tracing of tasks, from publishing to execution.
+
+    Adding the table enables it. Requires the `otel` extra.
 
     endpoint: The OTLP/HTTP endpoint for spans, such as "http://127.0.0.1:4318". If empty, the application's own
         tracer provider is used.
@@ -38,8 +39,9 @@ class Sentry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 class Oidc(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Console sign-in through an OpenID Connect provider, such as Google, Okta or Keycloak. Requires the `oidc`
-    extra.
+    """Console sign-in through an OpenID Connect provider, such as Google, Okta or Keycloak.
+
+    Requires the `oidc` extra.
 
     issuer: The provider's URL, such as "https://login.example.com/realms/shop". If empty, sign-in is disabled.
     client_id: The console's client id at the provider.

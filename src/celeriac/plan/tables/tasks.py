@@ -47,8 +47,9 @@ class Breaker(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class Unique(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Deduplication of task calls. Calls are duplicates if their `key` values match or, without `key`, if their
-    arguments match.
+    """Deduplication of task calls.
+
+    Calls are duplicates if their `key` values match or, without `key`, if their arguments match.
 
     until: How long a task blocks duplicates. "start" means until it starts, and "done" until it finishes. With a
         duration such as "1h", a successful task also blocks them for that long after it was sent.
@@ -80,8 +81,9 @@ class Debounce(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 class Batch(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Batching, which combines several calls into one run. Each call has one argument, and the task receives a list
-    of them.
+    """Batching, which combines several calls into one run.
+
+    Each call has one argument, and the task receives a list of them.
 
     Calls are grouped by `key`. Without a key, all calls of the task form one group.
 
@@ -168,8 +170,9 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 class Spool(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A local file that stores tasks while the broker is unavailable. Any of the project's processes on that host
-    forwards them later.
+    """A local file that stores tasks while the broker is unavailable.
+
+    Any of the project's processes on that host forwards them later.
 
     path: The path of the SQLite file.
     max_size: The spool's capacity. Sending raises an error when it is full.

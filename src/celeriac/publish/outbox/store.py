@@ -113,7 +113,10 @@ class Outbox:
 
     @contextmanager
     def lock_task_rows(self, after: int, limit: int) -> Iterator[list[SpoolRecord]]:
-        """Lock task rows, including quarantined ones, so that no process publishes them during the block."""
+        """Read and lock the next `limit` task rows whose ids follow `after`, including quarantined ones.
+
+        No process publishes these rows until the block ends.
+        """
         if not self._has_table():
             yield []
             return

@@ -45,7 +45,7 @@ class Channel(LeasingChannel, MessageEditingChannel):
 
     Attributes:
         started: The messages whose tasks are running.
-        unmarked: The delivered messages against which a crash counts only once their start has been recorded.
+        needing_start_mark: The delivered messages against which a crash counts only once their start is recorded.
     """
 
     def __init__(self, connection: Any, **kwargs: Any) -> None:

@@ -121,8 +121,9 @@ class MessageEditingChannel(PublishingChannel):
         return messages[0] if messages else None
 
     def replace_delayed_message(self, message: Any, new: RewrittenMessage) -> bool:
-        """Replace a message that `find_delayed_task_message` returned. Return False if it has changed or is
-        no longer delayed.
+        """Replace a message that `find_delayed_task_message` returned.
+
+        Return False if it has changed or is no longer delayed.
         """
         stored = message.celeriac_stored
         deferred_by, first_sent = deferral_reason_and_send_time(new.headers)

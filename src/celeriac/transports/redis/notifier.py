@@ -57,7 +57,7 @@ class KeyChangeListener:
     """A second Redis connection that receives client tracking notifications when a consumed queue's keys change.
 
     Attributes:
-        works: False if the server refuses tracking, in which case the consumer must poll.
+        is_tracking_supported: False if the server refuses tracking, in which case the consumer must poll.
     """
 
     def __init__(self, pool: Any) -> None:

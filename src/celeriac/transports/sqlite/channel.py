@@ -266,8 +266,9 @@ class Channel(LeasingChannel, PublishingChannel):
         return found[0] if found else None
 
     def replace_delayed_message(self, message: Any, new: RewrittenMessage) -> bool:
-        """Replace a message that `find_delayed_task_message` returned. Return False if it has changed or is
-        no longer delayed.
+        """Replace a message that `find_delayed_task_message` returned.
+
+        Return False if it has changed or is no longer delayed.
         """
         stored: StoredMessageRow = message.celeriac_stored
         envelope = rewrite_envelope(stored.envelope, new)

@@ -66,8 +66,9 @@ class VisibilityTimeoutRenewer:
             return claimed
 
     def release_capacity(self, claimed: int) -> None:
-        """Release capacity reserved by `reserve_capacity`. Call this after passing the received messages to
-        `start_renewing`.
+        """Release capacity reserved by `reserve_capacity`.
+
+        Call this after passing the received messages to `start_renewing`.
         """
         with self._changed:
             self._reserved_capacity -= claimed

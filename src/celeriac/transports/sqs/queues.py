@@ -73,8 +73,9 @@ _TIMEOUT_OPTIONS = ("connect_timeout", "read_timeout")
 
 
 class PublishingChannel(ChannelExtensions, stock.Channel):
-    """An SQS channel that declares queues and publishes. It adds `message_counts` and `events_queue` to
-    kombu's interface.
+    """An SQS channel that declares queues and publishes.
+
+    It adds `message_counts` and `events_queue` to kombu's interface.
     """
 
     events_queue = EVENTS_QUEUE
