@@ -150,7 +150,7 @@ class CeleriacAutoscalerRule:
             now=sight.now,
             slots_each=self.slots_each,
         )
-        self._memory = decision.memory
+        self._memory = decision.state
         return decision.units
 
 

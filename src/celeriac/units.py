@@ -21,9 +21,9 @@ _HIGHEST_RATE = 1_000_000
 
 
 class Rate(NamedTuple):
-    """A limit of `most` events (1 to 1,000,000) in any window of length `unit`."""
+    """At most `limit` events (1 to 1,000,000) in any window of length `unit`."""
 
-    most: int
+    limit: int
     unit: timedelta
 
 

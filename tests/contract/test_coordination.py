@@ -420,7 +420,7 @@ def queued(store: Coordination, name: str, everybody: list[str], pace: RateSpec)
     """
     line = f"{name}/line"
     while not all([store.request_rate_slot(line, who, pace) for who in everybody][1:]):
-        pace, line = pace._replace(apart=pace.apart * 2), f"{line}-"
+        pace, line = pace._replace(interval=pace.interval * 2), f"{line}-"
     return pace, line
 
 
@@ -448,7 +448,7 @@ def test_overdue_reservations_still_respect_the_rate(
                 started.append((asked_at, time.monotonic()))
                 waiting.remove(who)
     for number, (asked_at, _) in enumerate(started):
-        shortest = pace.apart * (len(started) - 1 - number) - pace.slack
+        shortest = pace.interval * (len(started) - 1 - number) - pace.slack
         assert started[-1][1] - asked_at >= shortest.total_seconds()
 
 
@@ -472,7 +472,7 @@ def test_spare_reservation_goes_to_a_late_caller(
         asked_at = time.monotonic()
         waits = [store.request_rate_slot(line, str(who), pace) for who in (1, 2)]
         end = store.time_until_reservation(line, "53")
-        if time.monotonic() - began < 4 * pace.apart.total_seconds():
+        if time.monotonic() - began < 4 * pace.interval.total_seconds():
             break
     assert min(waits) == NOW
     assert end is not None

@@ -86,7 +86,7 @@ class Autoscaler(CeleryAutoscaler):
             held=len(_requests_waiting_for_free_slot()),
             now=time.monotonic(),
         )
-        self._scaling_reason = decision.because
+        self._scaling_reason = decision.reason
         if decision.units > before:
             self.pool.grow(decision.units - before)
         elif decision.units < before and not _is_task_being_sent_to_pool_process():
@@ -99,7 +99,7 @@ class Autoscaler(CeleryAutoscaler):
                 worker=self.worker.hostname,
                 before=before,
                 slots=self.processes,
-                because=decision.because,
+                because=decision.reason,
             )
 
     def _shrink_pool(self, slots: int) -> None:

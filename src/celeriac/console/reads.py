@@ -20,7 +20,7 @@ from celeriac.doctor import DoctorReport, run_rules
 from celeriac.flow.overrides import Pause, active_pauses, pauses_document_key
 from celeriac.pending import PendingCounts
 from celeriac.plan import check
-from celeriac.records import Fault, LetterFilter
+from celeriac.records import FailureSummary, LetterFilter
 from celeriac.transports.admin import ConsumerState
 
 _MAX_FAULTS = 50
@@ -36,7 +36,7 @@ class Faults(msgspec.Struct, frozen=True, kw_only=True):
         more_letters: The number of dead letters in those groups.
     """
 
-    faults: tuple[Fault, ...]
+    faults: tuple[FailureSummary, ...]
     more: int
     more_letters: int
 

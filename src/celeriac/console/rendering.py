@@ -15,7 +15,7 @@ from urllib.parse import quote, urlencode
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup, escape
 
-from celeriac.records import Fault, Letter
+from celeriac.records import FailureSummary, Letter
 from celeriac.redaction import escape_json_control_characters, sanitize, sanitize_line
 from celeriac.units import format_elapsed_seconds
 
@@ -79,7 +79,7 @@ def escape_html_unredacted(value: object) -> Markup:
     return escape(escape_json_control_characters(str(value)))
 
 
-def format_failure_title(failure: Letter | Fault) -> str:
+def format_failure_title(failure: Letter | FailureSummary) -> str:
     """Return a failure's exception and the first line of its message, or the reason if there was no exception."""
     if not failure.exception:
         return _REASON_TITLES.get(failure.reason, failure.reason.capitalize())

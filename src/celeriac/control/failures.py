@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from typing import NamedTuple
 
 from celeriac.control.runs import History
-from celeriac.records import Fault, RunFilter, RunRecord, fault_id
+from celeriac.records import FailureSummary, RunFilter, RunRecord, fault_id
 
 #: Only this many of the newest failures are grouped.
 RECENT_FAILURES = 1000
@@ -22,7 +22,7 @@ _REPR = re.compile(
 class FailureGroup(NamedTuple):
     """The runs of one task that failed with the same error, newest first."""
 
-    summary: Fault
+    summary: FailureSummary
     runs: list[RunRecord]
 
 
@@ -36,11 +36,11 @@ def group_failed_runs_by_error(history: History) -> list[FailureGroup]:
     return [FailureGroup(_summarize_failure_group(group_id, runs), runs) for group_id, runs in groups.items()]
 
 
-def _summarize_failure_group(group_id: str, runs: list[RunRecord]) -> Fault:
+def _summarize_failure_group(group_id: str, runs: list[RunRecord]) -> FailureSummary:
     newest, now = runs[0], time.time()
     exception, message = _last_exception_name_and_message(newest)
     hours_ago = Counter(max(int((now - run.outcome.seen_at) // 3600), 0) for run in runs)
-    return Fault(
+    return FailureSummary(
         id=group_id,
         letters=len(runs),
         first_died_at=runs[-1].outcome.seen_at,

@@ -27,7 +27,7 @@ from celeriac.deadletters import (
 )
 from celeriac.errors import BrokerError, CeleriacError, LetterError
 from celeriac.plan import Plan
-from celeriac.records import DeadLetterStore, Fault, Letter, LetterCount, LetterFilter, State
+from celeriac.records import DeadLetterStore, FailureSummary, Letter, LetterCount, LetterFilter, State
 from celeriac.runtime import make_dead_letter_callback
 from celeriac.security import message_guard_of
 
@@ -280,7 +280,7 @@ class DeadLetterService:
 
     def failure_groups(
         self, limit: int = 50, *, steps: int = 0, step_s: float = 3600.0
-    ) -> tuple[list[Fault], int]:
+    ) -> tuple[list[FailureSummary], int]:
         """Group unresolved letters by error, and return the most recent groups and the total number of groups.
 
         Each group also counts its failures in the last `steps` intervals of `step_s` seconds.

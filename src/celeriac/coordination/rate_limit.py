@@ -38,27 +38,27 @@ SPARE_SLOT_EVERY = 50
 class RateSpec(NamedTuple):
     """The rate at which tasks may start.
 
-    No window of length L contains more than ceil((L + slack) / apart) starts.
+    No window of length L contains more than ceil((L + slack) / interval) starts.
 
     Attributes:
-        apart: The average time between two starts.
-        slack: How far a start may be ahead of that schedule. An idle limit allows a burst of 1 + slack // apart
-            starts.
+        interval: The average time between two starts.
+        slack: How far a start may be ahead of that schedule. An idle limit allows a burst of
+            1 + slack // interval starts.
     """
 
-    apart: timedelta
+    interval: timedelta
     slack: timedelta
 
 
 class RateLimitState(NamedTuple):
-    """The stored state of one rate limit.
+    """The stored state of one rate limit. The fields are named after their database columns.
 
     Attributes:
         free: When the next start would be due without slack. Only this field determines the available capacity.
         last: The time of the last reservation.
         spare: The first unassigned place for late tasks. Another one follows after every `SPARE_SLOT_EVERY`
             reservations.
-        apart: The interval of the pace under which the reservations were made.
+        apart: The interval between starts under which the reservations were made.
     """
 
     free: int = 0
@@ -72,13 +72,13 @@ class RateLimitDecision(NamedTuple):
 
     Attributes:
         wait: The time to wait. 0 means start now.
-        place: The reservation to store for the caller, or None.
-        line: The new state of the rate limit.
+        reservation: The reservation to store for the caller, or None.
+        state: The new state of the rate limit.
     """
 
     wait: int
-    place: int | None
-    line: RateLimitState
+    reservation: int | None
+    state: RateLimitState
 
 
 def decide_rate_request(
@@ -93,7 +93,7 @@ def decide_rate_request(
         spec: The rate.
         max_wait: The longest wait for which a reservation is made, or None for no limit.
     """
-    interval, slack = to_microseconds(spec.apart), to_microseconds(spec.slack)
+    interval, slack = to_microseconds(spec.interval), to_microseconds(spec.slack)
     # `free` exceeds this bound only if the clock was set back or the previous rate was slower.
     free = min(state.free, now + slack + interval)
     if state.apart != interval:

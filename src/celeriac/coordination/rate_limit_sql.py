@@ -20,9 +20,9 @@ class RateLimitRequest(NamedTuple):
     """A request to a rate limit. `now_s` is the store's time in epoch seconds, read after the row was locked."""
 
     key: str
-    who: str
-    pace: RateSpec
-    patience: timedelta | None
+    caller: str
+    spec: RateSpec
+    max_wait: timedelta | None
     now_s: float
 
 
@@ -41,17 +41,20 @@ def request_rate_slot(
 ) -> timedelta:
     """Decide on a request, store the new state and reservation, and return the time to wait."""
     now = int(request.now_s * _SECOND)
-    is_caller = (places.c.key == request.key) & (places.c.who == request.who)
+    is_caller = (places.c.key == request.key) & (places.c.who == request.caller)
     query = select(places.c.due).where(is_caller, places.c.lapses_at > request.now_s)
     reservation = connection.execute(query).scalar()
-    decision = decide_rate_request(state, reservation, now, request.pace, request.patience)
-    if decision.place is None and reservation is not None:
+    decision = decide_rate_request(state, reservation, now, request.spec, request.max_wait)
+    if decision.reservation is None and reservation is not None:
         connection.execute(places.delete().where(is_caller))
-    elif decision.place is not None and decision.place != reservation:
-        values = {"due": decision.place, "lapses_at": decision.place / _SECOND + STATE_TTL.total_seconds()}
-        statement = insert(places).values(key=request.key, who=request.who, **values)
+    elif decision.reservation is not None and decision.reservation != reservation:
+        values = {
+            "due": decision.reservation,
+            "lapses_at": decision.reservation / _SECOND + STATE_TTL.total_seconds(),
+        }
+        statement = insert(places).values(key=request.key, who=request.caller, **values)
         connection.execute(statement.on_conflict_do_update(index_elements=["key", "who"], set_=values))
-    next_state = decision.line
+    next_state = decision.state
     expires_at = (
         max(now, next_state.free, next_state.last, next_state.spare) / _SECOND + STATE_TTL.total_seconds()
     )

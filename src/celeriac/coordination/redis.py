@@ -327,7 +327,7 @@ class RedisCoordination:
         self, key: str, who: str, pace: RateSpec, patience: timedelta | None = None
     ) -> timedelta:
         interval_us, limit = (
-            to_microseconds(pace.apart),
+            to_microseconds(pace.interval),
             -1 if patience is None else max(to_microseconds(patience), 0),
         )
         keys = [self._redis_key("line", key), self._redis_key("place", f"{key}:{who}")]

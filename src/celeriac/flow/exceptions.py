@@ -21,13 +21,13 @@ _REASONS: dict[str, BlockedReason] = {
 }
 
 
-class MustQueue(NotNow):
-    """A task must wait in a permit queue."""
+class PermitUnavailable(NotNow):
+    """No permit is free, so the task must wait in a permit queue."""
 
     reason: BlockedReason = "concurrency"
 
 
-class Deferred(Ignore):
+class TaskDeferred(Ignore):
     """The task has been republished to run later. The arguments are an explanation and the reason."""
 
     def __str__(self) -> str:
@@ -43,4 +43,4 @@ class Superseded(Ignore):
 
 def deferral_reason(refusal: NotNow) -> str:
     """Return why a task is deferred: a `BlockedReason`, or "limit" if the application has raised `NotNow`."""
-    return refusal.reason if isinstance(refusal, MustQueue) else _REASONS.get(refusal.code, "limit")
+    return refusal.reason if isinstance(refusal, PermitUnavailable) else _REASONS.get(refusal.code, "limit")

@@ -20,7 +20,7 @@ from celeriac.flow.dependencies import (
     parse_dependency_header_item,
 )
 from celeriac.flow.dispatcher import PermitDispatcher, reservation_ttl
-from celeriac.flow.exceptions import OUTAGE_WAIT, MustQueue, Superseded
+from celeriac.flow.exceptions import OUTAGE_WAIT, PermitUnavailable, Superseded
 from celeriac.flow.key_names import REASONS, PermitQueueSpec
 from celeriac.flow.leases import HeldPermitLeases
 from celeriac.flow.messages import (
@@ -204,8 +204,8 @@ class TaskRunLimitEnforcer:
             self._dispatcher.cancel_reservations(run.headers, unused)
 
 
-def _must_queue_error(limit: PermitQueueSpec, explanation: str) -> MustQueue:
-    refusal = MustQueue(
+def _must_queue_error(limit: PermitQueueSpec, explanation: str) -> PermitUnavailable:
+    refusal = PermitUnavailable(
         "FLOW-012",
         f"{explanation}.",
         wait=timedelta(),

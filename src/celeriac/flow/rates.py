@@ -24,7 +24,7 @@ def rate_to_spec(rate: Rate) -> RateSpec:
     """
     slack = min(rate.unit / _SLACK_DIVISOR, _MAX_SLACK)
     # Round up to a microsecond, because a slightly shorter interval would allow one start too many.
-    return RateSpec(-((rate.unit + slack) // -rate.most), slack)
+    return RateSpec(-((rate.unit + slack) // -rate.limit), slack)
 
 
 class SharedRateLimiter:

@@ -7,7 +7,7 @@ a retry may succeed.
 
 from typing import TYPE_CHECKING, Any
 
-from celeriac.records.faults import Fault, fault_id
+from celeriac.records.faults import FailureSummary, fault_id
 from celeriac.records.letter import Letter, LetterCount, LetterFilter, State, escape_for_storage
 from celeriac.records.run import (
     COUNTED_MAX,
@@ -54,6 +54,7 @@ __all__ = [
     "DeadLetterStore",
     "Description",
     "EventDetail",
+    "FailureSummary",
     "Fault",
     "Letter",
     "LetterCount",
@@ -113,6 +114,7 @@ def __getattr__(name: str) -> Any:
 
 
 # The names of earlier releases.
+Fault = FailureSummary
 Mishap = RunError
 Seen = RunRecord
 Sighting = RunEvent

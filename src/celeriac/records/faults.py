@@ -16,8 +16,8 @@ _ADDRESS = re.compile(r"[\w.+-]+@[\w-]+\.[\w.-]+")
 _NUMBERED = re.compile(r"\b(?=\w*\d)[\w-]+\b")
 
 
-class Fault(msgspec.Struct, frozen=True, kw_only=True):
-    """A group of dead letters that have the same cause. Times are epoch seconds.
+class FailureSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """The summary of a group of failures that have the same cause. Times are epoch seconds.
 
     Attributes:
         id: The fault id that the dead letters share.

@@ -24,7 +24,7 @@ from sqlalchemy import (
 )
 
 from celeriac.records.database import RecordsDatabase, sql_glob_condition, sql_prefix_condition
-from celeriac.records.faults import Fault
+from celeriac.records.faults import FailureSummary
 from celeriac.records.letter import Letter, LetterCount, LetterFilter, State
 from celeriac.records.letter_rows import insert_letters_if_new, letter_from_row, letter_to_row, settled_at
 from celeriac.records.runs import mark_runs_dead
@@ -134,7 +134,7 @@ class DeadLetterStore(RecordsDatabase):
 
     def failure_groups(
         self, states: Sequence[State], limit: int = 50, *, steps: int = 0, step_s: float = 3600.0
-    ) -> tuple[list[Fault], int]:
+    ) -> tuple[list[FailureSummary], int]:
         """Return the most recent faults of the dead letters in these states, and the total number of faults.
 
         Each fault also counts its dead letters in the last `steps` intervals of `step_s` seconds.
@@ -151,7 +151,7 @@ class DeadLetterStore(RecordsDatabase):
             newest = sorted(found, key=lambda item: found[item][2], reverse=True)[:limit]
             counted = self._count_faults_by_interval(connection, states, newest, steps, step_s)
             return [
-                Fault(
+                FailureSummary(
                     id=fault,
                     letters=found[fault][0],
                     first_died_at=found[fault][1],

@@ -24,7 +24,10 @@ class AutoscaledPool:
         self._plan = plan
         self._controller = watch
         self._heartbeat_folder = heartbeats
-        self.least, self.most = plan.pools[name].replica_range.min, plan.pools[name].replica_range.max
+        self.min_replicas, self.max_replicas = (
+            plan.pools[name].replica_range.min,
+            plan.pools[name].replica_range.max,
+        )
 
     def desired_worker_count(
         self, watcher: QueueBacklogPoller, workers: Collection[str]
@@ -45,7 +48,7 @@ class AutoscaledPool:
             if heartbeat.alive and heartbeat.name.partition("@")[0] in workers:
                 running, ended = running + heartbeat.busy, ended + heartbeat.ended
         return self._controller.decide_size(
-            ScalingBounds(self.least, self.most),
+            ScalingBounds(self.min_replicas, self.max_replicas),
             snapshot.sights,
             units=len(workers),
             running=running,

@@ -170,7 +170,7 @@ class Supervisor:
         if autoscaler is not None:
             for pool in autoscaler.pools:
                 # Keep the number of workers across a reload, because the backlog has not changed.
-                while len(self._non_draining_pool_workers(pool)) < min(before[pool.name], pool.most):
+                while len(self._non_draining_pool_workers(pool)) < min(before[pool.name], pool.max_replicas):
                     self._add_worker_to_autoscaled_pool(pool)
             self._scaling = asyncio.create_task(self._run_autoscaling(autoscaler))
         self._start_processes_and_log_when_ready(self._supervised)
@@ -205,7 +205,7 @@ class Supervisor:
             return
         # Draining workers count toward the maximum, because they still use the host's resources.
         leaving = sum(child.process.pool == pool.name for child in self._draining)
-        target = min(decision.units, max(pool.most - leaving, len(workers)))
+        target = min(decision.units, max(pool.max_replicas - leaving, len(workers)))
         for child in [self._add_worker_to_autoscaled_pool(pool) for _ in range(target - len(workers))]:
             child.start()
         for child in workers[target:]:
@@ -217,7 +217,7 @@ class Supervisor:
                 pool=pool.name,
                 before=len(workers),
                 workers=target,
-                because=decision.because,
+                because=decision.reason,
             )
             self._write_state_file()
 

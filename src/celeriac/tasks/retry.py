@@ -1,10 +1,11 @@
 """The released import path of the retry helpers."""
 
 from celeriac.tasks.backoff import exception_classes, is_retry_logged, next_delay
-from celeriac.tasks.running import Died, wrap_task_run
+from celeriac.tasks.running import ProcessDied, wrap_task_run
 
 __all__ = [
     "Died",
+    "ProcessDied",
     "exception_classes",
     "guard",
     "is_announced",
@@ -15,5 +16,6 @@ __all__ = [
 
 
 # The names of earlier releases.
+Died = ProcessDied
 guard = wrap_task_run
 is_announced = is_retry_logged

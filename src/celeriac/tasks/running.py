@@ -30,7 +30,7 @@ from celeriac.compat.billiard import has_received_termination_signal
 from celeriac.errors import AppError, CoordinationError, NotNow, Unmet
 from celeriac.events import emit
 from celeriac.flow import FlowControl
-from celeriac.flow.exceptions import OUTAGE_WAIT, Deferred, Superseded, deferral_reason
+from celeriac.flow.exceptions import OUTAGE_WAIT, Superseded, TaskDeferred, deferral_reason
 from celeriac.flow.identity import (
     deduplication_key,
     key_from_task_arguments,
@@ -56,10 +56,10 @@ _NO_LIMITS = nullcontext()
 _INLINE_POLL_S = 0.05
 
 
-class Died(Reject):
+class ProcessDied(Reject):
     """A run ended as if its worker had died: by a MemoryError, or by `sys.exit()` in the task.
 
-    Celery stores no outcome for a `Reject`, so the main process decides about another delivery, alike for every pool.
+    Celery stores no outcome for a `Reject`, so the main process decides whether to redeliver, whatever the pool.
     """
 
 
@@ -101,7 +101,7 @@ def wrap_task_run(task: Any) -> None:
                 _republish_task_for_later(task, error, args, kwargs)
             retry_if_policy_allows(task, error)
             if isinstance(error, MemoryError) and _is_running_in_worker(request):
-                raise Died(repr(error), requeue=True) from error
+                raise ProcessDied(repr(error), requeue=True) from error
             raise
         except SystemExit as error:
             # Celery's shutdown exceptions are subclasses, and a pool process that was terminated must exit.
@@ -110,7 +110,7 @@ def wrap_task_run(task: Any) -> None:
                 and _is_running_in_worker(request)
                 and not has_received_termination_signal()
             ):
-                raise Died(repr(error), requeue=True) from error
+                raise ProcessDied(repr(error), requeue=True) from error
             raise
         finally:
             if token is not None:
@@ -223,7 +223,7 @@ def _republish_task_for_later(task: Any, refusal: NotNow, args: Any, kwargs: Any
     """Republish the running task to run later. Its current message is acknowledged after the new one is accepted.
 
     Raises:
-        Deferred: Once the task has been sent back.
+        TaskDeferred: Once the task has been sent back.
         Reject: If that failed, so that the broker redelivers the current message.
         NotNow: The refusal itself, for a task that was not delivered by a broker.
     """
@@ -264,7 +264,7 @@ def _republish_task_for_later(task: Any, refusal: NotNow, args: Any, kwargs: Any
     else:
         emit("tasks", "task.in_line", **fields)
     # Celery formats the whole traceback of an `Ignore`, which takes milliseconds with its causes.
-    raise Deferred(refusal.message, reason) from None
+    raise TaskDeferred(refusal.message, reason) from None
 
 
 def _deferral_dedup_key(request: Any, headers: Mapping[str, Any]) -> str:

@@ -93,7 +93,7 @@ class SqlChannel(virtual.Channel):
     def _mark_revoked_and_hide(self, ids: Sequence[int], until: float | None) -> list[Any]:
         """Mark the messages with these row ids as revoked, hide them from consumers until `until`, and return them.
 
-        Messages that a consumer has fetched since the search are skipped. If `until` is None, the messages are only read.
+        Messages that a consumer has fetched since the search are skipped. If `until` is None, nothing is changed.
         """
 
     def hide_and_revoke_matching(

@@ -9,7 +9,7 @@ from typing import Any
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery.exceptions import WorkerLostError
 
-from celeriac.tasks.retry import Died
+from celeriac.tasks.running import ProcessDied
 
 #: The maximum number of tracked tasks. The oldest are evicted first.
 _MAX_TRACKED_TASKS = 10_000
@@ -66,7 +66,7 @@ def unwrap_pool_exception(exc_info: ExceptionInfo) -> BaseException:
 
 def to_worker_lost_error(error: BaseException, exc_info: ExceptionInfo) -> ExceptionInfo:
     """Convert an error to Celery's `WorkerLostError`, keeping the original traceback."""
-    cause = error.reason if isinstance(error, Died) else repr(error)
+    cause = error.reason if isinstance(error, ProcessDied) else repr(error)
     try:
         raise WorkerLostError(f"Worker exited prematurely: {cause}.")  # noqa: TRY301 - it needs a traceback
     except WorkerLostError:

@@ -26,13 +26,13 @@ from celeriac.compat import worker as compat
 from celeriac.errors import ResultsUnavailable
 from celeriac.events import emit
 from celeriac.flow import get_flow_control
-from celeriac.flow.exceptions import Deferred, Superseded
+from celeriac.flow.exceptions import Superseded, TaskDeferred
 from celeriac.flow.messages import has_expired
 from celeriac.plan import Policy
 from celeriac.publish.errors import NotSent
 from celeriac.redaction import redacted, sanitize
 from celeriac.runtime import CrashCounter, runtime_of
-from celeriac.tasks.running import Died
+from celeriac.tasks.running import ProcessDied
 from celeriac.transports.driver import channel_extensions_or_default
 from celeriac.worker.crashes import (
     LOCAL_CRASH_COUNTS,
@@ -118,7 +118,7 @@ class Request(compat.Request):
             self._set_pending_dead_letter("timeout", error, exc_info)
             state.task_ready(self)
             return
-        if isinstance(error, Died | WorkerLostError | MemoryError | SystemExit | KeyboardInterrupt):
+        if isinstance(error, ProcessDied | WorkerLostError | MemoryError | SystemExit | KeyboardInterrupt):
             self._on_worker_lost(error, exc_info, send_failed_event)
             return
         if isinstance(error, ResultsUnavailable | BackendStoreError):
@@ -135,7 +135,7 @@ class Request(compat.Request):
                 return
             self._set_pending_dead_letter("rejected", error, exc_info)
             self._fail_chord(error)
-        elif isinstance(error, Deferred):
+        elif isinstance(error, TaskDeferred):
             self.send_event("task-rejected", requeue=True, blocked=error.args[1])
         elif isinstance(error, Superseded):
             if error.args[0] != self.id:

@@ -37,9 +37,9 @@ class Store:
 
     def ask(self, who: int, now: int, patience: timedelta | None = None) -> int:
         turn = decide_rate_request(self.line, self.places.pop(who, None), now, self.pace, patience)
-        self.line = turn.line
-        if turn.place is not None:
-            self.places[who] = turn.place
+        self.line = turn.state
+        if turn.reservation is not None:
+            self.places[who] = turn.reservation
         return turn.wait
 
 
@@ -87,7 +87,7 @@ def test_starts_in_any_window_never_exceed_the_rate(said: str, gaps: list[int], 
         at += gap
         comings.append(at)
     began, _ = play(rate_to_spec(known), comings, lambda turn: lags[turn % len(lags)])
-    assert most_in_a_window(began, to_microseconds(known.unit)) <= known.most
+    assert most_in_a_window(began, to_microseconds(known.unit)) <= known.limit
 
 
 @pytest.mark.parametrize("said", ["10/s", "100/m", "7/h", "400/s"])
@@ -102,7 +102,7 @@ def test_burst_of_ten_thousand_runs_in_order_with_one_deferral_each(said: str) -
     )
     # One place in 51 is left free.
     assert max(began) - START <= 10_000 * (SPARE_SLOT_EVERY + 1) / SPARE_SLOT_EVERY * to_microseconds(
-        pace.apart
+        pace.interval
     ) + to_microseconds(pace.slack)
 
 

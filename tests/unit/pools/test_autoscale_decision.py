@@ -55,7 +55,7 @@ def follow(
     for demand in demands:
         now += step_s
         decision = decide_scaling(bounds, pace, memory, demand, units=units, now=now)
-        memory, units = decision.memory, decision.units
+        memory, units = decision.state, decision.units
         seen.append((now, units))
     return seen
 
@@ -182,13 +182,13 @@ bounds_ = st.tuples(st.integers(0, 50), st.integers(1, 50)).map(lambda it: Scali
 @st.composite
 def histories(draw: st.DrawFn) -> tuple[ScalingBounds, ScalingTiming, list[tuple[float, ScalingDecision]]]:
     bounds, pace = draw(bounds_), ScalingTiming.from_max_waits([draw(st.none() | st.floats(0.1, 2000))])
-    units = draw(st.integers(bounds.least, bounds.most))
+    units = draw(st.integers(bounds.minimum, bounds.maximum))
     slots_each = draw(st.integers(1, 20))
     memory, now, made = ScalingState(), draw(st.floats(0, 1e9)), []
     for span, demand in draw(st.lists(st.tuples(st.floats(0.01, 100), demands), max_size=60)):
         now += span
         decision = decide_scaling(bounds, pace, memory, demand, units=units, now=now, slots_each=slots_each)
-        memory, units = decision.memory, decision.units
+        memory, units = decision.state, decision.units
         made.append((now, decision))
     return bounds, pace, made
 
@@ -199,7 +199,7 @@ def test_scaler_stays_within_its_bounds(
     history: tuple[ScalingBounds, ScalingTiming, list[tuple[float, ScalingDecision]]],
 ) -> None:
     bounds, _, made = history
-    assert all(bounds.least <= decision.units <= bounds.most for _, decision in made)
+    assert all(bounds.minimum <= decision.units <= bounds.maximum for _, decision in made)
 
 
 @given(histories())
@@ -226,11 +226,11 @@ def test_overload_scales_to_the_maximum_and_idleness_to_the_minimum(
 ) -> None:
     pace = ScalingTiming.from_max_waits([max_wait_s])
     late = QueueBacklog(messages=1000, oldest_age_s=max_wait_s * 2, max_wait_s=max_wait_s)
-    busy = [WorkloadDemand(lines=(late,), running=bounds.most)] * int(40 / step_s + 12)
-    idle = [WorkloadDemand(lines=(), running=0)] * int(((bounds.most + 2) * 60 + 700) / step_s)
-    up = follow(busy, bounds=bounds, units=bounds.least, step_s=step_s, pace=pace)
-    assert up[-1][1] == bounds.most
+    busy = [WorkloadDemand(lines=(late,), running=bounds.maximum)] * int(40 / step_s + 12)
+    idle = [WorkloadDemand(lines=(), running=0)] * int(((bounds.maximum + 2) * 60 + 700) / step_s)
+    up = follow(busy, bounds=bounds, units=bounds.minimum, step_s=step_s, pace=pace)
+    assert up[-1][1] == bounds.maximum
     assert (
-        follow(busy + idle, bounds=bounds, units=bounds.least, step_s=step_s, pace=pace)[-1][1]
-        == bounds.least
+        follow(busy + idle, bounds=bounds, units=bounds.minimum, step_s=step_s, pace=pace)[-1][1]
+        == bounds.minimum
     )

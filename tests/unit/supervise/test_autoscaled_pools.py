@@ -39,7 +39,7 @@ class Pool:
 
     def desired_worker_count(self, looker, workers):
         wanted = (here / "wanted").read_text().strip()
-        return ScalingDecision(units=int(wanted), memory=ScalingState(), because="the file says so") if wanted else None
+        return ScalingDecision(units=int(wanted), state=ScalingState(), reason="the file says so") if wanted else None
 
     def next_free_worker_spec(self, taken):
         name = next(f"web-{number}" for number in range(1, 9) if f"web-{number}" not in taken)
@@ -181,6 +181,6 @@ def test_only_pools_with_a_replica_range_are_autoscaled() -> None:
     elastic = set_up_pool_autoscaling(plan, ["many"])
     assert elastic is not None
     (many,) = elastic.pools
-    assert (many.least, many.most) == (0, 3)
+    assert (many.min_replicas, many.max_replicas) == (0, 3)
     another = many.next_free_worker_spec({"many-1", "many-3"})
     assert (another.name, another.replica, another.pool) == ("many-2", 2, "many")

@@ -336,7 +336,7 @@ class _OutboxTable(_UnpublishedTaskStore):
 
     @contextmanager
     def _lock_record_page(self, after: int) -> Iterator[_LockedRecordPage]:
-        with self._outbox.lock_task_rows(after, _PAGE_SIZE) as records:
+        with self._outbox.read_and_lock_next_page(after, _PAGE_SIZE) as records:
             # A row contains a single task.
             yield _LockedRecordPage(records, lambda record, _: self._outbox.remove([record.number]))
 

@@ -28,7 +28,7 @@ from celeriac.control.failures import RECENT_FAILURES, FailureGroup
 from celeriac.control.letters import OPEN
 from celeriac.control.privacy import PrivacyRules
 from celeriac.control.tracebacks import Frame, parse_traceback_frames
-from celeriac.records import Fault, Letter, LetterFilter
+from celeriac.records import FailureSummary, Letter, LetterFilter
 
 _PAGE_SIZE = 25
 #: An action that takes longer than this redirects to its progress page.
@@ -47,7 +47,7 @@ class Failures(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     faults: Faults | None
-    recorded: tuple[Fault, ...]
+    recorded: tuple[FailureSummary, ...]
     trouble: str | None
 
 
@@ -152,7 +152,7 @@ def show_failure_group(context: ConsoleContext, request: PageRequest) -> PageCon
     )
 
 
-def _redact_failure_group(privacy: PrivacyRules, fault: Fault) -> Fault:
+def _redact_failure_group(privacy: PrivacyRules, fault: FailureSummary) -> FailureSummary:
     # A task that is not encrypted itself can be part of an encrypted workflow, so the strictest rule applies.
     return replace(fault, message=None) if privacy.hides_error_messages() else fault
 

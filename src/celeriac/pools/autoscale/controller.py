@@ -87,7 +87,7 @@ class ScalingController:
         decision = decide_scaling(
             bounds, self.pace, self._state, demand, units=units, now=now, slots_each=self._slots_each
         )
-        self._state = decision.memory
+        self._state = decision.state
         return decision
 
     def _worker_share_of_messages(self, sample: QueueSample) -> float:

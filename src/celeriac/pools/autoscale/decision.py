@@ -32,8 +32,8 @@ _ROUNDING = 1e-6
 class ScalingBounds:
     """The minimum and maximum number of units, inclusive."""
 
-    least: int
-    most: int
+    minimum: int
+    maximum: int
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -84,8 +84,8 @@ class ScalingDecision:
     """The number of units to run now, the state for the next decision, and a short reason for the log."""
 
     units: int
-    memory: ScalingState
-    because: str
+    state: ScalingState
+    reason: str
 
 
 def decide_scaling(
@@ -114,17 +114,17 @@ def decide_scaling(
     floor = _scaling_units_for_slots(demand.waiting_and_running_count, slots_each)
     state = _add_demand_sample(state, timing, wanted_with_margin, now)
     target, reason = units, "enough"
-    if units < bounds.least or units > bounds.most:
-        target, reason = min(max(units, bounds.least), bounds.most), "outside the configured range"
+    if units < bounds.minimum or units > bounds.maximum:
+        target, reason = min(max(units, bounds.minimum), bounds.maximum), "outside the configured range"
     elif wanted > units:
         if _has_duration_elapsed(state.shrunk_at, timing.cool_down_s, now) and _has_duration_elapsed(
             state.grown_at, GROW_EVERY_S, now
         ):
-            target, reason = min(wanted, max(2 * units, 1), bounds.most), _describe_demand(demand)
+            target, reason = min(wanted, max(2 * units, 1), bounds.maximum), _describe_demand(demand)
         else:
             reason = "cooling down"
     else:
-        enough = max(floor, bounds.least, *(need for _, need in state.needs))
+        enough = max(floor, bounds.minimum, *(need for _, need in state.needs))
         is_calm = state.watched_since is not None and now - state.watched_since >= timing.calm_s
         cooled = _has_duration_elapsed(state.grown_at, timing.cool_down_s, now) and _has_duration_elapsed(
             state.shrunk_at, timing.cool_down_s, now
@@ -139,7 +139,7 @@ def decide_scaling(
         state = replace(state, grown_at=now)
     elif target < units:
         state = replace(state, shrunk_at=now)
-    return ScalingDecision(units=target, memory=state, because=reason)
+    return ScalingDecision(units=target, state=state, reason=reason)
 
 
 def _scaling_units_for_slots(slots: float, slots_each: int) -> int:

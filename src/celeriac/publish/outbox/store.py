@@ -112,7 +112,7 @@ class Outbox:
         return [(SpoolRecord(row.id, row.written_at, 1, row.payload), row.trouble) for row in rows]
 
     @contextmanager
-    def lock_task_rows(self, after: int, limit: int) -> Iterator[list[SpoolRecord]]:
+    def read_and_lock_next_page(self, after: int, limit: int) -> Iterator[list[SpoolRecord]]:
         """Read and lock the next `limit` task rows whose ids follow `after`, including quarantined ones.
 
         No process publishes these rows until the block ends.
