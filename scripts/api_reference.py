@@ -13,6 +13,8 @@ from typing import Any, Literal, get_args, get_origin
 
 import msgspec
 
+from celeriac.plan.kinds import parse_struct_docstring
+
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "api.md"
 
 #: The documented modules. None selects every name in the module's `__all__`.
@@ -52,7 +54,7 @@ def _render_object(name: str, value: Any) -> Iterator[str]:
     yield f"### `{name}`\n"
     docstring = inspect.getdoc(value) or ""
     if isinstance(value, msgspec.StructMeta) and value.__module__.startswith("celeriac.plan"):
-        summary = docstring.partition("\n\n")[0]
+        summary = parse_struct_docstring(value).summary
         yield f"{summary}\n\nThe keyword arguments are the keys in the [plan reference](plan.md).\n"
         return
     if get_origin(value) is Literal:
@@ -85,13 +87,19 @@ class _Source(str):
         return str(self)
 
 
+def _as_source(default: Any) -> Any:
+    """Return a default value that prints as Python source, which the `repr` of a class does not."""
+    is_class = isinstance(default, type) and default is not inspect.Parameter.empty
+    return _Source(default.__name__) if is_class else default
+
+
 def _format_signature(function: Any, *, is_method: bool) -> str:
     def unquote(annotation: Any) -> Any:
         return _Source(annotation) if isinstance(annotation, str) else annotation
 
     signature = inspect.signature(function)
     parameters = [
-        parameter.replace(annotation=unquote(parameter.annotation))
+        parameter.replace(annotation=unquote(parameter.annotation), default=_as_source(parameter.default))
         for parameter in list(signature.parameters.values())[is_method:]
     ]
     return str(

@@ -78,6 +78,19 @@ LABELS = {
     "verb": "action",
     "why": "reason",
 }
+#: Labels for identifiers that are not in LABELS, by their last word.
+LAST_WORD_LABELS = {
+    **{noun: noun for noun in ("alias", "error", "id", "name", "path", "queue", "reason", "schema", "url")},
+    "bytes": "size",
+    "join": "list",
+    "max": "maximum",
+    "maximum": "maximum",
+    "mib": "size",
+    "min": "minimum",
+    "prefix": "prefix",
+    "returncode": "exit code",
+    "s": "seconds",
+}
 #: Functions that return their first argument, formatted for display.
 FORMATTERS = {"truncate_text", "quote", "shell_quote", "redacted", "repr", "sanitize", "str"}
 
@@ -192,11 +205,16 @@ def _identifier(node: ast.expr) -> str:
 
 
 def _placeholder(node: ast.expr) -> str:
+    if isinstance(node, ast.Attribute) and node.attr in ("__name__", "__qualname__"):
+        return "{type}"
+    fallback = None
     if isinstance(node, ast.Call):
         node = node.func
     elif isinstance(node, ast.Attribute) and node.attr in ("name", "message"):
-        node = node.value
-    label = LABELS.get(_identifier(node).strip("_").lower())
+        node, fallback = node.value, node.attr
+    identifier = _identifier(node).strip("_").lower()
+    # A compound name such as `operation_id` or `timeout_s` ends with its noun or its unit.
+    label = LABELS.get(identifier) or LAST_WORD_LABELS.get(identifier.rpartition("_")[2]) or fallback
     return f"{{{label}}}" if label else UNKNOWN
 
 
