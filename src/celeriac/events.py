@@ -187,27 +187,27 @@ VOCABULARY: dict[str, tuple[int, str]] = {
     ),
     "schedule.left_out": (
         logging.ERROR,
-        'schedule {schedule} is not sent: {scheduler} does not support its "{key}", the scheduler celeriac '
-        "does",
+        'schedule {schedule} will not run: {scheduler} does not support its "{key}", which requires '
+        "Celeriac's own scheduler",
     ),
     "schedule.store_unavailable": (logging.WARNING, "coordination store unavailable, retrying: {error}"),
     "schedule.sent": (
         logging.INFO,
-        "schedule {schedule} sent {task}[{task_id}] for its slot {slot}, {late_s:.3f}s late",
+        "schedule {schedule} sent {task}[{task_id}] for its occurrence {slot}, {late_s:.3f}s late",
     ),
     "schedule.send_failed": (
         logging.ERROR,
-        "schedule {schedule} could not send {task} for its slot {slot}, retrying in {pause_s:.1f}s: {error}",
+        "schedule {schedule} could not send {task} for its occurrence {slot}, retrying in {pause_s:.1f}s: {error}",
     ),
     "schedule.missed": (
         logging.WARNING,
-        "schedule {schedule} missed slots: {count}, the last of them {slot}",
+        "schedule {schedule} missed occurrences: {count}, the last of them {slot}",
     ),
     "schedule.skipped": (
         logging.WARNING,
-        "schedule {schedule} skipped its slot {slot}: {why}",
+        "schedule {schedule} skipped its occurrence {slot}: {why}",
     ),
-    "schedule.faulty": (logging.ERROR, "schedule {schedule} is not sent: {error}"),
+    "schedule.faulty": (logging.ERROR, "schedule {schedule} is invalid and will not run: {error}"),
     "schedule.trouble": (logging.ERROR, "schedule {schedule} cannot be handled, retrying: {error}"),
     "schedule.tables_unavailable": (
         logging.WARNING,

@@ -119,7 +119,7 @@ def test_beat_lists_sends_and_follows_edits_of_django_schedules(site: tuple[Admi
     admin, beat = site
     beat.wait_for_log("schedule in-the-admin sent site.note")
     beat.wait_for_log("schedule once sent")
-    beat.wait_for_log("schedule broken is not sent: JSONDecodeError")
+    beat.wait_for_log("schedule broken is invalid and will not run: JSONDecodeError")
     assert_table_schedules_are_listed(admin)
     assert "sets beat_scheduler" not in beat.log, "its own scheduler reads the same tables"
 
@@ -175,7 +175,8 @@ def test_saving_a_schedule_while_no_beat_runs_loses_no_slot(
 
     def slots(log: str) -> list[datetime]:
         return [
-            datetime.fromisoformat(it) for it in re.findall(r"in-the-admin sent .* for its slot (\S+),", log)
+            datetime.fromisoformat(it)
+            for it in re.findall(r"in-the-admin sent .* for its occurrence (\S+),", log)
         ]
 
     eventually(lambda: slots(beat.log), within=60.0)

@@ -76,9 +76,10 @@ def test_redbeat_sends_the_schedules_of_the_plan(
             "mon-fri",
         )
         assert not kept.exists("redbeat:once", "redbeat:elsewhere")
-    assert 'schedule once is not sent: redbeat.RedBeatScheduler does not support its "at"' in beat.log
+    assert 'schedule once will not run: redbeat.RedBeatScheduler does not support its "at"' in beat.log
     assert (
-        'schedule elsewhere is not sent: redbeat.RedBeatScheduler does not support its "timezone"' in beat.log
+        'schedule elsewhere will not run: redbeat.RedBeatScheduler does not support its "timezone"'
+        in beat.log
     )
     assert beat.stop() == 0, beat.log
 

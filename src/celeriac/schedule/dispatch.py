@@ -374,7 +374,7 @@ def _apply_overlap_policy(
     reason = (
         f"the run of {entry.running} has not ended"
         if declared.overlap == "skip"
-        else f"{MAX_QUEUED_OCCURRENCES} slots are already queued"
+        else f"{MAX_QUEUED_OCCURRENCES} occurrences are already queued"
     )
     emit(
         "schedule", "schedule.skipped", schedule=declared.name, slot=format_occurrence(occurrence), why=reason

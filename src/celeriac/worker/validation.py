@@ -95,7 +95,8 @@ def require_safe_header(headers: Mapping[str, Any], field: str) -> None:
     """Raise `MalformedTask` unless the header `field` is safe to use in keys and logs."""
     name = headers.get(field)
     if type(name) is not str:
-        raise MalformedTask(f'header "{field}" is {_type_name(name)}, not text')
+        problem = "missing" if name is None else f"{_type_name(name)}, not text"
+        raise MalformedTask(f'header "{field}" is {problem}')
     if not name or len(name) > _MAX_NAME_CHARS:
         raise MalformedTask(f'header "{field}" has {len(name)} characters, not 1 to {_MAX_NAME_CHARS}')
     if not name.isascii():
@@ -217,7 +218,7 @@ def _has_too_few_brackets_to_nest_deeply(body: bytes) -> bool:
 
 
 def _type_name(value: Any) -> str:
-    return "missing" if value is None else type(value).__name__
+    return "null" if value is None else type(value).__name__
 
 
 #: The maximum size of a decompressed body.

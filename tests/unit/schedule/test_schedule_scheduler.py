@@ -109,7 +109,8 @@ def test_invalid_schedule_is_logged_once_and_the_others_run(
     assert {message.headers["celeriac-schedule"] for message in found} == {"quick"}
     said = [record.message for record in caplog.records if "guarded" in record.message]
     assert said == [
-        'schedule guarded is not sent: overlap = "skip" requires a result backend, and the app has none'
+        'schedule guarded is invalid and will not run: overlap = "skip" requires a result backend, '
+        "and the app has none"
     ]
 
 

@@ -249,7 +249,7 @@ def _task_summary_row(plan: Plan) -> PanelRow:
             ),
             stat_panel(
                 "Run time, p95",
-                "The 95th percentile of runs in the selected period.",
+                "The 95th percentile of run times in the selected period.",
                 f"histogram_quantile(0.95, sum by (le) (increase({runs}[$__range])))",
                 unit="s",
             ),

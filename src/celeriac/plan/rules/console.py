@@ -84,8 +84,9 @@ def _check_oidc_settings(oidc: Oidc, report: ProblemReport) -> None:
             report.add(
                 ("console", "oidc", "allow"),
                 "PLAN-250",
-                f'"{truncate_text(entry)}" matches no user.',
-                fix='use a user name, "group:NAME", "*", or with user = "email" a domain such as "@example.com"',
+                f'"{truncate_text(entry)}" is not a valid entry, so it would allow nobody to sign in.',
+                fix='write a user name, "group:NAME" or "*"; if user = "email", you can also write a domain '
+                'such as "@example.com"',
             )
     for key in ("client_id", "client_secret", "url"):
         if not getattr(oidc, key):

@@ -371,7 +371,7 @@ def to_kombu_payload(item: FetchedMessage) -> dict[str, Any]:
         except (binascii.Error, ValueError) as error:
             raise MalformedEnvelope(f"the body is not base64: {error}") from error
     elif encoding not in (None, "base64", "utf-8"):
-        raise MalformedEnvelope(f"the body is encoded by {str(encoding)[:40]!r}")
+        raise MalformedEnvelope(f"the body has the unsupported encoding {str(encoding)[:40]!r}")
     else:
         payload["body"] = body or ""
     return payload
