@@ -30,6 +30,7 @@ _SCHEME = "sqlite:///"
 MIN_POLL_INTERVAL_S = 0.0001
 MAX_POLL_INTERVAL_S = 0.05
 _READ_ANYWAY_S = 1.0
+_SLOW_READ_S = 0.001
 
 
 class SQLiteChordStore(SqlChordStore):
@@ -119,7 +120,8 @@ class PollingSubscription:
 def poll_interval_s(waited_s: float, read_s: float) -> float:
     """Return the polling interval: a twentieth of the time waited so far, between 0.1 and 50 ms.
 
-    It is at least twice the duration of the last read, so that waiting for a large group leaves CPU time for the
-    workers.
+    After a slow read, it is at least twice the duration of that read, so that waiting for a large group leaves CPU
+    time for the workers.
     """
-    return max(min(max(waited_s / 20, MIN_POLL_INTERVAL_S), MAX_POLL_INTERVAL_S), read_s * 2)
+    interval_s = min(max(waited_s / 20, MIN_POLL_INTERVAL_S), MAX_POLL_INTERVAL_S)
+    return max(interval_s, read_s * 2) if read_s > _SLOW_READ_S else interval_s

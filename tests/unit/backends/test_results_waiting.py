@@ -20,3 +20,4 @@ def test_the_caller_may_ask_for_shorter_pauses_but_not_for_a_busy_loop() -> None
 
 def test_slow_read_lengthens_the_poll_interval() -> None:
     assert poll_interval_s(0.0, 0.2) == 0.4
+    assert poll_interval_s(0.0, 0.0002) == MIN_POLL_INTERVAL_S

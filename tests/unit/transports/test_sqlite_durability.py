@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import errno
 import os
+import select
 import shutil
 import sqlite3
 import threading
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -26,6 +27,7 @@ from celeriac.stores import wal
 from celeriac.stores.space import SPARE_BYTES
 from celeriac.tasks.policy import apply_policies_to_all_tasks
 from celeriac.transports.sqlite.location import ParsedBrokerUrl
+from celeriac.transports.sqlite.notifier import ConsumerWakeupPipe
 from celeriac.transports.sqlite.store import BrokerFileConnection
 
 PLAN = '[celeriac]\nbroker = "sqlite:///broker.db"\nresults = "sqlite:///results.db"\n[queues.default]\n'
@@ -198,6 +200,35 @@ def test_failed_sync_holds_back_the_results_and_is_repeated(app, disk, buffer, m
     buffer.flush()
 
     assert disk.durable_rows("broker.db", "messages") == 1
+
+
+@pytest.mark.parametrize(
+    ("options", "is_fetched", "woken_before_sync", "woken_after_sync"),
+    [({}, True, 1, 0), ({}, False, 1, 2), ({"countdown": 3600}, False, 3, 0)],
+)
+def test_send_wakes_further_consumers_unless_the_first_has_fetched_the_message(
+    app, tmp_path, monkeypatch, options, is_fetched, woken_before_sync, woken_after_sync
+):
+    app.tasks["echo"].delay()
+    pipes = [ConsumerWakeupPipe(tmp_path / "broker.db.d", name) for name in "abc"]
+    woken = []
+
+    def count_woken_consumers():
+        woken.append(len(select.select(pipes, [], [], 0)[0]))
+
+    def sync(descriptor):
+        count_woken_consumers()
+        if is_fetched:
+            with closing(sqlite3.connect(tmp_path / "broker.db")) as db, db:
+                db.execute("UPDATE messages SET owner = 1")
+
+    monkeypatch.setattr(wal, "_sync_file", sync)
+    with ExitStack() as stack:
+        for pipe in pipes:
+            stack.enter_context(closing(pipe)).subscribe("default")
+        app.tasks["echo"].apply_async(**options)
+        count_woken_consumers()
+    assert woken == [woken_before_sync, woken_before_sync + woken_after_sync]
 
 
 def test_other_writers_are_not_locked_out_during_a_sync(tmp_path, monkeypatch):

@@ -20,10 +20,10 @@ from celeriac.transports.sending import OutgoingMessage
 _FLOW_CONTROL_HEADERS = frozenset({wire.KEY, wire.PLACE, wire.CLAIM, wire.TICKET, wire.AFTER, wire.HELD})
 
 
-def sync_disk_now_or_before_result(outgoing: Sequence[OutgoingMessage], sync: Callable[[], None]) -> None:
-    """Sync the broker's file to disk now, or defer the sync if the message is the running task's retry or next step.
+def find_sync_deferrer(outgoing: Sequence[OutgoingMessage]) -> Callable[[Callable[[], None]], None] | None:
+    """Return a function that defers a disk sync until just before the running task's result is stored.
 
-    A deferred sync runs before the task's result is stored.
+    Return None unless the message is that task's retry or next step. The caller must then sync immediately.
     """
     task = current_task()
     if (
@@ -33,11 +33,8 @@ def sync_disk_now_or_before_result(outgoing: Sequence[OutgoingMessage], sync: Ca
         and _is_retry_or_next_chain_step(outgoing[0], task.request)
     ):
         # Other result backends write immediately.
-        sync_before_outcome = getattr(task.backend, "sync_before_outcome", None)
-        if sync_before_outcome is not None:
-            sync_before_outcome(sync)
-            return
-    sync()
+        return getattr(task.backend, "sync_before_outcome", None)
+    return None
 
 
 def _is_retry_or_next_chain_step(message: OutgoingMessage, request: Any) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from pathlib import Path
 from typing import Literal
 from urllib.parse import parse_qsl
@@ -17,7 +18,7 @@ _PREFIX = "sqlite:///"
 _LEASE_MIN_S = 0.5
 
 
-class ParsedBrokerUrl(msgspec.Struct, frozen=True):
+class ParsedBrokerUrl(msgspec.Struct, frozen=True, dict=True):
     """The settings in an SQLite broker's URL.
 
     Attributes:
@@ -29,7 +30,7 @@ class ParsedBrokerUrl(msgspec.Struct, frozen=True):
     durability: Durability = "full"
     lease_s: float = 10.0
 
-    @property
+    @cached_property
     def folder(self) -> Path:
         """The directory of each consumer's notification pipe and its file of running message ids."""
         return self.path.with_name(self.path.name + ".d")

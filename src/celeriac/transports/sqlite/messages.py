@@ -77,6 +77,12 @@ def promote_delayed_early(db: sqlite3.Connection, queue: str, at_most: int) -> i
     return db.execute(f"UPDATE messages SET due = NULL WHERE id IN ({earliest})", (queue, at_most)).rowcount
 
 
+def has_ready_message(db: sqlite3.Connection, queue: str) -> bool:
+    """Return whether a queue has a message that is neither leased nor delayed."""
+    query = "SELECT 1 FROM messages WHERE queue = ? AND owner IS NULL AND due IS NULL LIMIT 1"
+    return db.execute(query, (queue,)).fetchone() is not None
+
+
 def next_fetch_time(db: sqlite3.Connection, names: Sequence[str], now: float) -> float | None:
     """Return when a fetch from these queues may find a message, without taking the write lock.
 

@@ -10,7 +10,6 @@ import errno
 import hashlib
 import os
 from collections.abc import Iterable
-from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from urllib.parse import quote
@@ -54,13 +53,23 @@ class ConsumerWakeupPipe(EventLoopWaker):
 def wake_queue_consumers(folder: Path, queues: Iterable[str]) -> None:
     """Wake every consumer of these queues."""
     for queue in queues:
-        try:
-            pipes = os.scandir(_queue_pipe_directory(folder, queue))
-        except FileNotFoundError:
-            continue
-        with pipes:
-            for pipe in pipes:
-                _write_wakeup_to_pipe(pipe.path)
+        wake_consumers(list_consumer_pipes(folder, queue))
+
+
+def list_consumer_pipes(folder: Path, queue: str) -> list[str]:
+    """Return the paths of the pipes of a queue's consumers."""
+    directory = _queue_pipe_directory(folder, queue)
+    try:
+        # Building `Path` objects would take longer than writing to the pipes.
+        return [f"{directory}/{name}" for name in os.listdir(directory)]  # noqa: PTH208
+    except FileNotFoundError:
+        return []
+
+
+def wake_consumers(pipes: Iterable[str]) -> None:
+    """Wake the consumers that own these pipes."""
+    for pipe in pipes:
+        _write_wakeup_to_pipe(pipe)
 
 
 def _write_wakeup_to_pipe(pipe: str) -> None:
@@ -74,9 +83,10 @@ def _write_wakeup_to_pipe(pipe: str) -> None:
             raise
         return
     try:
+        os.write(descriptor, b"!")
+    except (BlockingIOError, BrokenPipeError):
         # The pipe is full of notifications, or has just been closed.
-        with suppress(BlockingIOError, BrokenPipeError):
-            os.write(descriptor, b"!")
+        return
     finally:
         os.close(descriptor)
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from celeriac.clock import Clock
-from celeriac.errors import QueueFull
+from celeriac.errors import BrokerError, QueueFull
 from celeriac.transports.message_rows import payload_to_message_row
 from celeriac.transports.sending import (
     BlockingQueueFull,
@@ -17,7 +17,7 @@ from celeriac.transports.sending import (
 )
 from celeriac.transports.sql import SqlChannel
 from celeriac.transports.sqlite import messages, notifier, queues
-from celeriac.transports.sqlite.follow_ups import sync_disk_now_or_before_result
+from celeriac.transports.sqlite.follow_ups import find_sync_deferrer
 from celeriac.transports.sqlite.group_commit import get_group_commit_for_file
 from celeriac.transports.sqlite.store import BrokerFileConnection
 
@@ -157,10 +157,42 @@ class MessageWriter:
             BrokerError: If the file is unavailable or corrupt.
         """
         touched = retry_while_queue_full(lambda: self._insert_via_group_commit(outgoing), self._timeout_s)
-        # Notify first, so that a worker starts while this process waits for the disk.
-        notifier.wake_queue_consumers(self._store.location.folder, touched)
-        if touched and any(message.is_persistent for message in outgoing):
-            sync_disk_now_or_before_result(outgoing, self._store.sync_to_disk)
+        store = self._store
+        needs_sync = bool(touched) and store.is_durable and any(message.is_persistent for message in outgoing)
+        defer_sync = find_sync_deferrer(outgoing) if needs_sync else None
+        if (
+            needs_sync
+            and defer_sync is None
+            and len(outgoing) == len(touched) == 1
+            and not _has_eta(outgoing[0])
+        ):
+            self._sync_and_wake_consumers_in_turn(*touched)
+            return
+        # Notify first, so that workers start while this process waits for the disk.
+        notifier.wake_queue_consumers(store.location.folder, touched)
+        if defer_sync is not None:
+            defer_sync(store.sync_to_disk)
+        elif needs_sync:
+            store.sync_to_disk()
+
+    def _sync_and_wake_consumers_in_turn(self, queue: str) -> None:
+        """Wake one consumer before the disk sync, and the others afterwards if the queue still has a ready message.
+
+        Consumers that are woken together compete for the write lock, and take the CPU from this process.
+        """
+        pipes = notifier.list_consumer_pipes(self._store.location.folder, queue)
+        notifier.wake_consumers(pipes[:1])
+        self._store.sync_to_disk()
+        if len(pipes) > 1 and self._may_have_ready_message(queue):
+            notifier.wake_consumers(pipes[1:])
+
+    def _may_have_ready_message(self, queue: str) -> bool:
+        try:
+            with self._store.read_connection() as db:
+                return messages.has_ready_message(db, queue)
+        except BrokerError:
+            # The send has succeeded, so it must not raise an error that would make the caller repeat it.
+            return True
 
     def _insert_via_group_commit(self, outgoing: Sequence[OutgoingMessage]) -> set[str]:
         if not any(message.exchange == "" for message in outgoing) and not self._is_any_message_routable(
@@ -182,6 +214,10 @@ class MessageWriter:
         """Check for bindings before taking the write lock, because most events have no listener."""
         with self._store.read_connection() as db:
             return any(find_destination_queues(db, message) for message in outgoing)
+
+
+def _has_eta(message: OutgoingMessage) -> bool:
+    return bool((message.message["headers"] or {}).get("eta"))
 
 
 def _insert_message_if_queue_has_room(

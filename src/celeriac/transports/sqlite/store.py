@@ -22,6 +22,7 @@ class BrokerFileConnection:
 
     def __init__(self, location: ParsedBrokerUrl, timeout_s: float = file.PATIENCE_S) -> None:
         self.location = location
+        self.is_durable = location.durability == "full"
         self._timeout_s = timeout_s
         self._lock = threading.RLock()
         self._connection: sqlite.Connection | None = None
@@ -52,7 +53,7 @@ class BrokerFileConnection:
 
     def sync_to_disk(self) -> None:
         """Wait until the committed transactions are on disk, unless durability is relaxed."""
-        if self.location.durability == "full":
+        if self.is_durable:
             with no_fork, self._lock, translating_errors(self.location.path):
                 self._log = self._log or WriteAheadLog(self._ensure_connection())
                 self._log.sync()
