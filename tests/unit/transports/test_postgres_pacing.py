@@ -55,3 +55,10 @@ def test_consumer_waits_for_a_notification_after_the_stream_has_ended():
     assert (pauses[0], pauses[-1]) == pytest.approx((STREAM_PAUSE_S, 1.0))
     schedule.record_notification(10.5)
     assert schedule.next_fetch_at(is_listening=True, is_competing=True) == 10.5
+
+
+def test_notifications_wake_the_consumer_unless_it_has_begun_a_pause():
+    schedule = FetchSchedule()
+    pause_after(schedule, 10, size=6)
+    wakes = [schedule.record_notification(10 + number * 0.005) for number in range(17)]
+    assert wakes == [True] * 16 + [False]

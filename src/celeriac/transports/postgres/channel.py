@@ -72,10 +72,10 @@ class Channel(LeasingChannel, MessageEditingChannel):
         can_fetch = self.consumed_queue_names and (self.qos.can_consume() or self.has_only_no_ack_queues())
         return self._delivery.next_due_time if can_fetch else None
 
-    def note_possible_new_messages(self, queue: str | None) -> None:
-        """Note that a queue may have new messages, or that any may have if `queue` is None."""
-        if queue is None or queue in self.consumed_queue_names:
-            self._delivery.schedule.record_notification(time.monotonic())
+    def note_possible_new_messages(self, queue: str | None) -> bool:
+        """Note that a queue, or any if it is None, may have new messages. Return whether to wake the event loop."""
+        is_consumed = queue is None or queue in self.consumed_queue_names
+        return is_consumed and self._delivery.schedule.record_notification(time.monotonic())
 
     def _fetch_one(self, queue: str, *, no_ack: bool) -> FetchedMessage | None:
         fetched = self._delivery.fetch_messages_and_send_acks(

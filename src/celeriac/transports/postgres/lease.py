@@ -123,9 +123,11 @@ class Lease(lease.Lease):
 
     def _wake_channels_for_queue(self, queue: str | None) -> None:
         if queue is None or queue in self._queues:
-            for channel in list(self._transport.channels):
-                channel.note_possible_new_messages(queue)
-            self.waker.wake()
+            needs_wake = [
+                channel.note_possible_new_messages(queue) for channel in list(self._transport.channels)
+            ]
+            if queue is None or any(needs_wake):
+                self.waker.wake()
 
     def requeue_unconfirmed_claim(self, claim: int) -> None:
         """Remember a failed fetch that the server may have committed, so that later renewals requeue its messages."""

@@ -39,11 +39,13 @@ class FetchSchedule:
         """Allow a fetch immediately."""
         self._empty_fetches, self._has_emptied_queues = 0, False
 
-    def record_notification(self, now: float) -> None:
-        """Record that a consumed queue may have messages. Any thread may call this."""
-        self._notified_at = now
+    def record_notification(self, now: float) -> bool:
+        """Record that a consumed queue may have messages, from any thread. Return whether to wake the consumer."""
+        was_accumulating, self._notified_at = self.is_accumulating, now
         if now - self._notification_times[-1] >= COALESCE_S / 2:
             self._notification_times.append(now)
+        # A pause ends with a fetch anyway. One that begins with this notification has no timer yet.
+        return not (was_accumulating and self.is_accumulating)
 
     def record_start(self, now: float) -> None:
         """Record the start of a fetch. Unless `record_batch` follows, it counts as empty."""
