@@ -27,6 +27,7 @@ from celeriac.backends.postgres_database import PostgresDatabase
 from celeriac.errors import BrokerError, BrokerUnavailable, QueueFull, ResultsUnavailable
 from celeriac.plan.postgres import parse_broker_url
 from celeriac.transports import registry
+from celeriac.transports.postgres import pacing
 from celeriac.transports.postgres.rows import to_json
 from celeriac.transports.postgres.schema import (
     build_backlog_count_query,
@@ -515,6 +516,35 @@ def test_threads_and_kombu_connections_share_few_sessions(broker: Broker) -> Non
     for connection in (*readers, *senders):
         connection.release()
     eventually(lambda: broker.sessions() == 0)
+
+
+def test_pause_writes_the_results_and_leaves_the_acks_to_the_next_fetch(
+    broker: Broker, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr(pacing, "STREAM_PAUSE_S", 3600)
+    connection = broker.connect()
+    channel, transport = connection.default_channel, connection.transport
+    send(connection, *"abcde")
+    messages = consume(connection, Queue("jobs"))
+    silence(connection)
+    receive(connection, messages, 5)
+    monkeypatch.setattr(pacing.FetchSchedule, "is_accumulating", True)
+    monkeypatch.setattr(transport, "loop_thread", threading.get_ident())
+    flushes: list[int] = []
+    monkeypatch.setattr(
+        channel, "flush_results_before_acks", lambda: flushes.append(broker.count("messages"))
+    )
+    send(connection, "later")
+    for message in messages:
+        message.ack()
+
+    channel.request_fetch()
+    assert channel.deliver_available_messages() == 0
+    assert (set(flushes), broker.count("messages")) == ({6}, 6)
+
+    monkeypatch.setattr(pacing, "STREAM_PAUSE_S", 0)
+    assert receive(connection, messages, 6)[-1] == "later"
+    assert broker.count("messages") == 1
 
 
 def outcome(task_id: str, payload: bytes = b"{}") -> PendingResultWrite:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from celeriac.transports import delivery
@@ -116,6 +117,10 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         is_fetch_scheduled = self._channel.has_event_loop and self._channel.next_due_time is not None
         if self.is_stopped or not (is_fetch_scheduled and self.schedule.is_accumulating):
             super()._flush_acks_unless_pool_busy()
+            return
+        # Callers must not wait for their results during the pause. The fetch repeats a failed write, and reports it.
+        with suppress(Exception):
+            self._channel.flush_results_before_acks()
 
     # Fetching.
 
