@@ -7,6 +7,7 @@ from functools import cached_property
 from typing import Any
 from uuid import uuid4
 
+from amqp.protocol import queue_declare_ok_t  # type: ignore[import-untyped]
 from kombu.exceptions import ChannelError
 
 from celeriac.transports.postgres.database import SLOW_TIMEOUT_S, BrokerDatabase
@@ -88,7 +89,7 @@ class PublishingChannel(SqlChannel):
         if not passive:
             self._new_queue(name, **kwargs)
             return LazyQueueDeclareReply(name, self._size)
-        declared = LazyQueueDeclareReply(name, self._size)
+        declared = queue_declare_ok_t(name, self._size(name), 0)
         query = "SELECT 1 FROM {schema}.celeriac_queues WHERE name = %s"
         if not (declared.message_count or self.database.execute_if_tables_exist(query, (name,))):
             raise ChannelError(f"NOT_FOUND - no queue {name!r}", (50, 10), "Channel.queue_declare", "404")
