@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 
 import psutil
 import pytest
+from redis import Redis
 
 from servers.processes_shop import PLAN, TASKS, Shop
 from servers.project import Project
@@ -35,22 +36,19 @@ def shop(environ: dict[str, str], tmp_path_factory: pytest.TempPathFactory) -> I
 
 
 @pytest.fixture
-def own_shop(environ: dict[str, str], project: Callable[..., Project]) -> Shop:
-    """A project whose worker the test may end."""
+def own_shop(
+    environ: dict[str, str], project: Callable[..., Project], request: pytest.FixtureRequest
+) -> Shop:
+    """A project with an empty broker of its own, whose worker the test may end."""
     made = project(plan=PLAN, tasks=TASKS)
-    if environ:
-        base, _, _ = environ["SHOP_BROKER"].rpartition("/")
-        made.environ["SHOP_BROKER"] = f"{base}/12"
-    empty_broker(made)
+    shared_broker = environ.get("SHOP_BROKER", "")
+    if shared_broker.startswith("postgresql:"):
+        made.environ["SHOP_BROKER"] = request.getfixturevalue("postgres_url")
+    elif shared_broker:
+        made.environ["SHOP_BROKER"] = request.getfixturevalue("redis_server").database(12)
+        with Redis.from_url(made.environ["SHOP_BROKER"]) as client:
+            client.flushdb()
     return Shop(made)
-
-
-def empty_broker(project: Project) -> None:
-    """Begin with an empty broker: Redis databases outlive a test."""
-    if "SHOP_BROKER" in project.environ:
-        import redis
-
-        redis.Redis.from_url(project.environ["SHOP_BROKER"]).flushdb()
 
 
 @pytest.mark.full(except_for=["sqlite"])

@@ -6,12 +6,16 @@ import base64
 import json
 import uuid
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import psycopg
 import pytest
 from kombu import Connection
+from psycopg import sql
 
+from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, Letter, LetterFilter
 from celeriac.security import new_key, new_signing_pair
 from servers.project import Project
@@ -105,7 +109,8 @@ class Shop:
         self, folder: Path, broker: str, executor: str = "threads", access: str = "", **environ: str
     ) -> None:
         places = f'broker = "{broker}"\n' if broker else ""
-        self.broker = broker
+        self.broker = broker or f"sqlite:///{folder}/.celeriac/broker.db"
+        self.uses_postgres = broker.startswith("postgresql:")
         plan = PLAN.format(places=places, executor=executor, access=access)
         self.project = Project(
             folder, plan=plan, tasks=TASKS, environ={"CELERIAC_KEYS": new_key(), **environ}
@@ -127,24 +132,33 @@ class Shop:
         path = self.project.folder / "ran.txt"
         return path.read_text().split("\n")[:-1] if path.exists() else []
 
+    def records(self) -> closing[DeadLetterStore]:
+        """Open the records, which are in the broker's database if that is PostgreSQL."""
+        plan = Plan(broker=self.broker, folder=self.project.folder)
+        return closing(DeadLetterStore(plan.state, plan.folder))
+
+    def stored_bytes(self) -> bytes:
+        """Return the content of the project's SQLite files and of every table in its PostgreSQL database."""
+        files = (self.project.folder / ".celeriac").rglob("*.db*")
+        contents = [file.read_bytes() for file in files if file.is_file()]
+        if self.uses_postgres:
+            contents += postgres_values(self.broker)
+        return b"\n".join(contents)
+
     def letter(self, reason: str, task_id: str | None = None) -> Letter:
         """Wait for the letter of this reason."""
 
         def look() -> Letter:
             self.project.celeriac("dead", "list")  # which records what waits in the queue
-            records = DeadLetterStore(f"sqlite:///{self.project.folder}/.celeriac/records.db")
-            try:
+            with self.records() as records:
                 found = records.find(LetterFilter(reason=reason, task_id=task_id), 10)
-            finally:
-                records.close()
             assert found, self.worker.log
             return found[0]
 
         return eventually(look, within=60)
 
     def connection(self) -> Connection:
-        url = self.broker or f"sqlite:///{self.project.folder}/.celeriac/broker.db"
-        return Connection(url)
+        return Connection(self.broker)
 
     def put(self, parts: dict[str, Any]) -> None:
         """Publish a raw message, as anyone with write access to the broker could."""
@@ -170,6 +184,15 @@ class Shop:
                 "properties": {"correlation_id": message.properties["correlation_id"]}
                 | ({"reply_to": message.properties["reply_to"]} if "reply_to" in message.properties else {}),
             }
+
+
+def postgres_values(url: str) -> Iterator[bytes]:
+    """Yield every value in every table of a database. Binary values are unchanged, and others are text."""
+    with psycopg.connect(url, autocommit=True) as connection:
+        tables = connection.execute("SELECT schemaname, relname FROM pg_stat_user_tables").fetchall()
+        for table in tables:
+            for row in connection.execute(sql.SQL("SELECT * FROM {}").format(sql.Identifier(*table))):
+                yield from (value if isinstance(value, bytes) else str(value).encode() for value in row)
 
 
 @pytest.fixture(params=["sqlite", "redis", pytest.param("postgres", marks=pytest.mark.full)])
@@ -224,18 +247,22 @@ def test_canvases_retries_and_delays_work_with_encrypted_tasks(
 def test_nothing_at_the_broker_or_in_the_letters_shows_an_argument(make: Callable[..., Shop], broker: str):
     shop = make(broker)
     shop.send(f"(add.s('{SECRET}', 'b') | price.s()).apply_async(link_error=add.s('{SECRET}'))")
+    if not broker.startswith("redis:"):
+        stored = shop.stored_bytes()
+        assert b"application/x-celeriac-sealed" in stored
+        assert SECRET.encode() not in stored
+        # Base64 encodes a text in one of three ways, depending on its offset.
+        assert all(base64.b64encode(SECRET[start:].encode())[:-4] not in stored for start in range(3))
     seen = shop.take()
     assert SECRET not in repr(seen)
     assert base64.b64encode(SECRET.encode())[:-4] not in base64.b64encode(seen["body"])
     assert seen["headers"]["argsrepr"] == "(sealed)"
     shop.put(seen)
     shop.open()
-    shop.letter("failed")
-    files = [
-        each.read_bytes() for each in (shop.project.folder / ".celeriac").rglob("*.db*") if each.is_file()
-    ]
-    # Exception messages are not sealed, so they can still contain an argument.
-    assert all(b'"args"' not in each for each in files)
+    letter = shop.letter("failed")
+    assert SECRET.encode() not in letter.body
+    # Results and exception messages are not sealed, so they can still contain an argument.
+    assert b'"args"' not in shop.stored_bytes()
 
 
 def missing(shop: Shop, sends: dict[str, str]) -> list[str]:
@@ -303,9 +330,8 @@ def test_encrypted_dead_letter_can_be_shown_edited_and_replayed(make: Callable[.
     assert again.generation == 1
     mended = shop.project.celeriac("dead", "edit", again.id, "--set", 'args.0="7654321098"')
     assert mended.returncode == 0, mended.stderr
-    records = DeadLetterStore(f"sqlite:///{shop.project.folder}/.celeriac/records.db")
-    kept = records.get(again.id)
-    records.close()
+    with shop.records() as records:
+        kept = records.get(again.id)
     assert kept is not None
     assert b"7654321098" not in kept.body
     assert kept.content_type == "application/x-celeriac-sealed"
@@ -315,11 +341,8 @@ def test_encrypted_dead_letter_can_be_shown_edited_and_replayed(make: Callable[.
 
 def shop_letter_after(shop: Shop, replay_of: str) -> Letter:
     shop.project.celeriac("dead", "list")
-    records = DeadLetterStore(f"sqlite:///{shop.project.folder}/.celeriac/records.db")
-    try:
+    with shop.records() as records:
         found = records.find(LetterFilter(replay_of=replay_of), 1)
-    finally:
-        records.close()
     assert found, "the replayed task has no dead letter yet"
     return found[0]
 
@@ -401,16 +424,18 @@ def test_missing_key_stops_senders_and_workers_and_fails_the_check(make: Callabl
 @pytest.mark.full(except_for=["redis"])
 def test_unprotected_messages_are_accepted_if_the_plan_allows_them(make: Callable[..., Shop], broker: str):
     shop = make(broker, access='unprotected = "accept"').open()
+    # The import only registers the SQLite and PostgreSQL transports, which stock Celery lacks.
+    imports = "" if broker.startswith("redis:") else "import celeriac\n"
     shop.project.write(
         "stock.py",
-        "from celery import Celery\n"
-        f"app = Celery(broker={(broker or 'memory://')!r})\n"
+        f"{imports}from celery import Celery\n"
+        f"app = Celery(broker={shop.broker!r})\n"
         "app.conf.task_default_queue = 'default'\n"
         "app.send_task('shop.add', (8, 1))\n",
     )
-    if broker:
-        assert shop.project.run("python", "stock.py").returncode == 0
-        eventually(lambda: "add 8 1" in shop.ran(), within=60)
+    sent = shop.project.run("python", "stock.py")
+    assert sent.returncode == 0, sent.stderr
+    eventually(lambda: "add 8 1" in shop.ran(), within=60)
     shop.send("add.delay(9, 1)")
     eventually(lambda: "add 9 1" in shop.ran(), within=60)
 
