@@ -157,24 +157,29 @@ class Watched:
         return self._servers[self._asked.discover_master("shop")[1]]
 
     def has_replica(self) -> bool:
-        """Say whether a replica follows, so that the next failover finds one."""
+        """Return whether the Sentinel knows a replica that has synchronized with the master."""
         try:
-            return bool(self._asked.discover_slaves("shop"))
+            return any(
+                _is_replicating(self._servers[port]) for _, port in self._asked.discover_slaves("shop")
+            )
         except (MasterNotFoundError, OSError, RedisError):
             return False
 
 
 @pytest.fixture
 def watched(tmp_path: Path, eventually: Callable[..., Any]) -> Iterator[Watched]:
-    with started(tmp_path / "master") as master, started(tmp_path / "replica") as replica:
+    options = ("--repl-diskless-sync-delay", "0")
+    with started(tmp_path / "master", *options) as master, started(tmp_path / "replica", *options) as replica:
         with Redis.from_url(replica.url) as client:
             client.replicaof("127.0.0.1", master.port)
         port = free_port()
         folder = tmp_path / "sentinel"
         folder.mkdir()
+        # After a failover, Sentinel can take over a second to connect to the new master. If down-after-milliseconds
+        # is not well above that, it declares the new master down and fails back.
         (folder / "sentinel.conf").write_text(
             f"port {port}\nbind 127.0.0.1\ndir {folder}\nsentinel monitor shop 127.0.0.1 {master.port} 1\n"
-            "sentinel down-after-milliseconds shop 1000\nsentinel failover-timeout shop 3000\n"
+            "sentinel down-after-milliseconds shop 5000\nsentinel failover-timeout shop 3000\n"
         )
         program = shutil.which("redis-server")
         assert program is not None
@@ -308,6 +313,7 @@ def test_tasks_that_failovers_lose_are_counted_and_crash_no_process(
     watched: Watched,
     eventually: Callable[..., Any],
     record_property: Callable[[str, object], None],
+    request: pytest.FixtureRequest,
 ) -> None:
     """Redis replicates asynchronously: what it confirmed just before may be lost, unless a replica was waited for."""
     options = {"master_name": "shop", "lease": 2, "socket_timeout": 1.0, "socket_connect_timeout": 1.0}
@@ -344,6 +350,7 @@ def test_tasks_that_failovers_lose_are_counted_and_crash_no_process(
                     continue
 
         sending.start()
+        request.addfinalizer(enough.set)
         for _ in range(rounds):
             seen = len(got)
             drain(lambda seen=seen: len(got) > seen + 50)
@@ -363,7 +370,7 @@ def test_tasks_that_failovers_lose_are_counted_and_crash_no_process(
             drain(lambda since=promoted: any(accepted[key] > since for key in tuple(got) if key in accepted))
             # Until it has been told to follow, the old master may take messages that nobody will see.
             # Sentinel does nothing for 30 s after its clock has jumped, as it does on a machine that pauses.
-            eventually(lambda master=master: _follows(master), within=150)
+            eventually(watched.has_replica, within=150)
             faults.append((began, time.monotonic()))
         enough.set()
         sending.join()
@@ -391,10 +398,10 @@ def _leads_another(watched: Watched, master: FaultyRedis) -> bool:
         return False
 
 
-def _follows(server: FaultyRedis) -> bool:
+def _is_replicating(server: FaultyRedis) -> bool:
     try:
         with Redis.from_url(server.url, socket_timeout=1.0) as client:
-            return client.info("replication")["role"] == "slave"
+            return client.info("replication").get("master_link_status") == "up"
     except (RedisError, OSError):
         return False
 
