@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 from pathlib import Path
@@ -12,7 +13,7 @@ from ruamel.yaml import YAML
 from celeriac.deploy.prometheus import render
 from celeriac.deploy.targets import read_plan_with_variable_defaults
 from celeriac.errors import DeployError
-from servers.programs import needed
+from servers.programs import FRUGAL_GO, needed
 
 ASSISTANT = (Path(__file__).resolve().parents[1] / "unit" / "deploy" / "assistant.toml").read_text()
 #: nothing has a bound of its own, and nothing is scheduled
@@ -79,7 +80,15 @@ def written(plan: str, folder: Path) -> Path:
 def promtool(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     """Run the real promtool."""
     command = [needed("promtool"), *arguments]
-    return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=240, check=False)
+    return subprocess.run(
+        command,
+        cwd=folder,
+        env=os.environ | FRUGAL_GO,
+        capture_output=True,
+        text=True,
+        timeout=240,
+        check=False,
+    )
 
 
 def rules(folder: Path) -> list[dict[str, object]]:
@@ -114,6 +123,7 @@ def test_every_alert_has_a_description_and_a_runbook(rendered: Path) -> None:
             assert rule["labels"]["severity"] in {"warning", "critical"}  # type: ignore[index]
 
 
+@pytest.mark.timeout(300)
 @pytest.mark.full
 def test_the_tests_of_promtool_fail_for_an_alert_that_never_fires_or_always_does(tmp_path: Path) -> None:
     folder = written(FULL, tmp_path)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from ruamel.yaml import YAML
 from celeriac.deploy.targets import TARGETS, read_plan_with_variable_defaults, render
 from celeriac.errors import DeployError, PlanError
 from celeriac.plan import Alerts, Plan
-from servers.programs import needed
+from servers.programs import FRUGAL_GO, needed
 
 ODD = (
     'a"b',
@@ -34,7 +35,8 @@ ODD = (
     "no",
 )
 #: what a file has a use for, more often than any other letter
-TEXTS = st.text("'\"\\$`{}%#:;&|<>*?[]()!,=@~- aé0\u2713", min_size=1, max_size=20) | st.sampled_from(ODD)
+SPECIAL = "'\"\\$`{}%#:;&|<>*?[]()!,=@~- aé0\u2713"
+TEXTS = st.text(SPECIAL, min_size=1, max_size=20) | st.sampled_from(ODD)
 SEEDED = settings(
     derandomize=True,
     deadline=None,
@@ -114,12 +116,11 @@ def test_a_shell_reads_the_defaults_of_the_example_environment(text: str, tmp_pa
     assert (shown.stdout, shown.stderr) == (variable.default, "")
 
 
-@settings(SEEDED, max_examples=1)
-@given(texts=st.lists(TEXTS, min_size=25, max_size=25))
+@pytest.mark.timeout(300)
 @pytest.mark.full
-def test_promtool_takes_rules_and_their_tests_with_any_label(texts: list[str], tmp_path: Path) -> None:
+def test_promtool_takes_rules_and_their_tests_with_any_label(tmp_path: Path) -> None:
     plan = planned(tmp_path, "a")
-    labels = {f"l{at}": text for at, text in enumerate((*ODD, *texts))}
+    labels = {f"l{at}": text for at, text in enumerate((*ODD, SPECIAL, SPECIAL[::-1]))}
     plan = msgspec.structs.replace(plan, alerts=Alerts(labels=labels))
     for path, written in render(plan, "prometheus").items():
         (tmp_path / path).write_text(written)
@@ -127,9 +128,10 @@ def test_promtool_takes_rules_and_their_tests_with_any_label(texts: list[str], t
         done = subprocess.run(
             [needed("promtool"), *asked],
             cwd=tmp_path,
+            env=os.environ | FRUGAL_GO,
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=240,
             check=False,
         )
         assert done.returncode == 0, f"{done.stdout}{done.stderr}"

@@ -13,6 +13,9 @@ import pytest
 #: The directory of this environment's programs.
 _HERE = Path(sys.executable).parent
 
+#: Environment variables that make promtool spend less CPU time on garbage collection.
+FRUGAL_GO = {"GOGC": "400", "GOMAXPROCS": "1"}
+
 
 def needed(program: str) -> str:
     """Return the path of a program in this environment or on the host.
