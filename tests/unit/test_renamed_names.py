@@ -35,6 +35,7 @@ ALIASES = [
     ("celeriac.integrations.fastapi", "Sent", "SentTaskHandle"),
     ("celeriac.observe", "health_of", "summarize_health"),
     ("celeriac.observe", "workers_in", "read_worker_health"),
+    ("celeriac.observe.metrics.names", "Family", "MetricFamily"),
     ("celeriac.plan", "is_guarded", "uses_message_security"),
     ("celeriac.plan", "check_calls", "check_schedule_arguments"),
     ("celeriac.plan", "matching_tasks_key", "matching_task_pattern"),
@@ -138,6 +139,7 @@ METHOD_ALIASES = [
     ("celeriac.records.runs", "RunStore", "with_prefix", "ids_with_prefix"),
     ("celeriac.records.runs", "RunStore", "parts_of_workflows", "recent_workflow_runs"),
     ("celeriac.records.runs", "RunStore", "keep", "store_runs"),
+    ("celeriac.schedule.scheduler", "DueTimeScheduleQueue", "refresh", "load_changed_schedules"),
     (
         "celeriac.transports.redis.transport",
         "ClusterTransport",

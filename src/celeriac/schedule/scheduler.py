@@ -101,6 +101,9 @@ class DueTimeScheduleQueue:
             heappush(self._due_times, due_at)
         waiting.append(declared)
 
+    # The name of earlier releases.
+    refresh = load_changed_schedules
+
 
 def _is_schedule_new_or_changed(declared: DeclaredSchedule, previous: DeclaredSchedule | None) -> bool:
     # Only `since` changes when a one-off schedule is enabled again.
