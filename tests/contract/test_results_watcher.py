@@ -1,5 +1,8 @@
 """Waiting for a single result on Redis."""
 
+import os
+import signal
+
 import pytest
 from celery import Celery
 from celery.exceptions import TimeoutError  # noqa: A004
@@ -70,6 +73,17 @@ def test_result_arrives_after_a_lost_connection(app, client):
         app.backend.mark_as_done("task", 2)
 
     assert app.AsyncResult("task").get(timeout=60, on_interval=disconnect_and_finish) == 2
+
+
+def test_timeout_applies_while_the_server_does_not_respond(app, client):
+    app.backend._watcher._connection.socket_timeout = 0.1
+    os.kill(pid := client.info()["process_id"], signal.SIGSTOP)
+    try:
+        with pytest.raises(TimeoutError):
+            app.AsyncResult("task").get(timeout=0.3)
+        assert not app.backend.result_consumer.subscribed_to
+    finally:
+        os.kill(pid, signal.SIGCONT)
 
 
 def test_waiting_also_runs_the_callbacks_of_other_results(app):

@@ -154,6 +154,8 @@ class SpoolOrRaiseFallback:
             None,
         )
         reason = (str(error) if cause is None else cause.message).strip()
+        # The cause knows only about its own request. This error describes the whole send.
+        reason = reason.removesuffix(" Nothing was sent.")
         reason = reason.splitlines()[0].rstrip(".") if reason else type(error).__name__
         fix = (cause and cause.fix) or "check that the broker is running and reachable"
         if not sent:

@@ -11,6 +11,7 @@ from types import MappingProxyType
 from typing import Any
 
 from celery import states
+from celery.exceptions import TimeoutError as ResultTimeoutError
 from celery.result import AsyncResult, GroupResult, ResultSet
 from kombu.utils.encoding import bytes_to_str, str_to_bytes
 from redis import Redis
@@ -42,6 +43,8 @@ _TIMEOUT_S = 5.0
 _TAG = "results"
 #: How much each pending result lengthens the interval at which a waiting caller reads them again.
 _REREAD_PER_TASK_S = 0.001
+#: A wait that fails within this time was refused by the server, rather than ignored.
+_PROMPT_FAILURE_S = 0.02
 _CREDENTIALS = ("username", "password", "credential_provider")
 
 #: Under gevent and eventlet every greenlet has a backend. They share one client per app and URL.
@@ -230,12 +233,18 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
     ) -> Iterator[None]:
         """Wait as Celery does, and fail the members of a group if a task that precedes it fails."""
         reset_if_forked()
-        if on_message is None and timeout != 0 and self.result_consumer.is_only_pending(result):
+        while on_message is None and timeout != 0 and self.result_consumer.is_only_pending(result):
             started = time.monotonic()
             if self._wait_for_single_result(result, timeout, on_interval):
                 return iter(())
-            # Celery's subscription reports the timeout, or reconnects.
-            timeout = None if timeout is None else max(timeout - (time.monotonic() - started), 0.001)
+            waited_s = time.monotonic() - started
+            # Celery's subscription handles a refused connection. On a server that does not respond, it would keep
+            # reconnecting for two minutes, whatever the timeout.
+            if timeout is None or waited_s < _PROMPT_FAILURE_S:
+                break
+            timeout -= waited_s
+            if timeout <= 0:
+                raise ResultTimeoutError("The operation timed out.")
         before = predecessor_ids(result) if isinstance(result, ResultSet) else []
         reread_at = time.monotonic() + REREAD_S
 

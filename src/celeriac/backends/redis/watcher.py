@@ -41,7 +41,7 @@ class ResultWatcher:
         deadline = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
         reread_at = None
         try:
-            while (now := time.monotonic()) < deadline:
+            while (now := time.monotonic()) < deadline or reread_at is None:
                 if reread_at is None or now >= reread_at:
                     yield self._read_and_subscribe(key, is_subscribed=reread_at is not None)
                     reread_at = now + REREAD_S
@@ -56,8 +56,7 @@ class ResultWatcher:
                 raise
             logger.debug("Could not wait for the result %s.", key, exc_info=True)
         else:
-            if reread_at is not None:
-                self._unsubscribe()
+            self._unsubscribe()
         finally:
             self._in_use.release()
 

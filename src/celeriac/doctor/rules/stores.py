@@ -33,7 +33,7 @@ def check_result_backend_reachable(snapshot: SystemSnapshot) -> Iterator[Finding
         yield Finding(
             at=format_url_without_secrets(snapshot.plan.results),
             message=f"the result backend is unavailable: {error.why}",
-            fix="start it, or correct its URL in [celeriac].results",
+            fix="check that it is running and that its user has access, or correct [celeriac].results",
         )
 
 
@@ -51,7 +51,7 @@ def check_coordination_store_reachable(snapshot: SystemSnapshot) -> Iterator[Fin
         yield Finding(
             at=format_url_without_secrets(snapshot.plan.coordination),
             message=f"the coordination store is unavailable: {error.why}",
-            fix="start it, or correct its URL in [celeriac].coordination",
+            fix="check that it is running and that its user has access, or correct [celeriac].coordination",
         )
 
 
