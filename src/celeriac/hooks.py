@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from celery import Celery, signals
 
+from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.events import emit
 
 
@@ -52,6 +53,7 @@ class Hooks:
         """Called by the recorder after it has stored a new dead letter, at most once for each."""
 
 
+@honor_overrides_of_aliases
 class HookList:
     """The hooks of one app, in the order in which they were added."""
 

@@ -4,6 +4,8 @@ from importlib import import_module
 
 import pytest
 
+from celeriac.compat.renamed import honor_overrides_of_aliases
+
 ALIASES = [
     ("celeriac.control.broker", "holders", "all_consumers"),
     ("celeriac.control.broker", "viewing", "open_searchable_admin"),
@@ -146,15 +148,7 @@ METHOD_ALIASES = [
         "cluster_by",
         "get_or_create_cluster_topology",
     ),
-    (
-        "celeriac.transports.redis.transport",
-        "ClusterTransport",
-        "cluster_by",
-        "get_or_create_cluster_topology",
-    ),
     ("celeriac.transports.redis.transport", "Transport", "is_read", "is_queue_consumed"),
-    ("celeriac.transports.redis.transport", "Transport", "is_read", "is_queue_consumed"),
-    ("celeriac.transports.sqlite.transport", "Transport", "letter_rule", "dead_letter_policy"),
     ("celeriac.transports.sqlite.transport", "Transport", "letter_rule", "dead_letter_policy"),
 ]
 
@@ -166,3 +160,34 @@ def test_released_method_is_an_alias_of_the_current_method(
     owner = getattr(import_module(module_name), class_name)
 
     assert getattr(owner, released_name) is getattr(owner, current_name)
+
+
+@pytest.mark.parametrize(("module_name", "class_name", "released_name", "current_name"), METHOD_ALIASES)
+def test_override_of_a_released_method_replaces_the_current_method(
+    module_name, class_name, released_name, current_name
+):
+    owner = getattr(import_module(module_name), class_name)
+
+    def override(self): ...
+
+    subclass = type(owner)("Subclass", (owner,), {released_name: override})
+
+    assert getattr(subclass, current_name) is override
+    assert getattr(owner, current_name) is not override
+
+
+def test_override_in_a_mixin_can_extend_the_renamed_method():
+    @honor_overrides_of_aliases
+    class Base:
+        def current(self):
+            return "base"
+
+        released = current
+
+    class Mixin:
+        def released(self):
+            return f"mixin, {super().released()}"
+
+    class Application(Mixin, Base): ...
+
+    assert Application().current() == "mixin, base"

@@ -18,6 +18,7 @@ from celeriac import wire
 from celeriac.backends.buffer import BUFFER, PendingResultWrite, write_batch
 from celeriac.backends.order import ResultWriteDecision, TaskAttempt, attempt_of_request
 from celeriac.compat.backends import Backend, compress_result
+from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.errors import ResultsUnavailable
 from celeriac.events import emit
 from celeriac.stores.pool_process import SLOT
@@ -39,6 +40,7 @@ class EncodedResult(NamedTuple):
     keep_s: float | None
 
 
+@honor_overrides_of_aliases
 class ResultBackend(Backend):
     """Stores outcomes in an order that survives worker crashes. Subclasses implement `write` and `check_write_allowed`.
 

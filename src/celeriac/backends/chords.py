@@ -29,6 +29,7 @@ from celeriac.backends.chord_manifests import ChordsBeingSent, decode_manifest
 from celeriac.backends.order import TaskAttempt, attempt_of_request
 from celeriac.backends.successors import DownstreamTask, last_tasks_of_canvas, read_downstream_tasks_header
 from celeriac.compat.celery import CHAIN, CHORD
+from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.events import emit
 from celeriac.wire import ONCE
 
@@ -155,6 +156,7 @@ class _UnrevokableGroup(group):
         return _UnrevokableGroupResult(result.id, result.results, app=result.app)
 
 
+@honor_overrides_of_aliases
 class ChordBackend(ResultBackend):
     """A result backend that coordinates chords."""
 

@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING, Any
 from celeriac.backends.postgres_notifier import get_notifier
 from celeriac.backends.sql import SqlBackend
 from celeriac.backends.waiting import ResultChangeSubscription
+from celeriac.compat.renamed import honor_overrides_of_aliases
 
 if TYPE_CHECKING:
     from celery import Celery
 
 
+@honor_overrides_of_aliases
 class PostgresBackend(SqlBackend):
     """Stores results, groups and chords in PostgreSQL. Expiry uses the server's clock."""
 

@@ -24,6 +24,7 @@ from celeriac.backends.sql_tables import (
     write_decision_parameters,
 )
 from celeriac.backends.waiting import WaitingBackend
+from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.errors import ResultsError
 from celeriac.events import emit
 
@@ -36,6 +37,7 @@ _PRUNE_EVERY_S = 1.0
 _PRUNE_FOR_S = 0.02
 
 
+@honor_overrides_of_aliases
 class SqlBackend(WaitingBackend, ChordBackend):
     """A result backend on Celeriac's own tables.
 

@@ -19,6 +19,7 @@ from celeriac.backends.sql_chords import SqlChordStore
 from celeriac.backends.sql_tables import Execute
 from celeriac.backends.sqlite_file import SQLiteResultsDatabase, write_result_unless_superseded
 from celeriac.backends.waiting import ResultChangeSubscription
+from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.errors import ResultsError
 
 if TYPE_CHECKING:
@@ -48,6 +49,7 @@ class SQLiteChordStore(SqlChordStore):
         )
 
 
+@honor_overrides_of_aliases
 class SQLiteBackend(SqlBackend):
     """Stores results, groups and chords in an SQLite file."""
 

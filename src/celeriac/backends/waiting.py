@@ -15,6 +15,7 @@ from kombu.utils.encoding import bytes_to_str
 
 from celeriac.backends.base import Payload
 from celeriac.compat.backends import Backend
+from celeriac.compat.renamed import honor_overrides_of_aliases
 
 #: A task id and its result metadata.
 FinishedResult = tuple[str, Any]
@@ -37,6 +38,7 @@ class ResultChangeSubscription(Protocol):
         """
 
 
+@honor_overrides_of_aliases
 class WaitingBackend(Backend, SyncBackendMixin):
     """A backend mixin that implements Celery's methods for waiting on results.
 

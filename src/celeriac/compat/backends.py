@@ -18,6 +18,7 @@ from celery.utils.time import get_exponential_backoff_interval
 from kombu import compression
 
 from celeriac.compat import json
+from celeriac.compat.renamed import honor_overrides_of_aliases
 
 #: The prefix of a compressed result. It is followed by the compression format and a NUL byte.
 _COMPRESSED = b"\0celery-compressed\0"
@@ -109,6 +110,7 @@ class _Celery56Backport(stock.Backend):
 _Backend: Any = stock.Backend if hasattr(stock.Backend, "_ensure_retryable") else _Celery56Backport
 
 
+@honor_overrides_of_aliases
 class Backend(_Backend):
     """Celery's result backend, with all retryable operations routed through the overridable `call_with_retries`."""
 

@@ -12,6 +12,7 @@ import msgspec
 from kombu.exceptions import OperationalError
 
 from celeriac.clock import SYSTEM, Clock
+from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.control.acting import audited_action, describe_by_id_or_count, format_count
 from celeriac.deadletters import (
     CallEdit,
@@ -96,6 +97,7 @@ def letter_filter(
     )
 
 
+@honor_overrides_of_aliases
 class DeadLetterService:
     """A project's dead letters. Every method raises `RecordsError` if the database is unavailable."""
 

@@ -10,6 +10,7 @@ from functools import cached_property
 import msgspec
 
 from celeriac.clock import SYSTEM, Clock
+from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.errors import RecordsError
 from celeriac.plan import Plan
 from celeriac.records import (
@@ -85,6 +86,7 @@ def _age_or_time_to_timestamp(when: timedelta | float | None, clock: Clock) -> f
     return clock.wall() - when.total_seconds() if isinstance(when, timedelta) else when
 
 
+@honor_overrides_of_aliases
 class History:
     """A project's history of runs. Every method raises `RecordsError` if the records are unavailable."""
 

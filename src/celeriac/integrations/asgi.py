@@ -30,6 +30,7 @@ from celery.result import AsyncResult
 from kombu.exceptions import OperationalError
 
 from celeriac.app.brokers import prove_sending, supports_remote_control
+from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.control.worker_queries import live_local_worker_heartbeats
 from celeriac.errors import CeleriacError, IntegrationError
 from celeriac.events import emit
@@ -95,6 +96,7 @@ class SentTaskHandle:
         return result.result
 
 
+@honor_overrides_of_aliases
 class Sender:
     """Sends tasks from coroutines, using its own thread pool. Use it as `async with Sender(app) as sender`.
 
@@ -237,6 +239,7 @@ def sender_from_scope(scope: Mapping[str, Any]) -> Sender:
     return sender
 
 
+@honor_overrides_of_aliases
 class HealthChecks:
     """The three health checks. Each returns an HTTP status and a JSON document."""
 

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.errors import CeleriacError
 from celeriac.pending.states import BlockedReason, PendingState
 from celeriac.pending.store import PendingCount, PendingTask, UnsupportedOperation
@@ -40,6 +41,7 @@ class UnavailableStore:
 
 
 @dataclass(frozen=True)
+@honor_overrides_of_aliases
 class PendingCounts:
     """The number of pending tasks in all stores.
 

@@ -13,6 +13,7 @@ from typing import Annotated, Any
 import msgspec
 
 from celeriac import redaction
+from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.plan.brokers import (
     capabilities_of,
     default_coordination_url,
@@ -49,6 +50,7 @@ class Variable(msgspec.Struct, frozen=True, kw_only=True):
     whole: bool = True
 
 
+@honor_overrides_of_aliases
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """A project's complete configuration, with environment overrides and variables resolved.
 

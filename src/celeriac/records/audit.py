@@ -9,6 +9,7 @@ from uuid import uuid4
 import msgspec
 from sqlalchemy import and_, insert, or_, select
 
+from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.records.database import RecordsDatabase
 from celeriac.records.letter import escape_for_storage
 from celeriac.records.schema import audit
@@ -38,6 +39,7 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
     id: str = msgspec.field(default_factory=lambda: uuid4().hex)
 
 
+@honor_overrides_of_aliases
 class AuditLog(RecordsDatabase):
     """The audit log in a records database."""
 

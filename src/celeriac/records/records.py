@@ -23,6 +23,7 @@ from sqlalchemy import (
     update,
 )
 
+from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.records.database import RecordsDatabase, sql_glob_condition, sql_prefix_condition
 from celeriac.records.faults import FailureSummary
 from celeriac.records.letter import Letter, LetterCount, LetterFilter, State
@@ -45,6 +46,7 @@ _NEWEST_LETTER_OF_FAULT = (
 )
 
 
+@honor_overrides_of_aliases
 class DeadLetterStore(RecordsDatabase):
     """The dead letters in a records database."""
 

@@ -27,6 +27,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.sql.base import ReadOnlyColumnCollection
 
+from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.records.database import (
     RecordsDatabase,
     sql_glob_condition,
@@ -92,6 +93,7 @@ _DEAD_LETTER_COLUMNS = (
 )
 
 
+@honor_overrides_of_aliases
 class RunStore(RecordsDatabase):
     """The task runs in a records database."""
 

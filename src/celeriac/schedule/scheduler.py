@@ -16,6 +16,7 @@ from celery.beat import ScheduleEntry
 from celery.utils.imports import load_extension_class_names, symbol_by_name
 
 from celeriac.clock import SYSTEM, Clock
+from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.coordination import Coordination, LeaseTerm, open_coordination
 from celeriac.errors import CeleriacError, CoordinationError
 from celeriac.events import emit
@@ -34,6 +35,7 @@ _READ_BATCH_SIZE = 500
 _CUSTOM_RECHECK_S = 5.0
 
 
+@honor_overrides_of_aliases
 class DueTimeScheduleQueue:
     """The leader's schedules, ordered by when they are next due."""
 

@@ -25,6 +25,7 @@ from celeriac.backends.redis.store import ResultScriptRunner, translating_errors
 from celeriac.backends.redis.watcher import REREAD_S, ResultWatcher
 from celeriac.backends.waiting import predecessor_ids
 from celeriac.compat import redis_results
+from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.errors import redacted
 from celeriac.events import emit
 from celeriac.plan.brokers import cluster_key_prefix, split_failover_urls
@@ -51,6 +52,7 @@ _CREDENTIALS = ("username", "password", "credential_provider")
 _green_clients: weakref.WeakKeyDictionary[Any, dict[str, Redis]] = weakref.WeakKeyDictionary()
 
 
+@honor_overrides_of_aliases
 class RedisBackend(ChordBackend, redis_results.RedisBackend):
     """Stores results, groups and chords in Redis.
 

@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.plan.tables import Duration, RangeConstraint, Size
 
 WhenFull = Literal["block", "reject", "spool"]
@@ -75,6 +76,7 @@ class Resources(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     memory_reserved: Size | None = None
 
 
+@honor_overrides_of_aliases
 class Pool(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A group of identically configured workers. Omitted settings come from the profile, then from the Celery app.
 

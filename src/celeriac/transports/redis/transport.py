@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 from kombu.transport import redis as stock
 
 from celeriac.compat.redis_connection import Address
+from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.errors import BrokerError, BrokerUnavailable
 from celeriac.plan.brokers import REDIS, REDIS_CLUSTER
 from celeriac.stores.redis_cluster import ClusterTopology
@@ -23,6 +24,7 @@ from celeriac.transports.transport import LeasingTransport
 LEASE_S = 10.0
 
 
+@honor_overrides_of_aliases
 class Transport(LeasingTransport, stock.Transport):
     """The transport for `redis://`, `rediss://` and `redis+socket://`.
 
@@ -121,6 +123,7 @@ class SentinelTransport(Transport):
         return super().create_channel(connection)
 
 
+@honor_overrides_of_aliases
 class ClusterTransport(Transport):
     """The transport for `redis+cluster://host:port;host:port/prefix`.
 
