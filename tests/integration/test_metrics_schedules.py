@@ -48,7 +48,8 @@ def test_lag_and_overdue_metrics_follow_a_frozen_beat(
             name.partition("{")[0].removeprefix("celeriac_schedule_"): float(value) for name, value in mine
         }
 
-    assert schedules() == {"overdue_seconds": 0.0}, "no beat has seen it yet"
+    # A scrape omits a source that is still being read.
+    assert eventually(schedules, every=0.1) == {"overdue_seconds": 0.0}, "no beat has seen it yet"
     beat = shop.start_celeriac("beat")
     eventually(lambda: "last_sent_timestamp_seconds" in schedules(), every=0.1)
 
