@@ -157,4 +157,7 @@ def run_killer(workers):
                 del kill_at[pid]
                 record("killed", pools.pop(pid))
     for pid in pools:
-        os.killpg(pid, signal.SIGKILL)
+        # The newest worker may not lead its own process group yet.
+        os.kill(pid, signal.SIGKILL)
+        with suppress(ProcessLookupError):
+            os.killpg(pid, signal.SIGKILL)
