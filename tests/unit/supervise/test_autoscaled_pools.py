@@ -35,7 +35,7 @@ class QueueWatcher:
     def stop(self): pass
 
 class Pool:
-    name, least, most = "web", 0, 3
+    name, min_replicas, max_replicas = "web", 0, 3
 
     def desired_worker_count(self, looker, workers):
         wanted = (here / "wanted").read_text().strip()
