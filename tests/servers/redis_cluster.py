@@ -12,6 +12,7 @@ from pathlib import Path
 
 from .redis_faults import FaultyRedis
 from .redis_server import free_port
+from .waiting import eventually
 
 FORMS_WITHIN_S = 60.0
 #: How long a master may be unresponsive before a replica takes over.
@@ -69,6 +70,9 @@ class RedisCluster:
             Redis(port=to.port, host="127.0.0.1", decode_responses=True) as there,
         ):
             mine, theirs = (client.execute_command("CLUSTER MYID") for client in (here, there))
+            # If the target has not yet heard of the source's latest epoch, it does not take a higher one. A late
+            # gossip message then returns the slot to the source, and the two redirect to each other forever.
+            eventually(lambda: _current_epoch(there) >= _current_epoch(here), every=0.005)
             there.execute_command("CLUSTER SETSLOT", slot, "IMPORTING", mine)
             here.execute_command("CLUSTER SETSLOT", slot, "MIGRATING", theirs)
             while keys := here.execute_command("CLUSTER GETKEYSINSLOT", slot, 100):
@@ -178,12 +182,22 @@ def _has_slot_ranges(client: object) -> bool:
     return int(version.split(".")[0]) >= 7
 
 
-def _is_cluster_ready(client: object, nodes: int) -> bool:
-    said = client.execute_command("CLUSTER INFO")  # type: ignore[attr-defined]
-    told = (
-        said if isinstance(said, dict) else dict(each.split(":") for each in said.splitlines() if ":" in each)
+def _cluster_info(client) -> dict:
+    reply = client.execute_command("CLUSTER INFO")
+    return (
+        reply
+        if isinstance(reply, dict)
+        else dict(line.split(":") for line in reply.splitlines() if ":" in line)
     )
-    return told["cluster_state"] == "ok" and int(told["cluster_known_nodes"]) == nodes
+
+
+def _current_epoch(client) -> int:
+    return int(_cluster_info(client)["cluster_current_epoch"])
+
+
+def _is_cluster_ready(client: object, nodes: int) -> bool:
+    info = _cluster_info(client)
+    return info["cluster_state"] == "ok" and int(info["cluster_known_nodes"]) == nodes
 
 
 def _pause(give_up_at: float) -> None:
