@@ -77,7 +77,8 @@ class TaskPool(prefork.TaskPool):
         return [failure.rstrip(b"\0").decode(errors="replace") + f" in process {pid}"]
 
     def _start_health_reporting_in_child(self, **_: Any) -> None:
-        BackgroundLoop("health", self._write_loop_failures_to_shared_memory, _CHECK_INTERVAL_S).start()
+        monitor = BackgroundLoop("health", self._write_loop_failures_to_shared_memory, _CHECK_INTERVAL_S)
+        monitor.start_with_first_other_loop()
 
     def _write_loop_failures_to_shared_memory(self) -> None:
         if failures := describe_dead_or_stalled_loops():

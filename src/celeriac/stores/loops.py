@@ -6,6 +6,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 
 from celeriac.errors import CeleriacError
 from celeriac.stores.forks import ProcessLocal, delay_forks, reset_after_fork, reset_if_forked
@@ -88,6 +89,16 @@ class BackgroundLoop:
                 run.thread.start()
                 self._thread_state = run
                 _started.get().add(self)
+        while _monitors.get():
+            # Another thread may have taken the last one.
+            with suppress(IndexError):
+                _monitors.get().pop().start()
+
+    def start_with_first_other_loop(self) -> None:
+        """Start this loop once any other loop runs in this process, so that a process without one gets no thread."""
+        _monitors.get().append(self)
+        if _started.get():
+            self.start()
 
     def wake(self) -> None:
         """Run the next iteration without delay. This does nothing if the loop is not running."""
@@ -163,6 +174,8 @@ class BackgroundLoop:
 
 
 _started: ProcessLocal[set[BackgroundLoop]] = ProcessLocal(set)
+#: The loops that start together with this process's first other loop.
+_monitors: ProcessLocal[list[BackgroundLoop]] = ProcessLocal(list)
 
 
 def describe_dead_or_stalled_loops() -> list[str]:

@@ -6,6 +6,8 @@ import threading
 import pytest
 
 from celeriac.observe.heartbeat import HeartbeatFile
+from celeriac.stores import loops
+from celeriac.stores.forks import ProcessLocal
 from celeriac.stores.loops import BackgroundLoop, describe_dead_or_stalled_loops
 from celeriac_probe import heartbeats, probe
 
@@ -100,3 +102,16 @@ def test_worker_that_cannot_consume_is_alive_but_not_ready(tmp_path, heartbeat):
         1,
         'unhealthy: web-1@host is not ready: cannot consume queue "mail"',
     )
+
+
+def test_monitor_starts_only_with_another_loop(monkeypatch):
+    monkeypatch.setattr(loops, "_started", ProcessLocal(set))
+    monitor, other = (BackgroundLoop(name, lambda: None, 60) for name in ("monitor", "other"))
+    try:
+        monitor.start_with_first_other_loop()
+        assert not monitor.is_running
+        other.start()
+        assert monitor.is_running
+    finally:
+        other.stop(60)
+        monitor.stop(60)
