@@ -8,6 +8,16 @@ and they share one deadline. If a reading fails, only the rules that need it are
 """
 
 from celeriac.doctor.examination import DoctorReport, SkippedRule, run_rules, select_rules
-from celeriac.doctor.finding import DoctorRule, Finding, Level
+from celeriac.doctor.finding import DoctorRule, Finding, Level, Remedy, Subject
 
-__all__ = ["DoctorReport", "DoctorRule", "Finding", "Level", "SkippedRule", "run_rules", "select_rules"]
+__all__ = [
+    "DoctorReport",
+    "DoctorRule",
+    "Finding",
+    "Level",
+    "Remedy",
+    "SkippedRule",
+    "Subject",
+    "run_rules",
+    "select_rules",
+]

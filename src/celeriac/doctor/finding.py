@@ -16,6 +16,43 @@ Level = Literal["trouble", "advice"]
 Fact = str | int | float | bool | None
 _MAX_LISTED_NAMES = 4
 
+SubjectKind = Literal[
+    "task",  # a task id
+    "task-name",
+    "queue",
+    "worker",
+    "schedule",
+    "limit",
+    "breaker",
+    "failure",  # a fault id
+    "dead-letters",  # a task name, or "" for all tasks
+    "workflow",  # a root or group id
+]
+RemedyAction = Literal[
+    "terminate",  # a task id
+    "cancel",  # a task id
+    "replay",  # a dead letter's id
+    "pause",  # a task name, "key:KEY" or "queue:QUEUE"
+    "resume",  # the same
+    "reset-breaker",
+    "resume-schedule",
+    "recycle-worker",  # replaces the pool processes of a worker
+]
+
+
+class Subject(msgspec.Struct, frozen=True):
+    """The thing to look at for the details of a finding. The console links to its page."""
+
+    kind: SubjectKind
+    name: str = ""
+
+
+class Remedy(msgspec.Struct, frozen=True):
+    """An operator action that a finding recommends. The console shows it as a button."""
+
+    action: RemedyAction
+    target: str = ""
+
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """A problem, its location, its evidence and its fix.
@@ -24,6 +61,8 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
         code, rule, level: Those of the rule, unless the finding sets its own.
         at: The location, such as "queue emails".
         facts: The measurements that the finding is based on.
+        subject: Where the details are, if that is one task, queue, worker or the like.
+        remedies: The actions that `fix` recommends, if an operator can perform them directly.
     """
 
     code: str = ""
@@ -33,6 +72,8 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     message: str
     facts: dict[str, Fact] = {}
     fix: str
+    subject: Subject | None = None
+    remedies: tuple[Remedy, ...] = ()
 
 
 class DoctorRule(msgspec.Struct, frozen=True, kw_only=True):

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from celeriac.control.verdict import format_local_time
 from celeriac.doctor.fast_paths import inactive_reason_by_fast_path
-from celeriac.doctor.finding import Finding, format_once_or_n_times, format_short_name_list, rule
+from celeriac.doctor.finding import Finding, Subject, format_once_or_n_times, format_short_name_list, rule
 from celeriac.doctor.snapshot import SystemSnapshot
 from celeriac.errors import PlanError
 from celeriac.redaction import shell_quote
@@ -58,6 +58,7 @@ def check_unregistered_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
             name = count.task or "a task without a name"
             yield Finding(
                 at=f"queue {count.queue}",
+                subject=Subject("dead-letters", count.task or ""),
                 message=f"no worker knew {name}, which was sent {format_once_or_n_times(count.letters)}",
                 fix="add its module to [celeriac].imports, restart the workers, then run: "
                 f"celeriac dead replay --task {shell_quote(count.task or '*')}",

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from celeriac.alive import lease_holder_may_be_alive
 from celeriac.control.verdict import format_local_time
-from celeriac.doctor.finding import Finding, format_short_name_list, round_to_ms, rule
+from celeriac.doctor.finding import Finding, Subject, format_short_name_list, round_to_ms, rule
 from celeriac.doctor.snapshot import SystemSnapshot
 from celeriac.schedule.scheduler import CELERIAC_SCHEDULER, is_celeriac_scheduler, scheduler_class
 from celeriac.units import format_elapsed_seconds
@@ -116,6 +116,7 @@ def check_overdue_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
         if late_s > deadline_s:
             yield Finding(
                 at=f"schedule {schedule.name}",
+                subject=Subject("schedule", schedule.name),
                 message=f"{schedule.task} has been due for {format_elapsed_seconds(late_s)} and was not sent, "
                 "although a beat is leading",
                 fix="check the log of the leading beat, and CeleriacScheduleOverdue in docs/runbooks.md",
@@ -138,6 +139,7 @@ def check_invalid_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
         if schedule.fault:
             yield Finding(
                 at=f"schedule {schedule.name}",
+                subject=Subject("schedule", schedule.name),
                 message=f"it is never sent: {schedule.fault.splitlines()[0]}",
                 fix={"django": "correct its row in the admin", "plan": "correct it in the plan"}.get(
                     schedule.source, "correct it in the app's code"

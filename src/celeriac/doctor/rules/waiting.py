@@ -10,6 +10,8 @@ from celeriac.control.verdict import format_local_time
 from celeriac.doctor.finding import (
     Fact,
     Finding,
+    Remedy,
+    Subject,
     format_short_name_list,
     format_url_without_secrets,
     format_waiting_count,
@@ -47,6 +49,7 @@ def check_unresolved_dead_letters(snapshot: SystemSnapshot) -> Iterator[Finding]
         largest = max(counts, key=lambda count: count.letters)
         yield Finding(
             at=f"queue {queue}",
+            subject=Subject("dead-letters"),
             message=f"{format_waiting_count(total, 'dead letter')} for a decision, "
             f"most of {largest.task or 'no task'} ({largest.reason})",
             fix=f"celeriac dead list --queue {shell_quote(queue)}, then replay or discard them",
@@ -84,6 +87,7 @@ def check_chords_with_lost_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
     for chord in snapshot.lost_chords.result():
         yield Finding(
             at=f"chord {chord.group_id}",
+            subject=Subject("workflow", chord.group_id),
             message=f"{chord.sentence}; its body, {chord.task}, is waiting for them",
             fix="run a recorder, which turns the body into a dead letter: celeriac recorder",
             facts={"body": chord.task_id, "lost": len(chord.lost), "sent": format_local_time(chord.sent_at)},
@@ -101,6 +105,8 @@ def check_open_breakers(snapshot: SystemSnapshot) -> Iterator[Finding]:
         if breaker.state == "open" and open_s <= breaker.cool_down_s + _RETRY_WITHIN_S:
             yield Finding(
                 at=f"breaker {breaker.name}",
+                subject=Subject("breaker", breaker.name),
+                remedies=(Remedy("reset-breaker", breaker.name),),
                 message=f"open for {format_elapsed_seconds(open_s)} after repeated failures; "
                 f"{format_short_name_list(breaker.tasks)} cannot run",
                 fix="fix the service that it guards; it is retried after "
@@ -211,6 +217,7 @@ def check_limit_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
                 objective = f", and max_wait is {format_elapsed_seconds(max_wait_s)}" if max_wait_s else ""
                 yield Finding(
                     at=f"queue {name}",
+                    subject=Subject("queue", name),
                     level="trouble" if max_wait_s else "advice",
                     message=f"{format_waiting_count(count)} for a {reason} limit, "
                     f"the oldest for {format_elapsed_seconds(age_s)}{objective}",

@@ -9,6 +9,7 @@ from celeriac.control.broker import is_consumer_alive
 from celeriac.control.worker_queries import pool_of_worker
 from celeriac.doctor.finding import (
     Finding,
+    Subject,
     format_once_or_n_times,
     format_short_name_list,
     format_size,
@@ -52,6 +53,7 @@ def check_backlog_without_workers(snapshot: SystemSnapshot) -> Iterator[Finding]
         if queue.is_unread:
             yield Finding(
                 at=f"queue {queue.name}",
+                subject=Subject("queue", queue.name),
                 message=f"{format_waiting_count(queue.waiting)}, and no worker consumes from this queue",
                 fix=_suggest_fix_for_unconsumed_queue(snapshot.plan, queue.name),
                 facts={
@@ -90,6 +92,7 @@ def check_queue_max_wait(snapshot: SystemSnapshot) -> Iterator[Finding]:
             )
             yield Finding(
                 at=f"queue {queue.name}",
+                subject=Subject("queue", queue.name),
                 message=f"its oldest task has waited {waited}, and max_wait is {limit}",
                 fix=f"give the pool {format_short_name_list(pools)} more slots or workers: "
                 "CeleriacQueueLate in docs/runbooks.md",
@@ -120,6 +123,7 @@ def check_empty_queue_without_workers(snapshot: SystemSnapshot) -> Iterator[Find
         if queue.is_declared and is_idle and pools and not starting & set(pools):
             yield Finding(
                 at=f"queue {queue.name}",
+                subject=Subject("queue", queue.name),
                 message="no worker consumes from this queue, which is still empty",
                 fix=f"start a worker for it: celeriac worker {shell_quote(pools[0])}",
                 facts={"readers": 0, "ready": queue.ready},
@@ -137,6 +141,7 @@ def check_hung_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
         if worker.alive and problem:
             yield Finding(
                 at=f"worker {worker.name}",
+                subject=Subject("worker", worker.name),
                 message=problem,
                 fix=f"inspect it with py-spy dump --pid {worker.pid}, then kill process {worker.pid}; "
                 "its tasks are requeued",
@@ -217,6 +222,7 @@ def check_worker_memory(snapshot: SystemSnapshot) -> Iterator[Finding]:
             if child_limit and used >= _NEARLY_FULL * child_limit:
                 yield Finding(
                     at=f"worker {usage.worker}",
+                    subject=Subject("worker", usage.worker),
                     message=f"its pool process {pid} is using {format_size(used)}, and is replaced above "
                     f"{format_size(child_limit)} (max_memory_per_child)",
                     fix="if this recurs soon after each replacement, find the task that needs or leaks the memory, "
@@ -227,6 +233,7 @@ def check_worker_memory(snapshot: SystemSnapshot) -> Iterator[Finding]:
         if limit and usage.own_bytes >= _NEARLY_FULL * limit:
             yield Finding(
                 at=f"worker {usage.worker}",
+                subject=Subject("worker", usage.worker),
                 message=f"it is using {format_size(usage.own_bytes)} of its limit of {format_size(limit)} "
                 "(resources.memory)",
                 fix="lower the pool's concurrency, set max_memory_per_child or max_tasks_per_child, or raise the limit",
@@ -263,6 +270,7 @@ def check_workers_know_routed_tasks(snapshot: SystemSnapshot) -> Iterator[Findin
             more = f" and {len(missing) - _MAX_NAMED_TASKS} more" if len(missing) > _MAX_NAMED_TASKS else ""
             yield Finding(
                 at=f"worker {worker}",
+                subject=Subject("worker", worker),
                 message=f"it does not know {', '.join(missing[:_MAX_NAMED_TASKS])}{more}, which it would receive",
                 fix="restart it, because its code differs from the code on this host",
                 facts={"lacks": len(missing), "knows": len(known)},
@@ -279,6 +287,7 @@ def check_stalled_queues(snapshot: SystemSnapshot) -> Iterator[Finding]:
     for stall in snapshot.stalls.result():
         yield Finding(
             at=f"queue {stall.queue}",
+            subject=Subject("queue", stall.queue),
             message=f"{format_waiting_count(stall.ready)} and none is being started, "
             f"although {format_short_name_list(stall.idle_workers)} "
             f"{'is' if len(stall.idle_workers) == 1 else 'are'} idle",
