@@ -77,6 +77,13 @@ SEALED = "celeriac-sealed"
 #: On a signed task: the sender's name and the signature.
 SIGNED = "celeriac-signed"
 
+#: The message property that names a task's SQS message group. Every later message of the task keeps it.
+MESSAGE_GROUP = "MessageGroupId"
+#: The message properties that are instructions for one send to SQS. No later message of the task inherits them.
+SINGLE_SEND_PROPERTIES = frozenset(
+    {"MessageDeduplicationId", "DelaySeconds", "delay_seconds", "message_attributes"}
+)
+
 _LETTER_ID_NAMESPACE = UUID("6f4b2b1e-3a51-5d0c-9a5e-5f0ad1ce7ea1")
 #: The reasons for which a task can become a dead letter.
 REASONS = (
@@ -95,6 +102,12 @@ REASONS = (
 UNAUTHENTICATED_REASONS = ("forged", "forbidden", "unreadable")
 
 _MAX_TAGS, _TAG_MAX_CHARS = 10, 100
+
+
+def message_group_option(properties: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return the send option that keeps a message's SQS group, or no options if it has none."""
+    group = (properties or {}).get(MESSAGE_GROUP)
+    return {} if group is None else {MESSAGE_GROUP: group}
 
 
 def replay_count_from_headers(headers: Mapping[str, Any]) -> int:

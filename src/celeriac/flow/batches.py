@@ -193,6 +193,7 @@ class BatchCollector:
             headers=headers,
             correlation_id=batch_id,
             reply_to=first.properties.get("reply_to") or "",
+            **wire.message_group_option(first.properties),
         )
 
     def _verify_and_decrypt(self, call: EncodedMessage) -> ReceivedMessage:

@@ -14,6 +14,7 @@ from kombu.entity import Queue
 from kombu.exceptions import ChannelError, OperationalError
 from kombu.messaging import Producer
 
+from celeriac import wire
 from celeriac.errors import BrokerUnavailable
 from celeriac.plan.brokers import BrokerCapabilities, connection_capabilities
 from celeriac.publish.batching import EncodedMessage, split_into_batches
@@ -32,11 +33,12 @@ _CLOSE_TIMEOUT_S = 0.5
 #: The AMQP reply code for a passive declaration of a missing queue.
 _NOT_FOUND = 404
 #: Properties that are not copied when a message is republished. The broker either assigns them, or would drop or
-#: reject the message because of them (a past expiration, another user's id), or they are parameters of
-#: `Producer.publish`.
-_DROPPED_PROPERTIES = frozenset(
-    {"application_headers", "body_encoding", "delivery_info", "delivery_tag", "user_id"}
-) | frozenset(inspect.signature(Producer.publish).parameters)
+#: reject the message because of them (a past expiration, another user's id), or they applied to one send,
+#: or they are parameters of `Producer.publish`.
+_DROPPED_PROPERTIES = wire.SINGLE_SEND_PROPERTIES.union(
+    {"application_headers", "body_encoding", "delivery_info", "delivery_tag", "user_id"},
+    inspect.signature(Producer.publish).parameters,
+)
 _PERSISTENT = 2
 
 

@@ -159,6 +159,9 @@ def _carry_over_or_clear_flow_headers(call: _OutgoingCall) -> None:
     if headers.get(wire.ONCE) == running.get(wire.ONCE):
         headers.pop(wire.ONCE, None)
         headers.pop(wire.BLOCKED, None)
+    if request.id == call.task_id:
+        for name, group in wire.message_group_option(request.properties).items():
+            options.setdefault(name, group)
     _route_to_current_queue(options, request.delivery_info or {})
 
 
