@@ -1,7 +1,9 @@
 """Web servers and worker pools that fork after loading the application, with or without at-fork hooks."""
 
+import sqlite3
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from urllib.request import urlopen
 
 import pytest
@@ -83,6 +85,46 @@ def test_every_task_sent_by_a_forked_web_process_is_stored_once(project, stores,
         queue = app.amqp.default_queue(connection.default_channel)
         task_ids = [message.headers["id"] for message in iter(lambda: queue.get(no_ack=True), None)]
     assert len(set(task_ids)) == len(task_ids) == 1 + 2 * PROCESSES * TASKS_PER_REQUEST
+
+
+GREEN_WEB = """
+import celeriac, shop_tasks
+
+app = celeriac.create_app()
+shop_tasks.add.delay(0, 0)
+
+def application(environ, start_response):
+    print("request started")
+    shop_tasks.add.delay(1, 1)
+    start_response("200 OK", [("Content-Length", "0")])
+    return []
+"""
+
+
+@pytest.mark.parametrize(
+    "hook", ["pass", "import shop_tasks; shop_tasks.add.delay(0, 1)"], ids=["idle", "sends"]
+)
+def test_greenlets_of_a_preloaded_server_wait_for_a_locked_broker_together(project, hook):
+    pytest.importorskip("gevent")
+    site = project()
+    site.write("web.py", GREEN_WEB)
+    site.write("gunicorn.conf.py", f"def post_fork(a, b): {hook}\ndef post_worker_init(_): print('patched')")
+    address = f"127.0.0.1:{free_port()}"
+    web = site.start(sys.executable, *gunicorn(address), "--workers=1", "--worker-class=gevent")
+    web.wait_for_log("patched")
+
+    def request(_):
+        with urlopen(f"http://{address}/", timeout=60) as response:
+            return response.status
+
+    with ThreadPoolExecutor(4) as threads:
+        # The first round opens the connections and declares the queue.
+        for started in (4, 8):
+            with closing(sqlite3.connect(site.folder / ".celeriac/broker.db", timeout=60)) as other_writer:
+                other_writer.execute("BEGIN IMMEDIATE")
+                replies = threads.map(request, range(4))
+                eventually(lambda started=started: web.log.count("request started") == started)
+            assert list(replies) == [200] * 4, web.log
 
 
 SLOW_TASKS = """

@@ -8,9 +8,8 @@ from typing import Any
 import msgspec
 
 from celeriac.adopting.snapshot import AppSnapshot
-from celeriac.app.settings import make_sqlite_url_absolute
 from celeriac.errors import redacted
-from celeriac.plan.brokers import capabilities_of, scheme_of
+from celeriac.plan.brokers import capabilities_of, make_sqlite_url_absolute, scheme_of
 from celeriac.transports.order import is_custom_queue_order_strategy
 
 #: Settings that are not compared by value. Either Celeriac needs them to install itself, or their effect is compared

@@ -16,13 +16,12 @@ from celeriac.app.brokers import discard_fallback_broker_selection, select_reach
 from celeriac.app.settings import (
     broker_transport_options_from_plan,
     build_kombu_queues,
-    make_sqlite_url_absolute,
 )
 from celeriac.compat.celery import clear_cached_pool_and_backend, has_used_broker
 from celeriac.compat.settings import ChangeNotifyingDict, call_on_setting_change
 from celeriac.flow import FlowControl
 from celeriac.plan import Plan
-from celeriac.plan.brokers import capabilities_of
+from celeriac.plan.brokers import capabilities_of, make_sqlite_url_absolute
 from celeriac.runtime import attach_runtime, runtime_of
 from celeriac.transports.connection import Connection
 from celeriac.transports.location import to_kombu_url_and_transport

@@ -16,12 +16,10 @@ from celery.app.defaults import SETTING_KEYS
 from kombu.utils.imports import symbol_by_name
 
 from celeriac.app.connection_settings import BrokerSettingsDeriver, broker_dependent_settings
-from celeriac.app.misrouting import warn_if_unloaded_dotenv_sets_other_broker
 from celeriac.app.settings import (
     SOFT_SHUTDOWN,
     build_beat_schedule,
     default_celery_settings,
-    make_sqlite_url_absolute,
 )
 from celeriac.backends import BACKENDS
 from celeriac.compat.celery import (
@@ -47,7 +45,9 @@ from celeriac.plan import (
     uses_message_security,
     verify,
 )
+from celeriac.plan.brokers import make_sqlite_url_absolute
 from celeriac.plan.effective import register_celery_settings_source
+from celeriac.plan.env_file import warn_if_unloaded_dotenv_sets_other_broker
 from celeriac.publish.amqp import AMQP, drain_spool_when_worker_is_ready
 from celeriac.publish.shared import SharedPublisher
 from celeriac.runtime import POLICIES_SETTING, Runtime, attach_runtime, plan_with_only_policies

@@ -10,15 +10,16 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from celery import Celery, signals
+from celery import Celery, concurrency, signals
 from celery.app.utils import find_app
 
 from celeriac.app.factory import adopt, create_app
-from celeriac.app.misrouting import check_tasks_owned_by_other_apps, warn_if_unloaded_dotenv_sets_other_broker
+from celeriac.app.misrouting import check_tasks_owned_by_other_apps
 from celeriac.compat.celery import has_user_created_app
 from celeriac.errors import AppError
 from celeriac.events import emit
 from celeriac.plan import PLAN_VARIABLE, Plan, find_plan, read_plan
+from celeriac.plan.env_file import warn_if_unloaded_dotenv_sets_other_broker
 from celeriac.runtime import Runtime
 
 
@@ -173,6 +174,9 @@ def run_worker(app: Any, options: Sequence[str]) -> int:
         from celery.bin.base import CLIContext  # noqa: PLC0415
         from celery.bin.worker import worker  # noqa: PLC0415
 
+    if custom_pool := os.environ.get("CELERY_CUSTOM_WORKER_POOL"):
+        # Celery reads the variable only when it is imported, which may have been before the variable was set.
+        concurrency.ALIASES["custom"] = custom_pool
     if os.environ.get("SKIP_CHECKS"):
         # Celery's root command sets this variable for its Django fixup.
         os.environ["CELERY_SKIP_CHECKS"] = "true"

@@ -2,42 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 from celery import Celery, Task
 from celery.local import Proxy
 
-from celeriac.app.settings import make_sqlite_url_absolute
 from celeriac.errors import PlanError
-from celeriac.events import emit
-from celeriac.plan import Plan, read_plan
+from celeriac.plan import Plan
 from celeriac.runtime import Runtime
-from celeriac_probe import dotenv
-
-_reported_files: set[Path] = set()
-
-
-def warn_if_unloaded_dotenv_sets_other_broker(plan: Plan) -> None:
-    """Log a warning, once per process, if an unloaded `.env` beside the plan selects a different broker."""
-    path = plan.folder.absolute() / ".env"
-    if plan.source is None or path in _reported_files or not os.path.isfile(path):  # noqa: PTH113 - never raises
-        return
-    try:
-        variables = {**dotenv.read(path, os.environ), **os.environ}
-        intended = read_plan(plan.source, plan.environment, variables)
-    except PlanError:
-        # Other tools have their own syntax for this file, and nobody asked Celeriac to load it.
-        return
-    if _absolute_broker_urls(intended) != _absolute_broker_urls(plan):
-        _reported_files.add(path)
-        emit("app", "app.dotenv_ignored", path=path, theirs=intended.broker, broker=plan.broker)
-
-
-def _absolute_broker_urls(plan: Plan) -> list[str]:
-    return [make_sqlite_url_absolute(url, plan.folder) for url in plan.broker_urls]
 
 
 def check_tasks_owned_by_other_apps(app: Celery, plan: Plan) -> list[PlanError]:

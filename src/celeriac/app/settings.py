@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from celery.app.defaults import SETTING_KEYS
@@ -232,14 +231,3 @@ def broker_transport_options_from_plan(plan: Plan) -> dict[str, Any]:
         # SQS has no topics.
         options["keeps_events"] = plan.records is not None
     return options
-
-
-_SQLITE_PREFIX = "sqlite:///"
-
-
-def make_sqlite_url_absolute(url: str, folder: Path) -> str:
-    """Resolve a relative SQLite URL against `folder`. Other URLs are returned unchanged."""
-    if not url.startswith(_SQLITE_PREFIX):
-        return url
-    path, query, options = url.removeprefix(_SQLITE_PREFIX).partition("?")
-    return f"{_SQLITE_PREFIX}{folder.absolute() / path}{query}{options}"

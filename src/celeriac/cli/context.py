@@ -47,13 +47,11 @@ class Project:
     def declared_plan(self) -> Plan:
         """The plan before a broker is selected. It is read once, with `read_plan`."""
         from celeriac.plan.effective import register_celery_settings_source
+        from celeriac.plan.env_file import warn_if_unloaded_dotenv_sets_other_broker
 
         plan = self.read_plan()
         register_celery_settings_source(plan, self, Project._read_celery_app_settings)
-        if plan.source is not None and os.path.isfile(plan.folder / ".env"):  # noqa: PTH113 - never raises
-            from celeriac.app.misrouting import warn_if_unloaded_dotenv_sets_other_broker
-
-            warn_if_unloaded_dotenv_sets_other_broker(plan)
+        warn_if_unloaded_dotenv_sets_other_broker(plan)
         return plan
 
     def _read_celery_app_settings(self) -> Mapping[str, Any] | None:
@@ -246,7 +244,8 @@ def _load_env_file(_ctx: click.Context, _param: click.Parameter, path: Path | No
         from celeriac_probe import dotenv
 
         for name, value in dotenv.read(path, os.environ).items():
-            os.environ.setdefault(name, value)
+            # The locale's encoding may lack a character, so pass on the file's own bytes as a shell would.
+            os.environb.setdefault(name.encode(), value.encode(errors="surrogateescape"))
 
 
 def with_project_options(*, environment: bool = False) -> Callable[[F], F]:

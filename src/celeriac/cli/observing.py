@@ -33,7 +33,7 @@ def build_observe_only_plan(broker: str, transport_options: Mapping[str, Any], *
         if problem.severity == "error":
             raise CommandError(problem.code, problem.message, at=source, known=problem.known, fix=problem.fix)
     if capabilities_of(broker).is_file:
-        from celeriac.app.settings import make_sqlite_url_absolute
+        from celeriac.plan.brokers import make_sqlite_url_absolute
 
         broker = make_sqlite_url_absolute(broker, Path.cwd())
     folder = _state_folder_for_observed_broker(broker, transport_options)

@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 import socket
 import time
+from collections.abc import Sequence
 from contextlib import suppress
-from itertools import count
+from itertools import count, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -52,26 +53,15 @@ def worker_command(project: Project, pool: str, replica: int | None, purge_once:
     from celeriac.plan import celery_arguments, celery_environ
 
     if pool in project.declared_plan.pools:
-        # Celery reads these when its pools are first imported, so set them before any such import.
+        # This precedes the broker's selection, which imports client libraries and opens connections.
+        patch_for_green_executor(pool, celery_arguments(project.declared_plan, pool))
         os.environ.update(celery_environ(project.declared_plan, pool))
 
     from celeriac.observe.heartbeat import heartbeats_folder
-    from celeriac.origin import install_command
 
     plan = project.lock_broker_choice()
     number = claim_replica_number(heartbeats_folder(plan), pool, replica) if pool in plan.pools else 1
     arguments = celery_arguments(plan, pool, number)
-    # gevent and eventlet must patch the standard library before other modules import from it.
-    from celery import maybe_patch_concurrency
-
-    try:
-        maybe_patch_concurrency(["celery", *arguments])
-    except ImportError as error:
-        raise AppError(
-            "APP-012",
-            f'pool "{pool}" needs a package that is not installed: {error}',
-            fix=install_command(str(error.name)),
-        ) from error
     if plan.needs:
         from celeriac.supervise.needs import wait_for_services
 
@@ -100,6 +90,24 @@ def worker_command(project: Project, pool: str, replica: int | None, purge_once:
         # Celery imports the task modules before it creates the worker, so this is an application error.
         raise app_error_from_import_exception(error, plan) from error
     return code
+
+
+def patch_for_green_executor(pool: str, arguments: Sequence[str]) -> None:
+    """Let gevent or eventlet patch the standard library, if the worker's arguments select one of them."""
+    from celery import maybe_patch_concurrency
+
+    from celeriac.origin import install_command
+
+    if not any(option == "-P" and value in ("gevent", "eventlet") for option, value in pairwise(arguments)):
+        return
+    try:
+        maybe_patch_concurrency(["celery", *arguments])
+    except ImportError as error:
+        raise AppError(
+            "APP-012",
+            f'pool "{pool}" needs a package that is not installed: {error}',
+            fix=install_command(str(error.name)),
+        ) from error
 
 
 def purge_queues_once_per_deployment(plan: Plan, app: Celery) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from datetime import timedelta
+from pathlib import Path
 from typing import Any, Literal
 from urllib.parse import unquote
 
@@ -386,3 +387,14 @@ def default_coordination_url(broker: Any, state: Any) -> Any:
         database = _VIRTUAL_HOST.search(found["options"] or "")
         return f"unix://{found['path']}?db={database[1] if database else 0}"
     return state
+
+
+_SQLITE_PREFIX = "sqlite:///"
+
+
+def make_sqlite_url_absolute(url: str, folder: Path) -> str:
+    """Resolve a relative SQLite URL against `folder`. Other URLs are returned unchanged."""
+    if not url.startswith(_SQLITE_PREFIX):
+        return url
+    path, query, options = url.removeprefix(_SQLITE_PREFIX).partition("?")
+    return f"{_SQLITE_PREFIX}{folder.absolute() / path}{query}{options}"

@@ -4,6 +4,9 @@ A forked child must neither use nor close its parent's resources. Store them in 
 callback with `reset_after_fork` and call `reset_if_forked` before each use. Both compare process ids, so they also work
 under servers such as uWSGI, which fork without running Python's at-fork hooks.
 
+gevent and eventlet patch `threading`, and a lock that is older than the patch blocks every greenlet. gunicorn patches
+just after it forks, so the callbacks run again if the patch comes between the fork and the first use.
+
 Some locks cannot be replaced in the child, notably those of SQLite and of the import system. `os.fork()` therefore
 waits for other threads to leave their `no_fork` blocks, for background loops to finish their iteration, and for
 daemon threads to finish importing.
@@ -75,7 +78,11 @@ class _ProcessForkState:
     """The id of the process that owns the registered resources, and its state for detecting and delaying forks."""
 
     def __init__(self) -> None:
-        self.pid = self.resetting_pid = os.getpid()
+        #: None between the at-fork hook and the first use.
+        self.pid: int | None = os.getpid()
+        self.resetting_pid: int | None = None
+        #: The process and the kind of lock for which the callbacks last ran.
+        self.reset_for: tuple[int, object] = (os.getpid(), threading.Lock)
         self.gate = _ForkBlockingThreads()
         #: By process id, because an inherited lock may be held.
         self.reset_locks: dict[int, threading.RLock] = {}
@@ -87,7 +94,7 @@ _inherited: list[object] = []
 
 
 def reset_after_fork(owner: T, reset: Callable[[T], None]) -> None:
-    """Call `reset(owner)` once in every child that is forked during the owner's lifetime.
+    """Call `reset(owner)` in every child that is forked during the owner's lifetime.
 
     The owner must call `reset_if_forked` before it uses the state that `reset` replaces.
 
@@ -115,11 +122,15 @@ class ProcessLocal(Generic[T]):
     """A value that each process creates on first use. A forked child never uses or finalizes its parent's value.
 
     Args:
-        factory: Creates the value. If it raises an exception, the next `get` calls it again.
+        factory: Creates the value. If it raises an exception, the next `get` calls it again. With
+            `threading.Lock`, `RLock` or `local`, the value is also replaced when gevent or eventlet patch that name.
     """
 
     def __init__(self, factory: Callable[[], T]) -> None:
         self._factory = factory
+        self._patchable_name = next(
+            (name for name in ("Lock", "RLock", "local") if getattr(threading, name) is factory), None
+        )
         self._lock = threading.RLock()
         self._value: T | None = None
         reset_after_fork(self, ProcessLocal._reset_after_fork)
@@ -127,6 +138,11 @@ class ProcessLocal(Generic[T]):
     def get(self) -> T:
         """Return this process's value, creating it if necessary."""
         reset_if_forked()
+        if (
+            self._patchable_name
+            and (current := getattr(threading, self._patchable_name)) is not self._factory
+        ):
+            self._factory, self._value = current, None
         value = self._value
         if value is None:
             with self._lock:
@@ -207,15 +223,21 @@ def _is_thread_importing_module(thread_id: int) -> bool:
 def _run_fork_resets() -> None:
     pid = os.getpid()
     with _process.reset_locks.setdefault(pid, threading.RLock()):
-        if _process.resetting_pid == pid:
+        if pid in (_process.pid, _process.resetting_pid):
             return  # Another thread was first, or a callback has called `reset_if_forked`.
-        _process.resetting_pid, _process.gate = pid, _ForkBlockingThreads()
-        for owner, reset in list(_resets.items()):
-            try:
-                reset(owner)
-            except Exception:
-                logger.exception("Could not reset %s after a fork.", type(owner).__name__)
-        _process.pid = pid
+        if _process.reset_for != (pid, threading.Lock):
+            _process.resetting_pid, _process.gate = pid, _ForkBlockingThreads()
+            for owner, reset in list(_resets.items()):
+                try:
+                    reset(owner)
+                except Exception:
+                    logger.exception("Could not reset %s after a fork.", type(owner).__name__)
+        _process.pid, _process.resetting_pid, _process.reset_for = pid, None, (pid, threading.Lock)
+
+
+def _reset_in_new_child() -> None:
+    reset_if_forked()
+    _process.pid = None
 
 
 def _wait_for_threads_before_fork() -> None:
@@ -242,5 +264,5 @@ def _unblock_threads_after_fork() -> None:
 os.register_at_fork(
     before=_wait_for_threads_before_fork,
     after_in_parent=_unblock_threads_after_fork,
-    after_in_child=reset_if_forked,
+    after_in_child=_reset_in_new_child,
 )

@@ -130,3 +130,51 @@ def test_engine_lends_a_new_connection_after_a_fork_without_hooks(run):
         assert holds_in_child(lambda: lent() is not parents, fork_without_hooks)
         assert lent() is parents
     """)
+
+
+GREENLETS = """
+def exclude_each_other(get_lock):
+    import gevent
+    inside = []
+    def hold():
+        with get_lock():
+            inside.append(None)
+            gevent.sleep(0.01)
+            return len(inside), inside.pop()
+    return [job.value[0] for job in gevent.joinall([gevent.spawn(hold) for _ in range(3)])] == [1, 1, 1]
+
+def patch():
+    from gevent import monkey
+    monkey.patch_all()
+    signal.alarm(30)
+"""
+
+
+def test_locks_are_replaced_if_gevent_patches_a_child_before_their_first_use(run):
+    pytest.importorskip("gevent")
+    script = """
+        class Owner:
+            def reset(self):
+                self.lock = threading.Lock()
+            def get_lock(self):
+                forks.reset_if_forked()
+                return self.lock
+        owner = Owner()
+        forks.reset_after_fork(owner, Owner.reset)
+        assert holds_in_child(lambda: patch() or exclude_each_other(owner.get_lock))
+        """
+    run(GREENLETS + dedent(script))
+
+
+def test_patch_keeps_state_that_a_child_is_using_but_replaces_its_locks(run):
+    pytest.importorskip("gevent")
+    script = """
+        state, lock = forks.ProcessLocal(list), forks.ProcessLocal(threading.Lock)
+        def use_then_patch():
+            with lock.get():
+                state.get().append("in use")
+            patch()
+            return state.get() == ["in use"] and exclude_each_other(lock.get)
+        assert holds_in_child(use_then_patch)
+        """
+    run(GREENLETS + dedent(script))

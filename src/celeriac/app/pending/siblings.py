@@ -8,10 +8,10 @@ from celery import Celery
 from msgspec.structs import replace
 
 from celeriac.app.factory import adopt
-from celeriac.app.settings import broker_transport_options_from_plan, make_sqlite_url_absolute
+from celeriac.app.settings import broker_transport_options_from_plan
 from celeriac.backends.chords import ChordBackend
 from celeriac.plan import Plan
-from celeriac.plan.brokers import scheme_of
+from celeriac.plan.brokers import make_sqlite_url_absolute, scheme_of
 from celeriac.runtime import runtime_of
 
 #: The settings that apply only to the kind of broker for which they were written.

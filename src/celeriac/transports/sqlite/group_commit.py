@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from celeriac.errors import BrokerError
-from celeriac.stores.forks import reset_after_fork, reset_if_forked
+from celeriac.stores.forks import ProcessLocal, reset_after_fork, reset_if_forked
 from celeriac.transports.sending import OutgoingMessage
 from celeriac.transports.sqlite.store import BrokerFileConnection
 
@@ -37,8 +37,11 @@ class GroupCommit:
 
     def __init__(self) -> None:
         self._waiting: deque[_PendingSend] = deque()
-        self._writing = threading.Lock()
-        reset_after_fork(self, GroupCommit.__init__)
+        self._writing = ProcessLocal(threading.Lock)
+        reset_after_fork(self, GroupCommit._drop_inherited_sends)
+
+    def _drop_inherited_sends(self) -> None:
+        self._waiting = deque()
 
     def send(
         self, store: BrokerFileConnection, outgoing: Sequence[OutgoingMessage], write: Write
@@ -53,7 +56,7 @@ class GroupCommit:
         self._waiting.append(own_send)
         try:
             while not own_send.is_finished:
-                with self._writing:
+                with self._writing.get():
                     if not own_send.is_finished:
                         self._write_pending_sends(store)
         except BaseException:
