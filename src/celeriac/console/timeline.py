@@ -7,6 +7,7 @@ from typing import Literal
 
 import msgspec
 
+from celeriac.control.repeats import describe_interruption, explain_repeats
 from celeriac.records import Letter, RunEvent, RunRecord, without_blocked_starts
 from celeriac.units import format_elapsed_seconds
 
@@ -45,10 +46,10 @@ def _is_failure_covered_by_dead_letter(event: RunEvent, letters: Iterable[Letter
 
 def _timeline_events_from_run(run: RunRecord, events: Iterable[RunEvent]) -> Iterator[TimelineEvent]:
     started_at = sent_at = None
-    failure = run.run.mishap
+    failure, repeats = run.run.mishap, {repeat.at: repeat for repeat in explain_repeats(run)}
+    attempt = "Attempt"
     for event in events:
         worker = event.worker or "a worker"
-        attempt = f"Attempt {event.attempt}" if event.attempt else "Attempt"
         error = failure.error if failure is not None and abs(failure.at - event.at) < 1 else None
         run_s = event.run_s if event.run_s is not None or started_at is None else event.at - started_at
         after = "" if run_s is None else f" after {format_elapsed_seconds(run_s)}"
@@ -63,7 +64,12 @@ def _timeline_events_from_run(run: RunRecord, events: Iterable[RunEvent]) -> Ite
                 waited = (
                     "" if sent_at is None else f" after waiting {format_elapsed_seconds(event.at - sent_at)}"
                 )
-                yield TimelineEvent(at=event.at, said=f"{attempt} started on {worker}{waited}")
+                repeat = repeats.get(event.at)
+                attempt = f"Attempt {repeat.number if repeat else event.attempt or 1}"
+                # The wait of a redelivered message would include the earlier attempt.
+                waited = waited if repeat is None or repeat.kind in ("retry", "resent") else ""
+                cause = f", because {repeat.cause}" if repeat else ""
+                yield TimelineEvent(at=event.at, said=f"{attempt} started on {worker}{waited}{cause}")
             case "retrying":
                 yield TimelineEvent(
                     at=event.at, said=f"{attempt} failed{after}, retry scheduled", kind="bad", error=error
@@ -75,6 +81,10 @@ def _timeline_events_from_run(run: RunRecord, events: Iterable[RunEvent]) -> Ite
             case "failed" | "rejected":
                 yield TimelineEvent(
                     at=event.at, said=f"{event.state.capitalize()}{after}", kind="bad", error=error
+                )
+            case "returned" if interruption := describe_interruption(event):
+                yield TimelineEvent(
+                    at=event.at, said=f"Requeued{after}, because {interruption[1]}", kind="bad"
                 )
             case "returned":
                 yield TimelineEvent(

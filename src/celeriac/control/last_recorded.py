@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from celeriac.control.repeats import explain_repeats
 from celeriac.control.runs import current_state_start_time, workers_that_ran_task
 from celeriac.control.verdict import VerdictText, format_local_time, strip_final_punctuation
 from celeriac.records import RunRecord, RunState
@@ -27,9 +28,10 @@ def describe_recorded_state(record: RunRecord, *, is_broker_seen: bool) -> Verdi
     )
     match outcome.state:
         case "succeeded":
+            result = "" if record.detail("result") else "; its result is not kept"
             return (
                 "succeeded",
-                f"{name} succeeded at {when}, {describe_attempts_and_workers(record)}; its result is not kept.",
+                f"{name} succeeded at {when}, {describe_attempts_and_workers(record)}{result}.",
                 None,
             )
         case "failed" | "rejected":
@@ -91,6 +93,9 @@ def explanation_facts_from_history(record: RunRecord) -> dict[str, str]:
     facts = {"history": f"{outcome.state} since {format_local_time(current_state_start_time(record))}"}
     if outcome.attempts:
         facts["ran"] = describe_attempts_and_workers(record)
+    facts |= {
+        f"attempt {repeat.number}": f"started because {repeat.cause}" for repeat in explain_repeats(record)
+    }
     if outcome.wait_s is not None:
         facts["waited"] = f"{outcome.wait_s:.3f}s before its last run"
     if outcome.run_s is not None:

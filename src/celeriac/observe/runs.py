@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from celeriac.observe.calls import CALL_CHARS_MAX, decode_call
 from celeriac.plan.tables.tasks import Arguments
 from celeriac.records import (
     Description,
@@ -49,6 +50,13 @@ _STATES: dict[str, RunState | Callable[[Mapping[str, Any]], RunState]] = {
     "task-rejected": lambda event: "returned" if event.get("requeue") is True else "rejected",
 }
 _FULLY_DESCRIBED_EVENTS = frozenset({"task-sent", "task-received"})
+#: Celery reports a retry as `Retry(message, exception, when)`.
+_RETRY_REPR = re.compile(
+    r"""Retry\((?:Retry\(\.\.\.\)|None|'[^']*'|"[^"]*"), (?P<error>.*), """
+    r"(?:None|[\d.]+|datetime\.datetime\(.*\))\)",
+    re.DOTALL,
+)
+_EXCEPTION_NAME = re.compile(r"[A-Za-z_][\w.]{0,200}(?=\()", re.ASCII)
 
 
 class UnreadableEvent(ValueError):
@@ -95,6 +103,8 @@ def run_from_event(event: object, allowed: Arguments) -> Run | None:
     at = _valid_timestamp_or_none(event.get("timestamp"))
     if at is None:
         raise UnreadableEvent("it has no time")
+    if kind == "task-retried":
+        event = _with_cause_of_retry(event)
     sent_at = _valid_timestamp_or_none(event["sent_at"]) if "sent_at" in event else None
     if kind == "task-sent":
         # Celery emits this event after publishing. Celeriac's senders add the actual send time.
@@ -104,7 +114,7 @@ def run_from_event(event: object, allowed: Arguments) -> Run | None:
         state if isinstance(state, str) else state(event),
         None if kind == "task-sent" else _storable_name_or_none(event.get("hostname")),
         _attempt_number_from_retries(event.get("retries")),
-        _replay_generation(event["generation"]) if "generation" in event else 0,
+        _count_or_zero(event["generation"]) if "generation" in event else 0,
         sent_at,
         _non_negative_float_or_none(event["runtime"]) if "runtime" in event else None,
         None if event.keys().isdisjoint(_DETAIL_FIELDS) else _read_optional_event_fields(event, allowed),
@@ -117,6 +127,19 @@ def run_from_event(event: object, allowed: Arguments) -> Run | None:
         if "exception" in event or "traceback" in event
         else None,
     )
+
+
+def _with_cause_of_retry(event: dict[str, Any]) -> dict[str, Any]:
+    """Replace Celery's `Retry` wrapper by the exception inside it, and name that exception's class."""
+    error = event.get("exception")
+    if not isinstance(error, str):
+        return event
+    if len(error) <= ERROR_CHARS_MAX and (wrapped := _RETRY_REPR.fullmatch(error)):
+        error = wrapped["error"]
+    if error == "None":
+        return {**event, "exception": None}
+    name = _EXCEPTION_NAME.match(error)
+    return {**event, "exception": error, "retried_on": name and name[0]}
 
 
 def _read_task_description(
@@ -167,8 +190,26 @@ def _read_optional_event_fields(event: Mapping[str, Any], allowed: Arguments) ->
         cpu_s=_non_negative_float_or_none(event.get("cpu_s")),
         cpu_wait_s=_non_negative_float_or_none(event.get("cpu_wait_s")) or None,
         memory_bytes=int(memory) if memory else None,
+        call=_read_exact_call(event, allowed) if "call" in event else None,
+        cause=_storable_name_or_none(event.get("cause")),
+        crashes=_count_or_zero(event.get("crashes")),
+        retried_on=_storable_name_or_none(event.get("retried_on")),
     )
     return None if detail == _NO_DETAIL else detail
+
+
+def _read_exact_call(event: Mapping[str, Any], allowed: Arguments) -> str | None:
+    """Return the call that the worker reported, unless it contains something that this plan masks."""
+    text = event["call"]
+    if not isinstance(text, str) or len(text) > CALL_CHARS_MAX or escape_for_storage(text) != text:
+        return None
+    if allowed == "full":
+        return text
+    call = decode_call(text)
+    if call is None or call.has_private_options:
+        return None
+    arguments = repr([call.args, call.kwargs])
+    return text if mask_arguments_for_storage(arguments, allowed) == arguments else None
 
 
 def _read_log_lines(value: object) -> tuple[tuple[float, str, str], ...]:
@@ -225,7 +266,7 @@ def _truncate_and_escape_for_storage(value: object, chars_max: int) -> str | Non
     return escape_for_storage(value[:chars_max]) if isinstance(value, str) else None
 
 
-def _replay_generation(value: object) -> int:
+def _count_or_zero(value: object) -> int:
     return min(value, _COUNT_MAX) if type(value) is int and value > 0 else 0
 
 

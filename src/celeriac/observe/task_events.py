@@ -21,7 +21,9 @@ from kombu.asynchronous import get_event_loop
 
 from celeriac import wire
 from celeriac.observe import task_lines, usage
+from celeriac.observe.calls import encode_call
 from celeriac.observe.canvas import upcoming_canvas_tasks
+from celeriac.plan.tables.tasks import Arguments
 from celeriac.security.guard import HIDDEN as _ENCRYPTED_ARGUMENTS
 
 #: How long events are buffered. A start or an outcome is sent immediately if nothing was sent for this long.
@@ -194,6 +196,9 @@ class TaskEventDispatcher(EventDispatcher):
                 self._collect_and_cache_task_details(request, fields)
             return
         task_id = fields.get("uuid", "")
+        if kind == "task-cancelled":
+            is_stopping = state.should_stop is not None or state.should_terminate is not None
+            fields.setdefault("cause", "shutdown" if is_stopping else "disconnected")
         if kind in _FINAL_EVENTS:
             details = self._details_by_task_id.pop(task_id, None)
             fields.update(details or ())
@@ -214,8 +219,12 @@ class TaskEventDispatcher(EventDispatcher):
 
     def _may_attach_task_logs(self, task: dict[str, Any]) -> bool:
         """Return whether arguments are stored in full. Logs often contain them, so otherwise they are not sent."""
+        return self._recorded_arguments(task) == "full"
+
+    def _recorded_arguments(self, task: dict[str, Any]) -> Arguments:
+        """Return how much of a task's arguments the history may contain."""
         records = getattr(getattr(getattr(self.app, "celeriac", None), "plan", None), "records", None)
-        return records is not None and records.arguments == "full" and not task.get("encrypted")
+        return "none" if records is None or task.get("encrypted") else records.arguments
 
     def _collect_and_cache_task_details(self, request: Any, fields: dict[str, Any]) -> None:
         """Add a received task's details to its event, and cache those that its later events also need."""
@@ -237,6 +246,10 @@ class TaskEventDispatcher(EventDispatcher):
             fields["steps"] = steps
         if wire.TAGS in headers and (tags := wire.parse_tags_header(headers[wire.TAGS])):
             fields["tags"] = tags
+        if call := encode_call(request, self._recorded_arguments(details)):
+            fields["call"] = call
+        if crashes := (request.delivery_info or {}).get("deliveries"):
+            fields["crashes"] = crashes
         fields["sent_at"] = headers.get(wire.SENT)
         fields["group_id"] = headers.get("group")
         fields["replay_of"] = headers.get(wire.LETTER)

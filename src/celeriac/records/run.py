@@ -65,6 +65,10 @@ class EventDetail(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         cpu_s: The CPU time of the attempt.
         cpu_wait_s: How long it was runnable while other processes had the CPUs.
         memory_bytes: The peak memory use of the process during the attempt.
+        call: The exact call that a worker received, in the format of `celeriac.observe.calls`.
+        cause: Why a started task went back to its queue, as "KIND" or "KIND:DETAIL". See `celeriac.control.repeats`.
+        crashes: How many earlier deliveries of a received message ended without an outcome.
+        retried_on: The class of the exception that caused a retry.
     """
 
     result: str | None = None
@@ -76,6 +80,10 @@ class EventDetail(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
     cpu_s: float | None = None
     cpu_wait_s: float | None = None
     memory_bytes: int | None = None
+    call: str | None = None
+    cause: str | None = None
+    crashes: int = 0
+    retried_on: str | None = None
 
 
 class RunEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -215,7 +223,7 @@ class RunFilter(msgspec.Struct, frozen=True, kw_only=True):
         worker: A pattern for the worker name.
         seen_after: The inclusive lower bound of the last event's time, in epoch seconds.
         seen_before: The exclusive upper bound of that time.
-        ran_s: The minimum run time.
+        ran_s: The minimum run time. A running task matches once it has run for that long.
         text: Case-insensitive text in the task name, arguments, error or traceback.
         root_id: Only this task and its descendants.
         searches_errors: Whether `text` is also matched against errors and tracebacks.
@@ -223,6 +231,8 @@ class RunFilter(msgspec.Struct, frozen=True, kw_only=True):
         is_merged: Whether another task ran instead.
         planned_id: Only runs whose workflow announces a later step with this id.
         tag: Only runs that have this tag, in lower case.
+        was_interrupted: Whether an attempt ended without an outcome, so that the task was delivered again.
+        has_future_eta: Whether the task is due later.
     """
 
     task: str | None = None
@@ -240,6 +250,8 @@ class RunFilter(msgspec.Struct, frozen=True, kw_only=True):
     is_merged: bool | None = None
     planned_id: str | None = None
     tag: str | None = None
+    was_interrupted: bool | None = None
+    has_future_eta: bool | None = None
 
 
 class RunOutcome(msgspec.Struct, frozen=True, kw_only=True):

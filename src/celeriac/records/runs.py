@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
@@ -56,7 +57,7 @@ from celeriac.records.stats import add_attempts_to_stats, create_stats_tables
 #: The number of runs that a search without an index reads. Reading 20,000 takes about 50 ms.
 SEARCHED_MAX = 20_000
 #: The filter fields that have no index.
-_UNINDEXED_FIELDS = ("worker", "queue", "ran_s", "text", "group_id", "planned_id", "tag")
+_UNINDEXED_FIELDS = ("worker", "queue", "ran_s", "text", "group_id", "planned_id", "tag", "was_interrupted")
 Columns = ReadOnlyColumnCollection[str, Any]
 _WORKFLOW_COLUMNS = (runs.c.task_id, runs.c.seen_at, runs.c.parent_id, runs.c.group_id, runs.c.history)
 #: The columns that filters use.
@@ -67,6 +68,8 @@ _SEARCHED_COLUMNS = (
     runs.c.queue,
     runs.c.worker,
     runs.c.run_s,
+    runs.c.started_at,
+    runs.c.eta,
     runs.c.root_id,
     runs.c.args,
     runs.c.kwargs,
@@ -288,7 +291,8 @@ def _run_filter_to_sql(wanted: RunFilter, dialect: str, columns: Columns = runs.
     if wanted.seen_before is not None:
         found.append(columns.seen_at < wanted.seen_before)
     if wanted.ran_s is not None:
-        found.append(columns.run_s >= wanted.ran_s)
+        is_still_running = and_(columns.state == "running", columns.started_at <= time.time() - wanted.ran_s)
+        found.append(or_(columns.run_s >= wanted.ran_s, is_still_running))
     if wanted.text is not None:
         errors = (columns.error, columns.traceback) if wanted.searches_errors else ()
         texts = (columns.task, columns.args, columns.kwargs, *errors)
@@ -298,6 +302,14 @@ def _run_filter_to_sql(wanted: RunFilter, dialect: str, columns: Columns = runs.
     if wanted.is_merged is not None:
         is_merged = and_(columns.state == "revoked", columns.history.contains('"merged_into":'))
         found.append(is_merged if wanted.is_merged else ~is_merged)
+    if wanted.was_interrupted is not None:
+        was_interrupted = or_(columns.history.contains('"cause":'), columns.history.contains('"crashes":'))
+        found.append(was_interrupted if wanted.was_interrupted else ~was_interrupted)
+    if wanted.has_future_eta is not None:
+        has_future_eta = and_(
+            columns.state.in_(("sent", "received")), func.coalesce(columns.eta, 0) > time.time()
+        )
+        found.append(has_future_eta if wanted.has_future_eta else ~has_future_eta)
     in_history = (wanted.planned_id, None if wanted.tag is None else Tag(wanted.tag))
     found += [
         columns.history.contains(_encode(value).decode(), autoescape=True)

@@ -232,7 +232,9 @@ class Consumer(CeleryConsumer):
             # Continue, because the dead letter must still be written. It also records the outcome.
             emit("tasks", "task.outcome_unstored", task=name, task_id=task_id, error=repr(failure))
         if self.event_dispatcher:
-            self.event_dispatcher.send("task-failed", uuid=task_id, exception=sanitize(repr(error)))
+            self.event_dispatcher.send(
+                "task-failed", uuid=task_id, name=name, exception=sanitize(repr(error))
+            )
 
     def _fail_canvas_of_undecodable_task(self, headers: dict[str, Any], error: Exception) -> None:
         backend = self.app.backend

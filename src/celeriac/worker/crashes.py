@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import re
 from collections import OrderedDict
 from threading import Lock
 from typing import Any
 
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
-from celery.exceptions import WorkerLostError
+from celery.exceptions import Reject, TimeLimitExceeded, WorkerLostError
 
+from celeriac.publish.errors import NotSent
 from celeriac.tasks.running import ProcessDied
 
 #: The maximum number of tracked tasks. The oldest are evicted first.
 _MAX_TRACKED_TASKS = 10_000
+#: How a process ended, in the message of a `WorkerLostError`. The rest of the message may quote the task's data.
+_EXIT_STATUS = re.compile(r"signal \d+(?: \(\w+\))?|exitcode -?\d+|MemoryError|SystemExit|KeyboardInterrupt")
 
 
 def unfinished_delivery_count(message: Any) -> int:
@@ -62,6 +66,18 @@ def unwrap_pool_exception(exc_info: ExceptionInfo) -> BaseException:
     found: Any = error.exc if isinstance(error, ExceptionWithTraceback) else error
     assert isinstance(found, BaseException)
     return found
+
+
+def requeue_cause(error: BaseException | None) -> str:
+    """Return the `cause` field of the event that reports a redelivery after this error."""
+    if isinstance(error, WorkerLostError):
+        status = _EXIT_STATUS.search(str(error))
+        return f"crash:{status[0]}" if status else "crash"
+    if isinstance(error, TimeLimitExceeded):
+        return "time-limit"
+    if isinstance(error, Reject):
+        return "retry-unsent" if isinstance(error.reason, NotSent) else "rejected"
+    return "outcome-unstored"
 
 
 def to_worker_lost_error(error: BaseException, exc_info: ExceptionInfo) -> ExceptionInfo:

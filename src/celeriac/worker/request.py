@@ -36,6 +36,7 @@ from celeriac.tasks.running import ProcessDied
 from celeriac.transports.driver import channel_extensions_or_default
 from celeriac.worker.crashes import (
     LOCAL_CRASH_COUNTS,
+    requeue_cause,
     to_worker_lost_error,
     unfinished_delivery_count,
     unwrap_pool_exception,
@@ -67,6 +68,8 @@ class Request(compat.Request):
 
     _pending_dead_letter: PermanentFailure | None = None
     _has_succeeded = True
+    #: The error after which the message is being requeued.
+    _requeued_after: BaseException | None = None
 
     def __init__(self, message: Any, *args: Any, **kwargs: Any) -> None:
         super().__init__(message, *args, **kwargs)
@@ -186,6 +189,8 @@ class Request(compat.Request):
         for name in _TEXT_EVENT_FIELDS:
             if name in fields and isinstance(fields[name], str):
                 fields[name] = sanitize(fields[name])
+        if type == "task-rejected" and fields.get("requeue") and "blocked" not in fields:
+            fields["cause"] = requeue_cause(self._requeued_after)
         super().send_event(type, **fields)
 
     def acknowledge(self) -> None:
@@ -294,6 +299,7 @@ class Request(compat.Request):
             # requeued, uncounted, when the channel closes.
             if self._crash_counter is not None:
                 self._crash_counter.remove_latest_start_marker(self.id)
+            self.send_event("task-cancelled", cause="shutdown")
             return
         if (
             may_requeue
@@ -313,6 +319,7 @@ class Request(compat.Request):
         crash_count = LOCAL_CRASH_COUNTS.record_crash(self.id, self.delivery_info["deliveries"])
         self.delivery_info["deliveries"] = crash_count
         if crash_count < max_deliveries:
+            self._requeued_after = error
             emit(
                 "tasks",
                 "task.no_outcome",

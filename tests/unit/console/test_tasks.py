@@ -59,7 +59,12 @@ def busy(console):
     app.send_task("shop.import_row", [{}], task_id="later", countdown=3600)
     record(
         client.plan,
-        events("done", "received", "started", ("succeeded", {"result": "7"})),
+        events(
+            "done",
+            ("received", {"call": '[[{"sku": 7}], {}, {}]'}),
+            "started",
+            ("succeeded", {"result": "7"}),
+        ),
         events("dead", "received", "started"),
         events(
             "broken", "received", "started", ("failed", {"exception": "OSError('no mail for a@b.example')"})
@@ -198,8 +203,8 @@ def test_a_task_is_sent_from_the_api_and_a_finished_one_runs_again(busy):
     assert sent in listed(busy, "state=scheduled")
     copy = busy.post("/tasks/done/rerun", json={}).json()["data"]["task_id"]
     assert copy in listed(busy, "state=ready&queue=low")
-    record(busy.plan, events("cut", "received", "succeeded", args="('abc...',)"))
-    for task_id in ("cut", "later"):
+    record(busy.plan, events("only-text", "received", "succeeded"))
+    for task_id in ("only-text", "later"):
         assert busy.post(f"/tasks/{task_id}/rerun", json={}).json()["error"]["code"] == "CONSOLE-048"
     entries = busy.get("/audit", headers=JSON).json()["entries"]
     assert [entry["verb"] for entry in entries if not entry["failed"]] == ["rerun", "enqueue"]

@@ -49,7 +49,11 @@ def received(worker, task_id="a", **headers):
     request = SimpleNamespace(
         id=task_id,
         name="shop.add",
-        message=SimpleNamespace(payload=[[], {}, {}]),
+        message=SimpleNamespace(
+            payload=[[], {}, {}], headers=headers, content_type="application/json", body=b""
+        ),
+        args=[],
+        kwargs={},
         request_dict=headers,
         delivery_info={"routing_key": "low"},
     )

@@ -23,14 +23,13 @@ from celeriac.console.page import (
 )
 from celeriac.console.rendering import quote_path_segment
 from celeriac.console.timeline import TimelineEvent, build_timeline
-from celeriac.control import cancelling, rescheduling, submitting
+from celeriac.control import cancelling, rerunning, rescheduling
 from celeriac.control.acting import audited_action
 from celeriac.control.arguments import format_argument_values
 from celeriac.control.letters import OPEN
 from celeriac.control.privacy import PrivacyRules
 from celeriac.control.progress import LiveTaskInfo, Progress, inspect_running_task
 from celeriac.control.search import UNFINISHED, lifecycle_state, tags_of_task
-from celeriac.control.submitting import TaskCall, load_stored_task_call
 from celeriac.control.tracebacks import Frame, parse_traceback_frames
 from celeriac.control.why import Explanation, explain
 from celeriac.deadletters import CallEdit, DecodedCall
@@ -47,7 +46,18 @@ _RESULT_MAX_CHARS = 16 * 1024
 #: A page that refreshes itself adds one audit entry in this period, not one per refresh.
 _REVEAL_AUDIT_S = 300.0
 #: Facts of `celeriac why` that never contain an argument.
-_SAFE_FACTS = ("queue", "sent", "worker", "result", "history", "ran", "waited", "run time", "task id")
+_SAFE_FACTS = (
+    "queue",
+    "sent",
+    "worker",
+    "result",
+    "history",
+    "ran",
+    "waited",
+    "run time",
+    "running for",
+    "task id",
+)
 _SAFE_VERDICTS = ("fetched", "running", "succeeded", "revoked", "expired", "unknown")
 
 
@@ -257,7 +267,7 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
             "can_reschedule": state == "scheduled" and task_data.pending is not None,
             "can_rerun": state not in (None, *UNFINISHED)
             and not is_open
-            and _stored_call_for_rerun(context, task_data) is not None,
+            and rerunning.find_original_call(context.app(), run) is not None,
             "has_no_arguments": task_data.call is not None or bool(formatted),
             "has_hidden_logs": are_hidden and bool(logs or (current and current.lines)),
             "stack_frames": parse_traceback_frames(current.stack if current else None),
@@ -322,24 +332,12 @@ def reschedule_task(context: ConsoleContext, request: PageRequest) -> ActionResu
 
 
 def rerun_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
-    """Send a finished task again with the same arguments."""
+    """Send a finished task again with its original call."""
     context.invalidate_cache()
     task_data = _StoredTaskData(context, request.path["task"])
-    call = _stored_call_for_rerun(context, task_data)
-    if call is None or task_data.state in (None, *UNFINISHED):
-        raise ConsoleError(
-            "CONSOLE-048",
-            "This task has not finished, or its arguments were not stored completely.",
-            fix='send it from the "Send task" page; to store arguments, set [records].arguments = "full"',
-        )
-    new_id = submitting.resend_finished_task(context.plan, context.app(), task_data.id, call)
+    run = None if task_data.state in (None, *UNFINISHED) else task_data.run
+    new_id = rerunning.rerun_task(context.plan, context.app(), task_data.id, run)
     return ActionResult("Sent as a new task.", task_page_path(new_id), {"task_id": new_id})
-
-
-def _stored_call_for_rerun(context: ConsoleContext, task_data: _StoredTaskData) -> TaskCall | None:
-    if task_data.task is None or task_data.task not in context.app().tasks:
-        return None
-    return load_stored_task_call(context.plan, task_data.run, task_data.meta)
 
 
 def _redacted_task_explanation(
@@ -352,7 +350,11 @@ def _redacted_task_explanation(
     subject = task_data.letter or task_data.task
     if not privacy.forbids_revealing_arguments(subject):
         return explanation.sentence, explanation.next_step, dict(explanation.facts)
-    facts = {name: value for name, value in explanation.facts.items() if name in _SAFE_FACTS}
+    facts = {
+        name: value
+        for name, value in explanation.facts.items()
+        if name in _SAFE_FACTS or name.startswith("attempt ")
+    }
     has_failed = explanation.verdict in ("failed", "dead", "discarded", "retrying")
     has_key = pending is not None and bool(pending.key or pending.reason or pending.error)
     is_plain_wait = pending is not None and not has_failed

@@ -1,0 +1,89 @@
+"""Run again sends the call that the worker received, or nothing."""
+
+import time
+from datetime import UTC, datetime
+
+import pytest
+from celery.worker.request import Request
+
+from celeriac.control.rerunning import rerun_task
+from celeriac.errors import ConsoleError
+from celeriac.observe.calls import encode_call
+from celeriac.observe.runs import run_from_event
+from celeriac.plan import Records
+from celeriac.records import RunRecord, merge_runs
+from celeriac.records.run import compute_run_outcome
+from servers.console import app_of, plan_in
+
+
+@pytest.fixture
+def app(tmp_path):
+    return app_of(plan_in(tmp_path, records=Records()))
+
+
+def receive(app):
+    with app.connection_for_read() as connection, connection.channel() as channel:
+        message = channel.message_to_python(channel.basic_get("low", no_ack=True))
+    return Request(message, app=app, body=message.payload, decoded=True)
+
+
+def run_again(app, args, kwargs=None, *, worker_allows="full", recorder_allows="full", **options):
+    """Send a task, record it as finished, run it again, and return both requests."""
+    app.tasks["shop.import_row"].apply_async(args, kwargs, queue="low", **options)
+    original = receive(app)
+    common = {
+        "uuid": original.id,
+        "name": original.name,
+        "queue": "low",
+        "retries": 0,
+        "timestamp": time.time(),
+    }
+    received = {**common, "type": "task-received", "call": encode_call(original, worker_allows)}
+    run = merge_runs(
+        run_from_event(received, recorder_allows),
+        run_from_event({**common, "type": "task-succeeded"}, recorder_allows),
+    )
+    rerun_task(app.celeriac.plan, app, original.id, RunRecord(run=run, outcome=compute_run_outcome(run)))
+    return original, receive(app)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        "D:\\new\\table",
+        'it\'s "quoted"',
+        "wait...",
+        {"rows": [1, 2.0, None]},
+        datetime(2030, 1, 2, tzinfo=UTC),
+    ],
+)
+def test_copy_has_the_same_arguments_headers_and_options(app, value):
+    headers = {"tenant": "acme", "celeriac-tags": ["nightly"]}
+    original, copy = run_again(app, [value], {"source": "a"}, headers=headers, priority=3, time_limit=70)
+    assert copy.id != original.id
+    assert (copy.args, copy.kwargs) == ([value], {"source": "a"})
+    assert headers.items() <= copy.message.headers.items()
+    assert (copy.message.properties["priority"], copy.time_limits[0]) == (3, 70)
+
+
+def test_call_without_text_can_run_again_when_arguments_are_masked(app):
+    _, copy = run_again(app, [{"sku": 7}], worker_allows="redacted", recorder_allows="redacted")
+    assert copy.args == [{"sku": 7}]
+
+
+@pytest.mark.parametrize(
+    ("args", "kwargs", "options"),
+    [
+        (["4111"], {}, {"argsrepr": "('XXXX',)"}),
+        ([1], {"source": 2}, {"kwargsrepr": "{}"}),
+        ([{"password": "hunter22"}], {}, {}),
+        ([1], {}, {"headers": {"api_token": "hunter22"}}),
+        (["x" * 5000], {}, {}),
+        (["zoe"], {}, {"recorder_allows": "redacted"}),
+        ([1], {}, {"recorder_allows": "redacted", "headers": {"tenant": "acme"}}),
+        ([1], {}, {"worker_allows": "none"}),
+    ],
+)
+def test_call_that_the_history_hides_is_not_recorded_and_is_refused(app, args, kwargs, options):
+    with pytest.raises(ConsoleError, match="CONSOLE-048"):
+        run_again(app, args, kwargs, **options)
