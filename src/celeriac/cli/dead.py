@@ -307,7 +307,7 @@ def _predict_replay_failure(app: Celery, view: LetterView) -> str | None:
     from celeriac.compat.sending import describe_argument_mismatch
 
     name, call = view.letter.task or "", view.call
-    if name not in app.tasks:
+    if app.tasks.get(name) is None:
         return f'task "{name}" is not registered in this app'
     reason = None if call is None else describe_argument_mismatch(app.tasks[name], call.args, call.kwargs)
     return reason and f"{name} does not take these arguments: {reason}"

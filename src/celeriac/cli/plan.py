@@ -238,6 +238,7 @@ def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacE
     from celeriac.compat.sending import describe_argument_mismatch
     from celeriac.plan import check, check_schedule_arguments
     from celeriac.pools.time_limits import find_time_limits_ignored_by_pools
+    from celeriac.tasks.former_names import former_names_of, validate_former_names
 
     try:
         plan = project.declared_plan
@@ -247,17 +248,18 @@ def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacE
         return list(check(plan, installed=True))
     try:
         app = project.app(with_tasks=True)
+        validate_former_names(app)
     except CeleriacError as error:
         return [error, *check(plan, installed=True)]
     tasks = app.tasks
     argument_errors = {
         name: why
         for name, schedule in plan.schedules.items()
-        if schedule.task in tasks
+        if tasks.get(schedule.task) is not None
         and (why := describe_argument_mismatch(tasks[schedule.task], schedule.args, schedule.kwargs))
     }
     return [
-        *check(plan, set(tasks), installed=True),
+        *check(plan, set(tasks), installed=True, former_names=former_names_of(app)),
         *check_schedule_arguments(plan, argument_errors),
         *find_time_limits_ignored_by_pools(plan, app),
         *check_tasks_owned_by_other_apps(app, plan),

@@ -71,6 +71,11 @@ def tasks_bound_so_far(app: Any) -> list[Any]:
     return list(app._tasks.values())
 
 
+def task_registry(app: Any) -> Any:
+    """Return the app's task registry. The public `app.tasks` would finalize the app."""
+    return app._tasks
+
+
 def clear_cached_send_options(task: Any) -> None:
     """Drop the options, such as `priority` and `expires`, that Celery caches when a task is first sent."""
     task._exec_options = None

@@ -29,13 +29,20 @@ from celeriac.plan.rules import (
 from celeriac.plan.shape import PlanValueConverter
 
 
-def check(plan: Plan, task_names: Iterable[str] | None = None, *, installed: bool = False) -> list[PlanError]:
+def check(
+    plan: Plan,
+    task_names: Iterable[str] | None = None,
+    *,
+    installed: bool = False,
+    former_names: Iterable[str] = (),
+) -> list[PlanError]:
     """Return all errors and warnings for a plan, in file order.
 
     Args:
         plan: The plan to validate.
         task_names: The app's registered tasks. If omitted, references to tasks are not validated.
         installed: Whether to check that the optional packages required by the plan are installed.
+        former_names: The former names of the app's tasks, which schedules may still use.
     """
     report = ProblemReport(_error_locations_for_plan(plan))
     values = {name: getattr(plan, name) for name in table_fields_by_name(Plan)}
@@ -44,7 +51,7 @@ def check(plan: Plan, task_names: Iterable[str] | None = None, *, installed: boo
     fields = PlanValueConverter(report, typed=True).convert_plan(values)
     # Values of the wrong type have been dropped, so the rules can rely on the annotations.
     typed = Plan(**fields, folder=plan.folder, source=plan.source, environment=plan.environment)
-    run_validation_rules(typed, report, None if task_names is None else frozenset(task_names))
+    run_validation_rules(typed, report, None if task_names is None else frozenset(task_names), former_names)
     if installed:
         extras.report_missing_extras(typed, report)
     return report.problems()
@@ -87,7 +94,10 @@ def verify(plan: Plan, task_names: Iterable[str] | None = None) -> Plan:
 
 
 def run_validation_rules(
-    plan: Plan, report: ProblemReport, task_names: Collection[str] | None = None
+    plan: Plan,
+    report: ProblemReport,
+    task_names: Collection[str] | None = None,
+    former_names: Iterable[str] = (),
 ) -> None:
     """Run all validation rules on a plan whose types are already valid."""
     names.validate_names_and_import_paths(plan, report)
@@ -96,11 +106,12 @@ def run_validation_rules(
     limits.validate_time_limits_and_executors(plan, report)
     deploying.validate_deployment_settings(plan, report)
     tasks.validate_retry_and_result_settings(plan, report)
+    tasks.validate_former_names(plan, report)
     flow.validate_flow_control_settings(plan, report)
     batches.validate_batch_settings(plan, report)
     observing.validate_observability_settings(plan, report)
     console.validate_console_settings(plan, report)
-    schedules.validate_schedules(plan, report, task_names)
+    schedules.validate_schedules(plan, report, None if task_names is None else {*task_names, *former_names})
     security.validate_keys_and_senders(plan, report)
 
 

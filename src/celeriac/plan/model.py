@@ -239,11 +239,15 @@ def policy_for(plan: Plan, task_name: str) -> Policy:
 def matching_task_pattern(plan: Plan, task_name: str) -> str | None:
     """Return the key of the most specific `[tasks]` entry that matches a task, or None.
 
-    An exact name takes precedence. Globs are ranked by the length of their literal prefix, then by their number of
-    literal characters, then by their order in the plan. Matching is case-sensitive, and `*` also matches dots.
+    An exact name takes precedence, then a former name. Globs are ranked by the length of their literal prefix, then by
+    their number of literal characters, then by their order in the plan. Matching is case-sensitive, and `*` also
+    matches dots.
     """
     if task_name in plan.tasks:
         return task_name
+    for name, policy in plan.tasks.items():
+        if policy.former_names and task_name in policy.former_names:
+            return name
     matching = [glob for glob in plan.tasks if fnmatchcase(task_name, glob)]
     # max() keeps the first of equals, which is the one written first.
     return max(matching, key=glob_specificity, default=None)

@@ -20,6 +20,7 @@ from celeriac.runtime import plan_with_app_policies
 from celeriac.security import message_guard_of
 from celeriac.tasks.backoff import exception_classes
 from celeriac.tasks.batched import is_batched, validate_batch_task
+from celeriac.tasks.former_names import register_former_names, validate_former_names
 from celeriac.tasks.running import wrap_task_run
 from celeriac.tasks.sending import wrap_apply_async
 from celeriac.units import parse_rate
@@ -68,6 +69,8 @@ def copy_policy_to_task_attributes(task: Any, policy: Policy) -> None:
     applies when the task calls `self.retry()`.
     """
     task.policy = policy
+    if policy.former_names:
+        register_former_names(task.app, task.name, policy.former_names)
     if policy.pickle:
         task.typing = False  # Celery would check the packed arguments against the signature.
     if policy.priority is not None:
@@ -99,7 +102,7 @@ def apply_policies_to_all_tasks(app: Any) -> None:
     This is idempotent, and never modifies `celery.Task` itself.
 
     Raises:
-        AppError: If a policy has an invalid exception name, key, rate or batch.
+        AppError: If a policy has an invalid exception name, key, rate, batch or former name.
         SecurityError: If a policy enables encryption and the plan has no keys.
     """
     if hasattr(app, "celeriac"):
@@ -114,6 +117,8 @@ def apply_policies_to_all_tasks(app: Any) -> None:
         policy = effective_policy(app, task.name, declared)
         if policy != declared:
             copy_policy_to_task_attributes(task, policy)
+        elif policy.former_names:
+            register_former_names(app, task.name, policy.former_names)
         if policy.retry is not None:
             exception_classes(policy.retry.on)
         if policy.breaker is not None:
@@ -126,6 +131,7 @@ def apply_policies_to_all_tasks(app: Any) -> None:
             validate_batch_task(task)
         wrap_task_run(task)
         wrap_apply_async(type(task))
+    validate_former_names(app)
 
 
 def apply_policy_to_bound_tasks(app: Any) -> None:

@@ -40,6 +40,7 @@ from celeriac.transports.rabbitmq.delays import RabbitMQTaskDelayer
 from celeriac.transports.rabbitmq.transport import Transport as RabbitMQTransport
 from celeriac.wire import REVOKED, crash_count_from_headers
 from celeriac.worker.crashes import unfinished_delivery_count
+from celeriac.worker.renaming import add_strategies_for_former_names
 from celeriac.worker.request import extend_custom_request_classes, source_queue_name
 from celeriac.worker.validation import (
     MalformedTask,
@@ -129,6 +130,7 @@ class Consumer(CeleryConsumer):
         for task in self.app.tasks.values():
             cap_soft_time_limit_at_hard_limit(task, self.controller.soft_time_limit)
         super().update_strategies()
+        add_strategies_for_former_names(self.app, self.strategies)
         if trace.build_tracer is not getattr(celery_consumer, "build_tracer", None):
             # Instrumentation such as Sentry patched `build_tracer` after Celery imported it, so rebuild the
             # tracers.

@@ -21,6 +21,7 @@ from celeriac.errors import CeleriacError, PlanError
 from celeriac.integrations.project import load_plan_from_framework_settings
 from celeriac.plan import Plan, check
 from celeriac.tasks import Runtime
+from celeriac.tasks.former_names import former_names_of
 
 #: The import path of the app for a project that does not name one.
 APP_PATH = "celeriac.integrations.django.celery:app"
@@ -96,7 +97,10 @@ def run_plan_system_check(app_configs: Sequence[AppConfig] | None = None, **_: A
         app.loader.import_default_modules()
     finally:
         _is_checking.reset(token)
-    return [error_to_django_check_message(problem) for problem in check(plan, task_names=app.tasks)]
+    return [
+        error_to_django_check_message(problem)
+        for problem in check(plan, app.tasks, former_names=former_names_of(app))
+    ]
 
 
 def error_to_django_check_message(problem: CeleriacError) -> CheckMessage:

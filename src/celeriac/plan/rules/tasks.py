@@ -1,4 +1,4 @@
-"""Validation of the retry and result settings in task policies."""
+"""Validation of the retry settings, result settings and former names in task policies."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import re
 from datetime import timedelta
 
 from celeriac.plan.brokers import scheme_of
-from celeriac.plan.model import Plan
+from celeriac.plan.model import Plan, is_glob
 from celeriac.plan.report import ProblemReport, truncate_text
 from celeriac.plan.tables.tasks import Policy, Retry
 from celeriac.units import format_duration
@@ -26,6 +26,31 @@ def validate_retry_and_result_settings(plan: Plan, report: ProblemReport) -> Non
     """Report retry and result settings that conflict or are unsupported."""
     _check_all_retry_policies(plan, report)
     _check_task_result_settings(plan, report)
+
+
+def validate_former_names(plan: Plan, report: ProblemReport) -> None:
+    """Report former names that do not identify exactly one task."""
+    owners: dict[str, str] = {}
+    for entry, policy in plan.tasks.items():
+        task = truncate_text(entry)
+        for index, name in enumerate(policy.former_names or ()):
+            former = truncate_text(name)
+            if is_glob(entry):
+                problem = f'"{task}" is a glob, so it does not say which task "{former}" became.'
+                fix = "move former_names to an entry with the task's full name"
+            elif not name or is_glob(name):
+                problem, fix = f'"{former}" is not the name of a task.', "write the full former name"
+            elif name == entry:
+                problem, fix = f'"{former}" is the current name of this task.', "remove it from former_names"
+            elif name in plan.tasks:
+                problem = f'"{former}" is a former name of "{task}", but still has its own entry.'
+                fix = f'move the settings of [tasks."{former}"] to [tasks."{task}"]'
+            elif owners.setdefault(name, entry) != entry:
+                problem = f'"{former}" is also a former name of "{truncate_text(owners[name])}".'
+                fix = "list it for only one of them"
+            else:
+                continue
+            report.add(("tasks", entry, "former_names", index), "PLAN-300", problem, fix=fix)
 
 
 def _check_all_retry_policies(plan: Plan, report: ProblemReport) -> None:

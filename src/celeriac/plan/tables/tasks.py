@@ -145,6 +145,8 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         run code on the workers.
     dead_letter: Whether a task that fails, times out or is rejected becomes a dead letter. By default it does, unless
         the exception is listed in the task's `throws`.
+    former_names: The earlier names of a renamed task. Messages, dead letters and schedules that use one of them run
+        this task. The entry must name one task, and cannot be a glob.
     """
 
     queue: str | None = None
@@ -167,6 +169,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     encrypt: bool | None = None
     pickle: bool | None = None
     dead_letter: bool | None = None
+    former_names: tuple[str, ...] | None = None
 
 
 class Spool(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
