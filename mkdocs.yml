@@ -38,6 +38,7 @@ nav:
       - docs/how-to/rabbitmq.md
       - docs/how-to/workers.md
       - docs/how-to/deploy.md
+      - docs/how-to/releases.md
       - docs/how-to/secure-tasks.md
       - docs/upgrading.md
   - Operate:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -18,7 +19,7 @@ from sqlalchemy import MetaData, create_engine
 
 import celeriac
 from celeriac.app.pending import PendingTasks
-from celeriac.app.pending.revoking import make_revoke_callback
+from celeriac.app.pending.revoking import make_revoke_callback, to_kombu_message
 from celeriac.app.pending.siblings import copy_plan_with_single_broker, create_app_for_other_broker
 from celeriac.errors import ResultsUnavailable
 from celeriac.pending import PendingState, PendingStore, TaskFilter, UnsupportedOperation
@@ -228,6 +229,15 @@ def test_scan_applies_every_filter(subject: Subject) -> None:
     assert subject.scan(TaskFilter(ids=frozenset([old, mail]))) == {old, mail}
     assert subject.scan(TaskFilter(sent_before=boundary)) == {old}
     assert subject.scan(TaskFilter(sent_after=boundary), "default") == {order}
+
+
+@searchable
+def test_messages_are_those_of_the_scanned_tasks_and_stay_in_the_store(subject: Subject) -> None:
+    sent = {subject.send(): "default", subject.send("shop.mail", "mail", compression="gzip"): "mail"}
+    messages = list(subject.store.messages())
+    assert {message.headers["id"]: message.queue for message in messages} == sent
+    assert all(len(json.loads(to_kombu_message(message).body)) == 3 for message in messages)
+    assert subject.scan() == set(sent)
 
 
 @searchable

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from celeriac.cli.context import Project, pass_project
+from celeriac.cli.context import Project, app_error_from_import_exception, pass_project
 from celeriac.cli.output import (
     describe_broker,
     echo,
@@ -27,6 +27,7 @@ from celeriac.errors import CeleriacError, CommandError, PlanError
 if TYPE_CHECKING:
     from celery import Celery
 
+    from celeriac.doctor.release import ReleaseReport
     from celeriac.plan import Plan, Process
     from celeriac.pools.executor_choice import ExecutorChoice
 
@@ -117,6 +118,16 @@ def _load_app_with_tasks(project: Project, pool: str) -> Celery:
     return app
 
 
+def _load_pool_tasks(project: Project, pool: str) -> Celery:
+    """Like `_load_app_with_tasks`, but raise `AppError` for any failure to import a task module."""
+    try:
+        return _load_app_with_tasks(project, pool)
+    except CeleriacError:
+        raise
+    except Exception as error:
+        raise app_error_from_import_exception(error, project.declared_plan) from error
+
+
 def equivalent_celery_command(
     plan: Plan, process: Process, choices: Mapping[str, ExecutorChoice]
 ) -> str | None:
@@ -182,14 +193,36 @@ def print_plan(plan: Plan, processes: tuple[Process, ...], choices: Mapping[str,
 
 @click.command()
 @click.option("--no-app", is_flag=True, help="Do not import the app, and skip the checks of task names.")
+@click.option(
+    "--pending", is_flag=True, help="Also check that this code can run the tasks that are already stored."
+)
+@click.option(
+    "--ignore-queue",
+    "ignored_queues",
+    multiple=True,
+    metavar="QUEUE",
+    help="With --pending, skip a queue that belongs to another project. Can be repeated.",
+)
 @json_option
 @pass_project
-def check_command(project: Project, no_app: bool, as_json: bool) -> int:
+def check_command(
+    project: Project, no_app: bool, pending: bool, ignored_queues: tuple[str, ...], as_json: bool
+) -> int:
     """Check the plan: queues, pools, tasks, schedules, limits.
 
-    Exits with 1 if the plan has errors. Warnings do not affect the exit code.
+    With --pending, also compare the pending tasks, dead letters and schedules with the code. This finds the calls that
+    would fail because a task was renamed, its signature changed or its queue is gone. It only reads.
+
+    Exits with 1 if the plan has errors, a call would fail, or a store is unavailable. Warnings do not affect the exit
+    code.
     """
+    if pending and no_app:
+        raise click.UsageError("--pending needs the app, so it cannot be combined with --no-app")
+    if ignored_queues and not pending:
+        raise click.UsageError("--ignore-queue requires --pending")
     problems = [*find_plan_and_app_problems(project, no_app), *find_deployment_warnings(project)]
+    release = _check_release(project, problems, ignored_queues) if pending else None
+    problems += release.errors() if release else ()
     errors = [problem for problem in problems if problem_severity(problem) == "error"]
     if as_json:
         print_json(
@@ -206,16 +239,19 @@ def check_command(project: Project, no_app: bool, as_json: bool) -> int:
                     }
                     for problem in problems
                 ],
+                **({"pending": release} if pending else {}),
             }
         )
         return 1 if errors else 0
     for problem in problems:
         echo(f"{problem_severity(problem)}: {problem}", err=True)
+    if pending:
+        _print_release_coverage(project, release)
     if errors:
         echo(f"{len(errors)} error{'s' if len(errors) > 1 else ''}", err=True)
         return 1
     plan = project.declared_plan
-    if plan.brokers:
+    if plan.brokers and not pending:
         echo(f"broker: {describe_broker(project.plan_with_reachable_broker())}")
     # A loaded app's beat_schedule contains both its own schedules and those of the plan.
     schedules = plan.schedules if no_app else project.app().conf.beat_schedule
@@ -225,6 +261,34 @@ def check_command(project: Project, no_app: bool, as_json: bool) -> int:
         f"({', '.join(format_count_with_noun(len(items), noun) for items, noun in counts)})"
     )
     return 0
+
+
+def _check_release(
+    project: Project, problems: list[CeleriacError], ignored_queues: tuple[str, ...]
+) -> ReleaseReport | None:
+    """Compare the stored work with the project. Return None if `problems` include that it cannot be loaded."""
+    from celeriac.doctor.release import check_release
+
+    if any(not isinstance(problem, PlanError) for problem in problems):
+        return None
+    try:
+        plan = project.plan_with_reachable_broker()
+    except PlanError:
+        return None
+    return check_release(
+        plan, project.app(with_tasks=True), partial(_load_pool_tasks, project), ignored_queues
+    )
+
+
+def _print_release_coverage(project: Project, release: ReleaseReport | None) -> None:
+    if release is None:
+        echo("not inspected: any pending task, because the project cannot be loaded", fg="yellow")
+        return
+    counts = [format_count_with_noun(count, source) for source, count in release.checked.items()]
+    echo(f"broker: {describe_broker(project.plan_with_reachable_broker())}")
+    echo(f"inspected: {', '.join(counts) or 'no pending tasks, dead letters or schedules'}")
+    for gap in release.not_inspected:
+        echo(f"not inspected: {gap}", fg="yellow")
 
 
 def problem_severity(problem: CeleriacError) -> str:

@@ -157,6 +157,10 @@ class BlockedTaskStore:
         """Yield the selected tasks."""
         return map(self._to_pending_task, self._select_tasks(selection, queue))
 
+    def messages(self) -> Iterator[EncodedMessage]:
+        """Yield the messages of all blocked tasks."""
+        return (task.message for task in self._select_tasks(TaskFilter(), None))
+
     def remove(self, selection: TaskFilter, queue: str | None, revoke: Revoke) -> Iterator[Sequence[str]]:
         """Revoke and remove the selected tasks."""
         if not self._coordination_store_exists():

@@ -116,7 +116,7 @@ class PendingStore(Protocol):
     """A store that holds unfinished tasks, such as the broker, the spool or the outbox.
 
     Every method raises `UnsupportedOperation` if the store cannot perform it, and another `CeleriacError` if
-    the store is unavailable. `count`, `find` and `scan` never create or change anything.
+    the store is unavailable. `count`, `find`, `scan` and `messages` never create or change anything.
     """
 
     @property
@@ -135,6 +135,9 @@ class PendingStore(Protocol):
 
     def scan(self, selection: TaskFilter, queue: str | None = None) -> Iterator[PendingTask]:
         """Yield the selected tasks that no worker holds. Costly details, such as `holders`, may be omitted."""
+
+    def messages(self) -> Iterator[StoredMessage]:
+        """Yield the message of every task that `scan` would yield."""
 
     def remove(self, selection: TaskFilter, queue: str | None, revoke: Revoke) -> Iterator[Sequence[str]]:
         """Remove the tasks that `scan` would yield, and yield their ids in batches.

@@ -255,11 +255,16 @@ def has_current_schema(url: str, folder: Path) -> bool:
         RecordsError: If the URL is invalid.
         SQLAlchemyError: If the database cannot be queried.
     """
+    return schema_revision(url, folder) == HEAD
+
+
+def schema_revision(url: str, folder: Path) -> str | None:
+    """Return the revision of the records, or None if they do not exist. This raises like `has_current_schema`."""
     with open_engine_if_database_exists(url, folder) as engine:
         if engine is None:
-            return False
+            return None
         with open_connection(engine) as connection:
-            return _read_schema_revision(connection) == HEAD
+            return _read_schema_revision(connection)
 
 
 def _read_schema_revision(connection: Connection) -> str | None:

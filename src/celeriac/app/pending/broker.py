@@ -21,6 +21,7 @@ from celeriac.pending import (
     PendingState,
     PendingTask,
     Revoke,
+    StoredMessage,
     TaskFilter,
     UnsupportedOperation,
 )
@@ -171,6 +172,17 @@ class BrokerPendingStore:
                         (state.delayed or 0) - state.due,
                     )
                 yield from tasks
+
+    def messages(self) -> Iterator[StoredMessage]:
+        if not self._capabilities.withdraws:
+            raise self._unsupported_operation_error("read messages without consuming them")
+        names = [state.name for state in self._nonempty_queues(None)]
+        if not names:
+            return
+        with self._open_channel(BrokerSettings.from_plan(self._plan)) as channel:
+            for messages in channel.hide_and_revoke_matching(names, TaskFilter(), None):
+                for message in messages:
+                    yield FetchedKombuMessage(message, message.delivery_info["routing_key"])
 
     def remove(self, selection: TaskFilter, queue: str | None, revoke: Revoke) -> Iterator[Sequence[str]]:
         if not self._capabilities.withdraws:

@@ -19,7 +19,15 @@ from celeriac.app.pending.siblings import (
 )
 from celeriac.errors import BrokerUnavailable
 from celeriac.flow.pending import BlockedTaskStore
-from celeriac.pending import PendingCount, PendingState, PendingStore, PendingTask, Revoke, TaskFilter
+from celeriac.pending import (
+    PendingCount,
+    PendingState,
+    PendingStore,
+    PendingTask,
+    Revoke,
+    StoredMessage,
+    TaskFilter,
+)
 from celeriac.plan import Plan
 from celeriac.redaction import redacted
 
@@ -103,6 +111,10 @@ class InactiveBrokerStore:
     def scan(self, selection: TaskFilter, queue: str | None = None) -> Iterator[PendingTask]:
         for store in self._stores:
             yield from map(self._to_staged_task, store.scan(selection, queue))
+
+    def messages(self) -> Iterator[StoredMessage]:
+        for store in self._stores:
+            yield from store.messages()
 
     def remove(self, selection: TaskFilter, queue: str | None, revoke: Revoke) -> Iterator[Sequence[str]]:
         for store in self._stores:

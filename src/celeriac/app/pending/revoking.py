@@ -49,7 +49,7 @@ def make_revoke_callback(app: Celery) -> Revoke:
     """Return a callback that stores REVOKED results, notifies chords and releases the tasks' limits."""
 
     def record_tasks_as_revoked(stored: Sequence[StoredMessage]) -> Collection[str]:
-        messages = [_to_kombu_message(message) for message in stored]
+        messages = [to_kombu_message(message) for message in stored]
         try:
             return {message.headers["id"] for message in record_messages_as_revoked(app, messages)}
         except CeleriacError:
@@ -65,7 +65,8 @@ def make_revoke_callback(app: Celery) -> Revoke:
     return record_tasks_as_revoked
 
 
-def _to_kombu_message(stored: StoredMessage) -> Any:
+def to_kombu_message(stored: StoredMessage) -> Any:
+    """Return a stored message as a worker would receive it, with its body decompressed."""
     if isinstance(stored, FetchedKombuMessage):
         return stored.message
     return Message(

@@ -6,7 +6,7 @@ import time
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -14,7 +14,7 @@ import msgspec
 
 from celeriac import wire
 from celeriac.errors import SendingError
-from celeriac.pending import PendingCount, PendingState, PendingTask, Revoke, TaskFilter
+from celeriac.pending import PendingCount, PendingState, PendingTask, Revoke, StoredMessage, TaskFilter
 from celeriac.plan import Plan
 from celeriac.publish.amqp import open_spool
 from celeriac.publish.draining import (
@@ -140,6 +140,11 @@ class _UnpublishedTaskStore(ABC):
                         {**msgspec.structs.asdict(entry.headers), wire.TAGS: entry.headers.tags}
                     ),
                 )
+
+    def messages(self) -> Iterator[StoredMessage]:
+        for record, _ in self.iter_records():
+            with suppress(UnreadableRecord):
+                yield from decode_messages_from_record(record.payload)
 
     def remove(self, selection: TaskFilter, queue: str | None, revoke: Revoke) -> Iterator[Sequence[str]]:
         # Look first, because locking delays the processes that publish from this store.
@@ -301,6 +306,10 @@ class OutboxPendingStore:
     def scan(self, selection: TaskFilter, queue: str | None = None) -> Iterator[PendingTask]:
         for table in self._tables:
             yield from table.scan(selection, queue)
+
+    def messages(self) -> Iterator[StoredMessage]:
+        for table in self._tables:
+            yield from table.messages()
 
     def remove(self, selection: TaskFilter, queue: str | None, revoke: Revoke) -> Iterator[Sequence[str]]:
         for table in self._tables:

@@ -1,0 +1,133 @@
+"""Compares stored task calls with the code of an app."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator, Mapping, Sequence
+from difflib import get_close_matches
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+from celery.utils.functional import head_from_fun
+
+from celeriac.compat.sending import describe_argument_mismatch
+from celeriac.deadletters import DecodedCall
+from celeriac.errors import WrongCall
+from celeriac.tasks.batched import is_batched, require_single_call_argument
+
+#: Stands for an argument that a workflow supplies later, such as the result of the previous step.
+_RESULT = object()
+
+
+class Call(NamedTuple):
+    """A call that is pending, or that a workflow will make later.
+
+    Attributes:
+        args: The positional arguments, or None if the arguments are unknown.
+        queue: The queue, if it has already been chosen.
+    """
+
+    task: str
+    args: Sequence[Any] | None = None
+    kwargs: Mapping[str, Any] = {}
+    queue: str | None = None
+
+
+def later_calls(call: DecodedCall) -> Iterator[Call]:
+    """Yield the calls that a message's workflow makes after it: its chain, its chord's body and its callbacks."""
+    embed = call.embed
+    for step in (*_as_list(embed.get("chain")), *_as_list(embed.get("callbacks")), embed.get("chord")):
+        yield from _calls_in_signature(step, [_RESULT])
+    for errback in _as_list(embed.get("errbacks")):
+        # Celery chooses the arguments of an errback according to its signature.
+        yield from _calls_in_signature(errback, None)
+
+
+def _calls_in_signature(signature: object, leading: list[Any] | None) -> Iterator[Call]:
+    """Yield the calls of a serialized signature. `leading` is prepended to its arguments, and None if unknown."""
+    if not (isinstance(signature, dict) and isinstance(signature.get("task"), str)):
+        return
+    args, kwargs, options = (
+        _as_list(signature.get("args")),
+        _as_dict(signature.get("kwargs")),
+        _as_dict(signature.get("options")),
+    )
+    # How a workflow passes on its own arguments differs between versions of Celery.
+    passed_on = None if args or signature.get("immutable") or kwargs.get("kwargs") else leading
+    parts: list[tuple[object, list[Any] | None]] = [
+        *((link, [_RESULT]) for link in _as_list(options.get("link"))),
+        *((link, None) for link in _as_list(options.get("link_error"))),
+    ]
+    match signature.get("subtask_type"):
+        case "chain":
+            steps = _as_list(kwargs.get("tasks"))
+            parts += [(step, [_RESULT] if index else passed_on) for index, step in enumerate(steps)]
+        case "group":
+            parts += [(member, passed_on) for member in _as_list(kwargs.get("tasks"))]
+        case "chord":
+            parts += [(member, passed_on) for member in _as_list(kwargs.get("header"))]
+            parts.append((kwargs.get("body"), [_RESULT]))
+        case "xmap" | "xstarmap" | "chunks":
+            parts.append((kwargs.get("task"), None))
+        case _:
+            leading = [] if signature.get("immutable") and leading is not None else leading
+            queue = options.get("queue")
+            yield Call(
+                signature["task"],
+                None if leading is None else [*leading, *args],
+                kwargs,
+                queue if isinstance(queue, str) else None,
+            )
+    for part, supplied in parts:
+        yield from _calls_in_signature(part, supplied)
+
+
+def _as_list(value: object) -> list[Any]:
+    if isinstance(value, dict):
+        return [value]
+    return list(value) if isinstance(value, list | tuple) else []
+
+
+def _as_dict(value: object) -> dict[str, Any]:
+    return value if isinstance(value, dict) else {}
+
+
+def can_check_arguments(task: Any) -> bool:
+    """Return False if a task has turned off Celery's argument check, as tasks with pickled arguments do."""
+    return bool(task.typing)
+
+
+def argument_mismatch(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+    """Return why a task's function would reject these arguments, or None if it would not."""
+    if not can_check_arguments(task):
+        return None
+    if is_batched(getattr(task, "policy", None)):
+        try:
+            args, kwargs = [[require_single_call_argument(task, args, kwargs)]], {}
+        except WrongCall as error:
+            return error.message
+    if hasattr(task, "__header__"):
+        return describe_argument_mismatch(task, args, kwargs)
+    # Celery does not check the calls of a task that is written as a class.
+    try:
+        _class_argument_check(type(task))(*args, **kwargs)
+    except TypeError as error:
+        return str(error)
+    return None
+
+
+@lru_cache(256)
+def _class_argument_check(task_class: Any) -> Any:
+    return head_from_fun(task_class.run, bound=inspect.isfunction(inspect.getattr_static(task_class, "run")))
+
+
+def likely_new_name(app: Any, name: str) -> str | None:
+    """Return the registered task that an unknown one was most likely renamed to, or None if there is no good guess."""
+    known = sorted(each for each in app.tasks if not each.startswith(("celery.", "celeriac.")))
+    module, _, function = name.rpartition(".")
+    moved = [each for each in known if each.rpartition(".")[2] == function]
+    if moved:
+        return get_close_matches(name, moved, n=1, cutoff=0)[0]
+    # Compare only the last parts, because all tasks of a module have similar full names.
+    siblings = {each.rpartition(".")[2]: each for each in known if each.rpartition(".")[0] == module}
+    return next((siblings[close] for close in get_close_matches(function, siblings, n=1)), None)

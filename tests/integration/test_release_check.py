@@ -1,0 +1,179 @@
+"""`celeriac check --pending` compares the stored work with the code of a new release."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing
+
+import pytest
+
+from celeriac.plan import read_plan
+from celeriac.records import DeadLetterStore, Letter
+from celeriac.security import new_key
+from servers.project import Project
+
+PLAN = """\
+[celeriac]
+name = "shop"
+imports = ["shop_tasks"]
+broker = "{broker}"
+[queues.default]
+[queues.bulk]
+[pools.web]
+queues = ["default", "bulk"]
+"""
+SQLITE = "sqlite:///.celeriac/broker.db"
+
+TASKS = """\
+from celery import Task, current_app, shared_task
+from celeriac import Policy
+
+@shared_task(name="shop.charge", policy=Policy(concurrency=1))
+def charge(order): ...
+
+@shared_task(name="shop.send_mail", bind=True)
+def send_mail(self, to, subject=""): ...
+
+@shared_task(name="shop.total")
+def total(values): ...
+
+class Export(Task):
+    name = "shop.export"
+    def run(self, table): ...
+
+export = current_app.register_task(Export())
+"""
+
+
+def send(shop: Project, *statements: str) -> None:
+    head = "import celeriac\napp = celeriac.create_app()\nfrom celery import chord, group\nfrom shop_tasks import *"
+    ended = shop.run("python", "-c", "\n".join([head, *statements]))
+    assert ended.returncode == 0, ended.stderr
+
+
+def check(shop: Project, *options: str) -> tuple[dict[tuple[str, str], dict[str, int]], dict]:
+    """Return the counts of the broken calls by problem and name, and the whole report."""
+    ended = shop.celeriac("check", "--pending", "--json", *options)
+    document = json.loads(ended.stdout)
+    report = document["pending"]
+    assert ended.returncode == (1 if report["broken"] or report["unavailable"] else 0), ended.stdout
+    return {(calls["problem"], calls["name"]): calls["counts"] for calls in report["broken"]}, report
+
+
+@pytest.fixture(params=["sqlite", "redis", pytest.param("postgres", marks=pytest.mark.full)])
+def broker(request: pytest.FixtureRequest) -> str:
+    if request.param == "redis":
+        redis = request.getfixturevalue("redis_server")
+        redis.flush()
+        return redis.database(4)
+    return SQLITE if request.param == "sqlite" else request.getfixturevalue("postgres_url")
+
+
+def test_renames_signatures_and_queues_are_reported_wherever_the_tasks_are(project, broker):
+    plan = PLAN.format(broker=broker)
+    shop = project(plan=plan, tasks=TASKS)
+    send(
+        shop,
+        "for order in range(5): charge.delay(order)",
+        "send_mail.apply_async(['a'], countdown=3600, compression='gzip')",
+        "export.apply_async(['users'], queue='bulk')",
+    )
+    broken, report = check(shop)
+    assert (broken, report["checked"], report["not_inspected"]) == ({}, {"pending task": 7}, [])
+
+    changed = TASKS.replace("(order)", "(order, currency)").replace("self, table", "self")
+    shop.write("shop_tasks.py", changed.replace("shop.send_mail", "mail.send_mail"))
+    shop.write("celeriac.toml", plan.replace("[queues.bulk]\n", "").replace(', "bulk"', ""))
+
+    assert check(shop)[0] == {
+        ("arguments", "shop.charge"): {"pending task": 5},
+        ("arguments", "shop.export"): {"pending task": 1},
+        ("unknown-task", "shop.send_mail"): {"pending task": 1},
+        ("queue", "bulk"): {"pending task": 1},
+    }
+    assert ("queue", "bulk") not in check(shop, "--ignore-queue", "bulk")[0]
+    printed = shop.celeriac("check", "--pending").stderr
+    assert 'add former_names = ["shop.send_mail"] to [tasks."mail.send_mail"]' in printed
+    assert "missing 1 required positional argument: 'currency'" in printed
+
+    shop.write("shop_tasks.py", TASKS.replace("shop.send_mail", "mail.send_mail"))
+    shop.write("celeriac.toml", plan + '[tasks."mail.send_mail"]\nformer_names = ["shop.send_mail"]\n')
+    broken, report = check(shop)
+    assert (broken, report["checked"]) == ({}, {"pending task": 7})
+
+
+def test_later_steps_of_workflows_are_checked_with_the_results_that_they_receive(project):
+    shop = project(plan=PLAN.format(broker=SQLITE), tasks=TASKS)
+    send(
+        shop,
+        "(charge.s(1) | send_mail.s('hi') | group(charge.s(), export.si('users')) | total.s()).delay()",
+        "chord([charge.s(2)], total.s() | send_mail.s()).delay()",
+        "export.apply_async(['users'], link_error=send_mail.s())",
+    )
+    assert check(shop)[0] == {}
+
+    shop.write("shop_tasks.py", TASKS.replace('to, subject=""', "to").replace("shop.total", "sums.all"))
+    assert check(shop)[0] == {
+        ("arguments", "shop.send_mail"): {"later workflow step": 1},
+        ("unknown-task", "shop.total"): {"later workflow step": 2},
+    }
+
+
+def test_dead_letters_and_schedules_in_code_are_checked(project):
+    schedule = 'current_app.conf.beat_schedule["nightly"] = {"task": "shop.total", "schedule": 60}\n'
+    shop = project(plan=PLAN.format(broker=SQLITE), tasks=TASKS + schedule)
+    letters = [
+        Letter(
+            id=state,
+            state=state,
+            reason="failed",
+            queue="default",
+            died_at=1.0,
+            task="shop.gone",
+            headers={"task": "shop.gone", "id": state},
+            body=b"[[], {}, {}]",
+            content_type="application/json",
+        )
+        for state in ("waiting", "discarded")
+    ]
+    with closing(DeadLetterStore(read_plan(shop.folder / "celeriac.toml").state, shop.folder)) as records:
+        records.insert_letters(letters)
+        records.discard("discarded")
+
+    assert check(shop)[0] == {
+        ("unknown-task", "shop.gone"): {"dead letter": 1},
+        ("arguments", "shop.total"): {"schedule": 1},
+    }
+
+
+def test_encrypted_arguments_are_inspected_only_with_the_key(project):
+    plan = PLAN.format(broker=SQLITE) + '[security]\nkeys = "${KEYS:-}"\nencrypt = true\n'
+    shop = project(plan=plan, tasks=TASKS, environ={"KEYS": new_key()})
+    send(shop, "total.delay([1])")
+    shop.write("shop_tasks.py", TASKS.replace("total(values)", "total()"))
+    assert check(shop)[0] == {("arguments", "shop.total"): {"pending task": 1}}
+
+    shop.environ["KEYS"] = new_key()
+    broken, report = check(shop)
+    assert broken == {}
+    assert report["not_inspected"][0].startswith("the arguments of 1 task named shop.total")
+
+
+def test_rabbitmq_reports_the_tasks_that_it_cannot_show(project, rabbitmq_server):
+    shop = project(plan=PLAN.format(broker=rabbitmq_server.new_vhost()), tasks=TASKS)
+    send(shop, "total.delay([1])")
+
+    assert any("the names and arguments of 1 task" in gap for gap in check(shop)[1]["not_inspected"])
+
+
+def test_unreachable_broker_fails_the_check(project, tmp_path):
+    shop = project(plan=PLAN.format(broker=f"redis+socket://{tmp_path}/none.sock"), tasks=TASKS)
+
+    assert "broker" in check(shop)[1]["unavailable"]
+
+
+def test_check_creates_no_files(project):
+    shop = project(plan=PLAN.format(broker=SQLITE), tasks=TASKS)
+
+    assert check(shop)[1]["checked"] == {}
+    assert not (shop.folder / ".celeriac").exists()
