@@ -164,6 +164,17 @@ def test_malformed_message_is_dead_lettered_and_the_next_task_runs_promptly(shop
     assert [letter.reason for letter in letters] == ["malformed"]
     assert letters[0].queue == "default"
     time_budget(took_s, 1)
+    task_id = "x" if kind == "protocol 1 with text arguments" else MALFORMED[kind]["headers"].get("id")
+    if isinstance(task_id, str):
+        eventually(lambda: shop.app.AsyncResult(task_id).state == "FAILURE")
+
+
+def test_malformed_task_of_another_sender_fails_the_rest_of_its_chain(shop):
+    later = shop.app.signature("shop.add", (1,))
+    result = later.freeze()
+    shop.publish(**task(f"[[{nested(500)}], {{}}, {json.dumps({'chain': [later]})}]"))
+    assert "400 levels" in str(result.get(timeout=60, propagate=False))
+    assert [letter.reason for letter in eventually(shop.take_letters)] == ["malformed"]
 
 
 def test_task_sent_with_a_rejected_serializer_fails_for_its_caller(shop):

@@ -29,7 +29,12 @@ from celeriac.publish.pool import ProducerPool
 from celeriac.publish.publisher import Publisher
 from celeriac.publish.shared import create_publishing_connection
 from celeriac.publish.spool import Spool
-from celeriac.publish.validation import EncryptingAndSigningProducer, ValidatingProducer, max_message_size
+from celeriac.publish.validation import (
+    EncryptingAndSigningProducer,
+    ValidatingProducer,
+    max_message_size,
+    require_valid_task_before_protection,
+)
 from celeriac.runtime import overflow_actions_by_queue, sending_settings
 from celeriac.security import message_guard_of
 from celeriac.stores.forks import ProcessLocal
@@ -221,6 +226,11 @@ class TaskMessageSender:
             add_downstream_tasks_header(message[0], message[2])
         guard = self._guard
         if guard is not None:
+            require_valid_task_before_protection(
+                {**message[0], **(options.get("headers") or {})},
+                message[2],
+                options.get("serializer") or self._serializer,
+            )
             guard.hide_argument_reprs_if_encrypted(name, message)
             producer = (
                 producer if isinstance(producer, Publisher) else EncryptingAndSigningProducer(producer, guard)

@@ -1,10 +1,12 @@
-"""Checks on outgoing tasks: size and id validation, and the encryption and signing that the plan specifies."""
+"""Checks on outgoing tasks: their validity and size, and the encryption and signing that the plan specifies."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from kombu.exceptions import EncodeError
+from kombu.exceptions import DecodeError, EncodeError
+from kombu.serialization import dumps, loads
+from kombu.utils import json
 
 from celeriac import wire
 from celeriac.compat.kombu import Producer
@@ -12,7 +14,7 @@ from celeriac.errors import SendingError
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.runtime import sending_settings
 from celeriac.security import MessageGuard
-from celeriac.worker.validation import LIMIT_BYTES, MalformedTask, require_safe_header
+from celeriac.worker.validation import LIMIT_BYTES, MalformedTask, require_safe_header, validate_task
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -84,30 +86,33 @@ class ValidatingProducer(Producer):
     ) -> Any:
         headers = {} if headers is None else headers
         is_task = wire.DEATH not in headers and ("task" in headers or is_task_message(body, headers))
-        if compression and is_task:
-            packed = super().encode(body, serializer, content_type, content_encoding)
+        if not is_task:
+            return super().encode(body, serializer, content_type, content_encoding, compression, headers)
+        if content_type:
+            # The body is already serialized, as in a replay, or it is encrypted.
+            prepared = super().encode(body, serializer, content_type, content_encoding)
+            _require_valid_id(headers)
+        else:
+            try:
+                prepared = super().encode(body, serializer)
+            except EncodeError as error:
+                _refuse_if_too_deep(error, headers)
+                raise
+            _require_valid_task(headers, body, prepared)
+        if compression:
             _check_message_size(
-                len(packed[0]), LIMIT_BYTES, headers, "when decompressed, and a worker accepts at most"
+                len(prepared[0]), LIMIT_BYTES, headers, "when decompressed, and a worker accepts at most"
             )
-            body, content_type, content_encoding = packed
-        prepared = super().encode(body, serializer, content_type, content_encoding, compression, headers)
-        if is_task:
-            if "task" in headers:
-                try:
-                    require_safe_header(headers, "id")
-                except MalformedTask as malformed:
-                    raise _malformed_task_error(headers, malformed) from malformed
-            if self.max_size_bytes is not None:
-                size = len(prepared[0])
-                for value in headers.values():  # On the hot path, and `sum` takes twice as long.
-                    if type(value) is str:
-                        size += len(value)
-                if size > self.max_size_bytes:
-                    is_republished = (
-                        headers.get("retries") or wire.GENERATION in headers or wire.HELD in headers
-                    )
-                    bound = self.max_size_bytes + (_GROWTH_BYTES if is_republished else 0)
-                    _check_message_size(size, bound, headers, "and [sending].max_size allows")
+            prepared = super().encode(prepared[0], None, prepared[1], prepared[2], compression, headers)
+        if self.max_size_bytes is not None:
+            size = len(prepared[0])
+            for value in headers.values():  # On the hot path, and `sum` takes twice as long.
+                if type(value) is str:
+                    size += len(value)
+            if size > self.max_size_bytes:
+                is_republished = headers.get("retries") or wire.GENERATION in headers or wire.HELD in headers
+                bound = self.max_size_bytes + (_GROWTH_BYTES if is_republished else 0)
+                _check_message_size(size, bound, headers, "and [sending].max_size allows")
         return prepared
 
 
@@ -127,9 +132,55 @@ def _format_mib(size_bytes: int) -> str:
     return f"{size_bytes / 2**20:.1f} MiB ({size_bytes} bytes)"
 
 
+def require_valid_task_before_protection(headers: dict[str, Any], body: Any, serializer: str) -> None:
+    """Raise `Unsendable` if workers would reject a task. Producers cannot check it once it is encrypted or signed."""
+    try:
+        content_type, content_encoding, serialized = dumps(body, serializer)
+    except EncodeError as error:
+        _refuse_if_too_deep(error, headers)
+        raise
+    _require_valid_task(headers, body, (serialized, content_type, content_encoding))
+
+
+def _require_valid_task(headers: dict[str, Any], body: Any, encoded: tuple[Any, str, str]) -> None:
+    try:
+        validate_task(headers, body, encoded[0])
+    except MalformedTask as malformed:
+        _require_valid_id(headers)
+        if not _is_valid_as_received(headers, encoded):
+            raise _malformed_task_error(headers, malformed) from malformed
+
+
+def _is_valid_as_received(headers: dict[str, Any], encoded: tuple[Any, str, str]) -> bool:
+    """Validate a task after a round trip, which turns values such as enums and lazy strings into plain ones."""
+    serialized, content_type, content_encoding = encoded
+    try:
+        payload = loads(serialized, content_type, content_encoding, accept={content_type})
+        validate_task(json.loads(json.dumps(headers)), payload, serialized)
+    except (MalformedTask, DecodeError, TypeError, ValueError, RecursionError):
+        return False
+    return True
+
+
+def _require_valid_id(headers: dict[str, Any]) -> None:
+    if "task" in headers:
+        try:
+            require_safe_header(headers, "id")
+        except MalformedTask as malformed:
+            raise _malformed_task_error(headers, malformed) from malformed
+
+
+def _refuse_if_too_deep(error: EncodeError, headers: dict[str, Any]) -> None:
+    if isinstance(error.__context__, RecursionError):
+        raise _malformed_task_error(
+            headers, MalformedTask("the body nests too deeply to be serialized")
+        ) from None
+
+
 def _malformed_task_error(headers: dict[str, Any], error: MalformedTask) -> Unsendable:
     return Unsendable(
         "SEND-007",
-        f"workers would reject the message of {headers['task']}: {error}. Nothing was sent.",
-        fix="give a task_id of 1 to 1024 characters, like str(uuid4()), or none",
+        f"workers would reject the message of {str(headers.get('task') or 'a task')[:200]}: {error}. Nothing was sent.",
+        fix="correct that argument or option: a task_id is text of 1 to 1024 characters, time limits are "
+        "seconds, and deeply nested data can be sent as a string or by reference",
     )

@@ -47,6 +47,7 @@ from celeriac.worker.validation import (
     PoisonTask,
     request_fields_for_result_backend,
     require_safe_header,
+    salvage_request_fields,
     validate_task_message,
 )
 
@@ -168,6 +169,7 @@ class Consumer(CeleryConsumer):
                     message.delivery_info["deliveries"] = counted + earlier
                 if guard is not None:
                     guard.unprotect_in_place(message)
+                    message.is_verified = True
                 handle(message)
             except connection_errors:
                 raise
@@ -187,7 +189,7 @@ class Consumer(CeleryConsumer):
 
     def on_unknown_message(self, body: Any, message: Any) -> None:
         """Dead-letter a message that has no task name."""
-        self._dead_letter_and_ack(message, "malformed", MalformedTask("the message names no task"))
+        self._fail_and_dead_letter(message, "malformed", MalformedTask("the message names no task"))
         signals.task_rejected.send(sender=self, message=message, exc=None)
 
     def on_invalid_task(self, body: Any, message: Any, exc: Exception) -> None:
@@ -199,16 +201,12 @@ class Consumer(CeleryConsumer):
             )
             self._dead_letter_and_ack(message, "poison", exc)
         else:
-            if isinstance(exc, ContentDisallowed) and _has_task_headers(message):
-                # Only the serializer is wrong, so a real caller may be waiting for the result.
-                self._store_failure_result(message.headers, exc)
-                self._fail_canvas_of_undecodable_task(message.headers, exc)
-            self._dead_letter_and_ack(message, "malformed", exc)
+            self._fail_and_dead_letter(message, "malformed", exc)
         signals.task_rejected.send(sender=self, message=message, exc=exc)
 
     def on_decode_error(self, message: Any, exc: Exception) -> None:
         """Dead-letter a message whose body cannot be decoded."""
-        self._dead_letter_and_ack(message, "malformed", exc)
+        self._fail_and_dead_letter(message, "malformed", exc)
 
     def on_unknown_task(self, body: Any, message: Any, exc: Exception) -> None:
         """Dead-letter an unregistered task, and store its failure so that callers stop waiting for it."""
@@ -224,6 +222,16 @@ class Consumer(CeleryConsumer):
         signals.task_unknown.send(
             sender=self, message=message, exc=exc, name=headers["task"], id=headers["id"]
         )
+
+    def _fail_and_dead_letter(self, message: Any, reason: str, error: Exception) -> None:
+        """Dead-letter a message that cannot run, and fail its task and its canvas so that callers stop waiting."""
+        # An unverified message could mark another sender's task as failed.
+        is_trusted = message_guard_of(self.app) is None or getattr(message, "is_verified", False)
+        if is_trusted and (fields := salvage_request_fields(message)) is not None:
+            self._store_failure_result(fields, error)
+            if "chord" not in fields:
+                self._fail_canvas_of_undecodable_task(fields, error)
+        self._dead_letter_and_ack(message, reason, error)
 
     def _store_failure_result(self, headers: dict[str, Any], error: Exception) -> None:
         """Store FAILURE for a task that will not run, and notify its errbacks, its chord and event listeners."""
@@ -264,7 +272,7 @@ class Consumer(CeleryConsumer):
         elif _lacks_task_name(message) or isinstance(error, _MALFORMED):
             self.on_invalid_task(None, message, error)
         else:
-            self._dead_letter_and_ack(message, "failed", error)
+            self._fail_and_dead_letter(message, "failed", error)
 
     def _dead_letter_and_ack(self, message: Any, reason: str, error: Exception) -> None:
         """Write a dead letter and then ack the message. Requeue it if the dead letter cannot be written."""
@@ -302,11 +310,6 @@ def _mingle_unless_broker_blocks(sync: Callable[[Any], None], consumer: Any) -> 
     except OperationalError:
         if not ALARMS.get().is_server_blocking():
             raise
-
-
-def _has_task_headers(message: Any) -> bool:
-    headers = message.headers
-    return isinstance(headers, dict) and all(isinstance(headers.get(name), str) for name in ("id", "task"))
 
 
 def _lacks_task_name(message: Any) -> bool:

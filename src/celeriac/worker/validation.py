@@ -11,6 +11,7 @@ import lzma
 import math
 import zlib
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import datetime
 from functools import lru_cache
 from types import NoneType
@@ -28,6 +29,7 @@ _MAX_NAME_CHARS = 1024
 _MAX_NESTING = 400
 
 _LIST = (list, tuple)
+_CONTAINERS = (dict, list, tuple)
 _NO_LIMITS = [None, None]
 _TEXT = frozenset({str})
 _INT = frozenset({int})
@@ -64,8 +66,15 @@ def validate_task_message(message: Any) -> None:
         MalformedTask: If the message is not a valid task.
         DecodeError, ContentDisallowed: If kombu cannot decode the body.
     """
-    payload = message.payload
-    headers = message.headers
+    validate_task(message.headers, message.payload, message.body)
+
+
+def validate_task(headers: Mapping[str, Any], payload: Any, body: object) -> None:
+    """Validate a task's headers and its payload, whose serialized form is `body`.
+
+    Raises:
+        MalformedTask: If they are not a valid task.
+    """
     if type(payload) is dict:
         _check_header_fields({**payload, **headers})
         _check_argument_types(payload.get("args", ()), payload.get("kwargs", {}))
@@ -80,7 +89,7 @@ def validate_task_message(message: Any) -> None:
             if not isinstance(canvas, dict):
                 raise MalformedTask(f"the canvas is {_type_name(canvas)}, not an object")
             _check_canvas(canvas)
-    _check_nesting_depth(message.body, payload)
+    _check_nesting_depth(body, payload)
 
 
 def request_fields_for_result_backend(message: Any) -> dict[str, Any]:
@@ -89,6 +98,39 @@ def request_fields_for_result_backend(message: Any) -> dict[str, Any]:
     if isinstance(payload, dict):
         return {**payload, **message.headers, **message.properties}
     return {**message.headers, **(payload[2] or {}), **message.properties}
+
+
+def salvage_request_fields(message: Any) -> dict[str, Any] | None:
+    """Return the valid fields of a rejected message that are needed to report its failure.
+
+    The canvas fields are included only if all of them are valid. Without a valid task id, the result is None.
+    """
+    try:
+        payload = message.payload
+    except Exception:  # Each serializer and decompressor has its own exception classes.
+        payload = None
+    headers = message.headers if isinstance(message.headers, dict) else {}
+    canvas = payload[2] if isinstance(payload, _LIST) and len(payload) == 3 else None
+    if isinstance(payload, dict) and "task" not in headers:
+        headers, canvas = {**payload, **headers}, payload
+    fields = {
+        name: value
+        for name, value in headers.items()
+        if str(name).startswith(("celeriac-", "x-celeriac-")) or type(value) in _HEADERS.get(name, ())
+    }
+    for name in ("id", "task"):
+        with suppress(MalformedTask):
+            require_safe_header(headers, name)
+            fields[name] = headers[name]
+    # The rpc backend sends the result to this address.
+    for name in ("reply_to", "correlation_id"):
+        if type(address := message.properties.get(name)) is str:
+            fields[name] = address
+    if isinstance(canvas, dict):
+        with suppress(MalformedTask):
+            _check_canvas(canvas)
+            fields |= {name: canvas.get(name) for name in ("errbacks", "chain", "chord")}
+    return {"task": "?", **fields} if "id" in fields else None
 
 
 def require_safe_header(headers: Mapping[str, Any], field: str) -> None:
@@ -188,25 +230,30 @@ def _is_signature(value: Any) -> bool:
     return isinstance(value, dict) and type(value.get("task")) is str
 
 
-def _check_nesting_depth(body: Any, payload: Any) -> None:
-    if isinstance(body, bytes) and (len(body) <= _MAX_NESTING or _has_too_few_brackets_to_nest_deeply(body)):
+def _check_nesting_depth(body: object, payload: Any) -> None:
+    if isinstance(body, bytes | str) and (
+        len(body) <= _MAX_NESTING or _has_too_few_brackets_to_nest_deeply(body)
+    ):
         return
     level, depth = [payload], 0
     while level:
         depth += 1
         if depth > _MAX_NESTING:
             raise MalformedTask(f"the body nests more than {_MAX_NESTING} levels")
+        # A pickle can refer to one container many times, which would multiply the size of each level.
         level = [
-            inner
-            for value in level
-            for inner in (value.values() if isinstance(value, dict) else value)
-            if isinstance(inner, dict | list | tuple)
+            *{
+                id(inner): inner
+                for value in level
+                for inner in (value.values() if isinstance(value, dict) else value)
+                if isinstance(inner, _CONTAINERS)
+            }.values()
         ]
 
 
-def _has_too_few_brackets_to_nest_deeply(body: bytes) -> bool:
+def _has_too_few_brackets_to_nest_deeply(body: Any) -> bool:
     """Return whether a body has too few brackets to nest deeply. `find` is 50 times faster here than `count`."""
-    for bracket in (b"[", b"{"):
+    for bracket in ("[", "{") if isinstance(body, str) else (b"[", b"{"):
         index = -1
         for _ in range(_MAX_NESTING // 2 + 1):
             index = body.find(bracket, index + 1)

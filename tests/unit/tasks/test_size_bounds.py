@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import datetime, timedelta, timezone
+from enum import StrEnum
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -12,9 +15,11 @@ from celery import Celery, chain, chord, group
 from kombu.exceptions import EncodeError
 
 from celeriac import Plan, create_app, send_many, wire
-from celeriac.plan import Queue, Sending
+from celeriac.plan import Queue, Security, Sending
 from celeriac.publish.shared import SharedPublisher
 from celeriac.publish.validation import Unsendable
+from celeriac.security.encryption import new_key
+from celeriac.worker.validation import validate_task_message
 
 LARGE = "x" * 5000
 
@@ -84,3 +89,46 @@ def test_message_too_large_to_decompress_is_rejected(app: Celery) -> None:
 def test_an_id_that_no_worker_could_read_is_refused(app: Celery, task_id: Any) -> None:
     with pytest.raises(Unsendable, match="SEND-007"):
         app.send_task("shop.add", task_id=task_id)
+
+
+def nested(levels: int) -> list[Any]:
+    value: list[Any] = []
+    for _ in range(levels):
+        value = [value]
+    return value
+
+
+INVALID_CALLS: dict[str, dict[str, Any]] = {
+    "deep arguments": {"args": (nested(500),)},
+    "deep and compressed": {"kwargs": {"x": nested(500)}, "compression": "gzip"},
+    "too deep to serialize": {"args": (nested(100_000),)},
+    "time limit as text": {"time_limit": "30"},
+    "negative time limit": {"soft_time_limit": -1},
+    "negative retries": {"retries": -1},
+    "eta out of range": {"eta": datetime.max.replace(tzinfo=timezone(timedelta(hours=-14)))},
+    "shadow is a number": {"shadow": 7},
+    "callback is a name": {"link": "shop.add"},
+    "header of the wrong type": {"headers": {"root_id": ["x"]}},
+}
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True], ids=["plain", "encrypted"])
+@pytest.mark.parametrize("call", INVALID_CALLS)
+def test_task_that_workers_would_reject_is_refused(tmp_path: Path, call: str, is_encrypted: bool) -> None:
+    security = Security(encrypt=True, keys=new_key()) if is_encrypted else Security()
+    app = create_app(Plan(folder=tmp_path, queues={"default": Queue()}, security=security))
+
+    @app.task(shared=False)
+    def add(x: Any = 0) -> None: ...
+
+    with pytest.raises(Unsendable, match="SEND-007"):
+        add.apply_async(**INVALID_CALLS[call])
+    with app.connection_for_read() as connection:
+        assert connection.default_channel.basic_get("default") is None
+
+
+def test_values_that_become_valid_when_serialized_are_sent(app: Celery) -> None:
+    label = StrEnum("Label", ["shown"]).shown
+    app.send_task("shop.add", (nested(390),), {label: 1}, shadow=label, time_limit=HTTPStatus.OK)
+    with app.connection_for_read() as connection:
+        validate_task_message(connection.default_channel.basic_get("default"))
