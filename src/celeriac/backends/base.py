@@ -54,6 +54,7 @@ class ResultBackend(Backend):
     place: str
     #: Whether the chord store can write a part's result in the transaction that counts the part.
     stores_result_with_part = False
+    expires: float | None
 
     def write(self, outcomes: list[PendingResultWrite]) -> None:
         """Store outcomes atomically and in order, skipping those that the rules in `order` reject."""
@@ -74,8 +75,10 @@ class ResultBackend(Backend):
             self.always_retry = True
         if not conf.value_set_for("result_backend_max_retries"):
             self.max_retries = 10
-        # Celery's backends may have truncated the value to whole seconds.
-        self.expires = _to_seconds(conf.get("result_expires"))
+        configured = _to_seconds(conf.get("result_expires"))
+        # Celery's Redis backend truncates to whole seconds, which turns half a second into no expiry.
+        is_truncated = configured is not None and self.expires == int(configured)
+        self.expires = configured if is_truncated else _to_seconds(self.expires)
         failure_expires = conf.get("result_failure_expires")
         self.failure_expires = self.expires if failure_expires is None else _to_seconds(failure_expires)
 
@@ -325,7 +328,8 @@ class ResultBackend(Backend):
         payload = self.serialize_result_record(task_id, result, state, traceback, request)
         if compression and compression != NO_COMPRESSION:
             payload = compress_result(payload, compression)
-        return EncodedResult(str_to_bytes(payload), keep_s or None)
+        # psycopg rejects a list that mixes integers and floats.
+        return EncodedResult(str_to_bytes(payload), float(keep_s) if keep_s else None)
 
     def substitute_for_unstorable(
         self, outcome: PendingResultWrite, refusal: Exception
@@ -354,5 +358,8 @@ class ResultBackend(Backend):
 
 
 def _to_seconds(span: timedelta | float | None) -> float | None:
-    # Always return a float, because psycopg rejects a list that mixes integers and floats.
-    return span.total_seconds() if isinstance(span, timedelta) else None if span is None else float(span)
+    """Convert a lifetime to seconds. Whole seconds are an int, which Celery's own Redis commands require."""
+    if span is None:
+        return None
+    seconds = span.total_seconds() if isinstance(span, timedelta) else float(span)
+    return int(seconds) if seconds.is_integer() else seconds

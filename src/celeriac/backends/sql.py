@@ -23,6 +23,7 @@ from celeriac.backends.sql_tables import (
     unexpired_condition,
     write_decision_parameters,
 )
+from celeriac.backends.sql_values import SqlKeyValueMixin
 from celeriac.backends.waiting import WaitingBackend
 from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.errors import ResultsError
@@ -38,7 +39,7 @@ _PRUNE_FOR_S = 0.02
 
 
 @honor_overrides_of_aliases
-class SqlBackend(WaitingBackend, ChordBackend):
+class SqlBackend(WaitingBackend, ChordBackend, SqlKeyValueMixin):
     """A result backend on Celeriac's own tables.
 
     Results expire after `result_expires`, and failures after `result_failure_expires`. Reads never return expired rows.

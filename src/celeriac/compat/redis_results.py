@@ -349,6 +349,13 @@ class RedisBackend(LightweightPendingResultsMixin, stock.RedisBackend):
     def _create_client(self, **params: Any) -> Any:
         return self.connect(params)
 
+    def store_value(self, key: Any, value: Any, expires_s: float | None) -> None:
+        """Store and publish the value that was passed to `set`."""
+        raise NotImplementedError
+
+    def _set(self, key: Any, value: Any, expires: float | None = None) -> None:
+        self.store_value(key, value, self.expires if expires is None else expires)
+
     def wait_for_results(self, result: Any, **waiting: Any) -> Any:
         """Wait for a result or a group, yielding after each poll."""
         return super()._wait_for_pending(result, **waiting)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import time
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
+from datetime import timedelta
 from functools import cached_property
 from types import MappingProxyType
 from typing import Any
@@ -210,6 +212,23 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
         with translating_errors():
             return super().mget(keys)
 
+    def store_value(self, key: Any, value: Any, expires_s: float | None) -> None:
+        """Store and publish a value. Celery's own command accepts only whole seconds."""
+        BUFFER.flush()
+        with self.client.pipeline() as pipeline:
+            pipeline.set(key, value, px=_to_milliseconds(expires_s) if expires_s else None)
+            pipeline.publish(key, value)
+            pipeline.execute()
+
+    def expire(self, key: Any, value: float | timedelta) -> bool:
+        """Set a key's lifetime, and return whether the key exists."""
+        BUFFER.flush()
+        return bool(self.client.pexpire(key, _to_milliseconds(value)))
+
+    def delete(self, key: Any) -> None:
+        BUFFER.flush()
+        super().delete(key)
+
     def forget(self, task_id: str) -> None:
         """Delete a result."""
         BUFFER.flush()
@@ -316,6 +335,10 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
     # The names of earlier releases.
     standing = check_write_allowed
     part_payload = encode_part_outcome
+
+
+def _to_milliseconds(span: float | timedelta) -> int:
+    return math.ceil(1000 * (span.total_seconds() if isinstance(span, timedelta) else span))
 
 
 class TlsRedisBackend(RedisBackend):
