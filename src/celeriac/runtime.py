@@ -132,6 +132,12 @@ def runtime_of(app: Celery) -> Runtime:
     return runtime
 
 
+def flow_of(app: Celery) -> FlowControl | None:
+    """Return the app's flow control, or None if it has no plan."""
+    runtime: Runtime | None = getattr(app, "celeriac", None)
+    return None if runtime is None else runtime.gate
+
+
 def release_tasks_waiting_on_ended_task(
     app: Celery, headers: Mapping[str, Any], how: Literal["failed", "revoked"]
 ) -> None:

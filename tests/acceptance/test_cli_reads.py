@@ -168,6 +168,11 @@ def test_invalid_send_exits_with_code_2(shop, words, code):
     assert "Traceback" not in refused.stderr
 
 
+def test_send_is_recorded_in_the_audit_log(shop):
+    task_id = send(shop, "shop.add", "1", "2")
+    assert f"sent {task_id}" in shop.celeriac("audit", "--json").stdout
+
+
 def test_unregistered_task_can_be_sent_on_request(shop):
     task_id = send(shop, "elsewhere.task", "--unchecked")
     assert why(shop, task_id)["verdict"] == "waiting"

@@ -12,7 +12,17 @@ from pathlib import Path
 
 import pytest
 from simulation.bugs import BUGS
-from simulation.scenario import ACTIONS, FAULTS, FEATURES, HAND_OFF_FAULTS, PAIRS, Act, Fault, generate
+from simulation.scenario import (
+    ACTIONS,
+    FAULTS,
+    FEATURES,
+    FIRST_SEED_WITH_SENDERS,
+    HAND_OFF_FAULTS,
+    PAIRS,
+    Act,
+    Fault,
+    generate,
+)
 
 HERE = Path(__file__).parent
 #: The coordination store. With "postgres-broker", the broker and the results are in the same database.
@@ -117,6 +127,13 @@ def test_a_fault_at_every_third_hand_off_keeps_the_guarantees(simulate):
 
 def test_only_the_dependent_of_a_call_that_left_no_outcome_fails(simulate):
     assert_no_violations("redis", simulate("redis", "concurrency+limit/late dependent"))
+
+
+def test_every_sender_keeps_the_guarantees(simulate):
+    policies = ("concurrency+rate", "limit+join", "limit+again", "concurrency+batch", "rate+debounce")
+    names = [f"{pair}/every sender" for pair in policies]
+    seeds = range(FIRST_SEED_WITH_SENDERS, FIRST_SEED_WITH_SENDERS + 4)
+    assert_no_violations("redis", simulate("redis", *names, *seeds))
 
 
 def test_a_seed_always_gives_the_same_history(simulate):

@@ -20,6 +20,9 @@ from celeriac.redaction import shell_quote
 if TYPE_CHECKING:
     from celery import Celery
 
+    from celeriac.control.submitting import TaskCall
+    from celeriac.plan import Plan
+
 
 _FOREVER = float("inf")
 _NEGATIVE_NUMBER = re.compile(r"-(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?")
@@ -83,20 +86,15 @@ def send_command(
 
     Exits with 1 if the task failed or did not finish in time.
     """
+    from celeriac.control.submitting import TaskCall
+
     app = project.app(with_tasks=True)
-    options = {"queue": queue, "countdown": countdown, "priority": priority}
-    send_options = {name: value for name, value in options.items() if value is not None}
     if wait is not None:
         require_result_storage(app, task)
+    options = {"countdown": countdown, "priority": priority}
+    call = TaskCall(task, [parse_json_or_text(text) for text in args], parse_kwargs(kwargs), queue, options)
     try:
-        sent = send_task(
-            app,
-            task,
-            [parse_json_or_text(text) for text in args],
-            parse_kwargs(kwargs),
-            send_options,
-            unchecked=unchecked,
-        )
+        sent = send_task(project.plan, app, call, unchecked=unchecked)
     except CommandError as error:
         if error.code != "UP-022" or wait in (None, _FOREVER):
             raise
@@ -135,39 +133,34 @@ def parse_kwargs(pairs: Sequence[str]) -> dict[str, Any]:
     return kwargs
 
 
-def send_task(
-    app: Celery,
-    task: str,
-    args: list[Any],
-    kwargs: dict[str, Any],
-    options: dict[str, Any],
-    *,
-    unchecked: bool,
-) -> Any:
+def send_task(plan: Plan, app: Celery, call: TaskCall, *, unchecked: bool) -> Any:
     """Send a task and return its `AsyncResult`.
 
     Raises:
         CommandError: UP-021 if the task is not registered, or UP-022 if it does not accept the arguments.
         SuperviseError: If the broker or the result backend is unreachable.
     """
-    registered_task = app.tasks.get(task)
-    if registered_task is None and not unchecked:
-        task_names = sorted(name for name in app.tasks if not name.startswith("celery."))
-        close = closest_match(task, task_names)
+    from kombu.exceptions import OperationalError
+
+    from celeriac.control.submitting import app_task_names, submit
+
+    task = call.task
+
+    def require_registered_task() -> None:
+        if unchecked or task in app.tasks:
+            return
+        close = closest_match(task, app_task_names(app))
         raise CommandError(
             "UP-021",
             f'there is no task "{task}"',
-            known=task_names,
+            known=app_task_names(app),
             fix=f'send "{close}", or add --unchecked'
             if close
             else "import its module in the plan, or add --unchecked",
         )
-    from kombu.exceptions import OperationalError
 
     try:
-        if registered_task is None:
-            return app.send_task(task, args, kwargs, **options)
-        return registered_task.apply_async(args, kwargs, **options)
+        return submit(plan, app, call, require_registered_task)
     except CeleriacError:
         raise
     except (OperationalError, OSError, RuntimeError) as error:

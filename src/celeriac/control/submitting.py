@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celeriac.compat.sending import describe_argument_mismatch
@@ -12,6 +12,7 @@ from celeriac.plan import Plan
 
 if TYPE_CHECKING:
     from celery import Celery
+    from celery.result import AsyncResult
 
 
 class TaskCall(NamedTuple):
@@ -38,13 +39,34 @@ def send_new_task(plan: Plan, app: Celery, call: TaskCall, countdown_s: float | 
     Raises:
         ConsoleError: If the task or the queue is unknown, or the task does not accept the arguments.
     """
+    call = call._replace(options={**call.options, "countdown": countdown_s})
+    return str(submit(plan, app, call, lambda: _validate_call(plan, app, call)).id)
+
+
+def submit(plan: Plan, app: Celery, call: TaskCall, validate: Callable[[], None]) -> AsyncResult:
+    """Send a task as the current user, and record that in the audit log.
+
+    Args:
+        plan: The plan.
+        app: The Celery app. A task that it has not registered is sent by name.
+        call: The task, its arguments and its options. Options that are None are left out.
+        validate: Raises the interface's error for an invalid call. The attempt is recorded too.
+    """
     with audited_action(plan, "enqueue", call.task) as entry:
-        task_id = _validate_and_send_task(plan, app, call, countdown_s)
-        entry.outcome = f"sent {task_id}"
-        return task_id
+        validate()
+        options = {**call.options, "queue": call.queue}
+        given = {name: value for name, value in options.items() if value is not None}
+        task = app.tasks.get(call.task)
+        result: AsyncResult = (
+            app.send_task(call.task, call.args, call.kwargs, **given)
+            if task is None
+            else task.apply_async(call.args, call.kwargs, **given)
+        )
+        entry.outcome = f"sent {result.id}"
+        return result
 
 
-def _validate_and_send_task(plan: Plan, app: Celery, call: TaskCall, countdown_s: float | None) -> str:
+def _validate_call(plan: Plan, app: Celery, call: TaskCall) -> None:
     if call.queue is not None and plan.queues and call.queue not in plan.queues:
         raise ConsoleError(
             "CONSOLE-043",
@@ -67,6 +89,3 @@ def _validate_and_send_task(plan: Plan, app: Celery, call: TaskCall, countdown_s
             f"{call.task} does not accept these arguments: {problem}.",
             fix="correct the arguments",
         )
-    options = {**call.options, "queue": call.queue, "countdown": countdown_s}
-    given = {name: value for name, value in options.items() if value is not None}
-    return str(task.apply_async(call.args, call.kwargs, **given).id)

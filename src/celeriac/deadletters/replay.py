@@ -40,7 +40,7 @@ CLAIM_TIMEOUT_S = 30.0
 #: How long deduplication is relied on. The brokers retain keys for 30 days.
 DEDUPLICATION_WINDOW_S = 7 * 86400.0
 _BATCH_SIZE = 100
-_OMITTED_HEADERS = (wire.DEATH, wire.ONCE, wire.CHORD)
+_OMITTED_HEADERS = (wire.DEATH, wire.ONCE, wire.CHORD, wire.BLOCKED, wire.RESERVED)
 #: Errors after which the message has certainly not been sent.
 _NOT_SENT_ERRORS = (QueueFull, EncodeError, LetterError, SecurityError, TypeError, ValueError)
 
@@ -265,7 +265,7 @@ class DeadLetterReplayer:
     def _publish_message_batch(self, messages: dict[str, RawMessage], token: str) -> dict[str, LetterError]:
         """Publish messages as one batch. Return an error for each letter that failed."""
         try:
-            self._publisher.publish_all(list(messages.values()))
+            self._publisher.send_all(list(messages.values()))
         except _NOT_SENT_ERRORS as error:
             if len(messages) == 1:
                 return {

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
-from functools import cached_property
+from functools import partial
 from typing import Any, TypeVar
 
 from celeriac import wire
@@ -38,7 +38,7 @@ from celeriac.flow.unique import UniqueTaskCoordinator
 from celeriac.flow.worker_limits import is_any_worker_sweeping_store
 from celeriac.publish.batching import EncodedMessage
 from celeriac.publish.errors import PartlySent
-from celeriac.publish.publisher import BrokerSendAttempt, CallMerged
+from celeriac.publish.publisher import ATTEMPTS_PER_DEADLINE, BrokerSendAttempt, CallMerged
 
 T = TypeVar("T")
 _FULL_POLL_S = 0.1
@@ -51,10 +51,12 @@ class _SendProgress:
 
     Attributes:
         accepted: The ids of the calls that will run.
+        give_up_at: The send's deadline, on the monotonic clock.
     """
 
     def __init__(self, delivery: BrokerSendAttempt) -> None:
         self._delivery = delivery
+        self.give_up_at = delivery.give_up_at
         self.accepted: list[str] = []
         self._in_doubt: list[str] = []
         self._unconfirmed: list[EncodedMessage] = []
@@ -142,6 +144,11 @@ class FlowAdmission:
         self._dependencies = dependencies
         self._unique = unique
         self._deadline_s = context.plan.sending.deadline.total_seconds()
+        # A file does not stop responding, but a busy machine can keep it locked for seconds.
+        is_file = context.store_is_sqlite_file
+        self._runner = StoreTimeoutRunner(self._deadline_s * (0.9 if is_file else 0.5), is_file=is_file)
+        #: The end of a deadline is left to the broker, which takes the messages if the store does not respond.
+        self._broker_share_s = self._deadline_s * (0.1 if is_file else 1 / ATTEMPTS_PER_DEADLINE)
         self._last_position_us = 0
         queues = context.plan.queues.items()
         self.bounded_queues = frozenset(name for name, queue in queues if queue.max_length is not None)
@@ -149,7 +156,11 @@ class FlowAdmission:
         self._next_blocked_check = 0.0
 
     def add_flow_headers_and_claim_uniqueness(
-        self, headers: dict[str, Any], properties: dict[str, Any], unsent: Callable[[str], bool] | None
+        self,
+        headers: dict[str, Any],
+        properties: dict[str, Any],
+        unsent: Callable[[str], bool] | None,
+        give_up_at: float,
     ) -> tuple[dict[str, Any] | None, CallMerged | None]:
         """Add a call's flow-control headers, and claim it if it is unique."""
         if has_flow_headers_of_another_task(headers):
@@ -181,14 +192,15 @@ class FlowAdmission:
             decision = self._run_with_store_deadline(
                 lambda: self._unique.request_claim(
                     snapshot, lambda item: unsent(item.task_id), self._deadline_s / 4
-                )
+                ),
+                give_up_at - self._broker_share_s,
             )
         except Exception as error:  # The result backend is involved too. Duplicates still run one at a time.
             emit("flow", "limit.blind", task=task, error=str(error))
             return headers, None
         return _apply_duplicate_decision(decision, headers, properties)
 
-    def release_unsent_calls(self, messages: Sequence[Headers]) -> None:
+    def release_unsent_calls(self, messages: Sequence[Headers], give_up_at: float) -> None:
         """Release the claims and reservations of calls that were not sent."""
 
         def release_claims_and_reservations() -> None:
@@ -202,9 +214,9 @@ class FlowAdmission:
         if messages and self._is_store_visible_to_workers(messages):
             # Both are only hints: the next call takes over an unconfirmed claim, and a reservation expires.
             with suppress(CoordinationError):
-                self._run_with_store_deadline(release_claims_and_reservations, len(messages))
+                self._run_with_store_deadline(release_claims_and_reservations, give_up_at, len(messages))
 
-    def bounded_queue_has_blocked_tasks(self, messages: Sequence[EncodedMessage]) -> bool:
+    def bounded_queue_has_blocked_tasks(self, messages: Sequence[EncodedMessage], give_up_at: float) -> bool:
         """Return whether one of these messages goes to a queue whose blocked tasks count against its `max_length`."""
         queues = {
             item.queue
@@ -216,7 +228,9 @@ class FlowAdmission:
                 # The reader neither creates the store nor imports its driver.
                 reader = self._context.steering.reader.get()
                 labels = (
-                    self._run_with_store_deadline(self._blocked_group_labels)
+                    self._run_with_store_deadline(
+                        self._blocked_group_labels, give_up_at - self._broker_share_s
+                    )
                     if reader.may_have_permit_queues()
                     else []
                 )
@@ -238,20 +252,24 @@ class FlowAdmission:
         others = [message for message in messages if message.headers.get(wire.MERGE) != "held"]
         progress = _SendProgress(delivery)
         try:
-            routing = self._reserve_permits_and_route(self._enforce_queue_max_length(others, progress))
+            routing = self._reserve_permits_and_route(
+                self._enforce_queue_max_length(others, progress), progress
+            )
             progress.publish(routing.ready)
             self._park_blocked_messages(routing, progress)
-            self._confirm_uniqueness_claims(progress.pop_newly_accepted_messages())
+            self._confirm_uniqueness_claims(progress)
             self._store_duplicates_in_claims(held, progress)
         except Exception as error:
-            self._confirm_uniqueness_claims(progress.pop_newly_accepted_messages())
+            self._confirm_uniqueness_claims(progress)
             unsent = progress.unsent_messages(messages)
-            self.release_unsent_calls([message.headers for message in unsent])
-            if (partial := progress.partial_send_error(error, unsent)) is not None:
-                raise partial from error
+            self.release_unsent_calls([message.headers for message in unsent], progress.give_up_at)
+            if (partly_sent := progress.partial_send_error(error, unsent)) is not None:
+                raise partly_sent from error
             raise
 
-    def _reserve_permits_and_route(self, messages: Sequence[EncodedMessage]) -> ReadyAndBlockedMessages:
+    def _reserve_permits_and_route(
+        self, messages: Sequence[EncodedMessage], progress: _SendProgress
+    ) -> ReadyAndBlockedMessages:
         # The helper thread gets copies, because it may still be changing them after a timeout.
         copies = [message._replace(headers=dict(message.headers)) for message in messages]
 
@@ -261,7 +279,9 @@ class FlowAdmission:
 
         try:
             routing = (
-                self._run_with_store_deadline(reserve_permits_in_store, len(messages))
+                self._run_with_store_deadline(
+                    reserve_permits_in_store, progress.give_up_at - self._broker_share_s, len(messages)
+                )
                 if messages
                 else ReadyAndBlockedMessages()
             )
@@ -280,10 +300,12 @@ class FlowAdmission:
             blocked._replace(message=with_deduplication_key(blocked.message)) for blocked in routing.blocked
         ]
         is_new = not any(_is_retry_or_deferral(message.headers) for message in messages)
-        was_skipping = self._store_timeout_runner.is_skipping_store_after_timeout
+        was_skipping = self._runner.is_skipping
         try:
             handoffs = self._run_with_store_deadline(
-                lambda: self._dispatcher.park_blocked_messages(blocked, is_new=is_new), len(blocked)
+                lambda: self._dispatcher.park_blocked_messages(blocked, is_new=is_new),
+                progress.give_up_at - self._broker_share_s,
+                len(blocked),
             )
         except CoordinationError as error:
             self._log_store_outage_or_raise(messages, error)
@@ -295,7 +317,10 @@ class FlowAdmission:
         else:
             progress.mark_messages_accepted(messages)
             self._queues_with_blocked.update(message.queue for message in messages)
-            self._dispatcher.publish_released_tasks(handoffs)
+            if handoffs:
+                with suppress(CoordinationError):  # The sweeper completes them.
+                    publish = partial(self._dispatcher.publish_released_tasks, handoffs)
+                    self._run_with_store_deadline(publish, progress.give_up_at, len(handoffs))
 
     def _store_duplicates_in_claims(
         self, messages: Sequence[EncodedMessage], progress: _SendProgress
@@ -304,12 +329,13 @@ class FlowAdmission:
             copy = message._replace(headers=dict(message.headers))
             try:
                 if self._run_with_store_deadline(
-                    lambda copy=copy: self._unique.store_duplicate_call_in_claim(copy)  # type: ignore[misc]
+                    partial(self._unique.store_duplicate_call_in_claim, copy),
+                    progress.give_up_at - self._broker_share_s,
                 ):
                     progress.accepted.append(message.headers["id"])
                     self._queues_with_blocked.add(message.queue)
                     continue
-                routing = self._reserve_permits_and_route([copy])
+                routing = self._reserve_permits_and_route([copy], progress)
             except CoordinationError as error:
                 self._log_store_outage_or_raise([message], error)
                 message.headers[wire.MERGE] = "claimed"
@@ -319,17 +345,19 @@ class FlowAdmission:
                 message.headers.update(copy.headers)
                 progress.publish(routing.ready)
                 self._park_blocked_messages(routing, progress)
-                self._confirm_uniqueness_claims(progress.pop_newly_accepted_messages())
+                self._confirm_uniqueness_claims(progress)
 
-    def _confirm_uniqueness_claims(self, messages: Sequence[EncodedMessage]) -> None:
+    def _confirm_uniqueness_claims(self, progress: _SendProgress) -> None:
         def confirm_published_claims() -> None:
             for message in unique:
                 self._unique.confirm_published(message)
 
-        unique = [message for message in messages if wire.EQUAL in message.headers]
+        unique = [
+            message for message in progress.pop_newly_accepted_messages() if wire.EQUAL in message.headers
+        ]
         if unique:
             try:
-                self._run_with_store_deadline(confirm_published_claims, len(unique))
+                self._run_with_store_deadline(confirm_published_claims, progress.give_up_at, len(unique))
             except CoordinationError as error:
                 emit("flow", "limit.blind", task=unique[0].headers["task"], error=error.message)
 
@@ -343,9 +371,10 @@ class FlowAdmission:
             max_length = queues[name].max_length if name in queues else None
             if max_length is None:
                 continue
-            give_up_at = time.monotonic() + (self._deadline_s if queues[name].when_full == "block" else 0)
+            ends_at = min(progress.give_up_at, time.monotonic() + self._deadline_s)
+            give_up_at = ends_at if queues[name].when_full == "block" else 0
             while (
-                length := self._count_blocked_and_ready_tasks(name)
+                length := self._count_blocked_and_ready_tasks(name, ends_at - self._broker_share_s)
             ) + count > max_length and time.monotonic() < give_up_at:
                 time.sleep(_FULL_POLL_S)
             if length + count > max_length:
@@ -359,7 +388,7 @@ class FlowAdmission:
                 messages = progress.handle_full_queue(full, messages)
         return messages
 
-    def _count_blocked_and_ready_tasks(self, queue: str) -> int:
+    def _count_blocked_and_ready_tasks(self, queue: str, give_up_at: float) -> int:
         def read_task_count() -> int:
             own = [
                 label
@@ -371,7 +400,7 @@ class FlowAdmission:
             )
 
         try:
-            return self._run_with_store_deadline(read_task_count)
+            return self._run_with_store_deadline(read_task_count, give_up_at)
         except CoordinationError:
             return 0  # The broker still enforces the bound on ready tasks.
 
@@ -401,16 +430,9 @@ class FlowAdmission:
             # A deferred task would come straight back to the worker, which sends it with a delay instead.
             raise error
 
-    def _run_with_store_deadline(self, operation: Callable[[], T], messages: int = 1) -> T:
-        _ = self._context.store  # Importing the driver does not count against the deadline.
-        return self._store_timeout_runner.run_with_timeout(operation, messages)
-
-    @cached_property
-    def _store_timeout_runner(self) -> StoreTimeoutRunner:
-        if self._context.store_is_sqlite_file:
-            # A file does not stop responding, but a busy machine can keep it locked for seconds.
-            return StoreTimeoutRunner(self._deadline_s * 0.9, is_file=True)
-        return StoreTimeoutRunner(self._deadline_s / 2)  # The other half is the broker's.
+    def _run_with_store_deadline(self, operation: Callable[[], T], give_up_at: float, messages: int = 1) -> T:
+        _ = self._context.store  # Importing the driver does not count against the operation's timeout.
+        return self._runner.run(operation, give_up_at, messages)
 
 
 def _apply_duplicate_decision(

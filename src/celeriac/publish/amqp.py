@@ -6,7 +6,7 @@ import threading
 import weakref
 from collections.abc import Callable
 from contextvars import copy_context
-from functools import cached_property  # kombu's is ten times slower to read, which is done for each task
+from functools import cached_property, partial  # kombu's cached_property is ten times slower to read
 from operator import call
 from typing import Any
 
@@ -14,6 +14,7 @@ import msgspec
 from celery import current_task, signals
 from celery.app.amqp import Queues as CeleryQueues
 from kombu.common import Broadcast
+from kombu.connection import Connection
 from kombu.entity import Exchange, Queue
 
 from celeriac import wire
@@ -99,24 +100,16 @@ class AMQP(compat.AMQP):
         blocking = {
             name for name, when_full in overflow_actions_by_queue(app).items() if when_full == "block"
         }
-        admission = runtime.gate.admission if runtime is not None and runtime.gate is not None else None
-        return ProducerPool(
-            connections,
-            limit,
-            deadline_s,
-            fallback,
-            blocking,
-            message_guard_of(app),
-            self.max_size_bytes,
-            admission,
-        )
+        create = partial(Publisher, app, deadline_s=deadline_s, fallback=fallback, blocking=blocking)
+        return ProducerPool(connections, limit, deadline_s, create)
 
     def Producer(  # type: ignore[override]  # noqa: N802 - Celery's name
-        self, *args: Any, **kwargs: Any
+        self, channel: Any, *args: Any, **kwargs: Any
     ) -> ValidatingProducer:
-        """Create a kombu producer that enforces the message size limit."""
-        producer = ValidatingProducer(*args, **kwargs)
+        """Create a kombu producer that enforces the message size limit. Celery's beat sends with one of these."""
+        producer = ValidatingProducer(channel, *args, **kwargs)
         producer.max_size_bytes = self.max_size_bytes
+        producer.owns_channel = isinstance(channel, Connection)
         return producer
 
     @property
@@ -217,6 +210,11 @@ class TaskMessageSender:
 
         `options` holds the other options of Celery's sender, and unknown ones become properties.
         """
+        if not isinstance(producer, Publisher) and self._belongs_in_pool(
+            producer, options.get("headers") or {}
+        ):
+            with self._amqp.app.producer_or_acquire() as publisher:
+                return self(publisher, name, message, exchange, routing_key, queue, **options)
         if "after" in options:
             options["headers"] = {
                 **(options.get("headers") or {}),
@@ -294,6 +292,18 @@ class TaskMessageSender:
             done=on_published,
             **properties,
         )
+
+    def _belongs_in_pool(self, producer: Any, headers: dict[str, Any]) -> bool:
+        """Return whether a scheduled or limited task comes with a producer that only stands for the app's broker.
+
+        Celery's beat and `connection=` create such producers. A caller's own channel may be in a transaction.
+        """
+        if wire.KEY not in headers and "celery_beat_task" not in headers:
+            return False
+        if not (isinstance(producer, ValidatingProducer) and producer.owns_channel):
+            return False
+        own = self._amqp.producer_pool.connections.connection
+        return bool(producer.connection.as_uri(include_password=True) == own.as_uri(include_password=True))
 
     def _resolve_route(
         self, exchange: Any, routing_key: str | None, queue: Any, options: dict[str, Any]

@@ -15,7 +15,7 @@ from celeriac.publish.confirmed import PartlyRejected
 from celeriac.publish.publisher import Publisher
 from celeriac.publish.shared import RaisingFallback, create_publishing_connection
 from celeriac.publish.spool import Spool, SpoolRecord, UnreadableRecord, decode_messages_from_record
-from celeriac.runtime import runtime_of, sending_settings
+from celeriac.runtime import sending_settings
 from celeriac.stores.loops import BackgroundLoop
 
 if TYPE_CHECKING:
@@ -160,12 +160,11 @@ def make_stored_message_sender(app: Any) -> StoredMessageSender:
     """Return a `StoredMessageSender` for the app, with its own connection."""
     deadline_s = sending_settings(app).deadline.total_seconds()
     publisher = Publisher(
+        app,
         create_publishing_connection(app, deadline_s, room_s=_FULL_QUEUE_WAIT_S),
         deadline_s,
         _RaiseOutageFallback(),
     )
-    flow = runtime_of(app).gate
-    publisher.admission = None if flow is None else flow.admission
     return StoredMessageSender(publisher, connection_capabilities(publisher.connection).stores_once)
 
 

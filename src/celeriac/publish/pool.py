@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import math
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from kombu.connection import ConnectionPool
+from kombu.exceptions import LimitExceeded
 
 from celeriac.compat.canvas import is_called_while_sending_group
 from celeriac.compat.kombu import FixedSizeProducerPool
-from celeriac.publish.publisher import COLLECTING, FlowAdmissionProtocol, Publisher, UnsentMessageHandler
-from celeriac.security import MessageGuard
+from celeriac.publish.publisher import ATTEMPTS_PER_DEADLINE, COLLECTING, Publisher
 from celeriac.stores.forks import protect_inherited_from_gc, reset_after_fork, reset_if_forked
 
 
@@ -26,28 +30,23 @@ class ProducerPool(FixedSizeProducerPool):
         connections: ConnectionPool,
         limit: int | None,
         deadline_s: float,
-        fallback: UnsentMessageHandler,
-        blocking: Collection[str],
-        guard: MessageGuard | None = None,
-        max_size_bytes: int | None = None,
-        admission: FlowAdmissionProtocol | None = None,
+        create: Callable[[Any], Publisher],
     ) -> None:
-        self._admission = admission
-        self._guard = guard
-        self._max_size_bytes = max_size_bytes
-        self._deadline_s = deadline_s
-        self._fallback = fallback
-        self._blocking = blocking
+        """Create a pool whose publishers `create` builds, each from an unopened connection."""
+        self._create = create
+        #: A wait leaves the time for one attempt.
+        self._max_wait_s = deadline_s * (1 - 1 / ATTEMPTS_PER_DEADLINE)
+        #: Held by the thread that gets the next free producer. Without it, a busy thread would take its own
+        #: producer back each time, and a waiting one would reach its deadline although the broker is healthy.
+        self._turn = threading.Lock()
         super().__init__(connections, limit)
         self._is_inherited = False
         reset_after_fork(self, ProducerPool._refill_after_fork)
 
     def create_producer(self) -> Publisher:
         # Do not acquire from the connection pool, because the producer would never release the connection.
-        connection = self.connections.new()
-        producer = Publisher(connection, self._deadline_s, self._fallback, self._blocking, self._guard)
-        producer.pool, producer.max_size_bytes = self, self._max_size_bytes
-        producer.admission = self._admission
+        producer = self._create(self.connections.new())
+        producer.pool = self
         return producer
 
     def prepare(self, p: Any) -> Publisher:
@@ -64,8 +63,11 @@ class ProducerPool(FixedSizeProducerPool):
     ) -> Publisher:
         """Return the producer that is collecting a batch in this thread, or else one that publishes immediately.
 
+        A wait counts against the deadline of the producer's next send. If it takes too long, the producer is an
+        extra one, which passes that send to the spool or raises `NotSent` without connecting.
+
         Raises:
-            LimitExceeded: If no producer becomes available.
+            LimitExceeded: If no producer is free and `block` is false, or a shorter `timeout` has expired.
         """
         reset_if_forked()
         collecting = COLLECTING.get()
@@ -75,13 +77,42 @@ class ProducerPool(FixedSizeProducerPool):
             and collecting.is_collecting_batch_in_this_thread
         ):
             return collecting.join_current_batch()
-        producer: Publisher = super().acquire(block, timeout)
+        if not self._turn.locked():
+            try:
+                producer: Publisher = super().acquire()
+            except LimitExceeded:
+                pass
+            else:
+                return producer
+        if not block:
+            raise LimitExceeded(self.limit)
+        return self._wait_for_producer(math.inf if timeout is None else timeout)
+
+    def _wait_for_producer(self, timeout_s: float) -> Publisher:
+        started_at, wait_s = time.monotonic(), min(timeout_s, self._max_wait_s)
+        producer: Publisher | None = None
+        turn = self._turn
+        if turn.acquire(timeout=wait_s):
+            try:
+                with suppress(LimitExceeded):
+                    producer = super().acquire(True, max(started_at + wait_s - time.monotonic(), 0))
+            finally:
+                turn.release()
+        if producer is None:
+            if timeout_s <= self._max_wait_s:
+                raise LimitExceeded(self.limit)
+            producer = self.create_producer()
+            producer.is_overflow = True
+            # kombu's pools also replace this method.
+            producer.release = producer.connection.release  # type: ignore[method-assign]
+        producer.waited_s = time.monotonic() - started_at
         return producer
 
     def release(self, resource: Any) -> None:
         reset_if_forked()
         # A producer that was in use during a fork belongs to the parent.
         if getattr(resource, "pool", self) is self:
+            resource.waited_s = 0.0
             super().release(resource)
 
     def close_resource(self, resource: Any) -> None:
@@ -97,7 +128,7 @@ class ProducerPool(FixedSizeProducerPool):
         protect_inherited_from_gc(idle, in_use)
         for producer in in_use:
             producer.pool = None
-        self._is_inherited = True
+        self._is_inherited, self._turn = True, threading.Lock()
         super().__init__(self.connections, self.limit)
 
     @property

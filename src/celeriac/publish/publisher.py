@@ -3,6 +3,8 @@
 It encodes exactly as kombu's producer does, and waits for the broker's confirmation. A failed send is retried on a new
 connection until the deadline. After that, the publisher's `UnsentMessageHandler` spools the messages or raises an
 error.
+
+A send has one deadline, which includes its wait for a pooled connection and its requests to the coordination store.
 """
 
 from __future__ import annotations
@@ -10,29 +12,39 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from threading import get_ident
-from typing import Any, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from kombu.entity import Exchange, maybe_delivery_mode
 from kombu.exceptions import OperationalError
 
 from celeriac import wire
-from celeriac.errors import BrokerUnavailable, QueueFull
+from celeriac.errors import BrokerUnavailable, QueueFull, SendingError
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.publish.batching import EncodedMessage, OnPublished, publish_batch, split_into_batches
 from celeriac.publish.confirmed import PartlyRejected
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
-from celeriac.publish.validation import ValidatingProducer, is_task_message
-from celeriac.security import MessageGuard
+from celeriac.publish.validation import ValidatingProducer, is_task_message, max_message_size
+from celeriac.runtime import flow_of
+from celeriac.security import message_guard_of
+from celeriac.stores.deadlines import deadline, time_left_s
 
+if TYPE_CHECKING:
+    from celery import Celery
+
+#: A deadline covers three timeouts of the connection: the first attempt's reply, a reconnect, and the retry's reply.
+ATTEMPTS_PER_DEADLINE = 3
 #: The publisher that is collecting a batch in the current context.
 COLLECTING: ContextVar[Publisher | None] = ContextVar("celeriac-collecting", default=None)
 #: The default publish options. They are shared, because a large batch would otherwise hold a copy for each message.
 _DEFAULT_PUBLISH_ARGUMENTS: dict[str, Any] = {"mandatory": False, "immediate": False}
 #: The minimum retry delay. kombu's policy starts with none, which would overload a failing server.
 _PAUSE_S = 0.05
+#: An attempt gets at least this share of the deadline, however long the earlier steps have taken.
+_MIN_ATTEMPT_SHARE = 0.1
+_NO_DEADLINE = nullcontext()
 
 
 class UnsentMessageHandler(Protocol):
@@ -78,18 +90,19 @@ class CallMerged(Exception):
 
 
 class BrokerSendAttempt:
-    """Publishes the messages of one send within one deadline, which starts when this object is created."""
+    """Publishes the messages of one send, which must end by the monotonic time `give_up_at`."""
 
-    def __init__(self, publisher: Publisher, retry: bool, policy: dict[str, Any]) -> None:
+    def __init__(self, publisher: Publisher, retry: bool, policy: dict[str, Any], give_up_at: float) -> None:
         self._publisher = publisher
         self._retry = retry
         self._policy = policy
-        self._give_up_at = time.monotonic() + publisher.deadline_s
+        self.give_up_at = give_up_at
 
     def publish(self, messages: Sequence[EncodedMessage], *, in_doubt: bool = False) -> None:
         """Publish messages. `in_doubt` means that another store may already have accepted them."""
+        give_up_at = min(self.give_up_at, time.monotonic() + self._publisher.deadline_s)
         self._publisher.publish_batches_with_retries(
-            split_into_batches(messages), self._retry, self._policy, self._give_up_at, in_doubt
+            split_into_batches(messages), self._retry, self._policy, give_up_at, in_doubt
         )
 
     def handle_full_queue(
@@ -108,14 +121,18 @@ class FlowAdmissionProtocol(Protocol):
 
     bounded_queues: frozenset[str]
 
-    def bounded_queue_has_blocked_tasks(self, messages: Sequence[EncodedMessage]) -> bool:
+    def bounded_queue_has_blocked_tasks(self, messages: Sequence[EncodedMessage], give_up_at: float) -> bool:
         """Return whether the messages' bounded queue has blocked tasks.
 
         If it has, even plain messages must go through `publish_or_park_messages`.
         """
 
     def add_flow_headers_and_claim_uniqueness(
-        self, headers: dict[str, Any], properties: dict[str, Any], unsent: Callable[[str], bool] | None
+        self,
+        headers: dict[str, Any],
+        properties: dict[str, Any],
+        unsent: Callable[[str], bool] | None,
+        give_up_at: float,
     ) -> tuple[dict[str, Any] | None, CallMerged | None]:
         """Add a call's flow-control headers and claim it if it is unique, before its message is encoded.
 
@@ -131,7 +148,7 @@ class FlowAdmissionProtocol(Protocol):
     ) -> None:
         """Publish the messages that may run, and store the others. After an error, nothing unsent is left behind."""
 
-    def release_unsent_calls(self, messages: Sequence[Mapping[str, Any]]) -> None:
+    def release_unsent_calls(self, messages: Sequence[Mapping[str, Any]], give_up_at: float) -> None:
         """Undo `add_flow_headers_and_claim_uniqueness` for the headers of calls that will not be sent."""
 
 
@@ -142,26 +159,33 @@ class Publisher(ValidatingProducer):
 
     Attributes:
         pool: The pool that it came from.
-        admission: The app's flow control. Without it, every message goes to the broker.
+        waited_s: How long the next send has waited for this publisher.
+        is_overflow: Whether the pool had no publisher free in time. The next send then goes to the fallback.
     """
 
     pool: Any = None
-    admission: FlowAdmissionProtocol | None = None
+    waited_s = 0.0
+    is_overflow = False
 
     def __init__(
         self,
+        app: Celery,
         connection: Any,
         deadline_s: float,
         fallback: UnsentMessageHandler,
         blocking: Collection[str] = (),
-        guard: MessageGuard | None = None,
     ) -> None:
-        """Create a publisher that waits for room in the `blocking` queues, and encrypts and signs with `guard`."""
+        """Create a publisher with the app's keys and limits. It waits for room in the `blocking` queues."""
         super().__init__(connection, auto_declare=True)
         self.deadline_s = deadline_s
         self.fallback = fallback
+        self.max_size_bytes = max_message_size(app)
         self._blocking = blocking
-        self._guard = guard
+        self._guard = message_guard_of(app)
+        flow = flow_of(app)
+        self.admission: FlowAdmissionProtocol | None = None if flow is None else flow.admission
+        #: The longest time that a call of the next send has spent on its claim.
+        self._claimed_s = 0.0
         client = self.connection
         # A write to a local file never has an unknown outcome.
         self._can_be_in_doubt = not connection_capabilities(client).is_file
@@ -180,7 +204,7 @@ class Publisher(ValidatingProducer):
         default_exchange: Any = self.exchange
         self._default_mode = default_exchange.delivery_mode
 
-    def publish(  # noqa: PLR0912
+    def publish(  # noqa: PLR0912, PLR0915
         self,
         body: Any,
         routing_key: str | None = None,
@@ -228,7 +252,12 @@ class Publisher(ValidatingProducer):
         if admission is not None:
             # A transaction may be rolled back, which would leave a claim behind.
             unsent = self._collected_ids.__contains__ if CURRENT_OUTBOX_BLOCK.get() is None else None
-            identified, merged = admission.add_flow_headers_and_claim_uniqueness(headers, properties, unsent)
+            started_at = time.monotonic()
+            give_up_at = started_at + self.deadline_s - self.waited_s
+            identified, merged = admission.add_flow_headers_and_claim_uniqueness(
+                headers, properties, unsent, give_up_at
+            )
+            self._claimed_s = max(self._claimed_s, time.monotonic() - started_at)
             if merged is not None:
                 headers[wire.MERGED_INTO] = merged.task_id
                 if identified is None:
@@ -250,7 +279,7 @@ class Publisher(ValidatingProducer):
             )
         except Exception:
             if admission is not None:
-                admission.release_unsent_calls([headers])
+                admission.release_unsent_calls([headers], self._start_send())
             raise
         arguments: dict[str, Any] = _DEFAULT_PUBLISH_ARGUMENTS
         if mandatory or immediate:
@@ -287,6 +316,8 @@ class Publisher(ValidatingProducer):
 
     def _finish_call_merged_into_duplicate(self, merged: CallMerged, done: OnPublished | None) -> NoReturn:
         """End the send of a call that was merged into a duplicate. It must still send `after_task_publish`."""
+        if self._collected is None:
+            self._claimed_s = 0.0
         if done is not None:
             if self._collected is None:
                 done()
@@ -296,12 +327,13 @@ class Publisher(ValidatingProducer):
 
     def encode_message(self, body: Any, **options: Any) -> EncodedMessage:
         """Return the task message that `publish` would send for these arguments."""
-        before, self._collected = self._collected, []
+        before, admission = self._collected, self.admission
+        self._collected, self.admission = [], None
         try:
             self.publish(body, **options)
             return self._collected[0]
         finally:
-            self._collected = before
+            self._collected, self.admission = before, admission
 
     @contextmanager
     def collect_batch(self, policy: dict[str, Any] | None = None) -> Iterator[None]:
@@ -321,7 +353,9 @@ class Publisher(ValidatingProducer):
             yield
         except Exception:
             if self.admission is not None and self._collected_ids:
-                self.admission.release_unsent_calls([message.headers for message in collected])
+                self.admission.release_unsent_calls(
+                    [message.headers for message in collected], self._start_send()
+                )
             raise
         finally:
             COLLECTING.set(before)
@@ -366,6 +400,10 @@ class Publisher(ValidatingProducer):
         finally:
             self.release()
 
+    def send(self, messages: Sequence[EncodedMessage]) -> None:
+        """Admit and publish messages that are already encoded."""
+        self._admit_and_publish_batches(split_into_batches(messages), True, {})
+
     def send_stored_messages(self, batch: Sequence[EncodedMessage]) -> None:
         """Send messages from the spool or the outbox as one batch, without retrying."""
         if any(wire.RESERVED in message.headers for message in batch):
@@ -397,13 +435,20 @@ class Publisher(ValidatingProducer):
             if not in_doubt and fallback.store_instead_of_publishing(batch):
                 waiting.pop(0)
                 continue
+            if self.is_overflow:
+                self.is_overflow = False
+                fallback.handle_unsent(_pool_exhausted_error(), sent=sent, left=waiting, in_doubt=in_doubt)
+                return
             started_at = time.monotonic()
-            give_up_at = give_up_at or started_at + self.deadline_s
+            # The connection's own timeouts fit an attempt that has the whole deadline.
+            left_s = max(give_up_at - started_at, self.deadline_s * _MIN_ATTEMPT_SHARE) if give_up_at else 0.0
+            give_up_at = give_up_at or started_at + time_left_s(self.deadline_s)
             is_sending = False
             try:
-                channel = self.channel
-                is_sending = True
-                publish_batch(channel, batch, self._declare_entity)
+                with deadline(left_s) if left_s else _NO_DEADLINE:
+                    channel = self.channel
+                    is_sending = True
+                    publish_batch(channel, batch, self._declare_entity)
             except PartlyRejected as refused:
                 rejected_indexes = set(refused.places)
                 sent += [message for index, message in enumerate(batch) if index not in rejected_indexes]
@@ -450,17 +495,26 @@ class Publisher(ValidatingProducer):
     def _admit_and_publish_batches(
         self, waiting: list[list[EncodedMessage]], retry: bool, policy: dict[str, Any]
     ) -> None:
+        give_up_at = self._start_send() if self.waited_s or self._claimed_s else 0.0
         # The tasks of a transaction are admitted after it has committed.
         admission = self.admission if CURRENT_OUTBOX_BLOCK.get() is None else None
-        if admission is not None and (
-            any(wire.KEY in message.headers for batch in waiting for message in batch)
-            or (admission.bounded_queues and any(map(admission.bounded_queue_has_blocked_tasks, waiting)))
-        ):
-            admission.publish_or_park_messages(
-                [message for batch in waiting for message in batch], BrokerSendAttempt(self, retry, policy)
-            )
-        else:
-            self.publish_batches_with_retries(waiting, retry, policy)
+        if admission is not None:
+            has_limits = any(wire.KEY in message.headers for batch in waiting for message in batch)
+            if has_limits or admission.bounded_queues:
+                give_up_at = give_up_at or self._start_send()
+                messages = [message for batch in waiting for message in batch]
+                if has_limits or admission.bounded_queue_has_blocked_tasks(messages, give_up_at):
+                    give_up_at += self.deadline_s * (len(messages) // 100)
+                    admission.publish_or_park_messages(
+                        messages, BrokerSendAttempt(self, retry, policy, give_up_at)
+                    )
+                    return
+        self.publish_batches_with_retries(waiting, retry, policy, give_up_at)
+
+    def _start_send(self) -> float:
+        """Return the monotonic deadline of the send that starts now, less the time that it has already waited."""
+        spent_s, self.waited_s, self._claimed_s = self.waited_s + self._claimed_s, 0.0, 0.0
+        return time.monotonic() + time_left_s(self.deadline_s - spent_s)
 
     def _handle_full_queue(
         self, error: QueueFull, batch: list[EncodedMessage], queue: str, sent: list[EncodedMessage]
@@ -505,6 +559,14 @@ class Publisher(ValidatingProducer):
         connection = self.connection
         connection.collect(socket_timeout=0.1)
         self.revive(connection)
+
+
+def _pool_exhausted_error() -> SendingError:
+    return SendingError(
+        "SEND-026",
+        "every pooled connection to the broker stayed busy",
+        fix="check that the broker is running and reachable, or raise Celery's broker_pool_limit",
+    )
 
 
 def _queue_full_error(refused: PartlyRejected, queue: str) -> QueueFull:

@@ -18,16 +18,13 @@ from celeriac import wire
 from celeriac.errors import BrokerUnavailable
 from celeriac.plan.brokers import BrokerCapabilities, connection_capabilities
 from celeriac.publish.batching import EncodedMessage, split_into_batches
-from celeriac.publish.publisher import Publisher
-from celeriac.publish.validation import max_message_size
+from celeriac.publish.publisher import ATTEMPTS_PER_DEADLINE, Publisher
 from celeriac.runtime import sending_settings
-from celeriac.security import message_guard_of
+from celeriac.stores.deadlines import time_left_s
 
 if TYPE_CHECKING:
     from celery import Celery
 
-#: The deadline must cover three timeouts: the first attempt's reply, a reconnect, and the retry's reply.
-_TIMEOUTS_PER_DEADLINE = 3
 #: The socket timeout for closing a failed connection.
 _CLOSE_TIMEOUT_S = 0.5
 #: The AMQP reply code for a passive declaration of a missing queue.
@@ -55,7 +52,7 @@ def create_publishing_connection(
     """
     connection = app.connection_for_write(transport=transport)
     broker = connection_capabilities(connection)
-    timeout_s = deadline_s / _TIMEOUTS_PER_DEADLINE
+    timeout_s = deadline_s / ATTEMPTS_PER_DEADLINE
     options: dict[str, Any] = dict.fromkeys(broker.timeouts, timeout_s)
     if broker.confirms:
         # Without publisher confirms, RabbitMQ does not report rejected messages.
@@ -149,10 +146,15 @@ class SharedPublisher:
         self.publish_all([message], declare)
 
     def publish_all(self, messages: Sequence[RawMessage], declare: Queue | None = None) -> None:
-        """Publish messages, batched if the broker supports it. Errors are the same as for `publish`."""
+        """Publish messages straight to the broker, in batches. Errors are the same as for `publish`."""
         with self.locked_publisher() as publisher:
             prepared = [_encode_raw_message(publisher, message, declare) for message in messages]
             publisher.publish_batches_with_retries(split_into_batches(prepared), True, {})
+
+    def send_all(self, messages: Sequence[RawMessage]) -> None:
+        """Send tasks under their limits, which may park them. Errors are the same as for `publish`."""
+        with self.locked_publisher() as publisher:
+            publisher.send([_encode_raw_message(publisher, message, None) for message in messages])
 
     def has_queue(self, queue: str) -> bool:
         """Return whether the broker would store a message for this queue.
@@ -194,23 +196,21 @@ class SharedPublisher:
     def locked_publisher(self) -> Iterator[Publisher]:
         """Lock and yield the publisher. If the block raises, the next use opens a new connection."""
         entry = self._publishers_by_pid.setdefault(os.getpid(), _PerProcessPublisherAndLock())
-        with entry.lock:
-            publisher = entry.publisher
-            if publisher is None:
-                publisher = entry.publisher = Publisher(
-                    self._create_connection(),
-                    self._deadline_s,
-                    RaisingFallback(),
-                    guard=message_guard_of(self._app),
-                )
-                publisher.max_size_bytes = max_message_size(self._app)
-            try:
-                yield publisher
-            except BaseException:
-                entry.publisher = None
+        if not entry.lock.acquire(timeout=time_left_s(threading.TIMEOUT_MAX)):
+            raise OperationalError("the connection to the broker stayed busy until the deadline")
+        try:
+            entry.publisher = entry.publisher or Publisher(
+                self._app, self._create_connection(), self._deadline_s, RaisingFallback()
+            )
+            yield entry.publisher
+        except BaseException:
+            publisher, entry.publisher = entry.publisher, None
+            if publisher is not None:
                 # Skip the closing handshake, because a frozen broker would not reply.
                 publisher.connection.collect(_CLOSE_TIMEOUT_S)
-                raise
+            raise
+        finally:
+            entry.lock.release()
 
     def close(self) -> None:
         """Close the connection. The next publish opens a new one."""

@@ -74,6 +74,8 @@ class ValidatingProducer(Producer):
     """kombu producer whose `publish` raises `Unsendable` for tasks that the broker or a worker would reject."""
 
     max_size_bytes: int | None = None
+    #: Whether it was created from a connection, and not from a channel that its caller also uses.
+    owns_channel = False
 
     def encode(
         self,

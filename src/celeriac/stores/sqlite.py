@@ -8,20 +8,18 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 from celeriac.private_files import make_private_file, make_private_folder
 from celeriac.stores import space
+from celeriac.stores.deadlines import time_left_s
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 #: How long a statement waits for another process's lock.
 LOCK_WAIT_S = 10.0
-#: Shortens that wait for a caller that has a deadline of its own.
-MAX_LOCK_WAIT_S: ContextVar[float] = ContextVar("celeriac-max-lock-wait", default=float("inf"))
 #: SQLite's own busy timeout. It is short because SQLite sleeps up to 100 ms between attempts, and `retry_while_locked`
 #: only 5 ms.
 SQLITE_WAITS_S = 0.005
@@ -92,16 +90,15 @@ def is_database_locked_error(error: sqlite3.Error) -> bool:
 
 
 def retry_while_locked(call: Callable[P, T], wait_s: float, /, *args: P.args, **kwargs: P.kwargs) -> T:
-    """Call a function, retrying for up to `wait_s` while the database is locked."""
+    """Call a function, retrying while the database is locked, for up to `wait_s` or until the current deadline."""
     started_at = time.monotonic()
     sleep_s = _SHORTEST_SLEEP_S
     while True:
         try:
             return call(*args, **kwargs)
         except sqlite3.OperationalError as error:
-            if not is_database_locked_error(error) or time.monotonic() - started_at >= min(
-                wait_s, MAX_LOCK_WAIT_S.get()
-            ):
+            is_late = time.monotonic() - started_at >= wait_s or not time_left_s()
+            if is_late or not is_database_locked_error(error):
                 raise
         time.sleep(sleep_s * (0.5 + random.random()))  # noqa: S311 - spreads those who wait, guards nothing
         sleep_s = min(sleep_s * 1.5, _LONGEST_SLEEP_S)

@@ -164,8 +164,10 @@ def _add_missing_flow_headers(task: Any, flow: FlowControl, args: Any, kwargs: A
     headers: dict[str, Any] = dict(request.headers or {})
     if wire.KEY not in headers:
         headers[wire.KEY] = key_from_task_arguments(task, args, kwargs)
-    if policy.unique is not None and wire.EQUAL not in headers:
-        dedup_key = deduplication_key(task, args, kwargs, headers[wire.KEY])
+    if policy.unique is not None and wire.CLAIM not in headers and wire.EDITION not in headers:
+        dedup_key = headers.get(wire.EQUAL)
+        if dedup_key is None:
+            dedup_key = deduplication_key(task, args, kwargs, headers[wire.KEY])
         headers[wire.EQUAL] = dedup_key + flow.context.application_headers.dedup_key_suffix(
             task.name, dedup_key, headers
         )

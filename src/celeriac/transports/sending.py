@@ -12,6 +12,7 @@ from kombu.transport.virtual.exchange import TopicExchange
 
 from celeriac import wire
 from celeriac.errors import BrokerError, QueueFull
+from celeriac.stores.deadlines import time_left_s
 
 #: How long a sender waits for a full queue, unless the transport option `send_within` is set.
 FULL_QUEUE_TIMEOUT_S = 30.0
@@ -104,7 +105,7 @@ def retry_while_queue_full(store: Callable[[], Sent], timeout_s: float = FULL_QU
     """Call `store`, and retry while it raises `BlockingQueueFull`.
 
     Raises:
-        QueueFull: If the queue is still full after `timeout_s`.
+        QueueFull: If the queue is still full after `timeout_s`, or at the current deadline.
     """
     deadline = None
     while True:
@@ -112,7 +113,7 @@ def retry_while_queue_full(store: Callable[[], Sent], timeout_s: float = FULL_QU
             return store()
         except BlockingQueueFull as full:
             now = time.monotonic()
-            deadline = deadline or now + timeout_s
+            deadline = deadline or now + time_left_s(timeout_s)
             if now >= deadline:
                 raise full.error from None
             time.sleep(random.uniform(0.02, 0.06))  # noqa: S311 - spreads waiters, guards nothing

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from math import inf
 
 from simulation.history import Call, History, Observation, Run
-from simulation.scenario import MERGING, NEWEST_WINS, OUTCOME_REMEMBERED_S, PLAN_CHANGES, UNIQUE
+from simulation.scenario import MERGING, NEWEST_WINS, OUTCOME_REMEMBERED_S, PLAN_CHANGES, SENDERS, UNIQUE
 from simulation.scheduler import SCHEDULER
 from simulation.system import BATCH_SIZE, SHARED_CAPACITY
 
@@ -18,7 +18,7 @@ PAUSE_TAKES_S = 2.1
 _LATENCY_S = 0.08
 _FINAL_RESULTS = ("SUCCESS", "FAILURE", "REVOKED", "IGNORED")
 #: Something waits for these calls by their own id, so they are never merged.
-_NEVER_MERGED = ("task_id", "group", "chain", "chord")
+_NEVER_MERGED = ("task_id", "beat", "group", "chain", "chord")
 
 
 def final_state(history: History, seen: Observation, call: Call) -> str | None:
@@ -295,11 +295,11 @@ def _check_order(history: History) -> Iterator[str]:
     scenario = history.scenario
     if not scenario.has("concurrency") or scenario.capacity > 1 or history.faults or scenario.has(*MERGING):
         return
-    for runs, form in itertools.product(
-        _by_limit(history, by_tenant=scenario.has("batch")), ("plain", "outbox")
+    for runs, forms in itertools.product(
+        _by_limit(history, by_tenant=scenario.has("batch")), (("plain", *SENDERS), ("outbox",))
     ):
         started = [
-            call for run in runs for call in run.calls if call.send.form == form and call.runs[0] is run
+            call for run in runs for call in run.calls if call.send.form in forms and call.runs[0] is run
         ]
         for first, second in itertools.pairwise(started):
             if first.number > second.number:

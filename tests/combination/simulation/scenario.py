@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import random
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 UNIQUE = ("join", "drop", "replace", "again")
 MERGING = (*UNIQUE, "debounce")
@@ -19,6 +19,10 @@ PAIRS = [pair for pair in itertools.combinations(POLICIES, 2) if not set(pair) <
 SETTINGS = ("encryption", "compression", "ignore_result", "base class", "spool", "tenants")
 #: Ways to send a call.
 FORMS = ("countdown", "expires", "task_id", "outbox", "rollback", "group", "chain", "chord", "after", "event")
+#: Senders other than the application's code. Any of them can send a plain call.
+SENDERS = ("beat", "celery beat", "command", "console")
+#: From this seed on, some plain calls come from those senders.
+FIRST_SEED_WITH_SENDERS = 200
 #: What a call does when it runs.
 BEHAVIOURS = ("retries", "fails", "replaces itself")
 FEATURES = (*SETTINGS, *FORMS, *BEHAVIOURS)
@@ -133,7 +137,10 @@ def generate(seed: int) -> Scenario:
     groups: list[list[Step]] = []
     for _ in range(rng.randint(6, 10)):
         pause_s = rng.choice((0, 0, 0, 0.05, 0.4, 1.5))
-        groups.append([_send(rng, policies, features), *([Wait(pause_s)] if pause_s else [])])
+        send = _send(rng, policies, features)
+        if seed >= FIRST_SEED_WITH_SENDERS and send.form == "plain" and not send.tenant:
+            send = replace(send, form=rng.choice(("plain", "plain", *SENDERS)))
+        groups.append([send, *([Wait(pause_s)] if pause_s else [])])
     for action in actions:
         earliest = 1 if action.startswith("pause") else len(groups) // 2
         groups.insert(rng.randint(earliest, len(groups)), [Act(action, rng.randrange(100))])
@@ -166,11 +173,19 @@ def with_late_dependent(policies: tuple[str, ...]) -> Scenario:
     )
 
 
+def with_every_sender(policies: tuple[str, ...]) -> Scenario:
+    """Return a scenario in which every sender makes the same call twice, while earlier ones are running."""
+    sends = [Send(form=form, duration_s=1.2) for form in (*SENDERS, "plain", "outbox") for _ in range(2)]
+    return Scenario(0, policies, ("outbox",), (*sends[:4], Audit(), *sends[4:], Audit()))
+
+
 def parse(names: Iterable[str]) -> Iterator[tuple[str, Scenario]]:
     """Yield the scenarios for seeds such as "7", ranges such as "0-99", and names such as "rate+batch/lost reply/3"."""
     for name in names:
         if name.endswith("/late dependent"):
             yield name, with_late_dependent(tuple(name.partition("/")[0].split("+")))
+        elif name.endswith("/every sender"):
+            yield name, with_every_sender(tuple(name.partition("/")[0].split("+")))
         elif "/" in name:
             policies, kind, hand_off = name.split("/")
             yield name, with_fault_at(tuple(policies.split("+")), kind, int(hand_off))

@@ -13,6 +13,7 @@ from weakref import WeakValueDictionary
 
 import celery
 import celery._state
+import celery.beat
 import kombu.asynchronous.hub
 import sqlalchemy
 from celery import signals
@@ -22,16 +23,20 @@ import celeriac
 from celeriac.app.pending import PendingTasks
 from celeriac.backends import postgres_notifier
 from celeriac.backends.buffer import BUFFER
-from celeriac.control import broker, cancelling, letters, moving, pausing, rescheduling
+from celeriac.cli.send import send_task
+from celeriac.control import broker, cancelling, letters, moving, pausing, rescheduling, submitting
 from celeriac.coordination import tables
 from celeriac.errors import CeleriacError
 from celeriac.pending import TaskFilter
 from celeriac.plan import read_plan
 from celeriac.publish.outbox.table import outbox_table
+from celeriac.schedule.sending import SchedulePublisher
+from celeriac.schedule.slots import DeclaredSchedule
 from celeriac.security.encryption import new_key
-from celeriac.stores import postgres_pool
+from celeriac.stores import deadlines, postgres_pool
 from celeriac.stores import redis as redis_store
 from celeriac.stores import sql as sql_store
+from celeriac.stores.forks import ProcessLocal
 from celeriac.transports.sqlite import group_commit
 from celeriac.worker.crashes import LOCAL_CRASH_COUNTS
 from simulation.history import Observation
@@ -85,6 +90,7 @@ def install() -> None:
         ProcessVariable(
             state.requests.copy, lambda own: (state.requests.clear(), state.requests.update(own)), dict
         ),
+        attribute(deadlines, "_threads", lambda: ProcessLocal(deadlines._DaemonThreadPool)),
         attribute(postgres_pool, "_pools", WeakValueDictionary),
         attribute(postgres_notifier, "_notifiers", WeakValueDictionary),
         attribute(group_commit, "_gatherings", dict),
@@ -243,6 +249,24 @@ class Node:
             with celeriac.outbox(connection):
                 yield
             transaction.commit() if commit else transaction.rollback()
+
+    def send_as(self, sender: str, task: str, args: list[Any], occurrence: str) -> Any:
+        """Send a call as one of `SENDERS` does, and return its result."""
+        call = submitting.TaskCall(task, args, {})
+        match sender:
+            case "beat":
+                with closing(SchedulePublisher(self.app)) as publisher:
+                    schedule = DeclaredSchedule(name="often", task=task, slots=None, args=tuple(args))
+                    publisher.send(schedule, occurrence, 0.0, f"schedule:{occurrence}")
+                return self.app.AsyncResult(occurrence)
+            case "celery beat":
+                scheduler = celery.beat.Scheduler(self.app, lazy=True)
+                entry = scheduler.Entry(name="often", task=task, schedule=1.0, args=args, app=self.app)
+                with scheduler.connection:
+                    return scheduler.apply_async(entry, producer=scheduler.producer, advance=False)
+            case "command":
+                return send_task(self.plan, self.app, call, unchecked=False)
+        return self.app.AsyncResult(submitting.send_new_task(self.plan, self.app, call))
 
     def wait_for(self, event: str, signature: Any) -> Any:
         return celeriac.wait_for(event, then=signature, timeout="1h")

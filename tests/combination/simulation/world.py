@@ -18,7 +18,7 @@ from celery import chain, chord, group
 from simulation import properties
 from simulation.faults import INJECTOR, ArmedFault, Outage
 from simulation.history import Call, History, Observation, Run
-from simulation.scenario import PLAN_CHANGES, Act, Audit, Fault, Send, Wait
+from simulation.scenario import PLAN_CHANGES, SENDERS, Act, Audit, Fault, Send, Wait
 from simulation.scheduler import EPOCH, SCHEDULER, Process, start_thread
 from simulation.system import QUEUE, Deployment, Node, is_rejection
 
@@ -191,6 +191,10 @@ class World:
         earlier = [call for call in self.history.calls if call.status == "accepted" and not call.is_dropped]
         if send.form == "after" and not earlier:
             send = replace(send, form="plain")
+        if send.form == "console" and self._scenario.has("drop"):
+            send = replace(
+                send, form="command"
+            )  # The console does not tell its user that a call was dropped.
         calls = []
         for _ in range({"group": 2, "chain": 2, "chord": 3}.get(send.form, 1)):
             calls.append(Call(len(self.history.calls), send, SCHEDULER.now))
@@ -251,6 +255,8 @@ class World:
                 return [*result.parent.results, result]
             case "event":
                 return [node.wait_for(_EVENT, signatures[0])]
+            case form if form in SENDERS:
+                return [node.send_as(form, task.name, arguments, f"occurrence-{calls[0].number}")]
         predecessors = [task.AsyncResult(call.id) for call in calls[0].needs]
         for predecessor in predecessors:
             predecessor.ignored = self._scenario.has("ignore_result")

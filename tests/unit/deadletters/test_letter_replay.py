@@ -223,14 +223,14 @@ def test_bulk_replay_uses_batches_and_reports_each_failure(bench, monkeypatch):
 
 def test_unsendable_message_does_not_block_its_batch(bench, monkeypatch):
     letters = [bench.letter(number).id for number in range(3)]
-    publish_all = bench.replayer._publisher.publish_all
+    publish_all = bench.replayer._publisher.send_all
 
-    def refusing(messages, declare=None):
+    def refusing(messages):
         if any(message.headers["celeriac-letter"] == letters[1] for message in messages):
             raise ValueError("too large")
-        publish_all(messages, declare)
+        publish_all(messages)
 
-    monkeypatch.setattr(bench.replayer._publisher, "publish_all", refusing)
+    monkeypatch.setattr(bench.replayer._publisher, "send_all", refusing)
     outcomes = list(bench.replayer.replay_all(letters))
     assert [getattr(it, "code", None) for it in outcomes] == [None, "LETTER-010", None]
     assert bench.records.get(letters[1]).state == "waiting"
@@ -254,14 +254,14 @@ def test_broker_outage_leaves_one_letter_in_doubt_and_the_others_waiting(bench, 
     letters = [bench.letter(number).id for number in range(4)]
     sent = []
 
-    def going_away(messages, declare=None):
+    def going_away(messages):
         if sent:
             raise ConnectionError("gone")
         sent.extend(messages)
 
     # As on RabbitMQ, which takes messages one by one.
     monkeypatch.setattr(bench.replayer._publisher, "capabilities", RABBITMQ)
-    monkeypatch.setattr(bench.replayer._publisher, "publish_all", going_away)
+    monkeypatch.setattr(bench.replayer._publisher, "send_all", going_away)
     outcomes = list(bench.replayer.replay_all(letters))
     assert [getattr(it, "code", None) for it in outcomes] == [None, "LETTER-011", "LETTER-010", "LETTER-010"]
     states = [bench.records.get(each).state for each in letters]

@@ -468,9 +468,9 @@ def test_an_unresponsive_store_is_given_up_and_then_skipped(monkeypatch: pytest.
     monkeypatch.setattr("celeriac.flow.store_timeout._SKIP_S", 3600)
     deadline, responds, calls = StoreTimeoutRunner(0.05), threading.Event(), []
     with pytest.raises(CoordinationUnavailable, match="did not respond"):
-        deadline.run_with_timeout(responds.wait)
+        deadline.run(responds.wait)
     with pytest.raises(CoordinationUnavailable):
-        deadline.run_with_timeout(lambda: calls.append(1))
+        deadline.run(lambda: calls.append(1))
     responds.set()
     assert calls == []
 
