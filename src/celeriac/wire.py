@@ -175,19 +175,21 @@ class Preview(NamedTuple):
     Attributes:
         args, kwargs: The arguments as the sender formatted them. They are not masked, unless the task is encrypted.
         expires: When the task expires, in ISO 8601.
+        claim: The claim of a unique or debounced task, which may hold a newer call that replaces this message.
     """
 
     args: str | None = None
     kwargs: str | None = None
     expires: str | None = None
     tags: tuple[str, ...] = ()
+    claim: str | None = None
 
 
 def task_preview_from_headers(headers: Mapping[str, Any]) -> Preview:
     """Read a task's preview from its headers. Invalid headers are treated as missing."""
-    texts = map(headers.get, ("argsrepr", "kwargsrepr", "expires"))
-    args, kwargs, expires = (text if isinstance(text, str) else None for text in texts)
-    return Preview(args, kwargs, expires, parse_tags_header(headers.get(TAGS)))
+    texts = map(headers.get, ("argsrepr", "kwargsrepr", "expires", CLAIM))
+    args, kwargs, expires, claim = (text if isinstance(text, str) else None for text in texts)
+    return Preview(args, kwargs, expires, parse_tags_header(headers.get(TAGS)), claim)
 
 
 class RewrittenMessage(NamedTuple):

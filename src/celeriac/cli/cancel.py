@@ -39,6 +39,7 @@ _UUID_PREFIX = re.compile(r"[0-9a-f]{6,8}|(?=.{9,35}$)[0-9a-f]{8}-[0-9a-f-]*")
 @click.option(
     "--queue", metavar="QUEUE", help="Select the tasks of this queue.", shell_complete=complete_queue_names
 )
+@click.option("--key", help="Select the waiting tasks that have this limit key, such as a tenant's id.")
 @click.option(
     "--older-than",
     type=DurationParam(),
@@ -60,6 +61,7 @@ def cancel_command(
     task_ids: Sequence[str],
     task: str | None,
     queue: str | None,
+    key: str | None,
     older_than: timedelta | None,
     newer_than: timedelta | None,
     running: bool,
@@ -77,7 +79,7 @@ def cancel_command(
     """
     from celeriac.control import cancelling
 
-    has_filter = any(value is not None for value in (task, queue, older_than, newer_than))
+    has_filter = any(value is not None for value in (task, queue, key, older_than, newer_than))
     if bool(task_ids) == has_filter:
         raise click.UsageError("pass either task ids or a filter, such as --task, --queue or --older-than")
     app = project.app(with_tasks=True)
@@ -88,6 +90,8 @@ def cancel_command(
         _print_cancel_result(cancelled, as_json=as_json)
         return 1 if cancelled.ended or cancelled.unknown else 0
     choice = cancelling.task_filter(task=task, older_than=older_than, newer_than=newer_than)
+    if key is not None:
+        choice = cancelling.narrow_filter_to_key(project.plan, app, choice, queue, key)
     if dry_run or not yes:
         matches = cancelling.find_cancellable_tasks(app, choice, queue, running=running)
         _print_warnings(matches.unseen)

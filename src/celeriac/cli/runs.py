@@ -226,7 +226,7 @@ def print_run_table(runs: Iterable[RunRecord]) -> None:
                 record.run.description.queue,
                 record.outcome.attempts,
                 format_elapsed_seconds(record.outcome.wait_s),
-                format_elapsed_seconds(record.outcome.run_s),
+                format_elapsed_seconds(record.elapsed_s),
                 f"{format_elapsed_seconds(now - record.outcome.seen_at)} ago",
                 _format_short_run_error(record),
             )
@@ -237,6 +237,8 @@ def print_run_table(runs: Iterable[RunRecord]) -> None:
 
 def print_run_details(record: RunRecord) -> None:
     """Print one run with all its states."""
+    from celeriac.control.repeats import explain_repeats
+
     description, outcome = record.run.description, record.outcome
     facts: dict[str, Any] = {
         "task": description.task,
@@ -246,7 +248,7 @@ def print_run_details(record: RunRecord) -> None:
         "worker": outcome.worker,
         "attempts": outcome.attempts,
         "waited": None if outcome.wait_s is None else format_elapsed_seconds(outcome.wait_s),
-        "ran": None if outcome.run_s is None else format_elapsed_seconds(outcome.run_s),
+        "ran": None if record.elapsed_s is None else format_elapsed_seconds(record.elapsed_s),
         "args": description.args,
         "kwargs": description.kwargs,
         "error": record.run.mishap.error if record.run.mishap else None,
@@ -260,9 +262,12 @@ def print_run_details(record: RunRecord) -> None:
         else _format_local_time_with_ms(description.expires_at),
     }
     print_name_value_pairs(facts, 12)
+    repeats = {repeat.at: repeat for repeat in explain_repeats(record)}
     for event in record.run.history:
         where = f" on {event.worker}" if event.worker else ""
         attempt = f" (attempt {event.attempt})" if event.attempt and event.attempt > 1 else ""
+        if event.state == "running" and (repeat := repeats.get(event.at)):
+            attempt = f" (attempt {repeat.number}), because {repeat.cause}"
         echo(f"{_format_local_time_with_ms(event.at):<30} {event.state}{where}{attempt}")
 
 

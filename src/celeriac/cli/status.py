@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import click
 
+from celeriac.cli.completion import complete_queue_names
 from celeriac.cli.context import Project, pass_observing_project, pass_project
 from celeriac.cli.output import (
     describe_broker,
@@ -21,6 +22,7 @@ from celeriac.cli.output import (
 from celeriac.errors import CeleriacError
 
 if TYPE_CHECKING:
+    from celeriac.control.backlog import Backlog
     from celeriac.control.broker import QueueReport
     from celeriac.control.outbox import OutboxReport
     from celeriac.control.processes import SupervisorState
@@ -147,19 +149,25 @@ def _print_consumer_table(consumers: Sequence[ConsumerState], supervisor: Superv
 
 
 @click.command()
+@click.argument("queue", required=False, shell_complete=complete_queue_names)
 @json_option
 @pass_observing_project
-def queues_command(project: Project, as_json: bool) -> None:
+def queues_command(project: Project, queue: str | None, as_json: bool) -> None:
     """Show the pending tasks, the workers and the dead letters of each queue.
 
     Ready tasks are waiting for a worker, delayed tasks for a time, and blocked tasks for a limit, a batch, a
     dependency or an event. Unacked tasks are held by workers. Staged tasks have not reached the broker.
 
     "-" means that the broker does not report a value, and "?" that a store is unavailable.
+
+    With QUEUE, show who fills that queue: its waiting tasks by name, key, tag and argument.
     """
-    from celeriac.control import broker
+    from celeriac.control import backlog, broker
 
     plan = project.plan
+    if queue is not None:
+        (print_json if as_json else _print_backlog)(backlog.read_backlog(plan, project.app, queue))
+        return
     letters, records_error = _call_or_return_error(lambda: broker.count_dead_letters(plan))
     overview = broker.read_queue_overview(plan, project.app, letters)
     if overview.broker_error is not None:
@@ -170,6 +178,44 @@ def queues_command(project: Project, as_json: bool) -> None:
         print_queue_table(overview.queues)
     if records_error is not None:
         echo(f"\n{records_error}", err=True)
+
+
+def _print_backlog(backlog: Backlog) -> None:
+    tasks = format_count(backlog.total, "waiting task")
+    if backlog.total or not backlog.gaps:
+        echo(
+            f"The first {tasks} of {backlog.queue}:"
+            if backlog.is_truncated
+            else f"{backlog.queue} has {tasks}."
+        )
+    now = time.time()
+    sections = {
+        "task": backlog.tasks,
+        "key": backlog.keys,
+        "tag": backlog.tags,
+        "argument": backlog.arguments,
+    }
+    for heading, shares in sections.items():
+        if shares:
+            echo("")
+            print_table(
+                [heading, "waiting", "share", "oldest"],
+                [
+                    (
+                        share.name,
+                        share.count,
+                        f"{share.count / backlog.total:.0%}",
+                        format_elapsed_seconds(share.oldest_sent_at and now - share.oldest_sent_at),
+                    )
+                    for share in shares
+                ],
+            )
+    for gap in backlog.gaps:
+        echo(gap, fg="red")
+    if backlog.total:
+        echo(
+            "\nTo hold tasks back: celeriac pause task:NAME, or key:KEY. To remove them: celeriac cancel --help"
+        )
 
 
 def print_queue_table(reports: Sequence[QueueReport]) -> None:
@@ -268,7 +314,7 @@ def limits_command(
                 report.key,
                 report.concurrency,
                 report.running,
-                report.waiting,
+                f"{report.waiting} or more" if report.is_partial else report.waiting,
                 report.rate,
                 "changed" if report.is_changed else None,
             )

@@ -10,6 +10,7 @@ from celeriac.control import cancelling
 from celeriac.control.acting import audited_action, format_count
 from celeriac.control.letters import DeadLetterService, LetterOperationResult
 from celeriac.control.operations import OperationProgress, OperationStopped
+from celeriac.deadletters import CallEdit
 from celeriac.plan import Plan
 from celeriac.records import LetterFilter
 
@@ -32,6 +33,7 @@ def make_letter_replay_or_discard_job(
     *,
     dry_run: bool = False,
     queue: str | None = None,
+    change: CallEdit | None = None,
 ) -> BulkJob:
     """Return an operation that replays or discards the matching dead letters, oldest first.
 
@@ -42,13 +44,16 @@ def make_letter_replay_or_discard_job(
         wanted: The filter, which is evaluated once when the operation starts.
         dry_run: Only check whether the action is possible.
         queue: Replay to this queue instead of the original one.
+        change: Edit each letter before replaying it. The caller must check the permission to edit.
     """
 
     def replay_or_discard_in_batches(progress: OperationProgress) -> None:
         with nullcontext() if dry_run else _audit_bulk_operation(plan, progress):
             for batch in _batches_until_stopped(letters.matching(wanted), progress):
                 if verb == "replay":
-                    _add_outcome_to_progress(letters.replay(batch, queue=queue, dry_run=dry_run), progress)
+                    _add_outcome_to_progress(
+                        letters.replay(batch, queue=queue, dry_run=dry_run, change=change), progress
+                    )
                 else:
                     _add_outcome_to_progress(letters.discard(batch, dry_run=dry_run), progress)
 

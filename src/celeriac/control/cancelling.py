@@ -107,6 +107,18 @@ def task_filter(
     )
 
 
+def narrow_filter_to_key(
+    plan: Plan, app: Celery, choice: TaskFilter, queue: str | None, key: str
+) -> TaskFilter:
+    """Return a filter for those tasks of `choice` that are waiting now and whose limits count by this key."""
+    with PendingTasks(plan, lambda: app) as pending:
+        listing = pending.scan(choice, queue)
+    for gap in listing.gaps:
+        if not gap.is_unsupported:
+            raise gap.error
+    return choice._replace(ids=frozenset(task.id for task in listing.tasks if task.key == key))
+
+
 def cancel(plan: Plan, app: Celery, ids: Sequence[str]) -> CancelResult:
     """Cancel tasks by id, in any state. Wait up to five seconds for running tasks to stop.
 

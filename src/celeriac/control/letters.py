@@ -13,6 +13,7 @@ from kombu.exceptions import OperationalError
 
 from celeriac.clock import SYSTEM, Clock
 from celeriac.compat.renamed import honor_overrides_of_aliases
+from celeriac.compat.sending import describe_argument_mismatch
 from celeriac.control.acting import audited_action, describe_by_id_or_count, format_count
 from celeriac.deadletters import (
     CallEdit,
@@ -198,7 +199,10 @@ class DeadLetterService:
 
     def waiting_letter_ids_of_tasks(self, task_ids: Sequence[str]) -> list[str]:
         """Return the ids of the letters of these tasks that are in the state "waiting"."""
-        return self._records.ids(LetterFilter(task_ids=tuple(task_ids), states=("waiting",)))
+        of_tasks = self._records.ids(LetterFilter(task_ids=tuple(task_ids), states=("waiting",)))
+        # Lists show a message that has no task id under the id of its letter.
+        unnamed = self._records.ids(LetterFilter(ids=tuple(task_ids), states=("waiting",)))
+        return list(dict.fromkeys([*of_tasks, *unnamed]))
 
     def failure_time_range(self, wanted: LetterFilter) -> tuple[float | None, float | None]:
         """Return the earliest and latest failure times of the matching letters, in epoch seconds."""
@@ -226,6 +230,45 @@ class DeadLetterService:
                 )
             return get_letter_or_raise(self._records, letter_id)
 
+    def edit_all(
+        self, ids: Sequence[str], change: CallEdit, *, dry_run: bool = False
+    ) -> LetterOperationResult:
+        """Apply one change to many letters. A letter is left as it is unless the app accepts its changed call."""
+
+        def check_and_edit(letter_id: str) -> None:
+            letter = self._require_unresolved_letter(letter_id)
+            try:
+                # An unreadable call would be edited as an empty one.
+                decode_call(letter, self._app.conf.accept_content, message_guard_of(self._app))
+                problem = self.predict_failure(edit_letter_call(letter, change, self._app))
+            except UnreadableTaskCall as error:
+                problem = str(error)
+            except LetterError as error:
+                problem = error.message.rstrip(".")
+            if problem is not None:
+                raise LetterError(
+                    "LETTER-022",
+                    f"dead letter {letter.id} was not edited: {problem}.",
+                    fix="correct the change, or edit this letter by itself",
+                )
+            if not dry_run:
+                self.edit(letter_id, change)
+
+        if dry_run:
+            return _apply_to_each_letter(ids, check_and_edit, lambda: None)
+        with audited_action(self._plan, "edit", describe_by_id_or_count(tuple(ids), "letter")) as entry:
+            outcome = _apply_to_each_letter(ids, check_and_edit, lambda: None)
+            entry.outcome = _describe_outcome_for_audit_log("edited", outcome)
+            return outcome
+
+    def predict_failure(self, letter: Letter) -> str | None:
+        """Return why this app would refuse a letter's call, or None if no reason is apparent."""
+        name, call = letter.task or "", self.decoded_call(letter)
+        if name not in self._app.tasks:
+            return f'task "{name}" is not registered in this app'
+        reason = call and describe_argument_mismatch(self._app.tasks[name], call.args, call.kwargs)
+        return f"{name} does not take these arguments: {reason}" if reason else None
+
     def replay(
         self,
         ids: Sequence[str],
@@ -233,11 +276,13 @@ class DeadLetterService:
         queue: str | None = None,
         force: bool = False,
         dry_run: bool = False,
+        change: CallEdit | None = None,
         on_progress: Callable[[], object] = lambda: None,
     ) -> LetterOperationResult:
         """Send the tasks of these dead letters again, continuing after any failure.
 
-        See `DeadLetterReplayer.replay` for `queue` and `force`.
+        See `DeadLetterReplayer.replay` for `queue` and `force`. With `change`, the letters are edited first as by
+        `edit_all`, and only those that were edited are replayed.
 
         Raises:
             LetterError: If the plan does not declare `queue`.
@@ -249,6 +294,12 @@ class DeadLetterService:
                 known=list(self._plan.queues),
                 fix="use one of these queues",
             )
+        if change is not None:
+            edited = self.edit_all(ids, change, dry_run=dry_run)
+            sent = self.replay(
+                edited.done, queue=queue, force=force, dry_run=dry_run, on_progress=on_progress
+            )
+            return LetterOperationResult(done=sent.done, failed=edited.failed + sent.failed)
         replayer = DeadLetterReplayer(self._app, self._records, self._clock)
         try:
             if dry_run:

@@ -3,26 +3,34 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Callable
 from contextlib import closing
+from itertools import islice
 from typing import TYPE_CHECKING
 
 import msgspec
+from msgspec.structs import replace
 
+from celeriac.app.pending import PendingTasks
+from celeriac.app.pending.siblings import create_app_without_tasks
 from celeriac.control.acting import audited_action
 from celeriac.coordination import Coordination, open_coordination
 from celeriac.coordination.permits import LimitUsage
-from celeriac.errors import FlowError
+from celeriac.errors import BrokerError, FlowError
 from celeriac.flow import FlowControl, get_flow_control
 from celeriac.flow.key_names import StoreKeyNames
 from celeriac.flow.overrides import READ_EVERY_S, LimitOverride, PauseAndOverrideStore, apply_limit_override
-from celeriac.plan import Plan, Policy, SharedLimit, matching_task_pattern
+from celeriac.pending import PendingTask, TaskFilter
+from celeriac.plan import Plan, Policy, SharedLimit, matching_task_pattern, policy_for
 
 if TYPE_CHECKING:
     from celery import Celery
 
 #: The maximum number of active limits of each kind that are read.
 _MAX_LIMITS_READ = 1000
+#: The maximum number of messages that are read to count the tasks that are waiting for a rate.
+_MAX_DEFERRED_READ = 20_000
 
 
 class LimitReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,7 +44,8 @@ class LimitReport(msgspec.Struct, frozen=True, kw_only=True):
         rate: The rate limit, or None if there is none.
         is_changed: An override makes the limit differ from the plan.
         running: The number of running tasks.
-        waiting: The number of waiting tasks. It excludes tasks that wait at the broker for the rate limit.
+        waiting: The number of tasks that are waiting for a permit or for the rate.
+        is_partial: Not every task that is waiting for the rate could be counted, so `waiting` is a lower bound.
     """
 
     name: str
@@ -46,6 +55,7 @@ class LimitReport(msgspec.Struct, frozen=True, kw_only=True):
     is_changed: bool = False
     running: int = 0
     waiting: int = 0
+    is_partial: bool = False
 
 
 def read_limit_usage_reports(plan: Plan) -> list[LimitReport]:
@@ -80,7 +90,18 @@ def read_limit_usage_reports(plan: Plan) -> list[LimitReport]:
 
     entries = {usage.limit: _plan_table_declaring_limit(plan, usage.limit) for usage in used}
     reports = [build_limit_report(entries[usage.limit], usage) for usage in used]
-    reports += [build_limit_report(name, None) for name in declared if name not in entries.values()]
+    deferred, is_partial = (
+        _count_tasks_waiting_for_rates(plan)
+        if any(policy.rate for policy in declared.values())
+        else (Counter(), False)
+    )
+    listed = {*entries.values(), *(entry for entry, _, _ in deferred)}
+    rows = {(report.name, report.key): report for report in reports}
+    for (entry, name, key), count in deferred.items():
+        row = rows.get((name, key)) or replace(build_limit_report(entry, None), name=name, key=key)
+        rows[name, key] = replace(row, waiting=row.waiting + count)
+    reports = [*rows.values(), *(build_limit_report(name, None) for name in declared if name not in listed)]
+    reports = [replace(report, is_partial=is_partial and report.rate is not None) for report in reports]
     return sorted(reports, key=lambda usage: (-usage.waiting, -usage.running, usage.name, usage.key or ""))
 
 
@@ -162,6 +183,31 @@ def _declared_limits(plan: Plan) -> dict[str, Policy | SharedLimit]:
         if policy.concurrency is not None or policy.rate is not None
     }
     return {**plan.limits, **tasks}
+
+
+def _count_tasks_waiting_for_rates(plan: Plan) -> tuple[Counter[tuple[str, str, str | None]], bool]:
+    """Count the tasks that a rate has deferred by plan table, limit name and key. Also return whether some are missing.
+
+    They wait at the broker, which knows neither their limit nor their key.
+    """
+    with PendingTasks(plan, lambda: create_app_without_tasks(plan)) as pending:
+        if not pending.broker.can_identify_deferred_tasks:
+            return Counter(), True
+        try:
+            scanned = list(islice(pending.broker.scan(TaskFilter(), None, ["blocked"]), _MAX_DEFERRED_READ))
+        except BrokerError:
+            return Counter(), True
+    limits = (_rate_limit_of_task(plan, task) for task in scanned if task.reason == "rate")
+    return Counter(filter(None, limits)), len(scanned) == _MAX_DEFERRED_READ
+
+
+def _rate_limit_of_task(plan: Plan, task: PendingTask) -> tuple[str, str, str | None] | None:
+    """Return the table, name and key of a task's own rate limit, or else of its shared one."""
+    name = task.task or ""
+    policy, entry = policy_for(plan, name), matching_task_pattern(plan, name)
+    if entry is not None and policy.rate is not None:
+        return (entry, name, None) if policy.key is None else (entry, entry, task.key)
+    return None if policy.limit is None else (policy.limit, policy.limit, None)
 
 
 def _read_usage_of_active_limits(plan: Plan, store: Coordination) -> list[LimitUsage]:

@@ -19,6 +19,7 @@ from celeriac.observe.runs import mask_arguments_for_storage
 from celeriac.plan import Plan
 from celeriac.plan.tables.tasks import Arguments
 from celeriac.records import Description, Letter
+from celeriac.redaction import redacted
 from celeriac.runtime import effective_task_policy
 from celeriac.wire import SEALED, Preview
 
@@ -29,6 +30,17 @@ _EXCEPTION_NAME = re.compile(r"[A-Za-z_][\w.]*(?=\(|: )")
 def redact_search_text(description: str) -> str:
     """Hide the search text in the description of a bulk action. Users search for argument values."""
     return re.sub(r"\bq=.*", f"q={HIDDEN}", description, flags=re.DOTALL)
+
+
+def searchable_arguments(
+    plan: Plan, load: Callable[[], Celery]
+) -> Callable[[str | None, Description | Preview | None], str]:
+    """Return a function that formats a task's arguments as every user may see them.
+
+    Searching any other text would let a user confirm a guess of a hidden value.
+    """
+    rules = PrivacyRules(plan, load, Actor("", may=frozenset()))
+    return lambda task, call: "" if call is None else redacted(rules.format_recorded_call(task, call))
 
 
 class PrivacyRules:

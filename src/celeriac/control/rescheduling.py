@@ -17,12 +17,13 @@ from celeriac.deadletters import CallEdit, UnreadableTaskCall, decode_call, edit
 from celeriac.deadletters.call import decrypt_letter, encrypt_letter
 from celeriac.deadletters.letter import body_bytes
 from celeriac.errors import BrokerError
+from celeriac.flow import get_flow_control
 from celeriac.pending import TaskLookupResult
 from celeriac.records import Letter
 from celeriac.redaction import shell_quote
 from celeriac.security import message_guard_of
 from celeriac.transports.payload import parse_timestamp
-from celeriac.wire import RewrittenMessage
+from celeriac.wire import EQUAL, RewrittenMessage
 from celeriac.worker.delayed import rewrite_delayed_task
 from celeriac.worker.revoking import can_remove_queued_messages
 
@@ -55,8 +56,8 @@ def reschedule(
         change: The new arguments, or None to keep the body byte for byte.
 
     Raises:
-        BrokerError: If the broker does not support this, or if the task is not scheduled, would expire first, cannot
-            be decoded or does not accept the new arguments.
+        BrokerError: If the broker does not support this, or if the task is not scheduled, would expire first, has
+            been replaced by a newer call, cannot be decoded or does not accept the new arguments.
         LetterError: If the change refers to an argument that does not exist.
         SecurityError: If the task is encrypted and this process lacks the key.
     """
@@ -106,6 +107,13 @@ def _apply_new_eta_and_arguments(
     app: Celery, message: Any, due_at: float | None, change: CallEdit | None
 ) -> RewrittenMessage:
     headers = dict(message.headers)
+    if EQUAL in headers and get_flow_control(app).unique.has_newer_message(headers):
+        raise BrokerError(
+            "BROKER-029",
+            f"task {headers['id']} is debounced or unique, and a newer call will replace its message. "
+            "Nothing was changed.",
+            fix="send the task again with the arguments that you want, because the newest call is the one that runs",
+        )
     if due_at is not None:
         headers["eta"] = datetime.fromtimestamp(due_at, UTC).isoformat()
     due, expires = parse_timestamp(headers.get("eta")) or 0.0, parse_timestamp(headers.get("expires"))

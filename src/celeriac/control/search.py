@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from celeriac import wire
 from celeriac.app.pending import PendingTasks
 from celeriac.control.letters import OPEN, DeadLetterService
+from celeriac.control.privacy import searchable_arguments
 from celeriac.control.runs import History
 from celeriac.control.workers import list_running_and_reserved_tasks
 from celeriac.pending import FinishedState, PendingState, PendingTask, TaskFilter
@@ -67,10 +68,14 @@ _LIFECYCLE_OF = {
 _SCAN_MAX = 500
 #: A list of all states has no action on all matches, so it can stop counting sooner.
 _ALL_STATES_SCAN_MAX = 150
-#: Stores cannot filter by tag, so a search by tag reads this many pending tasks, on every page and for bulk actions.
-_TAG_SCAN_MAX = 10_000
+#: Stores cannot filter by tag, key or argument, so such a search reads this many pending tasks, on every page and for
+#: bulk actions.
+_CONTENT_SCAN_MAX = 10_000
 _BATCH = 500
 _MIN_PREFIX_CHARS = 6
+_ARGUMENTS_HIDDEN = 'Masked arguments were not searched. To search them, set [records].arguments = "full".'
+#: The tasks that stock workers hold in memory until they are due. Brokers report them as reserved.
+HELD_UNTIL_DUE = RunFilter(states=("received",), has_future_eta=True)
 
 
 class TaskQuery(msgspec.Struct, frozen=True, kw_only=True):
@@ -84,8 +89,10 @@ class TaskQuery(msgspec.Struct, frozen=True, kw_only=True):
         worker: A glob over worker names.
         since: The earliest time of the task's last event, in epoch seconds.
         until: The exclusive upper bound of that time.
-        min_run_s: The minimum run time.
+        min_run_s: The minimum run time, which a running task may have reached already.
         tag: A tag, in lower case.
+        key: The key of a task's limits. Only waiting tasks have one.
+        was_interrupted: Only tasks with an attempt that a crash or a shutdown ended.
         ids: Only these tasks.
         searches_errors: Whether `text` is matched against error messages.
     """
@@ -99,6 +106,8 @@ class TaskQuery(msgspec.Struct, frozen=True, kw_only=True):
     until: float | None = None
     min_run_s: float | None = None
     tag: str | None = None
+    key: str | None = None
+    was_interrupted: bool = False
     ids: tuple[str, ...] | None = None
     searches_errors: bool = True
 
@@ -119,6 +128,15 @@ class TaskMatch(msgspec.Struct, frozen=True, kw_only=True):
     def tags(self) -> tuple[str, ...]:
         """The task's tags."""
         return tags_of_task(self.pending, self.letter, self.recorded)
+
+    @property
+    def elapsed_s(self) -> float | None:
+        """The run time of the task's last attempt, or how long it has been running."""
+        if self.recorded is not None and self.recorded.outcome.state == "running":
+            return self.recorded.elapsed_s if self.state == "running" else None
+        if self.state == "running" and self.pending is not None and self.pending.store == "worker":
+            return None if self.at is None else max(time.time() - self.at, 0.0)
+        return self.recorded.elapsed_s if self.recorded else None
 
 
 class TaskSearchPage(msgspec.Struct, frozen=True, kw_only=True):
@@ -149,6 +167,8 @@ class _MatchesOutsideHistory(msgspec.Struct):
     gaps: list[str] = []
     #: The states for which these sources are complete, so that the history is not needed.
     covered: set[str] = set()
+    #: No waiting task has the text, but some have arguments that the plan masks.
+    hides_arguments: bool = False
 
 
 def lifecycle_state(run: RunRecord) -> str:
@@ -184,6 +204,7 @@ class TaskSearch:
         self._load = load
         self._history = history
         self._letters = letters
+        self._arguments_of = searchable_arguments(plan, load)
 
     def search_page(
         self, query: TaskQuery, limit: int, *, after: str | None = None, skip: int = 0
@@ -216,7 +237,7 @@ class TaskSearch:
         # On the first page, these are merged with the history. Their own later pages contain no history.
         shown = [] if after else self._attach_run_records(unlisted[skip : skip + limit])
         if not skip:
-            shown += [_task_match_from_run(run) for run in runs if run.run.task_id not in others.matches]
+            shown += self._matches_from_runs([run for run in runs if run.run.task_id not in others.matches])
         if runs:
             shown.sort(key=lambda match: match.at or 0.0, reverse=True)
         duplicates = (
@@ -231,7 +252,7 @@ class TaskSearch:
             window=found.looked_through,
             after=runs[-1].run.task_id if len(found.runs) > limit and not skip else None,
             skip=skip + limit if len(unlisted) > skip + limit and not after else None,
-            gaps=tuple(others.gaps),
+            gaps=(*others.gaps, *([_ARGUMENTS_HIDDEN] if others.hides_arguments and not shown else [])),
         )
 
     def matching_ids(
@@ -247,6 +268,8 @@ class TaskSearch:
         query = self._resolve_text_to_task_ids(query)
         if query.ids is not None:
             matches, gaps = self._search_by_id(query)
+        elif {*states} == {"dead"}:
+            matches, gaps = list(self._dead_letter_matches(query)), []
         else:
             others = (
                 self._search_outside_history(query, None)
@@ -303,63 +326,98 @@ class TaskSearch:
                 elif letters:
                     matches.append(replace(_task_match_from_dead_letter(letters[0]), recorded=run))
                 elif run is not None:
-                    matches.append(_task_match_from_run(run))
-        return [match for match in matches if _task_satisfies_query(match, query)], list(gaps.values())
+                    matches += self._matches_from_runs([run])
+        return [match for match in matches if self._satisfies(match, query)], list(gaps.values())
 
     def _search_outside_history(self, query: TaskQuery, limit: int | None) -> _MatchesOutsideHistory:
         found = _MatchesOutsideHistory()
         wanted = set(query.states or LIFECYCLE)
-        if query.min_run_s is not None:
-            return found
-        if query.worker is None and wanted & set(WAITING):
+        # Only a task that has run can match these conditions.
+        has_run = query.worker is not None or query.min_run_s is not None or query.was_interrupted
+        if not has_run and wanted & set(WAITING):
             self._add_pending_matches(found, query, [state for state in WAITING if state in wanted], limit)
-        if not self._history.is_recording_enabled:
-            if wanted & {"reserved", "running"}:
-                held = (
-                    _task_match_from_pending_task(task)
-                    for task in list_running_and_reserved_tasks(self._plan, self._load())
-                )
-                found.matches |= {match.id: match for match in held if _task_satisfies_query(match, query)}
-            if wanted & {"dead", "failed"}:
-                letters = (
-                    match for match in self._dead_letter_matches(query) if _task_satisfies_query(match, query)
-                )
-                dead = list(islice(letters, limit))
-                found.is_truncated |= len(dead) == limit
-                found.matches |= {match.id: match for match in dead}
+        is_recording = self._history.is_recording_enabled
+        held: Iterable[TaskMatch] = ()
+        if not is_recording and wanted & {"reserved", "running"}:
+            held = map(
+                _task_match_from_pending_task, list_running_and_reserved_tasks(self._plan, self._load())
+            )
+        elif self._plan.observing and "scheduled" in (query.states or ()):
+            held = map(_task_match_from_run, self._read_all_matching_runs(HELD_UNTIL_DUE))
+        found.matches |= {match.id: match for match in held if self._satisfies(match, query)}
+        # The history does not know which dead letters are unresolved, so it lists dead tasks only among others.
+        if "dead" in (query.states or ()) or (not is_recording and wanted & {"dead", "failed"}):
+            dead = list(islice(self._dead_letter_matches(query), limit))
+            found.is_truncated |= len(dead) == limit
+            found.matches |= {match.id: match for match in dead}
         return found
 
     def _add_pending_matches(
         self, found: _MatchesOutsideHistory, query: TaskQuery, states: list[PendingState], limit: int | None
     ) -> None:
-        name = query.task or (query.text and f"*{glob.escape(query.text)}*")
-        selection = TaskFilter(task=name, sent_after=query.since, sent_before=query.until)
+        selection = TaskFilter(task=query.task, sent_after=query.since, sent_before=query.until)
+        sought = "the tag" if query.tag else "the key" if query.key else "arguments" if query.text else None
         with PendingTasks(self._plan, self._load) as pending:
             counts = pending.count(states)
             # Scanning for a state that has no tasks would read every message.
             occupied = [state for state in states if counts.total(query.queue, state) != 0]
-            limit = limit if query.tag is None else _TAG_SCAN_MAX
-            listing = pending.scan(selection, query.queue, limit=limit, states=occupied)
-        matches = map(_task_match_from_pending_task, listing.tasks)
-        found.matches |= {match.id: match for match in matches if _task_satisfies_query(match, query)}
+            listing = pending.scan(
+                selection, query.queue, limit=_CONTENT_SCAN_MAX if sought else limit, states=occupied
+            )
+            tasks = listing.tasks
+            if listing.is_truncated and query.text and not query.task:
+                # The stores can search all their tasks by name.
+                by_name = selection._replace(task=f"*{glob.escape(query.text)}*")
+                tasks += pending.scan(by_name, query.queue, limit=limit, states=occupied).tasks
+        matches = map(_task_match_from_pending_task, tasks)
+        found.matches |= {match.id: match for match in matches if self._satisfies(match, query)}
         found.is_truncated = listing.is_truncated
         found.gaps += map(str, listing.gaps)
-        if listing.is_truncated and query.tag is not None:
+        if listing.is_truncated and sought:
             found.gaps.append(
-                f"Only {_TAG_SCAN_MAX:,} pending tasks were searched for the tag. Add a task name or a queue."
+                f"Only {_CONTENT_SCAN_MAX:,} pending tasks were searched for {sought}. Add a task name or a queue."
             )
-        # Only the history can match text against arguments.
         if query.text is None:
             found.covered = set[str](states).difference(*(gap.states for gap in listing.gaps))
+        elif not found.matches and any("…" in self._arguments_of(task.task, task.preview) for task in tasks):
+            found.hides_arguments = True
 
     def _dead_letter_matches(self, query: TaskQuery) -> Iterator[TaskMatch]:
         wanted = LetterFilter(
             states=OPEN, task=query.task, queue=query.queue, died_after=query.since, died_before=query.until
         )
+        needs_history = query.text is not None or query.min_run_s is not None or query.was_interrupted
         page = self._letters.page(wanted, _BATCH)
         while page:
-            yield from map(_task_match_from_dead_letter, page)
+            matches = [_task_match_from_dead_letter(letter) for letter in page]
+            matches = self._attach_run_records(matches) if needs_history else matches
+            yield from (match for match in matches if self._satisfies(match, query))
             page = self._letters.page(wanted, _BATCH, page[-1])
+
+    def _matches_from_runs(self, runs: list[RunRecord]) -> list[TaskMatch]:
+        """Convert runs to matches. A task whose dead letter has been discarded or replayed is only "failed"."""
+        matches = [_task_match_from_run(run) for run in runs]
+        dead = tuple(match.id for match in matches if match.state == "dead")
+        letters = self._letters.page(LetterFilter(task_ids=dead, states=OPEN), 2 * len(dead)) if dead else []
+        resolved = set(dead) - {letter.task_id for letter in letters}
+        return [replace(match, state="failed") if match.id in resolved else match for match in matches]
+
+    def _satisfies(self, match: TaskMatch, query: TaskQuery) -> bool:
+        """Return whether a task meets all conditions of a query. This is for tasks that SQL has not filtered."""
+        if not _has_wanted_properties(match, query):
+            return False
+        if query.text is None:
+            return True
+        letter, run = match.letter, match.recorded
+        call = match.pending.preview if match.pending else None
+        texts = [match.task, self._arguments_of(match.task, run.run.description if run else None)]
+        if letter is not None:
+            call = wire.task_preview_from_headers(letter.headers)
+            texts += (
+                [f"{letter.exception}: {letter.message}", letter.traceback] if query.searches_errors else []
+            )
+        texts.append(self._arguments_of(match.task, call))
+        return query.text.lower() in "\n".join(filter(None, texts)).lower()
 
     def _read_all_matching_runs(self, run_filter: RunFilter) -> Iterator[RunRecord]:
         page = self._history.search(run_filter, _BATCH).runs
@@ -401,10 +459,15 @@ def _task_query_to_run_filter(query: TaskQuery, covered: Collection[str]) -> Run
     is_merged = None
     if states is not None and ("merged" in states) != ("revoked" in states):
         is_merged = True if set(states) == {"merged"} else False if "revoked" in states else None
+    recorded = (
+        None if states is None else tuple(_lifecycle_states_to_run_states({*states} - {*covered, "dead"}))
+    )
     return RunFilter(
         text=query.text,
         task=query.task,
-        states=None if states is None else tuple(_lifecycle_states_to_run_states(set(states) - set(covered))),
+        states=recorded if query.key is None else (),
+        was_interrupted=query.was_interrupted or None,
+        has_future_eta=False if states == ("reserved",) else None,
         queue=query.queue,
         worker=query.worker,
         seen_after=query.since,
@@ -416,14 +479,13 @@ def _task_query_to_run_filter(query: TaskQuery, covered: Collection[str]) -> Run
     )
 
 
-def _task_satisfies_query(match: TaskMatch, query: TaskQuery) -> bool:
-    """Return whether a task meets all conditions of a query. This is for tasks that SQL has not already filtered."""
+def _has_wanted_properties(match: TaskMatch, query: TaskQuery) -> bool:
     outcome = match.recorded.outcome if match.recorded else None
     source = match.pending or match.letter or outcome
-    states = {match.state, outcome and outcome.state, match.state == "dead" and "failed"}
-    error = (
-        f"{match.letter.exception}: {match.letter.message}" if match.letter and query.searches_errors else ""
-    )
+    states = {match.state, match.state == "dead" and "failed"}
+    if outcome is not None and outcome.state != "dead":
+        states.add(outcome.state)
+    history = match.recorded.run.history if match.recorded else ()
     return all(
         (
             query.states is None or not states.isdisjoint(query.states),
@@ -431,10 +493,12 @@ def _task_satisfies_query(match: TaskMatch, query: TaskQuery) -> bool:
             query.tag is None or query.tag in match.tags,
             query.task is None or fnmatchcase(match.task or "", query.task),
             query.worker is None or fnmatchcase((source and source.worker) or "", query.worker),
-            query.text is None or query.text.lower() in f"{match.task}\n{error}".lower(),
+            query.key is None or (match.pending is not None and match.pending.key == query.key),
+            not query.was_interrupted
+            or any(event.detail and (event.detail.cause or event.detail.crashes) for event in history),
             query.since is None or (match.at is not None and match.at >= query.since),
             query.until is None or (match.at is not None and match.at < query.until),
-            query.min_run_s is None or (outcome is not None and (outcome.run_s or 0.0) >= query.min_run_s),
+            query.min_run_s is None or (match.elapsed_s or 0.0) >= query.min_run_s,
         )
     )
 

@@ -45,9 +45,10 @@ from celeriac.control.worker_queries import find_task_on_workers
 from celeriac.errors import BrokerError, CommandError, RecordsError, ResultsError
 from celeriac.pending import PendingTask, TaskFilter, TaskLookupResult
 from celeriac.plan import Plan
-from celeriac.records import DeadLetterStore, Letter, LetterFilter, RunRecord, RunStore
+from celeriac.records import AuditLog, DeadLetterStore, Letter, LetterFilter, RunRecord, RunStore
 from celeriac.redaction import shell_quote
 from celeriac.transports.admin import MessageLocation
+from celeriac.units import format_elapsed_seconds
 from celeriac.wire import UNAUTHENTICATED_REASONS
 
 if TYPE_CHECKING:
@@ -132,7 +133,7 @@ class _TaskExplainer:
         if may_be_chord and (chord := explain_lost_chord(plan, app, name)) is not None:
             return _explanation_with_verdict(explanation, chord)
         if explanation.verdict == "lost-sight":
-            return explanation
+            return self._search_workers_for_task(explanation)
         if (letter := find_letter_by_id_prefix(plan, name)) is not None:
             return self._explain_dead_letter(letter)
         if (task_id := self._expand_id_prefix(name)) is not None:
@@ -173,10 +174,15 @@ class _TaskExplainer:
             ]
         facts |= explanation_facts_from_history(run) if run is not None else {}
         facts |= dict(map(_fact_about_dead_letter, letters))
+        facts |= self._operator_facts(task_id, outcome, letters, run)
 
         task = lookup.task
         if task is not None and task.state == "reserved" and task.worker is None:
             task = self._add_worker_that_reserved_task(task)
+        due_at = (task.due_at if task else None) or (run.run.description.eta if run else None)
+        if task is not None and task.state == "reserved" and (due_at or 0) > time.time():
+            # A stock worker holds a task in memory until it is due.
+            task = replace(task, state="scheduled", due_at=due_at)
         if task is not None:
             verdict, sentence, next_step = self._describe_pending_task_and_delays(task, outcome, facts)
         else:
@@ -187,6 +193,8 @@ class _TaskExplainer:
         progress = parse_progress(outcome.state, outcome.result) if verdict == "running" else None
         if progress is not None:
             facts["progress"] = progress.said
+        if verdict == "running" and run is not None and run.outcome.state == "running":
+            facts |= _running_time_fact(run.outcome.started_at)
         last_worker = run.outcome.worker if run is not None and verdict == "running" else None
         return Explanation(
             task_id=task_id,
@@ -199,6 +207,22 @@ class _TaskExplainer:
             progress=progress,
             pending=task,
         )
+
+    def _operator_facts(
+        self, task_id: str, outcome: BackendResult, letters: list[Letter], run: RunRecord | None
+    ) -> dict[str, str]:
+        """Name the users who cancelled or replayed a task. The audit entry of a bulk action names no tasks."""
+        replayed = [letter.id for letter in letters if letter.replayed_at is not None]
+        actions = {"replayed by": ("replay", replayed[-1])} if replayed else {}
+        if outcome.state == "REVOKED" or (run is not None and run.outcome.state == "revoked"):
+            actions["cancelled by"] = ("cancel", task_id)
+        facts = {}
+        if actions:
+            with suppress(RecordsError), closing(AuditLog(self._plan.state, self._plan.folder)) as audit:
+                for name, action in actions.items():
+                    if (entry := audit.latest_successful_action(*action)) is not None:
+                        facts[name] = f"{entry.who} ({entry.via})"
+        return facts
 
     def _read_dead_letters_and_run(self, task_id: str) -> tuple[list[Letter], RunRecord | None]:
         plan = self._plan
@@ -301,11 +325,10 @@ class _TaskExplainer:
         return task
 
     def _search_workers_for_task(self, explanation: Explanation) -> Explanation:
-        """Ask the workers about an unknown task, if the broker's queues could not be searched."""
-        if (
-            explanation.verdict != "unknown"
-            or _QUEUES in explanation.looked_at
-            or not supports_remote_control(self._app)
+        """Ask the workers about a task that the broker cannot show, or that was acknowledged before it ended."""
+        is_unsearched = explanation.verdict == "unknown" and _QUEUES not in explanation.looked_at
+        if not (is_unsearched or explanation.verdict == "lost-sight") or not supports_remote_control(
+            self._app
         ):
             return explanation
         try:
@@ -315,6 +338,8 @@ class _TaskExplainer:
                 explanation, facts={**explanation.facts, "broker": f"could not be searched: {error.message}"}
             )
         explanation = replace(explanation, looked_at=(*explanation.looked_at, _WORKERS))
+        if held is None and not is_unsearched:
+            return explanation
         if held is None:
             has_history = self._plan.records is not None and self._plan.celery.get("task_send_sent_event")
             return replace(explanation, next_step=None if has_history else _ENABLE_HISTORY)
@@ -324,7 +349,11 @@ class _TaskExplainer:
             _explanation_with_verdict(
                 explanation, describe_task_on_worker(held.task, held.worker, is_running=held.is_running)
             ),
-            facts={**explanation.facts, **({"progress": progress.said} if progress else {})},
+            facts={
+                **explanation.facts,
+                **_running_time_fact(held.started_at if held.is_running else None),
+                **({"progress": progress.said} if progress else {}),
+            },
             worker=held.worker,
             progress=progress,
         )
@@ -428,6 +457,14 @@ def _facts_about_task_result(outcome: BackendResult) -> dict[str, str]:
     if outcome.state in ("FAILURE", "RETRY"):
         facts["error"] = format_error(outcome.result)
     return facts
+
+
+def _running_time_fact(started_at: float | None) -> dict[str, str]:
+    return (
+        {}
+        if started_at is None
+        else {"running for": format_elapsed_seconds(max(time.time() - started_at, 0))}
+    )
 
 
 def _fact_about_dead_letter(letter: Letter) -> tuple[str, str]:

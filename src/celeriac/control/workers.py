@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from msgspec.structs import replace
 
 from celeriac.app.brokers import supports_remote_control
 from celeriac.control.acting import audited_action, format_count
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
 
 _REPLY_TIMEOUT_S = 1.5
 _MAX_RESIZE = 1000
+#: The modules of the executors that have a fixed number of slots.
+_FIXED_SIZE_EXECUTOR = re.compile(r"\b(?:threads?|solo)\b")
 
 
 class WorkerDetails(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,6 +39,7 @@ class WorkerDetails(msgspec.Struct, frozen=True, kw_only=True):
         versions: The versions of Celeriac, Celery and Python.
         accepted: The number of tasks that it has started, by name.
         tasks: The tasks that it is running or has reserved.
+        can_resize: Whether its executor can add and remove slots.
     """
 
     executor: str | None
@@ -46,6 +50,7 @@ class WorkerDetails(msgspec.Struct, frozen=True, kw_only=True):
     versions: dict[str, str]
     accepted: dict[str, int]
     tasks: tuple[PendingTask, ...]
+    can_resize: bool = True
 
 
 def live_workers(plan: Plan, app: Celery) -> list[ConsumerState]:
@@ -86,32 +91,38 @@ def list_running_and_reserved_tasks(
 
 def query_worker_details(plan: Plan, app: Celery, worker: str) -> WorkerDetails | None:
     """Query one worker. Return None if it does not reply, or the broker has no remote control."""
-    stats = (
-        _send_remote_control_command(app, "stats", [worker]).get(worker)
-        if supports_remote_control(app)
-        else None
-    )
-    if not isinstance(stats, dict):
-        return None
-    pool, usage = stats.get("pool") or {}, stats.get("rusage")
-    processes = pool.get("processes")
+    details = query_worker_sizes(plan, app, [worker]).get(worker)
+    return details and replace(details, tasks=tuple(list_running_and_reserved_tasks(plan, app, [worker])))
+
+
+def query_worker_sizes(plan: Plan, app: Celery, workers: Sequence[str]) -> dict[str, WorkerDetails]:
+    """Return the details of the workers that reply, without their tasks."""
+    replies = _send_remote_control_command(app, "stats", workers) if supports_remote_control(app) else {}
+    stats = {worker: reply for worker, reply in replies.items() if isinstance(reply, dict)}
     # Stock workers log an error for a command that they do not know.
-    extra_details = (
-        {}
-        if plan.observing
-        else _send_remote_control_command(app, "celeriac_worker", [worker]).get(worker) or {}
-    )
-    if "versions" not in extra_details:
-        report = str(_send_remote_control_command(app, "report", [worker]).get(worker))
-        versions = dict(re.findall(r"\b(celery|py):(\d[\w.]*)", report))
-        # macOS reports bytes, and Linux reports KiB.
-        unit = 1 if "system:Darwin" in report else 1024
-        extra_details = {
-            "versions": {
-                "Python" if name == "py" else "Celery": version for name, version in versions.items()
-            },
-            "memory_bytes": usage["maxrss"] * unit if isinstance(usage, dict) else None,
-        }
+    extras = {} if plan.observing else _send_remote_control_command(app, "celeriac_worker", list(stats))
+    stock = [worker for worker in stats if "versions" not in (extras.get(worker) or {})]
+    reports = _send_remote_control_command(app, "report", stock)
+    for worker in stock:
+        extras[worker] = _versions_and_memory_of_stock_worker(
+            str(reports.get(worker)), stats[worker].get("rusage")
+        )
+    return {worker: _worker_details(reply, extras[worker]) for worker, reply in stats.items()}
+
+
+def _versions_and_memory_of_stock_worker(report: str, usage: object) -> dict[str, Any]:
+    versions = dict(re.findall(r"\b(celery|py):(\d[\w.]*)", report))
+    # macOS reports bytes, and Linux reports KiB.
+    unit = 1 if "system:Darwin" in report else 1024
+    return {
+        "versions": {"Python" if name == "py" else "Celery": version for name, version in versions.items()},
+        "memory_bytes": usage["maxrss"] * unit if isinstance(usage, dict) else None,
+    }
+
+
+def _worker_details(stats: dict[str, Any], extra: dict[str, Any]) -> WorkerDetails:
+    pool = stats.get("pool") or {}
+    processes = pool.get("processes")
     return WorkerDetails(
         executor=pool.get("implementation"),
         # After a resize, prefork still reports its initial size as "max-concurrency".
@@ -120,10 +131,11 @@ def query_worker_details(plan: Plan, app: Celery, worker: str) -> WorkerDetails 
         else pool.get("max-concurrency"),
         prefetch=stats.get("prefetch_count"),
         uptime_s=stats.get("uptime"),
-        memory_bytes=extra_details.get("memory_bytes"),
-        versions=extra_details["versions"],
+        memory_bytes=extra.get("memory_bytes"),
+        versions=extra["versions"],
         accepted=dict(stats.get("total") or {}),
-        tasks=tuple(list_running_and_reserved_tasks(plan, app, [worker])),
+        tasks=(),
+        can_resize=not _FIXED_SIZE_EXECUTOR.search(str(pool.get("implementation"))),
     )
 
 
@@ -134,7 +146,14 @@ def resize_worker(plan: Plan, app: Celery, worker: str, change: int) -> None:
         ConsoleError: If the worker does not reply, or cannot be resized in this way.
     """
     with audited_action(plan, "scale", f"worker {worker}") as entry:
-        slots = _query_worker_details_or_raise(plan, app, worker).slots
+        details = _query_worker_details_or_raise(plan, app, worker)
+        slots = details.slots
+        if not details.can_resize:
+            raise ConsoleError(
+                "CONSOLE-041",
+                f"Worker {worker} cannot be resized, because its executor has a fixed number of slots.",
+                fix="change the pool's concurrency in the plan, and restart the worker",
+            )
         if abs(change) > _MAX_RESIZE or (slots is not None and slots + change < 1):
             raise ConsoleError(
                 "CONSOLE-040",

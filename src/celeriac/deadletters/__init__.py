@@ -6,7 +6,13 @@ source only after the destination has confirmed it, so a crash can repeat a step
 """
 
 from celeriac.deadletters.call import DecodedCall, UnreadableTaskCall, decode_call
-from celeriac.deadletters.edit import CallEdit, decode_call_or_empty, edit_letter_call, parse_path_value_pairs
+from celeriac.deadletters.edit import (
+    CallEdit,
+    decode_call_or_empty,
+    edit_letter_call,
+    parse_moves,
+    parse_path_value_pairs,
+)
 from celeriac.deadletters.letter import letter_from_message
 from celeriac.deadletters.lost_parts import LostChordMonitor
 from celeriac.deadletters.publisher import LetterPublisher
@@ -35,5 +41,6 @@ __all__ = [
     "edit_letter_call",
     "get_letter_or_raise",
     "letter_from_message",
+    "parse_moves",
     "parse_path_value_pairs",
 ]

@@ -35,12 +35,14 @@ class CallEdit(msgspec.Struct, frozen=True, kw_only=True):
     """Changes to a task call. A field that is None or empty leaves that part unchanged.
 
     Attributes:
+        moves: (path, new path) pairs, such as ("kwargs.user", "kwargs.user_id"). A new path of None removes the value.
         values: (path, value) pairs that are applied last, such as ("kwargs.rows.0.price", 12).
     """
 
     task: str | None = None
     args: list[Any] | None = None
     kwargs: dict[str, Any] | None = None
+    moves: tuple[tuple[str, str | None], ...] = ()
     values: tuple[tuple[str, Any], ...] = ()
 
 
@@ -80,6 +82,10 @@ def edit_letter_call(
     args = change.args if change.args is not None else call.args
     kwargs = change.kwargs if change.kwargs is not None else call.kwargs
     document = json.loads(json.dumps({"args": args, "kwargs": kwargs}))
+    for path, new_path in change.moves:
+        moved = _pop_value_at_path(document, path)
+        if new_path is not None:
+            _set_value_at_path(document, new_path, moved)
     for path, value in change.values:
         _set_value_at_path(document, path, value)
     task = change.task or call.task
@@ -114,6 +120,19 @@ def _set_value_at_path(document: dict[str, Any], path: str, value: Any) -> None:
         else:
             container[_path_step_to_key(container, last)] = value
     except (KeyError, IndexError, TypeError, ValueError) as error:
+        raise _invalid_path_error(path, container) from error
+
+
+def _pop_value_at_path(document: dict[str, Any], path: str) -> Any:
+    *steps, last = path.split(".")
+    container: Any = document
+    if not steps:
+        raise _invalid_path_error(path, document)
+    try:
+        for step in steps:
+            container = container[_path_step_to_key(container, step)]
+        return container.pop(_path_step_to_key(container, last))
+    except (KeyError, IndexError, TypeError, ValueError, AttributeError) as error:
         raise _invalid_path_error(path, container) from error
 
 
@@ -187,6 +206,23 @@ def _original_message_as_dict(letter: Letter) -> dict[str, Any]:
         "headers": letter.headers,
         "properties": letter.properties,
     }
+
+
+def parse_moves(renamed: Sequence[str], removed: Sequence[str]) -> tuple[tuple[str, str | None], ...]:
+    """Parse "path=new path" pairs, and the paths to remove, for `CallEdit.moves`.
+
+    Raises:
+        LetterError: If a pair has no "=".
+    """
+    moves: list[tuple[str, str | None]] = []
+    for pair in renamed:
+        path, _, new_path = pair.partition("=")
+        if not new_path.strip():
+            raise LetterError(
+                "LETTER-014", f'"{pair}" is not PATH=NEW_PATH.', fix="use the form kwargs.user=kwargs.user_id"
+            )
+        moves.append((path.strip(), new_path.strip()))
+    return (*moves, *((path.strip(), None) for path in removed))
 
 
 def parse_path_value_pairs(pairs: Sequence[str]) -> tuple[tuple[str, Any], ...]:

@@ -24,7 +24,7 @@ from celeriac.coordination.permits import (
     ParkedTaskTransfer,
     task_id_of_ticket,
 )
-from celeriac.flow.claims import UniquenessClaimStore
+from celeriac.flow.claims import UniquenessClaimStore, claim_document_key, decode_claim
 from celeriac.flow.context import FlowContext
 from celeriac.flow.control import FlowControl
 from celeriac.flow.dependencies import dependency_wait_deadline, parse_dependency_header_item
@@ -185,6 +185,28 @@ class BlockedTaskStore:
         """Hand the blocked tasks, pauses and overrides over to an app with another coordination store."""
         if self._coordination_store_exists():
             yield from export_blocked_tasks(self._context, target)
+
+    def with_newest_calls(self, tasks: Sequence[PendingTask]) -> list[PendingTask]:
+        """Give each unique or debounced task the preview of the newer call that will replace its message, if any."""
+        keys = {
+            task.id: claim_document_key(task.preview.claim)
+            for task in tasks
+            if task.preview is not None and task.preview.claim and task.state != "running"
+        }
+        previews = {}
+        if keys and self._coordination_store_exists():
+            for task_id, found in zip(
+                keys, self._context.store.load_documents(list(keys.values())), strict=True
+            ):
+                if (
+                    found is not None
+                    and found.value
+                    and (call := decode_claim(found.value).held.get(task_id))
+                ):
+                    previews[task_id] = wire.task_preview_from_headers(
+                        decode_stored_message(call.message).headers
+                    )
+        return [replace(task, preview=previews[task.id]) if task.id in previews else task for task in tasks]
 
     def close(self) -> None:
         """Close the connection to the store."""

@@ -7,6 +7,7 @@ matter.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from operator import attrgetter
 from typing import Any, Literal, get_args
@@ -231,7 +232,7 @@ class RunFilter(msgspec.Struct, frozen=True, kw_only=True):
         is_merged: Whether another task ran instead.
         planned_id: Only runs whose workflow announces a later step with this id.
         tag: Only runs that have this tag, in lower case.
-        was_interrupted: Whether an attempt ended without an outcome, so that the task was delivered again.
+        was_interrupted: If true, only runs with an attempt that ended without an outcome.
         has_future_eta: Whether the task is due later.
     """
 
@@ -287,6 +288,13 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     run: Run
     outcome: RunOutcome
+
+    @property
+    def elapsed_s(self) -> float | None:
+        """The run time of the last attempt, or how long it has been running."""
+        if self.outcome.state == "running" and self.outcome.started_at is not None:
+            return max(time.time() - self.outcome.started_at, 0.0)
+        return self.outcome.run_s
 
     def detail(self, name: str) -> Any:
         """Return the most recent value of an `EventDetail` field since the task was last sent, or None."""

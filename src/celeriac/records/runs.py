@@ -270,7 +270,7 @@ def _older_than_condition(after: RunRecord, columns: Columns = runs.c) -> Column
     return or_(columns.seen_at < at, and_(columns.seen_at == at, columns.task_id < after.run.task_id))
 
 
-def _run_filter_to_sql(wanted: RunFilter, dialect: str, columns: Columns = runs.c) -> ColumnElement[bool]:
+def _run_filter_to_sql(wanted: RunFilter, dialect: str, columns: Columns = runs.c) -> ColumnElement[bool]:  # noqa: PLR0912
     found: list[ColumnElement[bool]] = [true()]
     for column, pattern in ((columns.task, wanted.task), (columns.worker, wanted.worker)):
         if pattern is not None:
@@ -302,14 +302,11 @@ def _run_filter_to_sql(wanted: RunFilter, dialect: str, columns: Columns = runs.
     if wanted.is_merged is not None:
         is_merged = and_(columns.state == "revoked", columns.history.contains('"merged_into":'))
         found.append(is_merged if wanted.is_merged else ~is_merged)
-    if wanted.was_interrupted is not None:
-        was_interrupted = or_(columns.history.contains('"cause":'), columns.history.contains('"crashes":'))
-        found.append(was_interrupted if wanted.was_interrupted else ~was_interrupted)
+    if wanted.was_interrupted:
+        found.append(or_(columns.history.contains('"cause":'), columns.history.contains('"crashes":')))
     if wanted.has_future_eta is not None:
-        has_future_eta = and_(
-            columns.state.in_(("sent", "received")), func.coalesce(columns.eta, 0) > time.time()
-        )
-        found.append(has_future_eta if wanted.has_future_eta else ~has_future_eta)
+        is_due_later = func.coalesce(columns.eta, 0) > time.time()
+        found.append(is_due_later if wanted.has_future_eta else ~is_due_later)
     in_history = (wanted.planned_id, None if wanted.tag is None else Tag(wanted.tag))
     found += [
         columns.history.contains(_encode(value).decode(), autoescape=True)

@@ -183,7 +183,7 @@ def test_every_page_loads_for_an_unused_system(console):
 
 def test_search_results_can_be_replayed_or_cancelled_in_bulk(console):
     asked = console(records=RecordsTable())
-    keep(asked.plan, *(letter(number) for number in range(4)))
+    keep(asked.plan, *(letter(number) for number in range(3)), letter(3, task="shop.other"))
     now = time.time()
     runs = [
         Run(

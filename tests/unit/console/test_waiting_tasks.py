@@ -73,7 +73,7 @@ def test_tag_selects_the_same_tasks_for_the_list_and_for_a_bulk_action(console):
 
 
 def test_search_by_tag_reports_when_it_stopped_early(console, monkeypatch):
-    monkeypatch.setattr("celeriac.control.search._TAG_SCAN_MAX", 2)
+    monkeypatch.setattr("celeriac.control.search._CONTENT_SCAN_MAX", 2)
     client = console()
     app = app_of(client.plan)
     for _ in range(3):

@@ -69,7 +69,8 @@ class PendingTasks:
             stores += [
                 InactiveBrokerStore(plan, url, self._load) for url in plan.brokers if url != plan.broker
             ]
-        self.stores: tuple[PendingStore, ...] = (*stores, BlockedTaskStore(plan, self._load), self.broker)
+        self._blocked = BlockedTaskStore(plan, self._load)
+        self.stores: tuple[PendingStore, ...] = (*stores, self._blocked, self.broker)
 
     @classmethod
     def of(cls, app: Celery) -> Self:
@@ -120,6 +121,7 @@ class PendingTasks:
                     task = store.find(task_id)
                     searched[store.name] = None
                     if task is not None:
+                        (task,) = self._with_newest_calls([task], gaps)
                         return TaskLookupResult(task, tuple(searched), tuple(gaps.values()))
         return TaskLookupResult(None, tuple(searched), tuple(gaps.values()))
 
@@ -153,9 +155,10 @@ class PendingTasks:
                     if task.id in tasks or (states is not None and task.state not in states):
                         continue
                     if len(tasks) == limit:
-                        return TaskScanResult(tuple(tasks.values()), tuple(gaps.values()), is_truncated=True)
+                        listed = self._with_newest_calls(list(tasks.values()), gaps)
+                        return TaskScanResult(listed, tuple(gaps.values()), is_truncated=True)
                     tasks[task.id] = task
-        return TaskScanResult(tuple(tasks.values()), tuple(gaps.values()))
+        return TaskScanResult(self._with_newest_calls(list(tasks.values()), gaps), tuple(gaps.values()))
 
     def remove(
         self,
@@ -204,6 +207,14 @@ class PendingTasks:
                     queues.update(batch)
                     on_progress(sum(batch.values()))
         return TaskExportResult(dict(+queues), tuple(gaps.values()))
+
+    def _with_newest_calls(
+        self, tasks: Sequence[PendingTask], gaps: dict[str, UnavailableStore]
+    ) -> tuple[PendingTask, ...]:
+        if self._blocked.name not in gaps:
+            with _record_store_as_unavailable_on_error(self._blocked, gaps):
+                tasks = self._blocked.with_newest_calls(tasks)
+        return tuple(tasks)
 
     def _stores_holding_task_states(self, states: Collection[PendingState] | None) -> list[PendingStore]:
         if states is None:
