@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Any
 from uuid import uuid4
 
+import psutil
 import pytest
 from celery import Celery
 from kombu import Exchange, Queue
@@ -288,17 +289,21 @@ def test_restarted_slots_keep_their_indexes(shop):
 
 
 @pytest.mark.full
-def test_slot_that_hangs_at_startup_is_replaced(project):
+def test_first_slots_may_start_slowly_and_a_later_one_that_hangs_is_replaced(project):
     tasks = TASKS + (
         "@signals.worker_process_init.connect\n"
-        "def hang(**_):\n"
-        "    if len(Path('forks').read_text().split()) <= 2:\n"
-        "        time.sleep(600)\n"
+        "def load(**_):\n"
+        "    forks = len(Path('forks').read_text().split())\n"
+        "    time.sleep(600 if forks == 3 else 3)\n"
     )
-    plan = PLAN.format(broker="sqlite:///broker.db", lease_s=10) + "worker_proc_alive_timeout = 4\n"
+    plan = PLAN.format(broker="sqlite:///broker.db", lease_s=10) + "worker_proc_alive_timeout = 2\n"
     made = project(plan=plan, tasks=tasks)
-    made.start_celeriac("worker", "web").wait_for_log("did not start within worker_proc_alive_timeout")
+    worker = made.start_celeriac("worker", "web")
     assert made.celeriac("send", "shop.work", "key", "--wait").returncode == 0
+    assert "worker_proc_alive_timeout" not in worker.log
+    psutil.Process(worker.pid).children()[0].kill()
+    worker.wait_for_log("did not start within worker_proc_alive_timeout", within=WITHIN_S)
+    eventually(lambda: len((made.folder / "forks").read_text().split()) >= 4, within=WITHIN_S)
 
 
 def test_no_task_runs_before_the_worker_ready_handlers_have_returned(project):

@@ -16,6 +16,7 @@ from kombu.utils.encoding import bytes_to_str, str_to_bytes
 
 from celeriac import wire
 from celeriac.backends.buffer import BUFFER, PendingResultWrite, write_batch
+from celeriac.backends.observers import OutcomeObservers
 from celeriac.backends.order import ResultWriteDecision, TaskAttempt, attempt_of_request
 from celeriac.compat.backends import Backend, compress_result
 from celeriac.compat.renamed import honor_overrides_of_aliases
@@ -132,7 +133,12 @@ class ResultBackend(Backend):
 
     def _should_retry_forever(self, func: Callable[..., Any]) -> bool:
         """Return whether `func` writes an outcome and the app does not limit retries."""
-        is_outcome = func in (self._store_result, self._write_results_in_one_batch, self.check_write_allowed)
+        is_outcome = func in (
+            self._store_result,
+            self._write_results_in_one_batch,
+            self.check_write_allowed,
+            BUFFER.flush,
+        )
         is_of_chord = getattr(func, "__self__", self) is getattr(self, "chords", None)
         return (is_outcome or is_of_chord) and not self._has_retry_limit
 
@@ -177,6 +183,25 @@ class ResultBackend(Backend):
                 if request and request.chord and not request.chain:
                     # Another process may be about to start the chord's body, which can read this result.
                     BUFFER.try_flush_results_of_task(task_id)
+                self._flush_if_outcome_cannot_wait(request)
+
+    def _flush_if_outcome_cannot_wait(self, request: Any) -> None:
+        """Write a buffered outcome now if the application observes it, or its message cannot be redelivered."""
+        name = getattr(request, "task", None)
+        task = self._task_registry.get(name) if isinstance(name, str) else None
+        if request is None or (task is not None and self._observers.must_store_at_once(task)):
+            self._flush_outcome()
+
+    def _flush_outcome(self) -> None:
+        if SLOT.is_pool_process:
+            self.call_with_retries(BUFFER.flush)
+        else:
+            # Other tasks share this process. During an outage, the buffer keeps the result and retries.
+            BUFFER.try_flush(waits=True)
+
+    @cached_property
+    def _observers(self) -> OutcomeObservers:
+        return OutcomeObservers()
 
     def _add_success_to_chord(
         self, request: Any, state: str, result: Any, outcome: PendingResultWrite | None
@@ -227,6 +252,7 @@ class ResultBackend(Backend):
                 if store_result:
                     self._store_result_for_each_batched_call(task_id, exc, state, traceback, request)
                 super().mark_as_failure(task_id, exc, traceback, request, store_result, call_errbacks, state)
+                self._flush_outcome()
             elif decision is ResultWriteDecision.SUCCEEDED:
                 # An earlier release may have stored the result without adding the chord part.
                 if request and request.chord:
@@ -255,10 +281,20 @@ class ResultBackend(Backend):
             state=state,
         )
 
-    def mark_as_retry(self, *args: Any, **kwargs: Any) -> Any:
+    def mark_as_retry(
+        self,
+        task_id: str,
+        exc: Any,
+        traceback: str | None = None,
+        request: Any = None,
+        *args: Any,
+        **kwargs: Any,
+    ) -> Any:
         """Store the RETRY state."""
         with SLOT:
-            return super().mark_as_retry(*args, **kwargs)
+            stored = super().mark_as_retry(task_id, exc, traceback, request, *args, **kwargs)
+            self._flush_if_outcome_cannot_wait(request)
+            return stored
 
     # Encoding and storage.
 

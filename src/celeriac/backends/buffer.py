@@ -22,8 +22,9 @@ from celeriac.errors import ResultsUnavailable
 from celeriac.events import emit
 from celeriac.stores.forks import delay_forks, reset_after_fork, reset_if_forked
 
-#: The states that end an attempt.
-_FINAL_STATES = states.READY_STATES | {states.RETRY, "IGNORED"}
+#: Any other state is written at once. A task that is still running may be overtaken by another process's write, such as
+#: an abort, and the errbacks of a failure read its result.
+_BUFFERED_STATES = frozenset((states.SUCCESS, states.RETRY, "IGNORED"))
 #: How long the background thread waits for another result before it flushes.
 _LINGER_S = 0.002
 #: How often it checks the buffer while results keep arriving, and for how long after the last one.
@@ -76,6 +77,8 @@ class ResultBuffer:
         self._buffered: list[tuple[ResultStore, PendingResultWrite]] = []
         #: The disk syncs that must precede the next write and the next acknowledgement.
         self._syncs: set[Callable[[], None]] = set()
+        self._after_write: list[Callable[[], object]] = []
+        self._is_writing = False
         #: When the oldest buffered result was added.
         self._oldest_added_at = 0.0
         #: When the newest was added.
@@ -134,12 +137,10 @@ class ResultBuffer:
             self._newest_added_at = now
         if waiting >= _MAX_BUFFERED_RESULTS:
             self.flush()
-        elif outcome.state not in _FINAL_STATES:
-            # The task is still running. A delayed write could overwrite a later one by another process, such as an
-            # abort.
-            self._try_flush(waits=True)
+        elif outcome.state not in _BUFFERED_STATES:
+            self.try_flush(waits=True)
         elif waiting > 1 and now - self._oldest_added_at >= _MAX_AGE_S and not self._has_failed:
-            self._try_flush()
+            self.try_flush()
         if not self._not_empty.is_set():
             self._not_empty.set()
 
@@ -152,16 +153,26 @@ class ResultBuffer:
                 return
         sync()
 
+    def call_after_write(self, callback: Callable[[], object]) -> None:
+        """Call `callback` once the results that were added so far are stored, and before they are acknowledged."""
+        with self._lock:
+            if self._buffered or self._is_writing or self._after_write:
+                self._after_write.append(callback)
+                return
+        callback()
+
     def flush(self) -> None:
         """Write all results that were added before this call. If the store fails, they stay buffered."""
         if not self._buffering_depth and not self._buffered and not self._syncs:
             return
         reset_if_forked()
         with self._write_lock:
-            while self._buffered or self._syncs:
+            while self._buffered or self._syncs or self._after_write:
                 with self._lock:
                     waiting, self._buffered = self._buffered, []
                     syncs, self._syncs = self._syncs, set()
+                    callbacks, self._after_write = self._after_write, []
+                    self._is_writing = True
                 try:
                     for sync in syncs:
                         sync()
@@ -171,7 +182,13 @@ class ResultBuffer:
                         # Writes are idempotent, so the whole batch can be repeated.
                         self._buffered = waiting + self._buffered
                         self._syncs |= syncs
+                        self._after_write[:0] = callbacks
                     raise
+                finally:
+                    with self._lock:
+                        self._is_writing = False
+                for callback in callbacks:
+                    callback()
 
     def flush_if_task_is_buffered(self, task_id: str) -> None:
         """Flush the buffer if it contains a result of this task."""
@@ -199,8 +216,10 @@ class ResultBuffer:
             written = {id(entry) for entry in own}
             with self._lock:
                 self._buffered = [entry for entry in self._buffered if id(entry) not in written]
+            if self._after_write and not self._buffered:
+                self.try_flush()
 
-    def _try_flush(self, *, waits: bool = False) -> None:
+    def try_flush(self, *, waits: bool = False) -> None:
         """Flush the buffer, and leave any error for the background thread to retry.
 
         If another thread is flushing, return immediately, or wait for that thread if `waits` is true.

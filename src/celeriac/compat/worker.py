@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import threading
-import weakref
-from collections.abc import Iterator
 from types import FrameType
 from typing import Any
 
 from billiard import common
 from celery import signals
-from celery.worker import control
 from celery.worker.request import Request as CeleryRequest
 
 
@@ -69,16 +66,9 @@ def is_submitted_to_pool(request: Any) -> bool:
     return getattr(request, "_apply_result", None) is not None
 
 
-def scheduled_requests(timer: Any) -> Iterator[dict[str, Any]]:
-    """Yield the tasks in a worker's timer, in the format of `celery inspect scheduled`."""
-    found: Iterator[dict[str, Any]] = control._iter_schedule_requests(timer)
-    return found
-
-
-def signal_receivers(signal: Any) -> list[object]:
-    """Return the receivers of a Celery signal, for all senders."""
-    receivers = (item() if isinstance(item, weakref.ref) else item for _, item in signal.receivers)
-    return [receiver for receiver in receivers if receiver is not None]
+def cancel_running_requests(consumer: Any) -> None:
+    """Cancel the running tasks as a cold shutdown does. The method has a different name in Celery 5.5."""
+    (getattr(consumer, "cancel_active_requests", None) or consumer.cancel_all_unacked_requests)()
 
 
 def exit_like_prefork_child_on_signal(signum: int, frame: FrameType | None) -> None:

@@ -126,7 +126,8 @@ class TaskEventDispatcher(EventDispatcher):
             return
         self._enrich_event(type, fields)
         fields["type"] = type
-        fields["timestamp"] = time.time()
+        # An event that comes from a slot already has its time.
+        fields.setdefault("timestamp", time.time())
         self._buffered_events.append(fields)
         if type not in _PRE_RUN_EVENTS and time.monotonic() - self._flushed_at >= GATHER_S:
             # A pool that runs tasks in the loop's thread cannot flush again until the task has ended.

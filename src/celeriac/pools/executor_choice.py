@@ -7,6 +7,7 @@ that expects every message to pass through the worker's main process.
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
@@ -16,7 +17,7 @@ from celery.concurrency import ALIASES
 from celery.worker.control import Panel
 from kombu.utils.imports import symbol_by_name
 
-from celeriac.compat.worker import signal_receivers
+from celeriac.compat.signals import import_path_of, signal_receivers
 from celeriac.events import emit
 from celeriac.plan import Plan, Pool
 from celeriac.plan.brokers import connection_capabilities
@@ -109,7 +110,7 @@ def _executor_name_of_pool_class(pool_class: str | type) -> str:
     # In Celery, "processes" is an old alias of prefork.
     names = {target: alias for alias, target in ALIASES.items() if alias not in ("processes", "custom")}
     names |= {target: str(name) for name, target in POOLS.items()} | {_PREFORK: "prefork"}
-    return names.get(path) or names.get(path.replace(".pool:", ":"), path)
+    return names.get(path) or names.get(re.sub(r"\.(prefork_)?pool:", ":", path), path)
 
 
 def _reasons_for_prefork(app: Any, pool: Pool) -> Iterator[str]:
@@ -120,8 +121,8 @@ def _reasons_for_prefork(app: Any, pool: Pool) -> Iterator[str]:
     yield from _broker_reasons_for_prefork(app, pool)
     yield from _connection_reasons_for_prefork(app, pool)
     for description, implementation in _iter_main_process_extensions(app):
-        path = _import_path_of(implementation)
-        if not path.startswith(("celery.", "celeriac.")):
+        if _belongs_to_application(implementation):
+            path = import_path_of(implementation)
             yield f"the {description} {path} expects tasks to pass through the main process"
 
 
@@ -158,7 +159,7 @@ def _connection_reasons_for_prefork(app: Any, pool: Pool) -> Iterator[str]:
 def _iter_main_process_extensions(app: Any) -> Iterator[tuple[str, object]]:
     """Yield the code that `prefork` runs in the main process, with a description of each piece."""
     for blueprint in ("worker", "consumer"):
-        for step in sorted(app.steps[blueprint], key=_import_path_of):
+        for step in sorted(app.steps[blueprint], key=import_path_of):
             yield "bootstep", step
     for setting in _COMPONENT_SETTINGS:
         if component := app.conf.get(setting):
@@ -167,15 +168,21 @@ def _iter_main_process_extensions(app: Any) -> Iterator[tuple[str, object]]:
         yield "request class", task.Request
         yield "task strategy", task.Strategy
         yield "task strategy", task.start_strategy
-    for name in _MAIN_PROCESS_SIGNALS:
-        for receiver in signal_receivers(getattr(signals, name)):
-            yield f"{name} handler", receiver
+    for name, receiver in main_process_signal_handlers():
+        yield f"{name} handler", receiver
     for command in Panel.data.values():
         yield "remote control command", command
 
 
-def _import_path_of(implementation: object) -> str:
-    if isinstance(implementation, str):
-        return implementation
-    named: Any = implementation if hasattr(implementation, "__qualname__") else type(implementation)
-    return f"{named.__module__}:{named.__qualname__}"
+def main_process_signal_handlers() -> list[tuple[str, object]]:
+    """Return the application's handlers of the signals that `prefork` sends in the main process, by signal name."""
+    return [
+        (name, receiver)
+        for name in _MAIN_PROCESS_SIGNALS
+        for receiver in signal_receivers(getattr(signals, name))
+        if _belongs_to_application(receiver)
+    ]
+
+
+def _belongs_to_application(implementation: object) -> bool:
+    return not import_path_of(implementation).startswith(("celery.", "celeriac."))

@@ -3,12 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from types import SimpleNamespace
 
-from celery.worker import state
-from kombu.asynchronous.timer import Timer
-
-from celeriac.pools.processes.commands import SlotCommandServer
 from celeriac.pools.request_sets import snapshot_request_set
 
 
@@ -47,11 +42,3 @@ def test_requests_that_change_while_they_are_copied_are_copied_again():
     # Up to Python 3.13 it is copied again, with the late one.
     assert {it.id for it in snapshot_request_set(requests)} >= {"a", "b"}
     assert len(kept) == 2
-
-
-def test_slot_reports_its_tasks_while_they_change(monkeypatch):
-    active, kept = changing("a", "b")
-    monkeypatch.setattr(state, "active_requests", active)
-    told = SlotCommandServer(SimpleNamespace(timer=Timer()), None)._describe_tasks_for_inspect()
-    assert {it["id"] for it in told["active"]} >= {"a", "b"}
-    assert kept

@@ -1,38 +1,34 @@
-"""The main function of a slot's process: initialize like a prefork child, then consume until stopped."""
+"""The work of a slot's process: build a consumer, and run its tasks until stopped."""
 
 from __future__ import annotations
 
-import gc
 import os
 import socket
 import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from multiprocessing.connection import Connection
 from typing import Any
 
-from celery.concurrency.prefork import process_destructor, process_initializer
+from billiard.pool import EX_RECYCLE
 from celery.exceptions import TaskRevokedError, WorkerShutdown, WorkerTerminate
 from celery.worker import state as celery_state
 from kombu.asynchronous import Hub, set_event_loop
-from kombu.asynchronous.timer import Timer as LoopTimer
 
-from celeriac.compat.billiard import clear_termination_signal_flag
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.pools.processes.commands import SlotCommandServer
-from celeriac.pools.processes.dead_slot_messages import RunningMessageCopyFile
+from celeriac.pools.processes.due_tasks import SlotTimer
+from celeriac.pools.processes.events import SlotEventDispatcher
+from celeriac.pools.processes.message_copy import copy_message
 from celeriac.pools.processes.rate_limits import SharedRateLimitFile
-from celeriac.pools.processes.slot import BROKER_SOCKET, CONSUMER_LOCK
-from celeriac.pools.processes.slot_memory import SlotHealth, SlotSharedMemory
-from celeriac.pools.processes.slow_tasks import PrefetchedMessagesFile, SlowTaskWorkReleaser
+from celeriac.pools.processes.slot import BROKER_SOCKET, CONSUMER_LOCK, SlotLink
+from celeriac.pools.processes.slot_memory import Field, SlotHealth
+from celeriac.pools.processes.slow_tasks import SlowTaskWorkReleaser
 from celeriac.pools.processes.work import InlineSlotPool
 from celeriac.stores.loops import describe_dead_or_stalled_loops
 from celeriac.transports.channel import LeasingChannel
 from celeriac.transports.driver import channel_extensions_or_default, transport_extensions_or_default
 
-#: The exit code of a slot that has reached its task limit or its memory limit.
-RECYCLE_EXIT_CODE = 155
 _REPORT_INTERVAL_S = 1.0
 _DISCONNECTED = "its slots are not connected to the broker"
 
@@ -44,7 +40,7 @@ state: Any = celery_state
 class SlotProcessController:
     """Stands in for Celery's `WorkController` in a slot, with the attributes that the consumer uses.
 
-    `options` are Celery's pool options, such as `timeout`. `number` is the slot's number, starting at 1.
+    `options` are Celery's pool options, such as `timeout`.
     """
 
     semaphore = None
@@ -56,28 +52,26 @@ class SlotProcessController:
         self,
         app: Any,
         hostname: str,
-        memory: SlotSharedMemory,
-        line: Connection,
+        link: SlotLink,
         *,
-        copy: RunningMessageCopyFile,
-        descriptors: socket.socket,
         consumer: Any,
         options: dict[str, Any],
         settings: dict[str, Any],
-        prefetched: PrefetchedMessagesFile,
+        task_events: bool,
         rate_limits: SharedRateLimitFile,
-        number: int,
         is_worker_ready: bool,
     ) -> None:
         self.app, self.hostname = app, hostname
-        self._memory, self._pipe, self.number = memory, line, number
-        self.slow_tasks, self.rate_limits = SlowTaskWorkReleaser(prefetched), rate_limits
+        self._link, self._memory = link, link.memory
+        self.slow_tasks, self.rate_limits = SlowTaskWorkReleaser(link.prefetched), rate_limits
+        self._commands = SlotCommandServer(self, link)
+        self._events = SlotEventDispatcher(app, hostname, link.events, task_events=task_events)
+        self.timer = SlotTimer()
         self._channel: Any = None
         #: Set once the parent has finished starting, or the slot is told to stop.
         self.may_proceed = threading.Event()
         if is_worker_ready:
             self.may_proceed.set()
-        self._message_file, self._descriptors = copy, descriptors
         self._make_consumer, self._settings = consumer, settings
         self._scheduled_calls: deque[Callable[[], Any]] = deque()
         self._wakeup_pipe = os.pipe()
@@ -91,29 +85,25 @@ class SlotProcessController:
 
     def run_until_stopped(self) -> int:
         """Run until stopped, and return the process's exit code."""
-        revoked, stamps = list(state.revoked), dict(state.revoked_stamps)
-        clear_termination_signal_flag()
-        set_event_loop(None)
-        process_initializer(self.app, self.hostname)
-        self._memory.mark_initialized()
-        gc.enable()
-        # `process_initializer` clears the revoked tasks, so restore the parent's.
-        state.revoked.update(revoked)
-        state.revoked_stamps.update(stamps)
-        state.should_stop = state.should_terminate = None
+        self._memory[Field.INITIALIZED] = 1
         self._set_broker_consumer_name()
         self._deselect_broadcast_queues()
-        try:
-            self._build_and_run_consumer()
-        finally:
-            process_destructor(os.getpid(), self.exitcode)
+        self._build_consumer()
+        threading.Thread(target=self._commands.serve, name="celeriac-slot-answers", daemon=True).start()
+        self.pool.install_signal_handlers()
+        # After any other exception, skip the clean-up so that the parent recovers the messages.
+        with suppress(WorkerShutdown, WorkerTerminate):
+            self.consumer.start()
+        self.consumer.blueprint.stop(self.consumer)
+        self.consumer.shutdown()
+        self._events.flush()
+        self._memory[Field.STOPPED] = 1
         return self.exitcode
 
-    def _build_and_run_consumer(self) -> None:
+    def _build_consumer(self) -> None:
         options = self._pool_options
-        self.hub = Hub(LoopTimer(max_interval=10.0))
+        self.hub = Hub(self.timer)
         set_event_loop(self.hub)
-        self.timer = self.hub.timer
         self.pool = InlineSlotPool(
             self._memory,
             app=self.app,
@@ -136,21 +126,12 @@ class SlotProcessController:
             init_callback=self._on_consumer_started,
             # A busy task would block heartbeats, and the kernel closes a dead slot's socket anyway.
             amqheartbeat=0,
-            worker_options={"without_mingle": True},
+            # These disable Celery's steps for events, which would open a connection.
+            worker_options={"without_mingle": True, "without_gossip": True, "without_heartbeat": True},
+            task_events=False,
             **self._settings,
         )
-        self.slow_tasks.consumer = self.consumer
-        threading.Thread(
-            target=SlotCommandServer(self, self._pipe).serve_parent_commands,
-            name="celeriac-slot-answers",
-            daemon=True,
-        ).start()
-        self.pool.install_signal_handlers()
-        # After any other exception, skip the clean-up so that the parent recovers the messages.
-        with suppress(WorkerShutdown, WorkerTerminate):
-            self.consumer.start()
-        self.consumer.blueprint.stop(self.consumer)
-        self.consumer.shutdown()
+        self.consumer.event_dispatcher = self._events
 
     def _set_broker_consumer_name(self) -> None:
         """Register with Celeriac's transports under the worker's node name."""
@@ -171,7 +152,7 @@ class SlotProcessController:
     def may_consume_from_exchange(self, exchange: Any) -> bool:
         """Return whether this slot consumes an exchange's queues. Only one does if each would get every message."""
         is_fanout = getattr(exchange, "type", None) == "fanout"
-        return self.number == 1 or not (
+        return self._link.number == 1 or not (
             is_fanout and connection_capabilities(self.app.connection_for_read()).is_redis
         )
 
@@ -197,6 +178,7 @@ class SlotProcessController:
         """Register the wake-up pipe and the health report with the loop. This is repeated after reconnecting."""
         self._channel = self.consumer.task_consumer.channel
         self.slow_tasks.set_consumer_channel(self._channel)
+        self.timer.is_broker_punctual = isinstance(self._channel, LeasingChannel)
         hub.add_reader(self._wakeup_pipe[0], self._run_scheduled_calls)
         self._health_timer = hub.call_repeatedly(_REPORT_INTERVAL_S, self._write_health_to_shared_memory)
         self._write_health_to_shared_memory()
@@ -227,6 +209,7 @@ class SlotProcessController:
             self._scheduled_calls.popleft()()
 
     def _execute_request(self, request: Any) -> None:
+        self._commands.wait_until_current()
         if state.should_stop is not None:
             return  # the message stays unacknowledged, and is requeued when this process exits
         consumer_id = channel_extensions_or_default(request.message.channel).consumer_id
@@ -234,8 +217,7 @@ class SlotProcessController:
             self._send_consumer_id_and_lock_to_parent(request.message.channel)
         if not consumer_id:
             self._send_broker_socket_to_parent(request.message.channel)
-        if not consumer_id or not request.task.acks_late:
-            self._message_file.write(request.message)
+        self._link.copy.write(copy_message(request.message))
         self.pool.request = request
         # Celery has already stored and acknowledged a task that was revoked by its stamp.
         with suppress(TaskRevokedError):
@@ -270,12 +252,12 @@ class SlotProcessController:
 
     def _send_file_descriptor_to_parent(self, kind: bytes, descriptor: int) -> None:
         with suppress(OSError):  # the parent has exited
-            socket.send_fds(self._descriptors, [kind], [descriptor])
+            socket.send_fds(self._link.descriptors, [kind], [descriptor])
 
     def _request_process_recycle(self) -> None:
         if state.should_stop is None:
-            self.exitcode = RECYCLE_EXIT_CODE
-            state.should_stop = RECYCLE_EXIT_CODE
+            self.exitcode = EX_RECYCLE
+            state.should_stop = EX_RECYCLE
             self._stop_deliveries()
 
 

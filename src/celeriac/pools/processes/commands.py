@@ -3,46 +3,57 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+import pickle
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
-from multiprocessing.connection import Connection
 from typing import TYPE_CHECKING, Any
 
+from celery.utils.log import get_logger
 from celery.worker import state
 from celery.worker.control import Panel
+from celery.worker.request import Request
 from kombu.entity import Exchange
-from kombu.utils.encoding import safe_repr
 
-from celeriac.compat.worker import scheduled_requests
+from celeriac.pools.processes.message_copy import copy_message
+from celeriac.pools.processes.slot_memory import Field
 from celeriac.pools.request_sets import snapshot_request_set
 
 if TYPE_CHECKING:
     from celery import Celery
 
     from celeriac.pools.processes.child import SlotProcessController
-    from celeriac.pools.processes.pool import TaskPool
+    from celeriac.pools.processes.prefork_pool import TaskPool
+    from celeriac.pools.processes.slot import SlotLink
 
-#: Commands that inspect or terminate tasks, and therefore need the slots' current state.
-_NEEDS_SLOT_STATE = frozenset(
-    (
-        "active", "dump_active", "reserved", "dump_reserved", "query_task", "stats", "revoke",
-        "revoke_by_stamped_headers", "terminate",
-    )
-)  # fmt: skip
-
-
+#: Commands that also report the tasks that slots hold but have not started.
+_NEEDS_WAITING_TASKS = frozenset(("reserved", "dump_reserved", "query_task"))
 #: Commands that are forwarded before the parent handles them, because a slot may be fetching the task.
 _FORWARDED_FIRST = frozenset(("revoke", "terminate"))
+#: How long a slot waits for a command that its parent has announced, in case the parent is suspended.
+_COMMAND_TIMEOUT_S, _COMMAND_POLL_S = 5.0, 0.0005
+
+logger = get_logger(__name__)
 
 
-def wrap_control_command_handlers(pool: TaskPool) -> dict[str, Callable[..., Any]]:
-    """Return wrappers for all registered control commands, including the application's own."""
-    wrapped: dict[str, Callable[..., Any]] = {
-        name: partial(_handle_control_command, pool, name, handler) for name, handler in Panel.data.items()
-    }
-    wrapped["stats"] = partial(_handle_stats_command, pool, wrapped["stats"])
-    wrapped["scheduled"] = wrapped["dump_schedule"] = partial(_list_scheduled_tasks, pool)
-    return wrapped
+class ControlCommandHandlers(Mapping[str, Callable[..., Any]]):
+    """Celery's remote control commands and the application's own, adapted to a pool of slots."""
+
+    def __init__(self, pool: TaskPool) -> None:
+        self._pool = pool
+
+    def __getitem__(self, name: str) -> Callable[..., Any]:
+        if name in ("scheduled", "dump_schedule"):
+            return partial(_list_scheduled_tasks, self._pool)
+        handler = partial(_handle_control_command, self._pool, name, Panel.data[name])
+        return partial(_handle_stats_command, self._pool, handler) if name == "stats" else handler
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(Panel.data)
+
+    def __len__(self) -> int:
+        return len(Panel.data)
 
 
 def _handle_stats_command(
@@ -54,8 +65,8 @@ def _handle_stats_command(
 
 
 def _list_scheduled_tasks(pool: TaskPool, panel_state: Any, **_: Any) -> list[dict[str, Any]]:
-    pool.refresh_worker_state()
-    return list(pool.mirror.scheduled)
+    pool.refresh_worker_state(with_waiting=True)
+    return pool.mirror.describe_scheduled_tasks()
 
 
 def _handle_control_command(
@@ -64,8 +75,7 @@ def _handle_control_command(
     translate = _TRANSLATIONS.get(name)
     if translate is not None and name in _FORWARDED_FIRST:
         _forward_command_to_slots(pool, translate, panel_state, arguments)
-    if name in _NEEDS_SLOT_STATE and (name != "revoke_by_stamped_headers" or arguments.get("terminate")):
-        pool.refresh_worker_state()
+    pool.refresh_worker_state(with_waiting=name in _NEEDS_WAITING_TASKS)
     reply = handler(panel_state, **arguments)
     if (
         translate is not None
@@ -73,8 +83,6 @@ def _handle_control_command(
         and not (isinstance(reply, dict) and "error" in reply)
     ):
         _forward_command_to_slots(pool, translate, panel_state, arguments)
-        # Wait until the slots have read the command, so that it applies to the tasks that are sent after the reply.
-        pool.refresh_worker_state()
     return reply
 
 
@@ -134,47 +142,60 @@ _TRANSLATIONS: dict[str, Callable[[Any, dict[str, Any]], SlotCommand]] = {
 class SlotCommandServer:
     """Serves the parent's commands in a slot's background thread. Consumer changes are passed to the event loop."""
 
-    def __init__(self, slot: SlotProcessController, line: Connection) -> None:
-        self._slot = slot
-        self._pipe = line
+    def __init__(self, slot: SlotProcessController, link: SlotLink) -> None:
+        self._slot, self._link = slot, link
+        self._handled = 0
 
-    def serve_parent_commands(self) -> None:
+    def serve(self) -> None:
         """Handle commands until the parent dies, and then exit the process immediately."""
-        try:
+        stream = self._link.commands.makefile("rb")
+        with suppress(EOFError, OSError, pickle.UnpicklingError):
             while True:
-                number, command, arguments = self._pipe.recv()
-                if command == "tell":
-                    self._pipe.send((number, self._describe_tasks_for_inspect()))
-                elif command == "stop":
-                    self._slot.stop()
-                elif command == "ready":
-                    self._slot.may_proceed.set()
-                elif command == "flush":
-                    self._slot.slow_tasks.flush_acks_and_events_during_task()
-                elif command == "revoke":
-                    state.revoked.update(arguments["task_ids"])
-                elif command == "stamps":
-                    state.revoked_stamps.update(arguments["stamps"])
-                else:
-                    self._slot.call_soon(partial(self._apply_forwarded_command, command, arguments))
-        except (EOFError, OSError):
-            os._exit(1)
+                command, arguments = pickle.load(stream)  # noqa: S301 - written by the parent
+                try:
+                    self._handle(command, arguments)
+                except Exception:
+                    logger.exception('a slot cannot handle the command "%s"', command)
+                self._handled += 1
+        os._exit(1)
 
-    def _describe_tasks_for_inspect(self) -> dict[str, list[dict[str, Any]]]:
-        """Describe this slot's tasks in the format of `celery inspect`."""
-        active = snapshot_request_set(state.active_requests)
-        return {
-            "active": [_serializable_request_info(request) for request in active],
-            "reserved": [
-                _serializable_request_info(request)
-                for request in snapshot_request_set(state.reserved_requests)
-                if request not in active
-            ],
-            "scheduled": [
-                {**request, "request": _replace_unserializable_with_repr(request["request"])}
-                for request in scheduled_requests(self._slot.timer)
-            ],
-        }
+    def wait_until_current(self) -> None:
+        """Wait for the commands that are on their way, so that a revocation or a stop applies to the next task."""
+        if self._link.memory[Field.COMMANDS] > self._handled:
+            give_up_at = time.monotonic() + _COMMAND_TIMEOUT_S
+            while self._link.memory[Field.COMMANDS] > self._handled and time.monotonic() < give_up_at:
+                time.sleep(_COMMAND_POLL_S)
+
+    def _handle(self, command: str, arguments: dict[str, Any]) -> None:
+        if command == "tell":
+            self._answer_with_waiting_tasks()
+        elif command == "stop":
+            self._slot.stop()
+        elif command == "ready":
+            self._slot.may_proceed.set()
+        elif command == "flush":
+            self._slot.slow_tasks.flush_acks_during_task()
+        elif command == "revoke":
+            state.revoked.update(arguments["task_ids"])
+        elif command == "stamps":
+            state.revoked_stamps.update(arguments["stamps"])
+        else:
+            self._slot.call_soon(partial(self._apply_forwarded_command, command, arguments))
+
+    def _answer_with_waiting_tasks(self) -> None:
+        """Give the parent copies of the reserved messages, and of the scheduled ones with their priorities."""
+        reserved: list[bytes] = []
+        scheduled: list[tuple[bytes, int]] = []
+        try:
+            for request in snapshot_request_set(state.reserved_requests):
+                if not request.time_start:
+                    reserved.append(copy_message(request.message))
+            for _, priority, entry in self._slot.timer.queue:
+                if entry.args and isinstance(entry.args[0], Request):
+                    scheduled.append((copy_message(entry.args[0].message), priority))
+        finally:
+            self._link.answer.write(pickle.dumps((reserved, scheduled)))
+            self._link.memory[Field.ANSWERS] += 1
 
     def _apply_forwarded_command(self, command: str, arguments: dict[str, Any]) -> None:
         """Apply a forwarded command in the event loop. The parent has already validated and logged it."""
@@ -199,23 +220,3 @@ class SlotCommandServer:
             groups = consumer.event_dispatcher.groups
             if groups:
                 (groups.add if command == "enable_events" else groups.discard)("task")
-
-
-def _serializable_request_info(request: Any) -> dict[str, Any]:
-    return {
-        **_replace_unserializable_with_repr(request.info()),
-        "stamps": _replace_unserializable_with_repr(getattr(request, "stamps", None) or {}),
-    }
-
-
-def _replace_unserializable_with_repr(info: dict[str, Any]) -> dict[str, Any]:
-    """Replace the values that may not survive pickling and JSON with their repr."""
-    return {key: item if _is_serializable(item) else safe_repr(item) for key, item in info.items()}
-
-
-def _is_serializable(value: Any) -> bool:
-    if isinstance(value, dict):
-        return all(type(key) is str and _is_serializable(item) for key, item in value.items())
-    if isinstance(value, list | tuple):
-        return all(map(_is_serializable, value))
-    return value is None or type(value) in (str, int, float, bool)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 from celery.worker.consumer.control import Control
 
 from celeriac.compat.worker import FixedPrefetchMixin
-from celeriac.pools.processes.commands import wrap_control_command_handlers
+from celeriac.pools.processes.commands import ControlCommandHandlers
 from celeriac.pools.processes.rate_limits import SharedTokenBucket
 
 
@@ -43,7 +43,11 @@ def build_parent_consumer_class(base: Any) -> Any:
             self.pool.set_consumer(self)
             control = self.blueprint.steps.get(Control.name)
             if control is not None:
-                control.box.node.handlers = wrap_control_command_handlers(self.pool)
+                control.box.node.handlers = ControlCommandHandlers(self.pool)
+            # Celery sends no signal before it waits for the running tasks of a cold shutdown.
+            self.controller.wait_for_soft_shutdown = partial(
+                self.pool.wait_for_soft_shutdown, self.controller.wait_for_soft_shutdown
+            )
 
         def loop_args(self) -> tuple[Any, ...]:
             connection, consumer, *others = super().loop_args()[1:]
@@ -96,7 +100,6 @@ def build_slot_consumer_class(base: Any) -> Any:
 
         default_steps = (
             "celery.worker.consumer.connection:Connection",
-            "celery.worker.consumer.events:Events",
             "celery.worker.consumer.tasks:Tasks",
             "celery.worker.consumer.consumer:Evloop",
         )
@@ -112,6 +115,16 @@ def build_slot_consumer_class(base: Any) -> Any:
         def register_with_event_loop(self, hub: Any) -> None:
             super().register_with_event_loop(hub)
             self.controller.register_wakeup_pipe_and_health_timer(hub)
+
+        def create_task_handler(self, *args: Any, **kwargs: Any) -> Callable[[Any], None]:
+            handle, timer = super().create_task_handler(*args, **kwargs), self.timer
+
+            def on_task_received(message: Any) -> None:
+                handle(message)
+                if timer.due_tasks:
+                    timer.run_due_tasks()
+
+            return on_task_received
 
         def on_close(self) -> None:
             self.controller.report_disconnected()

@@ -1,7 +1,4 @@
-"""Lets the parent ack or reject a dead slot's message, using a copy of the message and a duplicate of the socket.
-
-Before a slot runs a task, it writes the message to an in-memory file if the message is acknowledged early or came from
-RabbitMQ. Celeriac's Redis and SQLite brokers keep unacknowledged messages themselves.
+"""Lets the parent ack or reject a dead slot's message on RabbitMQ, using a duplicate of the slot's socket.
 
 RabbitMQ redelivers unacknowledged messages only when the last descriptor of a connection is closed. The parent
 therefore settles the message on its duplicate first. It closes the channel before the socket, because RabbitMQ drops
@@ -11,90 +8,9 @@ specification: basic.ack, basic.reject, channel.close and channel.close-ok.
 
 from __future__ import annotations
 
-import os
-import pickle
 import socket
 import struct
-import sys
 import time
-from tempfile import TemporaryFile
-from typing import Any
-
-from kombu.message import Message
-
-from celeriac.compat.kombu import mark_acked_without_notifying_broker
-from celeriac.security import message_before_decryption
-from celeriac.transports.driver import channel_extensions_or_default
-
-_FILE_HEADER = struct.Struct("<QQ")
-_MESSAGE_FIELDS = (
-    "body",
-    "delivery_tag",
-    "content_type",
-    "content_encoding",
-    "delivery_info",
-    "properties",
-    "headers",
-)
-
-
-def open_anonymous_file() -> int:
-    """Return the descriptor of an anonymous file, which is in memory if this Python has `memfd_create`."""
-    if sys.platform == "linux" and hasattr(os, "memfd_create"):
-        return os.memfd_create("celeriac-slot", os.MFD_CLOEXEC)
-    with TemporaryFile(buffering=0) as file:
-        return os.dup(file.fileno())
-
-
-class RunningMessageCopyFile:
-    """A file with a slot's current message. The parent creates it before forking."""
-
-    def __init__(self) -> None:
-        self._file = open_anonymous_file()
-
-    def write(self, message: Any) -> None:
-        """Store a message, replacing the previous one."""
-        # Store the message as it was received, still encrypted, because a dead letter contains the original.
-        received = message_before_decryption(message)
-        body = received.body
-        parts = {name: getattr(received, name, getattr(message, name)) for name in _MESSAGE_FIELDS}
-        parts["body"] = bytes(body) if isinstance(body, memoryview) else body
-        if "compression" in received.headers:
-            # The body is already decompressed, and must not be decompressed again.
-            parts["headers"] = {
-                name: value for name, value in received.headers.items() if name != "compression"
-            }
-        channel, tag = message.channel, message.delivery_tag
-        # Celeriac's channel renumbers deliveries, so store the broker's original tag.
-        broker_tag = channel_extensions_or_default(channel).current_broker_tag(tag)
-        packed = pickle.dumps((parts, broker_tag), pickle.HIGHEST_PROTOCOL)
-        channel_number = getattr(channel, "channel_id", 0) or 0
-        os.pwrite(self._file, _FILE_HEADER.pack(len(packed), channel_number) + packed, 0)
-
-    def read(
-        self, tag: str, wire: DuplicatedRabbitMQSocket | None = None, *, is_acked: bool
-    ) -> Message | None:
-        """Return the stored message if it has this delivery tag, and otherwise None.
-
-        `wire` is the connection on which to settle the message, unless it has already been acknowledged.
-        """
-        head = os.pread(self._file, _FILE_HEADER.size, 0)
-        if len(head) < _FILE_HEADER.size:
-            return None
-        length, channel_number = _FILE_HEADER.unpack(head)
-        # Only this worker's own child can write to the file.
-        parts, broker_tag = pickle.loads(os.pread(self._file, length, _FILE_HEADER.size))  # noqa: S301
-        if str(parts["delivery_tag"]) != tag:
-            return None
-        parts["delivery_tag"] = broker_tag
-        message = Message(channel=wire.channel(channel_number) if wire is not None else None, **parts)
-        if is_acked:
-            mark_acked_without_notifying_broker(message)
-        return message
-
-    def close(self) -> None:
-        os.close(self._file)
-
 
 #: The frame type, channel and length, followed by the class and method ids.
 _START = ">BHLHH"

@@ -1,134 +1,130 @@
-"""Copies the slots' tasks into Celery's worker state in the parent, for inspection commands and heartbeats."""
+"""Gives the parent a `Request` for each task of its slots, in Celery's worker state.
+
+Remote control, heartbeats and shutdown then run Celery's own code, as they do with prefork. The running tasks are read
+from shared memory, so the report does not depend on a busy slot.
+"""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from celery.platforms import signals
+from celery.utils.log import get_logger
 from celery.worker import state
 
-from celeriac.pools.processes.slot import SlotProcessHandle, TerminationRequest
-from celeriac.pools.processes.slot_memory import RunningTaskRecord
+from celeriac.pools.processes.message_copy import build_request, restore_message
 
 if TYPE_CHECKING:
     from celery import Celery
 
-    from celeriac.pools.processes.pool import TaskPool
+    from celeriac.pools.processes.slot import SlotProcessHandle
+    from celeriac.pools.processes.slot_memory import RunningTaskRecord
 
-#: How long to wait for the slots' replies. A task that holds the GIL prevents a reply.
+#: How long to wait for the slots' answers. A task that holds the GIL prevents an answer.
 _TIMEOUT_S = 0.4
 
+logger = get_logger(__name__)
 
-class SlotTaskRequestProxy:
-    """Represents a slot's task as a request, for Celery's control commands. `run` is None until the task starts."""
 
-    acknowledged = False
-    eta = None
+class MirroredRun(NamedTuple):
+    """A running task. `request` is None if its message cannot be decoded in the parent."""
 
-    def __init__(
-        self, app: Celery, slot: SlotProcessHandle, info: dict[str, Any], run: RunningTaskRecord | None
-    ) -> None:
-        self._slot, self._run, self._info = slot, run, info
-        self.id, self.name = str(info["id"]), str(info["name"])
-        self.task = self.type = app.tasks.get(self.name)
-        self.time_start = run.began if run is not None else None
-        self.worker_pid = slot.pid
-        self.stamps: dict[str, Any] = info.get("stamps") or {}
-
-    def info(self, safe: bool = False) -> dict[str, Any]:
-        """Describe the task in the format of `celery inspect`."""
-        return {key: value for key, value in self._info.items() if key != "stamps"}
-
-    def terminate(self, pool: TaskPool, signal: Any = None) -> None:
-        """Terminate the task if it is running. A slot discards a revoked task that has not started."""
-        number = signals.signum(signal or "SIGTERM")
-        if self._run is None:
-            return
-        if number == signals.signum("SIGUSR1"):
-            self._slot.raise_soft_time_limit_in_task(self._run.number)
-        else:
-            self._slot.terminate_running_task(TerminationRequest(self._run.number, "revoked", number), number)
-
-    def cancel(self, pool: TaskPool, signal: Any = None, emit_retry: bool = True) -> None:
-        """Terminate the task if the worker is shutting down, but not if only the parent has lost its connection."""
-        if self._run is not None and pool.is_stopping:
-            self._slot.terminate_running_task(
-                TerminationRequest(self._run.number, "cancelled"), signals.signum("SIGTERM")
-            )
+    slot: SlotProcessHandle
+    number: int
+    request: Any
 
 
 class WorkerStateMirror:
-    """Keeps Celery's worker state in the parent consistent with the slots."""
+    """Keeps Celery's worker state in the parent consistent with the slots.
 
-    def __init__(self, app: Celery, hostname: str) -> None:
-        self._app, self._hostname = app, hostname
-        self._requests: list[SlotTaskRequestProxy] = []
-        self._known: dict[int, dict[str, Any]] = {}
-        self.scheduled: list[dict[str, Any]] = []
+    Attributes:
+        consumer: The parent's consumer, once it exists.
+        runs: The tasks that were running at the last update, by process id.
+    """
+
+    def __init__(self, app: Celery) -> None:
+        self._app = app
+        self.consumer: Any = None
+        self.runs: dict[int, MirroredRun] = {}
+        # Celery's sets hold weak references, so the requests are kept alive here.
+        self._reserved: list[Any] = []
+        self._scheduled: list[tuple[Any, int]] = []
         self._removed_counts: dict[str, int] = {}
 
-    def update_from_shared_memory(self, slots: Iterable[SlotProcessHandle]) -> None:
-        """Update the running tasks and the counters from shared memory, without querying the slots."""
-        slots = list(slots)
-        active = [
-            SlotTaskRequestProxy(self._app, slot, self._task_info_from_shared_memory(slot, run), run)
-            for slot in slots
-            if (run := slot.current_run()) is not None
+    def update(self, slots: Sequence[SlotProcessHandle], queried: Sequence[SlotProcessHandle] = ()) -> None:
+        """Update the running tasks and the counters, and the waiting tasks of the slots that were queried."""
+        self._read_waiting_tasks(queried)
+        self.runs = {slot.pid: mirrored for slot in slots if (mirrored := self._mirror_run(slot))}
+        active = self.active_requests()
+        requests = [*self._reserved, *active]
+        state.requests.clear()
+        state.requests.update((request.id, request) for request, _ in self._scheduled)
+        state.requests.update((request.id, request) for request in requests)
+        for request_set, current in ((state.active_requests, active), (state.reserved_requests, requests)):
+            request_set.clear()
+            request_set.update(current)
+        self._update_counts(slots)
+
+    def active_requests(self) -> list[Any]:
+        """Return the requests of the running tasks. As in Celery, a terminated task is no longer among them."""
+        return [
+            request
+            for slot, number, request in self.runs.values()
+            if request is not None and (slot.order is None or slot.order.number != number)
         ]
-        self._replace_celery_worker_state(active, [], slots)
 
-    def refresh_from_slots(self, slots: Iterable[SlotProcessHandle]) -> None:
-        """Query the slots for their tasks. For a slot that does not reply, use its shared memory."""
-        slots = list(slots)
-        deadline = time.monotonic() + _TIMEOUT_S
-        for slot in slots:
-            slot.request_task_list()
-        active, reserved, scheduled = [], [], []
-        for slot in slots:
-            reply = slot.receive_task_list(deadline)
-            run = slot.current_run()
-            if run is not None:
-                infos = reply["active"] if reply is not None else []
-                info = next(
-                    (info for info in infos if info["id"] == run.task_id),
-                    self._task_info_from_shared_memory(slot, run),
-                )
-                active.append(SlotTaskRequestProxy(self._app, slot, {**info, "worker_pid": slot.pid}, run))
-            if reply is not None:
-                reserved += [SlotTaskRequestProxy(self._app, slot, info, None) for info in reply["reserved"]]
-                scheduled += reply["scheduled"]
-        self.scheduled = scheduled
-        self._replace_celery_worker_state(active, reserved, slots)
-
-    def cancel_running_tasks(self, pool: TaskPool) -> None:
-        """Cancel all tasks that were running at the last update."""
-        for request in self._requests:
-            request.cancel(pool)
+    def describe_scheduled_tasks(self) -> list[dict[str, Any]]:
+        """Return the tasks in the slots' timers, in the format of `celery inspect scheduled`."""
+        return [
+            {"eta": request.eta and request.eta.isoformat(), "priority": priority, "request": request.info()}
+            for request, priority in self._scheduled
+        ]
 
     def keep_task_counts_of_removed_slot(self, slot: SlotProcessHandle) -> None:
         """Keep the counters of a slot that is being removed."""
         for name, count in slot.memory.task_start_counts().items():
             self._removed_counts[name] = self._removed_counts.get(name, 0) + count
 
-    def _replace_celery_worker_state(
-        self,
-        active: list[SlotTaskRequestProxy],
-        reserved: list[SlotTaskRequestProxy],
-        slots: list[SlotProcessHandle],
-    ) -> None:
-        requests = [*active, *reserved]
-        state.requests.clear()
-        state.requests.update((request.id, request) for request in requests)
-        for request_set, current in (
-            (state.active_requests, active),
-            (state.reserved_requests, requests),
-        ):
-            request_set.clear()
-            request_set.update(current)
-        # Celery's sets hold weak references, so keep the requests alive here.
-        self._requests = requests
+    def _read_waiting_tasks(self, slots: Sequence[SlotProcessHandle]) -> None:
+        deadline = time.monotonic() + _TIMEOUT_S
+        self._reserved, self._scheduled = [], []
+        for slot in slots:
+            reserved, scheduled = slot.read_answer(deadline) or ((), ())
+            self._reserved += filter(None, map(self._build_request, reserved))
+            self._scheduled += [
+                (request, priority) for copy, priority in scheduled if (request := self._build_request(copy))
+            ]
+
+    def _mirror_run(self, slot: SlotProcessHandle) -> MirroredRun | None:
+        run = slot.current_run()
+        if run is None:
+            return None
+        known = self.runs.get(slot.pid)
+        if known is None or known.number != run.number:
+            copy = slot.read_running_message(run)
+            if copy is None:
+                return None
+            known = MirroredRun(slot, run.number, self._build_running_request(copy, slot.pid, run))
+        if known.request is not None:
+            known.request.eventer = self.consumer.event_dispatcher
+        return known
+
+    def _build_running_request(self, copy: bytes, pid: int, run: RunningTaskRecord) -> Any:
+        request = self._build_request(copy)
+        if request is not None:
+            request.time_start, request.worker_pid = run.began, pid
+            request.acknowledged = not request.task.acks_late
+        return request
+
+    def _build_request(self, copy: bytes) -> Any:
+        try:
+            return build_request(self._app, self.consumer, restore_message(copy))
+        except Exception:  # from the application's Request class, or a task that only the slot has registered
+            logger.exception("cannot describe a task of a slot")
+            return None
+
+    def _update_counts(self, slots: Sequence[SlotProcessHandle]) -> None:
         counts = dict(self._removed_counts)
         for slot in slots:
             for name, count in slot.memory.task_start_counts().items():
@@ -136,19 +132,3 @@ class WorkerStateMirror:
         state.total_count.clear()
         state.total_count.update({name or "others": count for name, count in counts.items() if count})
         state.all_total_count[0] = sum(counts.values())
-
-    def _task_info_from_shared_memory(
-        self, slot: SlotProcessHandle, run: RunningTaskRecord
-    ) -> dict[str, Any]:
-        return {
-            "id": run.task_id,
-            "name": run.name,
-            "args": None,
-            "kwargs": None,
-            "type": run.name,
-            "hostname": self._hostname,
-            "time_start": run.began,
-            "acknowledged": False,
-            "delivery_info": {},
-            "worker_pid": slot.pid,
-        }

@@ -10,7 +10,7 @@ import time
 
 from kombu.utils.limits import TokenBucket
 
-from celeriac.pools.processes.dead_slot_messages import open_anonymous_file
+from celeriac.pools.processes.shared_files import open_anonymous_file
 
 #: A digest of the task's name, and the monotonic time of its latest start.
 _RECORD = struct.Struct("<16sd")

@@ -8,13 +8,11 @@ from billiard.common import human_status
 from billiard.einfo import ExceptionInfo
 from celery.exceptions import TimeLimitExceeded, WorkerLostError
 from celery.utils.log import get_logger
-from celery.worker.strategy import hybrid_to_proto2, proto1_to_proto2
-from kombu.utils.imports import symbol_by_name
 
 from celeriac.plan.brokers import connection_capabilities
+from celeriac.pools.processes.message_copy import build_request, restore_message
 from celeriac.pools.processes.slot import SlotProcessHandle, TerminationRequest
 from celeriac.pools.processes.slot_memory import RunningTaskRecord
-from celeriac.security import message_guard_of
 from celeriac.transports.driver import channel_extensions_or_default
 
 if TYPE_CHECKING:
@@ -41,14 +39,7 @@ class DeadSlot(NamedTuple):
     is_dropped: bool
 
 
-class NullPool:
-    """A stand-in pool for `Request.terminate`, when the task's process has already exited."""
-
-    def terminate_job(self, pid: int, signal: int | None = None) -> None:
-        """Do nothing."""
-
-
-def recover_dead_slot_messages(app: Celery, hostname: str, consumer: Any, dead: DeadSlot) -> None:
+def recover_dead_slot_messages(app: Celery, consumer: Any, dead: DeadSlot) -> None:
     """Settle all messages of a dead slot, and then release its lease or connection.
 
     This raises the broker's error if the broker is unavailable. Calling it again does not settle any message twice.
@@ -64,10 +55,9 @@ def recover_dead_slot_messages(app: Celery, hostname: str, consumer: Any, dead: 
         errors = (*connection.connection_errors, *connection.channel_errors)
         if message is not None and dead.run is not None:
             try:
-                _report_crash_outcome_to_request(app, hostname, consumer, dead, dead.run, message, errors)
-            except (
-                Exception
-            ):  # from an application's Request or handler; closing the channel requeues the message
+                _settle_running_message(app, consumer, dead, dead.run, message, errors)
+            except Exception:
+                # It comes from the application's Request or handler. Closing the channel requeues the message.
                 logger.exception("cannot record the outcome of %s[%s]", dead.run.name, dead.run.task_id)
         for other in others:
             other.reject_log_error(logger, errors, requeue=True)
@@ -77,50 +67,45 @@ def recover_dead_slot_messages(app: Celery, hostname: str, consumer: Any, dead: 
 
 
 def _read_running_message_copy(app: Celery, dead: DeadSlot, run: RunningTaskRecord) -> Any:
-    task = app.tasks.get(run.name)
-    is_acked = task is not None and not task.acks_late
-    if dead.slot.wire is None and not is_acked:
-        return None
-    return dead.slot.copy.read(run.tag, dead.slot.wire, is_acked=is_acked)
+    wire = dead.slot.wire
+    message = restore_message(dead.slot.copy.read(), wire)
+    task = app.tasks.get(message.headers.get("task") or run.name)
+    if task is not None and not task.acks_late:
+        return restore_message(dead.slot.copy.read())
+    # Without a duplicate socket, the broker has either redelivered the message or received its acknowledgement.
+    return message if wire is not None else None
 
 
-def _report_crash_outcome_to_request(
-    app: Celery,
-    hostname: str,
-    consumer: Any,
-    dead: DeadSlot,
-    run: RunningTaskRecord,
-    message: Any,
-    errors: tuple[Any, ...],
+def _settle_running_message(
+    app: Celery, consumer: Any, dead: DeadSlot, run: RunningTaskRecord, message: Any, errors: tuple[Any, ...]
 ) -> None:
-    """Report the end of the run to the task's `Request`, as a prefork pool would."""
-    task = app.tasks[run.name]
     termination = dead.order if dead.order is not None and dead.order.number == run.number else None
     is_bystander = termination is None and (dead.is_dropped or dead.order is not None)
-    if is_bystander:
+    if termination is not None and not termination.limit_s:
+        # The outcome is already announced. A revoked task was acknowledged then, and a cancelled one runs again.
+        if message.acknowledged:
+            return
+        if termination.request.acknowledged:
+            message.ack_log_error(logger, errors)
+        else:
+            message.reject_log_error(logger, errors, requeue=True)
+    elif is_bystander and not message.acknowledged:
         # The process was killed for an unrelated reason, so requeue the task without counting a crash.
-        if not message.acknowledged:
-            message.reject_log_error(logger, errors, requeue=True)
-        return
-    request = _rebuild_request_from_message(app, hostname, consumer, task, message, errors)
-    request.time_start, request.worker_pid = run.began, dead.pid
-    request.acknowledged = message.acknowledged
-    if (termination is None or termination.why == "limit") and not message.acknowledged:
-        channel_extensions_or_default(message.channel).mark_started(message.delivery_tag)
-    if termination is None:
-        status = human_status(dead.exit_code)
-        lost = WorkerLostError(f"Worker exited prematurely: {status} Job: {run.number // 2}.")
-        request.on_failure(_build_exception_info(lost))
-    elif termination.why == "limit":
-        # A prefork pool calls both, in this order.
-        request.on_failure(_build_exception_info(TimeLimitExceeded(termination.value)))
-        request.on_timeout(False, termination.value)
-    elif termination.why == "revoked":
-        request.terminate(NullPool(), int(termination.value))
+        message.reject_log_error(logger, errors, requeue=True)
     else:
-        request.cancel(NullPool())
+        request = build_request(app, consumer, message, errors)
+        request.time_start, request.worker_pid = run.began, dead.pid
+        request.acknowledged = message.acknowledged
         if not message.acknowledged:
-            message.reject_log_error(logger, errors, requeue=True)
+            channel_extensions_or_default(message.channel).mark_started(message.delivery_tag)
+        if termination is None:
+            status = human_status(dead.exit_code)
+            lost = WorkerLostError(f"Worker exited prematurely: {status} Job: {run.number // 2}.")
+            request.on_failure(_build_exception_info(lost))
+        else:
+            # A prefork pool calls both, in this order.
+            request.on_failure(_build_exception_info(TimeLimitExceeded(termination.limit_s)))
+            request.on_timeout(False, termination.limit_s)
 
 
 def _build_exception_info(error: Exception) -> ExceptionInfo:
@@ -128,32 +113,3 @@ def _build_exception_info(error: Exception) -> ExceptionInfo:
         raise error
     except type(error):
         return ExceptionInfo()
-
-
-def _rebuild_request_from_message(
-    app: Celery, hostname: str, consumer: Any, task: Any, message: Any, errors: tuple[Any, ...]
-) -> Any:
-    guard = message_guard_of(app)
-    if guard is not None:
-        guard.unprotect_in_place(message)
-    if "args" in message.headers or "task" in message.headers:
-        parts = (message.body, message.headers, False, app.uses_utc_timezone())
-        if isinstance(message.payload, dict):
-            parts = hybrid_to_proto2(message, message.payload)
-    else:
-        parts = proto1_to_proto2(message, message.payload)
-    body, headers, decoded, utc = parts
-    return symbol_by_name(task.Request)(
-        message,
-        on_ack=message.ack_log_error,
-        on_reject=message.reject_log_error,
-        app=app,
-        hostname=hostname,
-        eventer=getattr(consumer, "event_dispatcher", None),
-        task=task,
-        connection_errors=errors,
-        body=body,
-        headers=headers,
-        decoded=decoded,
-        utc=utc,
-    )

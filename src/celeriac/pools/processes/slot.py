@@ -3,31 +3,55 @@
 from __future__ import annotations
 
 import os
+import pickle
 import signal
 import socket
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from multiprocessing import Pipe
-from multiprocessing.connection import Connection
-from typing import Any, Literal, NamedTuple
+from itertools import count
+from typing import Any, NamedTuple
 
+from billiard.common import TERM_SIGNAL
 from billiard.context import ForkProcess
 
-from celeriac.pools.processes.dead_slot_messages import DuplicatedRabbitMQSocket, RunningMessageCopyFile
-from celeriac.pools.processes.slot_memory import RunningTaskRecord, SlotSharedMemory
+from celeriac.pools.processes.dead_slot_messages import DuplicatedRabbitMQSocket
+from celeriac.pools.processes.events import QUEUE_BYTES
+from celeriac.pools.processes.shared_files import SharedQueue, SharedValue
+from celeriac.pools.processes.slot_memory import Field, RunningTaskRecord, SlotSharedMemory
 from celeriac.pools.processes.slow_tasks import SLOW_S, PrefetchedMessagesFile
 from celeriac.stores.pool_process import SLOT
 
-#: Seconds for `finally` blocks before SIGKILL, after a hard time limit and after a revocation.
-_AFTER_LIMIT_S, _AFTER_REVOKE_S = 0.1, 3.0
+#: Seconds for `finally` blocks between a hard time limit and SIGKILL, as in billiard.
+_AFTER_LIMIT_S = 0.1
+#: For this long after a signal, a dead process is not the fault of a task that had started in the meantime.
+_STRAY_SIGNAL_S = 2.0
+_ANSWER_POLL_S = 0.001
 
 #: Labels for the descriptors that a slot sends: its consumer lock and its broker socket.
 CONSUMER_LOCK, BROKER_SOCKET = b"guard", b"wire"
 
-#: Runs first in a new process, to close the descriptors of the other slots.
-CloseInherited = Callable[[], None]
+
+class SlotLink(NamedTuple):
+    """Everything that connects a slot's process to its parent.
+
+    Attributes:
+        copy: The message of the running task.
+        answer: The answer to the parent's latest query.
+        commands: Receives the parent's commands.
+        descriptors: Sends file descriptors to the parent.
+    """
+
+    number: int
+    memory: SlotSharedMemory
+    copy: SharedValue
+    answer: SharedValue
+    events: SharedQueue
+    prefetched: PrefetchedMessagesFile
+    commands: socket.socket
+    descriptors: socket.socket
 
 
 class TerminationRequest(NamedTuple):
@@ -35,13 +59,13 @@ class TerminationRequest(NamedTuple):
 
     Attributes:
         number: The run's number.
-        why: "limit" for the hard time limit, "revoked" for a revocation, or "cancelled" for a cold shutdown.
-        value: The time limit in seconds, or the signal number.
+        limit_s: The hard time limit that the run has exceeded, if that is the reason.
+        request: Otherwise, the parent's `Request`, which has announced that the task is revoked or cancelled.
     """
 
     number: int
-    why: Literal["limit", "revoked", "cancelled"]
-    value: float = 0.0
+    limit_s: float = 0.0
+    request: Any = None
 
 
 class SlotProcessHandle:
@@ -55,7 +79,8 @@ class SlotProcessHandle:
 
     def __init__(self, number: int, names: list[str]) -> None:
         self.number = number
-        self.memory, self.copy = SlotSharedMemory(names), RunningMessageCopyFile()
+        self.memory, self.copy = SlotSharedMemory(names), SharedValue()
+        self._answer, self.events = SharedValue(), SharedQueue(QUEUE_BYTES)
         self.prefetched = PrefetchedMessagesFile()
         self.order: TerminationRequest | None = None
         self.is_retiring = self._is_told_to_stop = False
@@ -65,85 +90,79 @@ class SlotProcessHandle:
         self.started_at = 0.0
         self.pid = 0
         self.process: Any = None
-        self.line: Connection | None = None
+        #: Whether the process is one of those with which the worker started.
+        self.is_original = False
+        self._line: socket.socket | None = None
         self.descriptors: socket.socket | None = None
-        self._kill_at = 0.0
-        self._soft_limited_run = 0
-        self._request_number = 0
-        self._slow_run = 0
+        self._kill_at = self._signalled_at = 0.0
+        self._soft_limited_run = self._slow_run = self._queries = 0
+        self._unsent: deque[bytes] = deque()
+        self._command_numbers = count(1)
         self._send_lock = threading.RLock()
         # Keeps the shared memory and the files open while the lease keeper's thread reads them.
         self._close_lock = threading.RLock()
         # Prevents the process from being reaped, and its id reused, while a signal is being sent.
         self._reap_lock = threading.RLock()
 
-    def start(
-        self,
-        live: Callable[[SlotSharedMemory, Connection, RunningMessageCopyFile, socket.socket], int],
-        clear: CloseInherited,
-    ) -> None:
+    def start(self, build_target: Callable[[SlotLink], Callable[[], None]]) -> None:
         """Fork the slot's process. Call this in the main thread, because the child dies with the forking thread."""
         self.memory.reset_for_new_process()
-        self.line, child_pipe = Pipe()
-        self.descriptors, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self.order, self.is_retiring, self._is_told_to_stop = None, False, False
+        self._kill_at, self._soft_limited_run, self._queries = 0.0, 0, 0
+        self._unsent, self._command_numbers = deque(), count(1)
+        self._line, commands = socket.socketpair()
+        self._line.setblocking(False)
+        self.descriptors, descriptors = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
         self.descriptors.setblocking(False)
-
-        def run_child_process() -> None:
-            clear()
-            raise SystemExit(live(self.memory, child_pipe, self.copy, child_socket))
-
-        self.process = ForkProcess(target=run_child_process, name=f"Slot-{self.number}", daemon=True)
-        # Celery's `%i` in a log file name, and applications that assign a GPU to each process, read this.
-        self.process.index = self.number - 1
-        self.process.start()
-        child_pipe.close()
-        child_socket.close()
-        self.pid, self.started_at = self.process.pid, time.monotonic()
-        self.order, self.is_retiring, self._kill_at, self._soft_limited_run = None, False, 0.0, 0
-        self._is_told_to_stop = False
+        shared = (self.memory, self.copy, self._answer, self.events, self.prefetched)
+        process: Any = ForkProcess(target=build_target(SlotLink(self.number, *shared, commands, descriptors)))
+        # Log formats, Celery's `%i` in a file name and applications that give each process a GPU read these.
+        process.name, process.index = process.name.replace("Process", "PoolWorker"), self.number - 1
+        process.daemon = True
+        process.start()
+        commands.close()
+        descriptors.close()
+        self.pid, self.started_at, self.process = process.pid, time.monotonic(), process
 
     def exit_code(self) -> int | None:
         """Return the exit code, or None while the process is running. A negative code is a signal number."""
         with self._reap_lock:
             return self.process.exitcode if self.process is not None else 0
 
-    def send_signal(self, number: int) -> None:
-        """Send a signal to the process, if it is running."""
-        with self._reap_lock:
+    def send_signal(self, number: int, *, to_group: bool = False) -> None:
+        """Send a signal to the process, if it is running, and optionally to the process group that it leads."""
+        with self._reap_lock, suppress(ProcessLookupError):
             if self.process is not None and self.process.exitcode is None:
-                with suppress(ProcessLookupError):
-                    os.kill(self.pid, number)
+                (os.killpg if to_group and os.getpgid(self.pid) == self.pid else os.kill)(self.pid, number)
 
     def enforce_time_limits(self, now: float) -> None:
-        """Signal a task that has exceeded a time limit, and kill a process that has ignored a termination."""
-        run = self.memory.current_run()
-        if self._kill_at and self.order is not None:
-            if run is None or run.number != self.order.number:
-                self._kill_at = 0.0  # the run has already ended
-            elif now >= self._kill_at:
-                self._kill_at = 0.0
-                self.send_signal(signal.SIGKILL)
+        """Signal a task that has exceeded a time limit, and kill a process that has outlived its hard limit."""
+        run, order = self.current_run(), self.order
+        if order is not None and (run is None or run.number != order.number):
+            self._kill_at = 0.0
+            if now - self._signalled_at > _STRAY_SIGNAL_S and self.exit_code() is None:
+                self.order = None
+        if self._kill_at:
+            if now >= self._kill_at:
+                self._signalled_at = now
+                self.send_signal(signal.SIGKILL, to_group=True)
         elif run is not None and not SLOT.is_process_storing_result(self.pid):
             spent_s = now - run.since
             if run.hard_s and spent_s >= run.hard_s:
-                self.terminate_running_task(
-                    TerminationRequest(run.number, "limit", run.hard_s), signal.SIGTERM, _AFTER_LIMIT_S
-                )
+                self.memory[Field.TIMED_OUT_RUN] = run.number
+                self.terminate(TerminationRequest(run.number, limit_s=run.hard_s), TERM_SIGNAL)
+                self._kill_at = now + _AFTER_LIMIT_S
             elif run.soft_s and spent_s >= run.soft_s and self._soft_limited_run != run.number:
-                self.raise_soft_time_limit_in_task(run.number)
+                self._soft_limited_run = run.number
+                self._signal_run(run.number, signal.SIGUSR1)
 
     def request_flush_if_task_is_slow(self, now: float) -> bool:
         """Tell the process to write its buffers if its task has just become slow, and return whether it has."""
         run = self.current_run()
         if run is None or run.number == self._slow_run or now - run.since <= SLOW_S:
             return False
-        # The main thread may be blocked on a full pipe, which must not delay the time limits.
-        if self._send_lock.acquire(blocking=False):
-            self._slow_run = run.number
-            try:
-                self.send_command("flush")
-            finally:
-                self._send_lock.release()
+        self._slow_run = run.number
+        self.send_command("flush")
         return True
 
     def consumer_id_and_current_run(self) -> tuple[str, RunningTaskRecord] | None:
@@ -163,30 +182,27 @@ class SlotProcessHandle:
             with self.prefetched.locked():
                 yield self.prefetched.read_last_messages(run.prefetched) if self.current_run() == run else ()
 
-    def raise_soft_time_limit_in_task(self, number: int) -> None:
-        """Raise SoftTimeLimitExceeded in this run."""
-        self._soft_limited_run = number
-        self.memory.request_termination(number, softly=True)
-        self.send_signal(signal.SIGUSR1)
+    def terminate(self, termination: TerminationRequest, number: int) -> None:
+        """Send the signal `number` to a run. Only the first reason for ending a run counts."""
+        self._signalled_at = time.monotonic()
+        if self.order is None or self.order.number != termination.number:
+            self.order = termination
+        self._signal_run(termination.number, number, to_group=bool(termination.limit_s))
 
-    def terminate_running_task(
-        self, termination: TerminationRequest, number: int, timeout_s: float = _AFTER_REVOKE_S
-    ) -> None:
-        """Terminate a run by sending the signal `number`, followed by SIGKILL after `timeout_s`."""
-        if self.order is not None and self.order.number == termination.number:
-            return
-        self.order = termination
-        self.memory.request_termination(termination.number, softly=False)
-        self._kill_at = time.monotonic() + timeout_s
-        self.send_signal(number)
+    def _signal_run(self, run: int, number: int, *, to_group: bool = False) -> None:
+        # The slot compares this mark with its current run, because the run may end before the signal arrives.
+        if number == signal.SIGUSR1:
+            self.memory[Field.SOFT_LIMITED_RUN] = run
+        elif number in (signal.SIGTERM, signal.SIGQUIT):
+            self.memory[Field.TERMINATED_RUN] = run
+        self.send_signal(number, to_group=to_group)
 
-    def terminate_if_sent_external_sigterm(self) -> None:
-        """Terminate a process that received an external SIGTERM. As with prefork, its task counts as crashed."""
-        if self.memory.has_received_external_sigterm and self.order is None and not self._is_told_to_stop:
-            if (run := self.current_run()) is not None:
-                self.memory.request_termination(run.number, softly=False)
-                self.send_signal(signal.SIGTERM)
+    def terminate_if_signalled_externally(self) -> None:
+        """Terminate a process that received SIGTERM or SIGQUIT. As with prefork, its task counts as crashed."""
+        if (number := self.memory[Field.EXTERNAL_SIGNAL]) and not self._is_told_to_stop:
             self.restart()
+            if (run := self.current_run()) is not None:
+                self._signal_run(run.number, number)
 
     def stop(self) -> None:
         """Tell the process to finish its task, requeue prefetched tasks and exit."""
@@ -200,31 +216,48 @@ class SlotProcessHandle:
             self.send_command("stop")
 
     def send_command(self, command: str, **arguments: Any) -> None:
-        """Send a command to the process, if it is running."""
-        self._send_over_pipe(0, command, arguments)
+        """Queue a command for `write_commands`. The process starts no further task until it has read the command."""
+        if self._line is not None:
+            self._unsent.append(pickle.dumps((command, arguments), pickle.HIGHEST_PROTOCOL))
+            self.memory[Field.COMMANDS] = next(self._command_numbers)
 
-    def _send_over_pipe(self, number: int, command: str, arguments: dict[str, Any]) -> None:
-        with self._send_lock, suppress(OSError):
-            if self.line is not None:
-                self.line.send((number, command, arguments))
+    def write_commands(self) -> None:
+        """Write queued commands, as far as the socket takes them. Only the watchdog's thread calls this.
 
-    def request_task_list(self) -> int:
-        """Ask the process for its active, reserved and scheduled tasks."""
-        self._request_number += 1
-        self._send_over_pipe(self._request_number, "tell", {})
-        return self._request_number
-
-    def receive_task_list(self, deadline: float) -> dict[str, Any] | None:
-        """Return the reply to the latest `request_task_list`, or None if it does not arrive by `deadline`."""
-        pipe = self.line
+        It never waits, because a slot does not read while its task holds the GIL.
+        """
+        if not self._unsent or not self._send_lock.acquire(blocking=False):
+            return
         try:
-            while pipe is not None and pipe.poll(max(deadline - time.monotonic(), 0.0)):
-                number, reply = pipe.recv()
-                if number == self._request_number:
-                    return reply
-        except (EOFError, OSError):
-            return None
-        return None
+            while self._unsent and self._line is not None:
+                self._unsent[0] = self._unsent[0][self._line.send(self._unsent[0]) :]
+                if not self._unsent[0]:
+                    self._unsent.popleft()
+        except OSError:
+            pass  # The socket is full, or the process has exited.
+        finally:
+            self._send_lock.release()
+
+    def query_waiting_tasks(self) -> bool:
+        """Ask for the tasks that the process holds but has not started, unless the last query is still unanswered."""
+        if self.process is None or self.memory[Field.ANSWERS] != self._queries:
+            return False
+        self._queries += 1
+        self.send_command("tell")
+        return True
+
+    def read_answer(self, deadline: float) -> Any:
+        """Return the answer to `query_waiting_tasks`, or None if it does not arrive by `deadline`."""
+        while self.memory[Field.ANSWERS] != self._queries:
+            if time.monotonic() >= deadline:
+                return None
+            time.sleep(_ANSWER_POLL_S)
+        return pickle.loads(self._answer.read())  # noqa: S301 - written by this worker's own child
+
+    def read_running_message(self, run: RunningTaskRecord) -> bytes | None:
+        """Return the copy of a run's message, or None if the run has ended."""
+        copy = self.copy.read()
+        return copy if self.memory.current_run() == run else None
 
     def receive_file_descriptors(self) -> None:
         """Receive the consumer lock and the broker socket, if the process has sent them."""
@@ -258,10 +291,10 @@ class SlotProcessHandle:
 
     def close_pipes(self) -> None:
         """Close the parent's ends of the command pipe and the descriptor socket."""
-        for end in (self.line, self.descriptors):
+        for end in (self._line, self.descriptors):
             if end is not None:
                 end.close()
-        self.line = self.descriptors = None
+        self._line = self.descriptors = None
 
     def close_pipes_and_forget_process(self) -> None:
         """Close the pipes of a process that has exited, while no other thread is sending a command."""
@@ -282,6 +315,5 @@ class SlotProcessHandle:
         self.close_pipes()
         self.release_broker_resources()
         with self._close_lock:
-            self.copy.close()
-            self.prefetched.close()
-            self.memory.close()
+            for shared in (self.copy, self._answer, self.events, self.prefetched, self.memory):
+                shared.close()

@@ -11,16 +11,11 @@ from celery.worker.consumer.events import Events
 from celeriac.pools.processes.child import SlotProcessController
 from celeriac.pools.processes.consumer_classes import build_slot_consumer_class
 from celeriac.pools.processes.rate_limits import SharedRateLimitFile
-from celeriac.pools.processes.slot import SlotProcessHandle
+from celeriac.pools.processes.slot import SlotLink, SlotProcessHandle
+from celeriac.pools.processes.slot_worker import SlotWorker
 
 if TYPE_CHECKING:
-    import socket
-    from multiprocessing.connection import Connection
-
     from celery import Celery
-
-    from celeriac.pools.processes.dead_slot_messages import RunningMessageCopyFile
-    from celeriac.pools.processes.slot_memory import SlotSharedMemory
 
 
 class SlotProcessForker:
@@ -49,53 +44,44 @@ class SlotProcessForker:
         Args:
             slot: The slot.
             others: The pool's other slots, whose descriptors the child closes.
-            consumer: The parent's consumer, if it exists yet.
+            consumer: The parent's consumer.
             hub: The parent's event loop, if it exists yet.
         """
-        settings = {
-            "initial_prefetch_count": consumer.prefetch_multiplier if consumer else 1,
-            "prefetch_multiplier": consumer.prefetch_multiplier if consumer else 1,
-            "disable_rate_limits": bool(consumer and consumer.disable_rate_limits),
-            "task_events": sends_task_events(consumer),
-        }
-        others, options = list(others), dict(self._options)
+        others = list(others)
 
         def close_inherited_resources() -> None:
-            # If a sibling's pipe stayed open here, that sibling would not notice the parent's death.
+            # If a pipe stayed open here, its slot would not notice the parent's death.
+            slot.close_pipes()
             for other in others:
                 other.close_pipes()
                 other.release_broker_resources()
             if hub is not None:
                 hub.poller.close()
 
-        def run_slot_until_stopped(
-            memory: SlotSharedMemory,
-            pipe: Connection,
-            copy: RunningMessageCopyFile,
-            descriptors: socket.socket,
-        ) -> int:
+        def build_worker(link: SlotLink) -> SlotWorker:
+            return SlotWorker(self._app, self._hostname, close_inherited_resources, lambda: consume(link))
+
+        def consume(link: SlotLink) -> int:
             return SlotProcessController(
                 self._app,
                 self._hostname,
-                memory,
-                pipe,
-                copy=copy,
-                descriptors=descriptors,
+                link,
                 consumer=build_slot_consumer_class(type(consumer).base_class),
-                options=options,
-                settings=settings,
-                prefetched=slot.prefetched,
+                options=self._options,
+                settings={
+                    "initial_prefetch_count": consumer.prefetch_multiplier,
+                    "prefetch_multiplier": consumer.prefetch_multiplier,
+                    "disable_rate_limits": bool(consumer.disable_rate_limits),
+                },
+                task_events=sends_task_events(consumer),
                 rate_limits=self._rate_limits,
-                number=slot.number,
                 is_worker_ready=self.is_worker_ready,
             ).run_until_stopped()
 
-        slot.start(run_slot_until_stopped, close_inherited_resources)
+        slot.start(build_worker)
 
 
 def sends_task_events(consumer: Any) -> bool:
     """Return whether the worker currently sends task events, which remote control can change."""
-    if consumer is None:
-        return False
     sender = consumer.event_dispatcher or consumer.blueprint.steps.get(Events.name)
     return sender is not None and sender.enabled and (not sender.groups or "task" in sender.groups)

@@ -6,24 +6,42 @@ import mmap
 import struct
 import time
 from collections.abc import Sequence
+from enum import IntEnum
 from typing import NamedTuple
 
 _NUMBER = struct.Struct("<Q")
 _TIME = struct.Struct("<d")
 #: The fields of `RunningTaskRecord`.
 _RUN = struct.Struct("<QddddQ256s256s512s")
-#: The numbers of the runs for which a soft and a hard termination were requested.
-_SOFT_AT, _HARD_AT = _RUN.size, _RUN.size + _NUMBER.size
 _CONSUMER = struct.Struct("<Q64s")
-_CONSUMER_AT = _HARD_AT + _NUMBER.size
+_CONSUMER_AT = _RUN.size
 #: The reporting process's id, why it cannot consume, and which of its background loops have failed.
 _HEALTH = struct.Struct("<Q200s200s")
 _HEALTH_AT = _CONSUMER_AT + _CONSUMER.size
-#: Whether the process has finished its `worker_process_init` handlers.
-_INITIALIZED_AT = _HEALTH_AT + _HEALTH.size
-#: Whether the process has received a SIGTERM that the parent did not request.
-_SIGNALLED_AT = _INITIALIZED_AT + _NUMBER.size
-_COUNTS_AT = _SIGNALLED_AT + _NUMBER.size
+_FIELDS_AT = _HEALTH_AT + _HEALTH.size
+
+
+class Field(IntEnum):
+    """The numbers in shared memory, by their offset. Each is 0 in a new process."""
+
+    #: Written by the parent: the run in which to raise the soft time limit, the run to terminate, and the run that
+    #: has exceeded its hard time limit.
+    SOFT_LIMITED_RUN = _FIELDS_AT
+    TERMINATED_RUN = _FIELDS_AT + 8
+    TIMED_OUT_RUN = _FIELDS_AT + 16
+    #: Written by the parent: the number of commands for this process.
+    COMMANDS = _FIELDS_AT + 24
+    #: 1 once the `worker_process_init` handlers have returned.
+    INITIALIZED = _FIELDS_AT + 32
+    #: 1 once the process has settled or requeued all of its messages and is about to exit.
+    STOPPED = _FIELDS_AT + 40
+    #: A termination signal that the parent did not send.
+    EXTERNAL_SIGNAL = _FIELDS_AT + 48
+    #: The number of queries that the process has answered.
+    ANSWERS = _FIELDS_AT + 56
+
+
+_COUNTS_AT = max(Field) + _NUMBER.size
 
 
 class SlotHealth(NamedTuple):
@@ -74,12 +92,24 @@ class SlotSharedMemory:
         self._number = 0
         self._counts = dict.fromkeys(counted, 0)
 
+    def __getitem__(self, field: Field) -> int:
+        number: int = _NUMBER.unpack_from(self._map, field)[0]
+        return number
+
+    def __setitem__(self, field: Field, number: int) -> None:
+        _NUMBER.pack_into(self._map, field, number)
+
     # Methods for the slot.
+
+    @property
+    def next_run_number(self) -> int:
+        """The number that `record_task_start` will give to the next run."""
+        return self._number + 2
 
     def record_task_start(
         self, task_id: str, name: str, tag: str, soft_s: float, hard_s: float, prefetched: int
-    ) -> int:
-        """Record that a task has started, and return the run's number."""
+    ) -> None:
+        """Record that a task has started."""
         number = self._number = self._number + 2
         _NUMBER.pack_into(self._map, 0, number - 1)
         now = time.monotonic()
@@ -100,19 +130,10 @@ class SlotSharedMemory:
         counted = name if name in self._counter_offsets else ""
         count = self._counts[counted] = self._counts[counted] + 1
         _NUMBER.pack_into(self._map, self._counter_offsets[counted], count)
-        return number
 
     def record_task_end(self) -> None:
         """Record that the slot is idle."""
         _TIME.pack_into(self._map, _NUMBER.size, 0.0)
-
-    def mark_initialized(self) -> None:
-        """Record that the process has finished its `worker_process_init` handlers."""
-        _NUMBER.pack_into(self._map, _INITIALIZED_AT, 1)
-
-    def record_external_sigterm(self) -> None:
-        """Record a SIGTERM that does not terminate the current run on the parent's request."""
-        _NUMBER.pack_into(self._map, _SIGNALLED_AT, 1)
 
     def set_consumer_id(self, consumer: str) -> None:
         """Record the id of the slot's broker consumer."""
@@ -124,16 +145,12 @@ class SlotSharedMemory:
         texts = (text.encode(errors="replace") for text in (health.not_ready_reason, health.failure))
         _HEALTH.pack_into(self._map, _HEALTH_AT, health.pid, *texts)
 
-    def is_termination_requested(self, number: int, *, softly: bool) -> bool:
-        """Return whether the parent has requested the termination of this run."""
-        return bool(_NUMBER.unpack_from(self._map, _SOFT_AT if softly else _HARD_AT)[0] == number)
-
     def reset_for_new_process(self) -> None:
         """Prepare the memory for the slot's next process, keeping the counters."""
         self._number = (_NUMBER.unpack_from(self._map, 0)[0] // 2 + 1) * 2
         _CONSUMER.pack_into(self._map, _CONSUMER_AT, 0, b"")
-        _NUMBER.pack_into(self._map, _INITIALIZED_AT, 0)
-        _NUMBER.pack_into(self._map, _SIGNALLED_AT, 0)
+        for field in Field:
+            self[field] = 0
         self._counts = self.task_start_counts()
         self.record_task_end()
 
@@ -160,20 +177,6 @@ class SlotSharedMemory:
                     _decode_nul_padded_text(tag),
                 )
         return None
-
-    def request_termination(self, number: int, *, softly: bool) -> None:
-        """Mark a run for termination. The slot checks this mark when it receives the signal."""
-        _NUMBER.pack_into(self._map, _SOFT_AT if softly else _HARD_AT, number)
-
-    @property
-    def is_initialized(self) -> bool:
-        """Whether the process has finished its `worker_process_init` handlers."""
-        return bool(_NUMBER.unpack_from(self._map, _INITIALIZED_AT)[0])
-
-    @property
-    def has_received_external_sigterm(self) -> bool:
-        """Whether the process has received a SIGTERM that the parent did not request."""
-        return bool(_NUMBER.unpack_from(self._map, _SIGNALLED_AT)[0])
 
     def read_health(self) -> SlotHealth:
         """Return the slot's latest health report."""

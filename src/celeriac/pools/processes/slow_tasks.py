@@ -1,6 +1,6 @@
 """Keeps a slow task from delaying the other work of its slot.
 
-A slot runs tasks in its event loop, and batches its fetches, results, acknowledgements and events. A slow task would
+A slot runs tasks in its event loop, and batches its fetches, results and acknowledgements. A slow task would
 hold all of these back. The slot therefore *releases* them: it requeues its prefetched messages without counting a
 delivery, and writes everything that is buffered.
 
@@ -18,11 +18,10 @@ import sys
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
 
 from celery.utils.log import get_logger
 
-from celeriac.pools.processes.dead_slot_messages import open_anonymous_file
+from celeriac.pools.processes.shared_files import open_anonymous_file
 from celeriac.stores.forks import delay_forks
 from celeriac.transports.channel import LeasingChannel
 
@@ -66,14 +65,9 @@ class PrefetchedMessagesFile:
 
 
 class SlowTaskWorkReleaser:
-    """Releases a slot's batched work when a task is slow. Create it in the slot's main thread.
-
-    Attributes:
-        consumer: The slot's consumer, once it exists.
-    """
+    """Releases a slot's batched work when a task is slow. Create it in the slot's main thread."""
 
     def __init__(self, prefetched: PrefetchedMessagesFile) -> None:
-        self.consumer: Any = None
         self._prefetched = prefetched
         self._channel: LeasingChannel | None = None
         #: For each task name, how many more quick runs it needs to count as quick.
@@ -95,7 +89,7 @@ class SlowTaskWorkReleaser:
         if self._quick_runs_needed.get(name, 1):
             if self._channel is not None:
                 self._channel.requeue_prefetched_messages()
-            self._flush_acks_and_events()
+            self._flush_acks()
         self._prefetched_count = self._channel.prefetched_count if self._channel is not None else 0
         return self._prefetched_count
 
@@ -107,7 +101,7 @@ class SlowTaskWorkReleaser:
         """Wait until the command thread is no longer using the consumer."""
         self._consumer_lock.acquire()
 
-    def flush_acks_and_events_during_task(self) -> None:
+    def flush_acks_during_task(self) -> None:
         """Write the buffers from the command thread, if a task is running."""
         if self._is_flushed or not self._consumer_lock.acquire(blocking=False):
             return
@@ -116,7 +110,7 @@ class SlowTaskWorkReleaser:
         sys.setswitchinterval(_SWITCH_INTERVAL_S)
         try:
             with delay_forks():
-                self._flush_acks_and_events()
+                self._flush_acks()
         finally:
             sys.setswitchinterval(interval_s)
             self._consumer_lock.release()
@@ -137,15 +131,12 @@ class SlowTaskWorkReleaser:
             if channel is not None:
                 channel.lease.resume_renewals()
 
-    def _flush_acks_and_events(self) -> None:
+    def _flush_acks(self) -> None:
         self._is_flushed = True
         try:
             if self._channel is not None:
                 self._channel.lease.suspend_renewals()
                 self._channel.qos.write_acks()
-            if self.consumer.event_dispatcher:
-                self.consumer.event_dispatcher.flush()
-        except (
-            Exception
-        ) as error:  # The event loop repeats these writes, and reconnects if that is necessary.
-            logger.warning("cannot write buffered acknowledgements and events before a slow task: %r", error)
+        except Exception as error:
+            # The event loop repeats these writes, and reconnects if that is necessary.
+            logger.warning("cannot write buffered acknowledgements before a slow task: %r", error)

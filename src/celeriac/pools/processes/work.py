@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import time
 from collections.abc import Callable
 from types import FrameType
@@ -15,8 +16,9 @@ from billiard.exceptions import SoftTimeLimitExceeded
 from celery.concurrency.base import BasePool
 from celery.utils.log import get_logger
 
+from celeriac.compat.billiard import has_received_termination_signal
 from celeriac.compat.worker import exit_like_prefork_child_on_signal
-from celeriac.pools.processes.slot_memory import SlotSharedMemory
+from celeriac.pools.processes.slot_memory import Field, SlotSharedMemory
 from celeriac.pools.processes.slow_tasks import SlowTaskWorkReleaser
 
 if TYPE_CHECKING:
@@ -62,6 +64,8 @@ class InlineSlotPool(BasePool):
         self._number = 0
         self._timeout_callback: Callable[..., Any] | None = None
         self._run_soft_s = 0.0
+        #: The parent's requests whose signals have arrived.
+        self._signalled_runs = {Field.SOFT_LIMITED_RUN: 0, Field.TERMINATED_RUN: 0}
         #: The request that is being executed.
         self.request: Any = None
 
@@ -70,8 +74,7 @@ class InlineSlotPool(BasePool):
         return 1
 
     def install_signal_handlers(self) -> None:
-        """Handle the parent's time-limit signals, and leave shutdown signals to the parent."""
-        # SIGQUIT gets a handler because the programs that a task starts would inherit SIG_IGN.
+        """Replace billiard's handlers with ones that first check which run a signal is meant for."""
         for number in (signal.SIGUSR1, signal.SIGTERM, signal.SIGQUIT):
             signal.signal(number, self._on_signal)
 
@@ -82,7 +85,7 @@ class InlineSlotPool(BasePool):
             signal.raise_signal(signum)
         elif signum == signal.SIGUSR1:
             self._on_soft_limit_signal()
-        elif signum == signal.SIGTERM:
+        else:
             self._on_terminate_signal(signum, frame)
 
     def on_apply(
@@ -104,33 +107,46 @@ class InlineSlotPool(BasePool):
         accept_callback(self._pid, time.monotonic())
         prefetched = slow_tasks.release_work_if_slow(request.name)
         started_at = time.monotonic()
-        number = self._memory.record_task_start(
-            request.id,
-            request.name,
-            str(request.message.delivery_tag),
-            self._run_soft_s,
-            self._hard_s if timeout is None else timeout,
-            prefetched,
-        )
+        number = self._memory.next_run_number
         slow_tasks.unlock_consumer_for_task_start()
         try:
-            self._number = number
             try:
+                self._number = number
+                self._memory.record_task_start(
+                    request.id,
+                    request.name,
+                    str(request.message.delivery_tag),
+                    self._run_soft_s,
+                    self._hard_s if timeout is None else timeout,
+                    prefetched,
+                )
                 outcome = target(*args, **kwargs or {})
             finally:
                 self._number = 0
                 slow_tasks.lock_consumer_after_task_end()
-        except (SystemExit, KeyboardInterrupt):
-            # The parent is terminating this process. Leave the task marked as running for it to recover.
-            raise
-        except BaseException:  # such as asyncio.CancelledError, which fails the task as it does with prefork
+        except BaseException as error:
+            # An exiting process leaves the task marked as running, for the parent to recover.
+            if has_received_termination_signal():
+                raise
+            if isinstance(error, SystemExit | KeyboardInterrupt):
+                # Celery's `WorkerShutdown` would otherwise stop the consumer, and requeue the task uncounted.
+                sys.exit(code if isinstance(code := getattr(error, "code", None), int) else 1)
+            # Another exception, such as asyncio.CancelledError, fails the task as it does with prefork.
             self._memory.record_task_end()
             error_callback(ExceptionInfo())
         else:
+            if has_received_termination_signal():
+                self._end_process_that_survived_termination(number)
             callback(outcome)
             self._memory.record_task_end()
         slow_tasks.record_run_time(request.name, time.monotonic() - started_at)
         self._recycle_if_task_or_memory_limit_reached()
+
+    def _end_process_that_survived_termination(self, number: int) -> None:
+        if self._memory[Field.TIMED_OUT_RUN] == number:
+            sys.exit(1)
+        # billiard's handler works only once.
+        self._on_recycle()
 
     def _recycle_if_task_or_memory_limit_reached(self) -> None:
         self._runs += 1
@@ -141,13 +157,23 @@ class InlineSlotPool(BasePool):
             self._on_recycle()
 
     def _on_soft_limit_signal(self) -> None:
-        if self._number and self._memory.is_termination_requested(self._number, softly=True):
-            if self._timeout_callback is not None:
+        if self._number and self._memory[Field.SOFT_LIMITED_RUN] == self._number:
+            self._note_signal_of_parent(Field.SOFT_LIMITED_RUN)
+            if self._timeout_callback is not None and self._run_soft_s:
                 self._timeout_callback(True, self._run_soft_s)
+            raise SoftTimeLimitExceeded()
+        if not self._note_signal_of_parent(Field.SOFT_LIMITED_RUN) and self._number:
             raise SoftTimeLimitExceeded()
 
     def _on_terminate_signal(self, signum: int, frame: FrameType | None) -> None:
-        if self._number and self._memory.is_termination_requested(self._number, softly=False):
+        is_from_parent = self._note_signal_of_parent(Field.TERMINATED_RUN)
+        if self._number and self._memory[Field.TERMINATED_RUN] == self._number:
             exit_like_prefork_child_on_signal(signum, frame)
-        # Only the parent knows whether the signal went to the whole worker, in which case the task may finish.
-        self._memory.record_external_sigterm()
+        if not is_from_parent:
+            # Only the parent knows whether the signal went to the whole worker, in which case the task may finish.
+            self._memory[Field.EXTERNAL_SIGNAL] = signum
+
+    def _note_signal_of_parent(self, field: Field) -> bool:
+        """Return whether a request of the parent explains a signal. The run that it was for may have ended."""
+        previous, self._signalled_runs[field] = self._signalled_runs[field], self._memory[field]
+        return previous != self._signalled_runs[field]

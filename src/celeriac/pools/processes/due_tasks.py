@@ -1,0 +1,46 @@
+"""Runs a delayed task as soon as its slot receives it, if it is due.
+
+Celery puts every task with an `eta` into its timer and raises the prefetch count by one. A slot would therefore collect
+due tasks faster than it runs them, while other slots are idle.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from celery.worker.request import Request
+from kombu.asynchronous.timer import Timer
+
+#: A task that is due on the broker's clock may be this early on the worker's. The slot waits for it.
+_CLOCK_DIFFERENCE_S = 1.0
+
+
+class SlotTimer(Timer):
+    """The timer of a slot's event loop. It sets due tasks aside for `run_due_tasks`.
+
+    Attributes:
+        is_broker_punctual: Whether the broker keeps delayed tasks until they are due.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(max_interval=10.0)
+        self.is_broker_punctual = False
+        self.due_tasks: list[tuple[float, Any]] = []
+
+    def call_at(self, eta: Any, fun: Any, args: Any = (), kwargs: Any = None, priority: int = 0) -> Any:
+        """Schedule a call for the monotonic time `eta`."""
+        latest = time.monotonic() + (_CLOCK_DIFFERENCE_S if self.is_broker_punctual else 0.0)
+        if not (args and isinstance(args[0], Request) and eta <= latest):
+            return super().call_at(eta, fun, args, kwargs, priority)
+        entry = self.Entry(fun, args, kwargs)
+        self.due_tasks.append((eta, entry))
+        return entry
+
+    def run_due_tasks(self) -> None:
+        """Run the tasks that were set aside. Call this before the consumer can receive another message."""
+        while self.due_tasks:
+            eta, entry = self.due_tasks.pop(0)
+            if (early_s := eta - time.monotonic()) > 0:
+                time.sleep(early_s)
+            self.apply_entry(entry)

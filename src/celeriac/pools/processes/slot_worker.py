@@ -1,0 +1,81 @@
+"""A slot's process, which is a billiard pool worker that gets its tasks from the broker instead of a pipe.
+
+Start-up, signal handlers, exit codes and shutdown are billiard's and Celery's own. Libraries that hook into a prefork
+child, as Sentry does to flush its events when `Worker.workloop` ends, therefore work in a slot.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from billiard.pool import Worker
+from celery.concurrency.prefork import process_destructor, process_initializer
+from celery.worker import state
+from kombu.asynchronous import set_event_loop
+
+from celeriac.compat.billiard import clear_termination_signal_flag
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+
+class _UnusedQueue:
+    """Replaces billiard's queues to and from the parent. They only ever carry the announcement of the exit."""
+
+    def get(self, timeout: float) -> NoReturn:
+        raise EOFError
+
+    def put(self, announcement: tuple[int, tuple[int, int]]) -> NoReturn:
+        """Exit immediately. billiard would wait a second for the parent to read the announcement."""
+        _, (_, code) = announcement
+        os._exit(code)
+
+
+class SlotWorker(Worker):
+    """The target of a slot's process.
+
+    Args:
+        app: The Celery app.
+        hostname: The worker's node name.
+        close_inherited: Runs first in the new process.
+        consume: Runs tasks until the slot is stopped, and returns the exit code.
+    """
+
+    def __init__(
+        self, app: Celery, hostname: str, close_inherited: Callable[[], None], consume: Callable[[], int]
+    ) -> None:
+        queue: Any = _UnusedQueue()
+        super().__init__(
+            queue,
+            queue,
+            initializer=_initialize,
+            initargs=(app, hostname, close_inherited),
+            on_exit=process_destructor,
+            sigprotection=False,
+        )
+        self._consume = consume
+
+    def on_loop_start(self, pid: int) -> None:
+        """Make billiard's work loop consume from the broker while it waits for a job, and exit afterwards."""
+        self.wait_for_job = lambda: sys.exit(self._consume())
+
+    def contribute_to_object(self, obj: Any) -> Any:
+        """Give the process none of the descriptors of billiard's queues."""
+        obj.inqW_fd = obj.outqR_fd = obj.synqR_fd = obj.synqW_fd = None
+        return obj
+
+
+def _initialize(app: Celery, hostname: str, close_inherited: Callable[[], None]) -> None:
+    close_inherited()
+    clear_termination_signal_flag()
+    set_event_loop(None)
+    worker_state: Any = state
+    revoked, stamps = list(worker_state.revoked), dict(state.revoked_stamps)
+    process_initializer(app, hostname)
+    # `process_initializer` clears the revoked tasks, but a slot has to discard them itself.
+    state.revoked.update(revoked)
+    state.revoked_stamps.update(stamps)
+    state.should_stop = state.should_terminate = None
