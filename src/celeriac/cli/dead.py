@@ -38,9 +38,7 @@ from celeriac.private_files import make_private_file
 from celeriac.redaction import shell_quote
 
 if TYPE_CHECKING:
-    from celery import Celery
-
-    from celeriac.control.letters import LetterOperationResult, LetterView
+    from celeriac.control.letters import LetterOperationResult
 
 
 @click.command("list")
@@ -180,6 +178,28 @@ _MAX_PRINTED_FAILURES = 20
     help="Send to this queue instead of the original one.",
     shell_complete=complete_queue_names,
 )
+@click.option("--as-task", metavar="NAME", help="Call this task instead.", shell_complete=complete_task_names)
+@click.option(
+    "--rename",
+    "renamed",
+    multiple=True,
+    metavar="PATH=NEW_PATH",
+    help="Rename an argument of each task, such as kwargs.user=kwargs.user_id. May be repeated.",
+)
+@click.option(
+    "--unset",
+    "removed",
+    multiple=True,
+    metavar="PATH",
+    help="Remove an argument of each task. May be repeated.",
+)
+@click.option(
+    "--set",
+    "values",
+    multiple=True,
+    metavar="PATH=VALUE",
+    help="Set an argument of each task, such as kwargs.currency=EUR. May be repeated.",
+)
 @click.option(
     "--force", is_flag=True, help="Repeat interrupted replays, even if their tasks may have been sent."
 )
@@ -193,6 +213,10 @@ def replay_dead_letters(
     ids: Sequence[str],
     everything: bool,
     to: str | None,
+    as_task: str | None,
+    renamed: Sequence[str],
+    removed: Sequence[str],
+    values: Sequence[str],
     force: bool,
     dry_run: bool,
     yes: bool,
@@ -203,8 +227,18 @@ def replay_dead_letters(
 
     Select letters by ID or with filters. Each letter is replayed only once. The task keeps its ID, so its chain, group
     or chord continues. The exit code is 1 if any letter could not be replayed.
+
+    With --as-task, --rename, --unset or --set, each letter is edited first. A letter whose edited call the application
+    does not accept is neither changed nor replayed.
     """
-    with open_dead_letter_service(project) as letters:
+    from celeriac.deadletters import CallEdit, parse_moves, parse_path_value_pairs
+
+    change = None
+    if as_task or renamed or removed or values:
+        change = CallEdit(
+            task=as_task, moves=parse_moves(renamed, removed), values=parse_path_value_pairs(values)
+        )
+    with open_dead_letter_service(project, with_tasks=change is not None) as letters:
         selected = select_letter_ids(
             letters, ids, options, everything=everything, states=("waiting", "replaying")
         )
@@ -215,7 +249,9 @@ def replay_dead_letters(
         ):
             return 0
         with progress_reporter("checking" if dry_run else "replaying", len(selected)) as advance:
-            outcome = letters.replay(selected, queue=to, force=force, dry_run=dry_run, on_progress=advance)
+            outcome = letters.replay(
+                selected, queue=to, force=force, dry_run=dry_run, change=change, on_progress=advance
+            )
     return _print_replay_or_discard_outcome("replay", "replayed", outcome, dry_run=dry_run, as_json=as_json)
 
 
@@ -284,11 +320,7 @@ def edit_dead_letter(
                 edited = None if manual_change is None else letters.edit(full_id, manual_change)
         else:
             edited = letters.edit(full_id, change)
-        warning = (
-            None
-            if edited is None
-            else _predict_replay_failure(project.app(with_tasks=True), letters.show(full_id))
-        )
+        warning = None if edited is None else letters.predict_failure(edited)
     if edited is None:
         echo("Nothing was changed.")
         return
@@ -300,17 +332,6 @@ def edit_dead_letter(
         echo(
             f"Edited dead letter {edited.id[:8]}. Replay it: celeriac dead replay {shell_quote(edited.id[:8])}"
         )
-
-
-def _predict_replay_failure(app: Celery, view: LetterView) -> str | None:
-    """Return the reason why a replay would fail immediately, or None if none is apparent."""
-    from celeriac.compat.sending import describe_argument_mismatch
-
-    name, call = view.letter.task or "", view.call
-    if app.tasks.get(name) is None:
-        return f'task "{name}" is not registered in this app'
-    reason = None if call is None else describe_argument_mismatch(app.tasks[name], call.args, call.kwargs)
-    return reason and f"{name} does not take these arguments: {reason}"
 
 
 def _print_replay_or_discard_outcome(

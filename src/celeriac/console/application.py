@@ -181,7 +181,13 @@ class RequestHandlerFactory:
             with audited_action(self.context.plan, permission, path.format_map(request.path)):
                 pass  # Entering the block raises NotAllowed and records the attempt.
 
-    def _render_page(self, http: Request, page: PageRoute) -> Response:
+    def _render_page(
+        self,
+        http: Request,
+        page: PageRoute,
+        submitted: Mapping[str, str] = {},
+        error: CeleriacError | None = None,
+    ) -> Response:
         request = _build_page_request(http)
         with acting_as(request.actor), limit_page_read_time(), _convert_broker_and_database_errors():
             self._authorize(request, page.permission, page.path)
@@ -197,9 +203,11 @@ class RequestHandlerFactory:
             data=view.data,
             request=request,
             may=request.actor.allows,
+            submitted=submitted,
+            form_error=error,
             **view.extra,
         )
-        response = HTMLResponse(html, view.status)
+        response = HTMLResponse(html, view.status if error is None else HTTPStatus.BAD_REQUEST)
         if _FLASH_COOKIE in http.cookies and _REFRESH_HEADER not in http.headers:
             response.delete_cookie(_FLASH_COOKIE, path="/")
         return response
@@ -226,6 +234,16 @@ class RequestHandlerFactory:
             _reject_unknown_parameters(form, action.fields)
             try:
                 result = action.run(self.context, request._replace(form=form))
+            except CeleriacError as error:
+                # A button posts to the same route as the form, but has no "task" field.
+                is_from_form = not is_api and "task" in form
+                if (
+                    action.form is None
+                    or not is_from_form
+                    or http_status_for_error(error) != HTTPStatus.BAD_REQUEST
+                ):
+                    raise
+                return self._render_page(http, action.form, form, error)
             finally:
                 self.context.invalidate_cache()
         if is_api:

@@ -212,6 +212,7 @@ class ActionRoute(NamedTuple):
         run: Performs the action.
         summary: The description in the OpenAPI document.
         fields: The accepted fields with their descriptions. Others are rejected.
+        form: The page to show again, with the user's input, if that input is invalid.
     """
 
     path: str
@@ -219,6 +220,7 @@ class ActionRoute(NamedTuple):
     run: Callable[[ConsoleContext, PageRequest], ActionResult]
     summary: str
     fields: Mapping[str, str] = {}
+    form: PageRoute | None = None
 
 
 class ConsoleSection(NamedTuple):

@@ -264,7 +264,7 @@ class DeadLetterService:
     def predict_failure(self, letter: Letter) -> str | None:
         """Return why this app would refuse a letter's call, or None if no reason is apparent."""
         name, call = letter.task or "", self.decoded_call(letter)
-        if name not in self._app.tasks:
+        if self._app.tasks.get(name) is None:
             return f'task "{name}" is not registered in this app'
         reason = call and describe_argument_mismatch(self._app.tasks[name], call.args, call.kwargs)
         return f"{name} does not take these arguments: {reason}" if reason else None

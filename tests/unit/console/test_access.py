@@ -74,7 +74,7 @@ def plant_secret(client):
 def test_no_page_shows_hidden_data_to_a_viewer(console, hiding):
     tasks = {"shop.import_row": Policy(key="source", concurrency=1)}
     client = console(console=USERS, tasks=tasks, **HIDING_PLANS[hiding]())
-    examples = plant_secret(client)
+    examples = {"queue": ["default", "low"], **plant_secret(client)}
     paths = [
         "/tasks?state=dead",
         "/tasks?state=blocked",

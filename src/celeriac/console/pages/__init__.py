@@ -6,6 +6,7 @@ from celeriac.console.pages import (
     doctor,
     edit,
     failures,
+    group_edit,
     limits,
     metrics,
     operations,
@@ -22,6 +23,7 @@ from celeriac.console.pages import (
 SECTIONS: tuple[ConsoleSection, ...] = (
     overview.SECTION,
     failures.SECTION,
+    group_edit.SECTION,
     tasks.SECTION,
     task.SECTION,
     edit.SECTION,

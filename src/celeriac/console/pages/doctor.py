@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from celeriac.console import reads
 from celeriac.console.context import PAGE_TIMEOUT_S, ConsoleContext
 from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
+from celeriac.console.problems import problems_from_findings
 from celeriac.control.privacy import PrivacyRules
 from celeriac.doctor import DoctorReport, Finding
 
@@ -39,7 +40,8 @@ def show_doctor_findings(context: ConsoleContext, request: PageRequest) -> PageC
     return PageContent(
         Findings(
             examination=reading.value and replace(reading.value, findings=findings), trouble=reading.error
-        )
+        ),
+        {"problems": problems_from_findings(context, findings)},
     )
 
 
@@ -57,6 +59,8 @@ def redact_findings(privacy: PrivacyRules, examination: DoctorReport | None) -> 
             message=f'Check "{finding.rule}" has a finding, which is hidden because it may contain arguments.',
             facts={},
             fix="ask an administrator to look at this page",
+            subject=None if finding.subject and finding.subject.kind == "limit" else finding.subject,
+            remedies=tuple(remedy for remedy in finding.remedies if not remedy.target.startswith("key:")),
         )
         for finding in findings
     )

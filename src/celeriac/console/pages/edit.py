@@ -107,7 +107,7 @@ def _call_edit_from_request(context: ConsoleContext, request: PageRequest, lette
         return None
     privacy = context.privacy_rules_for(request.actor)
     # Checked first: otherwise, whether a guess counts as an edit would confirm a hidden value.
-    _require_permission(context, request, "edit", letter)
+    require_permission_for_letter(context, request, "edit", letter)
     level: Arguments = (
         privacy.argument_visibility(letter) if privacy.forbids_revealing_arguments(letter) else "full"
     )
@@ -126,33 +126,33 @@ def _call_edit_from_request(context: ConsoleContext, request: PageRequest, lette
     task = request.form.get("task", "").strip() or call.task
     if task != call.task and privacy.forbids_revealing_arguments(letter):
         # Another task might not be encrypted, or might return its arguments.
-        _require_permission(context, request, "reveal", letter)
+        require_permission_for_letter(context, request, "reveal", letter)
     if is_same_json_value([task, args, kwargs], [call.task, call.args, call.kwargs]):
         return None
     return CallEdit(task=task, args=args, kwargs=kwargs)
 
 
-def _require_permission(
+def require_permission_for_letter(
     context: ConsoleContext, request: PageRequest, permission: str, letter: Letter
 ) -> None:
+    """Raise `NotAllowed`, and audit the attempt, if the user lacks a permission."""
     if not request.actor.allows(permission):
         with audited_action(context.plan, permission, f"letter {letter.id}"):
             pass  # Entering the block raises NotAllowed and records the attempt.
 
 
+_FORM = PageRoute(
+    "/tasks/{task}/edit",
+    "edit.html",
+    show_edit_form,
+    "A dead task's arguments, for editing",
+    EditView,
+    "/tasks",
+    is_live=False,
+    permission="edit",
+)
 SECTION = ConsoleSection(
-    [
-        PageRoute(
-            "/tasks/{task}/edit",
-            "edit.html",
-            show_edit_form,
-            "A dead task's arguments, for editing",
-            EditView,
-            "/tasks",
-            is_live=False,
-            permission="edit",
-        )
-    ],
+    [_FORM],
     [
         ActionRoute(
             "/tasks/{task}/replay",
@@ -167,6 +167,7 @@ SECTION = ConsoleSection(
                 "letter": "Fail unless this is still the task's current dead letter.",
                 "id": "Ignored, so that the document from the edit page can be sent back whole.",
             },
+            form=_FORM,
         ),
         ActionRoute(
             "/tasks/{task}/discard",

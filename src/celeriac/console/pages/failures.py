@@ -28,12 +28,13 @@ from celeriac.control.failures import RECENT_FAILURES, FailureGroup
 from celeriac.control.letters import OPEN
 from celeriac.control.privacy import PrivacyRules
 from celeriac.control.tracebacks import Frame, parse_traceback_frames
+from celeriac.deadletters import CallEdit
 from celeriac.records import FailureSummary, Letter, LetterFilter
 
 _PAGE_SIZE = 25
 #: An action that takes longer than this redirects to its progress page.
 _WAIT_S = 1.0
-_AS_OF_FIELD = {"as_of": "Skip tasks that failed after this time, in epoch seconds."}
+AS_OF_FIELD = {"as_of": "Skip tasks that failed after this time, in epoch seconds."}
 
 
 class Failures(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,6 +72,7 @@ class FaultView(msgspec.Struct, frozen=True, kw_only=True):
         failures: The number of recent failures that have no dead letter.
         frames: The stack of the most recent failure, innermost call first.
         after: Pass this as `after` to get the next page.
+        problem: Why the application does not accept the call of the newest dead letter.
     """
 
     id: str
@@ -85,6 +87,7 @@ class FaultView(msgspec.Struct, frozen=True, kw_only=True):
     frames: tuple[Frame, ...]
     tasks: tuple[FailedTask, ...]
     after: str | None
+    problem: str | None = None
 
 
 def list_failure_groups(context: ConsoleContext, request: PageRequest) -> PageContent:
@@ -148,6 +151,11 @@ def show_failure_group(context: ConsoleContext, request: PageRequest) -> PageCon
             frames=parse_traceback_frames(traceback),
             tasks=tuple(_failed_task_row(context, privacy, letter) for letter in page[:_PAGE_SIZE]),
             after=page[_PAGE_SIZE - 1].id if len(page) > _PAGE_SIZE else None,
+            problem=context.cached_read(
+                ("problem", newest.id), lambda: context.letters.predict_failure(newest)
+            ).value
+            if newest.state in OPEN
+            else None,
         )
     )
 
@@ -202,9 +210,15 @@ def _failed_task_row(context: ConsoleContext, privacy: PrivacyRules, letter: Let
     )
 
 
-def _replay_or_discard_failure_group(
-    verb: LetterVerb, context: ConsoleContext, request: PageRequest, *, dry_run: bool = False
+def replay_or_discard_failure_group(
+    verb: LetterVerb,
+    context: ConsoleContext,
+    request: PageRequest,
+    *,
+    dry_run: bool = False,
+    change: CallEdit | None = None,
 ) -> ActionResult:
+    """Start the bulk action on a group's dead letters. The caller must check the permission to apply `change`."""
     wanted = LetterFilter(
         fault=request.path["fault"], states=OPEN, died_before=_bulk_action_cutoff_time(request)
     )
@@ -213,8 +227,15 @@ def _replay_or_discard_failure_group(
         return ActionResult("This group has no unresolved dead letters.", "/failures")
     # Without the message, which every user could read in the audit log.
     about = f"{format_failure_title(replace(newest, message=None))} in {newest.task or 'unnamed messages'}"
+    about += "" if change is None else ", edited"
     work = make_letter_replay_or_discard_job(
-        context.plan, context.letters, verb, wanted, dry_run=dry_run, queue=request.form.get("to") or None
+        context.plan,
+        context.letters,
+        verb,
+        wanted,
+        dry_run=dry_run,
+        queue=request.form.get("to") or None,
+        change=change,
     )
     started = context.operations.start(
         verb,
@@ -258,23 +279,23 @@ SECTION = ConsoleSection(
         ActionRoute(
             "/failures/{fault}/replay",
             "replay",
-            partial(_replay_or_discard_failure_group, "replay"),
+            partial(replay_or_discard_failure_group, "replay"),
             "Replay a group's dead letters in the background",
-            {"to": "A queue to use instead of the original one.", **_AS_OF_FIELD},
+            {"to": "A queue to use instead of the original one.", **AS_OF_FIELD},
         ),
         ActionRoute(
             "/failures/{fault}/try",
             "replay",
-            partial(_replay_or_discard_failure_group, "replay", dry_run=True),
+            partial(replay_or_discard_failure_group, "replay", dry_run=True),
             "Check that a group's messages can be replayed, without running them",
-            _AS_OF_FIELD,
+            AS_OF_FIELD,
         ),
         ActionRoute(
             "/failures/{fault}/discard",
             "discard",
-            partial(_replay_or_discard_failure_group, "discard"),
+            partial(replay_or_discard_failure_group, "discard"),
             "Discard a group's dead letters",
-            _AS_OF_FIELD,
+            AS_OF_FIELD,
         ),
     ],
 )

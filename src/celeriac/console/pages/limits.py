@@ -17,6 +17,7 @@ from celeriac.console.page import (
     PageRequest,
     PageRoute,
 )
+from celeriac.console.problems import pause_id
 from celeriac.control import limits, pausing
 from celeriac.control.breakers import BreakerReport, reset_breaker
 from celeriac.control.limits import LimitReport
@@ -81,7 +82,7 @@ def show_limits(context: ConsoleContext, request: PageRequest) -> PageContent:
             rates={glob: policy.rate for glob, policy in plan.tasks.items() if policy.rate is not None},
             pauses=tuple(
                 PauseView(
-                    id=_pause_row_id(target, stored.since),
+                    id=pause_id(target, stored.since),
                     kind=kind,
                     name=HIDDEN
                     if kind == "key" and privacy.forbids_revealing_arguments()
@@ -135,18 +136,12 @@ def resume_task_or_key(context: ConsoleContext, request: PageRequest) -> ActionR
     context.invalidate_cache()
     pauses = reads.read_active_pauses(context).value_or_raise()
     targets = [
-        target
-        for target, stored in pauses.items()
-        if _pause_row_id(target, stored.since) == request.path["pause"]
+        target for target, stored in pauses.items() if pause_id(target, stored.since) == request.path["pause"]
     ]
     if len(targets) != 1:
         raise not_found_error("This pause", "Limits page")
     pausing.resume(context.plan, context.app, targets)
     return ActionResult("Resumed.", "/limits")
-
-
-def _pause_row_id(target: str, since: float) -> str:
-    return f"{target.partition(':')[0]}-{since!r}"
 
 
 SECTION = ConsoleSection(

@@ -7,6 +7,7 @@ from collections import defaultdict
 from typing import Any
 
 import msgspec
+from msgspec.structs import asdict, replace
 
 from celeriac.console.context import ConsoleContext, ReadResult
 from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
@@ -117,7 +118,13 @@ def read_chart_series(
 
 
 def chart_definitions(values: Series, filters: dict[str, str]) -> list[dict[str, Any]]:
-    """Describe the charts for charts.js. A click opens the tasks that match `filters` in the clicked interval."""
+    """Describe the charts for charts.js. A click opens the tasks that match `filters` in the clicked interval.
+
+    The charts omit the current interval, whose counts are still growing and would look like a drop.
+    """
+    values = replace(
+        values, **{name: column[:-1] for name, column in asdict(values).items() if name != "interval_s"}
+    )
     unit = {60: "minute", 3600: "hour"}.get(values.interval_s, f"{values.interval_s // 60} minutes")
     common = {"at": values.at, "interval": values.interval_s}
     return [
@@ -130,7 +137,7 @@ def chart_definitions(values: Series, filters: dict[str, str]) -> list[dict[str,
         {
             **common,
             "title": f"Failures per {unit}",
-            "lines": [("failed", "bad", values.failed), ("retried", "late", values.retried)],
+            "lines": [("failed", "bad", values.failed), ("retried", "link", values.retried)],
             "filters": {**filters, "state": "failed,retrying"},
         },
         {**common, "title": "Queue depth", "lines": [("ready", "link", values.depth)], "filters": filters},

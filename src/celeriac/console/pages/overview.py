@@ -13,14 +13,19 @@ from celeriac.console.page import ConsoleSection, PageContent, PageRequest, Page
 from celeriac.console.pages import metrics
 from celeriac.console.pages.doctor import redact_findings
 from celeriac.console.pages.failures import redact_failure_groups
+from celeriac.console.problems import Problem, buttons_for, link_to, problems_from_findings
 from celeriac.console.reads import Faults
+from celeriac.console.rendering import format_failure_title
 from celeriac.control.acting import format_count
 from celeriac.control.broker import QueueReport
 from celeriac.control.schedules import ScheduleReport
-from celeriac.doctor import Finding
+from celeriac.doctor import Finding, Remedy, Subject
 from celeriac.transports.admin import DELAYED
 
 _DOCTOR_TIMEOUT_S = 2.0
+_MAX_FAULT_PROBLEMS = 3
+#: Advice about these describes something that is happening, and not a setting.
+_ACTIVE_SUBJECTS = ("task", "worker", "workflow", "schedule")
 
 
 class Overview(msgspec.Struct, frozen=True, kw_only=True):
@@ -28,12 +33,14 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         sentence: A summary of everything that needs attention.
+        problems: The findings and everything else that needs attention, each with its link and buttons.
         findings: The problems that `celeriac doctor` reports.
         blocked: The number of blocked tasks by reason.
         troubles: The parts of the page that could not be loaded, with the reasons.
     """
 
     sentence: str
+    problems: tuple[Problem, ...] = ()
     findings: tuple[Finding, ...]
     queues: tuple[QueueReport, ...]
     faults: Faults | None
@@ -77,11 +84,10 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
     for gap in pending.value.gaps if pending.value else ():
         if not gap.is_unsupported:
             errors[gap.store] = str(gap)
+    findings = redact_findings(privacy, doctor_report.value)
     overview = Overview(
         sentence="",
-        findings=tuple(
-            finding for finding in redact_findings(privacy, doctor_report.value) if finding.level == "trouble"
-        ),
+        findings=tuple(finding for finding in findings if finding.level == "trouble"),
         queues=tuple(
             queue for queue in queues.value or () if queue.name not in (context.plan.letters.queue, DELAYED)
         ),
@@ -99,26 +105,36 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
         ),
         troubles=errors,
     )
-    problems = [
-        *_describe_problems(overview),
-        *(
-            f'Circuit breaker "{breaker.name}" is open.'
-            for breaker in breakers.value or ()
-            if breaker.state == "open"
-        ),
-    ]
-    if paused := sum(not target.startswith("queue:") for target in pauses.value or ()):
-        problems.append(
-            f"{format_count(paused, 'task or key pause')} {'is' if paused == 1 else 'are'} active."
-        )
+    conditions = [*_queue_conditions(context, overview), *_flow_conditions(context)]
     if failures := sum(sum(group.summary.steps[-1:]) for group in recorded.value or ()):
-        problems.append(f"{format_count(failures, 'task')} failed in the last hour without a dead letter.")
-    sentence = " ".join(problems) or "All queues are on time, and the health checks found no problems."
+        title = f"{format_count(failures, 'task')} failed in the last hour without a dead letter."
+        conditions.append(Problem(title=title, link="/failures"))
+    sentences = [*_summarize(overview), *(condition.title for condition in conditions)]
+    advice = (
+        finding
+        for finding in findings
+        if finding.level != "trouble" and finding.subject and finding.subject.kind in _ACTIVE_SUBJECTS
+    )
+    found = problems_from_findings(context, [*overview.findings, *advice])
+    # A finding says more about its subject than a condition does, unless the condition can be undone.
+    explained = {problem.link for problem in found} | {
+        button.path for problem in found for button in problem.buttons
+    }
+    unexplained = [
+        problem
+        for problem in (*conditions, *_dead_task_problems(overview.faults))
+        if (problem.buttons[0].path if problem.buttons else problem.link) not in explained
+    ]
+    overview = msgspec.structs.replace(
+        overview,
+        sentence=" ".join(sentences) or "All queues are on time, and the health checks found no problems.",
+        problems=tuple(sorted([*found, *unexplained], key=lambda problem: problem.is_advice)),
+    )
     last_hour = (
         metrics.read_chart_series(context, "hour").value if context.history.is_recording_enabled else None
     )
     return PageContent(
-        msgspec.structs.replace(overview, sentence=sentence),
+        overview,
         {
             "charts": metrics.chart_definitions(last_hour, {})[:2] if last_hour else [],
             "silent": reads.find_workers_not_sending_events(context),
@@ -126,19 +142,45 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
     )
 
 
-def _describe_problems(overview: Overview) -> Iterator[str]:
+def _queue_conditions(context: ConsoleContext, overview: Overview) -> Iterator[Problem]:
+    if overview.workers == 0:
+        yield Problem(title="No workers are running.", link="/workers")
+    for queue in overview.queues:
+        link = link_to(context, Subject("queue", queue.name))
+        if queue.is_late:
+            yield Problem(title=f'Queue "{queue.name}" is late.', link=link)
+        if queue.is_unread and overview.workers != 0:
+            yield Problem(title=f'Queue "{queue.name}" is not being consumed.', link=link)
+        if queue.paused_at is not None:
+            buttons = buttons_for(context, Remedy("resume", f"queue:{queue.name}"))
+            yield Problem(title=f'Queue "{queue.name}" is paused.', link=link, buttons=buttons)
+
+
+def _flow_conditions(context: ConsoleContext) -> Iterator[Problem]:
+    for breaker in reads.read_breaker_reports(context).value or ():
+        if breaker.state == "open":
+            buttons = buttons_for(context, Remedy("reset-breaker", breaker.name))
+            yield Problem(title=f'Circuit breaker "{breaker.name}" is open.', link="/limits", buttons=buttons)
+    if paused := sum(
+        not target.startswith("queue:") for target in reads.read_active_pauses(context).value or ()
+    ):
+        title = f"{format_count(paused, 'task or key pause')} {'is' if paused == 1 else 'are'} active."
+        yield Problem(title=title, link="/limits")
+
+
+def _dead_task_problems(faults: Faults | None) -> Iterator[Problem]:
+    for fault in faults.faults[:_MAX_FAULT_PROBLEMS] if faults else ():
+        yield Problem(
+            title=f"{format_count(fault.letters, 'dead task')} of {fault.task or 'unnamed messages'}",
+            message=format_failure_title(fault),
+            fix="fix the cause and replay, edit the call, or discard",
+            link=f"/failures/{fault.id}",
+        )
+
+
+def _summarize(overview: Overview) -> Iterator[str]:
     if overview.troubles:
         yield f"Could not check: {', '.join(overview.troubles)}."
-    if overview.workers == 0:
-        yield "No workers are running."
-    late = [queue.name for queue in overview.queues if queue.is_late]
-    unread = [queue.name for queue in overview.queues if queue.is_unread and overview.workers != 0]
-    paused = [queue.name for queue in overview.queues if queue.paused_at is not None]
-    for names, condition in ((late, "late"), (unread, "not being consumed"), (paused, "paused")):
-        if len(names) == 1:
-            yield f'Queue "{names[0]}" is {condition}.'
-        elif names:
-            yield f"{len(names)} queues are {condition}."
     if overview.faults is not None and overview.faults.total:
         total = overview.faults.total
         yield f"{format_count(total, 'dead task')} {'needs' if total == 1 else 'need'} attention."

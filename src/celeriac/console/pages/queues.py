@@ -1,11 +1,15 @@
-"""The queues, with actions to pause, resume and purge them."""
+"""The queues and who fills them, with actions to pause, resume and purge them."""
 
 from __future__ import annotations
 
+import time
+
 import msgspec
+from msgspec.structs import replace
 
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
+from celeriac.console.errors import not_found_error
 from celeriac.console.page import (
     PAUSE_UNTIL_FIELD,
     ActionResult,
@@ -15,10 +19,17 @@ from celeriac.console.page import (
     PageRequest,
     PageRoute,
 )
+from celeriac.console.pages.doctor import redact_findings
+from celeriac.console.problems import buttons_for, problems_from_findings
 from celeriac.control import cancelling, pausing
 from celeriac.control.acting import format_count
+from celeriac.control.backlog import Backlog, read_backlog
 from celeriac.control.broker import QueueReport
 from celeriac.control.operations import OperationProgress
+from celeriac.control.search import WAITING
+from celeriac.doctor import Remedy, Subject
+
+_DOCTOR_TIMEOUT_S = 0.5
 
 
 class Queues(msgspec.Struct, frozen=True, kw_only=True):
@@ -33,6 +44,14 @@ class Queues(msgspec.Struct, frozen=True, kw_only=True):
     queues: tuple[QueueReport, ...]
     readers: dict[str, tuple[str, ...]]
     empty_in_s: dict[str, float]
+    trouble: str | None
+
+
+class QueuePage(msgspec.Struct, frozen=True, kw_only=True):
+    """One queue and who fills it. `backlog` is None if it could not be read, and `trouble` then says why."""
+
+    queue: QueueReport
+    backlog: Backlog | None
     trouble: str | None
 
 
@@ -53,6 +72,39 @@ def list_queues(context: ConsoleContext, _: PageRequest) -> PageContent:
         ),
         {"census": reads.read_pending_counts(context).value},
         status=503 if reading.error else 200,
+    )
+
+
+def show_queue(context: ConsoleContext, request: PageRequest) -> PageContent:
+    """Break a queue's waiting tasks down by name, key, tag and argument."""
+    name, privacy, as_of = request.path["queue"], context.privacy_rules_for(request.actor), time.time()
+    queue = next(
+        (queue for queue in reads.read_queue_reports(context).value_or_raise() if queue.name == name), None
+    )
+    if queue is None:
+        raise not_found_error(f'Queue "{name}"', "Queues page")
+    reading = context.cached_read(
+        ("backlog", name), lambda: read_backlog(context.plan, context.app, name), ttl_s=5.0, stale_s=15.0
+    )
+    backlog = reading.value
+    hides_keys = backlog is not None and bool(backlog.keys) and privacy.forbids_revealing_arguments()
+    if backlog is not None and hides_keys:
+        backlog = replace(backlog, keys=())
+    findings = redact_findings(privacy, reads.read_doctor_report(context, _DOCTOR_TIMEOUT_S).value)
+    about_queue = (finding for finding in findings if finding.subject == Subject("queue", name))
+    return PageContent(
+        QueuePage(queue=queue, backlog=backlog, trouble=reading.error),
+        {
+            "problems": [
+                replace(problem, link=None) for problem in problems_from_findings(context, about_queue)
+            ],
+            "pause_buttons": lambda target: buttons_for(
+                context, Remedy("pause", target), Remedy("resume", target)
+            ),
+            "waiting_states": ",".join(WAITING),
+            "hides_keys": hides_keys,
+            "as_of": as_of,
+        },
     )
 
 
@@ -96,7 +148,10 @@ def resume_queue(context: ConsoleContext, request: PageRequest) -> ActionResult:
 
 
 SECTION = ConsoleSection(
-    [PageRoute("/queues", "queues.html", list_queues, "The queues and their backlogs", Queues, "/queues")],
+    [
+        PageRoute("/queues", "queues.html", list_queues, "The queues and their backlogs", Queues, "/queues"),
+        PageRoute("/queues/{queue}", "queue.html", show_queue, "Who fills a queue", QueuePage, "/queues"),
+    ],
     [
         ActionRoute("/queues/{queue}/purge", "purge", purge_queue, "Remove a queue's waiting tasks"),
         ActionRoute("/queues/{queue}/pause", "pause", pause_queue, "Pause a queue", PAUSE_UNTIL_FIELD),

@@ -48,19 +48,18 @@ def send_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
     return ActionResult(f"Sent {call.task}.", task_page_path(task_id), {"task_id": task_id})
 
 
+_FORM = PageRoute(
+    "/send",
+    "send.html",
+    show_send_form,
+    "The tasks that can be sent",
+    SendForm,
+    "/tasks",
+    is_live=False,
+    permission="enqueue",
+)
 SECTION = ConsoleSection(
-    [
-        PageRoute(
-            "/send",
-            "send.html",
-            show_send_form,
-            "The tasks that can be sent",
-            SendForm,
-            "/tasks",
-            is_live=False,
-            permission="enqueue",
-        )
-    ],
+    [_FORM],
     [
         ActionRoute(
             "/send",
@@ -74,6 +73,7 @@ SECTION = ConsoleSection(
                 "queue": "A queue to use instead of the task's own.",
                 "eta": 'When to run it: a duration such as "2h" or a time such as "18:00".',
             },
+            form=_FORM,
         )
     ],
 )

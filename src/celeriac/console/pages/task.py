@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import closing
 from typing import Any
 
 import msgspec
@@ -21,24 +20,29 @@ from celeriac.console.page import (
     PageRequest,
     PageRoute,
 )
+from celeriac.console.problems import Button, buttons_for, link_to
 from celeriac.console.rendering import quote_path_segment
 from celeriac.console.timeline import TimelineEvent, build_timeline
 from celeriac.control import cancelling, rerunning, rescheduling
 from celeriac.control.acting import audited_action
 from celeriac.control.arguments import format_argument_values
+from celeriac.control.delay_reasons import find_open_breaker_of_task
 from celeriac.control.letters import OPEN
 from celeriac.control.privacy import PrivacyRules
 from celeriac.control.progress import LiveTaskInfo, Progress, inspect_running_task
+from celeriac.control.repeats import UNPLANNED, explain_repeats
 from celeriac.control.search import UNFINISHED, lifecycle_state, tags_of_task
 from celeriac.control.tracebacks import Frame, parse_traceback_frames
 from celeriac.control.why import Explanation, explain
 from celeriac.deadletters import CallEdit, DecodedCall
+from celeriac.doctor import Remedy, Subject
 from celeriac.errors import ConsoleError
 from celeriac.observe.task_lines import LogLine
 from celeriac.pending import PendingTask
 from celeriac.plan import Plan, policy_for
-from celeriac.records import AuditEntry, AuditLog, Letter, LetterFilter, RunRecord
+from celeriac.records import Letter, LetterFilter, RunRecord
 from celeriac.units import format_duration, format_elapsed_seconds
+from celeriac.wire import task_preview_from_headers
 
 _MAX_LETTERS = 20
 _EMPTY = ("()", "[]", "{}")
@@ -56,6 +60,8 @@ _SAFE_FACTS = (
     "waited",
     "run time",
     "running for",
+    "cancelled by",
+    "replayed by",
     "task id",
 )
 _SAFE_VERDICTS = ("fetched", "running", "succeeded", "revoked", "expired", "unknown")
@@ -172,7 +178,7 @@ class _StoredTaskData:
             "expired",
         ):
             return verdict
-        return "dead" if verdict == "discarded" else recorded
+        return "failed" if verdict == "discarded" else recorded
 
     def _cached_read_or_record_error(self, part: str, key: str, read: Any) -> Any:
         reading: ReadResult[Any] = self._context.cached_read((part, key), read)
@@ -201,7 +207,10 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
         return privacy.mask_recorded_value(subject, text) if are_hidden else text
 
     formatted = _args_and_kwargs_reprs(task_data)
-    if task_data.call is not None:
+    # A replayed task may have been changed since its dead letter was written.
+    preview = task_data.pending and task_data.pending.preview
+    is_replaced = bool(letter and preview and preview[:2] != task_preview_from_headers(letter.headers)[:2])
+    if task_data.call is not None and not is_replaced:
         arguments = (
             privacy.format_arguments(subject, task_data.call)
             if are_hidden
@@ -235,7 +244,7 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
         verdict=explanation.verdict if explanation else "unknown",
         sentence=sentence,
         next_step=next_step,
-        facts=facts | _cancellation_retry_or_eta_facts(context, task_data),
+        facts=facts | _retry_or_eta_facts(context, task_data),
         attempts=run.outcome.attempts if run else letter.runs if letter else None,
         steps=tuple(
             replace(step, error=privacy.redact_error(subject, step.error))
@@ -271,6 +280,12 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
             "has_no_arguments": task_data.call is not None or bool(formatted),
             "has_hidden_logs": are_hidden and bool(logs or (current and current.lines)),
             "stack_frames": parse_traceback_frames(current.stack if current else None),
+            "repeat": next(
+                (item for item in reversed(explain_repeats(run) if run else []) if item.kind in UNPLANNED),
+                None,
+            ),
+            "buttons": _unblocking_buttons(context, task_data.pending) if next_step else (),
+            "waits_for": _link_to_what_task_waits_for(context, task_data.pending),
             "workflow_id": view.id if is_member else None,
         },
     )
@@ -389,17 +404,9 @@ def _args_and_kwargs_reprs(task_data: _StoredTaskData) -> dict[str, str]:
     return {}
 
 
-def _cancellation_retry_or_eta_facts(context: ConsoleContext, task_data: _StoredTaskData) -> dict[str, str]:
-    """Return who cancelled a task, its retry number or its estimated start, depending on its state."""
+def _retry_or_eta_facts(context: ConsoleContext, task_data: _StoredTaskData) -> dict[str, str]:
+    """Return a task's retry number or its estimated start, depending on its state."""
     verdict, pending, run = task_data.answer and task_data.answer.verdict, task_data.pending, task_data.run
-    if verdict == "revoked":
-
-        def read_cancellation() -> AuditEntry | None:
-            with closing(AuditLog(context.plan.state, context.plan.folder)) as audit:
-                return audit.latest_successful_action("cancel", task_data.id)
-
-        entry = context.cached_read(("cancellation", task_data.id), read_cancellation).value
-        return {"cancelled by": f"{entry.who} ({entry.via})"} if entry else {}
     if verdict == "retrying" and run is not None and task_data.task and not context.plan.observing:
         retry = policy_for(context.plan, task_data.task).retry
         limit = f" of {retry.limit}" if retry is not None and retry.limit is not None else ""
@@ -412,6 +419,33 @@ def _cancellation_retry_or_eta_facts(context: ConsoleContext, task_data: _Stored
                 wait = format_elapsed_seconds(empty_in_s * pending.position / queue.ready)
                 return {"estimated start": f"within {wait}, at the rate at which the queue is shrinking"}
     return {}
+
+
+def _unblocking_buttons(context: ConsoleContext, pending: PendingTask | None) -> tuple[Button, ...]:
+    if pending is None:
+        return ()
+    remedies = [Remedy("resume", f"queue:{pending.queue}")]
+    if pending.reason == "pause" and pending.blocked_by:
+        remedies.append(Remedy("resume", pending.blocked_by))
+    elif pending.reason == "breaker" and (
+        breaker := context.cached_read(
+            ("breaker", pending.task),
+            lambda: find_open_breaker_of_task(context.plan, context.app(), pending.task),
+        ).value
+    ):
+        remedies.append(Remedy("reset-breaker", breaker))
+    return buttons_for(context, *remedies)
+
+
+def _link_to_what_task_waits_for(
+    context: ConsoleContext, pending: PendingTask | None
+) -> tuple[str, str] | None:
+    """Return the label and the path of the page on which a waiting task's obstacle can be dealt with."""
+    if pending is not None and pending.reason in ("concurrency", "rate"):
+        return "Show the limits", link_to(context, Subject("limit"))
+    if pending is not None and pending.state == "ready" and pending.position:
+        return "Show who fills the queue", link_to(context, Subject("queue", pending.queue))
+    return None
 
 
 def _describe_task_policy(plan: Plan, task: str | None) -> dict[str, str]:

@@ -18,7 +18,7 @@ from celeriac.console.page import (
     PageRequest,
     PageRoute,
 )
-from celeriac.control.acting import format_count
+from celeriac.control.acting import format_count, require_permission
 from celeriac.control.arguments import join_formatted_arguments
 from celeriac.control.bulk import (
     BulkJob,
@@ -26,8 +26,16 @@ from celeriac.control.bulk import (
     make_task_cancellation_job,
     make_task_replay_or_discard_job,
 )
-from celeriac.control.privacy import PrivacyRules
-from celeriac.control.search import LIFECYCLE, STATES, UNFINISHED, WAITING, TaskMatch, TaskQuery
+from celeriac.control.privacy import HIDDEN, PrivacyRules
+from celeriac.control.search import (
+    HELD_UNTIL_DUE,
+    LIFECYCLE,
+    STATES,
+    UNFINISHED,
+    WAITING,
+    TaskMatch,
+    TaskQuery,
+)
 from celeriac.control.submitting import app_task_names
 from celeriac.errors import ConsoleError
 from celeriac.plan.brokers import capabilities_of
@@ -43,9 +51,11 @@ _FILTERS = {
     "queue": "A queue name.",
     "worker": 'A worker name, or a glob such as "web-*".',
     "tag": "A tag from the task's celeriac-tags header.",
+    "key": "The key of a waiting task's limits.",
+    "interrupted": "If true, only tasks with an attempt that a crash or a shutdown ended.",
     "since": 'Last active since this duration or time, such as "2h" or "11:00".',
     "until": "Last active before this duration or time.",
-    "slow": 'The minimum run time, such as "5s".',
+    "slow": 'The minimum run time, such as "5s". It also matches tasks that are still running.',
 }
 _SELECTION = {
     **_FILTERS,
@@ -61,6 +71,8 @@ class RunLine(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         lifecycle: The task's lifecycle state.
         state: Its last recorded state, or its lifecycle state if it has no history.
+        run_s: The run time of its last attempt, if that has ended.
+        running_s: How long it has been running.
         blocked: Why it is blocked.
         due_at: When it is due, if it is scheduled.
     """
@@ -75,6 +87,7 @@ class RunLine(msgspec.Struct, frozen=True, kw_only=True):
     seen_at: float | None
     wait_s: float | None
     run_s: float | None
+    running_s: float | None
     arguments: str
     result: str | None
     error: str | None
@@ -208,7 +221,12 @@ def _start_bulk_action(
 ) -> ActionResult:
     filters = {name: request.form[name] for name in _FILTERS if request.form.get(name)}
     ids = request.json_parameter("ids", list)
-    conditions = [f"{name}={value}" for name, value in filters.items()]
+    # Every user can read the audit log and the list of bulk actions.
+    has_key = filters.pop("key", None) is not None
+    conditions = [
+        *([f"key={HIDDEN}"] if has_key else []),
+        *(f"{name}={value}" for name, value in filters.items()),
+    ]
     if ids:
         about = f"{format_count(len(ids), 'selected task')}: {', '.join(ids[:20])}"
     else:
@@ -233,6 +251,8 @@ def _build_task_query(context: ConsoleContext, request: PageRequest, filters: Ma
             f'slow must be a duration, not "{filters["slow"]}".',
             fix='use a value such as "5s"',
         ) from error
+    if filters["key"] and context.privacy_rules_for(request.actor).forbids_revealing_arguments():
+        require_permission("reveal")  # A search would confirm a guess of a hidden key.
     worker = filters["worker"]
     return TaskQuery(
         text=filters["q"] or None,
@@ -244,6 +264,8 @@ def _build_task_query(context: ConsoleContext, request: PageRequest, filters: Ma
         until=request.past_time_parameter("until"),
         min_run_s=min_run_s,
         tag=filters["tag"].lower() or None,
+        key=filters["key"] or None,
+        was_interrupted=request.bool_parameter("interrupted"),
         searches_errors=not context.privacy_rules_for(request.actor).hides_error_messages(),
     )
 
@@ -268,13 +290,19 @@ def _count_tasks_by_state(context: ConsoleContext) -> dict[str, int | None]:
         running = totals["running"] = sum(worker.running for worker in workers)
         held = pending_counts.total(state="reserved") if pending_counts is not None else None
         totals["reserved"] = None if held is None else max(held - running, 0)
+    dead = reads.count_unresolved_letters(context).value
     if not context.history.is_recording_enabled:
-        return totals | dict.fromkeys(("dead", "failed"), reads.count_unresolved_letters(context).value)
+        return totals | {"dead": dead, "failed": dead}
+    if context.plan.observing:
+        held = context.cached_read("held until due", lambda: context.history.count(HELD_UNTIL_DUE)).value or 0
+        for state, change in (("scheduled", held), ("reserved", -held)):
+            if (total := totals[state]) is not None:
+                totals[state] = max(total + change, 0)
     recorded = context.cached_read("states", context.history.count_by_state, ttl_s=2.0, stale_s=15.0).value
     if recorded is not None:
         totals |= {state: recorded.get(state, 0) for state in LIFECYCLE if state not in UNFINISHED}
         totals["failed"] = sum(recorded.get(state, 0) for state in ("failed", "rejected", "dead"))
-    return totals
+    return totals | {"dead": dead}
 
 
 def _search_count_from_state_totals(
@@ -318,6 +346,7 @@ def _build_task_list_row(context: ConsoleContext, privacy: PrivacyRules, match: 
         seen_at=match.at,
         wait_s=outcome.wait_s if outcome else None,
         run_s=outcome.run_s if outcome else None,
+        running_s=match.elapsed_s if match.state == "running" else None,
         arguments=arguments,
         result=privacy.mask_recorded_value(match.task, run.detail("result")) if run else None,
         error=privacy.redact_error(letter, error),
@@ -326,7 +355,11 @@ def _build_task_list_row(context: ConsoleContext, privacy: PrivacyRules, match: 
         else run.detail("blocked")
         if run and match.state == "blocked"
         else None,
-        due_at=pending.due_at if pending else None,
+        due_at=pending.due_at
+        if pending
+        else run.run.description.eta
+        if run and match.state == "scheduled"
+        else None,
         tags=match.tags,
     )
 

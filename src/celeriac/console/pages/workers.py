@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import time
 from functools import partial
 from itertools import groupby
 
 import msgspec
+from msgspec.structs import replace
 
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
@@ -18,6 +20,8 @@ from celeriac.console.page import (
     PageRequest,
     PageRoute,
 )
+from celeriac.console.pages.doctor import redact_findings
+from celeriac.console.problems import problems_from_findings
 from celeriac.console.rendering import quote_path_segment
 from celeriac.control.acting import format_count
 from celeriac.control.processes import ProcessState, read_supervisor_state
@@ -27,15 +31,25 @@ from celeriac.control.workers import (
     drain_worker,
     enable_task_events_on_workers,
     query_worker_details,
+    query_worker_sizes,
     resize_worker,
 )
+from celeriac.doctor import Subject
+from celeriac.observe.heartbeat import WorkerHealth, heartbeats_folder, read_worker_health
 from celeriac.transports.admin import ConsumerState
 
+_SIZES_TIMEOUT_S, _DOCTOR_TIMEOUT_S = 3.5, 0.5
 _SLOTS = {"slots": "The number of slots. Defaults to 1."}
 
 
 class WorkerView(msgspec.Struct, frozen=True, kw_only=True):
-    """One worker. `held` counts its reserved and running tasks, and is None if the broker does not report that."""
+    """One worker. None means that neither the broker nor the worker reported the value.
+
+    Attributes:
+        held: The number of its reserved and running tasks.
+        memory_bytes: The memory use of all its processes.
+        is_draining: It is finishing its tasks before it exits. This is known only for workers on this host.
+    """
 
     name: str
     pool: str
@@ -44,6 +58,9 @@ class WorkerView(msgspec.Struct, frozen=True, kw_only=True):
     queues: tuple[str, ...]
     running: int
     held: int | None
+    slots: int | None = None
+    memory_bytes: int | None = None
+    is_draining: bool = False
 
 
 class Workers(msgspec.Struct, frozen=True, kw_only=True):
@@ -73,6 +90,22 @@ def list_workers(context: ConsoleContext, _: PageRequest) -> PageContent:
     """List the running workers, and the pools that have fewer workers than the plan requires."""
     reading = reads.read_worker_consumers(context)
     workers = _merge_consumers_by_worker(reading.value or [])
+    names = sorted(worker.name for worker in workers)
+    sizes = (
+        context.cached_read(
+            ("worker sizes", *names),
+            lambda: query_worker_sizes(context.plan, context.app(), names),
+            timeout_s=_SIZES_TIMEOUT_S,
+            ttl_s=5.0,
+            stale_s=20.0,
+        ).value
+        or {}
+    )
+    local = _read_local_worker_health(context)
+    workers = tuple(
+        _add_details(worker, sizes.get(worker.name), local.get(worker.name)) for worker in workers
+    )
+    draining = {name.partition("@")[0] for name, health in local.items() if health.phase == "stopping"}
     supervisor = context.cached_read("up", lambda: read_supervisor_state(context.plan)).value
     shortfall = {
         name: pool.workers.min - sum(worker.pool == name for worker in workers)
@@ -81,7 +114,12 @@ def list_workers(context: ConsoleContext, _: PageRequest) -> PageContent:
     return PageContent(
         Workers(
             workers=workers,
-            processes=supervisor.processes if supervisor else (),
+            processes=tuple(
+                replace(process, state="stopping")
+                if process.state == "ready" and process.name in draining
+                else process
+                for process in (supervisor.processes if supervisor else ())
+            ),
             missing={name: count for name, count in shortfall.items() if workers and count > 0},
             trouble=reading.error,
         ),
@@ -108,7 +146,20 @@ def show_worker(context: ConsoleContext, request: PageRequest) -> PageContent:
         ttl_s=2.0,
         stale_s=6.0,
     )
-    return PageContent(WorkerPage(worker=worker, details=details.value, trouble=details.error))
+    worker = _add_details(worker, details.value, _read_local_worker_health(context).get(name))
+    findings = redact_findings(
+        context.privacy_rules_for(request.actor), reads.read_doctor_report(context, _DOCTOR_TIMEOUT_S).value
+    )
+    about_worker = (finding for finding in findings if finding.subject == Subject("worker", name))
+    return PageContent(
+        WorkerPage(worker=worker, details=details.value, trouble=details.error),
+        {
+            "problems": [
+                replace(problem, link=None) for problem in problems_from_findings(context, about_worker)
+            ],
+            "now": time.time(),
+        },
+    )
 
 
 def _resize_worker(direction: int, context: ConsoleContext, request: PageRequest) -> ActionResult:
@@ -136,6 +187,22 @@ def enable_task_events(context: ConsoleContext, _: PageRequest) -> ActionResult:
         f"Enabled task events on {format_count(len(workers), 'worker')}. Tasks will appear as they run.",
         "/tasks",
         {"workers": workers},
+    )
+
+
+def _read_local_worker_health(context: ConsoleContext) -> dict[str, WorkerHealth]:
+    workers = context.cached_read("health", lambda: read_worker_health(heartbeats_folder(context.plan))).value
+    return {worker.name: worker for worker in workers or ()}
+
+
+def _add_details(
+    worker: WorkerView, details: WorkerDetails | None, health: WorkerHealth | None
+) -> WorkerView:
+    return replace(
+        worker,
+        slots=details.slots if details else (health.slots or None) if health else None,
+        memory_bytes=details.memory_bytes if details else None,
+        is_draining=health is not None and health.phase == "stopping",
     )
 
 

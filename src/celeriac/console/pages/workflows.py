@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
+from itertools import islice
 from typing import NamedTuple
 
 import msgspec
 
 from celeriac.console.context import ConsoleContext
 from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
-from celeriac.control.search import lifecycle_state
+from celeriac.control.search import UNFINISHED, lifecycle_state
 from celeriac.control.workflows import (
     Node,
     Workflow,
@@ -17,15 +18,19 @@ from celeriac.control.workflows import (
     build_workflow,
     has_unreceived_later_steps,
 )
+from celeriac.errors import ConsoleError
 from celeriac.records import RunRecord
 
 _MAX_WORKFLOWS = 50
+#: A filter searches this many of the newest tasks that are part of a workflow.
+_FILTERED_RUNS = 5000
+_STATES = ("failed", "unfinished", "succeeded")
 #: The size and spacing of the boxes, in pixels.
 _WIDTH, _HEIGHT, _GAP_X, _GAP_Y = 210, 46, 60, 18
 
 
 class WorkflowLine(msgspec.Struct, frozen=True, kw_only=True):
-    """A workflow with its most recently active task. `state` is "waiting" if that task has steps left to run."""
+    """A workflow with its failed, unfinished or latest task. `state` is "waiting" if steps are left to run."""
 
     root_id: str
     task: str | None
@@ -48,29 +53,52 @@ class NodePosition(NamedTuple):
     node: Node
 
 
-def list_workflows(context: ConsoleContext, _: PageRequest) -> PageContent:
-    """List the most recently active workflows."""
+def list_workflows(context: ConsoleContext, request: PageRequest) -> PageContent:
+    """List the most recently active workflows, optionally only those that have a certain task or state."""
+    text, state = request.query.get("task", "").strip().lower(), request.query.get("state", "")
+    if state not in ("", *_STATES):
+        raise ConsoleError("CONSOLE-018", f'Unknown state "{state}".', known=_STATES, fix="use one of these")
 
     def read_recent_workflows() -> tuple[WorkflowLine, ...]:
-        latest: dict[str, RunRecord] = {}
-        for run in context.history.recent_workflow_runs(_MAX_WORKFLOWS * 4):
+        members: defaultdict[str, list[RunRecord]] = defaultdict(list)
+        for run in context.history.recent_workflow_runs(
+            _FILTERED_RUNS if text or state else _MAX_WORKFLOWS * 4
+        ):
             description = run.run.description
             is_root = description.root_id in (None, run.run.task_id)
-            latest.setdefault(
-                (description.group_id if is_root else description.root_id) or run.run.task_id, run
-            )
-        return tuple(
-            WorkflowLine(
-                root_id=root_id,
-                task=run.run.description.task,
-                state="waiting" if has_unreceived_later_steps(context.history, run) else lifecycle_state(run),
-                seen_at=run.outcome.seen_at,
-            )
-            for root_id, run in list(latest.items())[:_MAX_WORKFLOWS]
+            members[(description.group_id if is_root else description.root_id) or run.run.task_id].append(run)
+        lines = (
+            _summarize_workflow(context, root_id, runs)
+            for root_id, runs in members.items()
+            if any(text in (run.run.description.task or "").lower() for run in runs)
         )
+        return tuple(islice((line for line in lines if state in ("", _tab_of(line.state))), _MAX_WORKFLOWS))
 
-    lines = context.cached_read("workflows", read_recent_workflows, stale_s=5.0).value_or_raise()
-    return PageContent(WorkflowList(workflows=lines, are_kept=context.history.is_recording_enabled))
+    lines = context.cached_read(
+        ("workflows", text, state), read_recent_workflows, stale_s=5.0
+    ).value_or_raise()
+    return PageContent(
+        WorkflowList(workflows=lines, are_kept=context.history.is_recording_enabled),
+        {"filters": {"task": text, "state": state}, "states": _STATES, "searched": _FILTERED_RUNS},
+    )
+
+
+def _summarize_workflow(context: ConsoleContext, root_id: str, runs: list[RunRecord]) -> WorkflowLine:
+    """Describe a workflow by a task that has failed, or else by an unfinished one, or else by the latest."""
+    run = min(runs, key=lambda run: _STATES.index(_tab_of(lifecycle_state(run))))
+    is_waiting = run.outcome.state == "succeeded" and has_unreceived_later_steps(context.history, run)
+    return WorkflowLine(
+        root_id=root_id,
+        task=run.run.description.task,
+        state="waiting" if is_waiting else lifecycle_state(run),
+        seen_at=runs[0].outcome.seen_at,
+    )
+
+
+def _tab_of(state: str) -> str:
+    if state in ("waiting", *UNFINISHED):
+        return "unfinished"
+    return "succeeded" if state in ("succeeded", "merged") else "failed"
 
 
 def show_workflow(context: ConsoleContext, request: PageRequest) -> PageContent:
@@ -122,6 +150,10 @@ SECTION = ConsoleSection(
             "The most recently active workflows",
             WorkflowList,
             "/workflows",
+            query={
+                "task": "Text in the name of any of its tasks.",
+                "state": '"failed", "unfinished" or "succeeded".',
+            },
         ),
         PageRoute(
             "/workflows/{root}",

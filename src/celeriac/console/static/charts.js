@@ -23,6 +23,9 @@
     const axis = { stroke: colour(host, "soft"), grid: line, ticks: { show: false }, font: "11px system-ui" };
     const timeOfDay = uPlot.fmtDate("{HH}:{mm}");
     const date = uPlot.fmtDate("{MMM} {D}");
+    const moment = uPlot.fmtDate("{MMM} {D} {HH}:{mm}");
+    // The legend shows the latest interval unless the pointer is on another.
+    const shown = (self, index, hovered) => self.data?.[index]?.at(hovered ?? -1);
     const plot = new uPlot({
       width: host.clientWidth,
       height: HEIGHT,
@@ -33,9 +36,10 @@
         { ...axis, size: 44, values: (_, ticks) => ticks.map(compact.format) },
       ],
       series: [
-        { label: "time", value: "{MMM} {D} {HH}:{mm}" },
+        { label: "at", value: (self, at, index, hovered) => moment(new Date(shown(self, index, hovered) * 1000)) },
         ...chart.lines.map(([label, token]) => ({
           label,
+          value: (self, value, index, hovered) => shown(self, index, hovered)?.toLocaleString("en", { maximumFractionDigits: 3 }) ?? "–",
           stroke: colour(host, token),
           width: 1.5,
           // A value without neighbours has no line.
@@ -58,6 +62,7 @@
     for (const host of document.querySelectorAll("[data-chart]")) {
       if (plots.has(host)) plots.get(host).setData(columns(describe(host)));
       else create(host);
+      plots.get(host).setLegend({ idx: plots.get(host).cursor.idx });
     }
   };
 

@@ -125,6 +125,12 @@
     event.preventDefault();
   });
 
+  // In a narrow window, the menu and the tabs scroll sideways.
+  for (const current of all("nav [aria-current], .tabs [aria-current]")) {
+    const strip = current.closest("nav, .tabs");
+    strip.scrollLeft = current.offsetLeft - (strip.clientWidth - current.offsetWidth) / 2;
+  }
+
   formatTimes();
   setInterval(formatTimes, 1000);
   if (document.body.hasAttribute("data-live")) setTimeout(poll, REFRESH_MS);

@@ -1,0 +1,145 @@
+"""Editing and replaying all dead letters that have the same cause."""
+
+from __future__ import annotations
+
+import inspect
+
+import msgspec
+
+from celeriac.console.context import ConsoleContext
+from celeriac.console.errors import not_found_error
+from celeriac.console.page import (
+    ActionResult,
+    ActionRoute,
+    ConsoleSection,
+    PageContent,
+    PageRequest,
+    PageRoute,
+)
+from celeriac.console.pages.edit import require_permission_for_letter
+from celeriac.console.pages.failures import AS_OF_FIELD, replay_or_discard_failure_group
+from celeriac.control.letters import OPEN
+from celeriac.control.submitting import app_task_names
+from celeriac.deadletters import CallEdit, parse_moves, parse_path_value_pairs
+from celeriac.doctor.calls import likely_new_name
+from celeriac.errors import ConsoleError
+from celeriac.records import Letter, LetterFilter
+
+
+class GroupEditView(msgspec.Struct, frozen=True, kw_only=True):
+    """A group of dead letters, with its newest call as an example.
+
+    Attributes:
+        task: The task that the letters call.
+        suggested_task: The registered task whose name is most like `task`.
+        parameters: The parameters of the suggested task.
+        example: The newest letter's arguments by path, masked as the plan requires.
+        problem: Why the application does not accept the newest letter's call.
+    """
+
+    id: str
+    letters: int
+    last_died_at: float
+    task: str | None
+    suggested_task: str | None
+    parameters: tuple[str, ...]
+    tasks: tuple[str, ...]
+    example: dict[str, str]
+    problem: str | None
+
+
+def show_group_edit_form(context: ConsoleContext, request: PageRequest) -> PageContent:
+    """Show the form that changes every dead letter of a group."""
+    fault, app = request.path["fault"], context.app()
+    newest = _newest_letter(context, fault)
+    call, names = context.letters.decoded_call(newest), app_task_names(app)
+    arguments = context.privacy_rules_for(request.actor).format_arguments(newest, call) if call else {}
+    task = app.tasks.get(newest.task or "")
+    suggested = likely_new_name(app, newest.task or "") if task is None else task.name
+    return PageContent(
+        GroupEditView(
+            id=fault,
+            letters=context.letters.count(LetterFilter(fault=fault, states=OPEN)),
+            last_died_at=newest.died_at,
+            task=newest.task,
+            suggested_task=suggested,
+            parameters=tuple(inspect.signature(app.tasks[suggested].run).parameters) if suggested else (),
+            tasks=tuple(names),
+            example={
+                f"{'args' if name.isdecimal() else 'kwargs'}.{name}": text for name, text in arguments.items()
+            },
+            problem=context.letters.predict_failure(newest),
+        )
+    )
+
+
+def edit_and_replay_group(context: ConsoleContext, request: PageRequest) -> ActionResult:
+    """Apply one change to every dead letter of a group, and replay those that the application then accepts."""
+    newest = _newest_letter(context, request.path["fault"])
+    require_permission_for_letter(context, request, "replay", newest)
+    renamed, removed, values = (
+        [line for line in request.form.get(name, "").splitlines() if line.strip()]
+        for name in ("rename", "unset", "set")
+    )
+    task = request.form.get("task", "").strip()
+    change = CallEdit(
+        task=task if task and task != newest.task else None,
+        moves=parse_moves(renamed, removed),
+        values=parse_path_value_pairs(values),
+    )
+    if change == CallEdit():
+        raise ConsoleError(
+            "CONSOLE-051",
+            "The request changes nothing. No tasks were replayed.",
+            fix='choose another task or change an argument, or use "Replay all"',
+        )
+    if (change.task or renamed) and context.privacy_rules_for(request.actor).forbids_revealing_arguments():
+        # A hidden value could become visible in another task or under another name.
+        require_permission_for_letter(context, request, "reveal", newest)
+    # Most mistakes apply to every letter, so report them in the form.
+    if refused := context.letters.edit_all([newest.id], change, dry_run=True).failed:
+        reason = refused[0].error.partition("\n")[0].partition(" was not edited: ")[2]
+        raise ConsoleError(
+            "CONSOLE-052",
+            f"The change does not fit the newest task of this group: {reason or refused[0].error} Nothing was changed.",
+            fix="correct the change",
+        )
+    return replay_or_discard_failure_group("replay", context, request, change=change)
+
+
+def _newest_letter(context: ConsoleContext, fault: str) -> Letter:
+    for letter in context.letters.page(LetterFilter(fault=fault, states=OPEN), 1):
+        return letter
+    raise not_found_error("An unresolved dead letter of this group", "Failures page")
+
+
+_FORM = PageRoute(
+    "/failures/{fault}/edit",
+    "group_edit.html",
+    show_group_edit_form,
+    "A group of dead letters, for editing",
+    GroupEditView,
+    "/failures",
+    is_live=False,
+    permission="edit",
+)
+SECTION = ConsoleSection(
+    [_FORM],
+    [
+        ActionRoute(
+            "/failures/{fault}/edit",
+            "edit",
+            edit_and_replay_group,
+            'Edit and replay the dead letters of a group in the background. This also requires "replay"',
+            {
+                "task": "A different task to call.",
+                "rename": 'One "PATH=NEW_PATH" on each line, such as "kwargs.user=kwargs.user_id".',
+                "unset": 'One path to remove on each line, such as "kwargs.legacy".',
+                "set": 'One "PATH=VALUE" on each line, such as "kwargs.currency=EUR".',
+                "to": "A queue to use instead of the original one.",
+                **AS_OF_FIELD,
+            },
+            form=_FORM,
+        )
+    ],
+)

@@ -1,0 +1,141 @@
+"""Problems as the console shows them: each with a link to its details, and buttons that fix it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from urllib.parse import urlencode
+
+import msgspec
+
+from celeriac.console import reads
+from celeriac.console.context import ConsoleContext
+from celeriac.console.rendering import html_row_id, quote_path_segment
+from celeriac.doctor import Finding, Remedy, Subject
+
+#: For each remedy: the permission, the route, the button's label and the question that confirms it.
+_ACTIONS = {
+    "terminate": (
+        "cancel",
+        "/tasks/{}/cancel",
+        "Stop task",
+        "Stop task {}? It is terminated where its executor allows that, and does not run again.",
+    ),
+    "cancel": ("cancel", "/tasks/{}/cancel", "Cancel task", "Cancel task {}? It will not run."),
+    "replay": ("replay", "/tasks/{}/replay", "Replay", "Replay dead letter {}?"),
+    "reset-breaker": (
+        "reset",
+        "/limits/{}/reset",
+        "Close breaker",
+        'Close circuit breaker "{}"? New tasks will run immediately.',
+    ),
+    "resume-schedule": ("resume", "/schedules/{}/resume", "Resume", 'Resume schedule "{}"?'),
+    "recycle-worker": (
+        "drain",
+        "/workers/{}/drain",
+        "Drain worker",
+        "Drain {}? It will finish its running tasks and exit, so that its process manager starts a new one.",
+    ),
+}
+
+
+class Button(msgspec.Struct, frozen=True, kw_only=True):
+    """An action route to post `fields` to, after the user has confirmed `question`."""
+
+    label: str
+    question: str
+    permission: str
+    path: str
+    fields: dict[str, str] = {}
+
+
+class Problem(msgspec.Struct, frozen=True, kw_only=True):
+    """Something that needs attention.
+
+    Attributes:
+        code: The code of the health check that found it, if one did.
+        link: The page that has the details, without the console's path prefix.
+    """
+
+    title: str
+    message: str = ""
+    fix: str = ""
+    is_advice: bool = False
+    code: str = ""
+    link: str | None = None
+    buttons: tuple[Button, ...] = ()
+
+
+def problems_from_findings(context: ConsoleContext, findings: Iterable[Finding]) -> list[Problem]:
+    """Give each finding the link to its subject, and the buttons of its remedies."""
+    return [
+        Problem(
+            title=finding.at,
+            message=finding.message,
+            fix=finding.fix,
+            is_advice=finding.level != "trouble",
+            code=finding.code,
+            link=finding.subject and link_to(context, finding.subject),
+            buttons=buttons_for(context, *finding.remedies),
+        )
+        for finding in findings
+    ]
+
+
+def link_to(context: ConsoleContext, subject: Subject) -> str:
+    """Return the path of the page about a subject."""
+    name, segment = subject.name, quote_path_segment(subject.name)
+    if subject.kind == "dead-letters":
+        faults = reads.read_dead_letters_grouped_by_error(context).value
+        groups = [fault.id for fault in (faults.faults if faults else ()) if name in ("", fault.task)]
+        return f"/failures/{groups[0]}" if len(groups) == 1 else "/failures"
+    return {
+        "task": f"/tasks/{segment}",
+        "task-name": f"/tasks?{urlencode({'task': name})}",
+        "queue": f"/queues/{segment}",
+        "worker": f"/workers/{segment}",
+        "schedule": f"/schedules#{html_row_id(name)}",
+        "limit": "/limits",
+        "breaker": "/limits",
+        "failure": f"/failures/{segment}",
+        "workflow": f"/workflows/{segment}",
+    }[subject.kind]
+
+
+def buttons_for(context: ConsoleContext, *remedies: Remedy) -> tuple[Button, ...]:
+    """Return the buttons of the remedies that the console can perform now."""
+    buttons = (_button_for(context, remedy) for remedy in remedies)
+    return () if context.plan.observing else tuple(filter(None, buttons))
+
+
+def pause_id(target: str, since: float) -> str:
+    """Return the id of a pause in URLs, which does not reveal its key."""
+    return f"{target.partition(':')[0]}-{since!r}"
+
+
+def _button_for(context: ConsoleContext, remedy: Remedy) -> Button | None:
+    if remedy.action in _ACTIONS:
+        permission, route, label, question = _ACTIONS[remedy.action]
+        path = route.format(quote_path_segment(remedy.target))
+        return Button(label=label, question=question.format(remedy.target), permission=permission, path=path)
+    kind, _, name = remedy.target.partition(":")
+    if kind not in ("queue", "key", "task") or not name:
+        kind, name = "task", remedy.target
+    pause = (reads.read_active_pauses(context).value or {}).get(f"{kind}:{name}")
+    if (pause is None) != (remedy.action == "pause"):
+        return None
+    fields = {}
+    if kind == "queue":
+        path = f"/queues/{quote_path_segment(name)}/{remedy.action}"
+    elif pause is not None:
+        path = f"/pauses/{pause_id(f'{kind}:{name}', pause.since)}/resume"
+    else:
+        path, fields = "/pauses", {"kind": kind, "name": name}
+    verb = remedy.action.capitalize()
+    scope = " in every queue" if kind != "queue" and pause is None else ""
+    return Button(
+        label=f"{verb} {kind}",
+        question=f'{verb} {kind} "{name}"{scope}?',
+        permission=remedy.action,
+        path=path,
+        fields=fields,
+    )
