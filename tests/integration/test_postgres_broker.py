@@ -27,7 +27,7 @@ from celeriac.backends.postgres_database import PostgresDatabase
 from celeriac.errors import BrokerError, BrokerUnavailable, QueueFull, ResultsUnavailable
 from celeriac.plan.postgres import parse_broker_url
 from celeriac.transports import registry
-from celeriac.transports.postgres import pacing
+from celeriac.transports.postgres import pacing, restoring, schema
 from celeriac.transports.postgres.rows import to_json
 from celeriac.transports.postgres.schema import (
     build_backlog_count_query,
@@ -667,7 +667,8 @@ def test_finished_and_expired_rows_are_deleted(broker: Broker) -> None:
     broker.session.execute("UPDATE celeriac_receipts SET expires = 0")
     assert len(drain(connection)) == 21
     tables = ("messages", "payloads", "receipts", "queues", "bindings")
-    eventually(lambda: [broker.count(table) for table in tables] == [0] * 5)
+    # The remaining receipt records that the consumer has looked for restored messages.
+    eventually(lambda: [broker.count(table) for table in tables] == [0, 0, 1, 0, 0])
 
 
 def test_concurrent_senders_do_not_exceed_max_length(broker: Broker) -> None:
@@ -696,12 +697,66 @@ def test_notification_follows_the_commit(broker: Broker) -> None:
     connection = broker.connect()
     connection.default_channel.ensure_tables()
     with broker.open_session(autocommit=True) as listener:
-        listener.execute(f"LISTEN {connection.transport.notifier._channel}")
+        listener.execute(f"LISTEN {connection.transport.notifier.channel.name}")
         broker.session.execute(
             *build_message_insert_statement(broker.schema, "silent", payload(connection, "x"))
         )
         send(connection, "x")
         assert [notice.payload for notice in listener.notifies(timeout=60, stop_after=1)] == ["jobs"]
+
+
+# Clocks, backlogs and restored dumps.
+
+
+class SkewedClock:
+    """The clock of a host whose wall time is wrong."""
+
+    steady = staticmethod(time.monotonic)
+
+    def __init__(self, ahead_s: float) -> None:
+        self._ahead_s = ahead_s
+
+    def wall(self) -> float:
+        return time.time() + self._ahead_s
+
+
+@pytest.mark.parametrize("ahead_s", [3000, -3000])
+def test_delay_lasts_as_long_as_its_sender_meant(broker: Broker, ahead_s: float, monkeypatch) -> None:
+    clock = SkewedClock(ahead_s)
+    monkeypatch.setattr(schema, "SYSTEM", clock)
+    sender = broker.connect(clock=clock)
+    send(sender, "sent", eta=in_seconds(ahead_s + 1000))
+    staged = payload(sender, "inserted", eta=in_seconds(ahead_s + 1000))
+    broker.session.execute(*build_message_insert_statement(broker.schema, "jobs", staged))
+    delays_s = broker.value("SELECT array_agg(due - sent) FROM celeriac_messages")
+    assert delays_s == pytest.approx([1000, 1000], abs=300)
+
+
+def test_worker_waits_for_an_eta_only_if_the_server_has_not(broker: Broker) -> None:
+    connection = broker.connect()
+    send(connection, "due", "early", eta=in_seconds(3600))
+    broker.session.execute("UPDATE celeriac_messages SET due = 0 WHERE id = 1")
+    assert get(connection).delivery_info["due_in_s"] == 0
+    assert connection.default_channel.make_delayed_messages_ready("jobs", 10) == 1
+    early = get(connection)
+    assert early.payload == "early"
+    assert "due_in_s" not in early.delivery_info
+
+
+def test_restored_messages_stay_ahead_of_later_ones(broker: Broker, monkeypatch) -> None:
+    monkeypatch.setattr(
+        restoring, "_MOVE_TO_FRONT", restoring._MOVE_TO_FRONT.replace("LIMIT 10000", "LIMIT 2")
+    )
+    connection = broker.connect()
+    for number in range(5):
+        send(connection, str(number))
+    # A restore writes the ids of the other server's transactions. This server may soon overtake some of them.
+    broker.session.execute(
+        "UPDATE celeriac_messages SET txid = pg_current_xact_id()::text::bigint + (ARRAY[-1, 2, 3, 1e6, 1e12])[id]"
+    )
+    for number in range(5, 10):
+        send(connection, str(number))
+    assert drain(connection) == list(map(str, range(10)))
 
 
 # Inspecting and editing.

@@ -13,7 +13,7 @@ from celeriac.backends.postgres_database import PostgresDatabase
 from celeriac.coordination import open_coordination
 from celeriac.plan import Plan
 from celeriac.records.database import has_current_schema, upgrade_schema
-from celeriac.stores import sql
+from celeriac.stores import postgres, sql
 from celeriac.stores.sql import open_engine
 from servers.pgbouncer_server import running_pgbouncer
 
@@ -50,7 +50,7 @@ def test_stores_leave_the_tables_of_the_application_alone(postgres_server, tmp_p
 def test_further_connections_are_opened_on_demand_and_closed_later(postgres_url, tmp_path, monkeypatch):
     engine = open_engine(postgres_url, tmp_path)
     monkeypatch.setattr(sql, "_SURPLUS_KEPT_S", 3600)
-    monkeypatch.setattr(sql, "_GROW_AFTER_S", 3600)
+    monkeypatch.setattr(postgres, "GROW_AFTER_S", 3600)
     with ThreadPoolExecutor() as threads:
         with sql.open_connection(engine):
             waiter = threads.submit(lambda: engine.connect().close())
@@ -58,7 +58,7 @@ def test_further_connections_are_opened_on_demand_and_closed_later(postgres_url,
         waiter.result(60)
     assert engine.pool.checkedin() == 1
 
-    monkeypatch.setattr(sql, "_GROW_AFTER_S", 0)
+    monkeypatch.setattr(postgres, "GROW_AFTER_S", 0)
     with sql.open_connection(engine), sql.open_connection(engine):
         pass
     assert engine.pool.checkedin() == 2

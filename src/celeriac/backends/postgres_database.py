@@ -6,7 +6,7 @@ import hashlib
 import importlib.util
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 from typing import Any
 
@@ -36,12 +36,8 @@ if importlib.util.find_spec("psycopg") is None:
 
 import psycopg
 
-from celeriac.stores.postgres_connection import (
-    AutocommitConnection,
-    connect,
-    create_tables,
-    read_format_version,
-)
+from celeriac.stores.postgres_connection import AutocommitConnection, create_tables, read_format_version
+from celeriac.stores.postgres_listener import NotificationChannel
 from celeriac.stores.postgres_pool import PoolLimits, get_shared_connection_pool
 
 _LIMITS = PoolLimits(
@@ -58,6 +54,8 @@ _DELETE_BATCH_S, _MAX_DELETE_ROWS = 0.2, 1000
 
 #: Each listening connection holds this advisory lock in shared mode ("CelL" in ASCII).
 LISTENER_LOCK = 0x43656C4C
+#: A caller that waits repeatedly keeps its listening connection between the waits.
+FINISHED_TASKS = NotificationChannel(CHANNEL, LISTENER_LOCK, linger_s=10.0, is_polled=True)
 #: A parameter in the notation that SQLite uses too.
 _PARAMETER = re.compile(r"(?<![:\w]):(\w+)")
 
@@ -169,6 +167,7 @@ class PostgresDatabase:
         self.step = AdaptiveBatchSize(_DELETE_BATCH_S, _MAX_DELETE_ROWS)
         self._write_statement = _build_result_upsert_statement(self.dialect)
         self._pool = get_shared_connection_pool(self._url)
+        self.listener = self._pool.listener
         self._has_tables = False
 
     @contextmanager
@@ -178,11 +177,9 @@ class PostgresDatabase:
 
     @contextmanager
     def transaction(self) -> Iterator[Execute]:
-        with self._session() as session:
-            # After an exception the pool closes the connection, which rolls the transaction back.
-            session.execute("BEGIN ISOLATION LEVEL READ COMMITTED", prepare=False)
+        # After an exception the pool closes the connection, which rolls the transaction back.
+        with self._session() as session, session.begin():
             yield _make_statement_executor(session)
-            session.commit()
 
     def write(self, outcomes: Sequence[PendingResultWrite]) -> list[PendingResultWrite]:
         refused: list[PendingResultWrite] = []
@@ -207,17 +204,6 @@ class PostgresDatabase:
     def reclaim_space(self, for_s: float) -> bool:
         # Autovacuum reclaims the space.
         return False
-
-    @contextmanager
-    def open_listen_connection(self) -> Iterator[AutocommitConnection | None]:
-        """Yield a dedicated connection for LISTEN, or None behind a pooler, where LISTEN does not work."""
-        with (
-            self._translate_errors(),
-            closing(connect(self._url, _LIMITS.connect_timeout_s, _LIMITS.reply_timeout_s)) as session,
-        ):
-            if session.is_pooled:
-                session.close()
-            yield None if session.is_pooled else session
 
     def close(self) -> None:
         """Close the connections, unless the broker is using them too."""

@@ -1,4 +1,4 @@
-"""Notifications of new results on PostgreSQL, received by one listening connection per process."""
+"""Notifications of new results on PostgreSQL."""
 
 from __future__ import annotations
 
@@ -9,23 +9,16 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
 from celeriac.backends.postgres_database import (
-    CHANNEL,
-    LISTENER_LOCK,
+    FINISHED_TASKS,
     PostgresDatabase,
     hash_task_id_for_notification,
 )
-from celeriac.errors import ResultsError
 from celeriac.stores.forks import ProcessLocal, reset_after_fork, reset_if_forked
 
 #: How often a waiter reads without a notification, because the listening connection may have been lost.
 _FALLBACK_READ_S = 1.0
 #: How often a waiter wakes up to run its caller's `on_interval` callback.
 _PAUSE_S = 0.25
-#: How long the connection stays open after the last wait.
-_LINGER_S = 10.0
-_RECONNECT_INTERVAL_S = 0.5
-#: How often waiters poll behind a pooler, where LISTEN does not work.
-_POOLED_POLL_S = 0.1
 
 
 class ResultSubscription:
@@ -66,8 +59,9 @@ class ResultNotifier:
     def _reset_after_fork(self) -> None:
         self._lock = threading.Lock()
         self._subscribers: dict[str, set[ResultSubscription]] = {}
-        self._last_wait_at = 0.0
-        self._listener: threading.Thread | None = None
+        # The listener calls this object while holding its own lock, so `_lock` must not be held while calling it.
+        self._waits_lock = threading.Lock()
+        self._waits = 0
 
     @contextmanager
     def subscribe_to_tasks(
@@ -82,53 +76,29 @@ class ResultNotifier:
         with self._lock:
             for key in keys:
                 self._subscribers.setdefault(key, set()).add(subscriber)
-            if self._listener is None:
-                self._listener = threading.Thread(
-                    target=self._listen_for_results_until_idle, name="celeriac-results-notifier", daemon=True
-                )
-                self._listener.start()
         try:
+            self._count_wait(1)
             yield subscriber
         finally:
             with self._lock:
-                self._last_wait_at = time.monotonic()
                 for key in keys:
                     others = self._subscribers.get(key, set())
                     others.discard(subscriber)
                     if not others:
                         self._subscribers.pop(key, None)
+            self._count_wait(-1)
 
-    def _listen_for_results_until_idle(self) -> None:
-        while not self._stop_if_idle():
-            try:
-                with self.database.open_listen_connection() as connection:
-                    if connection is not None:
-                        # Writers notify only while a listener holds this lock.
-                        connection.execute(
-                            f"LISTEN {CHANNEL}; SELECT pg_advisory_lock_shared({LISTENER_LOCK})"
-                        )
-                    # Results may have been announced before LISTEN took effect.
-                    self._notify_subscribers(list(self._subscribers))
-                    while not self._stop_if_idle():
-                        if connection is None:
-                            time.sleep(_POOLED_POLL_S)
-                            self._notify_subscribers(list(self._subscribers))
-                        else:
-                            for notification in connection.notifies(timeout=1.0):
-                                self._notify_subscribers(notification.payload.split())
-                    return
-            except ResultsError:
-                time.sleep(_RECONNECT_INTERVAL_S)
+    def _count_wait(self, change: int) -> None:
+        with self._waits_lock:
+            self._waits += change
+            listener = self.database.listener
+            (listener.subscribe if self._waits else listener.unsubscribe)(
+                FINISHED_TASKS, self._notify_subscribers
+            )
 
-    def _stop_if_idle(self) -> bool:
+    def _notify_subscribers(self, payload: str | None) -> None:
         with self._lock:
-            if self._subscribers or time.monotonic() - self._last_wait_at < _LINGER_S:
-                return False
-            self._listener = None
-            return True
-
-    def _notify_subscribers(self, keys: Iterable[str]) -> None:
-        with self._lock:
+            keys = self._subscribers if payload is None else payload.split()
             subscribers = {subscriber for key in keys for subscriber in self._subscribers.get(key, ())}
         for subscriber in subscribers:
             subscriber.notify()

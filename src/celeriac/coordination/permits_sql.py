@@ -630,7 +630,7 @@ def _first_parked_query(limit: str, count: int) -> Select[Any]:
 
 def _starts_with_condition(column: ColumnElement[str], prefix: str) -> ColumnElement[bool]:
     # SQLite's LIKE ignores case.
-    return func.substr(column, 1, len(prefix)) == prefix
+    return func.substr(column, 1, func.length(prefix)) == prefix
 
 
 def _permit_grace_period_ms(ttl: timedelta) -> int:

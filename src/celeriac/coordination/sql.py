@@ -61,6 +61,7 @@ from celeriac.coordination.tables import (
 )
 from celeriac.errors import CoordinationError, CoordinationUnavailable
 from celeriac.stores.sql import (
+    SLOW_TIMEOUT_S,
     close_engine,
     display_url,
     insert_function_for_dialect,
@@ -203,7 +204,7 @@ class SqlCoordination:
         return [found.get(key) for key in keys]
 
     def document_keys(self, prefix: str) -> list[str]:
-        query = select(documents.c.key).where(func.substr(documents.c.key, 1, len(prefix)) == prefix)
+        query = select(documents.c.key).where(func.substr(documents.c.key, 1, func.length(prefix)) == prefix)
         with self._read_connection() as connection:
             return list(connection.execute(query.where(self._unexpired_document_condition())).scalars())
 
@@ -344,10 +345,12 @@ class SqlCoordination:
                 yield connection
 
     @contextmanager
-    def _write_transaction(self, *, survives_power_loss: bool = True) -> Iterator[Connection]:
+    def _write_transaction(
+        self, *, survives_power_loss: bool = True, timeout_s: float | None = None
+    ) -> Iterator[Connection]:
         with self._translate_errors():
             self._ensure_tables()
-            with open_connection(self._engine) as connection:
+            with open_connection(self._engine, timeout_s) as connection:
                 if self._is_sqlite:
                     # Without fsync, the file is locked for a tenth of the time.
                     level = "FULL" if survives_power_loss else "NORMAL"
@@ -388,7 +391,10 @@ class SqlCoordination:
             return
         self._pruned_at = self._clock.steady()
         # The caller's write has already committed, so a failure here must not be reported to it.
-        with suppress(CoordinationError), self._write_transaction(survives_power_loss=False) as connection:
+        with (
+            suppress(CoordinationError),
+            self._write_transaction(survives_power_loss=False, timeout_s=SLOW_TIMEOUT_S) as connection,
+        ):
             for table in (claims, documents, counts, lines, places):
                 connection.execute(_delete_expired_statement(table, self._current_time_sql_expression()))
             connection.execute(

@@ -23,7 +23,7 @@ from sqlalchemy.sql import text
 
 from celeriac.coordination.rate_limit import RateLimitState
 from celeriac.errors import CoordinationError
-from celeriac.stores.sql import create_missing_schema, display_url, open_connection
+from celeriac.stores.sql import allow_slow_migration, create_missing_schema, display_url, open_connection
 
 #: The layout version. A store with a higher one was written by a newer Celeriac, and is rejected.
 VERSION = 2
@@ -156,6 +156,7 @@ def create_tables(engine: Engine) -> None:
     with open_connection(engine) as connection:
         begin_write_transaction(connection)
         if connection.dialect.name != "sqlite":
+            allow_slow_migration(connection)
             connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": _POSTGRES_LOCK})
             create_missing_schema(connection)
         # Check again under the lock, because another process may have created the tables in the meantime.
@@ -189,6 +190,7 @@ def add_permit_tables(engine: Engine) -> None:
     with open_connection(engine) as connection:
         begin_write_transaction(connection)
         if connection.dialect.name != "sqlite":
+            allow_slow_migration(connection)
             connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": _POSTGRES_LOCK})
         metadata.create_all(connection, [limits, permits])
         if not _has_task_group_column(connection):

@@ -16,7 +16,7 @@ from celeriac import events
 from celeriac.clock import SYSTEM, Clock
 from celeriac.deadletters.letter import letter_from_message
 from celeriac.deadletters.publisher import dead_letter_queue
-from celeriac.errors import BrokerUnavailable, RecordsError, RecordsUnavailable
+from celeriac.errors import BrokerUnavailable, RecordsUnavailable
 from celeriac.publish.shared import SharedPublisher
 from celeriac.records import Letter
 from celeriac.stopping import stop_on_signals
@@ -233,7 +233,7 @@ class DeadLetterRecorder:
             return self._records.insert_letters(letters)
         except RecordsUnavailable:
             raise
-        except RecordsError:
+        except Exception:
             # One rejected letter must neither block the others nor be lost.
             return sum(map(self._insert_letter_or_reduced_copy, letters))
 
@@ -242,7 +242,7 @@ class DeadLetterRecorder:
             return self._records.insert_letters([letter])
         except RecordsUnavailable:
             raise
-        except RecordsError:
+        except Exception:
             return self._records.insert_letters([_reduce_to_storable_fields(letter)])
 
     def _delete_expired_letters(self) -> None:
@@ -261,13 +261,17 @@ def _reduce_to_storable_fields(letter: Letter) -> Letter:
     """Reduce a letter to the fields that any database accepts."""
     return Letter(
         id=letter.id,
-        reason=letter.reason,
-        queue=letter.queue,
+        reason=_to_printable_ascii(letter.reason)[:64],
+        queue=_to_printable_ascii(letter.queue)[:512],
         died_at=letter.died_at,
         body=letter.body,
         digest=letter.digest,
         message="the database rejected the other fields of this letter",
     )
+
+
+def _to_printable_ascii(text: str) -> str:
+    return text.encode("unicode_escape").decode()
 
 
 def _broker_connection_error_types(connection: Connection) -> tuple[type[BaseException], ...]:

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
+from contextlib import closing
 
 import msgspec
 
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.plan.postgres import parse_broker_url
-from celeriac.stores.sql import disable_prepared_statements_if_pooled
 
-_CONNECT_TIMEOUT_S = 5
+_CONNECT_TIMEOUT_S, _REPLY_TIMEOUT_S = 5.0, 10.0
 
 
 class VacuumBlocker(msgspec.Struct, frozen=True, kw_only=True):
@@ -121,16 +120,16 @@ def read_postgres_state(plan: Plan) -> PostgresState | None:
     """Return the state of the broker's server, or None for other brokers. Errors from psycopg propagate."""
     if not capabilities_of(plan.broker).is_postgres:
         return None
-    import psycopg  # noqa: PLC0415 - optional dependency
-    from psycopg.rows import dict_row  # noqa: PLC0415
+    from psycopg.rows import dict_row  # noqa: PLC0415 - optional dependency
+
+    from celeriac.stores.postgres_connection import AutocommitConnection  # noqa: PLC0415
 
     url = parse_broker_url(plan.broker)
-    defaults: dict[str, Any] = {"connect_timeout": _CONNECT_TIMEOUT_S, "application_name": "celeriac doctor"}
-    with psycopg.connect(**defaults | url.connect_arguments(), autocommit=True) as connection:
-        is_pooled = disable_prepared_statements_if_pooled(connection)
+    connection = AutocommitConnection.open(url, _CONNECT_TIMEOUT_S, _REPLY_TIMEOUT_S)
+    with closing(connection), connection.begin():
         cursor = connection.cursor(row_factory=dict_row)
         (state,) = cursor.execute(_STATE, {"schema": url.schema}).fetchall()
         blockers = cursor.execute(_BLOCKERS).fetchall()
     return msgspec.convert(
-        state | {"schema": url.schema, "is_pooled": is_pooled, "blockers": blockers}, PostgresState
+        state | {"schema": url.schema, "is_pooled": connection.is_pooled, "blockers": blockers}, PostgresState
     )

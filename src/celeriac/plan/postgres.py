@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field, replace
 from typing import Any
-from urllib.parse import parse_qsl, unquote
+from urllib.parse import unquote
 
 from celeriac.errors import PlanError
 from celeriac.redaction import redacted_url
@@ -50,16 +50,16 @@ class PostgresUrl:
         Raises:
             PlanError: If the Django database is not configured or is not PostgreSQL (PLAN-253).
         """
-        parameters = (
-            {}
-            if self.django_alias is None
-            else _connection_parameters_from_django(self.django_alias, self.at)
-        )
+        parameters = {} if self.django_alias is None else _read_django_database(self.django_alias, self.at)[0]
         parameters |= self.options
         if "," in str(parameters.get("host")):
             # libpq would otherwise accept a standby.
             parameters.setdefault("target_session_attrs", "read-write")
         return parameters
+
+    def assumed_role(self) -> str | None:
+        """Return the `assume_role` of a Django database. Errors are those of `connect_arguments`."""
+        return None if self.django_alias is None else _read_django_database(self.django_alias, self.at)[1]
 
 
 def parse_url(url: str) -> PostgresUrl:
@@ -71,10 +71,7 @@ def parse_url(url: str) -> PostgresUrl:
     found = _URL.match(url)
     if found is None:
         raise ValueError("an invalid form")
-    try:
-        query = parse_qsl(found["query"] or "", keep_blank_values=True, strict_parsing=True)
-    except ValueError:
-        raise ValueError("a query parameter without a value") from None
+    query = _parse_query(found["query"] or "")
     options = dict(query)
     schema = options.pop("schema", None)
     if schema is not None and not _SCHEMA.match(schema):
@@ -121,6 +118,20 @@ def is_same_schema(first: str, second: str) -> bool:
         return first == second
 
 
+def _parse_query(query: str) -> list[tuple[str, str]]:
+    """Parse parameters as libpq does: a plus sign is not a space, and `ssl=true` means `sslmode=require`."""
+    parameters = []
+    for parameter in query.removesuffix("&").split("&") if query else ():
+        name, equals, value = map(unquote, parameter.partition("="))
+        if not equals:
+            raise ValueError("a query parameter without a value")
+        if name == "options":
+            # Earlier releases and `urlencode` write the spaces between options as plus signs.
+            value = re.sub(r"\+(?=-[-c])|(?<=-c)\+", " ", value)
+        parameters.append(("sslmode", "require") if (name, value) == ("ssl", "true") else (name, value))
+    return parameters
+
+
 def _libpq_host_and_port_parameters(addresses: list[str]) -> dict[str, str]:
     hosts, ports = [], []
     for address in addresses:
@@ -132,7 +143,8 @@ def _libpq_host_and_port_parameters(addresses: list[str]) -> dict[str, str]:
     return {name: ",".join(values) for name, values in (("host", hosts), ("port", ports)) if any(values)}
 
 
-def _connection_parameters_from_django(alias: str, at: str) -> dict[str, Any]:
+def _read_django_database(alias: str, at: str) -> tuple[dict[str, Any], str | None]:
+    """Return the connection parameters of a Django database, and its `assume_role`."""
     try:
         from django.conf import settings  # noqa: PLC0415 - Django is optional
         from django.core.exceptions import ImproperlyConfigured  # noqa: PLC0415
@@ -174,7 +186,5 @@ def _connection_parameters_from_django(alias: str, at: str) -> dict[str, Any]:
             at=at,
             fix="run `python manage.py celeriac`, or set DJANGO_SETTINGS_MODULE",
         ) from error
-    if role := database.settings_dict["OPTIONS"].get("assume_role"):
-        escaped_role = re.sub(r"([\\ ])", r"\\\1", role)
-        parameters["options"] = f"{parameters.get('options', '')} -c role={escaped_role}".strip()
-    return {name: value for name, value in parameters.items() if name not in _DJANGO_ARGUMENTS}
+    arguments = {name: value for name, value in parameters.items() if name not in _DJANGO_ARGUMENTS}
+    return arguments, database.settings_dict["OPTIONS"].get("assume_role")

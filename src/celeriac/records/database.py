@@ -7,6 +7,7 @@ store new data in new tables and do not add a revision.
 from __future__ import annotations
 
 import logging
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,13 +15,16 @@ from pathlib import Path
 from typing import Any
 
 from sqlalchemy import Column, ColumnElement, Connection, Engine, Select, and_, delete, inspect, text
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import DBAPIError, StatementError
 
 from celeriac.clock import SYSTEM, Clock
 from celeriac.errors import RecordsError, RecordsUnavailable
 from celeriac.records.schema import HEAD
+from celeriac.stores.forks import ProcessLocal
 from celeriac.stores.space import disk_is_full
 from celeriac.stores.sql import (
+    SLOW_TIMEOUT_S,
+    allow_slow_migration,
     close_engine,
     create_missing_schema,
     display_url,
@@ -40,6 +44,8 @@ _DELETE_BATCH_TARGET_S = 0.01
 _POSTGRES_RUNS_LOCK = 0x72756E73
 #: The time spent on reclaiming disk space after each batch of deletions.
 _RECLAIM_SPACE_S = 0.05
+#: How long PostgreSQL may take for a statement that writes, including the wait for the merge lock.
+_WRITE_TIMEOUT_S = 20.0
 
 
 class RecordsDatabase:
@@ -80,7 +86,7 @@ class RecordsDatabase:
             )
             if not is_outdated:
                 self._ensure_schema()
-            with open_connection(self._engine) as connection:
+            with open_connection(self._engine, SLOW_TIMEOUT_S) as connection:
                 if is_outdated:
                     # The release that wrote these records may still be running. The migration is visible to this
                     # read alone, and is rolled back when the connection is returned.
@@ -97,7 +103,7 @@ class RecordsDatabase:
                 or _read_schema_revision_from_engine(self._engine) != keeps_revision
             ):
                 self._ensure_schema()
-            with open_connection(self._engine) as connection, connection.begin():
+            with open_connection(self._engine, _WRITE_TIMEOUT_S) as connection, connection.begin():
                 yield connection
 
     @contextmanager
@@ -185,10 +191,18 @@ class RecordsDatabase:
                 at=self.at,
                 fix="start the server, release its lock, or free some space; dead letters wait in their queue",
             ) from error
+        except (StatementError, UnicodeError, OverflowError) as error:
+            # The driver has rejected a value before sending it.
+            reason = error.orig if isinstance(error, StatementError) else error
+            raise RecordsError(
+                "RECORD-008", f"the records cannot store a value: {reason}.", at=self.at
+            ) from error
 
 
 #: The advisory lock for migrations. It must be unique on the server, and is "cel" in ASCII.
 _POSTGRES_LOCK = 0x63656C
+#: Alembic keeps the running migration in global variables.
+_alembic_lock = ProcessLocal(threading.Lock)
 
 
 def sql_glob_condition(names: ColumnElement[str], pattern: str, dialect: str) -> ColumnElement[bool]:
@@ -236,6 +250,7 @@ def _lock_and_migrate_schema(connection: Connection) -> None:
     if connection.dialect.name == "sqlite":
         connection.exec_driver_sql("BEGIN EXCLUSIVE")
     else:
+        allow_slow_migration(connection)
         connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": _POSTGRES_LOCK})
         create_missing_schema(connection)
     # Another process may have migrated while this one waited for the lock.
@@ -274,7 +289,7 @@ def _read_schema_revision(connection: Connection) -> str | None:
 
 
 def _run_alembic_upgrade(connection: Connection) -> None:
-    with _suppress_alembic_logs(logging.getLogger("alembic")):
+    with _alembic_lock.get(), _suppress_alembic_logs(logging.getLogger("alembic")):
         # Importing Alembic takes 100 ms, and usually only the first start has anything to migrate.
         from alembic import command  # noqa: PLC0415
         from alembic.config import Config  # noqa: PLC0415

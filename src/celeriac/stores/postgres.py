@@ -1,10 +1,18 @@
-"""The schema that Celeriac's stores on PostgreSQL share, and the errors that they retry."""
+"""What Celeriac's stores on PostgreSQL share: their schema, the errors that they retry, and when pools grow."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
 
+#: libpq parameters that the URL can override. The kernel closes a connection whose peer is silent for 15 s.
+LIBPQ_DEFAULTS = {
+    "application_name": "celeriac",
+    "keepalives_idle": 5,
+    "keepalives_interval": 5,
+    "keepalives_count": 2,
+    "tcp_user_timeout": 15_000,
+}
 #: The SQLSTATE of a write on a standby, including a demoted primary.
 READ_ONLY_STATE = "25006"
 #: The SQLSTATE prefixes of transient failures: lost connections, deadlocks, exhausted resources, lock conflicts,
@@ -12,6 +20,24 @@ READ_ONLY_STATE = "25006"
 TRANSIENT_STATES = ("08", "40", "53", "55006", "55P03", "57", "58", "25P03", READ_ONLY_STATE)
 #: The advisory lock that is held while a schema is created ("CelS" in ASCII).
 _SCHEMA_LOCK = 0x43656C53
+#: A failed connection attempt has no SQLSTATE, so this is recognized by the text of PostgreSQL or PgBouncer.
+_EXHAUSTED = ("too many clients", "too many connections", "connection slots", "no more connections")
+#: How long a thread waits for a busy connection before it opens another: alone, and in a crowd of this size.
+GROW_AFTER_S, CROWD_GROW_AFTER_S, _CROWD = 0.25, 0.02, 4
+
+
+def is_out_of_connections(error: Exception) -> bool:
+    """Return whether a psycopg exception says that the server has no free connection."""
+    state = getattr(error, "sqlstate", None)
+    return state == "53300" if state else any(phrase in str(error) for phrase in _EXHAUSTED)
+
+
+def should_open_connection(waited_s: float, waiting_threads: int) -> bool:
+    """Return whether a thread that is waiting for a busy connection should open another.
+
+    The few background threads of a process take turns on one connection, unless a statement is slow.
+    """
+    return waited_s >= (CROWD_GROW_AFTER_S if waiting_threads >= _CROWD else GROW_AFTER_S)
 
 
 def create_schema(execute: Callable[[str], Any], schema: str | None) -> None:

@@ -1,66 +1,274 @@
-"""The psycopg connections of the PostgreSQL broker and result backend."""
+"""The one way in which Celeriac connects to PostgreSQL, directly or through a pooler such as PgBouncer."""
 
 from __future__ import annotations
 
-import math
+import os
+import socket
+import struct
 import sys
 import time
-from collections.abc import Generator
-from typing import Any
+from collections import defaultdict, deque
+from collections.abc import Generator, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any, Self
 
 import psycopg
-from psycopg import generators
+from psycopg import conninfo, generators, sql
 from psycopg.errors import error_from_result
-from psycopg.pq import ExecStatus, Format
+from psycopg.pq import ConnStatus, ExecStatus, Format, PGconn, PollingStatus, TransactionStatus
 from psycopg.pq.abc import PGresult
 
 from celeriac.plan.postgres import PostgresUrl
-from celeriac.polling import wait_until_readable
-from celeriac.stores.forks import delay_forks
-from celeriac.stores.postgres import create_schema
+from celeriac.polling import wait_until_readable, wait_until_writable
+from celeriac.stores.deadlines import time_left_s
+from celeriac.stores.forks import ProcessLocal, delay_forks
+from celeriac.stores.postgres import LIBPQ_DEFAULTS, create_schema, is_out_of_connections
+from celeriac.stores.postgres_text import TextEscaper, escaper_for_encoding
 
-#: libpq parameters that the URL can override. Keepalives reveal a dead listening connection.
-_DEFAULTS = {"application_name": "celeriac", "keepalives_idle": 30, "keepalives_interval": 5}
-#: The server commits a fetch only after it has sent the batch. It must not wait long for a client that has vanished.
-_SESSION_SETTINGS = (
-    "SET tcp_user_timeout = '30s'; SET lock_timeout = '5s';"
-    " SET default_transaction_isolation = 'read committed'"
-)
+#: The server ends the session of a client that has vanished, which releases its locks.
+_SESSION_SETTINGS = {
+    "default_transaction_isolation": "read committed",
+    "tcp_keepalives_idle": "5",
+    "tcp_keepalives_interval": "5",
+    "tcp_keepalives_count": "2",
+    "tcp_user_timeout": "15s",
+}
+#: These also apply behind a pooler, to each explicit transaction.
+TRANSACTION_SETTINGS = {"lock_timeout": "5s", "idle_in_transaction_session_timeout": "15s"}
+
+_PROBE = """
+SELECT pid, extract(epoch FROM backend_start)::text, current_setting('transaction_isolation'), version() ~ 'linux'
+FROM pg_catalog.pg_stat_get_activity(pg_backend_pid())
+"""
+#: The start time tells a backend from a later one with the same process id.
+_END_BACKENDS = """
+SELECT pg_terminate_backend(pid) FROM pg_catalog.pg_stat_get_activity(NULL)
+WHERE pid || ' ' || extract(epoch FROM backend_start) = ANY(%s)
+"""
 #: This queries the catalog, because `to_regclass` can cache a negative answer.
 _TABLE_EXISTS = """
 SELECT FROM pg_catalog.pg_class AS c JOIN pg_catalog.pg_namespace AS n ON n.oid = c.relnamespace
 WHERE c.relname = %s AND coalesce(n.nspname = %s, pg_table_is_visible(c.oid))
 """
 _CREATION_TIMEOUT_S = 10.0
+_POOLER_CANCEL_TIMEOUT_S = 0.25
+#: How often a connection attempt checks the caller's deadline.
+_CONNECT_POLL_S = 0.1
 
 
-class AutocommitConnection(psycopg.Connection[Any]):
-    """An autocommit connection with a client-side timeout, which also covers a frozen or unreachable server.
+class NoAnswerError(psycopg.OperationalError):
+    """The server did not answer in time. The statement may still take effect."""
+
+
+class _ServerState:
+    """What this process knows about its earlier connections to one server.
 
     Attributes:
-        timeout_s: How long to wait for a reply. The connection then closes and raises `OperationalError`.
+        abandoned: The backends that may still be running a statement or holding a lock for this process.
+        refused_at: When the server last had no free connection.
+    """
+
+    def __init__(self) -> None:
+        self.abandoned: deque[str] = deque(maxlen=100)
+        self.refused_at = float("-inf")
+
+
+_servers: ProcessLocal[defaultdict[object, _ServerState]] = ProcessLocal(lambda: defaultdict(_ServerState))
+
+
+def _server_state(url: PostgresUrl) -> _ServerState:
+    return _servers.get()[url.django_alias, *map(url.options.get, ("service", "host", "port", "user"))]
+
+
+def seconds_since_refusal(url: PostgresUrl) -> float:
+    """Return how long ago the server refused this process because it had no free connection."""
+    return time.monotonic() - _server_state(url).refused_at
+
+
+class PostgresConnection(psycopg.Connection[Any]):
+    """A connection that uses READ COMMITTED and UTF-8, whatever the server's defaults, and never waits indefinitely.
+
+    Every wait also ends at the caller's `celeriac.stores.deadlines.deadline`. Closing a connection does not stop a
+    backend that waits for a standby, or that cannot be reached. The process's next connection therefore terminates the
+    backends of those that it gave up. They cannot accumulate, keep locks, or run a request that arrives late.
+
+    Attributes:
+        timeout_s: How long to wait for a reply. The connection then closes and raises `NoAnswerError`.
         is_pooled: Whether a pooler is in between, so that LISTEN and prepared statements may not work.
-        needs_begin: Whether each statement must ask for READ COMMITTED, which is not the server's default.
+        local_settings: The statements with which a transaction must start. They are empty unless `is_pooled`, where a
+            session's settings would leak to other clients.
+        needs_begin: Whether even a single statement needs a transaction, for its isolation level or its role.
     """
 
     timeout_s = 10.0
     is_pooled = needs_begin = False
+    local_settings = ""
+    _escaper: TextEscaper | None = None
+    _server: _ServerState
+    _backend: str | None = None
+
+    @classmethod
+    def open(
+        cls,
+        url: PostgresUrl,
+        connect_timeout_s: float,
+        reply_timeout_s: float,
+        settings: Mapping[str, str] | None = None,
+    ) -> Self:
+        """Return a new connection in autocommit mode. Raise psycopg's exceptions.
+
+        Args:
+            url: The database. Its schema is ignored.
+            connect_timeout_s: How long to wait for each host, unless the URL has a `connect_timeout`.
+            reply_timeout_s: The initial `timeout_s`.
+            settings: Server settings that add to or replace `TRANSACTION_SETTINGS`.
+        """
+        server = _server_state(url)
+        try:
+            # Name resolution and TLS setup take process-wide locks, which a fork must not inherit.
+            with delay_forks():
+                session = cls(_connect_to_any_host(url, connect_timeout_s))
+        except psycopg.OperationalError as error:
+            if is_out_of_connections(error):
+                server.refused_at = time.monotonic()
+            raise
+        session._server, session.timeout_s = server, reply_timeout_s
+        try:
+            session._configure({**TRANSACTION_SETTINGS, **(settings or {})}, url.assumed_role())
+        except BaseException:
+            session.close()
+            raise
+        return session
+
+    def _configure(self, settings: dict[str, str], role: str | None) -> None:
+        self.autocommit = True
+        self.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
+        self._escaper = escaper_for_encoding(self.info.parameter_status("server_encoding") or "UTF8")
+        if self._escaper is not None:
+            self._escaper.register(self.adapters)
+        ((pid, started_at, isolation, is_linux),) = self.execute(_PROBE, prepare=False).fetchall()
+        if role:
+            settings["role"] = role
+        # A pooler reports its own id in the protocol's cancellation key.
+        self.is_pooled = pid != self.info.backend_pid
+        if self.is_pooled:
+            self.prepare_threshold = None
+            self.local_settings = self._format_settings("LOCAL", settings)
+            self.needs_begin = bool(role) or isolation != "read committed"
+            return
+        self._backend = f"{pid} {started_at}"
+        self._end_abandoned_backends()
+        if is_linux and self.info.server_version >= 140000:
+            # A long statement then ends when its client disconnects. Not all platforms support this.
+            settings["client_connection_check_interval"] = "2s"
+        self.execute(self._format_settings("SESSION", _SESSION_SETTINGS | settings).encode(), prepare=False)
+
+    def _format_settings(self, scope: str, settings: Mapping[str, str]) -> str:
+        return "; ".join(
+            f"SET {scope} {name} = {sql.Literal(value).as_string(self)}" for name, value in settings.items()
+        )
+
+    def _end_abandoned_backends(self) -> None:
+        backends = list(self._server.abandoned.copy())
+        if not backends:
+            return
+        # Some hosted servers do not allow this. Their own timeouts then end the backends.
+        with suppress(psycopg.errors.InsufficientPrivilege):
+            self.execute(_END_BACKENDS, (backends,), prepare=False)
+        for backend in backends:
+            with suppress(ValueError):
+                self._server.abandoned.remove(backend)
+
+    def close(self) -> None:
+        if not self.closed and self.pgconn.transaction_status != TransactionStatus.IDLE:
+            self._abandon()
+        super().close()
+
+    def _abandon(self) -> None:
+        """Close a connection whose backend may still be working."""
+        if self._backend is not None:
+            self._server.abandoned.append(self._backend)
+            self._backend = None
+        if self.closed:
+            return
+        is_running = self.pgconn.transaction_status == TransactionStatus.ACTIVE
+        if self.is_pooled and is_running and psycopg.capabilities.has_cancel_safe():
+            # Only the pooler knows the backend, and only while this client is connected.
+            with suppress(psycopg.Error):
+                self.cancel_safe(timeout=_POOLER_CANCEL_TIMEOUT_S)
+        # Reset the connection. After a normal close, the kernel would keep retransmitting the request.
+        with suppress(OSError), socket.socket(fileno=os.dup(self.pgconn.socket)) as duplicate:
+            duplicate.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        self.pgconn.finish()
+
+    def unescape(self, text: str) -> str:
+        """Return the original of text that the server has returned other than as a text column."""
+        return text if self._escaper is None else self._escaper.unescape(text)
+
+    def notifies(self, *, timeout: float | None = None, **options: Any) -> Generator[psycopg.Notify]:
+        if timeout and "eventlet" in sys.modules:
+            # psycopg does not yield to eventlet while it waits, so a listener would stop every other green thread.
+            wait_until_readable([self.fileno()], timeout)
+            timeout = 0
+        return super().notifies(timeout=timeout, **options)
+
+    def wait(self, gen: Any, *args: Any, **kwargs: Any) -> Any:
+        if kwargs.get("timeout") is not None:
+            # The caller is waiting for notifications and has its own timeout.
+            return super().wait(gen, *args, **kwargs)
+        try:
+            return super().wait(_with_timeout(gen, self.timeout_s), *args, **kwargs)
+        except psycopg.OperationalError as error:
+            if self.closed or isinstance(error, NoAnswerError):
+                self._abandon()
+            raise
+
+
+class AutocommitConnection(PostgresConnection):
+    """A connection on which each statement commits, unless it is inside `begin`."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._statement_names: dict[str, bytes] = {}
+
+    @contextmanager
+    def begin(self) -> Iterator[None]:
+        """Run the block in a transaction. After an exception, the caller must close the connection."""
+        super().execute(
+            f"BEGIN ISOLATION LEVEL READ COMMITTED; {self.local_settings}".encode(), prepare=False
+        )
+        try:
+            yield
+        except psycopg.Error:
+            # A pooler would discard a server connection that is left in a transaction.
+            with suppress(psycopg.Error):
+                self.rollback()
+            raise
+        self.commit()
+
+    def _must_begin(self) -> bool:
+        return self.needs_begin and self.pgconn.transaction_status == TransactionStatus.IDLE
+
+    def execute(self, *args: Any, **kwargs: Any) -> psycopg.Cursor[Any]:
+        if not self._must_begin():
+            return super().execute(*args, **kwargs)
+        with self.begin():
+            return super().execute(*args, **kwargs)
 
     def fetch_value(self, statement: str, *values: str | bytes) -> bytes:
         """Run and commit a frequent statement with the parameters $1, $2 and so on. Return its only value as text.
 
         This prepares the statement and calls libpq directly, which needs a fraction of a cursor's CPU time.
         """
-        if not self.needs_begin:
+        if not self._must_begin():
             return self._fetch_value(statement, values)
-        with self.transaction():
+        with self.begin():
             return self._fetch_value(statement, values)
 
     def _fetch_value(self, statement: str, values: tuple[str | bytes, ...]) -> bytes:
+        escaper = self._escaper
+        if escaper is not None:
+            values = tuple(escaper.escape(value) if isinstance(value, str) else value for value in values)
         formats = [Format.TEXT if isinstance(value, str) else Format.BINARY for value in values]
         encoded = [value.encode() if isinstance(value, str) else value for value in values]
         if self.is_pooled:
@@ -68,7 +276,8 @@ class AutocommitConnection(psycopg.Connection[Any]):
         else:
             name = self._statement_names.get(statement) or self._prepare_statement(statement)
             self.pgconn.send_query_prepared(name, encoded, param_formats=formats)
-        return self._wait_for_result().get_value(0, 0) or b""
+        reply = self._wait_for_result().get_value(0, 0) or b""
+        return reply if escaper is None else escaper.unescape(reply.decode()).encode()
 
     def _prepare_statement(self, statement: str) -> bytes:
         name = b"celeriac_%d" % len(self._statement_names)
@@ -84,52 +293,6 @@ class AutocommitConnection(psycopg.Connection[Any]):
             if result.status not in (ExecStatus.TUPLES_OK, ExecStatus.COMMAND_OK):
                 raise error_from_result(result)
         return results[0]
-
-    def notifies(self, *, timeout: float | None = None, **options: Any) -> Generator[psycopg.Notify]:
-        if timeout and "eventlet" in sys.modules:
-            # psycopg does not yield to eventlet while it waits, so a listener would stop every other green thread.
-            wait_until_readable([self.fileno()], timeout)
-            timeout = 0
-        return super().notifies(timeout=timeout, **options)
-
-    def wait(self, gen: Any, *args: Any, **kwargs: Any) -> Any:
-        if kwargs.get("timeout") is not None:
-            # The caller is waiting for notifications and has its own timeout.
-            return super().wait(gen, *args, **kwargs)
-        try:
-            return super().wait(_with_deadline(gen, time.monotonic() + self.timeout_s), *args, **kwargs)
-        except _NoAnswerError:
-            self.pgconn.finish()
-            raise psycopg.OperationalError(f"no answer within {self.timeout_s:.3g} s") from None
-
-
-def connect(url: PostgresUrl, connect_timeout_s: float, reply_timeout_s: float) -> AutocommitConnection:
-    """Open a connection. Raise psycopg's exceptions."""
-    arguments: dict[str, Any] = {
-        **_DEFAULTS,
-        "connect_timeout": math.ceil(connect_timeout_s),
-        **url.connect_arguments(),
-        "client_encoding": "utf8",
-    }
-    # Name resolution and TLS setup take process-wide locks, which a fork must not inherit.
-    with delay_forks():
-        session = AutocommitConnection.connect(**arguments, autocommit=True)
-    try:
-        session.timeout_s = reply_timeout_s
-        probe = "SELECT pg_backend_pid(), current_setting('transaction_isolation')"
-        ((pid, isolation),) = session.execute(probe, prepare=False).fetchall()
-        # A pooler reports its own id in the protocol's cancellation key.
-        session.is_pooled = pid != session.info.backend_pid
-        session.needs_begin = session.is_pooled and isolation != "read committed"
-        session.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
-        if session.is_pooled:
-            session.prepare_threshold = None
-        else:
-            session.execute(_SESSION_SETTINGS, prepare=False)
-    except BaseException:
-        session.close()
-        raise
-    return session
 
 
 def read_format_version(session: AutocommitConnection, url: PostgresUrl, format_table: str) -> int | None:
@@ -147,10 +310,10 @@ def create_tables(
     """Run the script that creates a store's tables, unless another process was first. Return their version."""
     session.timeout_s = max(session.timeout_s, _CREATION_TIMEOUT_S)
     # The schema has its own lock. Holding both at once could deadlock with a process of an earlier release.
-    with session.transaction():
+    with session.begin():
         session.execute("SET LOCAL lock_timeout = '60s'")
         create_schema(session.execute, url.schema)
-    with session.transaction():
+    with session.begin():
         session.execute("SET LOCAL lock_timeout = '60s'")
         session.execute(f"SELECT pg_advisory_xact_lock({lock})")
         if read_format_version(session, url, format_table) is None:
@@ -158,18 +321,51 @@ def create_tables(
         return read_format_version(session, url, format_table) or 0
 
 
-class _NoAnswerError(Exception):
-    pass
+def _connect_to_any_host(url: PostgresUrl, timeout_s: float) -> Any:
+    """Return a libpq connection. psycopg's own loop waits at least 2 s for each host, regardless of a deadline."""
+    parameters = {**LIBPQ_DEFAULTS, **url.connect_arguments(), "client_encoding": "utf8"}
+    parameters = conninfo.conninfo_to_dict("", **parameters)
+    if "connect_timeout" in parameters:
+        timeout_s = conninfo.timeout_from_conninfo(parameters)
+    attempts, failures = conninfo.conninfo_attempts(parameters), []
+    for index, attempt in enumerate(attempts):
+        # An unreachable host must leave time for the others.
+        share_s = min(timeout_s, time_left_s() / (len(attempts) - index))
+        try:
+            return _connect_to_host(conninfo.make_conninfo("", **attempt), share_s)
+        except psycopg.OperationalError as error:
+            failures.append(str(error))
+    raise psycopg.OperationalError("\n".join(reversed(failures)))
 
 
-def _with_deadline(steps: Generator[Any, Any, Any], deadline: float) -> Generator[Any, Any, Any]:
-    """Wrap psycopg's wait generator with a deadline. psycopg resumes it with 0 several times a second while idle."""
+def _connect_to_host(address: str, timeout_s: float) -> Any:
+    pgconn, ends_at = PGconn.connect_start(address.encode()), time.monotonic() + timeout_s
+    with ExitStack() as on_failure:
+        on_failure.callback(pgconn.finish)
+        status: int = PollingStatus.WRITING
+        while status != PollingStatus.OK:
+            if status == PollingStatus.FAILED or pgconn.status == ConnStatus.BAD:
+                reason = pgconn.error_message.decode(errors="replace").strip()
+                raise psycopg.OperationalError(f"connection failed: {reason}")
+            wait = wait_until_readable if status == PollingStatus.READING else wait_until_writable
+            if wait([pgconn.socket], _CONNECT_POLL_S):
+                status = pgconn.connect_poll()
+            elif time.monotonic() >= ends_at or not time_left_s():
+                raise psycopg.OperationalError("connection timeout expired")
+        pgconn.nonblocking = 1
+        on_failure.pop_all()
+    return pgconn
+
+
+def _with_timeout(steps: Generator[Any, Any, Any], timeout_s: float) -> Generator[Any, Any, Any]:
+    """Give psycopg's wait generator a timeout. psycopg resumes it with 0 several times a second while idle."""
+    started_at = time.monotonic()
     try:
         wanted = next(steps)
         while True:
             ready = yield wanted
-            if not ready and time.monotonic() > deadline:
-                raise _NoAnswerError
+            if not ready and ((waited_s := time.monotonic() - started_at) > timeout_s or not time_left_s()):
+                raise NoAnswerError(f"no answer within {min(waited_s, timeout_s):.3g} s")
             wanted = steps.send(ready)
     except StopIteration as done:
         return done.value

@@ -16,11 +16,15 @@ import psycopg
 
 from celeriac.plan.postgres import PostgresUrl
 from celeriac.polling import wait_until_readable
+from celeriac.stores.deadlines import time_left_s
 from celeriac.stores.forks import ProcessLocal, protect_inherited_from_gc, reset_after_fork, reset_if_forked
-from celeriac.stores.postgres_connection import AutocommitConnection, connect
+from celeriac.stores.postgres import CROWD_GROW_AFTER_S, should_open_connection
+from celeriac.stores.postgres_connection import AutocommitConnection, NoAnswerError
+from celeriac.stores.postgres_listener import NotificationListener
 
-#: How long a thread waits for a busy connection before it opens another, and how long that one then stays unused.
-_GROW_AFTER_S, _SPARE_IDLE_S = 0.02, 30.0
+#: How long a further connection stays unused before it is closed.
+_SPARE_IDLE_S = 30.0
+_LONGEST_WAIT_S = 0.125
 
 
 class PoolLimits(NamedTuple):
@@ -64,11 +68,13 @@ class ConnectionPool:
 
     Attributes:
         broker_schemas: The schemas that are known to contain the broker's tables.
+        listener: Receives this database's notifications, on a connection of its own.
     """
 
     def __init__(self, url: PostgresUrl) -> None:
         self._url = url
         self.broker_schemas: set[str | None] = set()
+        self.listener = NotificationListener(url)
         self._idle: deque[_ConnectionSlot] = deque()
         self._users: WeakSet[object] = WeakSet()
         self._reset_after_fork()
@@ -97,12 +103,17 @@ class ConnectionPool:
             # An idle connection is readable only if the server has closed it.
             if session is None or session.closed or wait_until_readable([session.fileno()], 0):
                 slot.close()
-                session = slot.session = connect(self._url, limits.connect_timeout_s, limits.reply_timeout_s)
+                session = slot.session = AutocommitConnection.open(
+                    self._url, limits.connect_timeout_s, limits.reply_timeout_s
+                )
             session.timeout_s = limits.reply_timeout_s
             yield session
-        except BaseException:
+        except BaseException as error:
             # A signal may have interrupted a statement, or the server may be a demoted primary.
             slot.close()
+            if isinstance(error, NoAnswerError):
+                # Whatever has silenced this connection has probably silenced the idle ones too.
+                self._close_idle()
             raise
         finally:
             self._release(slot)
@@ -112,7 +123,12 @@ class ConnectionPool:
         reset_if_forked()
         with self._lock:
             self._users.discard(user)
-            while self._idle and not self._users:
+            if not self._users:
+                self._close_idle()
+
+    def _close_idle(self) -> None:
+        with self._lock:
+            while self._idle:
                 self._idle.popleft().close()
 
     def _acquire(self, user: object, limits: PoolLimits) -> _ConnectionSlot:
@@ -122,17 +138,18 @@ class ConnectionPool:
                 return slot
             waiter, waiters = _Waiter(limits, Queue()), self._waiters[limits.store]
             waiters.append(waiter)
-        deadline, wait_s = time.monotonic() + limits.reply_timeout_s, _GROW_AFTER_S
+        started_at, wait_s = time.monotonic(), CROWD_GROW_AFTER_S
         try:
             while True:
                 with suppress(Empty):
                     return waiter.inbox.get(timeout=wait_s)
-                wait_s = min(wait_s * 2, 1.0)
+                wait_s, waited_s = min(wait_s * 2, _LONGEST_WAIT_S), time.monotonic() - started_at
                 with self._lock:
-                    if waiter.inbox.empty() and (slot := self._take(limits, has_waited=True)):
+                    may_grow = should_open_connection(waited_s, sum(map(len, self._waiters.values())))
+                    if waiter.inbox.empty() and (slot := self._take(limits, may_grow=may_grow)):
                         waiters.remove(waiter)
                         return slot
-                    if waiter.inbox.empty() and time.monotonic() > deadline:
+                    if waiter.inbox.empty() and (waited_s > limits.reply_timeout_s or not time_left_s()):
                         waiters.remove(waiter)
                         break
         except BaseException:
@@ -143,14 +160,14 @@ class ConnectionPool:
             raise
         raise psycopg.OperationalError("all connections of this process are busy")
 
-    def _take(self, limits: PoolLimits, *, has_waited: bool = False) -> _ConnectionSlot | None:
+    def _take(self, limits: PoolLimits, *, may_grow: bool = False) -> _ConnectionSlot | None:
         """Return an idle or a new slot, or None if the caller has to wait."""
         lent = self._lent[limits.store]
         if len(lent) >= limits.max_connections:
             return None
         if self._idle:
             slot = self._idle.pop()
-        elif has_waited or (limits.is_parallel and lent) or not any(self._lent.values()):
+        elif may_grow or (limits.is_parallel and lent) or not any(self._lent.values()):
             slot = _ConnectionSlot()
         else:
             return None

@@ -15,6 +15,7 @@ from weakref import WeakSet, WeakValueDictionary
 
 from sqlalchemy import URL, Connection, Dialect, Engine, QueuePool, create_engine, event, make_url
 from sqlalchemy.exc import ArgumentError, DBAPIError, OperationalError
+from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 from sqlalchemy.pool import Pool, PoolProxiedConnection
 
 from celeriac.errors import RecordsError
@@ -23,6 +24,7 @@ from celeriac.plan.brokers import capabilities_of, scheme_of
 from celeriac.plan.postgres import PostgresUrl, parse_url
 from celeriac.private_files import make_private_file, make_private_folder
 from celeriac.stores import SQL_SCHEMES, sqlite
+from celeriac.stores.deadlines import time_left_s
 from celeriac.stores.forks import (
     ProcessLocal,
     no_fork,
@@ -30,14 +32,21 @@ from celeriac.stores.forks import (
     reset_after_fork,
     reset_if_forked,
 )
-from celeriac.stores.postgres import READ_ONLY_STATE, TRANSIENT_STATES, create_schema
+from celeriac.stores.postgres import READ_ONLY_STATE, TRANSIENT_STATES, create_schema, should_open_connection
 
 if TYPE_CHECKING:
     from sqlite3 import Cursor
 
-CONNECT_TIMEOUT_S = 10
-#: How long a thread waits for a busy connection, or for the first one to open, before it opens another.
-_GROW_AFTER_S, _FIRST_CONNECTION_S, _BUSY_POLL_S = 0.03, 0.5, 0.001
+CONNECT_TIMEOUT_S = 5.0
+#: How long PostgreSQL may take to answer a statement, and the test of an idle connection before it is used.
+REPLY_TIMEOUT_S, PING_TIMEOUT_S = 10.0, 2.0
+#: The timeout of statements that may read or delete many rows, and that of a migration's statements.
+SLOW_TIMEOUT_S, _MIGRATION_TIMEOUT_S = 60.0, 3600.0
+#: Writers of the history take turns, so they wait longer for a lock than the broker's statements do.
+_LOCK_TIMEOUT = "15s"
+#: How long a thread waits for the first connection to open before it opens another.
+_FIRST_CONNECTION_S = 0.5
+_BUSY_POLL_S, _FULL_POLL_S = 0.001, 0.1
 _SURPLUS_KEPT_S = 30.0
 #: The execution option in which a PostgreSQL engine keeps its `PostgresUrl`.
 _URL_OPTION = "celeriac_url"
@@ -99,22 +108,39 @@ class WaitBeforeGrowingPool(ForkSafePool):
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
+        super().__init__(*args, **{**kwargs, "timeout": _FULL_POLL_S})
         self._has_connected = False
         self._needed_at = time.monotonic()
+        self._waiters: set[int] = set()
 
     def connect(self) -> PoolProxiedConnection:
         reset_if_forked()
+        started_at = time.monotonic()
         if self.replacement is None and self._are_all_connections_in_use():
-            deadline = time.monotonic() + (_GROW_AFTER_S if self._has_connected else _FIRST_CONNECTION_S)
+            self._wait_for_busy_connection(started_at)
+        while True:
+            try:
+                connection = super().connect()
+            except PoolTimeoutError:
+                if time.monotonic() - started_at > REPLY_TIMEOUT_S or not time_left_s():
+                    reason = TimeoutError("all connections of this process are busy")
+                    raise OperationalError(None, None, reason) from None
+            else:
+                self._has_connected = True
+                return connection
+
+    def _wait_for_busy_connection(self, started_at: float) -> None:
+        least_s = 0.0 if self._has_connected else _FIRST_CONNECTION_S
+        self._waiters.add(thread := threading.get_ident())
+        try:
             while self._are_all_connections_in_use():
-                if time.monotonic() >= deadline:
+                waited_s = time.monotonic() - started_at
+                if waited_s >= least_s and should_open_connection(waited_s, len(self._waiters)):
                     self._needed_at = time.monotonic()
-                    break
+                    return
                 time.sleep(_BUSY_POLL_S)
-        connection = super().connect()
-        self._has_connected = True
-        return connection
+        finally:
+            self._waiters.discard(thread)
 
     def has_surplus_idle_connections(self) -> bool:
         """Return whether several connections are open, all idle, and no caller has recently needed another."""
@@ -140,14 +166,36 @@ def reset_pool_after_fork(engine: Engine) -> None:
 
 
 @contextmanager
-def open_connection(engine: Engine) -> Iterator[Connection]:
-    """Yield a connection. On SQLite, forks by other threads wait until the block ends."""
+def open_connection(engine: Engine, timeout_s: float | None = None) -> Iterator[Connection]:
+    """Yield a connection. On SQLite, forks by other threads wait until the block ends.
+
+    Args:
+        engine: The engine.
+        timeout_s: How long PostgreSQL may take for each statement, instead of `REPLY_TIMEOUT_S`.
+    """
     if isinstance(engine.pool, WaitBeforeGrowingPool):
         reset_if_forked()
         if engine.pool.has_surplus_idle_connections():
             engine.dispose()
     with no_fork if engine.dialect.name == "sqlite" else nullcontext(), engine.connect() as connection:
+        if timeout_s is not None:
+            _set_reply_timeout(connection, timeout_s)
         yield connection
+
+
+def allow_slow_migration(connection: Connection) -> None:
+    """Lift PostgreSQL's timeouts for the current transaction, which changes tables or waits for another that does."""
+    if connection.dialect.name != "sqlite":
+        _set_reply_timeout(connection, _MIGRATION_TIMEOUT_S)
+        connection.exec_driver_sql(
+            "SET LOCAL lock_timeout = '10min'; SET LOCAL idle_in_transaction_session_timeout = '60s'"
+        )
+
+
+def _set_reply_timeout(connection: Connection, timeout_s: float) -> None:
+    if _URL_OPTION in connection.get_execution_options():
+        driver: Any = connection.connection.driver_connection
+        driver.timeout_s = timeout_s
 
 
 @contextmanager
@@ -260,35 +308,39 @@ def _create_postgres_engine(url: PostgresUrl) -> Engine:
             "records on Postgres need the driver psycopg, which is not installed.",
             fix=install_command("postgres"),
         )
+    from celeriac.stores.postgres_connection import PostgresConnection  # noqa: PLC0415 - needs psycopg
+
+    settings = {"lock_timeout": _LOCK_TIMEOUT} | ({"search_path": url.schema} if url.schema else {})
+
+    def connect() -> PostgresConnection:
+        driver = PostgresConnection.open(url, CONNECT_TIMEOUT_S, REPLY_TIMEOUT_S, settings)
+        driver.autocommit = False
+        return driver
+
     engine = create_engine(
         "postgresql+psycopg://",
-        pool_pre_ping=True,
+        creator=connect,
         poolclass=WaitBeforeGrowingPool,
+        pool_pre_ping=True,
+        use_native_hstore=False,
         execution_options={_URL_OPTION: url},
     )
-    defaults = {"connect_timeout": CONNECT_TIMEOUT_S, "fallback_application_name": "celeriac"}
-    search_path = f'search_path = "{url.schema}"'
 
-    @event.listens_for(engine, "do_connect")
-    def add_connection_parameters(
-        _dialect: object, _record: object, _args: object, parameters: dict[str, Any]
-    ) -> None:
-        parameters.update(defaults | url.connect_arguments())
+    @event.listens_for(engine, "checkin")
+    def prepare_for_ping(driver: PostgresConnection | None, *_: object) -> None:
+        if driver is not None:
+            driver.timeout_s = PING_TIMEOUT_S
 
-    @event.listens_for(engine, "connect")
-    def set_session_search_path(connection: Any, _record: object) -> None:
-        if not disable_prepared_statements_if_pooled(connection) and url.schema is not None:
-            connection.execute(f"SET {search_path}")
-            connection.commit()
+    @event.listens_for(engine, "checkout")
+    def prepare_for_statements(driver: PostgresConnection, *_: object) -> None:
+        driver.timeout_s = REPLY_TIMEOUT_S
 
-    def set_transaction_search_path(connection: Connection) -> None:
-        # Behind a pooler, a session setting would leak into the sessions of other clients.
+    @event.listens_for(engine, "begin")
+    def apply_local_settings(connection: Connection) -> None:
         driver: Any = connection.connection.driver_connection
-        if driver.prepare_threshold is None:
-            connection.exec_driver_sql(f"SET LOCAL {search_path}")
+        if driver.local_settings:
+            connection.exec_driver_sql(driver.local_settings.replace("%", "%%"))
 
-    if url.schema is not None:
-        event.listen(engine, "begin", set_transaction_search_path)
     reset_after_fork(engine, reset_pool_after_fork)
     return engine
 
@@ -304,23 +356,3 @@ def create_missing_schema(connection: Connection) -> None:
     url: PostgresUrl | None = connection.engine.get_execution_options().get(_URL_OPTION)
     if url is not None:
         create_schema(connection.exec_driver_sql, url.schema)
-
-
-def disable_prepared_statements_if_pooled(connection: Any) -> bool:
-    """Detect a pooler such as PgBouncer on a new psycopg connection, and disable prepared statements if there is one.
-
-    Behind a pooler each transaction may use a different server session, so callers must not rely on LISTEN or on
-    session settings.
-
-    Returns:
-        Whether there is a pooler.
-    """
-    is_autocommit = connection.autocommit
-    connection.autocommit = True
-    (session,) = connection.execute("SELECT pg_backend_pid()", prepare=False).fetchone()
-    connection.autocommit = is_autocommit
-    # A pooler reports its own id in the protocol's cancellation key.
-    is_pooled: bool = session != connection.info.backend_pid
-    if is_pooled:
-        connection.prepare_threshold = None
-    return is_pooled

@@ -33,7 +33,7 @@ from celeriac.publish.outbox.table import outbox_table
 from celeriac.schedule.sending import SchedulePublisher
 from celeriac.schedule.slots import DeclaredSchedule
 from celeriac.security.encryption import new_key
-from celeriac.stores import deadlines, postgres_pool
+from celeriac.stores import deadlines, postgres_connection, postgres_pool
 from celeriac.stores import redis as redis_store
 from celeriac.stores import sql as sql_store
 from celeriac.stores.forks import ProcessLocal
@@ -69,6 +69,7 @@ def install() -> None:
         importlib.import_module(name)
     # These timeouts run in real time, so a stall of the machine would be a fault that no scenario has planned.
     redis_store.CONNECT_TIMEOUT_S = redis_store.ANSWER_TIMEOUT_S = sql_store.CONNECT_TIMEOUT_S = 120
+    postgres_connection.TRANSACTION_SETTINGS["idle_in_transaction_session_timeout"] = "0"
     tables._SET_TIMEOUTS = "SET LOCAL lock_timeout = '20s'"
 
     def attribute(owner: Any, name: str, create: Callable[[], Any] = lambda: None) -> ProcessVariable:

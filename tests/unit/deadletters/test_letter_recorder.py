@@ -108,13 +108,18 @@ def test_message_that_is_not_a_dead_letter_is_recorded_too(bench):
     assert sorted(letter.body for letter in bench.all()) == [b"x", b"x", b"{", b"\xff\xfe"]
 
 
-def test_a_letter_that_the_database_refuses_is_kept_bare_and_does_not_hold_up_the_others(bench, monkeypatch):
+@pytest.mark.parametrize(
+    "error", [RecordsError("RECORD-008", "the records failed: a value"), KeyError("any")]
+)
+def test_a_letter_that_the_database_refuses_is_kept_bare_and_does_not_hold_up_the_others(
+    bench, monkeypatch, error
+):
     ids = dead(bench, 3)
     insert = bench.records.insert_letters
 
     def refuse_one(batch):
         if any(letter.id == ids[1] and letter.task for letter in batch):
-            raise RecordsError("RECORD-008", "the records failed: a value")
+            raise error
         return insert(batch)
 
     monkeypatch.setattr(bench.records, "insert_letters", refuse_one)

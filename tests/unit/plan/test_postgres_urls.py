@@ -44,6 +44,8 @@ def test_coordination_stays_on_the_broker_if_the_records_are_in_a_file():
         ("postgresql:///shop?host=a:1&host=b:2", {"dbname": "shop", "host": "a,b", "port": "1,2", **PRIMARY}),
         ("postgresql:///shop?host=/run/postgresql", {"dbname": "shop", "host": "/run/postgresql"}),
         ("postgresql://", {}),
+        ("postgresql://?password=a+b%2Bc%20d=&ssl=true&", {"password": "a+b+c d=", "sslmode": "require"}),
+        ("postgresql://?options=-c+TimeZone%3DUTC+3+-c+jit%3Doff", {"options": "-c TimeZone=UTC+3 -c jit=off"}),
     ],
 )  # fmt: skip
 def test_url_becomes_connection_parameters(url, parameters):
@@ -60,6 +62,7 @@ def test_url_becomes_connection_parameters(url, parameters):
         ("postgresql://h/shop?schema=pg_jobs", "schema"),
         ("postgresql://h/shop?shema=jobs", 'write "schema"'),
         ("postgresql://h/shop?sslmode=yes", "verify-full"),
+        ("postgresql://h/shop?ssl=false", "write sslmode="),
         ("postgresql://h/shop?sslmode", "without a value"),
         ("postgresql://a/shop;postgresql://b/shop", "host1,host2"),
         ("django://u:hunter2secret@h/shop", "django://ALIAS"),

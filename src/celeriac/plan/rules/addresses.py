@@ -230,6 +230,8 @@ def _find_postgres_url_problem(url: str, *, is_broker: bool) -> tuple[str, str] 
         )
         return str(error), f"write {address}, optionally followed by ?schema=name"
     unknown = next((name for name in options if name not in _LIBPQ_PARAMETERS), None)
+    if unknown == "ssl":
+        return 'a value of "ssl" other than "true"', f"write sslmode= and one of {', '.join(_SSL_MODES)}"
     if is_broker and unknown is not None:
         return f'the unknown parameter "{truncate_text(unknown)}"', spelling_suggestion_or_fix(
             unknown,

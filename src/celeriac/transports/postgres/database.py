@@ -115,11 +115,7 @@ class BrokerDatabase:
         # Only function calls are prepared. The cached plan of any other statement could date from an empty table.
         is_call = statement.startswith("SELECT * FROM {schema}.") and not session.is_pooled
         query: Any = statement.replace("{schema}", f'"{self.url.schema}"')
-        if session.needs_begin:
-            with session.transaction():
-                cursor = session.execute(query, values, prepare=is_call, binary=True)
-        else:
-            cursor = session.execute(query, values, prepare=is_call, binary=True)
+        cursor = session.execute(query, values, prepare=is_call, binary=True)
         return cursor.fetchall() if cursor.rownumber is not None else []
 
     def _find_or_create_tables(self, session: AutocommitConnection, *, create: bool) -> bool:

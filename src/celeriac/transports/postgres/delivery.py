@@ -7,16 +7,36 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from celeriac.errors import BrokerError
 from celeriac.transports import delivery
 from celeriac.transports.delivery import BATCH_MAX
 from celeriac.transports.message_rows import StoredMessageRow, row_to_kombu_payload
 from celeriac.transports.postgres.database import SLOW_TIMEOUT_S
 from celeriac.transports.postgres.lease import random_bigint
 from celeriac.transports.postgres.pacing import FetchSchedule
-from celeriac.transports.postgres.rows import UnackedMessageRef, message_ids_by_claim, to_json, to_stored_row
+from celeriac.transports.postgres.restoring import move_restored_messages_to_front
+from celeriac.transports.postgres.rows import (
+    IS_EARLY,
+    UnackedMessageRef,
+    message_ids_by_claim,
+    to_json,
+    to_stored_row,
+)
+from celeriac.transports.postgres.schema import NOW
 from celeriac.wire import REVOKED
 
 _CURSORS_KEPT = 100
+#: A fetch makes 1,000 due messages of a queue ready. The rest follow in batches, for up to this long after each fetch.
+_DUE_BATCH_SIZE, _DUE_BACKLOG_S = 5000, 1.0
+_MAKE_DUE_READY = f"""
+WITH ready AS (
+    UPDATE {{schema}}.celeriac_messages SET due = NULL, txid = DEFAULT, lane = priority * 3 + 1 WHERE id = ANY(ARRAY(
+        SELECT id FROM {{schema}}.celeriac_messages WHERE queue = %s AND due BETWEEN %s AND (SELECT {NOW})
+        ORDER BY due LIMIT {_DUE_BATCH_SIZE} FOR UPDATE SKIP LOCKED
+    )) RETURNING id
+)
+SELECT count(*) FROM ready
+"""
 
 
 class FetchedMessage(NamedTuple):
@@ -55,6 +75,8 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         super().__init__(*args)
         self._cursors: dict[frozenset[str], _FetchCursor] = {}
         self.schedule = FetchSchedule()
+        # It grows with the duration of rescans, so that a fetch on a silent connection does not get the longest one.
+        self._rescan_timeout_s = 0.0
 
     def payload_if_deliverable(self, item: FetchedMessage) -> dict[str, Any] | None:
         transport, (held, stored) = self._channel.connection, item
@@ -67,8 +89,12 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             return None
         if held.claim and (stored.redelivered or transport.letters_after <= 1):
             self._channel.needing_start_mark.add(held)
+        is_early = payload.pop(IS_EARLY, False)
         if transport.takes_early:
             payload["properties"]["delivery_info"]["sent_as"] = f"{stored.id}.{stored.sent}"
+        elif payload["headers"].get("eta") and not is_early:
+            # The server has timed the delay, so the worker must not compare the `eta` with its own clock.
+            payload["properties"]["delivery_info"]["due_in_s"] = 0.0
         return payload
 
     def _queue_of_message(self, item: FetchedMessage) -> str:
@@ -137,6 +163,8 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         started_at = time.monotonic()
         rescans_ready = started_at >= cursor.ready_rescan.next_at
         rescans_delayed = started_at >= cursor.delayed_rescan.next_at and not rescans_ready
+        if rescans_ready:
+            move_restored_messages_to_front(channel.database)
         request = {
             "consumer": lease.consumer,
             "claim": claim,
@@ -157,13 +185,16 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             *rows, (*_, summary) = channel.database.execute_creating_tables(
                 "SELECT * FROM {schema}.celeriac_fetch(%s)",
                 (to_json(request),),
-                timeout_s=SLOW_TIMEOUT_S if rescans_ready else 0.0,
+                timeout_s=self._rescan_timeout_s if rescans_ready else 0.0,
             )
         except BaseException:
             lease.requeue_unconfirmed_claim(claim)
             channel.qos.rebuffer_acks(acked)
             channel.qos.has_unconfirmed_acks |= bool(acked)
             raise
+        finally:
+            if rescans_ready:
+                self._rescan_timeout_s = min(3 * (time.monotonic() - started_at), SLOW_TIMEOUT_S)
         channel.qos.log_acks_refused_by_broker(len(acked) - summary["removed"])
         if rescans_ready:
             cursor.ready_rescan.schedule_next_rescan(started_at)
@@ -173,6 +204,8 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         self._cursors[frozenset(queues)] = cursor
         if summary["due_in_s"] is not None:
             self.schedule.record_due_message(time.monotonic(), summary["due_in_s"])
+            if summary["due_in_s"] <= 0:
+                self._make_due_backlog_ready(queues, summary["due_from"])
         if not rows and not summary["is_leased"]:
             lease.renew()
         fetched = [
@@ -180,3 +213,16 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             for row in rows
         ]
         return channel.queue_order.sort_into_delivery_order(fetched, self._queue_of_message, lambda _: 0)
+
+    def _make_due_backlog_ready(self, queues: Sequence[str], due_from: float) -> None:
+        """Make all due messages ready, so that an urgent one does not wait for those that became due before it."""
+        ends_at, remaining = time.monotonic() + _DUE_BACKLOG_S, list(queues)
+        # The caller has claimed messages to deliver. The next fetch continues this, and reports a failure.
+        with suppress(BrokerError):
+            while remaining and time.monotonic() < ends_at:
+                queue = remaining.pop(0)
+                ((count,),) = self._channel.database.execute_creating_tables(
+                    _MAKE_DUE_READY, (queue, due_from)
+                )
+                if count == _DUE_BATCH_SIZE:
+                    remaining.append(queue)

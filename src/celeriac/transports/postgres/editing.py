@@ -8,6 +8,7 @@ from typing import Any
 from celeriac.transports.postgres.database import SLOW_TIMEOUT_S
 from celeriac.transports.postgres.queues import PublishingChannel
 from celeriac.transports.postgres.rows import (
+    IS_EARLY,
     STORED_ROW_COLUMNS,
     deferral_reason_and_send_time,
     encode_body,
@@ -15,11 +16,12 @@ from celeriac.transports.postgres.rows import (
     to_postgres_array_literal,
     to_stored_row,
 )
-from celeriac.transports.postgres.schema import NOW
+from celeriac.transports.postgres.schema import NOW, clock_offset_sql
 from celeriac.transports.sql import Waiting
 from celeriac.wire import MessageFilter, RewrittenMessage, add_revoked_header, rewrite_envelope
 
 _WAITING = {"delayed": "due IS NOT NULL", "ready": "due IS NULL", "all": "true"}
+_CLOCK_OFFSET = clock_offset_sql("%(now)s")
 _MESSAGES = (
     f"SELECT {STORED_ROW_COLUMNS} FROM {{schema}}.celeriac_messages AS m JOIN "
     f"{{schema}}.celeriac_payloads AS p USING (id)"
@@ -29,7 +31,8 @@ _WITHDRAW = f"""
 WITH changes AS (
     SELECT * FROM unnest(%(ids)s::bigint[], %(envelopes)b::bytea[]) AS c (id, envelope)
 ), hidden AS (
-    UPDATE {{schema}}.celeriac_messages SET due = greatest(%(until)s, {NOW}), deferred_by = NULL
+    UPDATE {{schema}}.celeriac_messages SET due = greatest(%(until)s + {_CLOCK_OFFSET}, {NOW}),
+        deferred_by = NULL
     WHERE id = ANY(%(ids)s::bigint[]) AND owner IS NULL RETURNING id
 )
 UPDATE {{schema}}.celeriac_payloads AS p SET envelope = c.envelope FROM changes AS c
@@ -44,9 +47,22 @@ WITH delayed AS (
     WHERE id = (SELECT id FROM delayed) AND envelope = %(old_envelope)s AND body IS NOT DISTINCT FROM %(old_body)s
     RETURNING id, length(envelope) + coalesce(length(body), 0) AS size
 )
-UPDATE {{schema}}.celeriac_messages AS m SET due = greatest(%(due)s, {NOW}), task = %(task)s, size = changed.size,
-    deferred_by = %(deferred_by)s, first_sent = %(first_sent)s
+UPDATE {{schema}}.celeriac_messages AS m SET due = greatest(%(due)s + {_CLOCK_OFFSET}, {NOW}),
+    task = %(task)s, size = changed.size, deferred_by = %(deferred_by)s, first_sent = %(first_sent)s
 FROM changed WHERE m.id = changed.id RETURNING m.id
+"""
+#: The key is added to the envelope, so that a worker that receives such a message still waits for its `eta`.
+_MAKE_READY_EARLY = f"""
+WITH ready AS (
+    UPDATE {{schema}}.celeriac_messages SET due = NULL, txid = DEFAULT WHERE id = ANY(ARRAY(
+        SELECT id FROM {{schema}}.celeriac_messages WHERE queue = %s AND due IS NOT NULL
+        ORDER BY due LIMIT %s FOR UPDATE SKIP LOCKED
+    )) RETURNING id
+), marked AS (
+    UPDATE {{schema}}.celeriac_payloads SET envelope = '{{"{IS_EARLY}":true,'::bytea || substr(envelope, 2)
+    WHERE id = ANY(ARRAY(SELECT id FROM ready)) AND substr(envelope, 1, 2) = '{{"'::bytea
+)
+SELECT id FROM ready
 """
 
 
@@ -75,6 +91,7 @@ class MessageEditingChannel(PublishingChannel):
             "ids": to_postgres_array_literal(message.celeriac_stored.id for message in messages),
             "envelopes": [add_revoked_header(message.celeriac_stored.envelope) for message in messages],
             "until": until,
+            "now": self.connection.clock.wall(),
         }
         hidden = {number for (number,) in self.database.execute_creating_tables(_WITHDRAW, values)}
         return [message for message in messages if message.celeriac_stored.id in hidden]
@@ -105,14 +122,7 @@ class MessageEditingChannel(PublishingChannel):
 
     def make_delayed_messages_ready(self, queue: str, at_most: int) -> int:
         """Make delayed messages ready before they are due, and return their number."""
-        return len(
-            self.database.execute_if_tables_exist(
-                "UPDATE {schema}.celeriac_messages SET due = NULL, txid = DEFAULT WHERE id = ANY(ARRAY("
-                " SELECT id FROM {schema}.celeriac_messages WHERE queue = %s AND due IS NOT NULL"
-                " ORDER BY due LIMIT %s FOR UPDATE SKIP LOCKED)) RETURNING id",
-                (queue, at_most),
-            )
-        )
+        return len(self.database.execute_if_tables_exist(_MAKE_READY_EARLY, (queue, at_most)))
 
     def find_delayed_task_message(self, queues: Sequence[str], task_id: str) -> Any:
         """Return the delayed message of a task, or None if these queues have none."""
@@ -135,6 +145,7 @@ class MessageEditingChannel(PublishingChannel):
             "body": new.body,
             "task": escape_text_for_postgres(new.headers["task"]),
             "due": new.due_at,
+            "now": self.connection.clock.wall(),
             "deferred_by": deferred_by,
             "first_sent": first_sent,
         }

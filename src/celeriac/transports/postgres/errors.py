@@ -8,6 +8,7 @@ from celeriac.errors import BrokerError, BrokerUnavailable
 from celeriac.origin import install_command
 from celeriac.plan.postgres import PostgresUrl, parse_broker_url
 from celeriac.redaction import redacted, redacted_url
+from celeriac.stores.postgres import is_out_of_connections
 
 if importlib.util.find_spec("psycopg") is None:
     raise BrokerError(
@@ -17,8 +18,7 @@ if importlib.util.find_spec("psycopg") is None:
         fix=install_command("postgres"),
     )
 
-#: A failed connection attempt has no SQLSTATE, so these are recognized by the text of PostgreSQL or PgBouncer.
-_EXHAUSTED = ("too many clients", "too many connections", "connection slots", "no more connections")
+#: A failed connection attempt has no SQLSTATE, so this is recognized by its text.
 _READ_ONLY = ("session is read-only", "hot standby mode")
 #: The SQLSTATE classes of invalid and oversized values.
 _INVALID_DATA = ("22", "54")
@@ -55,7 +55,7 @@ def _classify_psycopg_error(error: Exception, url: PostgresUrl) -> BrokerError:
         return missing_privilege_error(reason, url)
     if state == "25006" or (not state and any(phrase in text for phrase in _READ_ONLY)):
         return read_only_error(reason, url)
-    if state == "53300" or (not state and any(phrase in text for phrase in _EXHAUSTED)):
+    if is_out_of_connections(error):
         return BrokerUnavailable(
             "BROKER-654",
             f"PostgreSQL has no free connection: {reason}.",

@@ -101,7 +101,7 @@ class Lease(lease.Lease):
     def register_queue(self, queue: str) -> None:
         with self._state_lock:
             self._queues[queue] = None
-            self._transport.notifier.subscribe(self._wake_channels_for_queue, self._database.options)
+            self._transport.notifier.subscribe(self._wake_channels_for_queue)
             self._save_consumed_queue_names()
 
     def unregister_queue(self, queue: str) -> None:
@@ -166,7 +166,7 @@ class Lease(lease.Lease):
             self._renewed_at, self._should_sweep = requested_at, reply["sweeps"]
             was_failing, self.is_failing = self.is_failing, False
             if was_failing and self._queues:
-                self._transport.notifier.subscribe(self._wake_channels_for_queue, self._database.options)
+                self._transport.notifier.subscribe(self._wake_channels_for_queue)
             if was_failing or reply["lease_s"] is None:
                 self._wake_channels_for_queue(None)
 

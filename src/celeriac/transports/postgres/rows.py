@@ -16,6 +16,8 @@ from celeriac.transports.payload import Body
 
 #: The property under which a message remembers an unconfirmed send, as on Redis.
 ATTEMPT = "celeriac-attempt"
+#: The envelope key of a delayed message that was made ready before it was due.
+IS_EARLY = "celeriac-early"
 #: The columns that `to_stored_row` reads, from `celeriac_messages AS m` and `celeriac_payloads AS p`.
 STORED_ROW_COLUMNS = (
     "m.id, m.queue, m.priority, m.deliveries, m.redelivered, m.sent, m.task_id, m.task, "

@@ -33,6 +33,18 @@ _FUNCTION = (
 )
 
 
+def clock_offset_sql(host_time: str) -> str:
+    """Return the SQL for what must be added to a host's times, given the SQL for that host's current time.
+
+    A delay then lasts as long as the host meant it to, whatever its clock says. Half a second is treated as latency,
+    so that tasks with the same `eta` have the same due time.
+    """
+    return (
+        f"(SELECT CASE WHEN abs(offset_s) > 0.5 THEN offset_s ELSE 0 END"
+        f" FROM (SELECT {NOW} - CAST({host_time} AS float8) AS offset_s) AS clock)"
+    )
+
+
 def schema_sql(url: PostgresUrl) -> str:
     """Return the statements that create the broker's tables and functions in an existing schema."""
     template = files(__package__).joinpath("schema.sql").read_text(encoding="utf-8")
@@ -55,12 +67,14 @@ def build_message_insert_statement(
 
     The statement locks no existing row and sends no notification. It ignores idempotency keys and length limits.
     """
-    columns, envelope, body = encode_message_columns_and_content(message, queue, SYSTEM.wall())
+    now = SYSTEM.wall()
+    columns, envelope, body = encode_message_columns_and_content(message, queue, now)
     statement = f"""
         WITH message AS (
             INSERT INTO "{schema}".celeriac_messages (queue, priority, lane, size, due, expires, task_id, task)
             VALUES (
-                %(queue)s, %(priority)s, %(lane)s, %(size)s, %(due)s, {NOW} + %(ttl_s)s, %(task_id)s, %(task)s
+                %(queue)s, %(priority)s, %(lane)s, %(size)s, %(due)s + {clock_offset_sql("%(now)s")},
+                {NOW} + %(ttl_s)s, %(task_id)s, %(task)s
             ) RETURNING id
         )
         INSERT INTO "{schema}".celeriac_payloads
@@ -69,6 +83,7 @@ def build_message_insert_statement(
     names = ("queue", "priority", "due", "ttl_s", "task_id", "task", "is_text")
     return statement, {
         **{name: getattr(columns, name) for name in names},
+        "now": now,
         "lane": columns.priority * 3,
         "size": len(envelope) + len(body or b""),
         "envelope": envelope,

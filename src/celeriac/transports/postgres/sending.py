@@ -17,6 +17,7 @@ from celeriac.transports.postgres.rows import (
     hash_to_uuid,
     to_json,
 )
+from celeriac.transports.postgres.schema import clock_offset_sql
 from celeriac.transports.sending import (
     BlockingQueueFull,
     OutgoingMessage,
@@ -33,6 +34,21 @@ if TYPE_CHECKING:
 _UNCOUNTED_SHARE, _UNCOUNTED_S = 0.01, 1.0
 #: How long a count's position is used to start the next count.
 _POSITION_KEPT_S = 60.0
+
+_SEND = "SELECT {schema}.celeriac_send($1, $2)"
+#: Converts the due times of the request from the sender's clock to the server's.
+_SEND_DELAYED = f"""
+SELECT {{schema}}.celeriac_send(jsonb_set($1::jsonb, ARRAY['messages'], (
+    SELECT jsonb_agg(
+        item || jsonb_build_object('due', (item->>'due')::float8 + {clock_offset_sql("$1::jsonb->>'now'")})
+        ORDER BY number
+    )
+    FROM jsonb_array_elements($1::jsonb->'messages') WITH ORDINALITY AS messages (item, number)
+)), $2)
+"""
+#: A retry that finds its receipt writes nothing, so it would be confirmed before a synchronous standby has the first
+#: attempt. Writing an expired receipt makes it wait.
+_WAIT_FOR_STANDBY = "WITH filler AS (INSERT INTO {schema}.celeriac_receipts VALUES (gen_random_uuid(), 0)) "
 
 #: The queues of a message, each with its TTL. A reply must expire even if its queue is deleted during the send.
 Route = dict[str, float | None]
@@ -117,14 +133,21 @@ class MessageWriter:
                 content += (envelope, body or b"")
                 if queue in bounds and bounds[queue].get("max_length") and message.is_subject_to_max_length:
                     adds[queue] += 1
-        request: dict[str, Any] = {"receipt": receipt, "confirmed": self._confirmed, "messages": messages}
+        request: dict[str, Any] = {
+            "receipt": receipt,
+            "confirmed": self._confirmed,
+            "messages": messages,
+            "now": now,
+        }
         if limits := self._queue_length_limits_to_check(adds):
             request["limits"] = limits
         if not any(message.is_persistent for message in outgoing):
             request["transient"] = True
+        is_delayed = any(columns.due is not None for columns in messages)
+        statement = (_WAIT_FOR_STANDBY if earlier else "") + (_SEND_DELAYED if is_delayed else _SEND)
         try:
             encoded_reply = self._transport.database.fetch_value_creating_tables(
-                "SELECT {schema}.celeriac_send($1, $2)", to_json(request), b"".join(content)
+                statement, to_json(request), b"".join(content)
             )
         except BaseException:
             for message in outgoing:
