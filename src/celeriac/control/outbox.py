@@ -87,11 +87,11 @@ def flush_outbox(plan: Plan, app: Celery, *, aside: bool = False) -> int:
 
 
 def _flush_table(outbox: Outbox, app: Celery) -> int:
-    from celeriac.publish.outbox.relay import drain_outbox  # noqa: PLC0415
+    from celeriac.publish.outbox.relay import drain_outbox_completely  # noqa: PLC0415
     from celeriac.publish.outbox.store import OutboxLocked  # noqa: PLC0415
 
     try:
-        sent, _ = drain_outbox(outbox, make_stored_message_sender(app))
+        sent = drain_outbox_completely(outbox, make_stored_message_sender(app))
     except OutboxLocked as busy:
         raise CommandError(
             "UP-043",

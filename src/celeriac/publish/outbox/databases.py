@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import sqlite3
 from collections.abc import Callable
 from pathlib import Path
@@ -14,7 +15,8 @@ from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.plan.postgres import parse_url
 from celeriac.stores.forks import reset_after_fork
-from celeriac.stores.sql import ForkSafePool, open_engine, reset_pool_after_fork
+from celeriac.stores.postgres import LIBPQ_DEFAULTS
+from celeriac.stores.sql import CONNECT_TIMEOUT_S, ForkSafePool, open_engine, reset_pool_after_fork
 
 #: The prefix of a URL that specifies a Django database by its alias.
 DJANGO = "django://"
@@ -97,9 +99,28 @@ def _open_django_database(alias: str) -> OutboxDatabase:
         return _open_sqlite_file(Path(wrapper.settings_dict["NAME"]).absolute(), connect)
     if wrapper.vendor != "postgresql":
         raise unsupported_database_error(wrapper.vendor, f'settings.DATABASES["{alias}"]')
-    driver = "psycopg" if wrapper.Database.__name__ == "psycopg" else "psycopg2"
+    if importlib.util.find_spec("psycopg") is not None:
+        return OutboxDatabase(open_engine(DJANGO + alias, Path()), None)
     engine = create_engine(
-        f"postgresql+{driver}://", creator=connect, poolclass=ForkSafePool, pool_pre_ping=True
+        "postgresql+psycopg2://",
+        creator=lambda: _connect_with_psycopg2(wrapper),
+        poolclass=ForkSafePool,
+        pool_pre_ping=True,
+        isolation_level="READ COMMITTED",
     )
     reset_after_fork(engine, reset_pool_after_fork)
     return OutboxDatabase(engine, None)
+
+
+def _connect_with_psycopg2(wrapper: Any) -> Any:
+    """Connect as Django does. psycopg2 has no reply timeout, so only the kernel notices a dead connection."""
+    parameters = {
+        **LIBPQ_DEFAULTS,
+        "connect_timeout": int(CONNECT_TIMEOUT_S),
+        **wrapper.get_connection_params(),
+    }
+    connection = wrapper.Database.connect(**parameters)
+    if role := wrapper.settings_dict["OPTIONS"].get("assume_role"):
+        with connection, connection.cursor() as cursor:
+            cursor.execute("SET ROLE %s", [role])
+    return connection

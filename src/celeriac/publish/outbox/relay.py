@@ -20,6 +20,7 @@ from celeriac.publish.draining import (
     make_stored_message_sender,
     publish_and_delete_records,
 )
+from celeriac.publish.outbox.claims import CLAIM_S
 from celeriac.publish.outbox.databases import outbox_not_configured_error
 from celeriac.publish.outbox.destination import OutboxTableLocator
 from celeriac.publish.outbox.direct import DirectBrokerInserter
@@ -66,6 +67,24 @@ def drain_outbox(outbox: Outbox, send: StoredMessageSender) -> tuple[int, bool]:
             if not published:
                 raise
             return published, True
+
+
+def drain_outbox_completely(outbox: Outbox, send: StoredMessageSender) -> int:
+    """Publish like `drain_outbox`, also the rows that a process had claimed when it died. Return the number of tasks.
+
+    Raises:
+        OutboxLocked: If another process keeps rows for longer than a claim lasts without renewal.
+    """
+    gives_up_at = time.monotonic() + 2 * CLAIM_S
+    published, claimed = 0, outbox.last_claimed_row()
+    while True:
+        published += drain_outbox(outbox, send)[0]
+        if claimed is None:
+            return published
+        if time.monotonic() > gives_up_at:
+            raise OutboxLocked
+        time.sleep(_MAX_POLL_S)
+        claimed = outbox.last_claimed_row(claimed)
 
 
 class RelayWakeup:

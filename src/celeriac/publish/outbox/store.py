@@ -4,30 +4,39 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from sqlalchemy import Connection, Select, Table, delete, func, inspect, select, update
+from sqlalchemy import Connection, Executable, Select, Table, delete, func, inspect, select, update
 from sqlalchemy.exc import DBAPIError
 
 from celeriac.errors import SendingError
 from celeriac.events import emit
 from celeriac.plan import Plan
 from celeriac.publish.outbox import table
+from celeriac.publish.outbox.claims import RowClaims, quarantine_error
 from celeriac.publish.outbox.databases import open_outbox_database, schema_of_auto_created_table
 from celeriac.publish.outbox.table import TABLE, DatabaseInfo, SchemaTablesAndPrivileges
 from celeriac.publish.spool import SpoolRecord
 from celeriac.stores.locks import hold_file_lock
-from celeriac.stores.sql import close_engine, create_missing_schema, open_connection, outage_reason
+from celeriac.stores.sql import (
+    close_engine,
+    create_missing_schema,
+    is_transient_database_error,
+    open_connection,
+    outage_reason,
+)
 
 #: The advisory lock that is held while the managed table is created ("CelO" in ASCII).
 _CREATION_LOCK = 0x43656C4F
+_CLAIM_POLL_S = 0.05
 
 
 class OutboxLocked(Exception):
-    """Another process is publishing from this SQLite file."""
+    """Another process is publishing these rows."""
 
 
 class OutboxStats(NamedTuple):
@@ -56,7 +65,10 @@ class Outbox:
         schema = schema_of_auto_created_table(self.at)
         self._table = TABLE if schema is None else table.define_auto_created_outbox_table(schema)
         self._is_table_expected = schema is None
-        self._locking_connection: Connection | None = None
+        self._error = quarantine_error(self._table)
+        self._claims = RowClaims(self._table, self._open_connection)
+        #: Applies a change to the rows that are currently locked.
+        self._change_locked_rows: Callable[[Executable], None] | None = None
 
     def close(self) -> None:
         """Close the connections. The next call opens a new one."""
@@ -64,7 +76,7 @@ class Outbox:
 
     @contextmanager
     def lock_pending_rows(self, after: int, limit: int) -> Iterator[list[SpoolRecord]]:
-        """Lock pending rows in id order until the block ends or the process dies.
+        """Lock pending rows in id order until the block ends, or shortly after the process dies.
 
         Args:
             after: The last id seen, initially 0.
@@ -76,27 +88,31 @@ class Outbox:
         if not self._has_table():
             yield []
             return
-        query = (
-            select(self._table.c.id, self._table.c.written_at, self._table.c.task, self._table.c.payload)
-            .where(self._table.c.id > after, self._table.c.trouble.is_(None))
-            .order_by(self._table.c.id)
-            .limit(limit)
-        )
-        with self._lock_sqlite_file(), self._open_connection() as connection:
-            if self._file is None:
-                query = query.with_for_update(skip_locked=True)
+        columns = self._table.c
+        query = select(columns.id, columns.written_at, columns.task, columns.payload)
+        query = query.where(columns.id > after).order_by(columns.id).limit(limit)
+        if self._file is not None:
+            with self._lock_sqlite_rows(self._file, query.where(columns.trouble.is_(None))) as records:
+                yield records
+            return
+        query = query.where(self._claims.is_claimable).with_for_update(skip_locked=True)
+        with self._open_connection() as connection:
             rows = connection.execute(query).all()
-            self._locking_connection = connection
-            try:
-                yield [
-                    SpoolRecord(row.id, row.written_at, int(row.task is not None), row.payload)
-                    for row in rows
-                ]
-            finally:
-                self._locking_connection = None
-                # Commit after a broker failure too, so that the rows published before it stay deleted.
-                if not connection.invalidated:
-                    connection.commit()
+            self._claims.claim(connection, [row.id for row in rows])
+        with self._keep_claimed_rows(rows) as records:
+            yield records
+
+    def last_claimed_row(self, up_to: int | None = None) -> int | None:
+        """Return the highest id, of at most `up_to`, that another process is publishing or was when it died."""
+        if self._file is not None or not self._has_table():
+            return None
+        query = select(func.max(self._table.c.id)).where(
+            self._table.c.trouble.is_not(None), self._error.is_(None)
+        )
+        if up_to is not None:
+            query = query.where(self._table.c.id <= up_to)
+        with self._open_connection() as connection:
+            return connection.execute(query).scalar()
 
     def read_task_rows(
         self, after: int, limit: int, task_id: str | None = None
@@ -109,25 +125,33 @@ class Outbox:
             query = query.where(self._table.c.task_id == task_id)
         with self._open_connection() as connection:
             rows = connection.execute(query).all()
-        return [(SpoolRecord(row.id, row.written_at, 1, row.payload), row.trouble) for row in rows]
+        return [(SpoolRecord(row.id, row.written_at, 1, row.payload), row.error) for row in rows]
 
     @contextmanager
     def read_and_lock_next_page(self, after: int, limit: int) -> Iterator[list[SpoolRecord]]:
-        """Read and lock the next `limit` task rows whose ids follow `after`, including quarantined ones.
+        """Read and lock up to `limit` of the task rows whose ids follow `after`, including quarantined ones.
 
-        No process publishes these rows until the block ends.
+        This waits while another process is publishing the first. No process publishes them until the block ends.
         """
         if not self._has_table():
             yield []
             return
-        with self._lock_sqlite_file(waits=True), self._open_connection() as connection:
-            rows = connection.execute(_task_rows_query(self._table, after, limit).with_for_update()).all()
-            self._locking_connection = connection
-            try:
-                yield [SpoolRecord(row.id, row.written_at, 1, row.payload) for row in rows]
-                connection.commit()
-            finally:
-                self._locking_connection = None
+        query = _task_rows_query(self._table, after, limit)
+        if self._file is not None:
+            with self._lock_sqlite_rows(self._file, query, waits=True) as records:
+                yield records
+            return
+        query = query.add_columns(self._claims.is_claimable.label("is_claimable")).with_for_update()
+        while True:
+            with self._open_connection() as connection:
+                page = connection.execute(query).all()
+                rows = list(takewhile(lambda row: row.is_claimable or row.error is not None, page))
+                self._claims.claim(connection, [row.id for row in rows if row.is_claimable])
+            if rows or not page:
+                break
+            time.sleep(_CLAIM_POLL_S)
+        with self._keep_claimed_rows(rows) as records:
+            yield records
 
     def remove(self, numbers: Sequence[int]) -> None:
         """Delete locked rows that the broker has confirmed."""
@@ -145,7 +169,7 @@ class Outbox:
         if not self._has_table():
             return 0
         with self._open_connection() as connection:
-            release = update(self._table).where(self._table.c.trouble.is_not(None)).values(trouble=None)
+            release = update(self._table).where(self._error.is_not(None)).values(trouble=None)
             released_count = connection.execute(release).rowcount
             connection.commit()
             return released_count
@@ -156,7 +180,7 @@ class Outbox:
             return []
         query = (
             select(self._table.c.id, self._table.c.trouble)
-            .where(self._table.c.trouble.is_not(None))
+            .where(self._error.is_not(None))
             .order_by(self._table.c.id)
         )
         with self._open_connection() as connection:
@@ -166,18 +190,18 @@ class Outbox:
         """Return a task's write time and quarantine error, or None if it is not in the outbox."""
         if not self._has_table():
             return None
-        query = select(self._table.c.written_at, self._table.c.trouble).where(
+        query = select(self._table.c.written_at, self._error.label("error")).where(
             self._table.c.task_id == task_id
         )
         with self._open_connection() as connection:
             row = connection.execute(query.limit(1)).first()
-            return None if row is None else (row.written_at, row.trouble)
+            return None if row is None else (row.written_at, row.error)
 
     def stats(self) -> OutboxStats:
         """Count the pending and quarantined tasks."""
         if not self._has_table():
             return OutboxStats(0, None, 0)
-        is_pending = self._table.c.trouble.is_(None)
+        is_pending = self._error.is_(None)
         query = select(
             func.count().filter(is_pending),
             func.min(self._table.c.written_at).filter(is_pending),
@@ -215,26 +239,44 @@ class Outbox:
                 self._is_table_expected = inspect(connection).has_table(self._table.name, self._table.schema)
         return self._is_table_expected
 
-    def _execute_on_locked_rows(self, change: Any) -> None:
-        connection = self._locking_connection
-        assert connection is not None
-        connection.execute(change)
-        if self._file is not None:
-            # SQLite has one write lock, which must not be held while waiting for the broker.
-            connection.commit()
+    def _execute_on_locked_rows(self, change: Executable) -> None:
+        assert self._change_locked_rows is not None
+        self._change_locked_rows(change)
 
     @contextmanager
-    def _lock_sqlite_file(self, *, waits: bool = False) -> Iterator[None]:
-        """Exclude other relays from an SQLite file. PostgreSQL uses row locks instead."""
-        if self._file is None:
-            yield
+    def _keep_claimed_rows(self, rows: Sequence[Any]) -> Iterator[list[SpoolRecord]]:
+        if not rows:
+            yield []
             return
-        lock = self._file.with_name(f"{self._file.name}.outbox-lock")
-        _create_file_with_same_permissions(self._file, lock)
+        with self._claims.keep([row.id for row in rows]) as changes:
+            self._change_locked_rows = changes.append
+            try:
+                yield _to_records(rows)
+            finally:
+                self._change_locked_rows = None
+
+    @contextmanager
+    def _lock_sqlite_rows(
+        self, file: Path, query: Select[Any], *, waits: bool = False
+    ) -> Iterator[list[SpoolRecord]]:
+        """Exclude other relays from an SQLite file, and read rows."""
+        lock = file.with_name(f"{file.name}.outbox-lock")
+        _create_file_with_same_permissions(file, lock)
         with hold_file_lock(lock, waits=waits) as has_lock:
             if not has_lock:
                 raise OutboxLocked
-            yield
+            with self._open_connection() as connection:
+
+                def commit_change(change: Executable) -> None:
+                    connection.execute(change)
+                    # SQLite has one write lock, which must not be held while waiting for the broker.
+                    connection.commit()
+
+                self._change_locked_rows = commit_change
+                try:
+                    yield _to_records(connection.execute(query).all())
+                finally:
+                    self._change_locked_rows = None
 
     @contextmanager
     def _open_connection(self) -> Iterator[Connection]:
@@ -250,9 +292,11 @@ class Outbox:
                     at=self.at,
                     fix="start the database; if a privilege is missing, have its owner run `celeriac render sql`",
                 ) from error
-            with suppress(DBAPIError), open_connection(self._engine) as connection:
-                if describe_database_of_connection(connection).schema is None:
-                    raise missing_outbox_table_error(self.at) from error
+            # Asking an unreachable server would only wait for another timeout.
+            if self._file is not None or not is_transient_database_error(error, self._engine):
+                with suppress(DBAPIError), open_connection(self._engine) as connection:
+                    if describe_database_of_connection(connection).schema is None:
+                        raise missing_outbox_table_error(self.at) from error
             raise SendingError(
                 "SEND-015",
                 f"the outbox database is unavailable: {outage_reason(error)}. Its tasks are not lost.",
@@ -262,7 +306,12 @@ class Outbox:
 
 
 def _task_rows_query(rows: Table, after: int, limit: int) -> Select[Any]:
-    return select(rows).where(rows.c.id > after, rows.c.task.is_not(None)).order_by(rows.c.id).limit(limit)
+    query = select(rows, quarantine_error(rows).label("error"))
+    return query.where(rows.c.id > after, rows.c.task.is_not(None)).order_by(rows.c.id).limit(limit)
+
+
+def _to_records(rows: Sequence[Any]) -> list[SpoolRecord]:
+    return [SpoolRecord(row.id, row.written_at, int(row.task is not None), row.payload) for row in rows]
 
 
 def describe_database_of_connection(connection: Connection) -> DatabaseInfo:

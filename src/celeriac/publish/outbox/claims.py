@@ -1,0 +1,105 @@
+"""Claims on the rows of a PostgreSQL outbox, which exclude other processes without an open transaction.
+
+Publishing needs further connections, often to the same database. If relays held row locks meanwhile, they could occupy
+all of a pooler's connections and wait for each other. A claim is stored in the column `trouble`, so it needs no
+migration of the application's table, and earlier releases skip the row. It expires on the server's clock.
+"""
+
+from __future__ import annotations
+
+import secrets
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from typing import Any
+
+from sqlalchemy import (
+    DOUBLE_PRECISION,
+    ColumnElement,
+    Connection,
+    Executable,
+    Table,
+    case,
+    cast,
+    func,
+    or_,
+    update,
+)
+
+from celeriac.stores.loops import BackgroundLoop
+
+#: How long the rows of a process that has died or been cut off stay claimed.
+CLAIM_S = 10.0
+_PREFIX = "being published until "
+_NOW = cast(func.extract("epoch", func.clock_timestamp()), DOUBLE_PRECISION)
+
+
+def quarantine_error(table: Table) -> ColumnElement[str | None]:
+    """Return the SQL for a row's error, which is NULL unless the row is quarantined."""
+    return case((~table.c.trouble.startswith(_PREFIX), table.c.trouble))
+
+
+class RowClaims:
+    """One holder's claims on the rows of an outbox table.
+
+    Args:
+        table: The table.
+        connect: Lends a connection to its database.
+    """
+
+    def __init__(self, table: Table, connect: Callable[[], AbstractContextManager[Connection]]) -> None:
+        self._table, self._connect = table, connect
+        suffix = f" by {secrets.token_hex(8)}"
+        self._is_own = table.c.trouble.endswith(suffix)
+        self._claim = func.concat(_PREFIX, _NOW + CLAIM_S, suffix)
+        # A renewal and a release could otherwise deadlock on the rows.
+        self._lock = threading.Lock()
+
+    @property
+    def is_claimable(self) -> ColumnElement[bool]:
+        """The condition for a row that is neither quarantined nor claimed by another holder."""
+        trouble = self._table.c.trouble
+        expires_at = cast(func.split_part(trouble, " ", 4), DOUBLE_PRECISION)
+        is_lapsed = case((trouble.startswith(_PREFIX), or_(self._is_own, expires_at < _NOW)), else_=False)
+        return or_(trouble.is_(None), is_lapsed)
+
+    def claim(self, connection: Connection, ids: Sequence[int]) -> None:
+        """Claim rows that the connection has locked, and commit."""
+        if ids:
+            self._set_claim(connection, ids)
+
+    @contextmanager
+    def keep(self, ids: Sequence[int]) -> Iterator[list[Executable]]:
+        """Renew the claims until the block ends. Then run the statements that it has added, and release the rest."""
+        changes: list[Executable] = []
+        interval_s = CLAIM_S / 4
+        renewal = BackgroundLoop(
+            "outbox-claim", lambda: self._renew(ids), interval_s, first_delay_s=interval_s
+        )
+        # No thread can be started while the interpreter is shutting down, which takes less than a claim.
+        with suppress(RuntimeError):
+            renewal.start()
+        try:
+            yield changes
+        finally:
+            renewal.stop()
+            # Also after a broker failure, so that the rows that were published before it are deleted.
+            with self._lock, self._connect() as connection:
+                for change in [*changes, self._update(ids).where(self._is_own).values(trouble=None)]:
+                    connection.execute(change)
+                connection.commit()
+
+    def _renew(self, ids: Sequence[int]) -> None:
+        with self._lock, self._connect() as connection:
+            self._set_claim(connection, ids, self._is_own)
+
+    def _set_claim(
+        self, connection: Connection, ids: Sequence[int], *conditions: ColumnElement[bool]
+    ) -> None:
+        # Like a lock, a claim does not have to survive a crash of the server.
+        connection.exec_driver_sql("SET LOCAL synchronous_commit = off")
+        connection.execute(self._update(ids).where(*conditions).values(trouble=self._claim))
+        connection.commit()
+
+    def _update(self, ids: Sequence[int]) -> Any:
+        return update(self._table).where(self._table.c.id.in_(ids))

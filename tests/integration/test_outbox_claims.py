@@ -1,0 +1,112 @@
+"""Relays exclude each other from the rows of a PostgreSQL outbox without keeping a transaction open."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import closing
+from pathlib import Path
+
+import psycopg
+import pytest
+
+import celeriac
+from celeriac.plan import Plan, Queue
+from celeriac.publish.draining import make_stored_message_sender
+from celeriac.publish.outbox import claims
+from celeriac.publish.outbox.relay import OutboxRelay, drain_outbox
+from celeriac.publish.outbox.store import Outbox
+from servers.pgbouncer_server import running_pgbouncer
+from servers.waiting import eventually
+
+
+@pytest.fixture(autouse=True)
+def without_relay_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(OutboxRelay, "wake", lambda *_, **__: None)
+    monkeypatch.setattr(OutboxRelay, "wake_when_transaction_ends", lambda *_: None)
+
+
+def stage_tasks(url: str, folder: Path, count: int) -> Plan:
+    """Commit tasks for a bounded queue, which cannot be inserted directly."""
+    plan = Plan(broker=url, folder=folder, queues={"default": Queue(max_length=100)})
+    with (
+        closing(celeriac.create_app(plan)) as app,
+        psycopg.connect(url, prepare_threshold=None) as connection,
+    ):
+        app.connection_for_write().default_channel.ensure_tables()
+        with closing(Outbox(plan)) as outbox:
+            outbox.create_managed_table()
+        with celeriac.outbox(connection):
+            for _ in range(count):
+                app.send_task("shop.ship")
+    return plan
+
+
+@pytest.fixture
+def relays(
+    postgres_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[tuple[Outbox, Outbox]]:
+    monkeypatch.setattr(claims, "CLAIM_S", 600.0)
+    plan = stage_tasks(postgres_url, tmp_path, 3)
+    with closing(Outbox(plan)) as first, closing(Outbox(plan)) as second:
+        yield first, second
+
+
+def lockable_rows(outbox: Outbox) -> list[int]:
+    with outbox.lock_pending_rows(0, 10) as records:
+        return [record.number for record in records]
+
+
+def test_relay_publishes_through_a_pooler_with_one_server_connection(
+    postgres_url: str, tmp_path: Path
+) -> None:
+    with running_pgbouncer(postgres_url, tmp_path, sessions=1) as url:
+        plan = stage_tasks(url, tmp_path, 3)
+        with closing(celeriac.create_app(plan)) as app, closing(Outbox(plan)) as outbox:
+            assert drain_outbox(outbox, make_stored_message_sender(app)) == (3, False)
+
+
+def test_claimed_rows_are_skipped_but_still_count_as_pending(relays: tuple[Outbox, Outbox]) -> None:
+    first, second = relays
+    with first.lock_pending_rows(0, 2):
+        assert lockable_rows(second) == [3]
+        assert (second.stats().tasks, second.stats().aside, second.retry_quarantined()) == (3, 0, 0)
+        assert [error for _, error in second.read_task_rows(0, 10)] == [None] * 3
+        first.remove([1])
+    assert lockable_rows(second) == [2, 3]
+
+
+def test_claim_is_renewed_until_its_holder_vanishes(
+    postgres_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(claims, "CLAIM_S", 0.4)
+    plan = stage_tasks(postgres_url, tmp_path, 1)
+    with (
+        closing(Outbox(plan)) as first,
+        closing(Outbox(plan)) as second,
+        psycopg.connect(postgres_url, autocommit=True) as observer,
+        first.lock_pending_rows(0, 10),
+    ):
+        query = "SELECT trouble FROM celeriac.celeriac_staged"
+        claim = observer.execute(query).fetchone()
+        eventually(lambda: observer.execute(query).fetchone() != claim)
+        monkeypatch.setattr(claims.RowClaims, "_renew", lambda *_: None)
+        eventually(lambda: lockable_rows(second) == [1])
+
+
+def test_cancelling_waits_for_the_relay_and_then_excludes_it(relays: tuple[Outbox, Outbox]) -> None:
+    relay, command = relays
+
+    def lock_page() -> list[int]:
+        with command.read_and_lock_next_page(0, 10) as records:
+            assert lockable_rows(relay) == []
+            return [record.number for record in records]
+
+    with ThreadPoolExecutor(1) as threads:
+        with relay.lock_pending_rows(0, 2):
+            page = threads.submit(lock_page)
+            assert not wait([page], timeout=0.3).done
+            relay.remove([1])
+            relay.quarantine(2, "unreadable")
+        assert page.result(60) == [2, 3]
+    assert relay.quarantined_errors(10) == [(2, "unreadable")]
