@@ -8,6 +8,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from types import FrameType
 
+_has_received_stop_signal = False
+
+
+def has_received_stop_signal() -> bool:
+    """Return whether a handler from `make_stop_signal_handler` has run."""
+    return _has_received_stop_signal
+
 
 def make_stop_signal_handler(stop: Callable[[], object]) -> Callable[[int, FrameType | None], None]:
     """Return a signal handler that calls `stop` in a new thread.
@@ -18,6 +25,8 @@ def make_stop_signal_handler(stop: Callable[[], object]) -> Callable[[int, Frame
     """
 
     def on_stop_signal(_number: int, _frame: FrameType | None) -> None:
+        global _has_received_stop_signal  # noqa: PLW0603 - a signal applies to the whole process
+        _has_received_stop_signal = True
         # Threads cannot be started during interpreter shutdown, when `stop` is no longer needed.
         with suppress(RuntimeError):
             threading.Thread(target=stop, name="stop").start()

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import random
+import time
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
@@ -118,3 +120,29 @@ def test_custom_strategy_is_reported_and_ignored(caplog):
         "a",
     ]
     assert "is ignored" in caplog.text
+
+
+@pytest.mark.parametrize("urgent", [("a", 9), ("c", 0)], ids=["higher-priority", "earlier-queue"])
+def test_due_backlog_does_not_hold_up_an_urgent_delayed_task(location, urgent):
+    url, transport = location
+    with Connection(url, transport=transport) as connection:
+        producer = connection.Producer()
+        for queue in QUEUES:
+            queue(producer.channel).declare()
+        for body, (queue, priority) in [*[("backlog", ("a", 0))] * 1200, ("urgent", urgent)]:
+            due = time.time() + 0.2
+            headers = {"eta": datetime.fromtimestamp(due, UTC).isoformat()}
+            producer.publish(body, routing_key=queue, priority=priority, headers=headers)
+        # The broker counts the delay from when it received the message.
+        time.sleep(0.3)
+        received = []
+
+        def has_received() -> bool:
+            with suppress(TimeoutError):
+                connection.drain_events(timeout=0.05)
+            return bool(received)
+
+        with Consumer(connection, QUEUES, on_message=received.append, prefetch_count=1):
+            eventually(has_received)
+
+    assert received[0].payload == "urgent"

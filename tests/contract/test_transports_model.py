@@ -10,10 +10,12 @@ import itertools
 import json
 import tempfile
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 from uuid import uuid4
 
 import hypothesis.strategies as st
@@ -107,6 +109,17 @@ class RedisWorld(World):
         self._client = Redis.from_url(server.database(12))
         self._client.flushdb()
         self._url = server.database(12)
+        # Messages expire by the server's clock, which cannot be set. Replace the transport's readings of it.
+        self._patches = ExitStack()
+        for reading in (
+            patch("celeriac.transports.redis.sending.read_server_time", lambda *_: self.now),
+            patch(
+                "celeriac.transports.redis.delivery.RedisDeliverer._server_time",
+                property(lambda _: self.now, lambda *_: None),
+                create=True,
+            ),
+        ):
+            self._patches.enter_context(reading)
 
     def connect(self) -> Connection:
         return self._connect(self._url, "celeriac.transports.redis.transport:Transport")
@@ -131,6 +144,7 @@ class RedisWorld(World):
     def close(self) -> None:
         super().close()
         self._client.close()
+        self._patches.close()
 
 
 class PostgresWorld(World):

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Generator, Iterator
+from contextlib import closing, contextmanager
 from datetime import timedelta
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from billiard.exceptions import SoftTimeLimitExceeded
 from celery import states
-from celery.exceptions import BackendStoreError, TaskRevokedError
+from celery.exceptions import BackendGetMetaError, BackendStoreError, TaskRevokedError
+from celery.exceptions import TimeoutError as ResultTimeoutError
 from kombu.utils.encoding import bytes_to_str, str_to_bytes
 
 from celeriac import wire
@@ -22,9 +24,11 @@ from celeriac.compat.backends import Backend, compress_result
 from celeriac.compat.renamed import honor_overrides_of_aliases
 from celeriac.errors import ResultsUnavailable
 from celeriac.events import emit
+from celeriac.stores.deadlines import DeadlineExceeded, deadline, time_left_s
 from celeriac.stores.pool_process import SLOT
 
 Payload = bytes | str
+T = TypeVar("T")
 
 #: The value of a task's `result_compression` that overrides the app's compression.
 NO_COMPRESSION = "none"
@@ -32,6 +36,14 @@ NO_COMPRESSION = "none"
 _RETRY_EVERY_S = 0.25
 #: How long it keeps retrying after the worker has begun to shut down.
 _RETRY_STOPPING_S = 5.0
+#: How long reading a task's state may take, including retries, unless the app limits their number.
+_READ_TIMEOUT_S = 20.0
+#: How far a read may overrun a waiting caller's timeout. Even a timeout of zero allows for one read.
+_LAST_READ_TIMEOUT_S = 1.0
+
+
+class _NoTimeToRetry(DeadlineExceeded):
+    """The deadline passed while a failed call was waiting for its retry."""
 
 
 class EncodedResult(NamedTuple):
@@ -95,14 +107,14 @@ class ResultBackend(Backend):
         """
         is_bounded = kwargs.get("max_retries") is not None
         if not SLOT.is_pool_process or is_bounded or not self._should_retry_forever(call):
-            return super().call_with_retries(call, *args, **kwargs)
+            return self._retry_until_deadline(call, *args, **kwargs)
         for policy in ("fallback_exc", "fallback_msg", "max_retries"):
             kwargs.pop(policy, None)
         ends_at = math.inf
         is_reported = False
         while True:
             try:
-                return call(*args, **kwargs)
+                reply = call(*args, **kwargs)
             except SoftTimeLimitExceeded:
                 # The signal arrived late. The task's function returned within the limit.
                 continue
@@ -114,7 +126,33 @@ class ResultBackend(Backend):
                 if not is_reported:
                     is_reported = True
                     emit("backends", "results.waiting", error=str(error))
+                SLOT.report_result_store(is_available=False)
+            else:
+                if is_reported:
+                    SLOT.report_result_store(is_available=True)
+                return reply
             time.sleep(_RETRY_EVERY_S)
+
+    def _retry_until_deadline(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        try:
+            return super().call_with_retries(call, *args, **kwargs)
+        except _NoTimeToRetry as exceeded:
+            error = exceeded.__context__ or exceeded
+        if (fallback := kwargs.get("fallback_exc")) is not None:
+            raise fallback(kwargs.get("fallback_msg")) from error
+        raise error
+
+    def sleep_before_retry(self, delay_s: float) -> None:
+        """Wait between two attempts, or end the retries at the caller's deadline."""
+        time.sleep(time_left_s(delay_s))
+        if not time_left_s():
+            raise _NoTimeToRetry
+
+    def get_task_meta(self, task_id: str, cache: bool = True) -> Any:
+        """Return a task's state and result."""
+        is_bounded = time_left_s() < math.inf or self._has_retry_limit
+        with deadline(None if is_bounded else _READ_TIMEOUT_S):
+            return super().get_task_meta(task_id, cache)
 
     def store_result(
         self,
@@ -391,6 +429,35 @@ class ResultBackend(Backend):
     octets = serialize_result
     instead_of = substitute_for_unstorable
     attempt = call_with_retries
+
+
+@contextmanager
+def waiting_until(ends_at: float) -> Iterator[None]:
+    """Make a block's calls to the store observe the monotonic time at which a caller's timeout ends.
+
+    Raises:
+        celery.exceptions.TimeoutError: If the store is still unavailable by then.
+    """
+    try:
+        with deadline(max(ends_at - time.monotonic(), _LAST_READ_TIMEOUT_S)):
+            yield
+    except (ResultsUnavailable, BackendGetMetaError) as error:
+        if time.monotonic() < ends_at:
+            raise
+        raise ResultTimeoutError("The operation timed out.") from error
+
+
+def observing_timeout(steps: Generator[T], timeout_s: float | None) -> Iterator[T]:
+    """Apply `waiting_until` to each step of a wait for results, but not to the code that consumes the steps."""
+    ends_at = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
+    with closing(steps):
+        while True:
+            with waiting_until(ends_at):
+                try:
+                    step = next(steps)
+                except StopIteration:
+                    return
+            yield step
 
 
 def _to_seconds(span: timedelta | float | None) -> float | None:

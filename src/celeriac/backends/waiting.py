@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
@@ -13,7 +13,7 @@ from celery.exceptions import TimeoutError  # noqa: A004 (Celery's own, which ca
 from celery.result import AsyncResult, GroupResult, ResultSet
 from kombu.utils.encoding import bytes_to_str
 
-from celeriac.backends.base import Payload
+from celeriac.backends.base import Payload, observing_timeout
 from celeriac.compat.backends import Backend
 from celeriac.compat.renamed import honor_overrides_of_aliases
 
@@ -127,6 +127,19 @@ class WaitingBackend(Backend, SyncBackendMixin):
         max_pauses: int | None = None,
     ) -> Iterator[FinishedResult]:
         """Wait for the tasks in `predecessors`, which maps each task id to the ids of its predecessors."""
+        steps = self._poll_for_outcomes(predecessors, timeout, interval, on_message, on_interval, max_pauses)
+        return (step for step in observing_timeout(steps, timeout) if step is not None)
+
+    def _poll_for_outcomes(
+        self,
+        predecessors: Mapping[str, Sequence[str]],
+        timeout: float | None,
+        interval: float | None,
+        on_message: Callable[[dict[str, Any]], Any] | None,
+        on_interval: Callable[[], Any] | None,
+        max_pauses: int | None,
+    ) -> Generator[FinishedResult | None]:
+        """Yield each task as it finishes, and None after each pause."""
         missing = set(predecessors)
         started_at = time.monotonic()
         pauses = 0
@@ -159,6 +172,7 @@ class WaitingBackend(Backend, SyncBackendMixin):
                 pauses += 1
                 if max_pauses and pauses >= max_pauses:
                     return
+                yield None
 
     def _read_finished_or_upstream_failed(
         self, missing: Iterable[str], predecessors: Mapping[str, Sequence[str]]

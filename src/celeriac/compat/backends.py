@@ -63,7 +63,7 @@ class _Celery56Backport(stock.Backend):
                     self.base_sleep_between_retries_ms,
                     self.max_sleep_between_retries_ms,
                 )
-                time.sleep(get_exponential_backoff_interval(shortest_ms, tries, longest_ms, True) / 1000)
+                self._sleep(get_exponential_backoff_interval(shortest_ms, tries, longest_ms, True) / 1000)
 
     def store_result(
         self,
@@ -120,6 +120,13 @@ class Backend(_Backend):
 
     def _ensure_retryable(self, func: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         return self.call_with_retries(func, *args, **kwargs)
+
+    def sleep_before_retry(self, delay_s: float) -> None:
+        """Wait between two attempts of `call_with_retries`."""
+        time.sleep(delay_s)
+
+    def _sleep(self, amount: float) -> None:
+        self.sleep_before_retry(amount)
 
     def require_results(self) -> None:
         """Warn if results are requested while tasks run eagerly and their results are not stored."""

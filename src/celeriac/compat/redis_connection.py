@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable
 from typing import Any
 
@@ -35,6 +36,8 @@ def cluster_redirection_code(error: BaseException | None) -> str | None:
 class _MasterFollowingMixin:
     host: str
     port: int
+    #: Set while the caller's deadline leaves too little time to judge the server.
+    is_hurried = False
 
     def __init__(
         self, *, address: Callable[[], Address], moved: Callable[[Address | None], None], **kwargs: Any
@@ -55,7 +58,9 @@ class _MasterFollowingMixin:
             self.host, self.port = address
             try:
                 return super()._connect()  # type: ignore[misc]
-            except OSError:
+            except OSError as error:
+                if self.is_hurried and isinstance(error, socket.timeout):
+                    raise
                 failed.add(address)
                 self._moved(address)
                 # The failover may have finished long ago, so try the successor before reporting an error.
@@ -67,8 +72,9 @@ class _MasterFollowingMixin:
         """Read a reply, and disconnect from a server that is no longer the master."""
         try:
             return super().read_response(*args, **kwargs)  # type: ignore[misc]
-        except (ReadOnlyError, TimeoutError):
-            self._moved((self.host, self.port))
+        except (ReadOnlyError, TimeoutError) as error:
+            if not (self.is_hurried and isinstance(error, TimeoutError)):
+                self._moved((self.host, self.port))
             self.disconnect()  # type: ignore[attr-defined]
             raise
         except ResponseError as error:

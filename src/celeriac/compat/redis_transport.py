@@ -14,7 +14,7 @@ _EXPIRES_BINDINGS = hasattr(stock.Channel, "maybe_refresh_binding_expiry")
 
 
 class Channel(stock.Channel):
-    """kombu's channel. Subclasses can override `connection_options`, `bind` and `unsubscribe`."""
+    """kombu's channel. Subclasses can override `connection_options`, `configure_pool`, `bind` and `unsubscribe`."""
 
     if not _EXPIRES_QUEUES:
 
@@ -62,6 +62,13 @@ class Channel(stock.Channel):
     def _prepare_virtual_host(self, vhost: Any) -> int:
         return self.parse_database_number(vhost)
 
+    def configure_pool(self, pool: Any) -> Any:
+        """Adjust a new connection pool, and return it."""
+        return pool
+
+    def _get_pool(self, asynchronous: bool = False) -> Any:
+        return self.configure_pool(super()._get_pool(asynchronous))
+
     def make_pool(self) -> Any:
         """Create another connection pool for the same server."""
         return self._get_pool()
@@ -96,24 +103,12 @@ class Channel(stock.Channel):
             return self._get_subscribe_topics(queue)
         return [self._get_subscribe_topic(queue)]
 
-    def subscribe(self) -> None:
-        """Send PSUBSCRIBE for all consumed fanout queues, without reading the replies."""
-        self._subscribe()
-
     def unsubscribe(self, queue: str) -> None:
         """Stop receiving the broadcasts of a queue."""
         super()._unsubscribe_from(queue)
 
     def _unsubscribe_from(self, queue: str) -> None:
         self.unsubscribe(queue)
-
-    def parse_pubsub_reply(self, response: Any) -> dict[str, Any]:
-        """Parse a pub/sub reply into its type, channel and data."""
-        if response[0] in (b"unsubscribe", "unsubscribe"):
-            # kombu 5.5 would assign to a read-only property of redis-py's.
-            self.subclient.handle_message(response)
-            return {"type": "unsubscribe"}
-        return self._handle_message(self.subclient, response)
 
     def fanout_queue_for(self, topic: str) -> str | None:
         """Return the queue that is bound to a fanout exchange."""

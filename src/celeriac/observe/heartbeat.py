@@ -22,6 +22,7 @@ from celeriac.events import emit
 from celeriac.plan import Plan
 from celeriac.stores.locks import lock_file_for_this_process
 from celeriac.stores.loops import describe_dead_or_stalled_loops
+from celeriac.stores.pool_process import SLOT
 from celeriac.transports.driver import transport_extensions_or_default
 from celeriac_probe import heartbeats
 
@@ -200,7 +201,9 @@ class HeartbeatStep(bootsteps.StartStopStep):
             transport = transport_extensions_or_default(consumer.connection and consumer.connection.transport)
             heartbeat.write_periodic_heartbeat(
                 is_connected=transport.reaches_server,
-                not_ready_reason=transport.not_ready_reason or getattr(consumer.pool, "not_ready_reason", ""),
+                not_ready_reason=transport.not_ready_reason
+                or getattr(consumer.pool, "not_ready_reason", "")
+                or ("cannot store results" if SLOT.is_waiting_for_result_store else ""),
             )
 
         on_heartbeat_timer()

@@ -28,6 +28,7 @@ from celeriac.schedule.slots import (
     count_missed_occurrences,
     last_missed_occurrence,
 )
+from celeriac.stores.backoff import Backoff
 
 #: The number of schedules in a batch.
 DISPATCH_BATCH_SIZE = 500
@@ -87,7 +88,10 @@ class ScheduleDispatcher:
         self._on_sent = on_sent
         self._clock = clock
         self._sent_but_unrecorded: dict[str, float] = {}
-        self._failures: dict[str, tuple[int, float]] = {}
+        #: The backoff and the time of the next attempt, for each schedule whose last publish failed.
+        self._failures: dict[str, tuple[Backoff, float]] = {}
+        #: Whether a publish failed in the last call of `dispatch_due_schedules`.
+        self.has_failed_to_publish = False
 
     def reset_publish_backoff(self) -> None:
         """Reset the publish backoff, because another beat may have been the leader in the meantime."""
@@ -101,6 +105,7 @@ class ScheduleDispatcher:
         Raises:
             CoordinationError: If the store is unavailable. The caller must retry all of the schedules.
         """
+        self.has_failed_to_publish = False
         next_due_times: NextDueTimes = []
         jobs = self._load_ledger_entries_of_due_schedules(schedules, next_due_times)
         steps, ends_at = 0, self._clock.steady() + _MAX_BATCH_TIME_S
@@ -249,7 +254,7 @@ class ScheduleDispatcher:
             if not stores_once and has_stored_result(self._app, task_id):
                 return ClaimedOccurrenceAction.SENT
             return replace(ledger_entry.entry, claimed_in=term.number)
-        _, retry_at = self._failures.get(ledger_entry.name, (0, 0.0))
+        _, retry_at = self._failures.get(ledger_entry.name, (None, 0.0))
         pause_s = retry_at - self._clock.steady()
         return now + pause_s if pause_s > 0 else ClaimedOccurrenceAction.TO_SEND
 
@@ -291,9 +296,10 @@ class ScheduleDispatcher:
             name, occurrence = call.declared.name, call.slot or 0.0
             fields = {"schedule": name, "task": call.declared.task, "slot": format_occurrence(occurrence)}
             if error is not None:
-                failures, _ = self._failures.get(name, (0, 0.0))
-                pause_s = min(_FIRST_PAUSE_S * 2**failures, _LONGEST_PAUSE_S)
-                self._failures[name] = failures + 1, self._clock.steady() + pause_s
+                self.has_failed_to_publish = True
+                backoff, _ = self._failures.get(name) or (Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S), 0.0)
+                pause_s = backoff.next_delay_s()
+                self._failures[name] = backoff, self._clock.steady() + pause_s
                 reason = f"{type(error).__name__}: {error}"
                 emit("schedule", "schedule.send_failed", **fields, pause_s=pause_s, error=reason)
                 next_due_times.append((call.declared, self._clock.wall() + pause_s))

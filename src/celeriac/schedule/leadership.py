@@ -5,13 +5,15 @@ the renewal, so a slow reply cannot extend it. It stops sending after four fifth
 store whose clock runs faster. It then tries to acquire the lease again, and gets the same term if that has not
 expired.
 
-The loop that sends tasks also renews the lease, so a beat that hangs while publishing loses it.
+The loop that sends tasks also renews the lease, so a beat that hangs while publishing loses it. One that cannot reach
+the broker resigns.
 """
 
 from __future__ import annotations
 
 import os
 import socket
+from collections.abc import Callable
 from datetime import timedelta
 from uuid import uuid4
 
@@ -46,6 +48,8 @@ class LeaderElection:
         self._term: LeaseTerm | None = None
         self._trusted_until = 0.0
         self._next_attempt_at = 0.0
+        self._stands_aside_until = 0.0
+        self._is_able: Callable[[], bool] = lambda: True
 
     @property
     def seconds_until_next_attempt(self) -> float:
@@ -82,7 +86,24 @@ class LeaderElection:
             self._store.release(term)
             emit("schedule", "schedule.leader_resigned", term=term.number)
 
+    def stand_aside_until(self, is_able: Callable[[], bool]) -> None:
+        """Resign, and leave the lease to other beats until `is_able` returns True.
+
+        This lasts for three TTLs at most, so that a faulty check cannot leave a project without a leader.
+        """
+        self._is_able, self._stands_aside_until = is_able, self._clock.steady() + 3 * self._ttl_s
+        self._schedule_next_lease_attempt(_ACQUIRE_EVERY)
+        try:
+            self.resign()
+        except CoordinationUnavailable as error:
+            # The lease expires instead.
+            emit("schedule", "schedule.store_unavailable", error=error.message)
+
     def _renew_or_acquire_lease_in_store(self) -> None:
+        if self._clock.steady() < self._stands_aside_until and not self._is_able():
+            self._schedule_next_lease_attempt(_ACQUIRE_EVERY)
+            return
+        self._stands_aside_until = 0.0
         # Measure from before the request, so that a slow reply cannot extend the lease.
         requested_at = self._clock.steady()
         if self._term is not None and not self._store.renew(self._term, self._ttl):

@@ -28,6 +28,8 @@ from celeriac.schedule.planned import CustomScheduleTimes, PlannedSchedule
 from celeriac.schedule.reading import InMemoryBeatScheduler, ScheduleReader, app_plan_or_default
 from celeriac.schedule.sending import SchedulePublisher
 from celeriac.schedule.slots import DeclaredSchedule
+from celeriac.transports.registry import probe_broker
+from celeriac.transports.settings import BrokerSettings
 
 #: The number of schedules to read in one tick.
 _READ_BATCH_SIZE = 500
@@ -222,10 +224,18 @@ class Scheduler(InMemoryBeatScheduler):
         due = schedule_queue.pop_due(DISPATCH_BATCH_SIZE)
         if due:
             schedule_queue.requeue_schedules(self._process_due_schedules(due))
+            if self._dispatcher.has_failed_to_publish and not self._is_broker_reachable():
+                self._leadership.stand_aside_until(self._is_broker_reachable)
         return max(
             0.0,
             min(schedule_queue.next_due_at - self._clock.wall(), self._leadership.seconds_until_next_attempt),
         )
+
+    def _is_broker_reachable(self) -> bool:
+        failure = probe_broker(BrokerSettings.from_app(self.app, app_plan_or_default(self.app)))
+        if failure is not None:
+            emit("broker", "broker.trouble", error=f"this beat leaves the schedules to others: {failure}")
+        return failure is None
 
     def _get_or_rebuild_schedule_queue(self, term: LeaseTerm) -> DueTimeScheduleQueue:
         """Return the schedule queue. Rebuild it after a new leader election, or if the clock was set back."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import mmap
 import os
+import struct
+import time
 from typing import Any
 
 from celery import signals as celery_signals
@@ -12,6 +14,10 @@ from celery import signals as celery_signals
 _BYTES = 1 << 22
 #: The index of the worker's shutdown flag. No process has this id.
 _STOPPING = 0
+#: After the flags comes the monotonic time until which the result store counts as unavailable.
+_TIME = struct.Struct("d")
+#: How long a failed write counts. It covers the timeouts of the next attempt, unless that succeeds.
+_FAILURE_COUNTS_S = 25.0
 
 
 class PoolProcessState:
@@ -22,7 +28,7 @@ class PoolProcessState:
 
     def __init__(self) -> None:
         self.is_pool_process = False
-        self._shared = mmap.mmap(-1, _BYTES)
+        self._shared = mmap.mmap(-1, _BYTES + _TIME.size)
         self._pid = self._depth = 0
         # Celery's signals are untyped.
         signals: Any = celery_signals
@@ -34,6 +40,15 @@ class PoolProcessState:
     def is_worker_stopping(self) -> bool:
         """Whether the worker is shutting down."""
         return self._shared[_STOPPING] == 1
+
+    @property
+    def is_waiting_for_result_store(self) -> bool:
+        """Whether one of the worker's processes keeps failing to store the results of finished tasks."""
+        return bool(time.monotonic() < _TIME.unpack_from(self._shared, _BYTES)[0])
+
+    def report_result_store(self, *, is_available: bool) -> None:
+        """Record that a write of results has failed and will be retried, or that such a retry has succeeded."""
+        _TIME.pack_into(self._shared, _BYTES, 0 if is_available else time.monotonic() + _FAILURE_COUNTS_S)
 
     def _set_worker_stopping(self, *, stopping: bool) -> None:
         self._shared[_STOPPING] = stopping

@@ -13,6 +13,7 @@ from redis.exceptions import ConnectionError, NoPermissionError, RedisError  # n
 
 from celeriac.compat.redis_connection import Address, acquire_pool_connection
 from celeriac.stores.forks import reset_after_fork, reset_if_forked
+from celeriac.stores.redis_connection import configure_pool
 
 _SLOTS = 16384
 #: How long an unresponsive server is queried last.
@@ -87,7 +88,7 @@ class ClusterTopology:
         reset_if_forked()
         with self._lock:
             if address not in self._pools:
-                self._pools[address] = self._connect(address)
+                self._pools[address] = configure_pool(self._connect(address))
             return self._pools[address]
 
     def close(self) -> None:

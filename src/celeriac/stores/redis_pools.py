@@ -14,6 +14,7 @@ from celeriac.compat.redis_connection import Address, MasterConnection, MasterTl
 from celeriac.plan.brokers import cluster_node_urls, scheme_of, split_failover_urls
 from celeriac.stores.redis import DISCOVERY_OPTIONS, sentinel_connection_options
 from celeriac.stores.redis_cluster import ClusterTopology
+from celeriac.stores.redis_connection import configure_pool
 
 _CERT_REQS = re.compile(r"(?<=ssl_cert_reqs=)CERT_(NONE|OPTIONAL|REQUIRED)")
 
@@ -29,6 +30,10 @@ def create_pool(url: str, tag: str, options: Mapping[str, Any]) -> ConnectionPoo
     Raises:
         ValueError: If the URL or an option is invalid.
     """
+    return configure_pool(_create_plain_pool(url, tag, options))
+
+
+def _create_plain_pool(url: str, tag: str, options: Mapping[str, Any]) -> ConnectionPool:
     scheme = scheme_of(url)
     # kombu's URLs use the names of Python's constants.
     url = _CERT_REQS.sub(lambda match: match[1].lower(), url)

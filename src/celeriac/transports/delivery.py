@@ -50,6 +50,8 @@ class MessageDeliverer(ABC, Generic[Item]):
         self._channel = channel
         self._clock = clock
         self._prefetched: deque[Item] = deque()
+        #: Messages whose requeue has failed. The broker may still apply it, so they must never be delivered here.
+        self._unreturned: list[Item] = []
         self._batch_size = 1
         self._fetched_at = 0.0
         self._is_batch_measured = True
@@ -99,14 +101,15 @@ class MessageDeliverer(ABC, Generic[Item]):
 
     @abstractmethod
     def _requeue_messages(self, items: Sequence[Item]) -> None:
-        """Requeue messages. If this raises `BrokerUnavailable`, the consumer still holds them."""
+        """Requeue messages. If this raises `BrokerUnavailable`, it is repeated later."""
 
     # Called by the channel.
 
     @property
     def undelivered_messages(self) -> Sequence[Item]:
         """The messages that have been fetched but not delivered."""
-        return tuple(self._prefetched)
+        with self._requeue_lock:
+            return (*self._prefetched, *self._unreturned)
 
     @property
     def prefetched_count(self) -> int:
@@ -256,6 +259,8 @@ class MessageDeliverer(ABC, Generic[Item]):
         """Requeue messages that have waited too long behind a slow task. The lease thread calls this."""
         if self.is_batch_stalled and (self.on_batch is None or self._delivering_thread_id is None):
             self.requeue_and_reset_batch()
+        elif self._unreturned:
+            self._requeue_leased_messages([])
 
     def requeue_and_reset_batch(self) -> None:
         """Requeue the undelivered messages because of a slow task, and fetch single messages again."""
@@ -267,7 +272,7 @@ class MessageDeliverer(ABC, Generic[Item]):
         """Discard surplus replies to a remote control command, which the next command would count as its own."""
         if queue.endswith(REPLY_SUFFIX):
             self._prefetched = deque(
-                item for item in self.undelivered_messages if self._queue_of_message(item) != queue
+                item for item in tuple(self._prefetched) if self._queue_of_message(item) != queue
             )
 
     def requeue_all_prefetched(self) -> None:
@@ -287,11 +292,10 @@ class MessageDeliverer(ABC, Generic[Item]):
         self._prefetched.extendleft(
             item for item in reversed(prefetched) if not self._is_message_leased(item)
         )
-        if not leased:
-            return
-        try:
-            self._requeue_messages(leased)
-        except BrokerUnavailable:
-            self._prefetched.extendleft(reversed(leased))
-            raise
+        with self._requeue_lock:
+            self._unreturned = unreturned = [*self._unreturned, *leased]
+            if not unreturned:
+                return
+            self._requeue_messages(unreturned)
+            self._unreturned = []
         self._should_fetch = True

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from threading import Thread
 from typing import Any
 
 from kombu.utils.imports import symbol_by_name
 
 from celeriac.plan.brokers import BrokerCapabilities, connection_capabilities, split_failover_urls
+from celeriac.stores.deadlines import DeadlineExceeded, call_with_timeout
 from celeriac.transports.admin import BrokerAdmin
 from celeriac.transports.driver import PROBE_QUEUE, Driver
 from celeriac.transports.generic import summarize_error
@@ -50,13 +50,12 @@ def probe_broker(settings: BrokerSettings, timeout_s: float = PROBE_TIMEOUT_S) -
         connection.get_transport_cls()
     except Exception as error:
         return summarize_error(error)
-    outcomes: list[str | None] = []
     # Client timeouts do not cover DNS lookups or every handshake, so wait for a thread instead.
-    attempt = Thread(target=lambda: outcomes.append(_connect_and_describe_failure(connection)), daemon=True)
-    attempt.start()
     total_s = timeout_s * len(split_failover_urls(settings.url))
-    attempt.join(total_s)
-    return outcomes[0] if outcomes else f"no answer within {total_s:g}s"
+    try:
+        return call_with_timeout(lambda: _connect_and_describe_failure(connection), total_s)
+    except DeadlineExceeded as error:
+        return str(error)
 
 
 def _connect_and_describe_failure(connection: Any) -> str | None:

@@ -24,6 +24,7 @@ from kombu.utils.imports import symbol_by_name
 from celeriac.compat.transports import QoS
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
+from celeriac.stores.pool_process import SLOT
 
 
 class PreAckBuffer(Protocol):
@@ -222,6 +223,7 @@ class UnackedMessageTracker(QoS):
                 self.channel.flush_results_before_acks()
             except Exception as error:
                 self.rebuffer_acks(acked)
+                SLOT.report_result_store(is_available=False)
                 if not self._is_waiting_for_results:
                     self._is_waiting_for_results = True
                     emit("broker", "broker.acks_wait", error=str(error))
@@ -233,7 +235,9 @@ class UnackedMessageTracker(QoS):
             except BaseException:
                 self.rebuffer_acks(acked)
                 raise
-            self._is_waiting_for_results = False
+            if self._is_waiting_for_results:
+                self._is_waiting_for_results = False
+                SLOT.report_result_store(is_available=True)
         return acked
 
     def rebuffer_acks(self, acked: list[Any]) -> None:

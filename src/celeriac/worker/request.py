@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime, timedelta
 from functools import cache
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
@@ -79,6 +80,13 @@ class Request(compat.Request):
             self.delivery_info["queue"] = message.delivery_info["queue"]
         #: The crash counter for a redelivered message, on brokers that do not count crashes themselves.
         self._crash_counter: CrashCounter | None = getattr(message, "deaths", None)
+
+    @property
+    def eta(self) -> datetime | None:
+        """When the task is due. If the broker has timed the delay, this host's clock cannot prolong it."""
+        eta: datetime | None = super().eta
+        due_in_s = None if eta is None else self.message.delivery_info.get("due_in_s")
+        return eta if due_in_s is None else datetime.now(UTC) + timedelta(seconds=due_in_s)
 
     def on_accepted(self, pid: int, time_accepted: float) -> None:
         """Mark the message as started, so that a worker crash from now on counts against it."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,8 @@ from celeriac.plan import Beat, Plan, Schedule
 from celeriac.schedule.reading import read_enabled_schedules
 from celeriac.schedule.scheduler import CELERIAC_SCHEDULER, Scheduler, scheduler_class
 from servers.messages import take_all
+from servers.redis_faults import Proxy
+from servers.redis_server import RedisServer
 
 
 @pytest.fixture
@@ -64,6 +67,28 @@ def test_scheduler_sends_tasks_and_resigns_when_closed(make: Callable[..., Celer
     other.tick()
     assert other._leadership.unexpired_lease_term() is not None, "nothing to wait for"
     other.close()
+
+
+def test_leader_that_cannot_reach_the_broker_gives_way(redis_server: RedisServer, tmp_path: Path) -> None:
+    def start_beat(broker: str) -> Scheduler:
+        beat = Beat(lease=timedelta(hours=1))
+        plan = Plan(
+            name="shop", broker=broker, coordination="sqlite:///state.db", folder=tmp_path, schedules=quick(), beat=beat
+        )  # fmt: skip
+        return Scheduler(celeriac.create_app(plan))
+
+    redis_server.flush()
+    proxy = Proxy(redis_server.port)
+    with closing(start_beat(proxy.url)) as first, closing(start_beat(redis_server.url)) as second:
+        tick_until(first, first._leadership.unexpired_lease_term)
+        proxy.refuse()
+        tick_until(first, lambda: first._leadership.unexpired_lease_term() is None)
+        first._leadership.make_lease_renewal_due_now()
+        assert first._leadership.acquire_or_renew_lease() is None
+
+        take_all(second.app)
+        tick_until(second, lambda: take_all(second.app))
+    proxy.close()
 
 
 def test_close_during_a_tick_waits_for_the_tick_to_end(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import closing
 from datetime import timedelta
 from functools import cached_property
@@ -18,7 +18,7 @@ from celery.result import AsyncResult, GroupResult, ResultSet
 from kombu.utils.encoding import bytes_to_str, str_to_bytes
 from redis import Redis
 
-from celeriac.backends.base import Payload
+from celeriac.backends.base import Payload, observing_timeout
 from celeriac.backends.buffer import BUFFER, PendingResultWrite
 from celeriac.backends.chords import ChordBackend
 from celeriac.backends.order import ResultWriteDecision, TaskAttempt
@@ -28,9 +28,10 @@ from celeriac.backends.redis.watcher import REREAD_S, ResultWatcher
 from celeriac.backends.waiting import predecessor_ids
 from celeriac.compat import redis_results
 from celeriac.compat.renamed import honor_overrides_of_aliases
-from celeriac.errors import redacted
+from celeriac.errors import ResultsUnavailable, redacted
 from celeriac.events import emit
 from celeriac.plan.brokers import cluster_key_prefix, split_failover_urls
+from celeriac.stores.deadlines import time_left_s
 from celeriac.stores.forks import protect_inherited_from_gc, reset_after_fork, reset_if_forked
 from celeriac.stores.redis import (
     DISCOVERY_OPTIONS,
@@ -38,6 +39,8 @@ from celeriac.stores.redis import (
     options_inherited_from_broker,
     sentinel_connection_options,
 )
+from celeriac.stores.redis_connection import configure_pool
+from celeriac.stores.redis_errors import error_message
 from celeriac.stores.redis_pools import load_credential_provider
 
 #: The connect and read timeout, unless Celery's settings specify one.
@@ -122,7 +125,9 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
 
     def _new_client(self, parameters: dict[str, Any]) -> Any:
         if not self._routed_url:
-            return super().connect(parameters)
+            client = super().connect(parameters)
+            configure_pool(client.connection_pool)
+            return client
         shared = (*_CREDENTIALS, "connection_class", "max_connections")
         options = {
             name: value
@@ -167,6 +172,16 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
             super().exception_safe_to_retry(exc)
             or redis_results.RedisBackend.exception_safe_to_retry(self, exc)
         )
+
+    def on_connection_error(self, max_retries: Any, exc: Exception, intervals: Any, retries: int) -> float:
+        """Return the pause before Celery's subscription reconnects, or give up at the caller's deadline."""
+        if not time_left_s():
+            raise ResultsUnavailable(
+                "RESULT-020",
+                f"the result backend on Redis is unavailable: {error_message(exc)}.",
+                fix="check that the server is running and reachable",
+            ) from exc
+        return time_left_s(super().on_connection_error(max_retries, exc, intervals, retries))
 
     def on_task_call(self, producer: Any, task_id: str) -> None:
         """Do nothing. Celery would subscribe to the result even if nobody waits for it."""
@@ -253,14 +268,21 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
         **kwargs: Any,
     ) -> Iterator[None]:
         """Wait as Celery does, and fail the members of a group if a task that precedes it fails."""
+        return observing_timeout(
+            self._poll_for_results(result, timeout, on_interval, on_message, kwargs), timeout
+        )
+
+    def _poll_for_results(
+        self, result: Any, timeout: float | None, on_interval: Any, on_message: Any, options: dict[str, Any]
+    ) -> Generator[None]:
         reset_if_forked()
         while on_message is None and timeout != 0 and self.result_consumer.is_only_pending(result):
             started = time.monotonic()
-            if self._wait_for_single_result(result, timeout, on_interval):
-                return iter(())
+            if (yield from self._wait_for_single_result(result, timeout, on_interval)):
+                return
             waited_s = time.monotonic() - started
-            # Celery's subscription handles a refused connection. On a server that does not respond, it would keep
-            # reconnecting for two minutes, whatever the timeout.
+            # Celery's subscription handles a refused connection. On a server that does not respond, it would give up
+            # before a long timeout.
             if timeout is None or waited_s < _PROMPT_FAILURE_S:
                 break
             timeout -= waited_s
@@ -290,19 +312,18 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
                 reread_at = time.monotonic() + REREAD_S + _REREAD_PER_TASK_S * len(pending)
 
         mark_group_ready_if_all_resolved()
-        iterations: Iterator[None] = super().wait_for_results(
+        yield from super().wait_for_results(
             result,
             timeout=timeout,
             on_interval=check_predecessors_and_reread_results,
             on_message=on_message,
-            **kwargs,
+            **options,
         )
-        return iterations
 
     def _wait_for_single_result(
         self, result: AsyncResult, timeout: float | None, on_interval: Callable[[], object] | None
-    ) -> bool:
-        """Return whether the task finished before the timeout and without a connection error."""
+    ) -> Generator[None, None, bool]:
+        """Yield after each poll. Return whether the task finished before the timeout and without a connection error."""
         BUFFER.flush()
         with closing(self._watcher.watch(self.get_key_for_task(result.id), timeout)) as payloads:
             for payload in payloads:
@@ -312,6 +333,7 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
                     on_interval()
                 if result.on_ready.ready:
                     return True
+                yield
         return False
 
     def _find_failed_tasks(self, task_ids: list[str]) -> list[tuple[str, dict[str, Any]]]:

@@ -7,9 +7,12 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celeriac.stores.forks import ProcessLocal
+
+if TYPE_CHECKING:
+    from celeriac.stores.redis_subscriber import Subscriber
 
 #: How long a new subscription can wait for the listening thread. Checking does not involve the server.
 _TICK_S = 0.01
@@ -50,10 +53,12 @@ class RedisResultListener:
                 self._has_changed, self._last_used_at = True, time.monotonic()
 
     def _listen_and_reconnect(self) -> None:
+        from celeriac.stores.redis_subscriber import Subscriber  # noqa: PLC0415 - imports redis
+
         while self._should_keep_listening():
             try:
-                with closing(self._backend.client.pubsub()) as pubsub:
-                    self._dispatch_pubsub_messages(pubsub)
+                with closing(Subscriber(self._backend.client.connection_pool)) as subscriber:
+                    self._dispatch_pubsub_messages(subscriber)
             except Exception:  # Waiters also read the backend, and report its errors from there.
                 time.sleep(_RECONNECT_DELAY_S)
 
@@ -65,25 +70,19 @@ class RedisResultListener:
     def _is_idle(self) -> bool:
         return not self._callbacks and time.monotonic() - self._last_used_at > _LINGER_S
 
-    def _dispatch_pubsub_messages(self, pubsub: Any) -> None:
-        subscribed: set[bytes] = set()
+    def _dispatch_pubsub_messages(self, subscriber: Subscriber) -> None:
         self._has_changed = True
         while not self._is_idle():
             if self._has_changed:
                 with self._lock:
                     wanted, self._has_changed = set(self._callbacks), False
-                if added := wanted - subscribed:
-                    pubsub.subscribe(*added)
-                if removed := subscribed - wanted:
-                    pubsub.unsubscribe(*removed)
-                subscribed = wanted
-            if not pubsub.subscribed:
+                subscriber.subscribe(wanted)
+            if subscriber.fileno() is None:
                 time.sleep(_TICK_S)
-            while pubsub.subscribed and (message := pubsub.get_message(timeout=_TICK_S)) is not None:
-                for callback in tuple(self._callbacks.get(message["channel"], ())):
+                continue
+            for publication in subscriber.receive(_TICK_S):
+                for callback in tuple(self._callbacks.get(publication.channel, ())):
                     callback()
-                if self._has_changed and not pubsub.connection.can_read():
-                    break
 
 
 _listeners: ProcessLocal[dict[str, RedisResultListener]] = ProcessLocal(dict)

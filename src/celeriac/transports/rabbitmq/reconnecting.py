@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from celeriac.stores.backoff import Backoff
 from celeriac.stores.forks import delay_forks
 
 _FIRST_DELAY_S, _LONGEST_DELAY_S = 0.1, 2.0
@@ -43,12 +44,13 @@ class Reconnector:
         self._discard_connection()
 
     def _retry_until_connected(self, delay_s: float) -> None:
+        backoff = Backoff(max(delay_s * 2, _FIRST_DELAY_S), _LONGEST_DELAY_S)
         while not self._stopped.wait(delay_s):
             try:
                 with delay_forks():
                     self.connection = self._client.connect()
             except Exception:  # If this thread ended, the worker would stay disconnected forever.
-                delay_s = min(max(delay_s * 2, _FIRST_DELAY_S), _LONGEST_DELAY_S)
+                delay_s = backoff.next_delay_s()
                 with suppress(Exception):
                     self._client.maybe_switch_next()
                 continue

@@ -13,6 +13,7 @@ from celeriac.events import emit
 from celeriac.stores.redis import sentinel_connection_options
 from celeriac.transports.channel import LeasingChannel as Leasing
 from celeriac.transports.payload import MalformedEnvelope, to_dead_letter
+from celeriac.transports.redis.broadcasts import BroadcastReceiver
 from celeriac.transports.redis.delivery import (
     FetchedMessage,
     RedisDeliverer,
@@ -20,9 +21,8 @@ from celeriac.transports.redis.delivery import (
     message_sha1,
     to_kombu_payload,
 )
-from celeriac.transports.redis.envelope import encode_kombu_envelope
+from celeriac.transports.redis.envelope import delay_ms, encode_kombu_envelope
 from celeriac.transports.redis.errors import FULL
-from celeriac.transports.redis.notifier import BroadcastReceiver
 from celeriac.transports.redis.queues import ClusterPublishingChannel, PublishingChannel
 from celeriac.transports.redis.scripts import ACK, INTRODUCE, MOVE, RENEW
 from celeriac.transports.redis.sending import EncodedMessage, MessageInserter
@@ -72,10 +72,7 @@ class LeasingChannel(Leasing, PublishingChannel):
             self.queue_delete(queue)
 
     def unsubscribe(self, queue: str) -> None:
-        if self.broadcasts.uses_patterns:
-            super().unsubscribe(queue)
-        else:
-            self.broadcasts.unsubscribe(queue)
+        self.broadcasts.drop_unused_subscriptions()
 
     def _stop_consuming(self, queue: str) -> None:
         self._delivery.drop_surplus_control_replies(queue)
@@ -201,9 +198,9 @@ class LeasingChannel(Leasing, PublishingChannel):
         self.started.discard(held)
         self._delivery.request_fetch()
 
-    def move_to_delayed_set(self, held: UnackedMessageRef, due: float) -> None:
+    def move_to_delayed_set(self, held: UnackedMessageRef, delay_s: float) -> None:
         """Move a message that is not due yet to the delayed set."""
-        self._move_held_message(held, self.keys.delayed_set_key(held.queue), round(due * 1000), b"")
+        self._move_held_message(held, self.keys.delayed_set_key(held.queue), delay_ms(delay_s), b"")
 
     def dead_letter(self, fetched: FetchedMessage, why: str, reason: str = "malformed") -> None:
         """Dead-letter a malformed or poison message."""
@@ -250,7 +247,7 @@ class LeasingChannel(Leasing, PublishingChannel):
         emit("broker", "broker.poison" if reason == "poison" else "broker.set_aside", **event)
 
     def _move_held_message(
-        self, held: UnackedMessageRef, key: str, score: int | str, replacement: bytes
+        self, held: UnackedMessageRef, key: str, delay: int | str, replacement: bytes
     ) -> None:
         keys = [
             self.keys.held_messages_key(held.queue, held.consumer),
@@ -260,7 +257,7 @@ class LeasingChannel(Leasing, PublishingChannel):
         ]
         assert self.lease is not None
         self.lease.server.run_script(
-            MOVE, keys, (held.number, held.mark, score, replacement, 0 if held.number else 1)
+            MOVE, keys, (held.number, held.mark, delay, replacement, 0 if held.number else 1)
         )
 
     # Acknowledging for the consumers of other processes.

@@ -11,6 +11,7 @@ from redis import exceptions
 from celeriac.compat.redis_connection import create_unpooled_connection
 from celeriac.errors import BrokerUnavailable
 from celeriac.stores.forks import reset_after_fork, reset_if_forked
+from celeriac.stores.redis_connection import configure_pool
 from celeriac.stores.redis_errors import CONNECTION_ERRORS
 from celeriac.stores.resp import Argument, encode_command
 from celeriac.stores.scripts import EncodedScriptKeys, LuaScript, encode_script_call
@@ -51,7 +52,7 @@ class Client:
     """
 
     def __init__(self, pool: Any, at: str) -> None:
-        self._pool = pool
+        self._pool = configure_pool(pool)
         self.at = at
         self._connection: Any = None
         self._process_lock = threading.RLock()

@@ -16,13 +16,14 @@ from celeriac.errors import BrokerError
 from celeriac.stores.resp import Argument
 from celeriac.stores.scripts import EncodedScriptKeys
 from celeriac.transports import delivery
+from celeriac.transports.admin import REPLY_SUFFIX
 from celeriac.transports.delivery import BATCH_MAX
 from celeriac.transports.payload import MalformedEnvelope, decode_envelope, eta_if_in_future
 from celeriac.transports.redis.client import KeyTrackingCommands
-from celeriac.transports.redis.envelope import message_expiry_time
+from celeriac.transports.redis.envelope import message_expiry_time, was_timed_by_server
 from celeriac.transports.redis.lease import MARKS_KEPT_S
 from celeriac.transports.redis.notifier import UNTRACKED_POLL_INTERVAL_S, build_key_tracking_commands
-from celeriac.transports.redis.scripts import FETCH, GIVE_BACK
+from celeriac.transports.redis.scripts import FENCE, FETCH, GIVE_BACK
 
 if TYPE_CHECKING:
     from celeriac.transports.redis.client import Client
@@ -31,6 +32,10 @@ if TYPE_CHECKING:
 _MAX_CACHED_KEY_SETS = 200
 #: The maximum number of acknowledgements in one fetch, which is limited by Lua's stack.
 ACKS_MAX = 1000
+#: How long the server refuses a late fetch, which is far longer than TCP retransmits one.
+_FENCE_TTL_S = 86_400
+#: How many calls a fetch may spend on making due messages ready, 500 at a time, before it takes any.
+_MAX_CATCH_UP_CALLS = 100
 
 
 class UnackedMessageRef(NamedTuple):
@@ -71,6 +76,8 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         #: The queues from which a fetch without a reply may have leased messages.
         self._queues_with_unconfirmed_fetch: set[str] = set()
         self._last_fetch_had_messages = False
+        #: The server's time at the last fetch, in seconds since the epoch.
+        self._server_time = 0.0
 
     @property
     def poll_interval_s(self) -> float:
@@ -92,19 +99,18 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
     def payload_if_deliverable(self, item: FetchedMessage) -> dict[str, Any] | None:
         payload = to_kombu_payload(item)
         wall, held = self._clock.wall(), item.held
-        ttl_s = self._channel.message_ttl_s(held.queue)
+        # Workers reply without declaring the queue, so a reply's send time is on the worker's clock.
+        ttl_s = None if held.queue.endswith(REPLY_SUFFIX) else self._channel.message_ttl_s(held.queue)
         expires = message_expiry_time(payload["headers"], payload["properties"], ttl_s)
-        if expires is not None and expires <= wall:
+        if expires is not None and expires <= self._server_time:
             self._channel.delete_undelivered(held)
             return None
         takes_early = self._channel.connection.takes_early
-        if (
-            held.number
-            and not takes_early
-            and (due := eta_if_in_future(payload["headers"], wall)) is not None
-        ):
-            # A stock producer sent it early. Store it with the delayed messages, so that it does not occupy the worker.
-            self._channel.move_to_delayed_set(held, due)
+        due = None if takes_early else eta_if_in_future(payload["headers"], wall)
+        is_timed = due is not None and was_timed_by_server(payload)
+        if due is not None and held.number and not is_timed:
+            # Store it with the delayed messages, so that it does not occupy the worker.
+            self._channel.move_to_delayed_set(held, due - wall)
             return None
         if (item.deliveries or 0) >= self._channel.connection.letters_after:
             self._channel.dead_letter(
@@ -125,6 +131,9 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             "redelivered": item.deliveries is not None,
             "deliveries": item.deliveries or 0,
         }
+        if is_timed:
+            # This host's clock is behind the sender's.
+            properties["delivery_info"]["due_in_s"] = 0.0
         if takes_early:
             properties["delivery_info"]["sent_as"] = str(sent_as)
         return payload
@@ -205,6 +214,29 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         tracks: bool,
     ) -> list[FetchedMessage]:
         """Fetch from queues on one server, and write their acknowledgements."""
+        for calls_left in range(_MAX_CATCH_UP_CALLS, -1, -1):
+            found, due_in_s = self._run_fetch_script(
+                queues, acking, included_acks, capacity, tracks=tracks, catches_up=calls_left > 0
+            )
+            if found or due_in_s != 0:
+                break
+            included_acks = []
+        if due_in_s is not None:
+            due = self._clock.wall() + due_in_s
+            self.next_due_time = min(due, self.next_due_time or due)
+        return found
+
+    def _run_fetch_script(
+        self,
+        queues: tuple[str, ...],
+        acking: list[str],
+        included_acks: list[UnackedMessageRef],
+        capacity: int,
+        *,
+        tracks: bool,
+        catches_up: bool,
+    ) -> tuple[list[FetchedMessage], float | None]:
+        """Return the fetched messages, and the seconds until the next delayed one is due."""
         channel, lease = self._channel, self._channel.lease
         consumer = lease.consumer
         has_no_ack_queue = any(queue not in acking for queue in queues)
@@ -217,7 +249,7 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         share = channel.queue_order.fetch_limit_per_queue(
             capacity, [queue for queue in queues if queue in acking]
         )
-        arguments += [share, int(channel.queue_order.lowest_first)]
+        arguments += [share, int(channel.queue_order.lowest_first), lease.fence, int(catches_up)]
         for queue in queues:
             queue_acks = [held for held in included_acks if held.queue == queue] if included_acks else ()
             marks = [held.mark for held in queue_acks if held.mark]
@@ -230,21 +262,22 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             ]
         keys, tracking = self._build_fetch_keys_and_tracking(queues, consumer)
         try:
-            removed, holds_lease, due, runs, bodies, notes = lease.server.run_script(
+            removed, holds_lease, wait_ms, runs, bodies, notes, now_ms = lease.server.run_script(
                 FETCH, keys, arguments, tracking if tracks else None
             )
         except BrokerError:
             channel.qos.rebuffer_acks(included_acks)
             channel.qos.has_unconfirmed_acks = True
+            lease.fence += 1
             self._queues_with_unconfirmed_fetch.update(queue for queue in queues if queue in acking)
             raise
         channel.qos.log_acks_refused_by_broker(len(included_acks) - removed)
-        if due:
-            self.next_due_time = min(float(due) / 1000, self.next_due_time or float(due) / 1000)
+        self._server_time = now_ms / 1000
         if not holds_lease:
             lease.reregister_after_expiry(consumer)
         self._last_fetch_had_messages = bool(runs)
-        return list(_parse_fetch_reply(queues, acking, consumer, runs, bodies, notes)) if runs else []
+        found = list(_parse_fetch_reply(queues, acking, consumer, runs, bodies, notes)) if runs else []
+        return found, None if wait_ms < 0 else wait_ms / 1000
 
     def _build_fetch_keys_and_tracking(
         self, queues: tuple[str, ...], consumer: str
@@ -295,14 +328,21 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         lost = [
             UnackedMessageRef(queue, number, consumer)
             for queue in doubtful
-            for number in self._held_message_numbers(queue, consumer)
+            for number in self._fence_earlier_fetches(queue, consumer)
             if (queue, number) not in known
         ]
         capacity = max(capacity, 0)
-        self.requeue_held_messages(lost[capacity:], "-")
+        # Only the references are needed to requeue them.
+        self._requeue_leased_messages([FetchedMessage(held, 0, None, b"") for held in lost[capacity:]])
         missed = [found for held in lost[:capacity] if (found := self._read_held_message(held)) is not None]
         self._queues_with_unconfirmed_fetch -= doubtful
         return missed
+
+    def _fence_earlier_fetches(self, queue: str, consumer: str) -> list[int]:
+        """Make the server refuse the fetches that have failed, and return the held messages' numbers, oldest first."""
+        lease, keys = self._channel.lease, self._channel.keys
+        script_keys = [keys.held_messages_key(queue, consumer), keys.fence_key(queue, consumer)]
+        return sorted(map(int, lease.server.run_script(FENCE, script_keys, (lease.fence, _FENCE_TTL_S))))
 
     def _requeue_messages(self, items: Sequence[FetchedMessage]) -> None:
         self.requeue_held_messages([item.held for item in items], "-")

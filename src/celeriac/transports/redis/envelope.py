@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from base64 import b64encode
 from collections.abc import Mapping
 from typing import Any
@@ -15,6 +16,8 @@ from celeriac.transports.sending import OutgoingMessage
 
 #: The property that identifies an unconfirmed send.
 ATTEMPT = "celeriac-attempt"
+#: The key with which ripen.lua marks a message that it has made ready before it was due.
+_EARLY = "celeriac-early"
 #: The properties that the broker sets itself, or that are not stored.
 _BROKER_PROPERTIES = frozenset({"delivery_tag", "body_encoding", "delivery_info", ATTEMPT})
 #: From this length on, a text body is stored as it is. Validating it is cheaper than base64's extra size.
@@ -83,10 +86,23 @@ def sent_time_from_tag(tag: object) -> float | None:
         return None
 
 
+def was_timed_by_server(payload: Mapping[str, Any]) -> bool:
+    """Return whether a ready message has waited for its ETA in the delayed set, if it had to.
+
+    Stock producers put a message in the ready list at once.
+    """
+    return _EARLY not in payload and sent_time_from_tag(payload["properties"].get("delivery_tag")) is not None
+
+
+def delay_ms(delay_s: float) -> int:
+    """Convert a delay for the scripts, which add it to the server's time."""
+    return math.ceil(delay_s * 1000)
+
+
 def message_expiry_time(
     headers: Mapping[str, Any], properties: Mapping[str, Any], message_ttl_s: float | None = None
 ) -> float | None:
-    """Return when a message expires, or None if it has no TTL or its send time is unknown."""
+    """Return when a message expires on the server's clock, or None if it has no TTL or its send time is unknown."""
     if "expiration" not in properties and message_ttl_s is None:
         return None
     sent, ttl_s = (

@@ -7,8 +7,6 @@ from collections.abc import Sequence
 #: kombu's separator between a queue's name and a priority.
 SEPARATOR = "\x06\x16"
 PRIORITIES = tuple(range(10))
-#: The number of keys that follow the lists in `KeyNames.script_keys_for_queue`.
-KEYS_AFTER_LISTS = 6
 
 
 class KeyNames:
@@ -52,6 +50,9 @@ class KeyNames:
     def message_counter_key(self, queue: str) -> str:
         return self._build_per_queue_key(queue, "number")
 
+    def fence_key(self, queue: str, consumer: str) -> str:
+        return self._build_per_queue_key(queue, f"fence:{consumer}")
+
     def script_keys_for_queue(self, queue: str, consumer: str) -> Sequence[str]:
         """Return a queue's keys in the order that the scripts expect."""
         return (
@@ -62,6 +63,7 @@ class KeyNames:
             self.started_messages_key(queue, consumer),
             self.crash_counts_key(queue),
             self.message_counter_key(queue),
+            self.fence_key(queue, consumer),
         )
 
     def dedup_key(self, queue: str, key: str) -> str:

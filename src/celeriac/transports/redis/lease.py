@@ -39,6 +39,7 @@ class Lease(lease.Lease):
     Attributes:
         consumer: The current id. Messages that were fetched under an earlier id have been requeued.
         server: The client that fetches and acknowledges messages.
+        fence: The number of fetches that have failed. Each fetch carries it, so that the server can refuse a late one.
     """
 
     def __init__(
@@ -64,6 +65,7 @@ class Lease(lease.Lease):
         self.server = client_of(KeyTrackingClient)
         self._renewal_client = client_of(Client)
         self.consumer = uuid4().hex[:16]
+        self.fence = 0
         self._loop.start()
 
     @property

@@ -79,7 +79,9 @@ class FastPublishClient(Client):
                 digits = b"%d" % number
                 ends = b"%b$%d\r\n%b\r\n%b" % (by.between, len(digits), digits, by.after)
                 parts = (begins, *encode_arguments(raws), ends)
-                reply = _execute_raw_transaction(socket_of_connection(connection), b"".join(parts))
+                reply = connection.call_within_deadline(
+                    _execute_raw_transaction, socket_of_connection(connection), b"".join(parts)
+                )
             except (exceptions.RedisError, OSError) as error:
                 self._close_connection()
                 raise to_broker_error(error, self.at) from error

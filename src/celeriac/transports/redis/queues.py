@@ -15,6 +15,7 @@ from celeriac.compat import redis_transport as stock
 from celeriac.compat.redis_connection import Address, MasterConnection, MasterTlsConnection
 from celeriac.errors import BrokerUnavailable
 from celeriac.stores.redis_cluster import ClusterTopology
+from celeriac.stores.redis_connection import configure_pool
 from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.cluster import ClusterClient
 from celeriac.transports.redis.errors import FULL, no_retry_policy, to_broker_error
@@ -50,6 +51,7 @@ class PublishingChannel(MessageEditingMixin, stock.Channel):
             self._destination_queues,
             self._queue_length_limit,
             self._round_to_priority_step,
+            self.message_ttl_s,
             self.connection.room_patience_s,
         )
         self._declared: set[str] = set()
@@ -59,6 +61,9 @@ class PublishingChannel(MessageEditingMixin, stock.Channel):
         # With RESP3, redis-py would read tracking notifications as replies. Its retries are disabled because they can
         # block for half a minute, and would repeat commands that are not idempotent.
         return {"protocol": 2, "retry": no_retry_policy(), "retry_on_timeout": False}
+
+    def configure_pool(self, pool: Any) -> Any:
+        return configure_pool(pool)
 
     def _create_key_names(self) -> KeyNames:
         return KeyNames(self.global_keyprefix, self.sep)

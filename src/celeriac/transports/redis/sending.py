@@ -15,12 +15,18 @@ from celeriac.clock import Clock
 from celeriac.stores.forks import reset_after_fork, reset_if_forked
 from celeriac.stores.resp import Argument
 from celeriac.stores.scripts import EncodedScriptKeys
-from celeriac.transports.payload import eta_if_in_future
+from celeriac.transports.payload import effective_ttl_s, eta_if_in_future
 from celeriac.transports.redis.client import Client, EncodedPushTransaction
-from celeriac.transports.redis.envelope import ATTEMPT, clamped_message_priority, encode_kombu_envelope
+from celeriac.transports.redis.envelope import (
+    ATTEMPT,
+    clamped_message_priority,
+    delay_ms,
+    encode_kombu_envelope,
+)
 from celeriac.transports.redis.keys import KeyNames
 from celeriac.transports.redis.pushing import pre_encode_push_transaction
 from celeriac.transports.redis.scripts import PUSH, SEND
+from celeriac.transports.redis.server import read_server_time
 from celeriac.transports.sending import (
     BlockingQueueFull,
     OutgoingMessage,
@@ -44,7 +50,7 @@ class EncodedMessage(msgspec.Struct, frozen=True, gc=False):
     """An encoded message that is ready to be stored in one queue.
 
     Attributes:
-        due: When a delayed message becomes ready, in seconds since the epoch.
+        delay_s: How long a delayed message waits, on the server's clock.
         once: Its deduplication key.
         max_length: The queue's length limit.
         is_new: Whether it is new work, which a full queue or server may refuse.
@@ -53,7 +59,7 @@ class EncodedMessage(msgspec.Struct, frozen=True, gc=False):
     queue: str
     priority: int
     raw: bytes
-    due: float | None = None
+    delay_s: float | None = None
     once: str | None = None
     max_length: int | None = None
     is_new: bool = True
@@ -63,7 +69,7 @@ class EncodedMessage(msgspec.Struct, frozen=True, gc=False):
 
         That requires a new task without a delay, a deduplication key or a length limit.
         """
-        has_no_conditions = self.due is None and self.once is None and self.max_length is None
+        has_no_conditions = self.delay_s is None and self.once is None and self.max_length is None
         return has_no_conditions and self.is_new and self.queue == queue and self.priority == priority
 
 
@@ -111,6 +117,10 @@ class MessageInserter:
         for message in messages:
             request.add_message(message)
         return cast("Sequence[Any]", self._run(SEND, request.keys, request.arguments))
+
+    def read_server_time(self, queue: str) -> float:
+        """Return the time on a queue's server, in seconds since the epoch."""
+        return read_server_time(self._server, self._keys.delayed_set_key(queue))
 
     def _insert_queue_by_queue(
         self, sender: str, number: int, messages: Sequence[EncodedMessage]
@@ -166,11 +176,11 @@ class _SendScriptArguments:
         self.arguments: list[Argument] = [number, SENDER_KEY_TTL_S, int(not is_new)]
 
     def add_message(self, message: EncodedMessage) -> None:
-        names, queue, due = self._names, message.queue, message.due
+        names, queue, delay_s = self._names, message.queue, message.delay_s
         self.arguments += (
             self._add_key_and_get_index(names.ready_list_key(queue, message.priority)),
-            0 if due is None else self._add_key_and_get_index(names.delayed_set_key(queue)),
-            0 if due is None else round(due * 1000),
+            0 if delay_s is None else self._add_key_and_get_index(names.delayed_set_key(queue)),
+            0 if delay_s is None else delay_ms(delay_s),
             0 if message.once is None else self._add_key_and_get_index(names.dedup_key(queue, message.once)),
             DEFERRED_DEDUP_KEY_TTL_S if (message.once or "").startswith(wire.HELD_ONCE) else DEDUP_KEY_TTL_S,
             message.max_length or 0,
@@ -226,6 +236,7 @@ class DeduplicatingPublisher:
         route: Callable[[OutgoingMessage], Sequence[str]],
         bound_of: Callable[[str], QueueLengthLimit | None],
         list_of: Callable[[int], int],
+        ttl_of: Callable[[str], float | None],
         timeout_s: float,
     ) -> None:
         self._inserter = storing
@@ -233,6 +244,7 @@ class DeduplicatingPublisher:
         self._route = route
         self._length_limit_of = bound_of
         self._priority_step_of = list_of
+        self._ttl_of = ttl_of
         self._timeout_s = timeout_s
         self._reset_sender_id()
         reset_after_fork(self, DeduplicatingPublisher._reset_sender_id)
@@ -265,8 +277,11 @@ class DeduplicatingPublisher:
             if unconfirmed is None:
                 self._number += 1
             sender, number = (self._id, self._number) if unconfirmed is None else unconfirmed[:2]
-            now = self._clock.wall()
-            tag_prefix = f"{round(now * 1000):x}.{sender}.{number:x}"
+            now = sent_at = self._clock.wall()
+            if (queue := self._find_queue_with_ttl(routed)) is not None:
+                # The TTL counts from the time in the tag, and this host's clock may be wrong.
+                sent_at = self._inserter.read_server_time(queue)
+            tag_prefix = f"{round(sent_at * 1000):x}.{sender}.{number:x}"
             messages = [
                 self._encode_message_for_queue(message, queue, f"{tag_prefix}.{index:x}", now)
                 for index, (message, queue) in enumerate(routed)
@@ -288,6 +303,17 @@ class DeduplicatingPublisher:
                 raise BlockingQueueFull(full)
             raise full
 
+    def _find_queue_with_ttl(self, routed: Sequence[tuple[OutgoingMessage, str]]) -> str | None:
+        """Return the queue of the first message that the broker may have to expire."""
+        for outgoing, queue in routed:
+            properties, ttl_s = outgoing.message["properties"], self._ttl_of(queue)
+            if ttl_s is not None or (
+                "expiration" in properties
+                and effective_ttl_s(outgoing.message["headers"] or {}, properties) is not None
+            ):
+                return queue
+        return None
+
     def _encode_message_for_queue(
         self, outgoing: OutgoingMessage, queue: str, tag: str, now: float
     ) -> EncodedMessage:
@@ -298,11 +324,12 @@ class DeduplicatingPublisher:
             headers = {name: value for name, value in headers.items() if name != wire.ONCE}
         is_new = outgoing.is_subject_to_max_length
         length_limit = self._length_limit_of(queue) if is_new else None
+        due = eta_if_in_future(headers, now) if headers.get("eta") else None
         return EncodedMessage(
             queue,
             self._priority_step_of(clamped_message_priority(message)),
             encode_kombu_envelope(message, headers, queue, tag, outgoing),
-            eta_if_in_future(headers, now) if headers.get("eta") else None,
+            None if due is None else due - now,
             None if dedup_key is None else str(dedup_key),
             None if length_limit is None else length_limit.max_length,
             is_new,

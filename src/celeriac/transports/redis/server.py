@@ -7,7 +7,11 @@ import time
 import msgspec
 
 from celeriac.errors import BrokerError
+from celeriac.stores.scripts import LuaScript
 from celeriac.transports.redis.client import Client
+
+#: A script, because a cluster routes it by its key.
+_TIME = LuaScript("return redis.call('TIME')")
 
 
 class ServerState(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,6 +40,12 @@ class ServerState(msgspec.Struct, frozen=True, kw_only=True):
     append_failed: bool
     ahead_s: float
     unsure_s: float
+
+
+def read_server_time(server: Client, key: str) -> float:
+    """Return the time of the server that stores a key, in seconds since the epoch."""
+    seconds, microseconds = server.run_script(_TIME, [key], ())
+    return int(seconds) + int(microseconds) / 1e6
 
 
 def read_server_state(server: Client) -> ServerState:

@@ -10,7 +10,7 @@ from typing import Any
 from celeriac.transports.payload import MalformedEnvelope
 from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.delivery import FetchedMessage, UnackedMessageRef, to_kombu_payload
-from celeriac.transports.redis.envelope import sent_time_from_tag
+from celeriac.transports.redis.envelope import delay_ms, sent_time_from_tag
 from celeriac.transports.redis.keys import KeyNames
 from celeriac.transports.redis.scripts import REVOKE_HELD, RIPEN, WITHDRAW
 from celeriac.wire import REVOKED, SENT, MessageFilter, RewrittenMessage, add_revoked_header, rewrite_envelope
@@ -88,8 +88,11 @@ class MessageEditingMixin:
             payload["body"] = b64encode(new.body).decode()
             payload["properties"]["body_encoding"] = "base64"
             raw = json.dumps(payload).encode()
-        arguments = [round(new.due_at * 1000), 0, 0, member, member[:1] + raw]
+        arguments = [self._delay_ms_until(new.due_at), 0, 0, member, member[:1] + raw]
         return bool(self._server.run_script(WITHDRAW, [delayed], arguments))
+
+    def _delay_ms_until(self, due_at: float) -> int:
+        return delay_ms(due_at - self.connection.clock.wall())
 
     def _revoke_ready_pages(
         self, queue: str, priority: int, key: str, choice: MessageFilter, until: float | None
@@ -160,7 +163,7 @@ class MessageEditingMixin:
         if until is None or not found:
             return [message for _, message in found]
         delayed = self.keys.delayed_set_key(queue)
-        arguments: list[int | bytes] = [round(until * 1000), *part]
+        arguments: list[int | bytes] = [self._delay_ms_until(until), *part]
         for member, message in found:
             marked = member[:1] + add_revoked_header(member[1:])
             message.celeriac_kept = (delayed, marked)

@@ -11,6 +11,7 @@ _HERE = Path(__file__).parent
 SEND = read_script(_HERE / "send.lua")
 PUSH = read_script(_HERE / "push.lua")
 FETCH = read_script(_HERE / "fetch.lua")
+FENCE = read_script(_HERE / "fence.lua")
 ACK = read_script(_HERE / "ack.lua")
 GIVE_BACK = read_script(_HERE / "give_back.lua")
 MOVE = read_script(_HERE / "move.lua")

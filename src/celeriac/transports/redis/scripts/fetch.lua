@@ -1,12 +1,13 @@
 -- Apply acks, make due delayed messages ready, and move ready messages to the consumer.
--- KEYS: 16 for each queue: the lists of priorities 0 to 9, delayed, leases, held, started, returned, number.
+-- KEYS: 17 for each queue: the lists of priorities 0 to 9, delayed, leases, held, started, returned, number, fence.
 -- ARGV: 1 the consumer, 2 the maximum number of messages from queues with acks, 3 the same for queues without acks, 4
 --   the maximum from each queue with acks, 5 "1" to serve all queues by ascending priority, or "0" to serve one queue
---   after another by descending priority. Then, for each queue: 1 if it uses acks, the number of acks, their message
---   numbers, the number of crash counts to delete, and their hashes.
--- Returns {the number of acked messages that were still held, 1 if the lease is valid, the due time of the next delayed
---   message in epoch ms or "", the layout as "queue priority first-number length length …;…", the concatenated messages
---   in chunks, "position:crashes …" for redelivered messages}.
+--   after another by descending priority, 6 the consumer's fence number (see fence.lua), 7 "1" to take nothing while due
+--   messages remain delayed. Then, for each queue: 1 if it uses acks, the number of acks, their message numbers, the
+--   number of crash counts to delete, and their hashes.
+-- Returns {the number of acked messages that were still held, 1 if the lease is valid, the ms until the next delayed
+--   message is due or -1, the layout as "queue priority first-number length length …;…", the concatenated messages in
+--   chunks, "position:crashes …" for redelivered messages, the server's time in epoch ms}.
 -- When its memory is full, Redis checks only a script's first write, and rejects it if it may allocate memory. The
 -- first write here is a no-op that allocates none, so that workers can still drain the queues.
 redis.call('SREM', KEYS[14], '')
@@ -14,11 +15,11 @@ local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 local consumer, room, room_without = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
 local share, lowest_first = tonumber(ARGV[4]), ARGV[5] == '1'
-local queues = #KEYS / 16
-local removed, ours, arg = 0, 1, 6
+local queues = #KEYS / 17
+local removed, ours, arg = 0, 1, 8
 local acking = {}
 for q = 0, queues - 1 do
-  local k = q * 16
+  local k = q * 17
   acking[q] = ARGV[arg] == '1'
   local acks = tonumber(ARGV[arg + 1])
   local gone = 0
@@ -41,6 +42,9 @@ for q = 0, queues - 1 do
   if acking[q] and not redis.call('ZSCORE', KEYS[k + 12], consumer) then
     ours = 0
   end
+  if acking[q] and tonumber(redis.call('GET', KEYS[k + 17]) or 0) > tonumber(ARGV[6]) then
+    room, room_without = 0, 0
+  end
 end
 
 -- Copying large messages in Lua allocates memory while the server is blocked. So pop messages one at a time, stop at a
@@ -59,7 +63,7 @@ local function pop(list, limit)
   return got
 end
 
-local due = ''
+local wait = -1
 local runs, bodies, small, notes = {}, {}, {}, {}
 local function join()
   if #small > 0 then
@@ -73,11 +77,11 @@ if ours == 0 then
   room = 0
 end
 for q = 0, queues - 1 do
-  local k = q * 16
+  local k = q * 17
   local first = redis.call('ZRANGE', KEYS[k + 11], 0, 0, 'WITHSCORES')
   if first[1] and tonumber(first[2]) <= now then
     local ripened, ripe_bytes = 0, 0
-    while first[1] and tonumber(first[2]) <= now and ripened < 200 and ripe_bytes < 1048576 do
+    while first[1] and tonumber(first[2]) <= now and ripened < 500 and ripe_bytes < 1048576 do
       local parked = first[1]
       redis.call('LPUSH', KEYS[k + 1 + tonumber(parked:sub(1, 1))], parked:sub(2))
       redis.call('ZREM', KEYS[k + 11], parked)
@@ -85,12 +89,18 @@ for q = 0, queues - 1 do
       first = redis.call('ZRANGE', KEYS[k + 11], 0, 0, 'WITHSCORES')
     end
   end
-  if first[1] and (due == '' or tonumber(first[2]) < due) then
-    due = tonumber(first[2])
+  if first[1] then
+    local left = math.min(math.max(tonumber(first[2]) - now, 0), 86400000)
+    wait = wait < 0 and left or math.min(wait, left)
   end
   -- Most queues use only priority 0, so check the other nine lists with one command.
   local wanted = (acking[q] and room or room_without) > 0
   highest[q] = wanted and redis.call('EXISTS', unpack(KEYS, k + 2, k + 10)) > 0 and 9 or 0
+end
+
+-- The due messages that are still delayed may have a higher priority than those that are ready.
+if wait == 0 and ARGV[7] == '1' then
+  room, room_without = 0, 0
 end
 
 local function limit_of(q)
@@ -99,7 +109,7 @@ end
 
 -- Move up to `limit` messages of priority `p` from queue `q` to the consumer, and return their number.
 local function take(q, p, limit)
-  local k = q * 16
+  local k = q * 17
   local got = pop(KEYS[k + 1 + p], limit)
   if #got > 0 then
     local number = 0
@@ -162,4 +172,4 @@ else
   end
 end
 join()
-return { removed, ours, tostring(due), table.concat(runs, ';'), bodies, table.concat(notes, ' ') }
+return { removed, ours, math.ceil(wait), table.concat(runs, ';'), bodies, table.concat(notes, ' '), now }

@@ -1,6 +1,6 @@
 -- Requeue the messages of a consumer that has died or is leaving, and count a crash for those it may have been running.
 -- Starts are not recorded for a first delivery, so it always counts. A redelivery counts only if it had started.
--- KEYS: the queue's 16 keys, with the held and started keys of that consumer.
+-- KEYS: the queue's 17 keys, with the held and started keys of that consumer.
 -- ARGV: 1 the consumer, 2 the lease expiry that the caller saw, or "" if the consumer is leaving, 3 the TTL of crash
 --   counts in seconds.
 -- Returns {requeued messages, crashes counted}, or nil if the lease was renewed or another consumer requeued them

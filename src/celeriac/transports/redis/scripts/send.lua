@@ -1,7 +1,7 @@
 -- Store messages atomically. Repeating a send has no effect.
 -- KEYS: 1 the sender, then the keys that the messages refer to by index.
 -- ARGV: 1 the number of this send, 2 the TTL of the sender in seconds, 3 "1" if a held message caused this send. Then
---   nine for each message: its list (key index), its delayed set (key index or 0), its due time in epoch ms, its
+--   nine for each message: its list (key index), its delayed set (key index or 0), its delay in ms, its
 --   idempotency key (key index or 0), that key's TTL in seconds, the queue's max_length or 0, the key index of the
 --   queue's ten lists and delayed set if it has a max_length, the priority, and the message.
 -- Returns {"sent"}, {"known"} if this send is already stored, or {"full", the message's index, the queue's length}.
@@ -31,12 +31,14 @@ for i = 4, #ARGV, 9 do
     added[first] = (added[first] or 0) + 1
   end
 end
+local time = redis.call('TIME')
+local now = time[1] * 1000 + math.ceil(time[2] / 1000)
 for i = 4, #ARGV, 9 do
   local once = tonumber(ARGV[i + 3])
   if once == 0 or redis.call('SET', KEYS[once], '1', 'NX', 'EX', ARGV[i + 4]) then
     local delayed = tonumber(ARGV[i + 1])
     if delayed > 0 then
-      redis.call('ZADD', KEYS[delayed], ARGV[i + 2], ARGV[i + 7] .. ARGV[i + 8])
+      redis.call('ZADD', KEYS[delayed], now + ARGV[i + 2], ARGV[i + 7] .. ARGV[i + 8])
     else
       redis.call('LPUSH', KEYS[tonumber(ARGV[i])], ARGV[i + 8])
     end

@@ -1,6 +1,6 @@
 -- Remove waiting messages from a queue, and put revoked or edited replacements in its delayed set.
 -- KEYS: 1 the delayed set, 2 the list that holds the messages, omitted if they are in the delayed set.
--- ARGV: 1 the due time of the replacements in epoch ms, 2 and 3 the range of the list to search, then two for each
+-- ARGV: 1 the delay of the replacements in ms, 2 and 3 the range of the list to search, then two for each
 --   message: the original and the replacement.
 -- Returns the one-based positions of the messages that were still there.
 redis.call('ZREM', KEYS[1], '') -- lets the script run when memory is full; see fetch.lua
@@ -27,8 +27,10 @@ else
     end
   end
 end
+local time = redis.call('TIME')
+local now = time[1] * 1000 + math.ceil(time[2] / 1000)
 for place, i in ipairs(taken) do
-  redis.call('ZADD', KEYS[1], ARGV[1], ARGV[i + 1])
+  redis.call('ZADD', KEYS[1], now + ARGV[1], ARGV[i + 1])
   taken[place] = (i - 2) / 2
 end
 return taken

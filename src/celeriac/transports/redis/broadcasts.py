@@ -1,0 +1,157 @@
+"""Receiving broadcasts, such as remote control commands and events, over Redis pub/sub."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Iterable, Sequence
+from fnmatch import fnmatchcase
+from typing import Any
+from uuid import uuid4
+
+from kombu.utils.encoding import bytes_to_str
+from kombu.utils.json import loads
+from redis.exceptions import RedisError, ResponseError
+
+from celeriac.compat.transports import consumer_callback_for_queue
+from celeriac.errors import BrokerError
+from celeriac.events import emit
+from celeriac.stores.redis_errors import classify_error
+from celeriac.stores.redis_subscriber import Publication, Subscriber
+from celeriac.transports.redis.errors import to_broker_error
+
+#: The delay before a lost subscription is retried.
+_RESUBSCRIBE_S = 1.0
+_FAILURES = (RedisError, OSError)
+#: The routing keys of Celery's events. Without PSUBSCRIBE, a pattern is replaced by those that it matches.
+_EVENT_KEYS = (
+    *(f"worker.{name}" for name in ("online", "heartbeat", "offline")),
+    *(f"task.{name}" for name in ("multi", "sent", "received", "started", "succeeded", "failed")),
+    *(f"task.{name}" for name in ("rejected", "revoked", "retried")),
+)
+
+
+class BroadcastReceiver:
+    """Receives the messages of a channel's fanout queues, and resubscribes after a lost connection."""
+
+    def __init__(self, channel: Any) -> None:
+        self._channel = channel
+        self._subscriber: Subscriber | None = None
+        self._undelivered: deque[Publication] = deque()
+        self._retry_at = 0.0
+        #: False once the server has refused PSUBSCRIBE.
+        self._uses_patterns = True
+
+    def fileno(self) -> int | None:
+        """Return the descriptor that becomes readable when a broadcast arrives, or None if not subscribed."""
+        return None if self._subscriber is None else self._subscriber.fileno()
+
+    def subscribe_to_fanout_queues(self) -> None:
+        """Subscribe to the channel's fanout queues, and wait for the server's confirmation.
+
+        Raises:
+            BrokerError: If the subscription fails.
+        """
+        try:
+            self._subscribe_by_pattern_or_name()
+        except _FAILURES as error:
+            raise to_broker_error(error, self._channel.connection.at) from error
+
+    def _subscribe_by_pattern_or_name(self) -> None:
+        channel = self._channel
+        if self._subscriber is None:
+            self._subscriber = Subscriber(channel.make_pool())
+        topics = [
+            topic for queue in channel.active_fanout_queues for topic in channel.pubsub_patterns_for(queue)
+        ]
+        if self._uses_patterns:
+            try:
+                self._subscriber.subscribe(patterns=self._add_prefix(topics))
+            except ResponseError as error:
+                if classify_error(error).is_transient:
+                    raise
+                self._uses_patterns = False
+        if not self._uses_patterns:
+            self._subscriber.subscribe(self._add_prefix(_expand_patterns_to_channel_names(topics)))
+
+    def _add_prefix(self, topics: Iterable[str]) -> list[bytes]:
+        return [f"{self._channel.global_keyprefix}{topic}".encode() for topic in topics]
+
+    def drop_unused_subscriptions(self) -> None:
+        """Stop listening for the fanout queues that are no longer consumed."""
+        if not self._channel.active_fanout_queues:
+            self.close()
+        elif self.fileno() is not None:
+            self._try_to_subscribe()
+
+    def deliver_received_broadcasts(self) -> int:
+        """Deliver the broadcasts that have arrived, and return their number."""
+        is_retry_due = time.monotonic() >= self._retry_at and self._channel.connection.reaches_server
+        if self.fileno() is None and is_retry_due:
+            self._try_to_subscribe()
+        if self._subscriber is not None and self.fileno() is not None and not self._undelivered:
+            try:
+                self._undelivered.extend(self._subscriber.receive())
+            except _FAILURES as error:
+                self._report_lost_connection(to_broker_error(error, self._channel.connection.at))
+        delivered = 0
+        while self._undelivered:
+            delivered += self._deliver_broadcast(self._undelivered.popleft())
+        return delivered
+
+    def _try_to_subscribe(self) -> None:
+        try:
+            self.subscribe_to_fanout_queues()
+        except BrokerError as error:
+            self._report_lost_connection(error)
+
+    def _report_lost_connection(self, error: BrokerError) -> None:
+        self._retry_at = time.monotonic() + _RESUBSCRIBE_S
+        emit("broker", "broker.trouble", error=f"remote control is unavailable: {error.message}")
+
+    def _deliver_broadcast(self, publication: Publication) -> int:
+        if publication.data is None:
+            return 0
+        channel = self._channel
+        topic = publication.channel.decode(errors="replace").removeprefix(channel.global_keyprefix)
+        if topic.startswith("/"):
+            topic = topic.partition(".")[2]
+        queue = channel.fanout_queue_for(topic.split("/", 1)[0])
+        payload = _parse_broadcast(channel, publication.data)
+        consumer = consumer_callback_for_queue(channel.connection, queue)
+        if payload is None or consumer is None:
+            return 0
+        # Broadcasts are not leased, so acknowledging one does nothing.
+        payload["properties"]["delivery_tag"] = f"0-{uuid4().hex}-{queue}"
+        consumer(payload)
+        return 1
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._undelivered.clear()
+        if self._subscriber is not None:
+            self._subscriber.close()
+
+
+def _expand_patterns_to_channel_names(topics: Sequence[str]) -> set[str]:
+    """Return the channels to subscribe to instead of patterns of the form `/db.exchange/routing.*`."""
+    names = set()
+    for topic in topics:
+        exchange, _, pattern = topic.rpartition("/")
+        if exchange and "*" in pattern:
+            names |= {f"{exchange}/{key}" for key in _EVENT_KEYS if fnmatchcase(key, pattern)}
+        else:
+            names.add(topic)
+    return names
+
+
+def _parse_broadcast(channel: Any, data: Any) -> Any:
+    """Return a broadcast's payload, or None if it is not a valid kombu message."""
+    try:
+        payload = loads(bytes_to_str(data))
+        channel.Message(payload, channel=channel)
+    # Any client can publish arbitrary data to the channel.
+    except Exception as error:
+        emit("broker", "broker.unread", error=repr(error))
+        return None
+    return payload
