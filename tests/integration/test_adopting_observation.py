@@ -64,6 +64,28 @@ def test_stock_worker_with_its_own_separator_and_content_type_is_found(project, 
         assert not any(b"|" in binding for binding in client.smembers("_kombu.binding.reply.celery.pidbox"))
 
 
+def test_queues_are_listed_although_workers_reply_with_pickle(project, redis_server, tmp_path):
+    redis_server.flush()
+    shop = project(
+        plan=None, tasks=None, environ={"XDG_STATE_HOME": str(tmp_path / "state"), "C_FORCE_ROOT": "1"}
+    )
+    settings = 'task_serializer="pickle", accept_content=["json", "pickle"]'
+    shop.write(
+        "shop.py", f'import celery\napp = celery.Celery("shop", broker="{redis_server.url}", {settings})\n'
+    )
+    shop.start_celery("-A", "shop", "worker", "-P", "solo", "-Q", "mail", "-l", "info").wait_for_log("ready.")
+
+    def status_with_an_error():
+        status = json.loads(shop.celeriac("status", "--json", "--broker", redis_server.url).stdout)
+        return (
+            status["broker_error"] and all(queue["consumers"] != 0 for queue in status["queues"]) and status
+        )
+
+    status = eventually(status_with_an_error, every=0.5)
+    assert status["broker_error"].startswith("BROKER-661")
+    assert {queue["name"]: queue["consumers"] for queue in status["queues"]}["mail"] is None
+
+
 @pytest.mark.parametrize("backend", ["redis", "postgres"])
 def test_result_of_wakes_on_the_backends_notification(request, tmp_path, monkeypatch, backend):
     # With these intervals, only a notification can end the wait.

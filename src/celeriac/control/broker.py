@@ -16,7 +16,11 @@ from celeriac.app.pending import PendingTasks
 from celeriac.app.pending.broker import BrokerPendingStore
 from celeriac.app.pending.demand import read_paused_queues
 from celeriac.app.pending.siblings import create_app_without_tasks
-from celeriac.control.worker_queries import find_workers_without_celeriac, query_worker_states
+from celeriac.control.worker_queries import (
+    UnreadableReplies,
+    find_workers_without_celeriac,
+    query_worker_states,
+)
 from celeriac.errors import AppError, BrokerError, BrokerUnavailable
 from celeriac.pending import BlockedReason, PendingCounts, UnavailableStore
 from celeriac.plan import Plan
@@ -269,11 +273,22 @@ def queue_states_with_consumer_counts(
         return list(states.values())
     for name in (*plan.queues, plan.letters.queue):
         states.setdefault(name, QueueState(name=name, ready=0, delayed=0, unacked=0))
-    consumer_counts = _count_workers_by_queue(_read_consumers(plan, broker.admin, load))
+    try:
+        consumer_counts, is_complete = (
+            _count_workers_by_queue(_read_consumers(plan, broker.admin, load)),
+            True,
+        )
+    except UnreadableReplies:
+        consumer_counts, is_complete = (
+            _count_workers_by_queue(_read_consumers(plan, broker.admin, None)),
+            False,
+        )
     return [
         replace(
             state,
-            consumers=queue_consumer_count(plan, consumer_counts, name),
+            consumers=queue_consumer_count(plan, consumer_counts, name)
+            if is_complete
+            else consumer_counts.get(name),
             oldest_age_s=state.oldest_age_s if state.ready else age_if_empty,
         )
         for name, state in states.items()

@@ -10,10 +10,10 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import msgspec
-from kombu.exceptions import KombuError
+from kombu.exceptions import ContentDisallowed, DecodeError, KombuError
 
 from celeriac.app.brokers import supports_remote_control
-from celeriac.errors import CeleriacError
+from celeriac.errors import BrokerError, CeleriacError
 from celeriac.observe.heartbeat import heartbeats_folder
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of, scheme_of
@@ -29,6 +29,10 @@ if TYPE_CHECKING:
 
 #: A worker whose event loop is blocked for longer than this is not seen.
 _REPLY_TIMEOUT_S = 1.5
+
+
+class UnreadableReplies(BrokerError):
+    """The broker is reachable, but workers reply to remote control in a format that this process does not read."""
 
 
 class TaskOnWorker(msgspec.Struct, frozen=True, kw_only=True):
@@ -63,6 +67,12 @@ def open_remote_control(plan: Plan, app: Celery) -> Iterator[Any]:
         yield app.control
     except CeleriacError:
         raise
+    except (ContentDisallowed, DecodeError) as error:
+        raise UnreadableReplies(
+            "BROKER-661",
+            f"the workers cannot be queried, because they reply with their task serializer: {summarize_error(error)}",
+            fix="use the app (-A) or its plan instead of --broker, so that its accept_content applies",
+        ) from error
     except (KombuError, OSError, *connection.connection_errors, *connection.channel_errors) as error:
         raise broker_unreachable_error(plan.broker, summarize_error(error)) from error
 
