@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import sys
 
+import pytest
+
 from servers.django_site import PLAN, DjangoSite
 
 SETTINGS = """
@@ -43,3 +45,33 @@ def test_invalid_plan_is_reported_by_checks_without_breaking_logging(project):
     assert said.returncode == 1
     assert "[queues.default].max: (celeriac.PLAN-" in said.stderr
     assert "Traceback" not in said.stderr
+
+
+OWN_HANDLER = """
+LOGGING = {
+    "version": 1,
+    "disable_existing_loggers": False,
+    "handlers": {"console": {"class": "logging.StreamHandler", "level": "WARNING"}},
+    "loggers": {name: {"handlers": ["console"], "level": "INFO"} for name in ("orders", "jobs")},
+}
+"""
+LOG_AS_A_WORKER = """\
+import django, logging, celeriac
+from celery.utils.log import get_task_logger
+app = celeriac.create_app()
+django.setup()
+app.log.setup("INFO")
+logging.getLogger("orders.sync").warning("line 1")
+logging.getLogger("orders.sync").info("line 2")
+logging.getLogger("other").warning("line 3")
+get_task_logger("jobs").warning("line 4")
+"""
+
+
+@pytest.mark.parametrize("logs", ["", "[logs]\n"], ids=["celery", "planned"])
+def test_line_that_the_sites_own_handler_prints_is_not_printed_again(project, logs):
+    site = DjangoSite(project(plan=PLAN + logs), OWN_HANDLER)
+    said = site.project.run(sys.executable, "-c", LOG_AS_A_WORKER)
+    assert [(said.stdout + said.stderr).count(f"line {number}") for number in (1, 2, 3, 4)] == [1] * 4, (
+        said.stderr
+    )

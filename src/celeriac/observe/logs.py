@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import msgspec
 from celery import Celery, signals
 from celery.app import trace
+from celery.utils.log import ColorFormatter
 
 from celeriac.compat.celery import current_task
 from celeriac.events import emit
@@ -55,6 +56,8 @@ def set_up_logs(plan: Plan, level: int | str | None = None) -> None:
     stderr_handler = logging.StreamHandler(sys.__stderr__)
     stderr_handler.setLevel(level if level is not None else logs.level)
     root.setLevel(stderr_handler.level)
+    if logs.format != "json":
+        stderr_handler.addFilter(_UnprintedRecordFilter(root))
     handlers: list[tuple[logging.Handler, LogFormat | None]] = [(stderr_handler, None)]
     handlers += [(_create_log_file_handler(plan, file), file.format) for file in logs.files.values()]
     for handler, log_format in handlers:
@@ -69,8 +72,10 @@ def set_up_logs(plan: Plan, level: int | str | None = None) -> None:
 
 
 def replace_celery_logging(app: Celery, plan: Plan) -> None:
-    """Replace Celery's logging set-up in workers and beat, if the plan has `[logs]`."""
+    """Replace Celery's logging set-up in workers and beat if the plan has `[logs]`, and otherwise adjust it."""
     if plan.logs is None:
+        for signal in (signals.after_setup_logger, signals.after_setup_task_logger):
+            signal.connect(_prevent_duplicate_console_lines, dispatch_uid=__name__)
         return
 
     def on_setup_logging(loglevel: Any = None, **_: Any) -> None:
@@ -85,6 +90,31 @@ def replace_celery_logging(app: Celery, plan: Plan) -> None:
         (signals.task_postrun, _log_task_run_time),
     ):
         signal.connect(receiver, weak=False, dispatch_uid=f"celeriac.observe.logs:{receiver.__name__}")
+
+
+def _prevent_duplicate_console_lines(logger: logging.Logger, **_: Any) -> None:
+    """Make the console handler that Celery has added skip records that the application's own handlers print."""
+    for handler in logger.handlers:
+        if isinstance(handler.formatter, ColorFormatter) and _is_console_handler(handler):
+            handler.addFilter(_UnprintedRecordFilter(logger))
+
+
+class _UnprintedRecordFilter(logging.Filter):
+    """Passes the records that no console handler has printed on their way up to a logger."""
+
+    def __init__(self, logger: logging.Logger) -> None:
+        super().__init__()
+        self._logger = logger
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        # `getLogger` would take the module's lock for every record.
+        source = logging.Logger.manager.loggerDict.get(record.name)
+        while isinstance(source, logging.Logger) and source is not self._logger:
+            for handler in source.handlers:
+                if _writes_to_console(handler) and record.levelno >= handler.level and handler.filter(record):
+                    return False
+            source = source.parent
+        return True
 
 
 def _record_task_start_time(task: Any, **_: Any) -> None:
@@ -115,8 +145,12 @@ def _is_logger_or_descendant(logger: str, name: str) -> bool:
 
 
 def _is_console_handler(handler: logging.Handler) -> bool:
+    return type(handler) is logging.StreamHandler and _writes_to_console(handler)
+
+
+def _writes_to_console(handler: logging.Handler) -> bool:
     streams = (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
-    return type(handler) is logging.StreamHandler and handler.stream in streams
+    return isinstance(handler, logging.StreamHandler) and handler.stream in streams
 
 
 #: The record attribute for the task. It must not collide with a key in `extra`, which logging rejects.
