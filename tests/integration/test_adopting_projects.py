@@ -339,3 +339,45 @@ def test_an_included_module_that_cannot_be_imported_is_named(project):
     assert done.returncode == 1
     assert "ADOPT-106 the included module reports cannot be imported: ValueError: no settings" in done.stderr
     assert "reports.py:1" in done.stderr
+
+
+UNSTEADY = """\
+import random, time
+from celery.schedules import crontab
+
+app.conf.result_backend_thread_safe = True
+app.conf.beat_schedule = {
+    "random": {"task": "celery.backend_cleanup", "schedule": crontab(minute=random.randrange(60))},
+    "clock": {"task": "celery.backend_cleanup", "schedule": 60, "args": [time.time()]},
+}
+"""
+
+
+def test_workers_stay_on_prefork_and_values_that_change_by_themselves_are_no_difference(place):
+    place.write("tasks.py", MINIMAL + UNSTEADY)
+    place.write(
+        "Procfile", "a: celery -A tasks worker -Q celery\nb: celery -A tasks worker -Q io -P threads\n"
+    )
+    advice = {advice["code"]: advice["at"] for advice in adopted(place)["advice"]}
+    pools = read_plan(place.folder / "celeriac.toml").pools
+    assert {name: pool.executor for name, pool in pools.items()} == {"celery": "prefork", "io": "threads"}
+    assert (advice["ADOPT-157"], advice["ADOPT-158"]) == ("[pools.celery]", "schedule clock, args")
+    assert "ADOPT-101" not in advice
+
+
+def test_app_keeps_its_worker_pool_and_hidden_queues_are_a_difference(place):
+    place.write("tasks.py", MINIMAL + 'app.conf.worker_pool = "threads"\n')
+    place.write("start.sh", "celery -A tasks worker -Q $HIDDEN\n")
+    done = place.celeriac("adopt")
+    assert (done.returncode, "the queues of the worker at start.sh:1" in done.stdout) == (1, True)
+    assert "executor" not in (place.folder / "celeriac.toml").read_text()
+
+
+@pytest.mark.parametrize("ending", ["sys.exit", "os._exit"])
+def test_app_that_exits_after_a_blocked_connection_is_told_how_to_allow_it(tmp_path, ending):
+    (tmp_path / "tasks.py").write_text(
+        "import os, socket, sys\n"
+        f"try:\n    socket.create_connection(('127.0.0.1', 1))\nexcept OSError:\n    {ending}(1)\n"
+    )
+    with pytest.raises(AdoptError, match=r"(?s)ADOPT-005.*--allow-connections"):
+        snapshot_app_in_subprocess(tmp_path, "tasks")

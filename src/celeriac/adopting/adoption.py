@@ -71,7 +71,10 @@ def snapshot_app_in_subprocess(
     process = subprocess.Popen(  # noqa: S603 - our own program
         command,
         **popen_options_for_detached_child(
-            folder, {**os.environ, "PYTHONUNBUFFERED": "1", **(environ or {})}, subprocess.PIPE, write_end
+            folder,
+            {"PYTHONHASHSEED": "0", **os.environ, "PYTHONUNBUFFERED": "1", **(environ or {})},
+            subprocess.PIPE,
+            write_end,
         ),
     )
     os.close(write_end)
@@ -99,13 +102,15 @@ def snapshot_app_in_subprocess(
         process.wait()
         for reader in readers:
             reader.join(2.0)
-    if not reply or not reply[0]:
+    if not reply or not reply[0].strip():
         raise AdoptError(
             "ADOPT-005",
             f'importing the app "{app_path}" ended its process with '
             f"{process.returncode}:\n{_format_output_tail(output_lines)}",
             at=str(folder),
-            fix="fix the cause, because a worker would also exit when it imports the app",
+            fix="pass --allow-connections, because adopt blocked a connection that the app tried to open"
+            if reply and reply[0]
+            else "fix the cause, because a worker would also exit when it imports the app",
         )
     return _decode_snapshot_or_raise_import_error(reply[0], folder, request)
 
@@ -256,6 +261,16 @@ def adopt_project(
         if name not in before.own
     }
     text, after = draft_plan_and_snapshot_app(pins | from_options)
+    differences = [
+        difference
+        for difference in compare_app_snapshots(before, after, location.root)
+        if difference.what not in from_options
+    ]
+    unstable: list[str] = []
+    if differences:
+        # A value that also differs between two imports without the plan was not changed by the plan.
+        control = snapshot_app_in_subprocess(location.root, request, deadline_s=timeout_s)
+        unstable = [difference.what for difference in compare_app_snapshots(before, control, location.root)]
     sender_line, sender_file = _adopt_statement_for_senders(before, is_launched=bool(launched))
     return AdoptionResult(
         text=text,
@@ -268,13 +283,10 @@ def adopt_project(
         schedules=len(before.schedules),
         differences=[
             *_report_skipped_launcher_setup(before, launched, app_path),
-            *(
-                difference
-                for difference in compare_app_snapshots(before, after, location.root)
-                if difference.what not in from_options
-            ),
+            *_report_workers_with_unknown_queues(lines),
+            *(difference for difference in differences if difference.what not in unstable),
         ],
-        advice=collect_advice(before, lines, pools, pins | from_options),
+        advice=collect_advice(before, lines, pools, pins | from_options, unstable),
         connected=before.connected,
         sender_line=sender_line,
         sender_file=sender_file,
@@ -324,6 +336,18 @@ def _report_skipped_launcher_setup(
     names = dict.fromkeys(line.launcher for line in launched)
     return [
         ConfigDifference(what=f"the setup of {name}", before="runs", after="does not run") for name in names
+    ]
+
+
+def _report_workers_with_unknown_queues(lines: Sequence[CeleryCommandLine]) -> list[ConfigDifference]:
+    """Report the worker commands whose pools are a guess, because a variable hides their queues or nodes."""
+    return [
+        ConfigDifference(
+            what=f"the {option} of the worker at {line.at}", before=line.unknown[option], after="unknown"
+        )
+        for line in lines
+        for option in ("nodes", "queues")
+        if line.kind == "worker" and option in line.unknown
     ]
 
 

@@ -10,7 +10,7 @@ import msgspec
 from celeriac.adopting.comparison import uses_redis_broker, uses_task_priorities
 from celeriac.adopting.discovery import CeleryCommandLine
 from celeriac.adopting.snapshot import AppSnapshot
-from celeriac.adopting.writing import PoolDraft, worker_options_without_plan_equivalent
+from celeriac.adopting.writing import PREFORK, PoolDraft, worker_options_without_plan_equivalent
 from celeriac.app.settings import SETTINGS
 
 #: Settings that projects often define but Celery never reads, each with the plan key that has the intended effect.
@@ -46,8 +46,9 @@ def collect_advice(
     lines: Sequence[CeleryCommandLine],
     pools: Sequence[PoolDraft],
     pins: Mapping[str, Any],
+    unstable: Sequence[str] = (),
 ) -> list[Advice]:
-    """Return the suggested improvements, most important first."""
+    """Return the suggested improvements, most important first. `unstable` names values that change on each import."""
     return [
         *_advice_on_launcher_programs(snapshot, lines),
         *_advice_on_import_problems(snapshot),
@@ -56,6 +57,8 @@ def collect_advice(
         *_advice_on_time_limits(snapshot, pools),
         *_advice_on_redis_broker(snapshot, pins),
         *_advice_on_worker_options(lines, pools),
+        *_advice_on_unstable_values(unstable),
+        *_advice_on_executor(pools),
         *_advice_on_settings_kept_at_celery_defaults(
             pins, has_beat=bool(snapshot.schedules) or any(line.kind == "beat" for line in lines)
         ),
@@ -261,6 +264,26 @@ def _advice_on_worker_options(
                 at=line.at,
                 fix="check the backlog with `celeriac queues`, and set max_wait on the queue",
             )
+
+
+def _advice_on_unstable_values(unstable: Sequence[str]) -> Iterator[Advice]:
+    if unstable:
+        yield make_advice(
+            "ADOPT-158",
+            "these values change each time the app is imported, so they could not be compared.",
+            at=_format_truncated_name_list(unstable),
+            fix="use fixed values, so that every process agrees on them",
+        )
+
+
+def _advice_on_executor(pools: Sequence[PoolDraft]) -> Iterator[Advice]:
+    if names := [f"[pools.{pool.name}]" for pool in pools if pool.values.get("executor") == PREFORK]:
+        yield make_advice(
+            "ADOPT-157",
+            "workers stay on Celery's prefork executor. Celeriac's processes executor is faster for short tasks.",
+            at=_format_truncated_name_list(names),
+            fix="as a later step, remove a pool's executor line; `celeriac plan` shows if it then uses processes",
+        )
 
 
 def _advice_on_settings_kept_at_celery_defaults(

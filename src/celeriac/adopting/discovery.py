@@ -6,9 +6,10 @@ import ast
 import os
 import re
 import shlex
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from functools import partial
 from importlib.util import find_spec
-from itertools import islice
+from itertools import islice, takewhile
 from pathlib import Path
 
 import msgspec
@@ -18,6 +19,8 @@ from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
 from celeriac.adopting.launchers import find_program_that_wraps_celery
+from celeriac.adopting.multi import expand_multi_command
+from celeriac.adopting.services import ServiceCommand, read_supervisord_commands, read_systemd_commands
 from celeriac.adopting.shell import find_celery_commands
 from celeriac.errors import AdoptError
 
@@ -45,7 +48,7 @@ class CeleryCommandLine(msgspec.Struct, frozen=True, kw_only=True):
             written `${NAME:-default}`, as in a plan.
         at: The file and line.
         unknown: Options whose value is a variable without a default, and variables that may contain options.
-        replicas: The number of replicas, if a Compose file specifies it.
+        replicas: The number of replicas, if Compose, supervisord or `celery multi` specifies it.
         launcher: The Python program that runs the command, as in `nautobot-server celery worker`.
     """
 
@@ -62,10 +65,9 @@ def find_celery_command_lines(folder: Path) -> list[CeleryCommandLine]:
     """Return the distinct worker and beat commands in a project's files."""
     found: dict[tuple[object, ...], CeleryCommandLine] = {}
     for path, text in _read_small_text_files(_find_script_and_config_files(folder)):
-        if "celery" not in text:
+        if "celery" not in text.lower():
             continue
-        services = _read_compose_service_commands(text) if path.suffix in (".yml", ".yaml") else []
-        for number, line, replicas in services or _join_continued_lines(text):
+        for number, line, replicas in _read_commands(folder, path, text):
             for command in _parse_celery_commands_in_line(
                 line, f"{path.relative_to(folder)}:{number}", replicas
             ):
@@ -74,6 +76,35 @@ def find_celery_command_lines(folder: Path) -> list[CeleryCommandLine]:
                     (command.kind, command.app, command.launcher, tuple(sorted(options))), command
                 )
     return list(found.values())
+
+
+def _read_commands(folder: Path, path: Path, text: str) -> Iterable[ServiceCommand]:
+    services: list[ServiceCommand] = []
+    if path.suffix in (".yml", ".yaml"):
+        services = _read_compose_service_commands(text)
+    elif path.suffix == ".service":
+        services = read_systemd_commands(
+            _join_continued_lines(text), partial(_find_project_copy, folder, path)
+        )
+    elif "[program:" in text:
+        services = read_supervisord_commands(text)
+    return services or _join_continued_lines(text)
+
+
+def _find_project_copy(folder: Path, unit: Path, installed: str) -> Path | None:
+    """Return the project's file that a unit refers to by its installed path: the one with the most similar path."""
+    wanted = Path(installed).parts[::-1]
+
+    def similarity(path: Path) -> tuple[int, bool]:
+        shared = takewhile(lambda pair: pair[0] == pair[1], zip(path.parts[::-1], wanted, strict=False))
+        return len(list(shared)), path.parent == unit.parent
+
+    copies = [
+        parent / wanted[0]
+        for parent, names in _walk_project_directories(folder)
+        if wanted and wanted[0] in names
+    ]
+    return max(copies, key=similarity, default=None)
 
 
 def _join_continued_lines(text: str) -> Iterator[tuple[int, str, None]]:
@@ -149,23 +180,39 @@ def _parse_celery_commands_in_line(line: str, at: str, replicas: str | None) -> 
         if position is None:
             continue
         kind, before, after = words[position], words[:position], words[position + 1 :]
-        options = _parse_celery_cli_options(after, kind)
-        unknown = {name: value for name, value in options.items() if _VARIABLE.search(value or name)}
-        known = {name: value for name, value in options.items() if name not in unknown}
         app = _find_cli_option_value(before, "-A", "--app") or _find_cli_option_value(after, "-A", "--app")
         app = None if app is None or _VARIABLE.search(app) else expand_variable_defaults(app)
         launcher = find_program_that_wraps_celery(prefix)
-        yield CeleryCommandLine(
-            kind=kind, app=app, options=known, unknown=unknown, replicas=replicas, launcher=launcher, at=at
-        )
+        for options, count in _options_of_each_process(kind, after):
+            unknown = {name: value for name, value in options.items() if _VARIABLE.search(value or name)}
+            yield CeleryCommandLine(
+                kind="worker" if kind == "multi" else kind,
+                app=app,
+                options={name: value for name, value in options.items() if name not in unknown},
+                unknown=unknown,
+                replicas=count or replicas,
+                launcher=launcher,
+                at=at,
+            )
+
+
+def _options_of_each_process(kind: str, words: list[str]) -> Iterator[tuple[dict[str, str], str | None]]:
+    """Yield the options of each distinct process that a subcommand starts, with their number if there are several."""
+    if kind != "multi":
+        yield _parse_celery_cli_options(words, kind), None
+        return
+    for node in expand_multi_command(words):
+        options = _parse_celery_cli_options(list(node.arguments), "worker")
+        options["nodes" if _VARIABLE.search(node.name) else "hostname"] = node.name
+        yield options, str(node.replicas) if node.replicas > 1 else None
 
 
 def _find_celery_subcommand_index(words: list[str]) -> int | None:
-    """Return the index of the subcommand, or None if it is neither `worker` nor `beat`."""
+    """Return the index of the subcommand, or None if it is not `worker`, `multi` or `beat`."""
     for index, word in enumerate(words):
         is_value = index > 0 and words[index - 1] in _GLOBAL_OPTIONS
         if not (is_value or word.startswith(("-", "$"))):
-            return index if word in ("worker", "beat") else None
+            return index if word in ("worker", "multi", "beat") else None
     return None
 
 

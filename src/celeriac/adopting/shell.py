@@ -13,8 +13,8 @@ _EXPANSION = re.compile(r"\$\{\{.*?\}\}|\$\{[^}]*\}|\$\(\(.*?\)\)|\$\([^()]*\)|`
 _PLACEHOLDER = re.compile("\ue000([0-9]+)\ue001")
 #: The exec form of Dockerfiles, which also occurs in JSON, TOML and YAML.
 _STRING_LIST = re.compile(r"""\[\s*["'].*\]""")
-#: The program, with an optional `KEY=`, Makefile prefix or directory before it.
-_PROGRAM = re.compile(r"(?:\w+=)?[@+-]?(?:\S*/)?celery")
+#: The program or a variable such as `$CELERY_BIN`, with an optional `KEY=`, Makefile prefix or directory before it.
+_PROGRAM = re.compile(r"(?:\w+=)?[@+-]?(?:(?:\S*[/}])?celery|\$[{(]?CELERY(?:_BIN)?[})]?)")
 #: watchfiles runs this function, with the arguments in one string.
 _ENTRY_POINT = ["celery.__main__.main", "--args"]
 _MAX_NESTING = 4
@@ -22,7 +22,7 @@ _MAX_NESTING = 4
 
 def find_celery_commands(line: str, nesting: int = 0) -> Iterator[tuple[list[str], list[str]]]:
     """Yield the words before and after each `celery` in a line, including those inside `sh -c "..."`."""
-    if "celery" not in line or nesting > _MAX_NESTING or line.lstrip().startswith(("#", ";")):
+    if "celery" not in line.lower() or nesting > _MAX_NESTING or line.lstrip().startswith(("#", ";")):
         return
     for words in _split_line_into_shell_commands(line):
         for index, word in enumerate(words):

@@ -6,9 +6,10 @@
 from __future__ import annotations
 
 import os
+import random
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import timedelta
 from importlib import import_module
 from pathlib import Path
@@ -110,7 +111,9 @@ class IncludeError(Exception):
     """A module that was named with `--include` cannot be imported."""
 
 
-def intercept_network_connections(*, allow: bool) -> list[str]:
+def intercept_network_connections(
+    *, allow: bool, on_blocked: Callable[[], object] = lambda: None
+) -> list[str]:
     """Return a list to which each attempted connection is added. Unless `allow` is set, the attempts fail."""
     attempts: list[str] = []
 
@@ -120,6 +123,7 @@ def intercept_network_connections(*, allow: bool) -> list[str]:
             if address not in attempts:
                 attempts.append(address)
             if not allow:
+                on_blocked()
                 raise ConnectionRefusedError(111, "celeriac adopt blocks connections during the import")
 
     sys.addaudithook(record_or_block_connection_attempt)
@@ -271,9 +275,7 @@ def _snapshot_queue_declaration(queue: Any) -> dict[str, Any]:
 
 def _find_settings_unknown_to_celery(app: Any) -> Iterator[str]:
     """Yield the settings of the project that Celery does not know."""
-    from celery.app.defaults import SETTING_KEYS  # noqa: PLC0415
-
-    from celeriac.compat.celery import OLD_SETTINGS  # noqa: PLC0415
+    from celeriac.compat.celery import KNOWN_SETTINGS, OLD_SETTINGS  # noqa: PLC0415
 
     conf = app.conf
     prefix = (conf.prefix or "").upper()
@@ -284,12 +286,14 @@ def _find_settings_unknown_to_celery(app: Any) -> Iterator[str]:
                 name = name[len(prefix) :]
             elif prefix or name.startswith("_"):
                 continue
-            known = SETTING_KEYS | OLD_SETTINGS
-            if name.lower() in known or name.upper() in known or not _looks_like_celery_setting_name(name):
+            known = KNOWN_SETTINGS | OLD_SETTINGS
+            if not known.isdisjoint((key, name.lower(), name.upper())) or not _looks_like_celery_setting_name(
+                name
+            ):
                 continue
             # Skip a framework's own key if the code has copied its value to the real setting.
             selected = name.lower().removeprefix("celery_")
-            if selected not in SETTING_KEYS or conf[selected] != layer[key]:
+            if selected not in KNOWN_SETTINGS or conf.get(selected) != layer[key]:
                 yield name.lower()
 
 
@@ -350,7 +354,12 @@ def main(arguments: list[str]) -> None:
     descriptor, encoded = arguments
     request = msgspec.json.decode(encoded, type=SnapshotRequest)
     sys.path.insert(0, str(Path.cwd()))
-    connected = intercept_network_connections(allow=request.allow_connections)
+    # Apps pick random times for their schedules, and the snapshots must agree on them.
+    random.seed(0)
+    # JSON permits leading whitespace, and it tells the parent about a blocked connection even if the app then exits.
+    connected = intercept_network_connections(
+        allow=request.allow_connections, on_blocked=lambda: os.write(int(descriptor), b" ")
+    )
     outcome: SnapshotOutcome
     try:
         outcome = import_app_and_take_snapshot(request, connected)

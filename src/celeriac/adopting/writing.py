@@ -44,6 +44,8 @@ _OPTIONS_HANDLED_SEPARATELY = {
     ),
     *("without_heartbeat", "loglevel", "task_events", "pidfile", "detach", "workdir"),
 }
+#: Celery's default executor, as TOML text.
+PREFORK = '"prefork"'
 #: The results URL for an app without a result backend.
 NO_RESULTS = "disabled://"
 
@@ -114,6 +116,10 @@ def draft_pools_from_worker_commands(
                 at="no worker command was found for these queues",
             )
         )
+    if "worker_pool" not in snapshot.own:
+        # A pool without an executor may get another one than Celery's default.
+        for draft in drafts:
+            draft.values.setdefault("executor", PREFORK)
     if order := queue_order_matching_kombu_default(snapshot):
         for draft in drafts:
             if len(draft.queues) > 1:
@@ -246,7 +252,7 @@ def _must_pool_opt_out_of_default_time_limit(
 
     The app-wide setting cannot be used for that when other pools have time limits.
     """
-    if snapshot.settings["task_time_limit"] or draft.values.get("executor", '"prefork"') != '"prefork"':
+    if snapshot.settings["task_time_limit"] or draft.values.get("executor", PREFORK) != PREFORK:
         return False
     has_none = not {"time_limit", "soft_time_limit"} & set(draft.values)
     return has_none and any("time_limit" in other.values for other in drafts)

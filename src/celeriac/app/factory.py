@@ -12,7 +12,6 @@ from typing import Any
 
 from celery import Celery, concurrency, signals
 from celery.app.amqp import AMQP as CeleryAMQP  # noqa: N811 - a class, not a constant
-from celery.app.defaults import SETTING_KEYS
 from kombu.utils.imports import symbol_by_name
 
 from celeriac.app.connection_settings import BrokerSettingsDeriver, broker_dependent_settings
@@ -24,6 +23,7 @@ from celeriac.app.settings import (
 from celeriac.backends import BACKENDS
 from celeriac.backends.results import bound_result_timeouts
 from celeriac.compat.celery import (
+    KNOWN_SETTINGS,
     clear_cached_pool_and_backend,
     copy_amqp_options_and_queues,
     default_and_current_apps,
@@ -93,6 +93,8 @@ def create_app(plan: Plan | Path | str | None = None, **conf: Any) -> Celery:
     app = Celery(plan.name)
     app.task_cls = _TASKS.get(app.task_cls, app.task_cls)
     app.conf.update(conf)
+    # Celery reads this setting only from a configuration object.
+    app.loader.override_backends = conf.get("override_backends", {})
     return _install_celeriac_on_app(app, plan)
 
 
@@ -154,8 +156,8 @@ def _pop_cached_celery_amqp_instance(app: Celery) -> CeleryAMQP | None:
 
 def _reject_unknown_celery_settings(names: Iterable[str], at: str) -> None:
     for name in names:
-        if name not in SETTING_KEYS:
-            close = get_close_matches(name, sorted(SETTING_KEYS), n=1)
+        if name not in KNOWN_SETTINGS:
+            close = get_close_matches(name, sorted(KNOWN_SETTINGS), n=1)
             raise AppError(
                 "APP-001",
                 f'Celery has no setting "{name}"',
@@ -318,7 +320,11 @@ def _apply_plan_settings_to_app(app: Celery, plan: Plan) -> None:
     ]
     conf.beat_schedule = {**build_beat_schedule(plan), **conf.beat_schedule}
     # Celery checks the loader before its global table of backends, so other apps in this process are not affected.
-    app.loader.override_backends = {**BACKENDS, **app.loader.override_backends}
+    app.loader.override_backends = {
+        **BACKENDS,
+        **plan.celery.get("override_backends", {}),
+        **app.loader.override_backends,
+    }
     connection_settings.derive_settings_and_watch_for_changes()
 
 

@@ -6,13 +6,27 @@ import threading
 from typing import Any
 
 from celery import Celery, _state
-from celery.app.defaults import _OLD_SETTING_KEYS
+from celery.app.defaults import _OLD_SETTING_KEYS, SETTING_KEYS
 from celery.canvas import _chain, _chord
 from celery.schedules import crontab
 from kombu.utils.objects import cached_property
 
 #: The classes of chains and chords, for type checks. Calling the public names can return other types.
 CHAIN, CHORD = _chain, _chord
+
+#: Every setting that Celery reads, including those that are missing from its own list.
+KNOWN_SETTINGS: frozenset[str] = frozenset(SETTING_KEYS) | {
+    "CELERY_DB_REUSE_MAX",
+    "cassandra_secure_bundle_path",
+    "dynamodb_endpoint_url",
+    "firestore_project",
+    "gcs_threadpool_maxsize",
+    "override_backends",
+    "redis_backend_credential_provider",
+    "redis_backend_health_check_interval",
+    "redis_client_name",
+    "result_backend_thread_safe",
+}
 
 #: The uppercase setting names from before Celery 4, which it still reads.
 OLD_SETTINGS: frozenset[str] = frozenset(_OLD_SETTING_KEYS)

@@ -132,3 +132,73 @@ def test_app_installed_as_a_package_is_found_through_its_unit_file(tmp_path):
     (tmp_path / "worker.service").write_text("ExecStart=/opt/bin/celery -A flower.app worker\n")
     place = find_app_location(tmp_path, None, find_celery_command_lines(tmp_path))
     assert (place.root, place.path) == (tmp_path, "flower.app")
+
+
+def workers(folder):
+    return [
+        (
+            line.app,
+            line.options.get("hostname"),
+            line.options.get("queues"),
+            line.options.get("concurrency"),
+            line.replicas,
+        )
+        for line in find_celery_command_lines(folder)
+    ]
+
+
+UNIT = """\
+[Service]
+Environment="CELERY_APP=shop" LEVEL=INFO
+EnvironmentFile=-/etc/conf.d/jobs
+ExecStart=/bin/sh -c '${CELERY_BIN} -A $CELERY_APP multi start $NODES \\
+    --loglevel="${LEVEL}" $NODE_OPTIONS'
+ExecReload=/bin/sh -c '${CELERY_BIN} -A $CELERY_APP multi restart $NODES'
+"""
+
+
+def test_celery_multi_unit_becomes_its_nodes_with_the_variables_of_its_environment_file(tmp_path):
+    (tmp_path / "jobs.service").write_text(UNIT)
+    (tmp_path / "conf.d").mkdir()
+    (tmp_path / "conf.d/jobs").write_text(
+        'CELERY_BIN=/opt/shop/bin/celery\nNODES="web mail spare"\nNODE_OPTIONS="-c 8 -c:web 2 -Q:2,3 mail"\n'
+    )
+    assert workers(tmp_path) == [("shop", "web", None, "2", None), ("shop", "mail", "mail", "8", "2")]
+
+
+def test_celery_multi_with_unknown_nodes_is_reported(tmp_path):
+    (tmp_path / "jobs.service").write_text(UNIT)
+    (line,) = find_celery_command_lines(tmp_path)
+    assert line.unknown == {"nodes": "$NODES", "$NODE_OPTIONS": ""}
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("start 3 -A shop -c 4", [("shop", "celery1", None, "4", "3")]),
+        ("stopwait web -A shop", []),
+        ("start web -c:7 1", []),
+        ("start 99999999999", []),
+        ("start web -", []),
+    ],
+)
+def test_celery_multi_in_a_script(tmp_path, command, expected):
+    (tmp_path / "start.sh").write_text(f"celery multi {command}\n")
+    assert workers(tmp_path) == expected
+
+
+def test_supervisord_expressions_are_expanded(tmp_path, monkeypatch):
+    monkeypatch.setenv("MAIL_QUEUES", "mail,sms")
+    (tmp_path / "supervisord.conf").write_text(
+        '[supervisord]\nenvironment=\n  SLOTS="--concurrency=3",\n  OTHER=x\n'
+        "[program:mail]\nnumprocs = 2\n"
+        "command = nice -n 1 %(ENV_BIN)scelery -A shop worker %(ENV_SLOTS)s\n"
+        "  -n %(program_name)s%(process_num)02d@%%h -Q %(ENV_MAIL_QUEUES)s ; a comment\n"
+        "[program:slow]\ncommand=%(here)s/bin/celery -A shop worker %(ENV_UNSET)s -Q slow\n"
+    )
+    assert workers(tmp_path) == [
+        ("shop", "mail@%h", "mail,sms", "3", "2"),
+        ("shop", None, "slow", None, None),
+    ]
+    slow = find_celery_command_lines(tmp_path)[1]
+    assert (slow.at, slow.unknown) == ("supervisord.conf:10", {"${UNSET}": ""})

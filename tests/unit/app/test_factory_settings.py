@@ -22,3 +22,14 @@ def test_unknown_setting_error_suggests_the_closest_name(tmp_path):
     assert caught.value.code == "APP-001"
     assert caught.value.at == "Plan.celery"
     assert 'write "task_acks_late"' in str(caught.value)
+
+
+def test_settings_that_celery_reads_without_listing_them_are_accepted(tmp_path):
+    backends = {"redis": "celery.backends.base:DisabledBackend"}
+    plan = Plan(
+        folder=tmp_path,
+        results="redis://127.0.0.1:1/0",
+        celery={"result_backend_thread_safe": True, "override_backends": backends},
+    )
+    backend = create_app(plan).backend
+    assert (type(backend).__name__, backend.thread_safe) == ("DisabledBackend", True)
