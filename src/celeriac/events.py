@@ -115,6 +115,10 @@ VOCABULARY: dict[str, tuple[int, str]] = {
     ),
     "send.refused": (logging.DEBUG, "a task for {queue} was not sent: {why}"),
     "spool.drained": (logging.INFO, "the broker is back; tasks sent from the spool {path}: {count}"),
+    "spool.left": (
+        logging.WARNING,
+        "stopping with tasks left in the spool {path}: {count}; keep the file, so that another process can send them",
+    ),
     "spool.set_aside": (
         logging.ERROR,
         "record {record} of the spool {path} cannot be sent and was quarantined: {error}",

@@ -24,7 +24,7 @@ from celeriac.compat.sending import FastTaskSender, Router, follows_from_a_task
 from celeriac.plan import Plan
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.publish.batching import OnPublished
-from celeriac.publish.draining import SpoolForwarder
+from celeriac.publish.draining import SpoolForwarder, drain_spool_before_exit
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, SpoolOrRaiseFallback
 from celeriac.publish.pool import ProducerPool
 from celeriac.publish.publisher import Publisher
@@ -36,7 +36,7 @@ from celeriac.publish.validation import (
     max_message_size,
     require_valid_task_before_protection,
 )
-from celeriac.runtime import overflow_actions_by_queue, sending_settings
+from celeriac.runtime import overflow_actions_by_queue, runtime_of, sending_settings
 from celeriac.security import message_guard_of
 from celeriac.stores.forks import ProcessLocal
 from celeriac.tasks.after import dependency_headers
@@ -163,7 +163,14 @@ def drain_spool_when_worker_is_ready(app: Any) -> None:
             # Creating the pool starts the spool forwarder.
             _ = app.amqp.producer_pool
 
+    # Pool processes exit without running `atexit` handlers, so the main process drains what they have spooled.
+    def drain_on_shutdown(sender: Any, **_: Any) -> None:
+        app = app_reference()
+        if app is not None and sender.app is app and (spool := open_spool(runtime_of(app).plan)):
+            drain_spool_before_exit(app, spool)
+
     signals.worker_ready.connect(start_spool_forwarder, weak=False)
+    signals.worker_shutdown.connect(drain_on_shutdown, weak=False)
 
 
 class MessageRoute(msgspec.Struct, frozen=True):

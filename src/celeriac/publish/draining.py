@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import atexit
+import os
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
@@ -12,6 +15,7 @@ from celeriac.events import emit
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.publish.batching import EncodedMessage
 from celeriac.publish.confirmed import PartlyRejected
+from celeriac.publish.errors import NotSent
 from celeriac.publish.publisher import Publisher
 from celeriac.publish.shared import RaisingFallback, create_publishing_connection
 from celeriac.publish.spool import Spool, SpoolRecord, UnreadableRecord, decode_messages_from_record
@@ -27,6 +31,8 @@ _POLL_INTERVAL_S = 1.0
 _BATCH_SIZE = 200
 #: The wait for a full queue is short, because it delays the tasks of all other queues.
 _FULL_QUEUE_WAIT_S = 0.2
+#: How long an exiting process waits for a drain that is in progress.
+_EXIT_WAIT_S = 3.0
 
 
 class StoredMessageSender:
@@ -168,6 +174,33 @@ def make_stored_message_sender(app: Any) -> StoredMessageSender:
     return StoredMessageSender(publisher, connection_capabilities(publisher.connection).stores_once)
 
 
+def drain_spool_before_exit(app: Any, spool: Spool) -> None:
+    """Try once more to publish the spooled tasks, and log how many remain. This never raises an exception."""
+    try:
+        if spool.stats().tasks:
+            _wait_for_other_drain(spool)
+            with suppress(BrokerOutage):
+                drained = drain_spool(spool, make_stored_message_sender(app))
+                if drained:
+                    emit("tasks", "spool.drained", count=drained, path=str(spool.path))
+    except Exception as error:  # Each client library has its own exception classes.
+        emit("tasks", "spool.trouble", error=str(error))
+    with suppress(NotSent):
+        stats = spool.stats()
+        if stats.tasks or stats.aside:
+            emit("tasks", "spool.left", count=stats.tasks + stats.aside, path=str(spool.path))
+
+
+def _wait_for_other_drain(spool: Spool) -> None:
+    """Give a thread or a process that is publishing time to finish, because the exit would interrupt a thread."""
+    deadline = time.monotonic() + _EXIT_WAIT_S
+    while time.monotonic() < deadline:
+        with spool.try_acquire_drain_lock() as has_lock:
+            if has_lock:
+                return
+        time.sleep(0.05)
+
+
 class SpoolForwarder:
     """Publishes the spooled tasks in the background as soon as the broker accepts them."""
 
@@ -183,6 +216,12 @@ class SpoolForwarder:
             first_delay_s=_POLL_INTERVAL_S,
             on_error=lambda error: emit("tasks", "spool.trouble", error=str(error)),
         ).start()
+        atexit.register(self._drain_own_tasks)
+
+    def _drain_own_tasks(self) -> None:
+        # A forked child inherits this exit handler. A process that spooled nothing need not wait for the broker.
+        if self._spool.last_writer_pid == os.getpid():
+            drain_spool_before_exit(self._app, self._spool)
 
     def _forward_spooled_tasks(self) -> None:
         if not self._spool.stats().tasks:

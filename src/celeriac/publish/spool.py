@@ -7,6 +7,7 @@ has accepted it. After a crash in between, it is resent with the same idempotenc
 from __future__ import annotations
 
 import json
+import os
 import sqlite3
 import time
 from base64 import b64decode, b64encode
@@ -63,11 +64,15 @@ class Spool:
     """A spool file, which all processes on a host can share.
 
     Every method raises `NotSent` if the spool is full (SEND-003) or unusable (SEND-004).
+
+    Attributes:
+        last_writer_pid: The process that last stored a record through this object, if any.
     """
 
     def __init__(self, path: Path, max_size_bytes: int) -> None:
         self.path = path
         self._max_size_bytes = max_size_bytes
+        self.last_writer_pid: int | None = None
 
     def store_messages(self, messages: Sequence[EncodedMessage]) -> None:
         """Store messages as one record. Once this returns, they survive a power failure."""
@@ -87,6 +92,7 @@ class Spool:
                 "INSERT INTO records (at, tasks, bytes, payload) VALUES (?, ?, ?, ?)",
                 (time.time(), len(messages), size, payload),
             )
+        self.last_writer_pid = os.getpid()
 
     def pending_records(self, after: int, limit: int) -> list[SpoolRecord]:
         """Return the records that follow the number `after` and are not quarantined."""
