@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import sys
+
+#: The exit code that a shell reports for a process that SIGTERM has ended.
+_TERMINATED = 143
 
 
 def main() -> int | None:
@@ -11,6 +15,10 @@ def main() -> int | None:
         from celeriac_probe.probe import run  # noqa: PLC0415 - other commands do not need it
 
         return run(sys.argv[2:])
+    if os.getpid() == 1:
+        from celeriac_probe.termination import exit_on_sigterm  # noqa: PLC0415 - only containers need it
+
+        exit_on_sigterm(_TERMINATED)
     try:
         from celeriac.cli.main import main as command_line  # noqa: PLC0415 - importing it takes longer than a probe may
     except ImportError as error:

@@ -18,6 +18,7 @@ from celeriac.cli.completion import complete_pool_names
 from celeriac.cli.context import Project, app_error_from_import_exception, pass_project
 from celeriac.errors import AppError, CeleriacError
 from celeriac.stores.locks import lock_file_for_this_process
+from celeriac_probe.termination import exit_on_sigterm
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -52,6 +53,8 @@ def worker_command(project: Project, pool: str, replica: int | None, purge_once:
     """
     from celeriac.plan import celery_arguments, celery_environ
 
+    # Until Celery installs its handlers, the worker has fetched nothing, so it has nothing to finish.
+    exit_on_sigterm(0)
     if pool in project.declared_plan.pools:
         # This precedes the broker's selection, which imports client libraries and opens connections.
         patch_for_green_executor(pool, celery_arguments(project.declared_plan, pool))
@@ -75,6 +78,7 @@ def worker_command(project: Project, pool: str, replica: int | None, purge_once:
     warn_if_root()
     if pool in plan.pools:
         warn_if_autoscale_disabled(pool, plan.pools[pool])
+        follow_cpu_limit(app, plan.pools[pool])
     warn_if_no_recorder(plan, app)
     refuse_root_with_pickle(app)
     if purge_once:
@@ -135,6 +139,24 @@ def purge_queues_once_per_deployment(plan: Plan, app: Celery) -> None:
     finally:
         logger.removeHandler(handler)
         logger.setLevel(previous_level)
+
+
+def follow_cpu_limit(app: Celery, declared: Pool) -> None:
+    """Size the worker by its CPU limit, unless the plan, the environment or the app sets its concurrency."""
+    from celery import signals
+
+    from celeriac.plan.workers import concurrency_for_cpu_limit, pool_with_defaults_and_env_overrides
+
+    settings, limit = pool_with_defaults_and_env_overrides(declared), concurrency_for_cpu_limit(declared)
+    if limit is None or settings.concurrency or settings.autoscale:
+        return
+
+    # The task modules can change the settings, and Celery imports them before it sends this signal.
+    def set_concurrency(sender: Any, **_: Any) -> None:
+        if not app.conf.worker_concurrency and app.conf.worker_pool not in ("threads", "gevent", "eventlet"):
+            sender.concurrency = limit
+
+    signals.worker_init.connect(set_concurrency, weak=False)
 
 
 def use_compact_log_format(app: Celery) -> None:

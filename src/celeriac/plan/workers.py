@@ -3,7 +3,7 @@
 A profile is a set of defaults for one kind of task. Settings in the plan override them.
 - io: 20 threads and a prefetch of 4, for short tasks that wait for the network.
 - cpu: prefork with one slot per CPU, and a prefetch of 1 so that no task waits behind a long one. The CPU count comes
-  from the pool's `resources`, or else from the host.
+  from the pool's `resources`, or else from the container's limit or the host.
 - ram: prefork with one slot and a prefetch of 1. The process is replaced after 100 tasks or above 1 GiB, to free leaked
   and fragmented memory.
 - custom: all settings are taken from the Celery app. The worker starts as prefork, and switches to processes unless
@@ -23,6 +23,7 @@ from typing import Any
 import msgspec
 
 from celeriac.errors import PlanError
+from celeriac.plan.cpus import cgroup_cpu_limit, cpu_count
 from celeriac.plan.model import Plan
 from celeriac.plan.report import spelling_suggestion_or_fix, truncate_known_values, truncate_text
 from celeriac.plan.tables.queues import Autoscale, Pool, ProfileName
@@ -41,12 +42,6 @@ POOLS: dict[str | None, str] = {
     "processes": "celeriac.pools.processes:TaskPool",
 }
 _MAX_INTEGER = 1_000_000_000
-
-
-def cpu_count() -> int:
-    """Count the CPUs this process may use."""
-    get_affinity = getattr(os, "sched_getaffinity", None)  # macOS does not have it
-    return len(get_affinity(0)) if get_affinity else os.cpu_count() or 1
 
 
 def profile_pool_defaults(profile: ProfileName) -> dict[str, Any]:
@@ -123,6 +118,28 @@ def max_worker_concurrency(pool: Pool) -> int | None:
     ):
         return _cpu_count_from_resource_limit(pool)
     return pool_with_profile_defaults(pool).concurrency
+
+
+def expected_concurrency(plan: Plan, pool: str) -> int:
+    """Estimate the concurrency of one of a pool's workers, without importing the app or asking a worker."""
+    declared = plan.pools[pool]
+    if concurrency := max_worker_concurrency(declared):
+        return concurrency
+    setting = str(plan.celery.get("worker_concurrency", ""))
+    if declared.profile == "custom" and setting.isdecimal() and int(setting):
+        return int(setting)
+    return concurrency_for_cpu_limit(declared) or cpu_count()
+
+
+def concurrency_for_cpu_limit(pool: Pool) -> int | None:
+    """Return the default number of processes under the CPU limit of a pool or of this container, if there is one.
+
+    Celery's default is the number of the host's CPUs, all of which a container sees. Threads and greenlets mostly
+    wait, so the limit does not apply to them.
+    """
+    if pool_with_profile_defaults(pool).executor not in PROCESS_BASED_EXECUTORS:
+        return None
+    return _cpu_count_from_resource_limit(pool) or (cpu_count() if cgroup_cpu_limit() else None)
 
 
 def _cpu_count_from_resource_limit(pool: Pool) -> int | None:

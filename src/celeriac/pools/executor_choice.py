@@ -21,9 +21,9 @@ from celeriac.compat.signals import import_path_of, signal_receivers
 from celeriac.events import emit
 from celeriac.plan import Plan, Pool
 from celeriac.plan.brokers import connection_capabilities
+from celeriac.plan.cpus import cpu_count
 from celeriac.plan.workers import (
     POOLS,
-    cpu_count,
     explicitly_configured_executor,
     pool_with_defaults_and_env_overrides,
 )

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from celeriac.plan import Plan, Process, worker_process
-from celeriac.plan.workers import cpu_count, max_worker_concurrency
+from celeriac.plan.workers import expected_concurrency
 from celeriac_probe import heartbeats
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ def set_up_pool_autoscaling(plan: Plan, names: Iterable[str]) -> AutoscaledPoolG
             name,
             ScalingController(
                 max_wait_seconds_by_queue(plan, plan.pools[name].queues),
-                slots_each=max_worker_concurrency(plan.pools[name]) or cpu_count(),
+                slots_each=expected_concurrency(plan, name),
             ),
             heartbeats_folder(plan),
         )

@@ -9,7 +9,7 @@ import msgspec
 
 from celeriac.observe.metrics.sources import TimeLimitedSource
 from celeriac.plan import Plan
-from celeriac.plan.workers import cpu_count, max_worker_concurrency
+from celeriac.plan.workers import expected_concurrency
 
 #: KEDA times out after 3 s.
 _READ_TIMEOUT_S = 2.5
@@ -74,9 +74,7 @@ class PoolSizeCalculator:
         declared = self._plan.pools[pool]
         queues = {name: work.ready.get(name, 0) for name in declared.queues}
         ready, running = sum(queues.values()), work.running.get(pool, 0)
-        # Celery defaults to the CPU count. A worker's host may have a different count, but there may be no worker
-        # to ask.
-        slots = max_worker_concurrency(declared) or cpu_count()
+        slots = expected_concurrency(self._plan, pool)
         return DesiredPoolSize(
             pool=pool,
             workers=round((ready + running) / slots, 3),
