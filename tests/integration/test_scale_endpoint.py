@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import signal
 import urllib.error
 import urllib.request
+import uuid
 from typing import Any
 
 import pytest
@@ -94,6 +96,40 @@ def test_scale_follows_pending_and_running_tasks(shop):
     (shop.folder / "go on").touch()
     eventually(lambda: told(shop, workers=0.0, ready=0, running=0), within=60)
     assert ask(shop, "wbe")[0] == 404
+
+
+@pytest.mark.full(except_for=["redis"])
+def test_task_of_a_lost_worker_asks_for_a_new_one(shop):
+    plan = (shop.folder / "celeriac.toml").read_text()
+    if not shop.environ["SHOP_BROKER"].startswith("amqp"):
+        shop.write("celeriac.toml", f"{plan}[celery.broker_transport_options]\nlease = 6\n")
+    shop.start_celeriac("metrics")
+    shop.start_celeriac("recorder")
+    worker = shop.start_celeriac("worker", "web")
+    assert shop.celeriac("send", "shop.hold").returncode == 0
+    eventually(lambda: told(shop, ready=0, running=1), within=60)
+    worker.signal_group(signal.SIGKILL)
+    worker.wait()
+    eventually(lambda: told(shop, ready=1, running=0), within=60)
+
+
+@pytest.mark.full(except_for=["sqs"])
+@pytest.mark.parametrize("broker", ["sqs", "rabbitmq"])
+def test_task_counts_while_its_worker_is_elsewhere_and_cannot_reply(request, project, broker):
+    server = request.getfixturevalue(f"{broker}_server")
+    environ = {"SHOP_BROKER": server.url if broker == "sqs" else server.new_vhost()}
+    queue = f"solo-{uuid.uuid4().hex}"
+    plan = PLAN.format(port=free_port()).replace("default", queue).replace('"prefork"', '"solo"')
+    # The two hosts have separate directories, and so separate heartbeat files.
+    watching, working = (
+        project(plan=plan.replace("concurrency = 2", ""), tasks=TASKS, environ=environ) for _ in range(2)
+    )
+    watching.start_celeriac("metrics")
+    working.start_celeriac("worker", "web").wait_for_log("ready.", within=60)
+    assert working.celeriac("send", "shop.hold").returncode == 0
+    eventually(lambda: told(watching, ready=0, running=1), within=60)
+    (working.folder / "go on").touch()
+    eventually(lambda: told(watching, workers=0.0), within=60)
 
 
 def test_scale_is_unavailable_during_a_broker_outage(project):

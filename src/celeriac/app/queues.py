@@ -88,7 +88,10 @@ class QueueBacklogPoller:
             self._pending = self._pending or PendingTasks(plan, lambda: self._app)
             other_store_counts = self._pending.count(["blocked", "staged"], with_broker=False)
         runnable = {
-            queue.name: queue.ready + queue.due + other_store_counts.runnable_count(queue.name)
+            queue.name: queue.ready
+            + queue.due
+            + queue.abandoned
+            + other_store_counts.runnable_count(queue.name)
             for queue in queues
         }
         runnable = zero_counts_of_paused_queues(plan, runnable)

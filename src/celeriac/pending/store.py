@@ -76,7 +76,7 @@ class PendingCount(msgspec.Struct, frozen=True, kw_only=True):
         reason: Why the tasks are blocked.
         oldest_age_s: How long the oldest task has waited, if known.
         due: How many runs would become ready if a worker were running: a countdown or a timeout has passed,
-            a permit is free, or a batch is due. Autoscaling adds this to the ready tasks.
+            a permit is free, a batch is due, or a lease has expired. Autoscaling adds this to the ready tasks.
     """
 
     queue: str

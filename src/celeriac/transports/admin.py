@@ -42,6 +42,7 @@ class QueueState(msgspec.Struct, frozen=True, kw_only=True):
         deferred: Those of the other delayed messages that are waiting for a rate or a circuit breaker. Only a listing
             of all queues includes them.
         unacked: Messages that workers are holding.
+        abandoned: Those of the unacked messages whose lease has expired, if only a worker of this queue requeues them.
         oldest_age_s: The age of the oldest ready message, if there is one.
         consumers: The number of consumers.
         max_length: The length limit, if the broker stores one.
@@ -53,6 +54,7 @@ class QueueState(msgspec.Struct, frozen=True, kw_only=True):
     due: int = 0
     deferred: tuple[DeferredMessageCount, ...] = ()
     unacked: int | None = None
+    abandoned: int = 0
     oldest_age_s: float | None = None
     consumers: int | None = None
     max_length: int | None = None

@@ -108,7 +108,7 @@ class BrokerPendingStore:
                     PendingCount(
                         queue=name, state="ready", count=queue.ready, oldest_age_s=queue.oldest_age_s
                     ),
-                    PendingCount(queue=name, state="reserved", count=queue.unacked),
+                    PendingCount(queue=name, state="reserved", count=queue.unacked, due=queue.abandoned),
                     *(_deferrals_to_pending_count(name, deferrals) for deferrals in queue.deferred),
                 ]
         return counts

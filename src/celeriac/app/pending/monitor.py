@@ -19,8 +19,11 @@ class PendingTaskCounter:
     """Counts all stores concurrently, so that a store that hangs cannot hide the others. Thread-safe."""
 
     def __init__(self, plan: Plan, load: Callable[[], Celery], timeout_s: float = 3.0) -> None:
-        stores = PendingTasks(plan, load).stores
-        self._readers = [(store, TimeLimitedSource(store.name, store.count, timeout_s)) for store in stores]
+        pending = PendingTasks(plan, load)
+        self.broker = pending.broker
+        self._readers = [
+            (store, TimeLimitedSource(store.name, store.count, timeout_s)) for store in pending.stores
+        ]
 
     def count(self) -> PendingCounts:
         """Count the tasks of each store that answers in time."""

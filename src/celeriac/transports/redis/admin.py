@@ -141,7 +141,10 @@ class RedisAdmin:
                 )
                 for name, known in zip(names, readers, strict=True)
             )
-            held = [[reply.pop() for _ in known] for reply, known in zip(replies, readers, strict=True)]
+            held = [
+                {reader: reply.pop() for reader in reversed(known)}
+                for reply, known in zip(replies, readers, strict=True)
+            ]
             seen = [[reader.decode() for reader in reply[-1]] for reply in replies]
             if all(
                 set(current_readers) <= set(known)
@@ -155,7 +158,7 @@ class RedisAdmin:
             else Counter()
         )
         states = [
-            _parse_queue_state(name, replies, sum(counts) + stock_held[name], now)
+            _parse_queue_state(name, replies, counts, stock_held[name], now)
             for name, replies, counts in zip(names, replies, held, strict=True)
         ]
         return states if only is not None else list(map(self._add_deferred_task_counts, states))
@@ -496,20 +499,24 @@ def _queue_state_commands(keys: KeyNames, queue: str, now: float) -> Sequence[Se
         *(("LINDEX", key, -1) for key in lists),
         ("ZCARD", keys.delayed_set_key(queue)),
         ("ZCOUNT", keys.delayed_set_key(queue), "-inf", int(now * 1000)),
+        ("ZRANGEBYSCORE", keys.leases_key(queue), "-inf", int(now * 1000)),
         ("ZRANGE", keys.leases_key(queue), 0, -1),
     )
 
 
-def _parse_queue_state(queue: str, replies: Sequence[Any], unacked: int, now: float) -> QueueState:
+def _parse_queue_state(
+    queue: str, replies: Sequence[Any], held: dict[str, int], stock_held: int, now: float
+) -> QueueState:
     """Build a queue's state from the replies to `_queue_state_commands`."""
-    sizes, oldest = replies[: len(PRIORITIES)], replies[len(PRIORITIES) : -3]
-    delayed, due, readers = replies[-3:]
+    sizes, oldest = replies[: len(PRIORITIES)], replies[len(PRIORITIES) : -4]
+    delayed, due, expired, readers = replies[-4:]
     sent = [at for raw in oldest if raw and (at := _message_sent_time(raw)) is not None]
     return QueueState(
         name=queue,
         ready=sum(sizes),
         delayed=delayed,
-        unacked=unacked,
+        unacked=sum(held.values()) + stock_held,
+        abandoned=sum(held.get(reader.decode(), 0) for reader in expired),
         oldest_age_s=max(now - min(sent), 0.0) if sent else None,
         consumers=len(readers),
         due=due,
