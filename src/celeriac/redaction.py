@@ -247,8 +247,13 @@ def register_secrets(
         _replacements = tuple(sorted(replacements, key=lambda pair: len(pair[0]), reverse=True))
 
 
+def has_named_secret(text: str) -> bool:
+    """Return whether the text has a value after a name such as "password"."""
+    return _NAMED_SECRET.search(text) is not None
+
+
 def _is_secret_name(name: object) -> bool:
-    return _NAMED_SECRET.search(f"{name}=x") is not None
+    return has_named_secret(f"{name}=x")
 
 
 def _url_password(url: str) -> str:

@@ -84,6 +84,26 @@ def test_overlay_matches_the_plan_with_that_environment(plan: Plan, project: Pat
     assert by_key(kustomize(project / "overlays" / environment)) == by_key(expected)
 
 
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        "[environments.other.beat]\nreplicas = 0",
+        "[environments.other.beat]\nreplicas = 0\n[environments.other.deploy]\nnamespace = 'elsewhere'",
+        "[environments.other.deploy.names]\nlow = 'slow'\nflower = '1st'",
+        "[environments.other.flower]\nkeep_history = true",
+    ],
+    ids=["without-beat", "namespace", "renamed", "history"],
+)
+def test_overlay_can_remove_and_move_objects(plan: Plan, tmp_path: Path, overrides: str) -> None:
+    assert plan.source is not None
+    plan.source.write_text(f"{plan.source.read_text()}\n{overrides}\n")
+    files = render(read_plan_with_variable_defaults(plan.source), "kubernetes")
+    RenderedFolder(tmp_path / "k8s", "kubernetes").write(files)
+    manifests = manifests_by_file_name(read_plan_with_variable_defaults(plan.source, "other"))
+    expected = [strip_comments_and_anchors(each) for objects in manifests.values() for each in objects]
+    assert by_key(kustomize(tmp_path / "k8s/overlays/other")) == by_key(expected)
+
+
 def test_overlay_contains_only_its_changes(project: Path) -> None:
     assert "replicas" in (project / "overlays/production/celery-worker-high-deployment.yaml").read_text()
     assert (

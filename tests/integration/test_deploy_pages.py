@@ -24,7 +24,7 @@ from servers.project import Project
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "how-to" / "deploy.md"
 #: what a host has and a test has not: seen to be shell, and no more
-OF_THE_HOST = ("useradd", "git", "chown", "python3", "/srv/shop/.venv/bin/pip", "docker")
+OF_THE_HOST = ("useradd", "runuser", "git", "chown", "python3", "/srv/shop/.venv/bin/pip", "docker")
 
 
 class Walk:

@@ -301,7 +301,10 @@ def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacE
     from celeriac.app.misrouting import check_tasks_owned_by_other_apps
     from celeriac.compat.sending import describe_argument_mismatch
     from celeriac.plan import check, check_schedule_arguments
-    from celeriac.pools.time_limits import find_time_limits_ignored_by_pools
+    from celeriac.pools.time_limits import (
+        find_time_limits_above_stop_timeouts,
+        find_time_limits_ignored_by_pools,
+    )
     from celeriac.tasks.former_names import former_names_of, validate_former_names
 
     try:
@@ -326,6 +329,7 @@ def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacE
         *check(plan, set(tasks), installed=True, former_names=former_names_of(app)),
         *check_schedule_arguments(plan, argument_errors),
         *find_time_limits_ignored_by_pools(plan, app),
+        *find_time_limits_above_stop_timeouts(plan, app),
         *check_tasks_owned_by_other_apps(app, plan),
         *_warnings_for_missing_pools_or_tasks(plan, tasks),
     ]
@@ -412,14 +416,14 @@ def render_command(project: Project, target: str, output: Path | None, compare: 
         for warning in check_container_readiness(plan):
             echo(f"warning: {warning}", fg="yellow", err=True)
     if compare:
-        lines = list(RenderedFolder(output or plan.folder, target).diff_lines(files))
+        lines = list(RenderedFolder(output or plan.folder, target, plan.name).diff_lines(files))
         for line in lines:
             echo(line, fg=_DIFF_COLOURS.get(line[:1]))
         return 1 if lines else 0
     if output is None:
         print_rendered_files(files)
         return 0
-    written = RenderedFolder(output, target).write(files, force=force)
+    written = RenderedFolder(output, target, plan.name).write(files, force=force)
     for word in ("new", "changed", "removed"):
         for path in getattr(written, word):
             echo(f"{word:8} {output / path}")

@@ -150,9 +150,10 @@ def _print_consumer_table(consumers: Sequence[ConsumerState], supervisor: Superv
 
 @click.command()
 @click.argument("queue", required=False, shell_complete=complete_queue_names)
+@click.option("--strict", is_flag=True, help="Exit with 1 if any store is unavailable, not only the broker.")
 @json_option
 @pass_observing_project
-def queues_command(project: Project, queue: str | None, as_json: bool) -> None:
+def queues_command(project: Project, queue: str | None, as_json: bool, strict: bool) -> int:
     """Show the pending tasks, the workers and the dead letters of each queue.
 
     Ready tasks are waiting for a worker, delayed tasks for a time, and blocked tasks for a limit, a batch, a
@@ -167,7 +168,7 @@ def queues_command(project: Project, queue: str | None, as_json: bool) -> None:
     plan = project.plan
     if queue is not None:
         (print_json if as_json else _print_backlog)(backlog.read_backlog(plan, project.app, queue))
-        return
+        return 0
     letters, records_error = _call_or_return_error(lambda: broker.count_dead_letters(plan))
     overview = broker.read_queue_overview(plan, project.app, letters)
     if overview.broker_error is not None:
@@ -178,6 +179,8 @@ def queues_command(project: Project, queue: str | None, as_json: bool) -> None:
         print_queue_table(overview.queues)
     if records_error is not None:
         echo(f"\n{records_error}", err=True)
+    has_outage = records_error is not None or any(not gap.is_unsupported for gap in overview.census.gaps)
+    return 1 if strict and has_outage else 0
 
 
 def _print_backlog(backlog: Backlog) -> None:

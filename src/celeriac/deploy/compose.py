@@ -15,6 +15,7 @@ from celeriac.deploy.env import (
     escape_dollar_signs_for_compose,
     rabbitmq_and_postgres_user_name,
 )
+from celeriac.deploy.storage import require_files_on_compose_volumes
 from celeriac.deploy.targets import require_unique_service_names
 from celeriac.deploy.units import (
     DeploymentUnit,
@@ -52,7 +53,12 @@ _ASSUMED_CPUS = 8
 
 
 def render(plan: Plan) -> dict[str, str]:
-    """Return compose.yaml."""
+    """Return compose.yaml.
+
+    Raises:
+        DeployError: If a store is a file outside the volumes (DEPLOY-015).
+    """
+    require_files_on_compose_volumes(plan)
     local = compose_managed_servers(plan)
     servers = broker_and_database_service_definitions(plan, local)
     environment = AnchoredMapping("environment", _shared_service_environment(plan, local))
@@ -89,10 +95,14 @@ def render(plan: Plan) -> dict[str, str]:
 
 
 def _yaml_comment_for_service(unit: DeploymentUnit) -> str:
+    if unit.kind == "console":
+        return (
+            "[console] needs auth or oidc, because requests to a published port do not come from localhost."
+        )
     if unit.pool is None:
         return (
             f"[{unit.kind}]"
-            if unit.kind in ("beat", "metrics", "console", "flower")
+            if unit.kind in ("beat", "metrics", "flower")
             else "Stores dead letters and task history."
         )
     return f"[pools.{unit.name}] consumes {', '.join(unit.pool.queues)}"
@@ -134,7 +144,8 @@ def _service_definition(
 ) -> dict[str, Any]:
     service: dict[str, Any] = {
         "image": container_image_name(plan),
-        "build": ".",
+        # Concurrent builds of one tag can fail, so only this service, which every plan has, builds the image.
+        **({"build": CommentedValue(".", "the image of all services")} if unit.kind == "recorder" else {}),
         "command": list(container_command(unit)),
         "environment": environment,
         "init": CommentedValue(True, "reaps orphaned processes"),

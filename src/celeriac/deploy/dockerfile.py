@@ -8,8 +8,13 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
-from celeriac.deploy.targets import read_plan_with_variable_defaults
-from celeriac.deploy.units import celeriac_render_command_text, container_image_name, writable_folders
+from celeriac.deploy.targets import plans_by_environment
+from celeriac.deploy.units import (
+    USER_ID,
+    celeriac_render_command_text,
+    container_image_name,
+    writable_folders,
+)
 from celeriac.origin import InstallSource, read_install_source
 from celeriac.plan import Plan
 from celeriac.plan.extras import required_extras
@@ -34,14 +39,16 @@ RUN apt-get update && apt-get install --no-install-recommends --yes git && rm -r
 _TAIL = """
 FROM python:3.11-slim
 # Use a numeric user id, so that Kubernetes can verify that it is not root.
-RUN useradd --system --uid 10001 --home-dir /app --shell /usr/sbin/nologin celeriac \\
+# Its group must exist too, because Celery treats a worker with an unknown group as root.
+RUN groupadd --gid {user} celeriac \\
+ && useradd --no-log-init --uid {user} --gid {user} --home-dir /app --shell /usr/sbin/nologin celeriac \\
  && mkdir -p {writable} \\
- && chown 10001 {writable}
+ && chown {user}:{user} {writable}
 ENV PATH=/venv/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
 WORKDIR /app
 COPY --from=build /venv /venv
 COPY . .
-USER 10001
+USER {user}
 # Run the command without a shell, so that SIGTERM reaches the worker and it can drain.
 STOPSIGNAL SIGTERM
 CMD {command}
@@ -89,7 +96,7 @@ def render(plan: Plan) -> dict[str, str]:
         FILE: head
         + _celeriac_install_lines(install_source, _required_package_extras(plan))
         + _project_install_lines(plan.folder)
-        + _TAIL.format(command='["celeriac", "up"]', writable=writable),
+        + _TAIL.format(command='["celeriac", "up"]', writable=writable, user=USER_ID),
         IGNORED: _IGNORE.format(command=command),
     }
 
@@ -126,9 +133,7 @@ def _project_install_lines(folder: Path) -> str:
 
 def _required_package_extras(plan: Plan) -> set[str]:
     """Return the extras that the selected environment needs, or those of all environments if none is selected."""
-    plans = [plan]
-    if plan.environment is None and plan.source is not None:
-        plans += [read_plan_with_variable_defaults(plan.source, name) for name in plan.environments]
+    plans = [plan, *plans_by_environment(plan).values()]
     return {requirement.extra for variant in plans for requirement in required_extras(variant)}
 
 

@@ -9,10 +9,12 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from celeriac.deploy.secrets import contains_secret
 from celeriac.deploy.units import celeriac_render_command_text, has_purge_at_start_queues
 from celeriac.plan import Plan, Variable
 from celeriac.plan.reading import URL_OVERRIDE_VARIABLES
 from celeriac.plan.topology import FLOWER, flower_settings_by_process_name
+from celeriac.redaction import has_named_secret
 
 ServerKind = Literal["redis", "rabbitmq", "postgres"]
 
@@ -116,25 +118,26 @@ def env_variables_to_forward(
 
     Args:
         plan: The plan.
-        overridden_keys: Plan keys, such as "broker", that the deployment sets itself. Variables that only these keys
-            use are omitted.
+        overridden_keys: Plan keys, such as "broker", that the deployment sets itself. Their variables are omitted.
     """
     plan_keys = {f"[celeriac].{key}" for key in overridden_keys}
     found = {variable.name: variable for variable in plan.variables if not set(variable.at) <= plan_keys}
     for variable in _env_variables_not_referenced_by_plan(plan):
         found.setdefault(variable.name, variable)
-    known = {"CELERIAC_ENV", *(env_variable_for_url_key(plan, key) for key in overridden_keys)}
+    known = {env_variable_for_url_key(plan, key) for key in overridden_keys}
     for key in _APPLICATION_VARIABLE_KEYS:
         for name in getattr(plan.deploy, key):
             before = found.get(name, Variable(name=name, default=""))
-            if name not in known:
+            if name != "CELERIAC_ENV":
                 found[name] = msgspec.structs.replace(
                     before,
                     at=(*before.at, f"[deploy].{key}"),
                     required=before.required or key != "optional",
                     secret=before.secret or key == "secrets",
                 )
-    return tuple(found.values())
+    if plan.environment:
+        known.add("CELERIAC_ENV")
+    return tuple(variable for name, variable in found.items() if name not in known)
 
 
 def _env_variables_not_referenced_by_plan(plan: Plan) -> Iterator[Variable]:
@@ -192,23 +195,41 @@ def render(plan: Plan) -> dict[str, str]:
             f"#{name}={_quote_env_value(addresses[0].url(rabbitmq_and_postgres_user_name(plan), 'PASSWORD'))}"
         ]
     for variable in env_variables_to_forward(plan, frozenset(server.key for server in servers)):
-        usage = ", ".join(variable.at)
-        if set(variable.at) & set(_flower_auth_plan_keys(plan)):
-            usage += " (user:password; Flower does not listen on a network without it)"
-        if variable.required:
-            lines += ["", f"# {usage}; required", f"{variable.name}="]
-        elif variable.name in plan.deploy.optional:
-            # Comment it out, because the application would treat an empty string as a value.
-            lines += ["", f"# {usage}", f"#{variable.name}={_quote_env_value(variable.default or '')}"]
-        elif not variable.default:
-            lines += ["", f"# {usage}", f"{variable.name}="]
-        else:
-            lines += [
-                "",
-                f"# {usage}; defaults to:",
-                f"#{variable.name}={_quote_env_value(variable.default)}",
-            ]
+        lines += ["", *_variable_lines(plan, variable)]
     return {FILE: "\n".join(lines) + "\n"}
+
+
+def _variable_lines(plan: Plan, variable: Variable) -> tuple[str, str]:
+    """Return a variable's comment and its assignment."""
+    name, usage = variable.name, ", ".join(variable.at)
+    if set(variable.at) & set(_flower_auth_plan_keys(plan)):
+        usage += " (user:password; Flower does not listen on a network without it)"
+    if "[console].auth" in variable.at:
+        usage += " (user:password; the console refuses requests from outside its container without it)"
+    if variable.required:
+        return f"# {usage}; required", f"{name}="
+    if "[metrics].auth" in variable.at and _has_autoscaled_pools(plan):
+        return f"# {usage} (user:password); required by KEDA", f"{name}="
+    if _has_secret_default(variable):
+        return f"# {usage}; the plan has a default", f"#{name}="
+    if name in plan.deploy.optional:
+        # Comment it out, because the application would treat an empty string as a value.
+        return f"# {usage}", f"#{name}={_quote_env_value(variable.default or '')}"
+    if not variable.default:
+        return f"# {usage}", f"{name}="
+    return f"# {usage}; defaults to:", f"#{name}={_quote_env_value(variable.default)}"
+
+
+def _has_autoscaled_pools(plan: Plan) -> bool:
+    return any(pool.replica_range.min < pool.replica_range.max for pool in plan.pools.values())
+
+
+def _has_secret_default(variable: Variable) -> bool:
+    paths = (tuple(re.findall(r"\w+", key)) for key in variable.at)
+    default = variable.default or ""
+    return has_named_secret(f"{variable.name}={default}") or any(
+        contains_secret(path, default) for path in paths
+    )
 
 
 def _quote_env_value(value: str) -> str:

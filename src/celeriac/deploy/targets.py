@@ -9,10 +9,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from celeriac.deploy.env import env_variable_for_url_key
 from celeriac.errors import DeployError
 from celeriac.plan import Plan, plan_variables, read_plan
-from celeriac.plan.brokers import is_host_local_store
 from celeriac.plan.topology import find_name_collisions
 
 _ENVIRONMENT = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z")
@@ -29,14 +27,6 @@ TARGETS: dict[str, str] = {
     "sql": "the statements that create the PostgreSQL tables, for teams that run their own migrations",
     "systemd": "unit files with hardening, a template per pool",
     "supervisor": "a configuration of supervisord",
-}
-
-
-_STORED_DATA = {
-    "broker": "messages",
-    "results": "results",
-    "state": "dead letters and task history",
-    "coordination": "locks and limits",
 }
 
 
@@ -105,26 +95,8 @@ def require_unique_service_names(plan: Plan, target: str, names: Iterable[tuple[
         )
 
 
-def reject_host_local_broker_and_stores(plan: Plan, target: str) -> None:
-    """Check that the broker and the stores are servers that several hosts can share.
-
-    Raises:
-        DeployError: For the first URL that only one host can use (DEPLOY-010).
-    """
-    for key, stored_data in _STORED_DATA.items():
-        url = getattr(plan, key)
-        if is_host_local_store(url):
-            example_url = (
-                "postgresql://…"
-                if key == "state"
-                else "redis://… or amqp://… or postgresql://…"
-                if key == "broker"
-                else "redis://…"
-            )
-            variable = env_variable_for_url_key(plan, key)
-            raise DeployError(
-                "DEPLOY-010",
-                f"[celeriac].{key} stores {stored_data} at {url}, which {target} pods cannot share",
-                at=str(plan.source) if plan.source else None,
-                fix=f'set {key} = "${{{variable}:-{example_url}}}" in [celeriac] or in [environments.NAME.celeriac]',
-            )
+def plans_by_environment(plan: Plan) -> dict[str, Plan]:
+    """Return the plan of each environment. There are none if an environment has already been selected."""
+    if plan.environment or plan.source is None:
+        return {}
+    return {name: read_plan_with_variable_defaults(plan.source, name) for name in plan.environments}

@@ -15,6 +15,7 @@ from celeriac.deploy.yaml import CommentedValue
 from celeriac.errors import DeployError
 from celeriac.plan import Plan, Pool, Process, Replicas, list_plan_processes, pool_with_profile_defaults
 from celeriac.plan.rules.deploying import is_folder_inside_project
+from celeriac.plan.time_limits import longest_time_limit, stop_timeout
 from celeriac.plan.topology import (
     ProcessKind,
     flower_settings_by_process_name,
@@ -29,6 +30,10 @@ KILL_DELAY = timedelta(seconds=5)
 _REPOSITORY = re.compile(r"[a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*\Z")
 #: The address on which containers listen, regardless of the address in the plan.
 ALL_INTERFACES = "0.0.0.0"  # noqa: S104 - the container's network controls access
+#: The project directory in the image.
+CONTAINER_FOLDER = "/app"
+#: The id of the image's user, and of its group.
+USER_ID = 10_001
 
 
 _HALF_LIMIT_COMMENT = "half of the limit"
@@ -163,9 +168,10 @@ def _build_deployment_unit(plan: Plan, process: Process) -> DeploymentUnit:
         )
     pool = pool_with_profile_defaults(plan.pools[process.pool])
     longest = longest_time_limit(plan, process.pool)
-    duration, stop_reason = pool.grace, f"[pools.{name}].grace {format_duration(pool.grace)}"
-    if longest and 2 * longest > duration:
-        duration, stop_reason = 2 * longest, f"twice the longest time limit, {format_duration(longest)}"
+    duration = stop_timeout(plan, process.pool)
+    stop_reason = f"[pools.{name}].grace {format_duration(pool.grace)}"
+    if longest and duration > pool.grace:
+        stop_reason = f"twice the longest time limit, {format_duration(longest)}"
     argv = process.argv[: process.argv.index("--replica")]
     return DeploymentUnit(
         name=name,
@@ -178,16 +184,6 @@ def _build_deployment_unit(plan: Plan, process: Process) -> DeploymentUnit:
         stop_after=duration + KILL_DELAY,
         stop_reason=stop_reason,
     )
-
-
-def longest_time_limit(plan: Plan, pool_name: str) -> timedelta | None:
-    """Return the longest time limit among a pool and the task policies of its queues."""
-    pool = pool_with_profile_defaults(plan.pools[pool_name])
-    limits = [pool.time_limit]
-    for policy in plan.tasks.values():
-        if (policy.queue or plan.default_queue) in pool.queues:
-            limits.append(policy.time_limit)
-    return max((limit for limit in limits if limit), default=None)
 
 
 def _non_worker_replica_range(plan: Plan, process: Process) -> Replicas:

@@ -1,4 +1,4 @@
-"""Detection of time limits that are set in application code but that a pool's executor cannot enforce."""
+"""Detection of time limits that are set in application code and that a pool cannot enforce or wait for."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ from celery import Celery
 
 from celeriac.errors import PlanError
 from celeriac.plan import Plan, pool_with_profile_defaults
+from celeriac.plan.time_limits import stop_timeout, time_limit_from_setting
 from celeriac.tasks.coroutines import is_async_function
+from celeriac.units import format_duration
 
 #: The executors that enforce each limit. Celery's eventlet pool accepts a limit but ignores it.
 ENFORCED_BY = {
@@ -32,6 +34,38 @@ def find_time_limits_ignored_by_pools(plan: Plan, app: Celery) -> list[PlanError
             app, pool_with_profile_defaults(pool).executor or "prefork", pool.queues, f'pool "{name}"'
         )
     ]
+
+
+def find_time_limits_above_stop_timeouts(plan: Plan, app: Celery) -> Iterator[PlanError]:
+    """Yield a warning for each pool whose tasks may run for longer than a deployment waits for a stopping worker.
+
+    `celeriac render` does not import the app, so it cannot know about the limits that are set in code.
+    """
+    limits = [
+        (limit, name, task)
+        for name, task in app.tasks.items()
+        if not name.startswith("celery.")
+        for key in ENFORCED_BY
+        if (limit := time_limit_from_setting(getattr(task, key) or app.conf[f"task_{key}"]))
+    ]
+    for name, pool in plan.pools.items():
+        timeout = stop_timeout(plan, name)
+        longer = [
+            (limit, task_name)
+            for limit, task_name, task in limits
+            if limit > timeout and _may_task_be_routed_to_queues(app, task, pool.queues)
+        ]
+        if longer and pool.app in (None, plan.app):
+            limit, task_name = max(longer)
+            yield PlanError(
+                "PLAN-255",
+                f"the code lets {task_name} run for {format_duration(limit)}, but deployments wait only "
+                f'{format_duration(timeout)} for a stopping worker of pool "{name}". '
+                "A task that is still running then is killed and redelivered.",
+                at=f"[pools.{name}].grace",
+                fix=f'write grace = "{format_duration(limit)}" for the pool, or move the time limit into the plan',
+                severity="warning",
+            )
 
 
 def unenforced_time_limit_warnings(

@@ -82,22 +82,21 @@ def test_shell_reads_each_default_in_env_example_unchanged(shop, tmp_path):
 optional = ["GREETING"]
 [celery]
 one = "${GREETING:-hello $USER's world}"
-[metrics]
-auth = "${METRICS_AUTH:-prom:two words; `id`}"
+two = "${FAREWELL:-prom:two words; `id`}"
 """
-    text = render(shop(deploy=plan.replace("[metrics]\n", "[flower]\n")), "env")[".env.example"]
+    text = render(shop(deploy=plan), "env")[".env.example"]
     offered = [
-        line.removeprefix("#") for line in text.splitlines() if "GREETING=" in line or "METRICS_AUTH=" in line
+        line.removeprefix("#") for line in text.splitlines() if "GREETING=" in line or "FAREWELL=" in line
     ]
     (tmp_path / "env").write_text("\n".join(offered))
     said = subprocess.run(
-        ["sh", "-c", '. ./env; printf "%s|%s" "$GREETING" "$METRICS_AUTH"'],
+        ["sh", "-c", '. ./env; printf "%s|%s" "$GREETING" "$FAREWELL"'],
         cwd=tmp_path, capture_output=True, text=True, check=True,
     )  # fmt: skip
     assert said.stdout == "hello $USER's world|prom:two words; `id`"
     assert read(tmp_path / "env", {}) == {
         "GREETING": "hello $USER's world",
-        "METRICS_AUTH": "prom:two words; `id`",
+        "FAREWELL": "prom:two words; `id`",
     }
 
 

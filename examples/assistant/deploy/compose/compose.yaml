@@ -29,7 +29,6 @@ services:
   # [pools.high_priority] consumes high_priority
   celery-worker-high:
     image: assistant:latest
-    build: .
     command: [celeriac, worker, high_priority]
     environment: *environment
     init: true # reaps orphaned processes
@@ -73,7 +72,6 @@ services:
   # [pools.medium_priority] consumes medium_priority
   celery-worker-medium:
     image: assistant:latest
-    build: .
     command: [celeriac, worker, medium_priority]
     environment: *environment
     init: true # reaps orphaned processes
@@ -117,7 +115,6 @@ services:
   # [pools.low_priority] consumes low_priority
   celery-worker-low:
     image: assistant:latest
-    build: .
     command: [celeriac, worker, low_priority]
     environment: *environment
     init: true # reaps orphaned processes
@@ -161,7 +158,6 @@ services:
   # [pools.all_queues] consumes high_priority, medium_priority, low_priority
   all_queues:
     image: assistant:latest
-    build: .
     command: [celeriac, worker, all_queues]
     environment: *environment
     init: true # reaps orphaned processes
@@ -198,7 +194,7 @@ services:
   # Stores dead letters and task history.
   recorder:
     image: assistant:latest
-    build: .
+    build: . # the image of all services
     command: [celeriac, recorder]
     environment: *environment
     init: true # reaps orphaned processes
@@ -229,7 +225,6 @@ services:
   # [beat]
   celery-beat:
     image: assistant:latest
-    build: .
     command: [celeriac, beat]
     environment: *environment
     init: true # reaps orphaned processes
@@ -260,7 +255,6 @@ services:
   # [metrics]
   metrics:
     image: assistant:latest
-    build: .
     command: [celeriac, metrics, --address, 0.0.0.0:9542]
     environment: *environment
     init: true # reaps orphaned processes
@@ -297,7 +291,6 @@ services:
   # [flower]
   flower:
     image: assistant:latest
-    build: .
     command: [celeriac, flower, --require-auth, --address, 0.0.0.0:5555]
     environment: *environment
     init: true # reaps orphaned processes

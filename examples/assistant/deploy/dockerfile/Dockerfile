@@ -17,9 +17,11 @@ RUN pip install --no-deps .
 
 FROM python:3.11-slim
 # Use a numeric user id, so that Kubernetes can verify that it is not root.
-RUN useradd --system --uid 10001 --home-dir /app --shell /usr/sbin/nologin celeriac \
+# Its group must exist too, because Celery treats a worker with an unknown group as root.
+RUN groupadd --gid 10001 celeriac \
+ && useradd --no-log-init --uid 10001 --gid 10001 --home-dir /app --shell /usr/sbin/nologin celeriac \
  && mkdir -p /app/.celeriac /app/data \
- && chown 10001 /app/.celeriac /app/data
+ && chown 10001:10001 /app/.celeriac /app/data
 ENV PATH=/venv/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
 WORKDIR /app
 COPY --from=build /venv /venv

@@ -214,15 +214,26 @@ spec:
             sum by (job, pool) (label_replace(celeriac_worker_busy_slots{job="assistant"}, "pool", "$1", "worker", "(.+)-[0-9]+@.*"))
         - alert: CeleriacNotWatched
           expr: |
-            absent(up{job="assistant"} == 1)
+            absent(celeriac_broker_up{job="assistant"})
           for: 5m
           labels:
             job: assistant
             severity: critical
           annotations:
             summary: Prometheus cannot scrape assistant
-            description: "No `celeriac metrics` process of assistant is responding, so no other alert can fire."
+            description: "No `celeriac metrics` process of assistant is reporting the broker and the queues, so their alerts cannot fire."
             runbook_url: docs/runbooks.md#celeriacnotwatched
+        - alert: CeleriacScrapeFailing
+          expr: |
+            up{job="assistant"} == 0
+            and on (job) celeriac_broker_up{job="assistant"}
+          for: 10m
+          labels:
+            severity: warning
+          annotations:
+            summary: "Prometheus cannot scrape {{ $labels.instance }}"
+            description: The tasks and workers of this host or pod are missing from the alerts of assistant.
+            runbook_url: docs/runbooks.md#celeriacscrapefailing
         - alert: CeleriacWorkerHung
           expr: |
             celeriac_worker_heartbeat_age_seconds{job="assistant"} > 30

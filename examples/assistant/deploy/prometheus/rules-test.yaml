@@ -459,8 +459,58 @@ tests:
     input_series:
       - series: "up{job=\"assistant\",instance=\"a:9540\"}"
         values: 1x40
+      - series: "celeriac_broker_up{job=\"assistant\",instance=\"a:9540\"}"
+        values: 1x40
     promql_expr_test:
       - expr: "ALERTS{alertname=\"CeleriacNotWatched\",alertstate=\"firing\",job=\"assistant\"}"
+        eval_time: 30m
+        exp_samples: []
+  - name: CeleriacNotWatched fires (2)
+    interval: 1m
+    input_series:
+      - series: "up{job=\"assistant\",instance=\"b:9540\"}"
+        values: 1x40
+      - series: "celeriac_broker_up{job=\"assistant\",instance=\"a:9540\"}"
+        values: 1x5 stale
+    promql_expr_test:
+      - expr: "ALERTS{alertname=\"CeleriacNotWatched\",alertstate=\"firing\",job=\"assistant\"}"
+        eval_time: 30m
+        exp_samples:
+          - labels: "ALERTS{alertname=\"CeleriacNotWatched\",alertstate=\"firing\",job=\"assistant\",severity=\"critical\"}"
+            value: 1
+  - name: CeleriacNotWatched does not fire (2)
+    interval: 1m
+    input_series:
+      - series: "up{job=\"assistant\",instance=\"b:9540\"}"
+        values: 1x40
+      - series: "celeriac_broker_up{job=\"assistant\",instance=\"a:9540\"}"
+        values: "0x40"
+    promql_expr_test:
+      - expr: "ALERTS{alertname=\"CeleriacNotWatched\",alertstate=\"firing\",job=\"assistant\"}"
+        eval_time: 30m
+        exp_samples: []
+  - name: "CeleriacScrapeFailing, instance b:9540 fires (1)"
+    interval: 1m
+    input_series:
+      - series: "celeriac_broker_up{job=\"assistant\",instance=\"a:9540\"}"
+        values: 1x40
+      - series: "up{job=\"assistant\",instance=\"b:9540\"}"
+        values: "0x40"
+    promql_expr_test:
+      - expr: "ALERTS{alertname=\"CeleriacScrapeFailing\",alertstate=\"firing\"}"
+        eval_time: 30m
+        exp_samples:
+          - labels: "ALERTS{alertname=\"CeleriacScrapeFailing\",alertstate=\"firing\",job=\"assistant\",instance=\"b:9540\",severity=\"warning\"}"
+            value: 1
+  - name: "CeleriacScrapeFailing, instance b:9540 does not fire (1)"
+    interval: 1m
+    input_series:
+      - series: "celeriac_broker_up{job=\"assistant\",instance=\"a:9540\"}"
+        values: 1x40
+      - series: "up{job=\"assistant\",instance=\"b:9540\"}"
+        values: 0x5 1x35
+    promql_expr_test:
+      - expr: "ALERTS{alertname=\"CeleriacScrapeFailing\",alertstate=\"firing\"}"
         eval_time: 30m
         exp_samples: []
   - name: "CeleriacWorkerHung, worker web-1@a, instance a:9540 fires (1)"

@@ -25,7 +25,6 @@ services:
   # [pools.high] consumes high_priority_queue
   high:
     image: catalogue:latest
-    build: .
     command: [celeriac, worker, high, --purge-once]
     environment: *environment
     init: true # reaps orphaned processes
@@ -60,7 +59,6 @@ services:
   # [pools.sync] consumes sync_queue
   sync:
     image: catalogue:latest
-    build: .
     command: [celeriac, worker, sync, --purge-once]
     environment: *environment
     init: true # reaps orphaned processes
@@ -95,7 +93,6 @@ services:
   # [pools.workflow] consumes workflow_queue
   workflow:
     image: catalogue:latest
-    build: .
     command: [celeriac, worker, workflow, --purge-once]
     environment: *environment
     init: true # reaps orphaned processes
@@ -130,7 +127,6 @@ services:
   # [pools.data] consumes data_queue
   data:
     image: catalogue:latest
-    build: .
     command: [celeriac, worker, data, --purge-once]
     environment: *environment
     init: true # reaps orphaned processes
@@ -172,7 +168,6 @@ services:
   # [pools.default] consumes celery, monitoring_queue, dead_letter
   default:
     image: catalogue:latest
-    build: .
     command: [celeriac, worker, default, --purge-once]
     environment: *environment
     init: true # reaps orphaned processes
@@ -207,7 +202,6 @@ services:
   # [pools.everything] consumes high_priority_queue, sync_queue, workflow_queue, data_queue, monitoring_queue, celery, dead_letter
   everything:
     image: catalogue:latest
-    build: .
     command: [celeriac, worker, everything, --purge-once]
     environment: *environment
     init: true # reaps orphaned processes
@@ -249,7 +243,7 @@ services:
   # Stores dead letters and task history.
   recorder:
     image: catalogue:latest
-    build: .
+    build: . # the image of all services
     command: [celeriac, recorder]
     environment: *environment
     init: true # reaps orphaned processes
@@ -278,7 +272,6 @@ services:
   # [beat]
   beat:
     image: catalogue:latest
-    build: .
     command: [celeriac, beat]
     environment: *environment
     init: true # reaps orphaned processes
@@ -307,7 +300,6 @@ services:
   # [metrics]
   metrics:
     image: catalogue:latest
-    build: .
     command: [celeriac, metrics, --address, 0.0.0.0:9543]
     environment: *environment
     init: true # reaps orphaned processes
@@ -342,7 +334,6 @@ services:
   # [flower]
   flower:
     image: catalogue:latest
-    build: .
     command: [celeriac, flower, --require-auth, --address, 0.0.0.0:5556]
     environment: *environment
     init: true # reaps orphaned processes

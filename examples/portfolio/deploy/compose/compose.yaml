@@ -35,7 +35,6 @@ services:
   # [pools.high] consumes high_priority
   high:
     image: portfolio:latest
-    build: .
     command: [celeriac, worker, high]
     environment: *environment
     init: true # reaps orphaned processes
@@ -79,7 +78,6 @@ services:
   # [pools.default] consumes default
   default:
     image: portfolio:latest
-    build: .
     command: [celeriac, worker, default]
     environment: *environment
     init: true # reaps orphaned processes
@@ -123,7 +121,6 @@ services:
   # [pools.low] consumes low_priority
   low:
     image: portfolio:latest
-    build: .
     command: [celeriac, worker, low]
     environment: *environment
     init: true # reaps orphaned processes
@@ -167,7 +164,7 @@ services:
   # Stores dead letters and task history.
   recorder:
     image: portfolio:latest
-    build: .
+    build: . # the image of all services
     command: [celeriac, recorder]
     environment: *environment
     init: true # reaps orphaned processes
@@ -198,7 +195,6 @@ services:
   # [beat]
   beat:
     image: portfolio:latest
-    build: .
     command: [celeriac, beat]
     environment: *environment
     init: true # reaps orphaned processes
@@ -229,7 +225,6 @@ services:
   # [metrics]
   metrics:
     image: portfolio:latest
-    build: .
     command: [celeriac, metrics, --address, 0.0.0.0:9543]
     environment: *environment
     init: true # reaps orphaned processes
@@ -266,7 +261,6 @@ services:
   # [flower]
   flower:
     image: portfolio:latest
-    build: .
     command: [celeriac, flower, --require-auth, --address, 0.0.0.0:5555]
     environment: *environment
     init: true # reaps orphaned processes

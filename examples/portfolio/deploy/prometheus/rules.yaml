@@ -205,15 +205,26 @@ groups:
           sum by (job, pool) (label_replace(celeriac_worker_busy_slots{job="portfolio"}, "pool", "$1", "worker", "(.+)-[0-9]+@.*"))
       - alert: CeleriacNotWatched
         expr: |
-          absent(up{job="portfolio"} == 1)
+          absent(celeriac_broker_up{job="portfolio"})
         for: 5m
         labels:
           job: portfolio
           severity: critical
         annotations:
           summary: Prometheus cannot scrape portfolio
-          description: "No `celeriac metrics` process of portfolio is responding, so no other alert can fire."
+          description: "No `celeriac metrics` process of portfolio is reporting the broker and the queues, so their alerts cannot fire."
           runbook_url: docs/runbooks.md#celeriacnotwatched
+      - alert: CeleriacScrapeFailing
+        expr: |
+          up{job="portfolio"} == 0
+          and on (job) celeriac_broker_up{job="portfolio"}
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}"
+          description: The tasks and workers of this host or pod are missing from the alerts of portfolio.
+          runbook_url: docs/runbooks.md#celeriacscrapefailing
       - alert: CeleriacWorkerHung
         expr: |
           celeriac_worker_heartbeat_age_seconds{job="portfolio"} > 30

@@ -26,7 +26,6 @@ services:
   # [pools.heavy] consumes heavy
   heavy:
     image: showcase:latest
-    build: .
     command: [celeriac, worker, heavy]
     environment: *environment
     init: true # reaps orphaned processes
@@ -70,7 +69,6 @@ services:
   # [pools.light] consumes light
   light:
     image: showcase:latest
-    build: .
     command: [celeriac, worker, light]
     environment: *environment
     init: true # reaps orphaned processes
@@ -114,7 +112,7 @@ services:
   # Stores dead letters and task history.
   recorder:
     image: showcase:latest
-    build: .
+    build: . # the image of all services
     command: [celeriac, recorder]
     environment: *environment
     init: true # reaps orphaned processes
@@ -145,7 +143,6 @@ services:
   # [beat]
   beat:
     image: showcase:latest
-    build: .
     command: [celeriac, beat]
     environment: *environment
     init: true # reaps orphaned processes
@@ -176,7 +173,6 @@ services:
   # [metrics]
   metrics:
     image: showcase:latest
-    build: .
     command: [celeriac, metrics, --address, 0.0.0.0:9541]
     environment: *environment
     init: true # reaps orphaned processes
@@ -213,7 +209,6 @@ services:
   # [flower]
   flower-heavy:
     image: showcase:latest
-    build: .
     command: [celeriac, flower, heavy, --require-auth, --address, 0.0.0.0:5001]
     environment: *environment
     init: true # reaps orphaned processes

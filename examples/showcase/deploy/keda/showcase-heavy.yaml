@@ -53,3 +53,4 @@ spec:
         valueLocation: workers
         targetValue: "1"
         activationTargetValue: "0"
+      metricType: AverageValue

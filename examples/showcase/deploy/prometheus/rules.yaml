@@ -205,15 +205,26 @@ groups:
           sum by (job, pool) (label_replace(celeriac_worker_busy_slots{job="showcase"}, "pool", "$1", "worker", "(.+)-[0-9]+@.*"))
       - alert: CeleriacNotWatched
         expr: |
-          absent(up{job="showcase"} == 1)
+          absent(celeriac_broker_up{job="showcase"})
         for: 5m
         labels:
           job: showcase
           severity: critical
         annotations:
           summary: Prometheus cannot scrape showcase
-          description: "No `celeriac metrics` process of showcase is responding, so no other alert can fire."
+          description: "No `celeriac metrics` process of showcase is reporting the broker and the queues, so their alerts cannot fire."
           runbook_url: docs/runbooks.md#celeriacnotwatched
+      - alert: CeleriacScrapeFailing
+        expr: |
+          up{job="showcase"} == 0
+          and on (job) celeriac_broker_up{job="showcase"}
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}"
+          description: The tasks and workers of this host or pod are missing from the alerts of showcase.
+          runbook_url: docs/runbooks.md#celeriacscrapefailing
       - alert: CeleriacWorkerHung
         expr: |
           celeriac_worker_heartbeat_age_seconds{job="showcase"} > 30

@@ -28,7 +28,6 @@ services:
   # [pools.default] consumes default
   worker:
     image: worker-celery-etl:latest
-    build: .
     command: [celeriac, worker, default]
     environment: *environment
     init: true # reaps orphaned processes
@@ -65,7 +64,6 @@ services:
   # [pools.etl] consumes etl
   worker-etl:
     image: worker-celery-etl:latest
-    build: .
     command: [celeriac, worker, etl]
     environment: *environment
     init: true # reaps orphaned processes
@@ -102,7 +100,6 @@ services:
   # [pools.api] consumes api
   worker-api:
     image: worker-celery-etl:latest
-    build: .
     command: [celeriac, worker, api]
     environment: *environment
     init: true # reaps orphaned processes
@@ -139,7 +136,6 @@ services:
   # [pools.ml] consumes ml
   worker-ml:
     image: worker-celery-etl:latest
-    build: .
     command: [celeriac, worker, ml]
     environment: *environment
     init: true # reaps orphaned processes
@@ -176,7 +172,7 @@ services:
   # Stores dead letters and task history.
   recorder:
     image: worker-celery-etl:latest
-    build: .
+    build: . # the image of all services
     command: [celeriac, recorder]
     environment: *environment
     init: true # reaps orphaned processes
@@ -207,7 +203,6 @@ services:
   # [beat]
   beat:
     image: worker-celery-etl:latest
-    build: .
     command: [celeriac, beat]
     environment: *environment
     init: true # reaps orphaned processes
@@ -238,7 +233,6 @@ services:
   # [metrics]
   metrics:
     image: worker-celery-etl:latest
-    build: .
     command: [celeriac, metrics, --address, 0.0.0.0:9540]
     environment: *environment
     init: true # reaps orphaned processes
@@ -275,7 +269,6 @@ services:
   # [flower]
   flower:
     image: worker-celery-etl:latest
-    build: .
     command: [celeriac, flower, --require-auth, --address, 0.0.0.0:5555]
     environment: *environment
     init: true # reaps orphaned processes

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from celeriac.deploy.grafana.panels import DATASOURCE, Json, Panel
-from celeriac.deploy.prometheus.rules import PromqlSelectorBuilder
+from celeriac.deploy.prometheus.rules import PromqlSelectorBuilder, job_name
 from celeriac.observe.metrics import names
 from celeriac.plan import Plan
 from celeriac.plan.topology import to_dns_label
@@ -126,7 +126,7 @@ def _prometheus_job_template_variable(plan: Plan) -> Json:
         "definition": query,
         "query": {"query": query, "refId": "job"},
         "refresh": 2,
-        "current": {"text": plan.name, "value": plan.name, "selected": True},
+        "current": {"text": job_name(plan), "value": job_name(plan), "selected": True},
     }
 
 

@@ -15,21 +15,19 @@ from celeriac.deploy.helm import templates
 from celeriac.deploy.helm.values import chart_values, diff_chart_values, values_schema
 from celeriac.deploy.keda import autoscaled_pools
 from celeriac.deploy.kubernetes.objects import (
-    container_env,
     kubernetes_app_name,
     kubernetes_object_name,
-    namespace,
-    secret_name,
+    secret_instructions,
 )
 from celeriac.deploy.kubernetes.pods import plan_text_for_config_map
 from celeriac.deploy.kubernetes.workloads import manifests_shared_by_all_services
+from celeriac.deploy.storage import require_storage_that_outlives_pods
 from celeriac.deploy.targets import (
-    read_plan_with_variable_defaults,
-    reject_host_local_broker_and_stores,
+    plans_by_environment,
     require_unique_service_names,
 )
 from celeriac.deploy.units import celeriac_render_command_text, container_image_name, deployment_units
-from celeriac.deploy.yaml import CommentedValue, dump, strip_comments_and_anchors
+from celeriac.deploy.yaml import CommentedValue, dump
 from celeriac.errors import DeployError
 from celeriac.plan import Plan
 
@@ -61,12 +59,13 @@ def render(plan: Plan) -> dict[str, str]:
     """Return the files of the chart.
 
     Raises:
-        DeployError: If pods cannot share one of the stores (DEPLOY-010), if the KEDA scaler lacks a setting (DEPLOY-021
-            to 025), or if an environment changes more than values can express (DEPLOY-026).
+        DeployError: If data would be on a pod's own disk (DEPLOY-010 and 013), if the plan contains a secret
+            (DEPLOY-014), if the KEDA scaler lacks a setting (DEPLOY-021 to 025), or if an environment changes more
+            than values can express (DEPLOY-026).
     """
-    environments = _plans_by_environment(plan)
+    environments = plans_by_environment(plan)
     for variant in environments.values() or (plan,):
-        reject_host_local_broker_and_stores(variant, "Kubernetes")
+        require_storage_that_outlives_pods(variant)
     variants = {"": plan, **environments}
     services = tuple(
         dict.fromkeys(
@@ -85,7 +84,7 @@ def render(plan: Plan) -> dict[str, str]:
     files = {
         "Chart.yaml": dump(_chart_yaml_content(plan), head),
         ".helmignore": ".celeriac-rendered.json\n",
-        "values.yaml": dump(values_by_environment[""], f"{head}\n{_secret_creation_instructions(plan)}"),
+        "values.yaml": dump(values_by_environment[""], f"{head}\n{secret_instructions(plan)}"),
         "values.schema.json": _format_json(values_schema(plan, list(values_by_environment.values()), names)),
         "templates/_helpers.tpl": templates.HELPERS,
         "templates/NOTES.txt": _NOTES.replace("PLAN", plan.name).replace(
@@ -100,12 +99,6 @@ def render(plan: Plan) -> dict[str, str]:
         )
     text = plan_text_for_config_map(plan)
     return files if text is None else {**files, templates.PLAN_FILE: text}
-
-
-def _plans_by_environment(plan: Plan) -> dict[str, Plan]:
-    if plan.environment or plan.source is None:
-        return {}
-    return {name: read_plan_with_variable_defaults(plan.source, name) for name in plan.environments}
 
 
 def _templates_for_all_environments(variants: dict[str, Plan]) -> dict[str, str]:
@@ -167,22 +160,6 @@ def _chart_yaml_content(plan: Plan) -> dict[str, Any]:
         "version": CommentedValue("1.0.0", "override it with `helm package --version`"),
         "appVersion": tag or "latest",
     }
-
-
-def _secret_creation_instructions(plan: Plan) -> str:
-    lines = [
-        "Create a secret with these variables. Pods do not start without those marked (required).",
-        f"  kubectl -n {namespace(plan)} create secret generic {secret_name(plan)} --from-env-file=.env",
-    ]
-    for variable in container_env(plan):
-        if "valueFrom" in variable:
-            required_mark = (
-                ""
-                if strip_comments_and_anchors(variable["valueFrom"])["secretKeyRef"]["optional"]
-                else " (required)"
-            )
-            lines.append(f"  {variable['name']}: {variable['valueFrom'].text}{required_mark}")
-    return "\n".join(lines)
 
 
 def _format_json(document: dict[str, Any]) -> str:

@@ -175,7 +175,7 @@ def helm_test_pod_template(plan: Plan, unit: DeploymentUnit) -> str:
     [container] = spec["containers"]
     keep = ("name", "image", "env", "securityContext", "volumeMounts")
     test_container = {key: container[key] for key in keep}
-    spec["containers"] = [{**test_container, "command": ["celeriac", "queues"]}]
+    spec["containers"] = [{**test_container, "command": ["celeriac", "queues", "--strict"]}]
     templated = {
         "apiVersion": "v1",
         "kind": "Pod",
@@ -185,7 +185,8 @@ def helm_test_pod_template(plan: Plan, unit: DeploymentUnit) -> str:
             "labels": {"app.kubernetes.io/part-of": kubernetes_app_name(plan)},
             "annotations": {
                 "helm.sh/hook": "test",
-                "helm.sh/hook-delete-policy": "before-hook-creation,hook-succeeded",
+                # The pod must outlive the test, or `helm test --logs` has nothing to read.
+                "helm.sh/hook-delete-policy": "before-hook-creation",
             },
         },
         "spec": spec,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any, get_args
 
-from celeriac.deploy.keda import autoscaled_pools
+from celeriac.deploy.keda import autoscaled_pools, describe_secret_keys
 from celeriac.deploy.kubernetes.objects import (
     component_label,
     container_env,
@@ -68,7 +68,8 @@ def chart_values(plan: Plan, *, services: tuple[str, ...], bounded: frozenset[st
         "services": {name: _non_worker_service_values(name, all_units) for name in services},
         "keda": CommentedValue(
             {"enabled": bool(autoscaled_pools(plan))},
-            "KEDA scales pools whose replicas are { min, max }. If you disable it, use another autoscaler.",
+            "KEDA scales pools whose replicas are { min, max }. If you disable it, use another autoscaler."
+            + (f" {note}" if (note := describe_secret_keys(plan)) else ""),
         ),
         "kinds": CommentedValue(
             {

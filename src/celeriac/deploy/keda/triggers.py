@@ -18,8 +18,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from celeriac.deploy.env import PASSWORD_VARIABLES, env_variable_for_url_key
-from celeriac.deploy.kubernetes.objects import kubernetes_app_name, kubernetes_object_name, namespace
-from celeriac.deploy.kubernetes.workloads import is_autoscaled
+from celeriac.deploy.kubernetes.objects import kubernetes_app_name, namespace, service_name
 from celeriac.deploy.units import DeploymentUnit, deployment_units
 from celeriac.deploy.yaml import CommentedValue
 from celeriac.errors import DeployError
@@ -86,15 +85,6 @@ def _add_scale_from_zero_trigger(broker: PoolTriggers, metrics: PoolTriggers) ->
     )
 
 
-def secret_keys_read_by_keda(plan: Plan) -> tuple[str, ...]:
-    """Return the keys of the plan's secret that KEDA reads."""
-    keys: dict[str, None] = {}
-    for unit in deployment_units(plan):
-        if unit.pool is not None and is_autoscaled(unit):
-            keys.update(dict.fromkeys(build_pool_triggers(plan, unit).secrets.values()))
-    return tuple(keys)
-
-
 def _metrics_api_triggers(plan: Plan, unit: DeploymentUnit) -> PoolTriggers:
     metrics = next((item for item in deployment_units(plan) if item.kind == "metrics"), None)
     if metrics is None or plan.metrics is None:
@@ -107,7 +97,7 @@ def _metrics_api_triggers(plan: Plan, unit: DeploymentUnit) -> PoolTriggers:
     trigger: dict[str, Any] = {
         "type": "metrics-api",
         "metadata": {
-            "url": f"http://{kubernetes_object_name(plan, metrics)}.{namespace(plan)}.svc"
+            "url": f"http://{service_name(plan, metrics)}.{namespace(plan)}.svc"
             f":{metrics.port}/scale/{unit.name}",
             "valueLocation": "workers",
             "targetValue": "1",
@@ -115,12 +105,12 @@ def _metrics_api_triggers(plan: Plan, unit: DeploymentUnit) -> PoolTriggers:
         },
     }
     auth_variables = [item for item in plan.variables if "[metrics].auth" in item.at]
-    if not auth_variables:
+    if not auth_variables and not plan.metrics.auth:
         return PoolTriggers(triggers=[trigger])
-    if len(auth_variables) > 1 or not auth_variables[0].whole:
+    if len(auth_variables) != 1 or not auth_variables[0].whole:
         raise DeployError(
             "DEPLOY-025",
-            "KEDA needs the metrics password in a single variable, but auth combines several values",
+            "KEDA needs the metrics password in a single variable, but auth is not exactly one variable",
             at="[metrics].auth",
             fix='write auth = "${METRICS_BASIC_AUTH:-}", and set that variable to user:password',
         )

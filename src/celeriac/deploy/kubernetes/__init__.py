@@ -10,18 +10,25 @@ from typing import Any
 
 from celeriac.deploy.kubernetes.objects import (
     KubernetesObject,
-    container_env,
     kubernetes_object_name,
     namespace,
-    secret_name,
+    secret_instructions,
 )
-from celeriac.deploy.kubernetes.workloads import deployment_unit_manifests, manifests_shared_by_all_services
+from celeriac.deploy.kubernetes.workloads import (
+    deployment_unit_manifests,
+    is_autoscaled,
+    manifests_shared_by_all_services,
+)
+from celeriac.deploy.storage import require_storage_that_outlives_pods
 from celeriac.deploy.targets import (
-    read_plan_with_variable_defaults,
-    reject_host_local_broker_and_stores,
+    plans_by_environment,
     require_unique_service_names,
 )
-from celeriac.deploy.units import deployment_units, generated_file_header_comment
+from celeriac.deploy.units import (
+    celeriac_render_command_text,
+    deployment_units,
+    generated_file_header_comment,
+)
 from celeriac.deploy.yaml import CommentedValue, dump, dump_all, strip_comments_and_anchors
 from celeriac.plan import Plan
 
@@ -30,29 +37,27 @@ def render(plan: Plan) -> dict[str, str]:
     """Return the files of base/ and overlays/NAME/.
 
     Raises:
-        DeployError: If the plan or an environment uses a store that pods cannot share (DEPLOY-010).
+        DeployError: If the plan or an environment stores data on a pod's own disk (DEPLOY-010 and 013), or
+            contains a secret (DEPLOY-014).
     """
     files: dict[str, str] = {}
     base = manifests_by_file_name(plan)
-    overlays = {} if plan.environment or plan.source is None else _plans_by_environment(plan)
+    overlays = plans_by_environment(plan)
     # The base may use SQLite for development, provided that every overlay uses servers.
-    if not overlays:
-        reject_host_local_broker_and_stores(plan, "Kubernetes")
+    for variant in overlays.values() or (plan,):
+        require_storage_that_outlives_pods(variant)
     head = generated_file_header_comment(plan, "kubernetes")
     for file, objects in base.items():
         files[f"base/{file}"] = dump_all(objects, head)
     files["base/kustomization.yaml"] = dump(
-        _base_kustomization_content(plan, list(base)), _base_header_comment(plan)
+        _base_kustomization_content(plan, list(base)),
+        f"{head}\n{secret_instructions(plan)}{_autoscaler_instructions(plan)}",
     )
     for name, overridden in overlays.items():
-        files.update(
-            {
-                f"overlays/{name}/{path}": text
-                for path, text in render_kustomize_overlay(
-                    base, manifests_by_file_name(overridden), head
-                ).items()
-            }
+        overlay = render_kustomize_overlay(
+            base, manifests_by_file_name(overridden), head, _autoscaler_instructions(overridden)
         )
+        files.update({f"overlays/{name}/{path}": text for path, text in overlay.items()})
     return files
 
 
@@ -72,14 +77,6 @@ def manifests_by_file_name(plan: Plan) -> dict[str, list[KubernetesObject]]:
     return files
 
 
-def _plans_by_environment(plan: Plan) -> dict[str, Plan]:
-    assert plan.source is not None
-    overridden = {name: read_plan_with_variable_defaults(plan.source, name) for name in plan.environments}
-    for variant in overridden.values():
-        reject_host_local_broker_and_stores(variant, "Kubernetes")
-    return overridden
-
-
 def _base_kustomization_content(plan: Plan, files: list[str]) -> dict[str, Any]:
     return {
         "apiVersion": "kustomize.config.k8s.io/v1beta1",
@@ -89,22 +86,22 @@ def _base_kustomization_content(plan: Plan, files: list[str]) -> dict[str, Any]:
     }
 
 
-def _base_header_comment(plan: Plan) -> str:
-    lines = [
-        generated_file_header_comment(plan, "kubernetes"),
-        "Create a secret with these variables. Pods do not start without those marked (required).",
-        f"  kubectl -n {namespace(plan)} create secret generic {secret_name(plan)} --from-env-file=.env",
-    ]
-    for variable in container_env(plan):
-        if "valueFrom" in variable:
-            note = variable["valueFrom"]
-            required_mark = "" if note.value["secretKeyRef"]["optional"] else " (required)"
-            lines.append(f"  {variable['name']}: {note.text}{required_mark}")
-    return "\n".join(lines)
+def _autoscaler_instructions(plan: Plan) -> str:
+    """Return a comment about the pools that have no replica count, or an empty string if there are none."""
+    pools = [unit.name for unit in deployment_units(plan) if is_autoscaled(unit)]
+    if not pools:
+        return ""
+    return (
+        f"\nThese pools run one pod until an autoscaler is installed: {', '.join(pools)}."
+        f"\n  {celeriac_render_command_text(plan, 'keda')} --output keda && kubectl apply --server-side -k keda"
+    )
 
 
 def render_kustomize_overlay(
-    base: dict[str, list[KubernetesObject]], overridden: dict[str, list[KubernetesObject]], head: str
+    base: dict[str, list[KubernetesObject]],
+    overridden: dict[str, list[KubernetesObject]],
+    head: str,
+    notes: str = "",
 ) -> dict[str, str]:
     """Return an overlay's files: its kustomization.yaml, a patch for each changed object, and any new objects.
 
@@ -112,6 +109,7 @@ def render_kustomize_overlay(
         base: The objects by file, without the environment's overrides.
         overridden: The objects by file, with the overrides.
         head: The comment at the top of each file.
+        notes: Further lines for the comment of kustomization.yaml.
     """
     before = {_kind_and_name(manifest): manifest for objects in base.values() for manifest in objects}
     after = {_kind_and_name(manifest): manifest for objects in overridden.values() for manifest in objects}
@@ -123,7 +121,7 @@ def render_kustomize_overlay(
             removed = {
                 "apiVersion": old["apiVersion"],
                 "kind": key[0],
-                "metadata": {"name": key[1]},
+                "metadata": {"name": key[1], "namespace": old["metadata"]["namespace"]},
                 "$patch": "delete",
             }
             files[name] = dump(removed, head)
@@ -148,7 +146,7 @@ def render_kustomize_overlay(
     }
     if patches:
         kustomization["patches"] = patches
-    return {"kustomization.yaml": dump(kustomization, head), **files}
+    return {"kustomization.yaml": dump(kustomization, head + notes), **files}
 
 
 def compute_json_patch(old: Any, new: Any, path: str = "") -> list[dict[str, Any]]:

@@ -8,12 +8,16 @@ from typing import Any
 from celeriac.deploy.kubernetes.objects import (
     container_env,
     kubernetes_app_name,
+    kubernetes_object_name,
     recommended_labels,
     selector_labels,
     volume_claim_name,
 )
+from celeriac.deploy.secrets import plan_text_without_secrets
 from celeriac.deploy.units import (
     ALL_INTERFACES,
+    CONTAINER_FOLDER,
+    USER_ID,
     DeploymentUnit,
     assign_volume_names_to_folders,
     container_command,
@@ -23,11 +27,8 @@ from celeriac.deploy.units import (
 )
 from celeriac.deploy.yaml import CommentedValue
 from celeriac.plan import Plan
-from celeriac.plan.topology import parse_host_and_port
+from celeriac.plan.topology import flower_settings_by_process_name, parse_host_and_port
 
-#: The user in the image that `celeriac render dockerfile` builds.
-USER_ID = 10_001
-_FOLDER = "/app"
 #: Source: kubernetes.io, "Pod Security Standards", restricted
 _RESTRICTED = {
     "allowPrivilegeEscalation": False,
@@ -39,10 +40,16 @@ _IDLE_REQUESTS_COMMENT = "Idle usage. Pods without requests are the first to be 
 
 
 def plan_text_for_config_map(plan: Plan) -> str | None:
-    """Return the plan file's text for a ConfigMap, or None if the plan is part of the image's pyproject.toml."""
-    if plan.source is None or plan.source.name != "celeriac.toml":
-        return None
-    return plan.source.read_text()
+    """Return the plan file's text for a ConfigMap, or None if the plan is part of the image's pyproject.toml.
+
+    Raises:
+        DeployError: If the plan contains a secret (DEPLOY-014).
+    """
+    return plan_text_without_secrets(plan.source) if plan.source and _has_config_map(plan) else None
+
+
+def _has_config_map(plan: Plan) -> bool:
+    return plan.source is not None and plan.source.name == "celeriac.toml"
 
 
 def pod_template(plan: Plan, unit: DeploymentUnit) -> dict[str, Any]:
@@ -77,7 +84,7 @@ def pod_template(plan: Plan, unit: DeploymentUnit) -> dict[str, Any]:
             "This sidecar stops after the worker, so that the last task is counted.",
         )
     spec["containers"] = [_main_container_spec(plan, unit)]
-    spec["volumes"] = _pod_volume_specs(plan)
+    spec["volumes"] = _pod_volume_specs(plan, unit)
     template: dict[str, Any] = {"labels": recommended_labels(plan, unit.title)}
     if annotations:
         template["annotations"] = annotations
@@ -172,8 +179,17 @@ def volume_names_by_folder(plan: Plan) -> dict[str, str]:
     return assign_volume_names_to_folders(plan, taken=("state", "tmp", "plan"))
 
 
-def _pod_volume_specs(plan: Plan) -> list[dict[str, Any]]:
+def state_claim_name(plan: Plan, unit: DeploymentUnit) -> str | None:
+    """Return the claim for a unit's `.celeriac/`, or None if nothing in it has to outlive the pod."""
+    if unit.kind == "flower" and flower_settings_by_process_name(plan)[unit.name].keep_history:
+        return f"{kubernetes_object_name(plan, unit)}.history"
+    return None
+
+
+def _pod_volume_specs(plan: Plan, unit: DeploymentUnit) -> list[dict[str, Any]]:
     found: list[dict[str, Any]] = [{"name": name, "emptyDir": {}} for name in ("state", "tmp")]
+    if claim := state_claim_name(plan, unit):
+        found[0] = {"name": "state", "persistentVolumeClaim": {"claimName": claim}}
     for folder, name in volume_names_by_folder(plan).items():
         if folder in plan.deploy.shared:
             found.append(
@@ -182,23 +198,23 @@ def _pod_volume_specs(plan: Plan) -> list[dict[str, Any]]:
             continue
         warning = f"{folder}/ is deleted with its pod. To keep its files, add it to [deploy.shared]."
         found.append({"name": name, "emptyDir": CommentedValue({}, warning)})
-    if plan_text_for_config_map(plan) is not None:
+    if _has_config_map(plan):
         found.append({"name": "plan", "configMap": {"name": f"{kubernetes_app_name(plan)}-plan"}})
     return found
 
 
 def _volume_mounts(plan: Plan) -> list[dict[str, Any]]:
     mounts: list[dict[str, Any]] = [
-        {"name": "state", "mountPath": f"{_FOLDER}/.celeriac"},
+        {"name": "state", "mountPath": f"{CONTAINER_FOLDER}/.celeriac"},
         {"name": "tmp", "mountPath": "/tmp"},  # noqa: S108 - in the container
     ]
     for folder, name in volume_names_by_folder(plan).items():
-        mounts.append({"name": name, "mountPath": f"{_FOLDER}/{folder}"})
-    if plan_text_for_config_map(plan) is not None:
+        mounts.append({"name": name, "mountPath": f"{CONTAINER_FOLDER}/{folder}"})
+    if _has_config_map(plan):
         mounts.append(
             {
                 "name": "plan",
-                "mountPath": f"{_FOLDER}/celeriac.toml",
+                "mountPath": f"{CONTAINER_FOLDER}/celeriac.toml",
                 "subPath": "celeriac.toml",
                 "readOnly": True,
             }

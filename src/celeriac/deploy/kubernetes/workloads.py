@@ -6,18 +6,20 @@ from collections.abc import Iterable
 from typing import Any
 
 from celeriac.deploy.kubernetes.objects import (
-    PART_OF,
     KubernetesObject,
     kubernetes_app_name,
     kubernetes_object_name,
     object_metadata,
+    recommended_labels,
     selector_labels,
+    service_name,
     volume_claim_name,
 )
 from celeriac.deploy.kubernetes.pods import (
     metrics_port,
     plan_text_for_config_map,
     pod_template,
+    state_claim_name,
     volume_names_by_folder,
 )
 from celeriac.deploy.units import DeploymentUnit
@@ -26,12 +28,16 @@ from celeriac.plan import Plan
 
 
 def deployment_unit_manifests(plan: Plan, unit: DeploymentUnit) -> list[KubernetesObject]:
-    """Return a unit's Deployment, and its PodDisruptionBudget or Service if it needs one."""
+    """Return a unit's Deployment, and its PodDisruptionBudget, Service or volume claim if it needs one."""
     objects = [_deployment_manifest(plan, unit)]
     if unit.kind == "worker":
         objects.append(_disruption_budget_manifest(plan, unit))
     if unit.port is not None:
         objects.append(_service_manifest(plan, unit))
+    if claim := state_claim_name(plan, unit):
+        objects.append(
+            _volume_claim_manifest(plan, claim, ["ReadWriteOnce"], CommentedValue("1Gi", "keep_history"))
+        )
     return objects
 
 
@@ -47,12 +53,16 @@ def _deployment_manifest(plan: Plan, unit: DeploymentUnit) -> KubernetesObject:
         if unit.pool is not None:
             spec["replicas"] = CommentedValue(unit.replicas.min, f"[pools.{unit.name}].replicas")
     # Start a new pod before draining an old one. Leases prevent a task from running in both.
+    strategy = {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": 0, "maxSurge": 1}}
+    if state_claim_name(plan, unit):
+        # The old pod must write its files and release the volume first.
+        strategy = {"type": "Recreate"}
     spec.update(
         {
             "revisionHistoryLimit": 5,
             "minReadySeconds": 10,
             "progressDeadlineSeconds": 600,
-            "strategy": {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": 0, "maxSurge": 1}},
+            "strategy": strategy,
             "selector": {"matchLabels": selector_labels(plan, unit.title)},
             "template": pod_template(plan, unit),
         }
@@ -66,7 +76,13 @@ def _disruption_budget_manifest(plan: Plan, unit: DeploymentUnit) -> KubernetesO
         "apiVersion": "policy/v1",
         "kind": "PodDisruptionBudget",
         "metadata": object_metadata(plan, kubernetes_object_name(plan, unit), unit.title),
-        "spec": {"maxUnavailable": 1, "selector": {"matchLabels": selector_labels(plan, unit.title)}},
+        "spec": {
+            "maxUnavailable": 1,
+            "unhealthyPodEvictionPolicy": CommentedValue(
+                "AlwaysAllow", "unready workers do not block a node drain during a broker outage"
+            ),
+            "selector": {"matchLabels": selector_labels(plan, unit.title)},
+        },
     }
 
 
@@ -74,7 +90,7 @@ def _service_manifest(plan: Plan, unit: DeploymentUnit) -> KubernetesObject:
     return {
         "apiVersion": "v1",
         "kind": "Service",
-        "metadata": object_metadata(plan, kubernetes_object_name(plan, unit), unit.title),
+        "metadata": object_metadata(plan, service_name(plan, unit), unit.title),
         "spec": {
             "selector": selector_labels(plan, unit.title),
             "ports": [{"name": "http", "port": unit.port, "targetPort": "http"}],
@@ -109,30 +125,26 @@ def volume_claim_manifests(plan: Plan) -> list[KubernetesObject]:
     """Return a ReadWriteMany PersistentVolumeClaim for each shared directory."""
     folders = volume_names_by_folder(plan)
     return [
-        {
-            "apiVersion": "v1",
-            "kind": "PersistentVolumeClaim",
-            "metadata": {
-                **object_metadata(plan, volume_claim_name(plan, folders[folder])),
-                "annotations": {
-                    "helm.sh/resource-policy": CommentedValue(
-                        "keep", "keeps the files when the Helm release is uninstalled"
-                    )
-                },
-            },
-            "spec": {
-                "accessModes": CommentedValue(
-                    ["ReadWriteMany"], "the storage class must support mounting on several nodes"
-                ),
-                "resources": {
-                    "requests": {
-                        "storage": CommentedValue(f"{-(-size // 2**20)}Mi", f"[deploy.shared] {folder}")
-                    }
-                },
-            },
-        }
+        _volume_claim_manifest(
+            plan,
+            volume_claim_name(plan, folders[folder]),
+            CommentedValue(["ReadWriteMany"], "the storage class must support mounting on several nodes"),
+            CommentedValue(f"{-(-size // 2**20)}Mi", f"[deploy.shared] {folder}"),
+        )
         for folder, size in plan.deploy.shared.items()
     ]
+
+
+def _volume_claim_manifest(
+    plan: Plan, name: str, access_modes: list[str] | CommentedValue, size: CommentedValue
+) -> KubernetesObject:
+    keep = CommentedValue("keep", "keeps the files when the Helm release is uninstalled")
+    return {
+        "apiVersion": "v1",
+        "kind": "PersistentVolumeClaim",
+        "metadata": {**object_metadata(plan, name), "annotations": {"helm.sh/resource-policy": keep}},
+        "spec": {"accessModes": access_modes, "resources": {"requests": {"storage": size}}},
+    }
 
 
 def manifests_shared_by_all_services(
@@ -172,7 +184,8 @@ def network_policy_manifest(plan: Plan, listening: list[DeploymentUnit]) -> Kube
         "kind": "NetworkPolicy",
         "metadata": object_metadata(plan, kubernetes_app_name(plan)),
         "spec": {
-            "podSelector": {"matchLabels": {PART_OF: kubernetes_app_name(plan)}},
+            # The application's own pods may be part of the same project, so `part-of` alone would isolate them too.
+            "podSelector": {"matchLabels": recommended_labels(plan)},
             "policyTypes": ["Ingress"],
             "ingress": ingress,
         },

@@ -16,7 +16,7 @@ from celeriac.deploy.kubernetes.objects import (
     selector_labels,
 )
 from celeriac.deploy.prometheus import queues, rules, tasks, workers
-from celeriac.deploy.prometheus.rules import RuleGroup
+from celeriac.deploy.prometheus.rules import RuleGroup, job_name
 from celeriac.deploy.units import DeploymentUnit, deployment_units, generated_file_header_comment
 from celeriac.deploy.yaml import CommentedValue, dump, dump_all
 from celeriac.errors import DeployError
@@ -77,9 +77,7 @@ def rule_groups(plan: Plan) -> tuple[RuleGroup, ...]:
 
 def scrape_config(plan: Plan, metrics: Metrics) -> dict[str, Any]:
     """Return the scrape configuration, to be included by `scrape_config_files` or copied into prometheus.yml."""
-    job: dict[str, Any] = {
-        "job_name": CommentedValue(plan.name, "[celeriac].name; the rules select this job")
-    }
+    job: dict[str, Any] = {"job_name": CommentedValue(job_name(plan), "the rules select this job")}
     if scraping_requires_password(plan, metrics):
         job["basic_auth"] = CommentedValue(
             {"username": "prometheus", "password_file": f"/etc/prometheus/{plan.name}-password"},
@@ -160,6 +158,6 @@ def _monitor_scrape_endpoint_spec(plan: Plan, metrics: Metrics, port: str) -> di
             },
             "Use a user:password pair from [metrics].auth.",
         )
-    # The operator names the job after the object, but the rules select the plan's name.
-    endpoint["relabelings"] = [{"targetLabel": "job", "replacement": plan.name}]
+    # The operator names the job after the object, but the rules select the plan's job.
+    endpoint["relabelings"] = [{"targetLabel": "job", "replacement": job_name(plan)}]
     return endpoint

@@ -12,6 +12,7 @@ from celeriac.deploy.prometheus.rules import (
     PromqlSelectorBuilder,
     RecordingRule,
     RuleGroup,
+    job_name,
     promtool_input_series,
 )
 from celeriac.observe.metrics import names
@@ -43,7 +44,7 @@ _WHEN_FULL: dict[WhenFull, str] = {
 
 def queue_rule_group(plan: Plan) -> RuleGroup:
     """Return the rules of the broker and its queues."""
-    select = PromqlSelectorBuilder(f'="{plan.name}"')
+    select = PromqlSelectorBuilder(f'="{job_name(plan)}"')
     grouping = "by (job, queue)"
     return RuleGroup(
         name="queues",

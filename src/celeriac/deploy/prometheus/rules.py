@@ -23,6 +23,11 @@ Severity = Literal["critical", "warning"]
 MINUTE = timedelta(minutes=1)
 
 
+def job_name(plan: Plan) -> str:
+    """Return the Prometheus job. Environments have their own, so that staging cannot hide an outage in production."""
+    return plan.name if plan.environment in (None, "production") else f"{plan.name}-{plan.environment}"
+
+
 class PromqlSelectorBuilder:
     """Builds PromQL selectors for one job.
 
@@ -135,7 +140,7 @@ def rules_file_content(plan: Plan, groups: tuple[RuleGroup, ...]) -> dict[str, A
     """Return the content of a Prometheus rule file."""
     return {
         "groups": [
-            {"name": f"{plan.name}: {group.name}", "rules": list(_rule_group_yaml_entries(plan, group))}
+            {"name": f"{job_name(plan)}: {group.name}", "rules": list(_rule_group_yaml_entries(plan, group))}
             for group in groups
         ]
     }
@@ -168,7 +173,7 @@ def alert_labels(plan: Plan, alert: AlertRule) -> dict[str, str]:
 
 def promtool_input_series(plan: Plan, name: str, host: str = "a", **labels: str) -> str:
     """Return the name and labels of a test series, as if it had been scraped from `host`."""
-    all_labels = {"job": plan.name, "instance": f"{host}:9540", **labels}
+    all_labels = {"job": job_name(plan), "instance": f"{host}:9540", **labels}
     return f"{name}{{{format_labels(all_labels)}}}"
 
 
@@ -231,7 +236,7 @@ def _expected_firing_alert_test_series(plan: Plan, alert: AlertRule, case: Alert
     labels = {
         "alertname": alert.full_name,
         "alertstate": "firing",
-        "job": plan.name,
+        "job": job_name(plan),
         **case.labels,
         **alert_labels(plan, alert),
     }

@@ -13,6 +13,7 @@ from celeriac.deploy.prometheus.rules import (
     RecordingRule,
     RuleGroup,
     Severity,
+    job_name,
     promtool_input_series,
     regex_matching_any_name,
 )
@@ -31,7 +32,7 @@ MIN_FAILURES = 3
 
 def task_rule_group(plan: Plan) -> RuleGroup:
     """Return the rules for task outcomes."""
-    select = PromqlSelectorBuilder(f'="{plan.name}"')
+    select = PromqlSelectorBuilder(f'="{job_name(plan)}"')
     grouping = "by (job, task)"
     failed, succeeded = select.recording_rule_selector(FAILURES), select.recording_rule_selector(COMPLETIONS)
     return RuleGroup(

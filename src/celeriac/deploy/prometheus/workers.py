@@ -13,6 +13,7 @@ from celeriac.deploy.prometheus.rules import (
     RecordingRule,
     RuleGroup,
     add_pool_label_from_worker_name,
+    job_name,
     promtool_input_series,
     regex_matching_any_name,
 )
@@ -34,7 +35,7 @@ LAG = "celeriac:schedule_lag_seconds:max"
 
 def worker_rule_group(plan: Plan) -> RuleGroup:
     """Return the rules of the workers and their pools."""
-    select = PromqlSelectorBuilder(f'="{plan.name}"')
+    select = PromqlSelectorBuilder(f'="{job_name(plan)}"')
     per_worker = (
         (WORKERS_UP, names.WORKER_UP),
         (SLOTS, names.WORKER_SLOTS),
@@ -51,23 +52,7 @@ def worker_rule_group(plan: Plan) -> RuleGroup:
 
 
 def _worker_and_pool_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[AlertRule]:
-    yield AlertRule(
-        name="NotWatched",
-        expr=f"absent({select.up_metric_selector} == 1)",
-        wait=5 * MINUTE,
-        severity="critical",
-        summary="Prometheus cannot scrape " + plan.name,
-        description="No `celeriac metrics` process of "
-        + plan.name
-        + " is responding, so no other alert can fire.",
-        labels={"job": plan.name},
-        tests=(
-            AlertTest(
-                fires={promtool_input_series(plan, "up"): "0x40"},
-                quiet={promtool_input_series(plan, "up"): "1x40"},
-            ),
-        ),
-    )
+    yield from _scrape_alerts(plan, select)
     yield _hung_worker_alert(plan, select)
     for name, pool in plan.pools.items():
         minimum = pool.replica_range.min
@@ -77,6 +62,43 @@ def _worker_and_pool_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterat
             yield _too_few_workers_alert(plan, select, name, minimum)
         if pool.replica_range.max >= 1:
             yield _pool_saturated_alert(plan, select, name, pool.queues)
+
+
+def _scrape_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[AlertRule]:
+    up, broker_up = (promtool_input_series(plan, name) for name in ("up", names.BROKER_UP.name))
+    sidecar = promtool_input_series(plan, "up", host="b")
+    yield AlertRule(
+        name="NotWatched",
+        # `up` would not do, because the sidecars of workers have it too, and they do not report the broker.
+        expr=f"absent({select(names.BROKER_UP)})",
+        wait=5 * MINUTE,
+        severity="critical",
+        summary="Prometheus cannot scrape " + plan.name,
+        description=f"No `celeriac metrics` process of {plan.name} is reporting the broker and the queues, "
+        "so their alerts cannot fire.",
+        labels={"job": job_name(plan)},
+        tests=(
+            AlertTest(fires={up: "0x40"}, quiet={up: "1x40", broker_up: "1x40"}),
+            AlertTest(
+                fires={sidecar: "1x40", broker_up: "1x5 stale"}, quiet={sidecar: "1x40", broker_up: "0x40"}
+            ),
+        ),
+    )
+    yield AlertRule(
+        name="ScrapeFailing",
+        expr=f"{select.up_metric_selector} == 0\nand on (job) {select(names.BROKER_UP)}",
+        wait=10 * MINUTE,
+        severity="warning",
+        summary="Prometheus cannot scrape {{ $labels.instance }}",
+        description=f"The tasks and workers of this host or pod are missing from the alerts of {plan.name}.",
+        tests=(
+            AlertTest(
+                fires={broker_up: "1x40", sidecar: "0x40"},
+                quiet={broker_up: "1x40", sidecar: "0x5 1x35"},
+                labels={"instance": "b:9540"},
+            ),
+        ),
+    )
 
 
 def _hung_worker_alert(plan: Plan, select: PromqlSelectorBuilder) -> AlertRule:
@@ -196,7 +218,7 @@ def _pool_saturated_alert(
 
 def schedule_rule_group(plan: Plan) -> RuleGroup:
     """Return the rules of the schedules."""
-    select = PromqlSelectorBuilder(f'="{plan.name}"')
+    select = PromqlSelectorBuilder(f'="{job_name(plan)}"')
     grouping = "by (job, schedule)"
     return RuleGroup(
         name="schedules",

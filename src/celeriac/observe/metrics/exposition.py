@@ -181,9 +181,17 @@ class LiveMetricSources:
         pending_counts = self._pending() if self._pending is not None else None
         readings = self._queue_metrics(self.read_broker()) if self.has_broker_source else {}
         readings.update(_worker_metrics(self.read_workers()))
+        # Without these rows, an unreadable store would look like one with no dead letters or no late schedules.
+        store_up: Rows = {}
         if self._letters is not None:
-            readings[names.LETTERS] = {(queue,): (count,) for queue, count in (self._letters() or {}).items()}
-        readings.update(_schedule_metrics((self._schedules() if self._schedules else None) or {}))
+            letters = self._letters()
+            store_up["dead letters",] = (float(letters is not None),)
+            readings[names.LETTERS] = {(queue,): (count,) for queue, count in (letters or {}).items()}
+        schedules = None
+        if self._schedules is not None:
+            schedules = self._schedules()
+            store_up["schedules",] = (float(schedules is not None),)
+        readings.update(_schedule_metrics(schedules or {}))
         readings.update(_spool_metrics(self._spool() if self._spool else None))
         readings.update(_outbox_metrics(self._outbox() if self._outbox else None))
         paused = (self._paused() if self._paused is not None else None) or ()
@@ -191,6 +199,8 @@ class LiveMetricSources:
             readings[names.QUEUE_PAUSED] = {(queue,): (1.0,) for queue in paused}
         if pending_counts is not None:
             readings.update(_pending_task_metrics(pending_counts, paused))
+        if store_up:
+            readings[names.STORE_UP] = {**readings.get(names.STORE_UP, {}), **store_up}
         readings[names.BOOKS] = {(): (float(self._counts_folder.count_files()),)}
         readings[names.BUILD] = {(version("celeriac"),): (1.0,)}
         return readings

@@ -159,7 +159,7 @@ STORE_UP = MetricFamily(
     "celeriac_store_up",
     "gauge",
     ("store",),
-    "1 if a store of pending tasks answered this scrape. If it is 0, the store's counts are absent, not zero.",
+    "1 if a store of tasks, dead letters or schedules answered this scrape. If it is 0, its counts are absent.",
 )
 BROKER_UP = MetricFamily("celeriac_broker_up", "gauge", (), "1 if the broker answered this scrape.")
 BROKER_UNACKED = MetricFamily(

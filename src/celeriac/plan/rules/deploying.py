@@ -150,6 +150,7 @@ def _check_env_variable_names(report: ProblemReport, deploy: Deploy) -> None:
 def warn_of_container_problems(plan: Plan, report: ProblemReport) -> None:
     """Warn about settings that work locally but not in containers or across hosts."""
     _warn_of_dotenv_variables_not_passed_to_containers(plan, report)
+    _warn_of_console_without_authentication(plan, report)
     processes = (*plan.pools, *(item.name for item in list_plan_processes(plan) if item.pool is None))
     for process, other, name in find_name_collisions(
         (item, kubernetes_name(plan, item)) for item in processes
@@ -163,6 +164,20 @@ def warn_of_container_problems(plan: Plan, report: ProblemReport) -> None:
         )
     if not all(is_host_local_store(item) or has_only_loopback_hosts(item) for item in plan.broker_urls):
         _warn_of_storage_not_shared_between_hosts(plan, report)
+
+
+def _warn_of_console_without_authentication(plan: Plan, report: ProblemReport) -> None:
+    console = plan.console
+    if console is None or console.auth or console.oidc is not None:
+        return
+    if not any("[console].auth" in variable.at for variable in plan.variables):
+        report.add(
+            ("console",),
+            "PLAN-254",
+            "the console has no auth, so in a container it refuses requests to its published port or Service.",
+            fix='write auth = "${CONSOLE_AUTH:-}" in [console], and set that variable to user:password',
+            severity="warning",
+        )
 
 
 def _warn_of_storage_not_shared_between_hosts(plan: Plan, report: ProblemReport) -> None:

@@ -352,6 +352,7 @@ metadata:
     app.kubernetes.io/managed-by: celeriac
 spec:
   maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow # unready workers do not block a node drain during a broker outage
   selector:
     matchLabels:
       app.kubernetes.io/name: assistant

@@ -176,6 +176,7 @@ spec:
   podSelector:
     matchLabels:
       app.kubernetes.io/part-of: assistant
+      app.kubernetes.io/managed-by: celeriac
   policyTypes: [Ingress]
   ingress:
     # Prometheus, in any namespace

@@ -67,7 +67,7 @@ spec:
           command: [celeriac, metrics, --counts-only, --address, 0.0.0.0:9543]
           env:
             - name: BROKER_URL
-              # [celeriac].broker
+              # [celeriac].broker, [celeriac].needs
               valueFrom:
                 secretKeyRef:
                   name: catalogue-environment
@@ -80,13 +80,6 @@ spec:
                   name: catalogue-environment
                   key: STATE_URL
                   optional: false
-            - name: BROKER_URL
-              # [celeriac].broker, [celeriac].needs
-              valueFrom:
-                secretKeyRef:
-                  name: catalogue-environment
-                  key: BROKER_URL
-                  optional: true
             - name: SUPPLIERS_URL
               # [celeriac].needs, [deploy].variables
               valueFrom:
@@ -169,7 +162,7 @@ spec:
           command: [celeriac, worker, default, --purge-once]
           env:
             - name: BROKER_URL
-              # [celeriac].broker
+              # [celeriac].broker, [celeriac].needs
               valueFrom:
                 secretKeyRef:
                   name: catalogue-environment
@@ -182,13 +175,6 @@ spec:
                   name: catalogue-environment
                   key: STATE_URL
                   optional: false
-            - name: BROKER_URL
-              # [celeriac].broker, [celeriac].needs
-              valueFrom:
-                secretKeyRef:
-                  name: catalogue-environment
-                  key: BROKER_URL
-                  optional: true
             - name: SUPPLIERS_URL
               # [celeriac].needs, [deploy].variables
               valueFrom:
@@ -303,6 +289,7 @@ metadata:
     app.kubernetes.io/managed-by: celeriac
 spec:
   maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow # unready workers do not block a node drain during a broker outage
   selector:
     matchLabels:
       app.kubernetes.io/name: catalogue

@@ -65,7 +65,7 @@ spec:
           command: [celeriac, metrics, --address, 0.0.0.0:9543]
           env:
             - name: BROKER_URL
-              # [celeriac].broker
+              # [celeriac].broker, [celeriac].needs
               valueFrom:
                 secretKeyRef:
                   name: catalogue-environment
@@ -78,13 +78,6 @@ spec:
                   name: catalogue-environment
                   key: STATE_URL
                   optional: false
-            - name: BROKER_URL
-              # [celeriac].broker, [celeriac].needs
-              valueFrom:
-                secretKeyRef:
-                  name: catalogue-environment
-                  key: BROKER_URL
-                  optional: true
             - name: SUPPLIERS_URL
               # [celeriac].needs, [deploy].variables
               valueFrom:

@@ -198,6 +198,7 @@ spec:
   podSelector:
     matchLabels:
       app.kubernetes.io/part-of: catalogue
+      app.kubernetes.io/managed-by: celeriac
   policyTypes: [Ingress]
   ingress:
     # Prometheus, in any namespace

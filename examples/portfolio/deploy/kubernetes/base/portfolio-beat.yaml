@@ -31,7 +31,7 @@ spec:
         app.kubernetes.io/part-of: portfolio
         app.kubernetes.io/managed-by: celeriac
       annotations:
-        checksum/plan: e3ff202462a9e576ea8c0dec37ac6c42e84b25653efb642f7e185674f0b85a0a # restarts the pods when the plan changes
+        checksum/plan: df637d7f97209784c6f3a8f4175bd30c9207259cdc677dac13ee1cb8894f0ef4 # restarts the pods when the plan changes
     spec:
       serviceAccountName: portfolio
       automountServiceAccountToken: false

@@ -15,10 +15,7 @@ spec:
   minReadySeconds: 10
   progressDeadlineSeconds: 600
   strategy:
-    type: RollingUpdate
-    rollingUpdate:
-      maxUnavailable: 0
-      maxSurge: 1
+    type: Recreate
   selector:
     matchLabels:
       app.kubernetes.io/name: portfolio
@@ -31,7 +28,7 @@ spec:
         app.kubernetes.io/part-of: portfolio
         app.kubernetes.io/managed-by: celeriac
       annotations:
-        checksum/plan: e3ff202462a9e576ea8c0dec37ac6c42e84b25653efb642f7e185674f0b85a0a # restarts the pods when the plan changes
+        checksum/plan: df637d7f97209784c6f3a8f4175bd30c9207259cdc677dac13ee1cb8894f0ef4 # restarts the pods when the plan changes
     spec:
       serviceAccountName: portfolio
       automountServiceAccountToken: false
@@ -255,7 +252,8 @@ spec:
               readOnly: true
       volumes:
         - name: state
-          emptyDir: {}
+          persistentVolumeClaim:
+            claimName: portfolio-flower.history
         - name: tmp
           emptyDir: {}
         - name: var
@@ -286,3 +284,19 @@ spec:
     - name: http
       port: 5555
       targetPort: http
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: portfolio-flower.history
+  namespace: portfolio
+  labels:
+    app.kubernetes.io/part-of: portfolio
+    app.kubernetes.io/managed-by: celeriac
+  annotations:
+    helm.sh/resource-policy: keep # keeps the files when the Helm release is uninstalled
+spec:
+  accessModes: [ReadWriteOnce]
+  resources:
+    requests:
+      storage: 1Gi # keep_history

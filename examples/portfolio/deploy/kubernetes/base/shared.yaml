@@ -141,6 +141,8 @@ data:
     [environments.production.celeriac]     # `make render` generates deploy/ from this environment
     broker = "${REDIS_URL:-redis://redis:6379/0}"
     state  = "${DATABASE_URL:-postgresql://postgres/portfolio}"
+    [environments.production.sending.spool]
+    path = "var/spool.db"                  # on the shared volume, so that it outlives a pod
     [environments.production.security]
     encrypt = true
     [environments.production.security.senders.site]      # only the tasks that a visitor can trigger
@@ -185,6 +187,7 @@ spec:
   podSelector:
     matchLabels:
       app.kubernetes.io/part-of: portfolio
+      app.kubernetes.io/managed-by: celeriac
   policyTypes: [Ingress]
   ingress:
     # Prometheus, in any namespace

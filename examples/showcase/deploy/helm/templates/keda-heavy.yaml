@@ -54,5 +54,6 @@ spec:
         valueLocation: workers
         targetValue: "1"
         activationTargetValue: "0"
+      metricType: AverageValue
 {{- end }}
 {{- end }}

@@ -47,6 +47,7 @@ spec:
   podSelector:
     matchLabels:
       app.kubernetes.io/part-of: showcase
+      app.kubernetes.io/managed-by: celeriac
   policyTypes: [Ingress]
   ingress:
     # Prometheus, in any namespace

@@ -11,6 +11,8 @@
 #   SECRET_KEY: [deploy].secrets (required)
 #   DEBUG: [deploy].optional
 #   SUBSCRIBER_URL: [deploy].optional
+# These pools run one pod until an autoscaler is installed: heavy, light.
+#   celeriac --env production render keda --output keda && kubectl apply --server-side -k keda
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: showcase # [deploy].namespace

@@ -7,7 +7,7 @@ metadata:
     app.kubernetes.io/part-of: showcase
   annotations:
     helm.sh/hook: test
-    helm.sh/hook-delete-policy: "before-hook-creation,hook-succeeded"
+    helm.sh/hook-delete-policy: before-hook-creation
 spec:
   restartPolicy: Never
   serviceAccountName: showcase
@@ -44,7 +44,7 @@ spec:
           mountPath: /app/celeriac.toml
           subPath: celeriac.toml
           readOnly: true
-      command: [celeriac, queues]
+      command: [celeriac, queues, --strict]
   volumes:
     - name: state
       emptyDir: {}
