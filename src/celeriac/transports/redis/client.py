@@ -52,7 +52,7 @@ class Client:
     """
 
     def __init__(self, pool: Any, at: str) -> None:
-        self._pool = configure_pool(pool)
+        self._pool = pool
         self.at = at
         self._connection: Any = None
         self._process_lock = threading.RLock()
@@ -202,7 +202,7 @@ class Client:
 
     def _ensure_connection(self) -> Any:
         if self._connection is None:
-            connection = create_unpooled_connection(self._pool)
+            connection = create_unpooled_connection(configure_pool(self._pool))
             connection.connect()
             self._initialize_connection(connection)
             self._connection = connection
