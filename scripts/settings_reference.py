@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from celeriac.app.settings import SETTINGS
+from celeriac.message.validation import LIMIT_BYTES
 from celeriac.tasks.policy import TIME_LIMIT_S
-from celeriac.worker.validation import LIMIT_BYTES
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "settings.md"
 

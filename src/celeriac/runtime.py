@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 from celeriac.errors import AppError
 from celeriac.hooks import HookList
+from celeriac.message import TaskMessage
 from celeriac.plan import Plan, Policy, Sending, policy_for
 
 if TYPE_CHECKING:
@@ -144,7 +145,7 @@ def release_tasks_waiting_on_ended_task(
     """Release the tasks that are waiting for a task that will not run again."""
     flow = runtime_of(app).gate
     if flow is not None:
-        flow.release_waiters_of_unsuccessful_task(headers, how)
+        flow.release_waiters_of_unsuccessful_task(TaskMessage(headers=dict(headers)), how)
 
 
 def plan_with_only_policies(plan: Plan) -> Plan:

@@ -17,6 +17,7 @@ from celeriac.coordination import open_coordination
 from celeriac.errors import BreakerOpen
 from celeriac.flow import FlowControl, SharedBreaker
 from celeriac.flow.breaker import AdmittedCall
+from celeriac.message import TaskMessage
 from celeriac.plan import Breaker, Plan, Policy
 from servers.loops import stopping_endless_loops
 from servers.waiting import eventually
@@ -140,7 +141,9 @@ def test_breaker_admits_no_call_while_the_store_is_unavailable(tmp_path: Path) -
     ran = []
     with (
         pytest.raises(BreakerOpen, match="FLOW-002"),
-        flow.apply_limits_to_task_run(Policy(breaker=Breaker(name="smtp")), "mail", "1"),
+        flow.apply_limits_to_task_run(
+            Policy(breaker=Breaker(name="smtp")), TaskMessage(headers={"task": "mail", "id": "1"})
+        ),
     ):
         ran.append(1)
     assert not ran

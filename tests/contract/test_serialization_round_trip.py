@@ -15,7 +15,7 @@ from kombu.serialization import dumps, loads
 
 import celeriac
 from celeriac.errors import SendingError
-from celeriac.worker.validation import validate_task_message
+from celeriac.message.validation import validate_task_message
 from servers.sqs_server import REGION
 
 SERIALIZERS = ("json", "pickle", "yaml")

@@ -15,10 +15,11 @@ from celery import Celery, group
 
 from celeriac import NotSent, PartlySent, Plan, Queue, create_app, send_many
 from celeriac.errors import QueueFull
+from celeriac.message.codec import republishable
 from celeriac.plan import Sending, Spool
 from celeriac.publish.amqp import open_spool
 from celeriac.publish.draining import drain_spool, make_stored_message_sender
-from celeriac.publish.shared import RawMessage, SharedPublisher
+from celeriac.publish.shared import SharedPublisher
 from servers.refusing import AWAY
 
 
@@ -146,7 +147,9 @@ def test_a_task_for_a_queue_that_has_gone_is_not_lost_silently(make: Any, name: 
 
 def test_batch_waits_for_a_missing_queue(make: Any, name: str) -> None:
     app = make()
-    batch = [RawMessage(b"[%d]" % number, name, {}, {}, "application/json", "utf-8") for number in range(3)]
+    batch = [
+        republishable(b"[%d]" % number, name, {}, {}, "application/json", "utf-8") for number in range(3)
+    ]
     hasty = SharedPublisher(app, deadline_s=3.0)
     with pytest.raises(hasty.broker_error_types, match=f"there is no queue {name}"):
         hasty.publish_all(batch)

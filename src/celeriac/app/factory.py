@@ -34,6 +34,7 @@ from celeriac.events import emit
 from celeriac.flow import FlowControl
 from celeriac.flow.pauses import install_pause_watcher
 from celeriac.flow.sweep_step import install_sweeper
+from celeriac.message.validation import install_size_limited_decompressors
 from celeriac.observe import observe
 from celeriac.observe.task_events import enable_task_events
 from celeriac.plan import (
@@ -61,7 +62,6 @@ from celeriac.tasks.policy import (
 )
 from celeriac.transports.rabbitmq.crashes import RabbitMQCrashCounter
 from celeriac.transports.rabbitmq.delays import RabbitMQTaskDelayer
-from celeriac.worker.validation import install_size_limited_decompressors
 
 #: Celeriac's replacement for each of Celery's default task classes, which depend on the web framework.
 _TASKS = {

@@ -16,7 +16,8 @@ from celery.canvas import Signature, maybe_signature
 from celery.result import AsyncResult, ResultSet
 from kombu.utils import json as kombu_json
 
-from celeriac.security import ReceivedMessage, message_guard_of
+from celeriac.message import TaskMessage
+from celeriac.security import message_guard_of
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -121,9 +122,16 @@ def _encrypt_or_sign_body(app: Celery, group_id: str, body: dict[str, Any]) -> d
         return {"body": body}
     message = json.dumps([[], {}, {"chord": body}]).encode()
     closed = guard.encrypt_and_sign(
-        ReceivedMessage(message, _JSON, "utf-8", {"task": body["task"], "id": group_id}, {})
+        TaskMessage(message, _JSON, "utf-8", {"task": body["task"], "id": group_id}, {})
     )
-    return {"message": [base64.b64encode(closed.body).decode(), *closed[1:4]]}
+    return {
+        "message": [
+            base64.b64encode(closed.body).decode(),
+            closed.content_type,
+            closed.content_encoding,
+            closed.headers,
+        ]
+    }
 
 
 def _verify_and_decrypt_body(app: Celery, group_id: str, manifest: dict[str, Any]) -> Any:
@@ -131,6 +139,6 @@ def _verify_and_decrypt_body(app: Celery, group_id: str, manifest: dict[str, Any
     if guard is None or "message" not in manifest:
         return manifest["body"]
     body, content_type, content_encoding, headers = manifest["message"]
-    received = ReceivedMessage(base64.b64decode(body), content_type, content_encoding, headers, {})
+    received = TaskMessage(base64.b64decode(body), content_type, content_encoding, headers, {})
     opened = guard.verify_and_decrypt(received)
     return json.loads(opened.body)[2]["chord"]

@@ -18,12 +18,13 @@ from celeriac.deadletters.call import decrypt_letter, encrypt_letter
 from celeriac.deadletters.letter import body_bytes
 from celeriac.errors import BrokerError
 from celeriac.flow import get_flow_control
+from celeriac.message import TaskMessage
 from celeriac.pending import TaskLookupResult
 from celeriac.records import Letter
 from celeriac.redaction import shell_quote
 from celeriac.security import message_guard_of
 from celeriac.transports.payload import parse_timestamp
-from celeriac.wire import EQUAL, RewrittenMessage
+from celeriac.wire import RewrittenMessage
 from celeriac.worker.delayed import rewrite_delayed_task
 from celeriac.worker.revoking import can_remove_queued_messages
 
@@ -107,7 +108,7 @@ def _apply_new_eta_and_arguments(
     app: Celery, message: Any, due_at: float | None, change: CallEdit | None
 ) -> RewrittenMessage:
     headers = dict(message.headers)
-    if EQUAL in headers and get_flow_control(app).unique.has_newer_message(headers):
+    if get_flow_control(app).unique.has_newer_message(TaskMessage(headers=headers)):
         raise BrokerError(
             "BROKER-029",
             f"task {headers['id']} is debounced or unique, and a newer call will replace its message. "

@@ -14,8 +14,9 @@ from kombu.utils import json as kombu_json
 from msgspec.structs import replace
 
 from celeriac.errors import SecurityError
+from celeriac.message import TaskMessage
 from celeriac.records import Letter
-from celeriac.security import MessageGuard, ReceivedMessage
+from celeriac.security import MessageGuard
 
 JSON = "application/json"
 _loads: Callable[..., Any] = kombu_loads
@@ -146,13 +147,13 @@ def encrypt_letter(letter: Letter, guard: MessageGuard) -> Letter:
     return _replace_letter_message(letter, guard.encrypt_and_sign(_letter_to_message(letter)))
 
 
-def _letter_to_message(letter: Letter) -> ReceivedMessage:
-    return ReceivedMessage(
+def _letter_to_message(letter: Letter) -> TaskMessage:
+    return TaskMessage(
         letter.body, letter.content_type, letter.content_encoding, letter.headers, letter.properties
     )
 
 
-def _replace_letter_message(letter: Letter, message: ReceivedMessage) -> Letter:
+def _replace_letter_message(letter: Letter, message: TaskMessage) -> Letter:
     return replace(
         letter,
         body=message.body,

@@ -24,10 +24,12 @@ from celeriac.clock import SYSTEM, Clock
 from celeriac.deadletters.call import JSON, UnreadableTaskCall, decode_call, decrypt_letter, encrypt_letter
 from celeriac.deadletters.gaps import fill_in_missing_chord_results
 from celeriac.errors import LetterError, QueueFull, SecurityError
-from celeriac.publish.shared import RawMessage, SharedPublisher
+from celeriac.message import TaskMessage
+from celeriac.message.codec import republishable
+from celeriac.publish.shared import SharedPublisher
 from celeriac.records import Letter
 from celeriac.redaction import shell_quote
-from celeriac.runtime import runtime_of
+from celeriac.runtime import flow_of
 from celeriac.security import message_guard_of
 
 if TYPE_CHECKING:
@@ -40,7 +42,6 @@ CLAIM_TIMEOUT_S = 30.0
 #: How long deduplication is relied on. The brokers retain keys for 30 days.
 DEDUPLICATION_WINDOW_S = 7 * 86400.0
 _BATCH_SIZE = 100
-_OMITTED_HEADERS = (wire.DEATH, wire.ONCE, wire.CHORD, wire.BLOCKED, wire.RESERVED)
 #: Errors after which the message has certainly not been sent.
 _NOT_SENT_ERRORS = (QueueFull, EncodeError, LetterError, SecurityError, TypeError, ValueError)
 
@@ -175,12 +176,8 @@ class DeadLetterReplayer:
 
     def _require_no_unfinished_duplicate_task(self, letter: Letter) -> None:
         """Raise `LetterError` if the task is unique and a duplicate is pending or running."""
-        gate = runtime_of(self._app).gate if wire.EQUAL in letter.headers else None
-        other = (
-            gate.unique.find_active_duplicate_task_id(letter.headers)
-            if gate is not None and gate.unique is not None
-            else None
-        )
+        flow = flow_of(self._app)
+        other = flow and flow.unique.find_active_duplicate_task_id(TaskMessage(headers=letter.headers))
         if other is not None:
             raise LetterError(
                 "LETTER-030",
@@ -241,7 +238,7 @@ class DeadLetterReplayer:
     def _publish_claimed_letters(self, letters: dict[str, Letter], token: str) -> dict[str, LetterError]:
         """Publish claimed letters. Return an error for each that was not sent or not confirmed."""
         failed: dict[str, LetterError] = {}
-        messages: dict[str, RawMessage] = {}
+        messages: dict[str, TaskMessage] = {}
         for letter_id, letter in letters.items():
             try:
                 messages[letter_id] = self._build_replay_message(letter)
@@ -262,7 +259,7 @@ class DeadLetterReplayer:
                 unconfirmed[message.queue] = failed[letter_id].message
         return failed
 
-    def _publish_message_batch(self, messages: dict[str, RawMessage], token: str) -> dict[str, LetterError]:
+    def _publish_message_batch(self, messages: dict[str, TaskMessage], token: str) -> dict[str, LetterError]:
         """Publish messages as one batch. Return an error for each letter that failed."""
         try:
             self._publisher.send_all(list(messages.values()))
@@ -297,27 +294,23 @@ class DeadLetterReplayer:
             fix="fix the cause, then replay the letter again",
         )
 
-    def _build_replay_message(self, letter: Letter) -> RawMessage:
+    def _build_replay_message(self, letter: Letter) -> TaskMessage:
         fresh = self._reset_and_reencrypt_message(fill_in_missing_chord_results(letter, self._app))
-        headers = fresh.headers
-        if (
-            wire.EQUAL in headers
-            and (gate := runtime_of(self._app).gate) is not None
-            and gate.unique is not None
-        ):
-            gate.unique.claim_for_replayed_task(headers, letter.replayed_to or letter.queue)
-        if self._publisher.capabilities.stores_once:
-            # If the chord has completed in the meantime, it has published its body with this key.
-            headers[wire.ONCE] = letter.headers.get(wire.CHORD) or f"replay:{letter.id}"
-        return RawMessage(
+        message = republishable(
             fresh.body,
             letter.replayed_to or letter.queue,
-            headers,
+            fresh.headers,
             fresh.properties,
             fresh.content_type,
             fresh.content_encoding,
-            headers.get("compression"),
+            fresh.headers.get("compression"),
         )
+        if (flow := flow_of(self._app)) is not None:
+            flow.unique.claim_for_replayed_task(message)
+        if self._publisher.capabilities.stores_once:
+            # If the chord has completed in the meantime, it has published its body with this key.
+            message.once = TaskMessage(headers=letter.headers).chord_key or f"replay:{letter.id}"
+        return message
 
     def _reset_and_reencrypt_message(self, letter: Letter) -> Letter:
         """Return the letter with the message to publish, encrypted and signed again if required."""
@@ -343,9 +336,10 @@ class DeadLetterReplayer:
 
 def replay_headers_and_body(letter: Letter) -> tuple[dict[str, Any], bytes]:
     """Return the headers and the body that a replay publishes."""
-    headers = {name: value for name, value in letter.headers.items() if name not in _OMITTED_HEADERS}
-    headers[wire.GENERATION] = wire.replay_count_from_headers(headers) + 1
-    headers[wire.LETTER] = letter.id
+    headers = {name: value for name, value in letter.headers.items() if name not in wire.NOT_IN_REPLAY}
+    message = TaskMessage(headers=headers)
+    message.generation += 1
+    message.letter = letter.id
     # The old ETA has passed, and the old expiry time would make the worker discard the task.
     fresh: dict[str, Any] = {"retries": 0, "eta": None, "expires": None}
     if "task" in headers:

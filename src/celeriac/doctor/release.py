@@ -19,7 +19,6 @@ from celeriac.doctor.calls import Call, argument_mismatch, can_check_arguments, 
 from celeriac.doctor.finding import format_short_name_list, pools_consuming_queue
 from celeriac.doctor.snapshot import first_line_of_error
 from celeriac.errors import CeleriacError, CommandError
-from celeriac.flow.messages import has_expired
 from celeriac.pending import PendingCount, PendingStore, StoredMessage, UnsupportedOperation
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, Letter, LetterFilter
@@ -28,7 +27,7 @@ from celeriac.redaction import shell_quote
 from celeriac.schedule.reading import ScheduleReader
 from celeriac.security import message_guard_of
 from celeriac.transports.admin import DELAYED
-from celeriac.wire import CALLS, UNAUTHENTICATED_REASONS
+from celeriac.wire import UNAUTHENTICATED_REASONS
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -181,8 +180,8 @@ class _ReleaseCheck:
     def _inspect_messages(self, store: PendingStore, expected: int) -> None:
         for message in store.messages():
             if message.queue not in self._ignored_queues:
-                expected -= len(message.headers.get(CALLS) or [None]) if "blocked" in store.states else 1
-                if not has_expired(message.headers):
+                expected -= len(message.calls or [None]) if "blocked" in store.states else 1
+                if not message.has_expired:
                     self._inspect_message("pending task", _as_letter(message))
         if expected > 0:
             reason = "left it during the check, are damaged, or use message protocol 1"

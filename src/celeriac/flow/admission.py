@@ -13,9 +13,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
-from celeriac import wire
 from celeriac.errors import CeleriacError, CoordinationError, QueueFull
 from celeriac.events import emit
 from celeriac.flow.claims import DuplicateCallDecision
@@ -23,22 +22,12 @@ from celeriac.flow.context import FlowContext
 from celeriac.flow.dependencies import TaskDependencyTracker
 from celeriac.flow.dispatcher import PermitDispatcher, ReadyAndBlockedMessages
 from celeriac.flow.key_names import REASONS
-from celeriac.flow.messages import (
-    CALL_HEADERS,
-    Headers,
-    has_flow_headers_of_another_task,
-    limits_reserved_by_message,
-    permit_ticket_of_task_id,
-    time_header_to_epoch_seconds,
-    with_deduplication_key,
-)
-from celeriac.flow.rules import TaskLimitResolver
+from celeriac.flow.messages import has_foreign_ticket, permit_ticket_of_task_id, with_deduplication_key
 from celeriac.flow.store_timeout import StoreTimeoutRunner
 from celeriac.flow.unique import UniqueTaskCoordinator
 from celeriac.flow.worker_limits import is_any_worker_sweeping_store
-from celeriac.publish.batching import EncodedMessage
-from celeriac.publish.errors import PartlySent
-from celeriac.publish.publisher import ATTEMPTS_PER_DEADLINE, BrokerSendAttempt, CallMerged
+from celeriac.message import TaskMessage
+from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE, CallMerged, Delivery
 
 T = TypeVar("T")
 _FULL_POLL_S = 0.1
@@ -46,100 +35,17 @@ _FULL_POLL_S = 0.1
 _BLOCKED_CHECK_S, _BLOCKED_CHECK_RETRY_S = 0.1, 30.0
 
 
-class _SendProgress:
-    """Publishes the messages of one send, and tracks which of them the broker, the spool or the store has accepted.
-
-    Attributes:
-        accepted: The ids of the calls that will run.
-        give_up_at: The send's deadline, on the monotonic clock.
-    """
-
-    def __init__(self, delivery: BrokerSendAttempt) -> None:
-        self._delivery = delivery
-        self.give_up_at = delivery.give_up_at
-        self.accepted: list[str] = []
-        self._in_doubt: list[str] = []
-        self._unconfirmed: list[EncodedMessage] = []
-
-    def mark_messages_accepted(self, messages: Sequence[EncodedMessage]) -> None:
-        """Record that messages were published, parked or spooled."""
-        self.accepted += _task_ids(messages)
-        self._unconfirmed += messages
-
-    def pop_newly_accepted_messages(self) -> list[EncodedMessage]:
-        """Return the messages that have been accepted since the last call."""
-        messages, self._unconfirmed = self._unconfirmed, []
-        return messages
-
-    def publish(self, messages: Sequence[EncodedMessage], *, in_doubt: bool = False) -> None:
-        """See `BrokerSendAttempt.publish`."""
-        try:
-            self._delivery.publish(messages, in_doubt=in_doubt)
-        except PartlySent as error:
-            sent = set(error.sent)
-            self.mark_messages_accepted([message for message in messages if message.task_id in sent])
-            self._in_doubt += [*error.in_doubt, *(error.unsent if in_doubt else ())]
-            raise
-        except Exception as error:
-            sent_nothing = isinstance(error, CeleriacError) and error.sent_nothing
-            if in_doubt or (self.accepted and not sent_nothing):
-                self._in_doubt += _task_ids(messages)
-            raise
-        self.mark_messages_accepted(messages)
-
-    def handle_full_queue(
-        self, error: QueueFull, messages: Sequence[EncodedMessage]
-    ) -> Sequence[EncodedMessage]:
-        """See `BrokerSendAttempt.handle_full_queue`."""
-        remaining = self._delivery.handle_full_queue(error, messages)
-        self.mark_messages_accepted([message for message in messages if message.queue == error.queue])
-        return remaining
-
-    def unsent_messages(self, messages: Sequence[EncodedMessage]) -> list[EncodedMessage]:
-        """Return the messages that were not accepted anywhere. Merged calls share an id, and are accepted in order."""
-        stored, unsent = Counter([*self.accepted, *self._in_doubt]), []
-        for message, task_id in zip(messages, _task_ids(messages), strict=True):
-            stored[task_id] -= 1
-            if stored[task_id] < 0:
-                unsent.append(message)
-        return unsent
-
-    def partial_send_error(self, error: Exception, unsent: Sequence[EncodedMessage]) -> PartlySent | None:
-        """Return an error that lists the sent and unsent tasks, or None if `error` should be raised as it is."""
-        if isinstance(error, PartlySent):
-            error.sent, error.in_doubt = tuple(self.accepted), tuple(self._in_doubt)
-            error.unsent = tuple(_task_ids(unsent))
-            return None
-        if not isinstance(error, CeleriacError):
-            return None
-        if not (self.accepted or (self._in_doubt and error.sent_nothing)):
-            return None
-        reason = error.message.removesuffix(" Nothing was sent.")
-        return PartlySent(
-            "SEND-021",
-            f"{len(self.accepted)} tasks were sent, {len(unsent)} were not, and {len(self._in_doubt)} may have been: "
-            f"{reason}",
-            sent=self.accepted,
-            unsent=_task_ids(unsent),
-            in_doubt=self._in_doubt,
-            at=error.at,
-            fix="resend the tasks in this error's `unsent` and `in_doubt` attributes with the same ids",
-        )
-
-
 class FlowAdmission:
-    """Applies an app's flow control to the messages that its publisher sends."""
+    """Applies an app's flow control to the messages that its publishers send. See `publish.admission.Admission`."""
 
     def __init__(
         self,
         context: FlowContext,
-        rules: TaskLimitResolver,
         dispatcher: PermitDispatcher,
         dependencies: TaskDependencyTracker,
         unique: UniqueTaskCoordinator,
     ) -> None:
         self._context = context
-        self._rules = rules
         self._dispatcher = dispatcher
         self._dependencies = dependencies
         self._unique = unique
@@ -147,7 +53,6 @@ class FlowAdmission:
         # A file does not stop responding, but a busy machine can keep it locked for seconds.
         is_file = context.store_is_sqlite_file
         self._runner = StoreTimeoutRunner(self._deadline_s * (0.9 if is_file else 0.5), is_file=is_file)
-        #: The end of a deadline is left to the broker, which takes the messages if the store does not respond.
         self._broker_share_s = self._deadline_s * (0.1 if is_file else 1 / ATTEMPTS_PER_DEADLINE)
         self._last_position_us = 0
         queues = context.plan.queues.items()
@@ -155,229 +60,176 @@ class FlowAdmission:
         self._queues_with_blocked: set[str] = set()
         self._next_blocked_check = 0.0
 
-    def add_flow_headers_and_claim_uniqueness(
-        self,
-        headers: dict[str, Any],
-        properties: dict[str, Any],
-        unsent: Callable[[str], bool] | None,
-        give_up_at: float,
-    ) -> tuple[dict[str, Any] | None, CallMerged | None]:
-        """Add a call's flow-control headers, and claim it if it is unique."""
-        if has_flow_headers_of_another_task(headers):
-            for name in CALL_HEADERS:
-                headers.pop(name, None)
-            return headers, None
+    def claim(
+        self, message: TaskMessage, is_unsent: Callable[[str], bool] | None, give_up_at: float
+    ) -> CallMerged | None:
+        """Give a message its place in the permit queues, and claim it if it is unique."""
+        if has_foreign_ticket(message):
+            message.remove_call_headers()
+            return None
         # RabbitMQ would drop an expired message silently. A worker must see it, to release what waits for it.
-        properties.pop("expiration", None)
-        if wire.PLACE not in headers:
-            headers[wire.PLACE] = self._last_position_us = max(
-                time.time_ns() // 1000, self._last_position_us + 1
-            )
-        headers.setdefault(wire.TICKET, permit_ticket_of_task_id(headers["id"]))
-        is_new_call = wire.EQUAL in headers and wire.CLAIM not in headers and wire.EDITION not in headers
-        if not is_new_call:
-            return headers, None
-        task = headers["task"]
-        headers[wire.EQUAL] += self._context.application_headers.dedup_key_suffix(
-            task, headers[wire.EQUAL], headers
-        )
-        headers[wire.CLAIM] = self._rules.uniqueness_claim_name(
-            self._context.policy_for_task(task), task, headers
-        )
-        headers[wire.EDITION] = 0
-        if unsent is None or wire.AFTER in headers or not self._is_store_visible_to_workers([headers]):
-            return headers, None
-        snapshot = dict(headers)
+        message.properties.pop("expiration", None)
+        if message.place is None:
+            message.place = self._last_position_us = max(time.time_ns() // 1000, self._last_position_us + 1)
+        message.ticket = message.ticket or permit_ticket_of_task_id(message.id)
+        if not message.is_awaiting_claim:
+            return None
+        self._unique.name_claim(message)
+        message.revision = 0
+        if is_unsent is None or message.after or not self._is_store_visible_to_workers([message]):
+            return None
+        request = partial(self._unique.request_claim, message.copy(), is_unsent, self._deadline_s / 4)
         try:
-            decision = self._run_with_store_deadline(
-                lambda: self._unique.request_claim(
-                    snapshot, lambda item: unsent(item.task_id), self._deadline_s / 4
-                ),
-                give_up_at - self._broker_share_s,
-            )
+            decision = self._run_before_publishing(request, give_up_at)
         except Exception as error:  # The result backend is involved too. Duplicates still run one at a time.
-            emit("flow", "limit.blind", task=task, error=str(error))
-            return headers, None
-        return _apply_duplicate_decision(decision, headers, properties)
+            emit("flow", "limit.blind", task=message.name, error=str(error))
+            return None
+        return _apply_decision(decision, message)
 
-    def release_unsent_calls(self, messages: Sequence[Headers], give_up_at: float) -> None:
+    def release(self, messages: Sequence[TaskMessage], give_up_at: float) -> None:
         """Release the claims and reservations of calls that were not sent."""
 
-        def release_claims_and_reservations() -> None:
-            for headers in messages:
-                if wire.CLAIM in headers and not _is_retry_or_deferral(headers):
-                    self._unique.remove_unsent_claim(headers)
-            for headers in messages:
-                self._dispatcher.cancel_reservations(headers, limits_reserved_by_message(headers))
+        def release_in_store() -> None:
+            for message in messages:
+                if message.claim is not None and not message.is_repeat:
+                    self._unique.remove_unsent_claim(message)
+            for message in messages:
+                self._dispatcher.cancel_reservations(message, message.reserved)
 
-        messages = [headers for headers in messages if wire.CLAIM in headers or wire.RESERVED in headers]
+        messages = [message for message in messages if message.claim is not None or message.reserved]
         if messages and self._is_store_visible_to_workers(messages):
             # Both are only hints: the next call takes over an unconfirmed claim, and a reservation expires.
             with suppress(CoordinationError):
-                self._run_with_store_deadline(release_claims_and_reservations, give_up_at, len(messages))
+                self._run(release_in_store, give_up_at, len(messages))
 
-    def bounded_queue_has_blocked_tasks(self, messages: Sequence[EncodedMessage], give_up_at: float) -> bool:
+    def has_blocked_tasks(self, messages: Sequence[TaskMessage], give_up_at: float) -> bool:
         """Return whether one of these messages goes to a queue whose blocked tasks count against its `max_length`."""
-        queues = {
-            item.queue
-            for item in messages
-            if item.queue in self.bounded_queues and _may_be_rejected_by_full_queue(item)
-        }
+        queues = {item.queue for item in messages if item.queue in self.bounded_queues and _is_new(item)}
         if queues and time.monotonic() >= self._next_blocked_check:
+            labels, pause_s = [], _BLOCKED_CHECK_S
             try:
                 # The reader neither creates the store nor imports its driver.
-                reader = self._context.steering.reader.get()
-                labels = (
-                    self._run_with_store_deadline(
-                        self._blocked_group_labels, give_up_at - self._broker_share_s
-                    )
-                    if reader.may_have_permit_queues()
-                    else []
-                )
-                pause_s = _BLOCKED_CHECK_S
+                if self._context.steering.reader.get().may_have_permit_queues():
+                    labels = self._run_before_publishing(self._blocked_group_labels, give_up_at)
             except CeleriacError:
-                labels, pause_s = [], _BLOCKED_CHECK_RETRY_S
+                pause_s = _BLOCKED_CHECK_RETRY_S
             self._queues_with_blocked = {self._context.names.parse_group_label(item).queue for item in labels}
             self._next_blocked_check = time.monotonic() + pause_s
         return not queues.isdisjoint(self._queues_with_blocked)
 
-    def publish_or_park_messages(
-        self, messages: Sequence[EncodedMessage], delivery: BrokerSendAttempt
-    ) -> None:
-        """Publish, park or hold each message. See `celeriac.publish.publisher.FlowAdmissionProtocol`."""
-        if not self._is_store_visible_to_workers([message.headers for message in messages]):
+    def admit(self, messages: Sequence[TaskMessage], delivery: Delivery) -> None:
+        """Publish the messages that have their permits, park the others, and store held duplicates in their claims."""
+        if not self._is_store_visible_to_workers(messages):
             delivery.publish(messages)
             return
-        held = [message for message in messages if message.headers.get(wire.MERGE) == "held"]
-        others = [message for message in messages if message.headers.get(wire.MERGE) != "held"]
-        progress = _SendProgress(delivery)
         try:
-            routing = self._reserve_permits_and_route(
-                self._enforce_queue_max_length(others, progress), progress
+            self._route(
+                self._fit_queues([item for item in messages if item.merge != "held"], delivery), delivery
             )
-            progress.publish(routing.ready)
-            self._park_blocked_messages(routing, progress)
-            self._confirm_uniqueness_claims(progress)
-            self._store_duplicates_in_claims(held, progress)
+            for message in messages:
+                if message.merge == "held":
+                    self._hold(message, delivery)
         except Exception as error:
-            self._confirm_uniqueness_claims(progress)
-            unsent = progress.unsent_messages(messages)
-            self.release_unsent_calls([message.headers for message in unsent], progress.give_up_at)
-            if (partly_sent := progress.partial_send_error(error, unsent)) is not None:
+            self._confirm_claims(delivery)
+            unsent = delivery.unsent(messages)
+            self.release(unsent, delivery.give_up_at)
+            if (partly_sent := delivery.partial_error(error, unsent)) is not None:
                 raise partly_sent from error
             raise
 
-    def _reserve_permits_and_route(
-        self, messages: Sequence[EncodedMessage], progress: _SendProgress
-    ) -> ReadyAndBlockedMessages:
-        # The helper thread gets copies, because it may still be changing them after a timeout.
-        copies = [message._replace(headers=dict(message.headers)) for message in messages]
+    def _route(self, messages: Sequence[TaskMessage], delivery: Delivery) -> None:
+        routing = self._reserve(messages, delivery)
+        delivery.publish(routing.ready)
+        if routing.blocked:
+            self._park(routing, delivery)
+        self._confirm_claims(delivery)
 
-        def reserve_permits_in_store() -> ReadyAndBlockedMessages:
+    def _reserve(self, messages: Sequence[TaskMessage], delivery: Delivery) -> ReadyAndBlockedMessages:
+        def reserve_in_store() -> ReadyAndBlockedMessages:
             self._dependencies.register_awaited_tasks(copies)
             return self._dispatcher.reserve_permits_and_route(copies)
 
+        if not messages:
+            return ReadyAndBlockedMessages()
+        # The helper thread gets copies, because it may still be changing them after a timeout.
+        copies = [message.copy() for message in messages]
         try:
-            routing = (
-                self._run_with_store_deadline(
-                    reserve_permits_in_store, progress.give_up_at - self._broker_share_s, len(messages)
-                )
-                if messages
-                else ReadyAndBlockedMessages()
-            )
+            routing = self._run_before_publishing(reserve_in_store, delivery.give_up_at, len(messages))
         except CoordinationError as error:
-            self._log_store_outage_or_raise(messages, error)
+            _report_outage(messages, error)
             return ReadyAndBlockedMessages(list(messages))
         for message, copy in zip(messages, copies, strict=True):
             message.headers.update(copy.headers)
         return routing
 
-    def _park_blocked_messages(self, routing: ReadyAndBlockedMessages, progress: _SendProgress) -> None:
-        if not routing.blocked:
-            return
+    def _park(self, routing: ReadyAndBlockedMessages, delivery: Delivery) -> None:
         messages = [message for message, _ in routing.blocked]
-        blocked = [
-            blocked._replace(message=with_deduplication_key(blocked.message)) for blocked in routing.blocked
-        ]
-        is_new = not any(_is_retry_or_deferral(message.headers) for message in messages)
+        blocked = [item._replace(message=with_deduplication_key(item.message)) for item in routing.blocked]
+        is_new = not any(message.is_repeat for message in messages)
+        park = partial(self._dispatcher.park_blocked_messages, blocked, is_new=is_new)
         was_skipping = self._runner.is_skipping
         try:
-            handoffs = self._run_with_store_deadline(
-                lambda: self._dispatcher.park_blocked_messages(blocked, is_new=is_new),
-                progress.give_up_at - self._broker_share_s,
-                len(blocked),
-            )
+            handoffs = self._run_before_publishing(park, delivery.give_up_at, len(blocked))
         except CoordinationError as error:
-            self._log_store_outage_or_raise(messages, error)
-            if was_skipping or _is_store_out_of_memory(error):
-                progress.publish(messages)
+            _report_outage(messages, error)
+            if was_skipping or "maxmemory" in error.message:
+                delivery.publish(messages)
             else:
                 # The store may have them after all. With the same keys, the broker accepts only one copy.
-                progress.publish([message for message, _ in blocked], in_doubt=True)
+                delivery.publish([message for message, _ in blocked], in_doubt=True)
+            return
+        delivery.accept(messages)
+        self._queues_with_blocked.update(message.queue for message in messages)
+        if handoffs:
+            with suppress(CoordinationError):  # The sweeper completes them.
+                publish = partial(self._dispatcher.publish_released_tasks, handoffs)
+                self._run(publish, delivery.give_up_at, len(handoffs))
+
+    def _hold(self, message: TaskMessage, delivery: Delivery) -> None:
+        """Store a duplicate call in its claim, or send it if the claim has ended in the meantime."""
+        copy = message.copy()
+        try:
+            is_held = self._run_before_publishing(
+                partial(self._unique.store_duplicate_call_in_claim, copy), delivery.give_up_at
+            )
+        except CoordinationError as error:
+            _report_outage([message], error)
+            message.merge = "claimed"
+            delivery.publish([message], in_doubt=True)
         else:
-            progress.mark_messages_accepted(messages)
-            self._queues_with_blocked.update(message.queue for message in messages)
-            if handoffs:
-                with suppress(CoordinationError):  # The sweeper completes them.
-                    publish = partial(self._dispatcher.publish_released_tasks, handoffs)
-                    self._run_with_store_deadline(publish, progress.give_up_at, len(handoffs))
-
-    def _store_duplicates_in_claims(
-        self, messages: Sequence[EncodedMessage], progress: _SendProgress
-    ) -> None:
-        for message in messages:
-            copy = message._replace(headers=dict(message.headers))
-            try:
-                if self._run_with_store_deadline(
-                    partial(self._unique.store_duplicate_call_in_claim, copy),
-                    progress.give_up_at - self._broker_share_s,
-                ):
-                    progress.accepted.append(message.headers["id"])
-                    self._queues_with_blocked.add(message.queue)
-                    continue
-                routing = self._reserve_permits_and_route([copy], progress)
-            except CoordinationError as error:
-                self._log_store_outage_or_raise([message], error)
-                message.headers[wire.MERGE] = "claimed"
-                progress.publish([message], in_doubt=True)
-                progress.pop_newly_accepted_messages()
-            else:
+            if not is_held:
                 message.headers.update(copy.headers)
-                progress.publish(routing.ready)
-                self._park_blocked_messages(routing, progress)
-                self._confirm_uniqueness_claims(progress)
+                self._route([message], delivery)
+                return
+            delivery.accept([message])
+            self._queues_with_blocked.add(message.queue)
+        delivery.take_accepted()  # The claim's own message is still the current one.
 
-    def _confirm_uniqueness_claims(self, progress: _SendProgress) -> None:
-        def confirm_published_claims() -> None:
+    def _confirm_claims(self, delivery: Delivery) -> None:
+        def confirm_in_store() -> None:
             for message in unique:
                 self._unique.confirm_published(message)
 
-        unique = [
-            message for message in progress.pop_newly_accepted_messages() if wire.EQUAL in message.headers
-        ]
+        unique = [message for message in delivery.take_accepted() if message.identity is not None]
         if unique:
             try:
-                self._run_with_store_deadline(confirm_published_claims, progress.give_up_at, len(unique))
+                self._run(confirm_in_store, delivery.give_up_at, len(unique))
             except CoordinationError as error:
-                emit("flow", "limit.blind", task=unique[0].headers["task"], error=error.message)
+                emit("flow", "limit.blind", task=unique[0].name, error=error.message)
 
-    def _enforce_queue_max_length(
-        self, messages: Sequence[EncodedMessage], progress: _SendProgress
-    ) -> Sequence[EncodedMessage]:
+    def _fit_queues(self, messages: Sequence[TaskMessage], delivery: Delivery) -> Sequence[TaskMessage]:
         """Count blocked tasks against their queue's `max_length`. Return the messages that were not spooled."""
-        queues = self._context.plan.queues
-        new_counts = Counter(message.queue for message in messages if _may_be_rejected_by_full_queue(message))
-        for name, count in new_counts.items():
-            max_length = queues[name].max_length if name in queues else None
-            if max_length is None:
-                continue
-            ends_at = min(progress.give_up_at, time.monotonic() + self._deadline_s)
-            give_up_at = ends_at if queues[name].when_full == "block" else 0
-            while (
-                length := self._count_blocked_and_ready_tasks(name, ends_at - self._broker_share_s)
-            ) + count > max_length and time.monotonic() < give_up_at:
-                time.sleep(_FULL_POLL_S)
-            if length + count > max_length:
+        counts = Counter(
+            item.queue for item in messages if item.queue in self.bounded_queues and _is_new(item)
+        )
+        for name, count in counts.items():
+            queue = self._context.plan.queues[name]
+            max_length = queue.max_length or 0
+            give_up_at = min(delivery.give_up_at, time.monotonic() + self._deadline_s)
+            while (length := self._count_tasks(name, give_up_at)) + count > max_length:
+                if queue.when_full == "block" and time.monotonic() < give_up_at:
+                    time.sleep(_FULL_POLL_S)
+                    continue
                 full = QueueFull(
                     "SEND-022",
                     f'queue "{name}" is full: {length} tasks are ready or blocked, and its max_length is '
@@ -385,90 +237,80 @@ class FlowAdmission:
                     queue=name,
                     fix="send again later, raise the tasks' limits, or raise max_length",
                 )
-                messages = progress.handle_full_queue(full, messages)
+                messages = delivery.handle_full_queue(full, messages)
+                break
         return messages
 
-    def _count_blocked_and_ready_tasks(self, queue: str, give_up_at: float) -> int:
-        def read_task_count() -> int:
+    def _count_tasks(self, queue: str, give_up_at: float) -> int:
+        def count_blocked_and_ready() -> int:
+            names = self._context.names
             own = [
                 label
                 for label in self._blocked_group_labels()
-                if self._context.names.parse_group_label(label).queue == queue
+                if names.parse_group_label(label).queue == queue
             ]
-            return self._context.permits.count_parked_tasks(own) + (
-                self._context.queue_length(queue, as_bounded=True) or 0
-            )
+            ready = self._context.queue_length(queue, as_bounded=True) or 0
+            return self._context.permits.count_parked_tasks(own) + ready
 
         try:
-            return self._run_with_store_deadline(read_task_count, give_up_at)
+            return self._run_before_publishing(count_blocked_and_ready, give_up_at)
         except CoordinationError:
             return 0  # The broker still enforces the bound on ready tasks.
 
     def _blocked_group_labels(self) -> list[str]:
-        """Return the labels of the plan's groups of blocked tasks."""
         names = self._context.names
-        labels = (
+        return [
             label
             for label in self._context.permits.groups_with_parked_tasks()
-            if label.startswith(names.prefix)
-        )
-        return [label for label in labels if names.parse_group_label(label).kind in REASONS]
+            if label.startswith(names.prefix) and names.parse_group_label(label).kind in REASONS
+        ]
 
-    def _is_store_visible_to_workers(self, messages: Sequence[Headers]) -> bool:
+    def _is_store_visible_to_workers(self, messages: Sequence[TaskMessage]) -> bool:
         """Return False if the coordination store is a local file that no worker reads."""
-        if not self._context.store_may_be_unreachable_for_workers or any(
-            wire.BLOCKED in headers for headers in messages
-        ):
-            return True
-        return is_any_worker_sweeping_store(self._context)
+        return (
+            not self._context.store_may_be_unreachable_for_workers
+            or any(message.blocked for message in messages)
+            or is_any_worker_sweeping_store(self._context)
+        )
 
-    def _log_store_outage_or_raise(
-        self, messages: Sequence[EncodedMessage], error: CoordinationError
-    ) -> None:
-        emit("flow", "limit.blind", task=messages[0].headers["task"], error=error.message)
-        if any(wire.BLOCKED in message.headers and not message.headers.get("eta") for message in messages):
-            # A deferred task would come straight back to the worker, which sends it with a delay instead.
-            raise error
+    def _run_before_publishing(self, operation: Callable[[], T], give_up_at: float, messages: int = 1) -> T:
+        """Leave the end of the deadline to the broker, which takes the messages if the store does not respond."""
+        return self._run(operation, give_up_at - self._broker_share_s, messages)
 
-    def _run_with_store_deadline(self, operation: Callable[[], T], give_up_at: float, messages: int = 1) -> T:
+    def _run(self, operation: Callable[[], T], give_up_at: float, messages: int) -> T:
         _ = self._context.store  # Importing the driver does not count against the operation's timeout.
         return self._runner.run(operation, give_up_at, messages)
 
 
-def _apply_duplicate_decision(
-    decision: DuplicateCallDecision, headers: dict[str, Any], properties: dict[str, Any]
-) -> tuple[dict[str, Any] | None, CallMerged | None]:
+def _apply_decision(decision: DuplicateCallDecision, message: TaskMessage) -> CallMerged | None:
     action, task_id, revision, not_after = decision
     if action in ("join", "drop"):
-        return None, CallMerged(task_id, is_dropped=action == "drop")
-    if wire.MERGE in headers:
-        headers[wire.MERGE] = "held" if action == "hold" else "claimed"
-    headers[wire.EDITION] = revision
-    if time_header_to_epoch_seconds(headers.get("eta")) > not_after:
-        headers["eta"] = datetime.fromtimestamp(not_after, UTC).isoformat()
-    if task_id == headers["id"]:
-        return headers, None
-    renamed = {**headers, "id": task_id, wire.TICKET: permit_ticket_of_task_id(task_id)}
-    if headers.get("root_id") == headers["id"]:
-        renamed["root_id"] = task_id
-    properties["correlation_id"] = task_id
-    return renamed, CallMerged(task_id)
+        message.merged_into = task_id
+        return CallMerged(task_id, is_dropped=action == "drop")
+    if message.merge is not None:
+        message.merge = "held" if action == "hold" else "claimed"
+    message.revision = revision
+    if message.due_at > not_after:
+        message.headers["eta"] = datetime.fromtimestamp(not_after, UTC).isoformat()
+    if task_id == message.id:
+        return None
+    # Signal receivers keep the call's own headers. The message that is sent belongs to the claim's task.
+    call = TaskMessage(headers=message.headers)
+    message.headers = {**call.headers, "id": task_id}
+    message.ticket = permit_ticket_of_task_id(task_id)
+    if call.headers.get("root_id") == call.id:
+        message.headers["root_id"] = task_id
+    message.properties["correlation_id"] = call.merged_into = task_id
+    return CallMerged(task_id)
 
 
-def _task_ids(messages: Sequence[EncodedMessage]) -> list[str]:
-    return [message.task_id or "" for message in messages]
+def _report_outage(messages: Sequence[TaskMessage], error: CoordinationError) -> None:
+    emit("flow", "limit.blind", task=messages[0].name, error=error.message)
+    if any(message.blocked and not message.due_at for message in messages):
+        # A deferred task would come straight back to the worker, which sends it with a delay instead.
+        raise error
 
 
-def _is_retry_or_deferral(headers: Headers) -> bool:
-    """Return whether a message is a retry, a deferral or a replay of a task that was accepted earlier."""
-    return bool(headers.get("retries")) or wire.HELD in headers or wire.GENERATION in headers
-
-
-def _may_be_rejected_by_full_queue(message: EncodedMessage) -> bool:
-    """Return whether a full queue may refuse a message."""
-    is_repeated = not str(message.headers.get(wire.ONCE, wire.SEND_ONCE)).startswith(wire.SEND_ONCE)
-    return message.is_task and not (is_repeated or _is_retry_or_deferral(message.headers))
-
-
-def _is_store_out_of_memory(error: CoordinationError) -> bool:
-    return "maxmemory" in error.message
+def _is_new(message: TaskMessage) -> bool:
+    """Return whether a message is a new task, which a full queue may refuse."""
+    return message.is_task and not (message.is_hand_off or message.is_repeat)

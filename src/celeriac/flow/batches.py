@@ -15,7 +15,6 @@ from kombu.compression import decompress
 from kombu.serialization import loads, prepare_accept_content
 from kombu.utils.uuid import uuid
 
-from celeriac import wire
 from celeriac.coordination import ABSENT, ConditionalWrite, Coordination
 from celeriac.coordination.permits import UNLIMITED, ParkedMessage, ParkedTaskTransfer
 from celeriac.errors import CoordinationError
@@ -23,26 +22,18 @@ from celeriac.events import emit
 from celeriac.flow.context import FlowContext
 from celeriac.flow.key_names import PermitQueueSpec, digest_if_too_long
 from celeriac.flow.messages import (
-    CALL_HEADERS,
     decode_stored_message,
     encode_stored_message,
-    has_expired,
-    permit_ticket_from_headers,
-    time_header_to_epoch_seconds,
+    ticket_of,
 )
+from celeriac.message import TaskMessage, wire
 from celeriac.plan import Batch, Policy
-from celeriac.publish.batching import EncodedMessage
 from celeriac.security import message_guard_of
-from celeriac.security.guard import HIDDEN, ReceivedMessage
+from celeriac.security.guard import HIDDEN
 
 #: How long a call's batch can be looked up by the call's id.
 _LOOKUP_TTL = timedelta(days=1)
 _MAX_REPR_LENGTH = 1024
-#: A batch copies the headers of its first call, except for these.
-_NOT_COPIED = (CALL_HEADERS - {wire.KEY, wire.PLACE}) | {
-    *("group", "group_index", "shadow", "compression"),
-    *(wire.ONCE, wire.SEALED, wire.SIGNED, wire.UNTIL, wire.AFTER_IGNORED),
-}
 
 
 class BatchCollector:
@@ -52,14 +43,13 @@ class BatchCollector:
         self._context = context
         self._names = context.names
 
-    def batch_queue_for_message(self, policy: Policy, message: EncodedMessage) -> PermitQueueSpec | None:
+    def batch_queue_for_message(self, policy: Policy, message: TaskMessage) -> PermitQueueSpec | None:
         """Return the queue in which a call waits for its batch, or None if the message is not such a call."""
-        headers = message.headers
-        if policy.batch is None or wire.CALLS in headers or wire.ALONE in headers:
+        if policy.batch is None or message.calls is not None or message.alone:
             return None
-        task = headers["task"]
-        subject = f"{task}={headers[wire.KEY]} {message.queue} {message.priority}"
-        subject += self._context.application_headers.dedup_key_suffix(task, subject, headers)
+        task = message.name
+        subject = f"{task}={message.key} {message.queue} {message.priority}"
+        subject += self._context.application_headers.dedup_key_suffix(task, subject, message.headers)
         return PermitQueueSpec(
             self._names.permit_queue_name("batch", subject), "batch", 0, task, policy.batch.wait
         )
@@ -78,7 +68,7 @@ class BatchCollector:
         permits = self._context.permits
         first = permits.first_parked_messages(limit, 1)
         batch = (
-            self._context.policy_for_task(decode_stored_message(first[0].message).headers["task"]).batch
+            self._context.policy_for_task(decode_stored_message(first[0].message).name).batch
             if first
             else None
         )
@@ -105,18 +95,16 @@ class BatchCollector:
             for calls, message in self._merge_calls_into_batches(
                 [decode_stored_message(parked.message) for parked in stored]
             ):
-                task, task_id = message.headers["task"], message.headers["id"]
+                task, task_id = message.name, message.id
                 handoff = ParkedMessage(
                     self._names.permit_queue_name("sent", task),
-                    permit_ticket_from_headers(message.headers),
+                    ticket_of(message),
                     encode_stored_message(message),
                 )
-                transfer = ParkedTaskTransfer(
-                    limit, [permit_ticket_from_headers(call.headers) for call in calls], handoff
-                )
+                transfer = ParkedTaskTransfer(limit, [ticket_of(call) for call in calls], handoff)
                 if self._context.permits.transfer_parked_tasks([transfer], batch.wait) == [True]:
                     handoffs.append(handoff)
-                    self._store_batch_id_of_calls(message.headers.get(wire.CALLS) or (), task_id)
+                    self._store_batch_id_of_calls(message.calls or (), task_id)
         return handoffs
 
     def _store_batch_id_of_calls(self, call_ids: Sequence[str], batch_id: str) -> None:
@@ -129,10 +117,10 @@ class BatchCollector:
             self._context.store.compare_and_swap_many(changes, _LOOKUP_TTL)
 
     def _merge_calls_into_batches(
-        self, calls: Sequence[EncodedMessage]
-    ) -> Iterator[tuple[Sequence[EncodedMessage], EncodedMessage]]:
+        self, calls: Sequence[TaskMessage]
+    ) -> Iterator[tuple[Sequence[TaskMessage], TaskMessage]]:
         """Yield each resulting message with the calls that it replaces. An expired call stays by itself."""
-        expired = [has_expired(call.headers) for call in calls]
+        expired = [call.has_expired for call in calls]
         yield from (
             ([call], _mark_to_run_unbatched(call))
             for call, is_late in zip(calls, expired, strict=True)
@@ -143,8 +131,8 @@ class BatchCollector:
         )
 
     def _merge_unexpired_calls(
-        self, calls: Sequence[EncodedMessage]
-    ) -> Iterator[tuple[Sequence[EncodedMessage], EncodedMessage]]:
+        self, calls: Sequence[TaskMessage]
+    ) -> Iterator[tuple[Sequence[TaskMessage], TaskMessage]]:
         """Merge calls into one message. If it is too large or a call cannot be decoded, split them and try again."""
         if not calls:
             return
@@ -152,7 +140,7 @@ class BatchCollector:
             merged = self._build_batch_message(calls)
         except Exception as error:
             if len(calls) == 1:
-                emit("flow", "batch.apart", task_id=calls[0].headers["id"], error=str(error))
+                emit("flow", "batch.apart", task_id=calls[0].id, error=str(error))
                 yield calls, _mark_to_run_unbatched(calls[0])
             else:
                 yield from self._merge_unexpired_calls(calls[: len(calls) // 2])
@@ -160,50 +148,46 @@ class BatchCollector:
         else:
             yield calls, merged
 
-    def _build_batch_message(self, calls: Sequence[EncodedMessage]) -> EncodedMessage:
-        app, batch_id = self._context.app, uuid()
-        opened = [self._verify_and_decrypt(call) for call in calls]
-        first, first_headers = calls[0], opened[0].headers
-        arguments = [self._decode_single_call_argument(call) for call in opened]
-        expiries = [call.headers.get("expires") for call in calls]
-        is_hidden = first_headers.get("argsrepr") == HIDDEN
-        headers = {
-            **{name: value for name, value in first_headers.items() if name not in _NOT_COPIED},
-            "id": batch_id,
-            "root_id": batch_id,
-            "parent_id": None,
-            "eta": None,
-            "expires": max(expiries, key=time_header_to_epoch_seconds) if all(expiries) else None,
-            "argsrepr": HIDDEN if is_hidden else saferepr((arguments,), _MAX_REPR_LENGTH),
-            "kwargsrepr": "{}",
-            "ignore_result": all(call.headers.get("ignore_result") for call in calls),
-            wire.CALLS: [call.headers["id"] for call in calls],
-            wire.TICKET: batch_id,
-        }
-        task = app.tasks.get(headers["task"])
-        return self._context.encode_message(
-            ([arguments], {}, {"callbacks": None, "errbacks": None, "chain": None, "chord": None}),
-            exchange=first.exchange,
-            routing_key=first.routing_key,
-            priority=first.priority,
-            delivery_mode=first.properties.get("delivery_mode"),
-            declare=first.declare,
-            serializer=getattr(task, "serializer", None) or app.conf.task_serializer,
-            compression=getattr(task, "compression", None) or app.conf.task_compression,
-            headers=headers,
-            correlation_id=batch_id,
-            reply_to=first.properties.get("reply_to") or "",
-            **wire.message_group_option(first.properties),
+    def _build_batch_message(self, calls: Sequence[TaskMessage]) -> TaskMessage:
+        app, batch_id, guard = self._context.app, uuid(), message_guard_of(self._context.app)
+        opened = calls if guard is None else [guard.verify_and_decrypt(call) for call in calls]
+        first, arguments = opened[0], [self._decode_single_call_argument(call) for call in opened]
+        latest = max(calls, key=lambda call: call.expires_at)
+        is_hidden = first.headers.get("argsrepr") == HIDDEN
+        route = calls[0]
+        batch = route.copy(
+            body=([arguments], {}, {"callbacks": None, "errbacks": None, "chain": None, "chord": None}),
+            content_type=None,
+            content_encoding=None,
+            headers={
+                **{name: value for name, value in first.headers.items() if name not in wire.NOT_IN_BATCH},
+                "id": batch_id,
+                "root_id": batch_id,
+                "parent_id": None,
+                "eta": None,
+                "expires": latest.headers["expires"] if all(call.expires_at for call in calls) else None,
+                "argsrepr": HIDDEN if is_hidden else saferepr((arguments,), _MAX_REPR_LENGTH),
+                "kwargsrepr": "{}",
+                "ignore_result": all(call.headers.get("ignore_result") for call in calls),
+            },
+            properties={
+                "correlation_id": batch_id,
+                "reply_to": route.properties.get("reply_to") or "",
+                "delivery_mode": route.properties.get("delivery_mode"),
+                **wire.message_group_option(route.properties),
+            },
+            arguments={},
         )
-
-    def _verify_and_decrypt(self, call: EncodedMessage) -> ReceivedMessage:
-        guard = message_guard_of(self._context.app)
-        received = ReceivedMessage(
-            call.body, call.content_type, call.content_encoding, call.headers, call.properties
+        batch.calls, batch.ticket = [call.id for call in calls], batch_id
+        task = app.tasks.get(batch.name)
+        self._context.encode_message(
+            batch,
+            getattr(task, "serializer", None) or app.conf.task_serializer,
+            getattr(task, "compression", None) or app.conf.task_compression,
         )
-        return received if guard is None else guard.verify_and_decrypt(received)
+        return batch
 
-    def _decode_single_call_argument(self, call: ReceivedMessage) -> Any:
+    def _decode_single_call_argument(self, call: TaskMessage) -> Any:
         body, compression = call.body, call.headers.get("compression")
         if compression:
             body = decompress(body, compression)
@@ -215,8 +199,10 @@ class BatchCollector:
         return arguments[0]
 
 
-def _mark_to_run_unbatched(call: EncodedMessage) -> EncodedMessage:
-    return call._replace(headers={**call.headers, wire.ALONE: True})
+def _mark_to_run_unbatched(call: TaskMessage) -> TaskMessage:
+    call = call.copy()
+    call.alone = True
+    return call
 
 
 def find_batch_id_of_call(store: Coordination, call_id: str) -> str | None:

@@ -16,9 +16,10 @@ from celeriac.coordination.permits import PermitStore
 from celeriac.flow.identity import CustomHeaderFingerprinter
 from celeriac.flow.key_names import StoreKeyNames
 from celeriac.flow.overrides import PauseAndOverrideCache
+from celeriac.message import TaskMessage
 from celeriac.plan import Plan, Policy, policy_for
 from celeriac.plan.brokers import capabilities_of
-from celeriac.publish.batching import EncodedMessage, split_into_batches
+from celeriac.publish.batching import split_into_batches
 from celeriac.publish.shared import SharedPublisher
 from celeriac.runtime import effective_task_policy
 from celeriac.stores.forks import ProcessLocal
@@ -100,16 +101,16 @@ class FlowContext:
         policies = {name: getattr(task, "policy", None) for name, task in tasks.items()}
         return {name: policy for name, policy in policies.items() if isinstance(policy, Policy)}
 
-    def publish(self, messages: Sequence[EncodedMessage]) -> None:
+    def publish(self, messages: Sequence[TaskMessage]) -> None:
         """Publish accepted tasks without admitting them again. Broker errors propagate, and nothing is spooled."""
         if messages:
             with self._publisher.locked_publisher() as publisher:
                 publisher.publish_batches_with_retries(split_into_batches(messages), True, {})
 
-    def encode_message(self, body: Any, **options: Any) -> EncodedMessage:
-        """Encode and protect a message without publishing it. The arguments are those of `Publisher.publish`."""
+    def encode_message(self, message: TaskMessage, serializer: str | None, compression: str | None) -> None:
+        """Encode and protect a message without publishing it."""
         with self._publisher.locked_publisher() as publisher:
-            return publisher.encode_message(body, **options)
+            publisher.encode_message(message, serializer, compression)
 
     def queue_length(self, queue: str, *, as_bounded: bool = False) -> int | None:
         """Return the number of unreserved messages in a queue, or None if the broker does not respond.

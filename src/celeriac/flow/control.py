@@ -10,7 +10,6 @@ from typing import Literal
 from celery import Celery, states
 from celery.exceptions import Ignore, Reject, Retry
 
-from celeriac import wire
 from celeriac.clock import SYSTEM, Clock
 from celeriac.coordination import Coordination, tables_exist
 from celeriac.coordination.permits import UNLIMITED
@@ -23,16 +22,15 @@ from celeriac.flow.dependencies import TaskDependencyTracker
 from celeriac.flow.dispatcher import PermitDispatcher
 from celeriac.flow.execution import TaskRunLimitEnforcer
 from celeriac.flow.identity import is_unique_or_debounced, policy_has_flow_control
-from celeriac.flow.messages import Headers, limits_reserved_by_message, permit_ticket_of_task_id
+from celeriac.flow.messages import permit_ticket_of_task_id
 from celeriac.flow.outcomes import TaskOutcomeRecorder
 from celeriac.flow.rates import SharedRateLimiter
 from celeriac.flow.rules import TaskLimitResolver
 from celeriac.flow.sweeper import BlockedTaskSweeper
 from celeriac.flow.unique import UniqueTaskCoordinator
+from celeriac.message import TaskMessage
 from celeriac.plan import Breaker, Plan, Policy
 from celeriac.runtime import runtime_of
-
-_NO_HEADERS: Headers = {}
 
 
 class FlowControl:
@@ -58,7 +56,7 @@ class FlowControl:
         self.dependencies = dependencies = TaskDependencyTracker(context)
         self.dispatcher = dispatcher = PermitDispatcher(context, rules, self.batches, dependencies)
         self.unique = unique = UniqueTaskCoordinator(context, rules, dispatcher)
-        self.admission = FlowAdmission(context, rules, dispatcher, dependencies, unique)
+        self.admission = FlowAdmission(context, dispatcher, dependencies, unique)
         self.outcomes = TaskOutcomeRecorder(context, dependencies, dispatcher)
         self.sweeper = BlockedTaskSweeper(context, rules, dispatcher, self.batches, dependencies, unique)
         self._execution = TaskRunLimitEnforcer(
@@ -79,25 +77,12 @@ class FlowControl:
     def apply_limits_to_task_run(
         self,
         policy: Policy,
-        task: str,
-        task_id: str,
+        message: TaskMessage,
         expires_in: timedelta | None = None,
-        headers: Headers = _NO_HEADERS,
         held: Collection[str] = (),
     ) -> AbstractContextManager[None]:
         """Return a context manager that enforces a task's limits. See `TaskRunLimitEnforcer.run_within_limits`."""
-        return self._execution.run_within_limits(
-            policy, {**headers, "task": task, "id": task_id}, expires_in, held
-        )
-
-    def limit_names_held_by_task(self, policy: Policy, task: str, headers: Headers) -> list[str]:
-        """Return the names of the limits in which a running task holds a permit."""
-        key = str(headers.get(wire.KEY) or "")
-        limits = (
-            *self.rules.uniqueness_limit_for(policy, task, headers),
-            *self.rules.concurrency_limits_for(policy, task, key),
-        )
-        return [limit.name for limit in limits]
+        return self._execution.run_within_limits(policy, message, expires_in, held)
 
     def breaker(self, settings: Breaker) -> SharedBreaker:
         """Return a circuit breaker. The plan's settings for its name take precedence."""
@@ -139,15 +124,15 @@ class FlowControl:
             if rate
         ]
 
-    def release_dependents_of_succeeded_task(self, headers: Headers) -> None:
+    def release_dependents_of_succeeded_task(self, message: TaskMessage) -> None:
         """Release the dependents of a task whose result is stored. This happens in the background."""
-        has_result = not headers.get("ignore_result")
-        for task_id in (headers.get("id"), *(headers.get(wire.CALLS) or ())):
+        has_result = not message.headers.get("ignore_result")
+        for task_id in (message.id, *(message.calls or ())):
             self.outcomes.add_finished_task(str(task_id), states.SUCCESS, has_result=has_result)
 
     def release_waiters_of_unsuccessful_task(
         self,
-        headers: Headers,
+        message: TaskMessage,
         ending: Literal["failed", "revoked", "expired"],
         successors: Sequence[str] = (),
     ) -> None:
@@ -156,19 +141,19 @@ class FlowControl:
         Args:
             successors: The ids of the chain steps and chord bodies that end with it.
         """
-        task_ids = [*map(str, (headers.get("id"), *(headers.get(wire.CALLS) or ()))), *successors]
+        task_ids = [message.id, *map(str, message.calls or ()), *successors]
         state = states.FAILURE if ending == "failed" else states.REVOKED
         self.outcomes.record_outcomes_now(task_ids, state)
         for task_id in task_ids:
-            self.outcomes.add_finished_task(task_id, state, has_result=not headers.get("ignore_result"))
-        if wire.KEY not in headers or not all(isinstance(headers.get(name), str) for name in ("task", "id")):
+            self.outcomes.add_finished_task(
+                task_id, state, has_result=not message.headers.get("ignore_result")
+            )
+        if message.key is None or not (message.name and message.id):
             return
-        current = self.limit_names_held_by_task(
-            self.context.policy_for_task(headers["task"]), headers["task"], headers
-        )
-        names = dict.fromkeys([*limits_reserved_by_message(headers), *current])
-        self.dispatcher.cancel_reservations(headers, list(names))
-        self.unique.release_claim(headers, "revoked" if ending == "revoked" else "failed")
+        limits = self.rules.permit_limits_for(self.context.policy_for_task(message.name), message)
+        names = dict.fromkeys([*message.reserved, *(limit.name for limit in limits)])
+        self.dispatcher.cancel_reservations(message, list(names))
+        self.unique.release_claim(message, "revoked" if ending == "revoked" else "failed")
 
     def record_revoked(self, task_ids: Sequence[str]) -> None:
         """Keep new calls from joining unique tasks that have just been revoked."""

@@ -12,7 +12,6 @@ from datetime import timedelta
 
 from celery import states
 
-from celeriac import wire
 from celeriac.coordination import ABSENT, ConditionalWrite
 from celeriac.coordination.permits import (
     MAX_HANDOFFS,
@@ -27,13 +26,11 @@ from celeriac.coordination.protocol import MARKER
 from celeriac.flow.context import FlowContext
 from celeriac.flow.key_names import Kind, ParkedTaskGroup, PermitQueueSpec, digest_if_too_long
 from celeriac.flow.messages import (
-    Headers,
     decode_stored_message,
     encode_stored_message,
     permit_ticket_of_task_id,
-    time_header_to_epoch_seconds,
 )
-from celeriac.publish.batching import EncodedMessage
+from celeriac.message import TaskMessage
 
 #: How long an event also counts for tasks that start waiting after it.
 _EVENT_TTL = timedelta(days=1)
@@ -43,7 +40,7 @@ _CHUNK = 500
 
 
 def parse_dependency_header_item(wait: str) -> tuple[Kind, str]:
-    """Return the kind and subject of one item of the `wire.AFTER` header."""
+    """Return the kind and subject of one item of `TaskMessage.after`."""
     kind, _, subject = wait.partition("/")
     return ("event" if kind == "event" else "after"), subject
 
@@ -56,14 +53,9 @@ def describe_dependency(kind: str, subject: str) -> str:
     return f'the event "{name}"' + (f" with the key {key}" if key else "")
 
 
-def dependency_wait_deadline(headers: Headers) -> float:
+def dependency_wait_deadline(message: TaskMessage) -> float:
     """Return when a waiting task times out or expires, in epoch seconds, or 0 if it never does."""
-    until = headers.get(wire.UNTIL)
-    deadlines = (
-        until if isinstance(until, int | float) else 0.0,
-        time_header_to_epoch_seconds(headers.get("expires")),
-    )
-    return min(filter(None, deadlines), default=0.0)
+    return min(filter(None, (message.until, message.expires_at)), default=0.0)
 
 
 def task_outcome_document_key(task_id: str) -> str:
@@ -79,21 +71,17 @@ class TaskDependencyTracker:
         self._names = context.names
         self._is_tracking_enabled = False
 
-    def queue_of_next_dependency(self, headers: Headers) -> PermitQueueSpec | None:
+    def queue_of_next_dependency(self, message: TaskMessage) -> PermitQueueSpec | None:
         """Return the permit queue for a task's first unfinished dependency, or None if it has none."""
-        waits = headers.get(wire.AFTER)
+        waits = message.after
         if not waits:
             return None
         kind, subject = parse_dependency_header_item(waits[0])
         return PermitQueueSpec(self._names.permit_queue_name(kind, subject), kind)
 
-    def register_awaited_tasks(self, messages: Sequence[EncodedMessage]) -> None:
+    def register_awaited_tasks(self, messages: Sequence[TaskMessage]) -> None:
         """Ask workers to record the outcomes of the tasks that these messages depend on."""
-        waits = [
-            parse_dependency_header_item(wait)
-            for message in messages
-            for wait in message.headers.get(wire.AFTER) or ()
-        ]
+        waits = [parse_dependency_header_item(wait) for message in messages for wait in message.after]
         if not waits:
             return
         task_ids = list(dict.fromkeys(subject for kind, subject in waits if kind == "after"))
@@ -150,43 +138,45 @@ class TaskDependencyTracker:
         self._context.store.acquire(f"told:{limit}", MARKER, _EVENT_TTL)
         return limit
 
-    def is_dependency_finished(self, limit: str, headers: Headers) -> bool:
+    def has_event_happened(self, limit: str) -> bool:
+        """Return whether the event that a queue is waiting for has happened."""
+        return self._context.store.current_lease(f"told:{limit}") is not None
+
+    def is_dependency_finished(self, limit: str, message: TaskMessage) -> bool:
         """Return whether the event has happened, or the task has finished. Result backend errors propagate.
 
         Args:
-            headers: Those of a task in this queue. The name of the queue may only have a digest of the task id.
+            message: A task in this queue. The name of the queue may only have a digest of the task id.
         """
         if self._names.parse_permit_queue_name(limit)[0] == "event":
-            return self._context.store.current_lease(f"told:{limit}") is not None
+            return self.has_event_happened(limit)
         return any(
             self._read_final_task_state(parse_dependency_header_item(wait)[1])
-            for wait in self._dependencies_matching_wait_queue(limit, headers)
+            for wait in self._dependencies_matching_wait_queue(limit, message)
         )
 
-    def remove_finished_dependency_from_headers(self, message: EncodedMessage, limit: str) -> None:
+    def remove_finished_dependency_from_headers(self, message: TaskMessage, limit: str) -> None:
         """Remove a finished dependency from a message's headers, and mark the message if the dependency failed."""
-        headers = message.headers
-        finished = self._dependencies_matching_wait_queue(limit, headers)
+        finished = self._dependencies_matching_wait_queue(limit, message)
         if not finished:
             return
         kind, subject = parse_dependency_header_item(finished[0])
         state = self._read_final_task_state(subject) if kind == "after" else states.SUCCESS
         if state in states.PROPAGATE_STATES:
-            headers[wire.UNMET] = f"its dependency, the task {subject}, ended as {state}"
-        headers[wire.AFTER] = [wait for wait in headers[wire.AFTER] if wait not in finished]
-        if wire.UNMET in headers or not headers[wire.AFTER]:
-            self.cancel_timeout_timer(headers)
-            del headers[wire.AFTER]
-            headers.pop(wire.UNTIL, None)
+            message.unmet = f"its dependency, the task {subject}, ended as {state}"
+        message.after = [wait for wait in message.after if wait not in finished]
+        if message.unmet is not None or not message.after:
+            self.cancel_timeout_timer(message)
+            message.after, message.until = [], None
 
     def build_timeout_timer_entry(
-        self, message: EncodedMessage, limit: PermitQueueSpec
+        self, message: TaskMessage, limit: PermitQueueSpec
     ) -> ParkTaskRequest | None:
         """Return a timer entry that releases a waiting task at its timeout or expiry, or None if it has neither."""
-        deadline = dependency_wait_deadline(message.headers)
+        deadline = dependency_wait_deadline(message)
         if limit.kind not in ("after", "event") or not deadline:
             return None
-        name, ticket = self._timer_queue_name_and_ticket(message.headers)
+        name, ticket = self._timer_queue_name_and_ticket(message)
         group = self._names.parked_group_label(ParkedTaskGroup("until", "", message.queue))
         delay = timedelta(seconds=max(deadline - time.time(), 0.001))
         return ParkTaskRequest(
@@ -196,21 +186,21 @@ class TaskDependencyTracker:
             delay,
         )
 
-    def cancel_timeout_timer(self, headers: Headers) -> None:
+    def cancel_timeout_timer(self, message: TaskMessage) -> None:
         """Remove the timer of a task that is no longer waiting."""
-        if dependency_wait_deadline(headers):
-            self._context.permits.remove_parked_task(*self._timer_queue_name_and_ticket(headers))
+        if dependency_wait_deadline(message):
+            self._context.permits.remove_parked_task(*self._timer_queue_name_and_ticket(message))
 
-    def release_timed_out_task(self, timer: EncodedMessage) -> list[ParkedMessage]:
+    def release_timed_out_task(self, timer: TaskMessage) -> list[ParkedMessage]:
         """Remove a task whose wait has timed out from its queue, and return its message for publishing."""
-        found = self._context.permits.find_parked_task(permit_ticket_of_task_id(timer.headers["id"]))
+        found = self._context.permits.find_parked_task(permit_ticket_of_task_id(timer.id))
         if found is None or self._names.parse_permit_queue_name(found[0].limit)[0] not in ("after", "event"):
             return []
         return self._remove_from_wait_queue(
             found[0], _mark_message_timed_out(decode_stored_message(found[0].message))
         )
 
-    def awaited_task_id(self, limit: str, headers: Headers) -> str | None:
+    def awaited_task_id(self, limit: str, message: TaskMessage) -> str | None:
         """Return the id of the task that a queue is waiting for.
 
         The arguments are those of `is_dependency_finished`.
@@ -218,7 +208,7 @@ class TaskDependencyTracker:
         return next(
             (
                 parse_dependency_header_item(wait)[1]
-                for wait in self._dependencies_matching_wait_queue(limit, headers)
+                for wait in self._dependencies_matching_wait_queue(limit, message)
             ),
             None,
         )
@@ -228,23 +218,20 @@ class TaskDependencyTracker:
         handoffs: list[ParkedMessage] = []
         for stored in self._context.permits.first_parked_messages(limit, MAX_HANDOFFS):
             message = decode_stored_message(stored.message)
-            headers = {
-                name: item for name, item in message.headers.items() if name not in (wire.AFTER, wire.UNTIL)
-            }
-            headers[wire.UNMET] = (
+            failed = message.copy()
+            failed.after, failed.until = [], None
+            failed.unmet = (
                 f"its dependency, the task {task_id}, is not pending and has no stored outcome. "
                 "That task was never sent, or it ended earlier and its result was ignored or has expired"
             )
-            handoffs += self._remove_from_wait_queue(stored, message._replace(headers=headers))
-            self.cancel_timeout_timer(message.headers)
+            handoffs += self._remove_from_wait_queue(stored, failed)
+            self.cancel_timeout_timer(message)
         return handoffs
 
-    def _remove_from_wait_queue(
-        self, parked: ParkedMessage, replacement: EncodedMessage
-    ) -> list[ParkedMessage]:
+    def _remove_from_wait_queue(self, parked: ParkedMessage, replacement: TaskMessage) -> list[ParkedMessage]:
         limit, ticket, _ = parked
         handoff = ParkedMessage(
-            self._names.permit_queue_name("sent", replacement.headers["task"]),
+            self._names.permit_queue_name("sent", replacement.name),
             ticket,
             encode_stored_message(replacement),
         )
@@ -253,15 +240,13 @@ class TaskDependencyTracker:
         )
         return [handoff] if is_taken else []
 
-    def _timer_queue_name_and_ticket(self, headers: Headers) -> tuple[str, str]:
-        return self._names.permit_queue_name(
-            "until", headers["id"]
-        ), f"until:{digest_if_too_long(headers['id'])}"
+    def _timer_queue_name_and_ticket(self, message: TaskMessage) -> tuple[str, str]:
+        return self._names.permit_queue_name("until", message.id), f"until:{digest_if_too_long(message.id)}"
 
-    def _dependencies_matching_wait_queue(self, limit: str, headers: Headers) -> list[str]:
+    def _dependencies_matching_wait_queue(self, limit: str, message: TaskMessage) -> list[str]:
         return [
             wait
-            for wait in headers.get(wire.AFTER) or ()
+            for wait in message.after
             if self._names.permit_queue_name(*parse_dependency_header_item(wait)) == limit
         ]
 
@@ -300,12 +285,11 @@ class TaskDependencyTracker:
                 return
 
 
-def _mark_message_timed_out(message: EncodedMessage) -> EncodedMessage:
+def _mark_message_timed_out(message: TaskMessage) -> TaskMessage:
     """Return the message without its dependencies. A worker fails it if it timed out, or discards it if it expired."""
-    headers = dict(message.headers)
-    waits = headers.pop(wire.AFTER, None)
-    if waits and headers.get(wire.UNTIL) == dependency_wait_deadline(headers):
-        headers[wire.UNMET] = (
-            f"{describe_dependency(*parse_dependency_header_item(waits[0]))} did not arrive before the timeout"
-        )
-    return message._replace(headers=headers)
+    message, waits = message.copy(), message.after
+    message.after = []
+    if waits and message.until == dependency_wait_deadline(message):
+        awaited = describe_dependency(*parse_dependency_header_item(waits[0]))
+        message.unmet = f"{awaited} did not arrive before the timeout"
+    return message

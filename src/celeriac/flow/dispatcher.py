@@ -7,13 +7,13 @@ duplicate by its key.
 
 from __future__ import annotations
 
+import time
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import NamedTuple
 
-from celeriac import wire
 from celeriac.coordination.permits import (
     UNLIMITED,
     ConcurrencyPermitRequest,
@@ -28,18 +28,13 @@ from celeriac.flow.context import FlowContext
 from celeriac.flow.dependencies import TaskDependencyTracker
 from celeriac.flow.key_names import PERMIT_KINDS, ParkedTaskGroup, PermitQueueSpec
 from celeriac.flow.messages import (
-    Headers,
     decode_stored_message,
     encode_stored_message,
-    first_sent_at_us,
-    has_expired,
-    has_future_eta,
-    limits_reserved_by_message,
-    permit_ticket_from_headers,
+    ticket_of,
     with_deduplication_key,
 )
 from celeriac.flow.rules import TaskLimitResolver
-from celeriac.publish.batching import EncodedMessage
+from celeriac.message import TaskMessage
 
 #: How long a reservation lasts before the sweeper asks whether its message was lost.
 RESERVATION = timedelta(seconds=60)
@@ -52,7 +47,7 @@ _INLINE_ROUNDS = 200
 class BlockedMessage(NamedTuple):
     """A message and the limit at which it must be parked."""
 
-    message: EncodedMessage
+    message: TaskMessage
     limit: PermitQueueSpec
 
 
@@ -60,7 +55,7 @@ class BlockedMessage(NamedTuple):
 class ReadyAndBlockedMessages:
     """Where messages must go: to the broker, or into a permit queue."""
 
-    ready: list[EncodedMessage] = field(default_factory=list)
+    ready: list[TaskMessage] = field(default_factory=list)
     blocked: list[BlockedMessage] = field(default_factory=list)
 
 
@@ -88,7 +83,7 @@ class PermitDispatcher:
         self._dependencies = dependencies
 
     def reserve_permits_and_route(
-        self, messages: Sequence[EncodedMessage], sources: Sequence[str] = ()
+        self, messages: Sequence[TaskMessage], sources: Sequence[str] = ()
     ) -> ReadyAndBlockedMessages:
         """Reserve permits for messages, and find the limit that blocks each of the others. Nothing is parked yet.
 
@@ -108,9 +103,7 @@ class PermitDispatcher:
                     limit = limits.pop(0)
                     requests_by_ttl[reservation_ttl(limit.kind)].append((index, limit))
             for ttl, indexed_limits in requests_by_ttl.items():
-                requests = [
-                    _build_permit_request(messages[index].headers, limit) for index, limit in indexed_limits
-                ]
+                requests = [_build_permit_request(messages[index], limit) for index, limit in indexed_limits]
                 granted = (
                     self._context.permits.reserve_permits(requests, ttl)
                     if ttl
@@ -151,17 +144,15 @@ class PermitDispatcher:
             unparked, timers = [unparked[index] for index in result.conflicts if index < len(unparked)], []
             for message, _ in unparked:
                 # Another message with this task id is stored. Both must run.
-                ticket = permit_ticket_from_headers(message.headers)
-                message.headers[wire.TICKET] = make_second_ticket_for_task(
-                    ticket, f"{ticket} {message.headers[wire.ONCE]}"
-                )
+                ticket = ticket_of(message)
+                message.ticket = make_second_ticket_for_task(ticket, f"{ticket} {message.once}")
         try:
             handoffs += self._release_full_batches_and_finished_waits(blocked)
         except Exception as error:  # The messages are safe, and the sweeper repeats these checks.
             emit("flow", "flow.sweep_failed", error=str(error))
         return handoffs
 
-    def publish_or_park(self, messages: Sequence[EncodedMessage]) -> None:
+    def publish_or_park(self, messages: Sequence[TaskMessage]) -> None:
         """Publish or park messages that were already accepted. Store and broker errors propagate."""
         routing = self.reserve_permits_and_route(messages)
         self._context.publish([with_deduplication_key(message) for message in routing.ready])
@@ -178,7 +169,7 @@ class PermitDispatcher:
         for _ in range(rounds):
             if not handoffs:
                 break
-            by_queue: dict[str, list[tuple[ParkedMessage, EncodedMessage]]] = defaultdict(list)
+            by_queue: dict[str, list[tuple[ParkedMessage, TaskMessage]]] = defaultdict(list)
             for handoff in handoffs:
                 try:
                     message = decode_stored_message(handoff.message)
@@ -211,16 +202,16 @@ class PermitDispatcher:
         )
         return sum(handoff.limit == limit for handoff in completed)
 
-    def cancel_reservations(self, headers: Headers, limits: Sequence[str]) -> None:
+    def cancel_reservations(self, message: TaskMessage, limits: Sequence[str]) -> None:
         """Cancel a task's unused permit reservations, and publish the tasks that are next in those queues."""
         try:
-            self.publish_released_tasks(self._cancel_stored_reservations(headers, limits))
+            self.publish_released_tasks(self._cancel_stored_reservations(message, limits))
         except CoordinationError as error:
-            emit("flow", "limit.blind", task=headers.get("task"), error=error.message)
+            emit("flow", "limit.blind", task=message.name, error=error.message)
 
-    def _cancel_stored_reservations(self, headers: Headers, limits: Sequence[str]) -> list[ParkedMessage]:
+    def _cancel_stored_reservations(self, message: TaskMessage, limits: Sequence[str]) -> list[ParkedMessage]:
         own_limits = [limit for limit in limits if limit.startswith(self._names.prefix)]
-        ticket, position = permit_ticket_from_headers(headers), first_sent_at_us(headers)
+        ticket, position = ticket_of(message), message.position_us
         return [
             handoff
             for limit in own_limits
@@ -228,10 +219,10 @@ class PermitDispatcher:
         ]
 
     def _publish_released_task_batch(
-        self, batch: Sequence[tuple[ParkedMessage, EncodedMessage]]
+        self, batch: Sequence[tuple[ParkedMessage, TaskMessage]]
     ) -> list[ParkedMessage]:
         next_handoffs: list[ParkedMessage] = []
-        moving: list[tuple[ParkedMessage, EncodedMessage]] = []
+        moving: list[tuple[ParkedMessage, TaskMessage]] = []
         for handoff, message in batch:
             kind = self._kind_of_limit(handoff.limit)
             if kind == "until":
@@ -247,7 +238,7 @@ class PermitDispatcher:
         self._context.publish(routing.ready)
         next_handoffs += self.park_blocked_messages(routing.blocked, is_new=False)
         halted = {
-            permit_ticket_from_headers(blocked.message.headers)
+            ticket_of(blocked.message)
             for blocked in routing.blocked
             if blocked.limit.kind not in PERMIT_KINDS
         }
@@ -262,24 +253,19 @@ class PermitDispatcher:
         ]
         return next_handoffs + self._context.permits.confirm_released_tasks_published(confirmations)
 
-    def _limits_left_to_pass(self, message: EncodedMessage, source: str) -> list[PermitQueueSpec]:
+    def _limits_left_to_pass(self, message: TaskMessage, source: str) -> list[PermitQueueSpec]:
         """Return the limits that a message has yet to pass, in order."""
-        headers = message.headers
-        if (
-            wire.KEY not in headers
-            or wire.UNMET in headers
-            or has_future_eta(headers)
-            or has_expired(headers)
-        ):
+        task, key = message.name, message.key
+        # A task that is due later waits at the broker, and its limits apply when it is due.
+        if key is None or message.unmet is not None or message.due_at > time.time() or message.has_expired:
             return []
-        task, key = headers["task"], headers[wire.KEY]
         policy = self._context.policy_for_task(task)
         if wait_queue := self._dependencies.queue_of_next_dependency(
-            headers
+            message
         ) or self._batches.batch_queue_for_message(policy, message):
             return [wait_queue]
         # A claim already keeps duplicate calls apart. Only a call that a worker has deferred must queue.
-        limits = self._rules.uniqueness_limit_for(policy, task, headers) if wire.HELD in headers else []
+        limits = self._rules.uniqueness_limit_for(policy, message) if message.deferrals else []
         limits += self._rules.concurrency_limits_for(policy, task, key)
         names = [limit.name for limit in limits]
         if source in names:
@@ -291,7 +277,7 @@ class PermitDispatcher:
         message, limit = blocked
         group = self._names.parked_group_label(ParkedTaskGroup(limit.kind, limit.family, message.queue))
         return ParkTaskRequest(
-            _build_permit_request(message.headers, limit),
+            _build_permit_request(message, limit),
             group,
             encode_stored_message(message),
             limit.sweep_after,
@@ -304,14 +290,12 @@ class PermitDispatcher:
         handoffs: list[ParkedMessage] = []
         for message, limit in blocked:
             if limit.kind not in PERMIT_KINDS:
-                handoffs += self._cancel_stored_reservations(
-                    message.headers, limits_reserved_by_message(message.headers)
-                )
+                handoffs += self._cancel_stored_reservations(message, message.reserved)
         for limit, message in {limit: message for message, limit in blocked}.items():
             if limit.kind == "batch":
                 handoffs += self._batches.build_full_batches(limit)
             elif limit.kind in ("after", "event") and self._dependencies.is_dependency_finished(
-                limit.name, message.headers
+                limit.name, message
             ):
                 handoffs += self._context.permits.release_next_parked_tasks(limit.name, UNLIMITED)
         return handoffs
@@ -320,13 +304,9 @@ class PermitDispatcher:
         return self._names.parse_permit_queue_name(limit)[0]
 
 
-def _build_permit_request(headers: Headers, limit: PermitQueueSpec) -> ConcurrencyPermitRequest:
-    return ConcurrencyPermitRequest(
-        limit.name, limit.capacity, permit_ticket_from_headers(headers), first_sent_at_us(headers)
-    )
+def _build_permit_request(message: TaskMessage, limit: PermitQueueSpec) -> ConcurrencyPermitRequest:
+    return ConcurrencyPermitRequest(limit.name, limit.capacity, ticket_of(message), message.position_us)
 
 
-def _add_reservation_to_headers(message: EncodedMessage, limit: str) -> None:
-    message.headers[wire.RESERVED] = list(
-        dict.fromkeys([*limits_reserved_by_message(message.headers), limit])
-    )
+def _add_reservation_to_headers(message: TaskMessage, limit: str) -> None:
+    message.reserved = list(dict.fromkeys([*message.reserved, limit]))

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from datetime import timedelta
 
 from celery.exceptions import Ignore
 
-from celeriac import wire
 from celeriac.coordination.permits import ConcurrencyPermitRequest, Permit
 from celeriac.errors import CoordinationError, NotNow, Unmet
 from celeriac.events import emit
@@ -24,35 +23,25 @@ from celeriac.flow.exceptions import OUTAGE_WAIT, PermitUnavailable, Superseded
 from celeriac.flow.key_names import REASONS, PermitQueueSpec
 from celeriac.flow.leases import HeldPermitLeases
 from celeriac.flow.messages import (
-    Headers,
-    first_sent_at_us,
-    limits_reserved_by_message,
-    permit_ticket_from_headers,
+    ticket_of,
 )
 from celeriac.flow.rules import TaskLimitResolver
 from celeriac.flow.unique import UniqueTaskCoordinator, duplicate_rule_from_policy
+from celeriac.message import TaskMessage
 from celeriac.plan import Breaker, Policy
 
 
 @dataclass
 class _RunAttempt:
-    """One attempt to run a task. `headers` includes the task's name and id."""
+    """One attempt to run a task."""
 
     policy: Policy
-    headers: Headers
+    message: TaskMessage
     expires_in: timedelta | None
     permits: list[tuple[PermitQueueSpec, Permit]] = field(default_factory=list)
     #: The reservations of the message that have not been turned into permits.
     unused: list[str] = field(default_factory=list)
     is_waiting_for_shared_rate: bool = False
-
-    @property
-    def task_name(self) -> str:
-        return str(self.headers["task"])
-
-    @property
-    def limit_key(self) -> str:
-        return str(self.headers.get(wire.KEY) or "")
 
 
 class TaskRunLimitEnforcer:
@@ -81,7 +70,7 @@ class TaskRunLimitEnforcer:
 
     @contextmanager
     def run_within_limits(
-        self, policy: Policy, headers: Headers, expires_in: timedelta | None, held: Collection[str]
+        self, policy: Policy, message: TaskMessage, expires_in: timedelta | None, held: Collection[str]
     ) -> Iterator[None]:
         """Acquire a task's limits, run the block, and release them.
 
@@ -93,8 +82,8 @@ class TaskRunLimitEnforcer:
             Superseded: Before the block, if a newer call replaces this one.
             Unmet: Before the block, if a dependency has failed or an event has timed out.
         """
-        run = _RunAttempt(policy, headers, expires_in, unused=limits_reserved_by_message(headers))
-        is_unique = wire.EQUAL in headers
+        run = _RunAttempt(policy, message, expires_in, unused=message.reserved)
+        is_unique = message.identity is not None
         refusal: NotNow | None = None
         try:
             self._raise_if_waiting_or_paused(run)
@@ -104,14 +93,14 @@ class TaskRunLimitEnforcer:
                 and (policy.rate or policy.limit)
             ):
                 self._unique.raise_if_superseded(
-                    headers, starts=False
+                    message, starts=False
                 )  # An outdated message must not use up the rate.
             self._acquire_permits(run, held)
             # A run that the breaker refuses must not count against a rate.
             with nullcontext() if policy.breaker is None else self._guard_with(policy.breaker):
                 self._apply_rate_limits(run)
                 if is_unique:
-                    self._unique.raise_if_superseded(headers, starts=True)
+                    self._unique.raise_if_superseded(message, starts=True)
                 yield
         except NotNow as error:
             refusal = error
@@ -119,32 +108,28 @@ class TaskRunLimitEnforcer:
         except Ignore as error:
             if is_unique and not isinstance(error, Superseded):
                 self._release_permits(run, None)
-                self._unique.end_claim_on_success(headers)
+                self._unique.end_claim_on_success(message)
             raise
         finally:
             self._release_permits(run, refusal)
         if is_unique:
-            self._unique.end_claim_on_success(headers)
+            self._unique.end_claim_on_success(message)
 
     def _raise_if_waiting_or_paused(self, run: _RunAttempt) -> None:
-        headers = run.headers
-        if wire.UNMET in headers and not wire.replay_count_from_headers(headers):
-            raise Unmet("TASK-004", f"{headers[wire.UNMET]}. It did not run.", fix="replay it to run it now")
-        if limit := self._dependencies.queue_of_next_dependency(headers):
+        message = run.message
+        if message.unmet is not None and not message.generation:
+            raise Unmet("TASK-004", f"{message.unmet}. It did not run.", fix="replay it to run it now")
+        if limit := self._dependencies.queue_of_next_dependency(message):
             raise _must_queue_error(
                 limit,
-                f"{describe_dependency(*parse_dependency_header_item(headers[wire.AFTER][0]))} is waited for",
+                f"{describe_dependency(*parse_dependency_header_item(message.after[0]))} is waited for",
             )
-        if limit := self._rules.pause_blocking_task(run.policy, run.task_name, run.limit_key):
+        if limit := self._rules.pause_blocking_task(run.policy, run.message.name, run.message.key or ""):
             raise _must_queue_error(limit, f"{limit.family} is paused")
 
     def _acquire_permits(self, run: _RunAttempt, held: Collection[str]) -> None:
-        limits: Sequence[PermitQueueSpec] = [
-            *self._rules.uniqueness_limit_for(run.policy, run.task_name, run.headers),
-            *self._rules.concurrency_limits_for(run.policy, run.task_name, run.limit_key),
-        ]
-        ticket, position = permit_ticket_from_headers(run.headers), first_sent_at_us(run.headers)
-        for limit in limits:
+        ticket, position = ticket_of(run.message), run.message.position_us
+        for limit in self._rules.permit_limits_for(run.policy, run.message):
             if limit.name in held:
                 continue
             run.unused = [name for name in run.unused if name != limit.name]
@@ -154,10 +139,10 @@ class TaskRunLimitEnforcer:
                 )
             except CoordinationError as error:
                 run.unused = []
-                emit("flow", "limit.blind", task=run.task_name, error=error.message)
+                emit("flow", "limit.blind", task=run.message.name, error=error.message)
                 raise NotNow(
                     "FLOW-013",
-                    f"{run.task_name} is deferred because its limits cannot be checked: {error.message}",
+                    f"{run.message.name} is deferred because its limits cannot be checked: {error.message}",
                     wait=OUTAGE_WAIT,
                     at=error.at,
                     fix=error.fix,
@@ -168,15 +153,15 @@ class TaskRunLimitEnforcer:
                 is_duplicate = limit.kind == "equal"
                 raise _must_queue_error(
                     limit,
-                    f"an equal {run.task_name} is running"
+                    f"an equal {run.message.name} is running"
                     if is_duplicate
                     else f"{explanations[limit.kind]} is reached",
                 )
             run.permits.append((limit, permit))
 
     def _apply_rate_limits(self, run: _RunAttempt) -> None:
-        task_id = run.headers["id"]
-        if rate := self._rules.task_rate_limit(run.policy, run.task_name, run.limit_key):
+        task_id = run.message.id
+        if rate := self._rules.task_rate_limit(run.policy, run.message.name, run.message.key or ""):
             rate.admit_or_defer_task(task_id, run.expires_in)
         if rate := self._rules.shared_rate_limit(run.policy):
             run.is_waiting_for_shared_rate = True
@@ -192,16 +177,12 @@ class TaskRunLimitEnforcer:
             # A shared limit is only held back if its other tasks could not run either.
             stays_reserved = limit.kind != "limit" or run.is_waiting_for_shared_rate
             reserve_for = timedelta()
-            if (
-                refusal is not None
-                and stays_reserved
-                and permit.ticket == permit_ticket_from_headers(run.headers)
-            ):
+            if refusal is not None and stays_reserved and permit.ticket == ticket_of(run.message):
                 reserve_for = refusal.wait + reservation_ttl(limit.kind)
             handoffs += self._leases.release(permit, reserve_for)
         self._dispatcher.publish_released_tasks(handoffs)
         if unused:
-            self._dispatcher.cancel_reservations(run.headers, unused)
+            self._dispatcher.cancel_reservations(run.message, unused)
 
 
 def _must_queue_error(limit: PermitQueueSpec, explanation: str) -> PermitUnavailable:

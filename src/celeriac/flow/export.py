@@ -14,7 +14,6 @@ from uuid import uuid4
 from celery import Celery
 from msgspec.structs import replace
 
-from celeriac import wire
 from celeriac.coordination import ABSENT
 from celeriac.coordination.permits import (
     RESEND_AFTER,
@@ -41,7 +40,7 @@ from celeriac.flow.messages import decode_stored_message, encode_stored_message
 from celeriac.flow.overrides import READ_EVERY_S, LimitOverride, Pause, PauseAndOverrideStore
 from celeriac.flow.unique import iter_claims, waiting_duplicate_marker
 from celeriac.flow.worker_limits import is_any_worker_sweeping_store
-from celeriac.publish.batching import EncodedMessage
+from celeriac.message import TaskMessage
 
 #: A chunk must be moved before the old store's sweeper resends it.
 _CHUNK = 50
@@ -238,7 +237,7 @@ def _release_tasks_with_finished_waits(source: FlowContext, target: FlowControl)
             )
     for limit in target.context.permits.active_limit_names(names.permit_queue_name("event", ""), UNLIMITED):
         event = names.parse_permit_queue_name(limit)[1]
-        if dependencies.is_dependency_finished(source.names.permit_queue_name("event", event), {}):
+        if dependencies.has_event_happened(source.names.permit_queue_name("event", event)):
             target.emit_event(event)
 
 
@@ -257,9 +256,9 @@ def _move_parked_tasks(
     messages = [_decode_for_target_broker(target, entry.message) for entry in entries]
     dependencies = TaskDependencyTracker(source)
     for message in messages:
-        for kind, subject in map(parse_dependency_header_item, message.headers.get(wire.AFTER) or ()):
-            if kind == "event" and dependencies.is_dependency_finished(
-                source.names.permit_queue_name(kind, subject), {}
+        for kind, subject in map(parse_dependency_header_item, message.after):
+            if kind == "event" and dependencies.has_event_happened(
+                source.names.permit_queue_name(kind, subject)
             ):
                 target.dependencies.record_event(subject)
             elif kind == "after" and (
@@ -276,8 +275,8 @@ def _move_parked_tasks(
         else:
             # Any hand-offs that this starts are picked up by the next export, or by a worker of the old broker.
             source.permits.confirm_released_tasks_published([(entry, timedelta(seconds=1))])
-        if wire.AFTER in message.headers:
-            dependencies.cancel_timeout_timer(message.headers)
+        if message.after:
+            dependencies.cancel_timeout_timer(message)
     return Counter(message.queue for message in messages)
 
 
@@ -313,16 +312,15 @@ def _move_uniqueness_claim(
         for task_id in {claim.task_id, *later_messages}:
             source.permits.remove_parked_task(*waiting_duplicate_marker(source.names, name, task_id)[:2])
     return Counter(
-        message.queue
-        for message in {call.headers["id"]: call for call in (*publish, *later_messages.values())}.values()
+        message.queue for message in {call.id: call for call in (*publish, *later_messages.values())}.values()
     )
 
 
-def _decode_for_target_broker(target: FlowControl, payload: bytes) -> EncodedMessage:
+def _decode_for_target_broker(target: FlowControl, payload: bytes) -> TaskMessage:
     """Decode a message, without its old reservations and the old broker's definition of its queue."""
     message = decode_stored_message(payload)
-    message.headers.pop(wire.RESERVED, None)
+    message.reserved = []
     queues = target.context.app.amqp.queues
     if message.exchange or not (message.queue in queues or queues.create_missing):
         return message
-    return message._replace(declare=[queues[message.queue]])
+    return message.copy(declare=[queues[message.queue]])

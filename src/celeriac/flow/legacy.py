@@ -5,7 +5,7 @@ from __future__ import annotations
 from celeriac.coordination.permits import ParkedMessage
 from celeriac.flow.dependencies import dependency_wait_deadline
 from celeriac.flow.key_names import ParkedTaskGroup, StoreKeyNames
-from celeriac.flow.messages import decode_stored_message, first_sent_at_us
+from celeriac.flow.messages import decode_stored_message
 
 #: The plan's document that records when every held call was last given a marker.
 CLAIMS_MARKED = "claims-marked"
@@ -23,11 +23,7 @@ def group_and_position_of_legacy_message(names: StoreKeyNames, stored: ParkedMes
         "task": name + separator,
         "limit": subject,
         "paused": subject,
-        "batch": message.headers["task"],
+        "batch": message.name,
     }
-    position = (
-        int(dependency_wait_deadline(message.headers) * 1e6)
-        if kind == "until"
-        else first_sent_at_us(message.headers)
-    )
+    position = int(dependency_wait_deadline(message) * 1e6) if kind == "until" else message.position_us
     return names.parked_group_label(ParkedTaskGroup(kind, families.get(kind, ""), message.queue)), position

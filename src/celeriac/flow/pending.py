@@ -15,7 +15,6 @@ from uuid import uuid4
 from celery import Celery
 from msgspec.structs import replace
 
-from celeriac import wire
 from celeriac.coordination import tables_exist
 from celeriac.coordination.permits import (
     RESEND_AFTER,
@@ -39,11 +38,11 @@ from celeriac.flow.key_names import (
     digest_if_too_long,
 )
 from celeriac.flow.legacy import CLAIMS_MARKED, group_and_position_of_legacy_message
-from celeriac.flow.messages import decode_stored_message, first_sent_at_us, permit_ticket_of_task_id
+from celeriac.flow.messages import decode_stored_message, permit_ticket_of_task_id
 from celeriac.flow.unique import claim_name_of_marker, iter_claims, waiting_duplicate_marker
+from celeriac.message import TaskMessage, wire
 from celeriac.pending import BlockedReason, PendingCount, PendingState, PendingTask, Revoke, TaskFilter
 from celeriac.plan import Plan, matching_task_pattern
-from celeriac.publish.batching import EncodedMessage
 
 #: Tasks that `remove` takes out at once. It must finish with them before the sweeper resends them.
 _CHUNK = 50
@@ -55,7 +54,7 @@ class _BlockedTask(NamedTuple):
     """A blocked task. `is_leaving` means that it has been released, but its publishing is not yet confirmed."""
 
     stored: ParkedMessage
-    message: EncodedMessage
+    message: TaskMessage
     is_leaving: bool = False
 
 
@@ -104,8 +103,8 @@ class BlockedTaskStore:
                 due[group.queue, REASONS[group.kind]] += limit.has_work or limit.overdue_s is not None
         for task in (*self._released_tasks_not_yet_published(), *self._duplicate_calls_from_older_version()):
             row = task.message.queue, self._blocked_reason(task)
-            counts[row] += len(task.message.headers.get(wire.CALLS) or [task])
-            positions[row].append(first_sent_at_us(task.message.headers))
+            counts[row] += len(task.message.calls or [task])
+            positions[row].append(task.message.position_us)
             due[row] += task.is_leaving
         return [
             PendingCount(
@@ -147,9 +146,9 @@ class BlockedTaskStore:
             self._context.steering.refresh()
             pause = self._context.steering.active_pauses().get(subject)
             return replace(pending, due_at=pause.until if pause else None)
-        batch = self._context.policy_for_task(task.message.headers["task"]).batch
+        batch = self._context.policy_for_task(task.message.name).batch
         if kind == "batch" and batch is not None and (first := permits.first_parked_messages(limit, 1)):
-            opened_at = first_sent_at_us(decode_stored_message(first[0].message).headers) / 1e6
+            opened_at = decode_stored_message(first[0].message).position_us / 1e6
             return replace(pending, capacity=batch.size, due_at=opened_at + batch.wait.total_seconds())
         return pending
 
@@ -157,7 +156,7 @@ class BlockedTaskStore:
         """Yield the selected tasks."""
         return map(self._to_pending_task, self._select_tasks(selection, queue))
 
-    def messages(self) -> Iterator[EncodedMessage]:
+    def messages(self) -> Iterator[TaskMessage]:
         """Yield the messages of all blocked tasks."""
         return (task.message for task in self._select_tasks(TaskFilter(), None))
 
@@ -174,7 +173,7 @@ class BlockedTaskStore:
             while chunk := list(islice(tasks, _CHUNK)):
                 flow = flow or FlowControl(self._plan, self._context.store, app=self._load())
                 removed = self._revoke_and_delete_tasks(flow, chunk, revoke)
-                skipped.update(task.stored for task in chunk if task.message.headers["id"] not in removed)
+                skipped.update(task.stored for task in chunk if task.message.id not in removed)
                 if removed:
                     has_removed = True
                     yield removed
@@ -256,8 +255,8 @@ class BlockedTaskStore:
                 self._duplicate_calls_from_older_version(),
             )
         for task in tasks:
-            headers = task.message.headers
-            is_selected = selection.matches(headers["id"], headers["task"], first_sent_at_us(headers) / 1e6)
+            message = task.message
+            is_selected = selection.matches(message.id, message.name, message.position_us / 1e6)
             if is_selected and queue in (None, task.message.queue):
                 yield task
 
@@ -275,7 +274,7 @@ class BlockedTaskStore:
         if claim is not None and task_id in claim.held and task_id != claim.task_id:
             marker = waiting_duplicate_marker(self._names, name, task_id, claim.held[task_id].message)
             return _BlockedTask(marker, decode_stored_message(marker.message)), 0
-        return next(((task, 0) for task in leaving() if task.message.headers["id"] == task_id), None)
+        return next(((task, 0) for task in leaving() if task.message.id == task_id), None)
 
     def _decode_parked_messages(
         self, entries: Iterable[ParkedMessage], *, is_leaving: bool = False
@@ -291,7 +290,7 @@ class BlockedTaskStore:
             return True
         claim, task_id = (
             self._claims.load_claim(claim_name_of_marker(self._names, task.stored)),
-            task.message.headers["id"],
+            task.message.id,
         )
         return claim is not None and (
             bool(claim.to_send) if claim.task_id == task_id else task_id in claim.held
@@ -323,37 +322,37 @@ class BlockedTaskStore:
         return list(self._decode_parked_messages(markers))
 
     def _blocked_reason(self, task: _BlockedTask) -> BlockedReason:
-        headers = task.message.headers
-        fallback: BlockedReason = "batch" if wire.CALLS in headers or wire.ALONE in headers else "dependency"
+        message = task.message
+        fallback: BlockedReason = "batch" if message.calls is not None or message.alone else "dependency"
         return REASONS.get(self._names.parse_permit_queue_name(task.stored.limit)[0], fallback)
 
     def _to_pending_task(self, task: _BlockedTask) -> PendingTask:
-        headers = task.message.headers
+        message = task.message
         kind, subject = self._names.parse_permit_queue_name(task.stored.limit)
-        blocked_by, key, due_at = None, str(headers.get(wire.KEY) or ""), None
+        blocked_by, key, due_at = None, message.key or "", None
         if kind in ("limit", "paused"):
             blocked_by = subject
         elif kind == "task":
-            blocked_by = matching_task_pattern(self._plan, headers["task"]) or headers["task"]
-        elif kind in ("after", "event") and headers.get(wire.AFTER):
+            blocked_by = matching_task_pattern(self._plan, message.name) or message.name
+        elif kind in ("after", "event") and message.after:
             blocked_by, due_at = (
-                parse_dependency_header_item(headers[wire.AFTER][0])[1],
-                dependency_wait_deadline(headers) or None,
+                parse_dependency_header_item(message.after[0])[1],
+                dependency_wait_deadline(message) or None,
             )
             if kind == "event":
                 blocked_by, _, key = blocked_by.partition("=")
         return PendingTask(
-            id=headers["id"],
-            task=headers["task"],
+            id=message.id,
+            task=message.name,
             queue=task.message.queue,
             state="blocked",
             store=self.name,
-            sent_at=first_sent_at_us(headers) / 1e6,
+            sent_at=message.position_us / 1e6,
             due_at=due_at,
             reason=self._blocked_reason(task),
             blocked_by=blocked_by,
             key=key,
-            preview=wire.task_preview_from_headers(headers),
+            preview=wire.task_preview_from_headers(message.headers),
         )
 
     def _revoke_and_delete_tasks(
@@ -376,7 +375,7 @@ class BlockedTaskStore:
         try:
             revoked = set(revoke([task.message for task in (*taken, *leaving, *held)]))
         finally:
-            removed = [task for task in (*taken, *leaving, *held) if task.message.headers["id"] in revoked]
+            removed = [task for task in (*taken, *leaving, *held) if task.message.id in revoked]
             # Routing them again would also work, but could publish them out of turn.
             restored = [
                 BlockedMessage(task.message, self._blocking_limit_of(task))
@@ -392,16 +391,16 @@ class BlockedTaskStore:
             for task in removed:
                 if task in held:
                     self._claims.remove_waiting_duplicate(
-                        claim_name_of_marker(self._names, task.stored), task.message.headers["id"]
+                        claim_name_of_marker(self._names, task.stored), task.message.id
                     )
                     permits.remove_parked_task(task.stored.limit, task.stored.ticket)
-                elif wire.AFTER in task.message.headers:
-                    flow.dependencies.cancel_timeout_timer(task.message.headers)
+                elif task.message.after:
+                    flow.dependencies.cancel_timeout_timer(task.message)
             flow.dispatcher.publish_released_tasks(handoffs)
-        return [task.message.headers["id"] for task in removed]
+        return [task.message.id for task in removed]
 
     def _blocking_limit_of(self, task: _BlockedTask) -> PermitQueueSpec:
-        name, policy = task.stored.limit, self._context.policy_for_task(task.message.headers["task"])
+        name, policy = task.stored.limit, self._context.policy_for_task(task.message.name)
         group = self._names.parse_group_label(
             group_and_position_of_legacy_message(self._names, task.stored)[0]
         )

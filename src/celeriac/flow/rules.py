@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from celeriac import wire
 from celeriac.errors import FlowError
 from celeriac.flow.context import FlowContext
 from celeriac.flow.key_names import PermitQueueSpec
-from celeriac.flow.messages import Headers
 from celeriac.flow.rates import SharedRateLimiter
+from celeriac.message import TaskMessage
 from celeriac.plan import Policy, matching_task_pattern
 
 #: A process may park a task just after a pause has ended, because its view is up to a second old.
@@ -43,19 +42,25 @@ class TaskLimitResolver:
             )
         )
 
-    def uniqueness_limit_for(self, policy: Policy, task: str, headers: Headers) -> list[PermitQueueSpec]:
+    def uniqueness_limit_for(self, policy: Policy, message: TaskMessage) -> list[PermitQueueSpec]:
         """Return the limit that makes duplicate calls of a unique task run one at a time."""
-        if policy.unique is None or policy.unique.until == "start" or wire.EQUAL not in headers:
+        if policy.unique is None or policy.unique.until == "start" or message.identity is None:
             return []
-        return [PermitQueueSpec(self.uniqueness_claim_name(policy, task, headers), "equal", 1)]
+        return [PermitQueueSpec(self.uniqueness_claim_name(policy, message), "equal", 1)]
 
-    def uniqueness_claim_name(self, policy: Policy, task: str, headers: Headers) -> str:
+    def uniqueness_claim_name(self, policy: Policy, message: TaskMessage) -> str:
         """Return the name that duplicate calls share. A message keeps the name that it was sent with."""
-        name = headers.get(wire.CLAIM)
-        if isinstance(name, str) and name.startswith(self._names.prefix):
-            return name
-        scope = task if policy.key is None else self._matching_plan_task_pattern(task)
-        return self._names.permit_queue_name("equal", f"{scope}={headers.get(wire.EQUAL) or ''}")
+        if message.claim is not None and message.claim.startswith(self._names.prefix):
+            return message.claim
+        scope = message.name if policy.key is None else self._matching_plan_task_pattern(message.name)
+        return self._names.permit_queue_name("equal", f"{scope}={message.identity or ''}")
+
+    def permit_limits_for(self, policy: Policy, message: TaskMessage) -> list[PermitQueueSpec]:
+        """Return every limit in which a run of the task holds a permit, in the order of acquiring them."""
+        return [
+            *self.uniqueness_limit_for(policy, message),
+            *self.concurrency_limits_for(policy, message.name, message.key or ""),
+        ]
 
     def concurrency_limits_for(self, policy: Policy, task: str, key: str) -> list[PermitQueueSpec]:
         """Return a task's own concurrency limit and then its shared one, omitting any that it does not have."""

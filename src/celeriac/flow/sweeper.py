@@ -15,7 +15,6 @@ from functools import cache, partial
 from random import random
 from typing import NamedTuple
 
-from celeriac import wire
 from celeriac.coordination import ABSENT
 from celeriac.coordination.permits import (
     MAX_HANDOFFS,
@@ -31,11 +30,12 @@ from celeriac.flow.dispatcher import RESERVATION, PermitDispatcher
 from celeriac.flow.identity import policy_has_flow_control
 from celeriac.flow.key_names import PERMIT_KINDS
 from celeriac.flow.legacy import CLAIMS_MARKED, group_and_position_of_legacy_message
-from celeriac.flow.messages import Headers, decode_stored_message, first_sent_at_us
+from celeriac.flow.messages import decode_stored_message
 from celeriac.flow.overrides import PauseAndOverrideStore
 from celeriac.flow.rules import TaskLimitResolver
 from celeriac.flow.unique import UniqueTaskCoordinator
 from celeriac.flow.worker_limits import announce_worker_limits
+from celeriac.message import TaskMessage
 
 _LIMITS_PER_SWEEP = 500
 _HOUSEKEEPING_EVERY_S = 5.0
@@ -213,7 +213,7 @@ class BlockedTaskSweeper:
             )
         delay = min(max(_oldest_parked_task_age(due) / 4, timedelta(seconds=2)), _MAX_POLL_DELAY)
         if kind == "event":
-            is_over = self._dependencies.is_dependency_finished(due.limit, {})
+            is_over = self._dependencies.has_event_happened(due.limit)
             return (
                 _SweepResult(permits.release_next_parked_tasks(due.limit, UNLIMITED))
                 if is_over
@@ -248,9 +248,9 @@ class BlockedTaskSweeper:
         first = permits.first_parked_messages(due.limit, 2 if kind == "held" else 1)
         if not first:
             return _SweepResult([])
-        headers = decode_stored_message(first[0].message).headers
+        message = decode_stored_message(first[0].message)
         if kind == "until":
-            remaining_s = dependency_wait_deadline(headers) - time.time()
+            remaining_s = dependency_wait_deadline(message) - time.time()
             if remaining_s > 0:
                 return _SweepResult([], timedelta(seconds=remaining_s))
             return _SweepResult(permits.release_next_parked_tasks(due.limit, UNLIMITED))
@@ -260,7 +260,7 @@ class BlockedTaskSweeper:
             if kind == "held":
                 for marker in first:
                     self._unique.publish_or_unlist_waiting_duplicate(marker)
-            elif self._dependencies.is_dependency_finished(due.limit, headers):
+            elif self._dependencies.is_dependency_finished(due.limit, message):
                 return _SweepResult(permits.release_next_parked_tasks(due.limit, UNLIMITED))
         except Exception:
             # Both ask the result backend, whose timeouts must not hold up the other queues.
@@ -269,19 +269,19 @@ class BlockedTaskSweeper:
         return (
             self._result_with_postponed_sweep(delay)
             if kind == "held"
-            else self._fail_orphaned_dependents(due, headers, delay)
+            else self._fail_orphaned_dependents(due, message, delay)
         )
 
     def _fail_orphaned_dependents(
-        self, due: LimitDueForSweep, headers: Headers, delay: timedelta
+        self, due: LimitDueForSweep, message: TaskMessage, delay: timedelta
     ) -> _SweepResult:
         """Fail the dependents of a task that has no outcome and is no longer pending."""
-        task_id = self._dependencies.awaited_task_id(due.limit, headers)
-        was_sent = task_id in (headers.get(wire.AFTER_IGNORED) or ())
+        task_id = self._dependencies.awaited_task_id(due.limit, message)
+        was_sent = task_id in message.after_ignored
         if (
             task_id
             and _oldest_parked_task_age(due) > _SEARCH_AFTER
-            and self.is_gone(task_id, first_sent_at_us(headers) / 1e6, was_sent)
+            and self.is_gone(task_id, message.position_us / 1e6, was_sent)
         ):
             return _SweepResult(self._dependencies.release_orphaned_dependents(due.limit, task_id))
         return self._result_with_postponed_sweep(delay)

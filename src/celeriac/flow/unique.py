@@ -6,12 +6,10 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import Literal
 
 from celery import states
 from celery.exceptions import Reject
 
-from celeriac import wire
 from celeriac.coordination import ABSENT, ConditionalWrite, Coordination
 from celeriac.coordination.permits import (
     ConcurrencyPermitRequest,
@@ -37,21 +35,15 @@ from celeriac.flow.dispatcher import PermitDispatcher
 from celeriac.flow.exceptions import OUTAGE_WAIT, Superseded
 from celeriac.flow.key_names import ParkedTaskGroup, StoreKeyNames, digest_if_too_long
 from celeriac.flow.messages import (
-    Headers,
     decode_stored_message,
     encode_stored_message,
-    first_sent_at_us,
     permit_ticket_of_task_id,
-    time_header_to_epoch_seconds,
 )
 from celeriac.flow.rules import TaskLimitResolver
+from celeriac.message import TaskMessage
 from celeriac.plan import Policy
-from celeriac.publish.batching import EncodedMessage
 from celeriac.stores.loops import BackgroundLoop
 from celeriac.units import parse_duration
-
-#: The values of the `wire.MERGE` header. A call starts as "new", and stays so if the sender cannot use the store.
-MergeState = Literal["new", "claimed", "held"]
 
 #: A task that is this late while its queue is empty may be lost.
 _LOST_IF_EMPTY_S = 60.0
@@ -119,16 +111,29 @@ class UniqueTaskCoordinator:
 
     # -- sending
 
+    def name_claim(self, message: TaskMessage) -> None:
+        """Complete a call's identity with the application's headers, and name the claim that follows from it."""
+        task, identity = message.name, message.identity or ""
+        message.identity = identity + self._context.application_headers.dedup_key_suffix(
+            task, identity, message.headers
+        )
+        message.claim = self._claim_name_and_rule(message)[0]
+
     def request_claim(
-        self, headers: Headers, is_own: Callable[[UniquenessClaim], bool], timeout_s: float
+        self, message: TaskMessage, is_unsent: Callable[[str], bool], timeout_s: float
     ) -> DuplicateCallDecision:
-        """Decide what to do with a new call. The other arguments are those of `UniquenessClaimStore.request_claim`."""
-        name, rule = self._claim_name_and_rule(headers)
+        """Decide what to do with a new call.
+
+        Args:
+            is_unsent: Whether the caller itself is about to publish a task id.
+            timeout_s: How long to wait for another sender to publish.
+        """
+        name, rule = self._claim_name_and_rule(message)
         call = NewUniqueCall(
-            headers["id"],
-            wire.MERGE not in headers,
-            headers.get("parent_id"),
-            time_header_to_epoch_seconds(headers.get("eta")),
+            message.id,
+            message.merge is None,
+            message.headers.get("parent_id"),
+            message.due_at,
         )
         while True:
             decision = self.claims.request_claim(
@@ -137,28 +142,27 @@ class UniqueTaskCoordinator:
                 call,
                 has_ended=lambda claim: self._has_claiming_task_ended(name, claim),
                 may_be_lost=lambda claim: self._may_claiming_task_be_lost(name, claim),
-                is_own=is_own,
+                is_own=lambda claim: is_unsent(claim.task_id),
                 timeout_s=timeout_s,
             )
             if decision.action != "recover":
                 return decision
             self._end_claim_of_lost_task(name, rule, decision.task_id)
 
-    def store_duplicate_call_in_claim(self, message: EncodedMessage) -> bool:
+    def store_duplicate_call_in_claim(self, message: TaskMessage) -> bool:
         """Store a call in its claim. Return False if the claim has ended, and the call must be published instead."""
-        headers = message.headers
-        name, rule = self._claim_name_and_rule(headers)
+        name, rule = self._claim_name_and_rule(message)
 
         def encode_with_revision(revision: int) -> bytes:
-            return encode_stored_message(
-                message._replace(headers={**headers, wire.EDITION: revision, wire.MERGE: "claimed"})
-            )
+            stored = message.copy()
+            stored.revision, stored.merge = revision, "claimed"
+            return encode_stored_message(stored)
 
         revision, is_first = self.claims.store_newest_duplicate_message(
-            name, rule, headers["id"], encode_with_revision
+            name, rule, message.id, encode_with_revision
         )
         if revision is not None:
-            headers.update({wire.EDITION: revision, wire.MERGE: "claimed"})
+            message.revision, message.merge = revision, "claimed"
         elif is_first:
             with suppress(
                 CoordinationError
@@ -169,34 +173,33 @@ class UniqueTaskCoordinator:
     def park_duplicate_marker(self, name: str, held: bytes) -> None:
         """Park a marker for a call that is waiting behind a duplicate, so that commands can find it."""
         message, names = decode_stored_message(held), self._context.names
-        limit, ticket, _ = waiting_duplicate_marker(names, name, message.headers["id"])
-        request = ConcurrencyPermitRequest(limit, 0, ticket, first_sent_at_us(message.headers))
+        limit, ticket, _ = waiting_duplicate_marker(names, name, message.id)
+        request = ConcurrencyPermitRequest(limit, 0, ticket, message.position_us)
         entry = ParkTaskRequest(
             request, names.parked_group_label(ParkedTaskGroup("held", "", message.queue)), held
         )
         self._context.permits.park_tasks([entry], is_new=False)
 
-    def confirm_published(self, message: EncodedMessage) -> None:
+    def confirm_published(self, message: TaskMessage) -> None:
         """Record that a call, or a retry, has been published or parked."""
-        headers = message.headers
-        eta = time_header_to_epoch_seconds(headers.get("eta"))
+        eta = message.due_at
         published = PublishedMessageInfo(
-            headers["id"],
-            headers.get(wire.EDITION) or 0,
+            message.id,
+            message.revision or 0,
             message.queue,
             due=max(eta, time.time()),
-            expires_at=time_header_to_epoch_seconds(headers.get("expires")),
-            has_countdown=bool(eta) and wire.HELD not in headers,
+            expires_at=message.expires_at,
+            has_countdown=bool(eta) and not message.deferrals,
         )
-        self.claims.confirm_published(self._claim_name_and_rule(headers)[0], published)
+        self.claims.confirm_published(self._claim_name_and_rule(message)[0], published)
 
-    def remove_unsent_claim(self, headers: Headers) -> None:
+    def remove_unsent_claim(self, message: TaskMessage) -> None:
         """Remove the claim of a call that was not sent."""
-        self.claims.remove_unsent_claim(self._claim_name_and_rule(headers)[0], headers["id"])
+        self.claims.remove_unsent_claim(self._claim_name_and_rule(message)[0], message.id)
 
     # -- running
 
-    def raise_if_superseded(self, headers: Headers, *, starts: bool) -> None:
+    def raise_if_superseded(self, message: TaskMessage, *, starts: bool) -> None:
         """Let a delivered message continue, unless a newer call replaces it.
 
         Args:
@@ -206,73 +209,71 @@ class UniqueTaskCoordinator:
             Superseded: If the message must not run.
             NotNow: If the store or the broker is unavailable.
         """
-        name, rule = self._claim_name_and_rule(headers)
-        task_id, newer_id = headers["id"], None
+        name, rule = self._claim_name_and_rule(message)
+        task_id, newer_id = message.id, None
         try:
             decision = self.claims.decide_whether_message_runs(
-                name, rule, task_id, _message_revision(headers), starts=starts
+                name, rule, task_id, _message_revision(message), starts=starts
             )
             self._publish_waiting_duplicate(name, decision.to_send)
             # An operator who replays a dead letter wants it to run.
-            may_be_superseded = wire.MERGE in headers and not wire.replay_count_from_headers(headers)
+            may_be_superseded = message.merge is not None and not message.generation
             if decision.runs and starts and may_be_superseded and rule.on_conflict in ("replace", "again"):
                 newer_id = self.claims.record_newest_started_call(
-                    name, task_id, first_sent_at_us(headers), is_holder=decision.is_holder
+                    name, task_id, message.position_us, is_holder=decision.is_holder
                 )
         except Exception as error:  # The task itself has not failed.
             raise NotNow(
                 "FLOW-030",
-                f"{headers['task']} is deferred because its uniqueness cannot be checked: {error}",
+                f"{message.name} is deferred because its uniqueness cannot be checked: {error}",
                 wait=OUTAGE_WAIT,
             ) from error
         if newer_id is not None or not decision.runs:
             raise Superseded(newer_id or task_id)
 
-    def end_claim_on_success(self, headers: Headers) -> None:
+    def end_claim_on_success(self, message: TaskMessage) -> None:
         """End the claim of a task before its result becomes visible.
 
         Raises:
             Reject: If a held call may exist and cannot be published. The redelivered message publishes it.
         """
-        name, rule = self._claim_name_and_rule(headers)
+        name, rule = self._claim_name_and_rule(message)
         give_up_at = time.monotonic() + _END_TIMEOUT_S
-        while not self._try_to_end_claim(name, rule, headers["id"], "succeeded"):
+        while not self._try_to_end_claim(name, rule, message.id, "succeeded"):
             if time.monotonic() < give_up_at:
                 time.sleep(0.2)
             elif rule.on_conflict in ("replace", "again") and not rule.ends_at_start:
                 raise Reject("the call that runs after it could not be sent", requeue=True)
             else:
-                self._end_claim_in_background(name, rule, headers["id"], "succeeded")
+                self._end_claim_in_background(name, rule, message.id, "succeeded")
                 return
 
-    def release_claim(self, headers: Headers, ending: Ending) -> None:
+    def release_claim(self, message: TaskMessage, ending: Ending) -> None:
         """End the claim of a task that will not run again. After a failure, this is retried in the background."""
-        if _is_unique_task_message(headers):
-            name, rule = self._claim_name_and_rule(headers)
-            if not self._try_to_end_claim(name, rule, headers["id"], ending):
-                self._end_claim_in_background(name, rule, headers["id"], ending)
+        if _is_unique_task_message(message):
+            name, rule = self._claim_name_and_rule(message)
+            if not self._try_to_end_claim(name, rule, message.id, ending):
+                self._end_claim_in_background(name, rule, message.id, ending)
 
-    def has_newer_message(self, headers: Headers) -> bool:
+    def has_newer_message(self, message: TaskMessage) -> bool:
         """Return whether a newer message with the same task id exists. During an outage, assume that it does."""
-        revision = _message_revision(headers)
-        if not _is_unique_task_message(headers) or revision is None:
+        revision = _message_revision(message)
+        if not _is_unique_task_message(message) or revision is None:
             return False
         try:
-            return self.claims.has_newer_message(
-                self._claim_name_and_rule(headers)[0], headers["id"], revision
-            )
+            return self.claims.has_newer_message(self._claim_name_and_rule(message)[0], message.id, revision)
         except CoordinationError:
             return True
 
     # -- operating
 
-    def find_active_duplicate_task_id(self, headers: Headers) -> str | None:
-        """Return the id of a pending or running duplicate of the task with these headers, or None."""
-        if not _is_unique_task_message(headers):
+    def find_active_duplicate_task_id(self, message: TaskMessage) -> str | None:
+        """Return the id of a pending or running duplicate of a task, or None."""
+        if not _is_unique_task_message(message):
             return None
-        name = self._claim_name_and_rule(headers)[0]
+        name = self._claim_name_and_rule(message)[0]
         claim = self.claims.load_claim(name)
-        if claim is None or claim.ends_at or claim.task_id == headers["id"]:
+        if claim is None or claim.ends_at or claim.task_id == message.id:
             return None
         return (
             None
@@ -280,11 +281,11 @@ class UniqueTaskCoordinator:
             else claim.task_id
         )
 
-    def claim_for_replayed_task(self, headers: Headers, queue: str) -> None:
+    def claim_for_replayed_task(self, message: TaskMessage) -> None:
         """Claim the unique key for a task that is being replayed, unless another task holds it."""
-        if _is_unique_task_message(headers):
+        if _is_unique_task_message(message):
             self.claims.claim_for_replayed_task(
-                self._claim_name_and_rule(headers)[0], headers["id"], headers.get(wire.EDITION) or 0, queue
+                self._claim_name_and_rule(message)[0], message.id, message.revision or 0, message.queue
             )
 
     def record_revoked(self, task_ids: Sequence[str]) -> None:
@@ -298,17 +299,15 @@ class UniqueTaskCoordinator:
 
     def publish_or_unlist_waiting_duplicate(self, marker: ParkedMessage) -> None:
         """Publish a stored duplicate if the task ahead of it has ended or is lost, or remove its marker if stale."""
-        name, headers = (
-            claim_name_of_marker(self._context.names, marker),
-            decode_stored_message(marker.message).headers,
-        )
+        name = claim_name_of_marker(self._context.names, marker)
+        message = decode_stored_message(marker.message)
         claim = self.claims.load_claim(name)
         if claim is not None and claim.to_send:
             self._publish_waiting_duplicate(name, claim.to_send)
-        elif claim is None or headers["id"] not in claim.held or claim.task_id == headers["id"]:
+        elif claim is None or message.id not in claim.held or claim.task_id == message.id:
             self._context.permits.remove_parked_task(marker.limit, marker.ticket)
         elif self._has_claiming_task_ended(name, claim) or self._may_claiming_task_be_lost(name, claim):
-            self._end_claim_of_lost_task(name, self._claim_name_and_rule(headers)[1], claim.task_id)
+            self._end_claim_of_lost_task(name, self._claim_name_and_rule(message)[1], claim.task_id)
 
     def add_missing_duplicate_markers(self) -> None:
         """Add the markers that are missing, because release e689fc88 held the call or its sender died."""
@@ -346,16 +345,15 @@ class UniqueTaskCoordinator:
         if held:
             message = decode_stored_message(held)
             self._dispatcher.publish_or_park([message])
-            self.confirm_published(message._replace(headers={**message.headers, wire.CLAIM: name}))
+            message.claim = name
+            self.confirm_published(message)
             self._context.permits.remove_parked_task(
-                *waiting_duplicate_marker(self._context.names, name, message.headers["id"])[:2]
+                *waiting_duplicate_marker(self._context.names, name, message.id)[:2]
             )
 
-    def _claim_name_and_rule(self, headers: Headers) -> tuple[str, DuplicateCallRule]:
-        policy = self._context.policy_for_task(headers["task"])
-        return self._rules.uniqueness_claim_name(
-            policy, headers["task"], headers
-        ), duplicate_rule_from_policy(policy)
+    def _claim_name_and_rule(self, message: TaskMessage) -> tuple[str, DuplicateCallRule]:
+        policy = self._context.policy_for_task(message.name)
+        return self._rules.uniqueness_claim_name(policy, message), duplicate_rule_from_policy(policy)
 
     def _has_claiming_task_ended(self, name: str, claim: UniquenessClaim) -> bool:
         if 0 < claim.expires_at < time.time() and not self._is_claim_holder_running(name):
@@ -387,18 +385,13 @@ class UniqueTaskCoordinator:
         return late_s > _LOST_S or not claim.queue or self._context.queue_length(claim.queue) == 0
 
 
-def _is_unique_task_message(headers: Headers) -> bool:
-    return (
-        wire.EQUAL in headers and isinstance(headers.get("task"), str) and isinstance(headers.get("id"), str)
-    )
+def _is_unique_task_message(message: TaskMessage) -> bool:
+    return message.identity is not None and bool(message.name and message.id)
 
 
-def _message_revision(headers: Headers) -> int | None:
+def _message_revision(message: TaskMessage) -> int | None:
     """Return a message's revision, or None for an exclusive call. Release e689fc88 does not tell them apart."""
-    if wire.CLAIM in headers and wire.MERGE not in headers:
-        return None
-    revision = headers.get(wire.EDITION)
-    return revision if isinstance(revision, int) else 0
+    return None if message.claim is not None and message.merge is None else message.revision or 0
 
 
 def _revoked_marker_key(task_id: str) -> str:

@@ -1,75 +1,24 @@
-"""The public API for tasks that wait for other tasks or events: the `after=` option, `wait_for` and `tell`."""
+"""The public API for tasks that wait for events: `wait_for` and `tell`."""
 
 from __future__ import annotations
 
 import time
-from collections import UserList
-from collections.abc import Iterable, Mapping
 from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import Any
 
 from celery import Celery, current_app
 from celery.canvas import Signature
-from celery.result import AsyncResult, EagerResult, GroupResult
+from celery.result import AsyncResult
 
-from celeriac import wire
 from celeriac.errors import AppError, CoordinationError
 from celeriac.flow.control import get_flow_control
 from celeriac.flow.worker_limits import is_any_worker_sweeping_store
+from celeriac.message.dependencies import AwaitedEvent
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
 from celeriac.units import parse_duration
 
 #: The prefix marks it as built in, so that task listings omit it.
 TELL_TASK = "celery.tell"
-
-
-class AwaitedEvent(NamedTuple):
-    """An event that a task waits for. `until` is its timeout in epoch seconds, if it has one."""
-
-    name: str
-    key: str
-    until: float | None = None
-
-    def __str__(self) -> str:
-        return f"{self.name}={self.key}" if self.key else self.name
-
-
-def dependency_headers(after: Any) -> dict[str, Any]:
-    """Return the headers for an `after=` option: an event, or one or more task results or ids.
-
-    Raises:
-        AppError: If `after` is anything else.
-    """
-    if isinstance(after, AwaitedEvent):
-        until = {} if after.until is None else {wire.UNTIL: after.until}
-        return {wire.AFTER: [f"event/{after}"], **until}
-    predecessors = dict(_iter_awaited_task_ids(after))
-    headers = {wire.AFTER: [f"after/{task_id}" for task_id in predecessors]}
-    if ignored := [task_id for task_id, is_ignored in predecessors.items() if is_ignored]:
-        headers[wire.AFTER_IGNORED] = ignored
-    return headers
-
-
-def _iter_awaited_task_ids(after: Any) -> Iterable[tuple[str, bool]]:
-    """Yield each task id, and whether that task is known to have been sent with its result ignored."""
-    if isinstance(after, str) and after:
-        yield after, False
-    elif isinstance(after, GroupResult):
-        yield from _iter_awaited_task_ids(after.results)
-    elif isinstance(after, AsyncResult):
-        # A task that ran eagerly has already finished.
-        if not isinstance(after, EagerResult):
-            yield str(after.id), bool(after.ignored)
-    elif isinstance(after, Iterable) and not isinstance(after, str | bytes | dict):
-        for item in after:
-            yield from _iter_awaited_task_ids(item)
-    else:
-        raise AppError(
-            "APP-066",
-            f"a task cannot run after {after!r}",
-            at="after",
-            fix="pass AsyncResult objects or task ids as `after`",
-        )
 
 
 def wait_for(
@@ -145,20 +94,6 @@ def register_emit_event_task(app: Celery) -> None:
             "default_retry_delay": 5,
         }
         app.task(name=TELL_TASK, shared=False, lazy=False, ignore_result=True, **options)(emit_event_task)
-
-
-def remove_inherited_after_option(options: Mapping[str, Any], waits: Mapping[str, Any]) -> None:
-    """Remove `after` from the chord body or chain in a call's options. Celery copies a canvas's options there."""
-    pending = [options.get("chord"), options.get("chain")]
-    while pending:
-        item = pending.pop()
-        if isinstance(item, Signature):
-            if "after" in item.options and dependency_headers(item.options["after"]) == waits:
-                del item.options["after"]
-            pending += (item.options.get(name) for name in ("chord", "chain"))
-            pending += (item.kwargs.get(name) for name in ("tasks", "header", "body"))
-        elif isinstance(item, list | tuple | UserList):
-            pending += item
 
 
 def _build_validated_event(name: object, key: object, until: float | None = None) -> AwaitedEvent:

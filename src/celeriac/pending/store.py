@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
 from celeriac.errors import BrokerError
+from celeriac.message import TaskMessage
 from celeriac.pending.states import BlockedReason, PendingState
 from celeriac.wire import MessageFilter, Preview
 
@@ -87,23 +88,8 @@ class PendingCount(msgspec.Struct, frozen=True, kw_only=True):
     due: int = 0
 
 
-class StoredMessage(Protocol):
-    """A task message as it is stored: serialized, and possibly compressed, encrypted and signed."""
-
-    @property
-    def body(self) -> bytes | str: ...
-    @property
-    def headers(self) -> Mapping[str, Any]: ...
-    @property
-    def properties(self) -> Mapping[str, Any]: ...
-    @property
-    def content_type(self) -> str: ...
-    @property
-    def content_encoding(self) -> str: ...
-    @property
-    def queue(self) -> str: ...
-
-
+#: A message as a store holds it: serialized, and possibly compressed, encrypted and signed.
+StoredMessage = TaskMessage
 #: Records tasks as revoked and returns their ids. It skips messages that this process cannot decode.
 Revoke = Callable[[Sequence[StoredMessage]], Collection[str]]
 

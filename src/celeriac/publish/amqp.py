@@ -17,10 +17,11 @@ from kombu.common import Broadcast
 from kombu.connection import Connection
 from kombu.entity import Exchange, Queue
 
-from celeriac import wire
 from celeriac.backends.successors import add_downstream_tasks_header
 from celeriac.compat import sending as compat
 from celeriac.compat.sending import FastTaskSender, Router, follows_from_a_task
+from celeriac.message import TaskMessage
+from celeriac.message.dependencies import dependency_headers
 from celeriac.plan import Plan
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.publish.batching import OnPublished
@@ -39,7 +40,6 @@ from celeriac.publish.validation import (
 from celeriac.runtime import overflow_actions_by_queue, runtime_of, sending_settings
 from celeriac.security import message_guard_of
 from celeriac.stores.forks import ProcessLocal
-from celeriac.tasks.after import dependency_headers
 
 
 class Queues(CeleryQueues):
@@ -305,7 +305,7 @@ class TaskMessageSender:
 
         Celery's beat and `connection=` create such producers. A caller's own channel may be in a transaction.
         """
-        if wire.KEY not in headers and "celery_beat_task" not in headers:
+        if TaskMessage(headers=headers).key is None and "celery_beat_task" not in headers:
             return False
         if not (isinstance(producer, ValidatingProducer) and producer.owns_channel):
             return False
@@ -361,11 +361,12 @@ class TaskMessageSender:
             sender=name, body=body, headers=headers, exchange=route.exchange, routing_key=route.routing_key
         )
         # A merged call has no task of its own, so it must not create a run.
-        if event and wire.MERGED_INTO not in headers:
+        sent = TaskMessage(headers=headers)
+        if event and sent.merged_into is None:
             exchange = route.exchange.name if isinstance(route.exchange, Exchange) else route.exchange
             event.update(queue=route.queue, exchange=exchange, routing_key=route.routing_key)
-            if wire.SENT in headers:
-                event["sent_at"] = headers[wire.SENT]
+            if sent.sent is not None:
+                event["sent_at"] = sent.sent
             (dispatcher or self._amqp.event_dispatcher).publish("task-sent", event, producer, **retry_options)
 
 

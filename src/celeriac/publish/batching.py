@@ -1,74 +1,29 @@
-"""Encoded messages, and their publishing in batches."""
+"""Publishing of encoded messages in batches."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from kombu.exceptions import OperationalError
 
+from celeriac.message import TaskMessage
 from celeriac.publish.confirmed import publish_and_await_confirms, publish_to_exchange, publish_to_queue
 
 #: The limits of one batch. The server does nothing else while it stores a batch.
 MAX_BATCH_MESSAGES = 1000
 MAX_BATCH_BYTES = 4 * 1024 * 1024
+#: The approximate size of a message without its body.
+_ENVELOPE_BYTES = 1024
 OnPublished = Callable[[], None]
 
 
-class EncodedMessage(NamedTuple):
-    """An encoded message that is ready to publish.
-
-    Attributes:
-        body: Bytes, or text if the serializer produces text.
-        headers: The headers, in the form that kombu's channels expect.
-        properties: The properties, likewise. A channel may add its own entries, so retries must reuse the same
-            dict.
-        declare: The entities that must exist before it is published.
-        chord: The chord's body, if this is a header task.
-        done: Called after the message has been published.
-    """
-
-    body: Any
-    priority: int
-    content_type: str
-    content_encoding: str
-    headers: dict[str, Any]
-    properties: dict[str, Any]
-    exchange: str
-    routing_key: str
-    declare: Sequence[Any]
-    arguments: dict[str, Any]
-    chord: Any = None
-    done: OnPublished | None = None
-
-    @property
-    def task_id(self) -> str | None:
-        """The task id of a protocol 2 message, or None."""
-        task_id = self.headers.get("id")
-        return task_id if isinstance(task_id, str) else None
-
-    @property
-    def is_task(self) -> bool:
-        """Whether this is a task. Events, commands and replies are useless if they are delivered late."""
-        return "task" in self.headers and "id" in self.headers
-
-    @property
-    def queue(self) -> str:
-        """The destination queue, as far as the sender can determine it."""
-        return self.routing_key or self.exchange
-
-    @property
-    def size_bytes(self) -> int:
-        """The approximate size on the wire."""
-        return len(self.body) + 1024
-
-
-def split_into_batches(messages: Iterable[EncodedMessage]) -> list[list[EncodedMessage]]:
+def split_into_batches(messages: Iterable[TaskMessage]) -> list[list[TaskMessage]]:
     """Split messages into batches, keeping their order. An oversized message gets its own batch."""
-    batches: list[list[EncodedMessage]] = []
+    batches: list[list[TaskMessage]] = []
     free_bytes = 0
     for message in messages:
-        size = message.size_bytes
+        size = len(message.body) + _ENVELOPE_BYTES
         if not batches or len(batches[-1]) >= MAX_BATCH_MESSAGES or size > free_bytes:
             batches.append([])
             free_bytes = MAX_BATCH_BYTES
@@ -77,9 +32,7 @@ def split_into_batches(messages: Iterable[EncodedMessage]) -> list[list[EncodedM
     return batches
 
 
-def publish_batch(
-    channel: Any, messages: Sequence[EncodedMessage], declare: Callable[[Any, Any], None]
-) -> None:
+def publish_batch(channel: Any, messages: Sequence[TaskMessage], declare: Callable[[Any, Any], None]) -> None:
     """Publish one batch. This is atomic on Celeriac's own transports.
 
     `declare` declares an entity unless that has already been done. Errors from the channel propagate.
@@ -112,9 +65,7 @@ def publish_batch(
         channel.basic_publish(message, **arguments)
 
 
-def _publish_single_message(
-    channel: Any, message: EncodedMessage, declare: Callable[[Any, Any], None]
-) -> None:
+def _publish_single_message(channel: Any, message: TaskMessage, declare: Callable[[Any, Any], None]) -> None:
     for entity in message.declare:
         declare(channel, entity)
     built, arguments = _to_channel_message(channel, message), _basic_publish_arguments(channel, message)
@@ -132,10 +83,10 @@ def _has_publisher_confirms(channel: Any) -> bool:
 
 
 def _pair_messages_with_publish_arguments(
-    channel: Any, messages: Sequence[EncodedMessage]
+    channel: Any, messages: Sequence[TaskMessage]
 ) -> Iterator[tuple[Any, dict[str, Any]]]:
     """Yield each message in the channel's format with its route, reusing the previous route where possible."""
-    last: EncodedMessage | None = None
+    last: TaskMessage | None = None
     arguments: dict[str, Any] = {}
     for message in messages:
         if (
@@ -149,7 +100,7 @@ def _pair_messages_with_publish_arguments(
         yield _to_channel_message(channel, message), arguments
 
 
-def _basic_publish_arguments(channel: Any, message: EncodedMessage) -> dict[str, Any]:
+def _basic_publish_arguments(channel: Any, message: TaskMessage) -> dict[str, Any]:
     """Return the arguments of `basic_publish`. On RabbitMQ, direct sends are mandatory, to detect a missing queue."""
     arguments = {"exchange": message.exchange, "routing_key": message.routing_key, **message.arguments}
     if not message.exchange and hasattr(channel, "confirm_select"):
@@ -165,7 +116,7 @@ def _has_exchange_named_after_queue(entity: Any, name: str) -> bool:
     return exchange is not None and name == entity.name == exchange.name == entity.routing_key
 
 
-def _to_channel_message(channel: Any, message: EncodedMessage) -> Any:
+def _to_channel_message(channel: Any, message: TaskMessage) -> Any:
     return channel.prepare_message(
         message.body,
         message.priority,

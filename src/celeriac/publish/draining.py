@@ -9,16 +9,16 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
-from celeriac import wire
 from celeriac.errors import QueueFull
 from celeriac.events import emit
+from celeriac.message import TaskMessage
+from celeriac.message.codec import ATTEMPT, UnreadableRecord, decode_record
 from celeriac.plan.brokers import connection_capabilities
-from celeriac.publish.batching import EncodedMessage
 from celeriac.publish.confirmed import PartlyRejected
 from celeriac.publish.errors import NotSent
 from celeriac.publish.publisher import Publisher
 from celeriac.publish.shared import RaisingFallback, create_publishing_connection
-from celeriac.publish.spool import Spool, SpoolRecord, UnreadableRecord, decode_messages_from_record
+from celeriac.publish.spool import Spool, SpoolRecord
 from celeriac.runtime import sending_settings
 from celeriac.stores.loops import BackgroundLoop
 
@@ -42,11 +42,11 @@ class StoredMessageSender:
         self._publisher = publisher
         self.takes_once = takes_once
 
-    def __call__(self, batch: Sequence[EncodedMessage]) -> None:
+    def __call__(self, batch: Sequence[TaskMessage]) -> None:
         """Publish one batch. Raise `BrokerOutage`, `QueueFull`, or the error with which the broker rejects it."""
         if not self.takes_once:
             for message in batch:
-                message.headers.pop(wire.ONCE, None)
+                message.once = None
         self._publisher.send_stored_messages(batch)
 
 
@@ -94,10 +94,10 @@ def publish_and_delete_records(
     Raises:
         BrokerOutage: If the broker is unavailable.
     """
-    readable: list[tuple[SpoolRecord, list[EncodedMessage]]] = []
+    readable: list[tuple[SpoolRecord, list[TaskMessage]]] = []
     for record in records:
         try:
-            readable.append((record, decode_messages_from_record(record.payload)))
+            readable.append((record, decode_record(record.payload)))
         except UnreadableRecord as unreadable:
             store.quarantine(record.number, str(unreadable))
     # The broker recognizes an unconfirmed send by its original batch, so such a record must be sent alone.
@@ -115,7 +115,7 @@ class _CombinedBatchRejected(Exception):
     """The combined batch was rejected, so each record must be tried separately."""
 
 
-def _send_combined_batch(send: StoredMessageSender, messages: Sequence[EncodedMessage]) -> None:
+def _send_combined_batch(send: StoredMessageSender, messages: Sequence[TaskMessage]) -> None:
     try:
         send(messages)
     except BrokerOutage:
@@ -128,7 +128,7 @@ def _send_single_record(
     store: UnsentRecordStore,
     send: StoredMessageSender,
     record: SpoolRecord,
-    batch: list[EncodedMessage],
+    batch: list[TaskMessage],
     full: set[str],
 ) -> int:
     queues = {message.queue for message in batch}
@@ -148,8 +148,8 @@ def _send_single_record(
     return record.tasks
 
 
-def _may_have_been_published(batch: Sequence[EncodedMessage]) -> bool:
-    return any("celeriac-attempt" in message.properties for message in batch)
+def _may_have_been_published(batch: Sequence[TaskMessage]) -> bool:
+    return any(ATTEMPT in message.properties for message in batch)
 
 
 class _RaiseOutageFallback(RaisingFallback):

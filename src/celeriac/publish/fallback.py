@@ -9,11 +9,10 @@ from typing import TYPE_CHECKING, Protocol
 
 from celery.canvas import maybe_signature
 
-from celeriac import wire
 from celeriac.compat.sending import follows_from_a_task
 from celeriac.errors import CeleriacError
 from celeriac.events import emit
-from celeriac.publish.batching import EncodedMessage
+from celeriac.message import TaskMessage
 from celeriac.publish.errors import CommandNotSent, NotSent, PartlySent
 from celeriac.publish.spool import Spool
 from celeriac.runtime import overflow_actions_by_queue
@@ -27,12 +26,41 @@ _BYPASS_S = 2.0
 _MAX_NAMED_TASKS = 3
 
 
+class UnsentMessageHandler(Protocol):
+    """Handles the messages that the broker does not accept."""
+
+    def store_instead_of_publishing(self, messages: Sequence[TaskMessage]) -> bool:
+        """Store messages in the outbox, or in the spool after a recent failure. Return False to publish them."""
+        ...
+
+    def handle_unsent(
+        self,
+        error: Exception,
+        *,
+        sent: Sequence[TaskMessage],
+        left: Sequence[Sequence[TaskMessage]],
+        in_doubt: bool,
+    ) -> None:
+        """Store the unsent messages, or raise an exception.
+
+        `sent` has the messages that the broker accepted, and `left` the remaining batches. The first of those may
+        have been stored without a confirmation.
+        """
+        ...
+
+    def on_queue_full(
+        self, error: Exception, step: Sequence[TaskMessage], queue: str, *, sent: Sequence[TaskMessage]
+    ) -> list[TaskMessage]:
+        """Store the messages for a full queue and return the others, or raise an exception."""
+        ...
+
+
 class OutboxMessageStore(Protocol):
     """Stores messages instead of publishing them."""
 
     is_open: bool
 
-    def store_messages(self, app: Celery, messages: Sequence[EncodedMessage]) -> bool:
+    def store_messages(self, app: Celery, messages: Sequence[TaskMessage]) -> bool:
         """Store the messages, or return False if they must be published immediately."""
         ...
 
@@ -62,7 +90,7 @@ class SpoolOrRaiseFallback:
         self._broker_deduplicates = takes_once
         self._bypass_until = 0.0
 
-    def store_instead_of_publishing(self, messages: Sequence[EncodedMessage]) -> bool:
+    def store_instead_of_publishing(self, messages: Sequence[TaskMessage]) -> bool:
         """Store messages in the outbox, or in the spool after a recent failure. Return False to publish them."""
         outbox_block = CURRENT_OUTBOX_BLOCK.get()
         if outbox_block is not None and outbox_block.store_messages(self._app, messages):
@@ -79,8 +107,8 @@ class SpoolOrRaiseFallback:
         self,
         error: Exception,
         *,
-        sent: Sequence[EncodedMessage],
-        left: Sequence[Sequence[EncodedMessage]],
+        sent: Sequence[TaskMessage],
+        left: Sequence[Sequence[TaskMessage]],
         in_doubt: bool,
     ) -> None:
         """Spool the remaining batches, or raise an exception.
@@ -106,8 +134,8 @@ class SpoolOrRaiseFallback:
         raise self._to_not_sent_error(error, sent, left, in_doubt) from error
 
     def on_queue_full(
-        self, error: Exception, step: Sequence[EncodedMessage], queue: str, *, sent: Sequence[EncodedMessage]
-    ) -> list[EncodedMessage]:
+        self, error: Exception, step: Sequence[TaskMessage], queue: str, *, sent: Sequence[TaskMessage]
+    ) -> list[TaskMessage]:
         """Spool the messages for a full queue if it has `when_full = "spool"`, and return the others.
 
         An empty `queue` means that the whole batch was refused.
@@ -127,7 +155,7 @@ class SpoolOrRaiseFallback:
             raise self._to_not_sent_error(error, sent, [step], in_doubt=False) from error
         raise error
 
-    def _try_to_spool(self, left: Sequence[Sequence[EncodedMessage]], why: str) -> bool:
+    def _try_to_spool(self, left: Sequence[Sequence[TaskMessage]], why: str) -> bool:
         if self.spool is None or not all(is_new_task_message(message) for batch in left for message in batch):
             return False
         for batch in left:
@@ -135,14 +163,14 @@ class SpoolOrRaiseFallback:
             for record in [batch] if self._broker_deduplicates else [[message] for message in batch]:
                 self.spool.store_messages(record)
             for message in batch:
-                emit("tasks", "send.spooled", task_id=message.task_id, queue=message.queue, why=why)
+                emit("tasks", "send.spooled", task_id=message.id, queue=message.queue, why=why)
         return True
 
     def _to_not_sent_error(
         self,
         error: Exception,
-        sent: Sequence[EncodedMessage],
-        left: Sequence[Sequence[EncodedMessage]],
+        sent: Sequence[TaskMessage],
+        left: Sequence[Sequence[TaskMessage]],
         in_doubt: bool,
     ) -> NotSent:
         unsent = [message for batch in left for message in batch]
@@ -177,18 +205,18 @@ class SpoolOrRaiseFallback:
             "SEND-002",
             f"{len(sent)} tasks were sent, {len(unsent)} for {queues} were not "
             f"({_format_task_names_and_ids(unsent)}): {reason}.",
-            sent=[message.task_id or "" for message in sent],
-            unsent=[message.task_id or "" for batch in left[1:] for message in batch]
+            sent=[message.id for message in sent],
+            unsent=[message.id for batch in left[1:] for message in batch]
             if in_doubt
-            else [message.task_id or "" for message in unsent],
-            in_doubt=[message.task_id or "" for message in left[0]] if in_doubt else (),
+            else [message.id for message in unsent],
+            in_doubt=[message.id for message in left[0]] if in_doubt else (),
             at=at,
             fix="resend the tasks in this error's `unsent` attribute with the same ids",
         )
         self._fail_partly_sent_chords(unsent, failure)
         return failure
 
-    def _fail_partly_sent_chords(self, unsent: Sequence[EncodedMessage], failure: PartlySent) -> None:
+    def _fail_partly_sent_chords(self, unsent: Sequence[TaskMessage], failure: PartlySent) -> None:
         """Fail the chords whose header was only partly sent. Their bodies would otherwise stay pending forever."""
         chords = {message.headers.get("group"): message.chord for message in unsent if message.chord}
         for chord in chords.values():
@@ -200,18 +228,16 @@ class SpoolOrRaiseFallback:
                 self._app.backend.chord_error_from_stack(body, failure)
 
 
-def is_new_task_message(message: EncodedMessage) -> bool:
+def is_new_task_message(message: TaskMessage) -> bool:
     """Return whether a message is a new task, which may be stored in the spool or the outbox.
 
     Retries and callbacks are excluded. The task that sends them stays unacknowledged at the broker until they are
     published, which is safer.
     """
-    headers = message.headers
-    is_follow_up = headers.get("retries") or wire.DEATH in headers or follows_from_a_task()
-    return message.is_task and not is_follow_up
+    return message.is_task and not (message.retries or message.is_dead_letter or follows_from_a_task())
 
 
-def _format_task_names_and_ids(messages: Sequence[EncodedMessage]) -> str:
-    names = [f"{message.headers.get('task')}[{message.task_id}]" for message in messages[:_MAX_NAMED_TASKS]]
+def _format_task_names_and_ids(messages: Sequence[TaskMessage]) -> str:
+    names = [f"{message.name}[{message.id}]" for message in messages[:_MAX_NAMED_TASKS]]
     more = len(messages) - len(names)
     return ", ".join(names) + (f" and {more} more" if more else "")

@@ -1,31 +1,30 @@
-"""The publisher, which sends every task, schedule and dead letter.
+"""The publisher, which sends every task, schedule and dead letter: claim, encode, admit and publish.
 
 It encodes exactly as kombu's producer does, and waits for the broker's confirmation. A failed send is retried on a new
-connection until the deadline. After that, the publisher's `UnsentMessageHandler` spools the messages or raises an
-error.
-
-A send has one deadline, which includes its wait for a pooled connection and its requests to the coordination store.
+connection until the deadline. After that, its `UnsentMessageHandler` spools the messages or raises an error. A send has
+one deadline, which includes its wait for a pooled connection and its requests to the coordination store.
 """
 
 from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from threading import get_ident
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any
 
 from kombu.entity import Exchange, maybe_delivery_mode
 from kombu.exceptions import OperationalError
 
-from celeriac import wire
 from celeriac.errors import BrokerUnavailable, QueueFull, SendingError
+from celeriac.message import TaskMessage
 from celeriac.plan.brokers import connection_capabilities
-from celeriac.publish.batching import EncodedMessage, OnPublished, publish_batch, split_into_batches
+from celeriac.publish.admission import Admission, Delivery
+from celeriac.publish.batching import OnPublished, publish_batch, split_into_batches
 from celeriac.publish.confirmed import PartlyRejected
-from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
+from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, UnsentMessageHandler
 from celeriac.publish.validation import ValidatingProducer, is_task_message, max_message_size
 from celeriac.runtime import flow_of
 from celeriac.security import message_guard_of
@@ -34,8 +33,6 @@ from celeriac.stores.deadlines import deadline, time_left_s
 if TYPE_CHECKING:
     from celery import Celery
 
-#: A deadline covers three timeouts of the connection: the first attempt's reply, a reconnect, and the retry's reply.
-ATTEMPTS_PER_DEADLINE = 3
 #: The publisher that is collecting a batch in the current context.
 COLLECTING: ContextVar[Publisher | None] = ContextVar("celeriac-collecting", default=None)
 #: The default publish options. They are shared, because a large batch would otherwise hold a copy for each message.
@@ -45,111 +42,6 @@ _PAUSE_S = 0.05
 #: An attempt gets at least this share of the deadline, however long the earlier steps have taken.
 _MIN_ATTEMPT_SHARE = 0.1
 _NO_DEADLINE = nullcontext()
-
-
-class UnsentMessageHandler(Protocol):
-    """Handles the messages that the broker does not accept."""
-
-    def store_instead_of_publishing(self, messages: Sequence[EncodedMessage]) -> bool:
-        """Store messages in the outbox, or in the spool after a recent failure. Return False to publish them."""
-        ...
-
-    def handle_unsent(
-        self,
-        error: Exception,
-        *,
-        sent: Sequence[EncodedMessage],
-        left: Sequence[Sequence[EncodedMessage]],
-        in_doubt: bool,
-    ) -> None:
-        """Store the unsent messages, or raise an exception.
-
-        `sent` has the messages that the broker accepted, and `left` the remaining batches. The first of those may
-        have been stored without a confirmation.
-        """
-        ...
-
-    def on_queue_full(
-        self, error: Exception, step: Sequence[EncodedMessage], queue: str, *, sent: Sequence[EncodedMessage]
-    ) -> list[EncodedMessage]:
-        """Store the messages for a full queue and return the others, or raise an exception."""
-        ...
-
-
-class CallMerged(Exception):
-    """Tells `apply_async` that its call was merged into another task, whose result it must return.
-
-    Attributes:
-        is_dropped: Whether the call was discarded instead, and has no result.
-    """
-
-    def __init__(self, task_id: str, *, is_dropped: bool = False) -> None:
-        super().__init__(task_id)
-        self.task_id = task_id
-        self.is_dropped = is_dropped
-
-
-class BrokerSendAttempt:
-    """Publishes the messages of one send, which must end by the monotonic time `give_up_at`."""
-
-    def __init__(self, publisher: Publisher, retry: bool, policy: dict[str, Any], give_up_at: float) -> None:
-        self._publisher = publisher
-        self._retry = retry
-        self._policy = policy
-        self.give_up_at = give_up_at
-
-    def publish(self, messages: Sequence[EncodedMessage], *, in_doubt: bool = False) -> None:
-        """Publish messages. `in_doubt` means that another store may already have accepted them."""
-        give_up_at = min(self.give_up_at, time.monotonic() + self._publisher.deadline_s)
-        self._publisher.publish_batches_with_retries(
-            split_into_batches(messages), self._retry, self._policy, give_up_at, in_doubt
-        )
-
-    def handle_full_queue(
-        self, error: QueueFull, messages: Sequence[EncodedMessage]
-    ) -> Sequence[EncodedMessage]:
-        """Spool the messages for a full queue and return the others, or raise the error."""
-        return self._publisher.fallback.on_queue_full(error, messages, error.queue, sent=[])
-
-
-class FlowAdmissionProtocol(Protocol):
-    """The publisher's interface to flow control, for messages with a `wire.KEY` header or a bounded queue.
-
-    Attributes:
-        bounded_queues: The queues that have a `max_length`.
-    """
-
-    bounded_queues: frozenset[str]
-
-    def bounded_queue_has_blocked_tasks(self, messages: Sequence[EncodedMessage], give_up_at: float) -> bool:
-        """Return whether the messages' bounded queue has blocked tasks.
-
-        If it has, even plain messages must go through `publish_or_park_messages`.
-        """
-
-    def add_flow_headers_and_claim_uniqueness(
-        self,
-        headers: dict[str, Any],
-        properties: dict[str, Any],
-        unsent: Callable[[str], bool] | None,
-        give_up_at: float,
-    ) -> tuple[dict[str, Any] | None, CallMerged | None]:
-        """Add a call's flow-control headers and claim it if it is unique, before its message is encoded.
-
-        Args:
-            unsent: Whether the caller has collected a task id without sending it yet. None forbids claims.
-
-        Returns:
-            The headers to send, or None to send nothing. Also the task into which the call was merged, if any.
-        """
-
-    def publish_or_park_messages(
-        self, messages: Sequence[EncodedMessage], delivery: BrokerSendAttempt
-    ) -> None:
-        """Publish the messages that may run, and store the others. After an error, nothing unsent is left behind."""
-
-    def release_unsent_calls(self, messages: Sequence[Mapping[str, Any]], give_up_at: float) -> None:
-        """Undo `add_flow_headers_and_claim_uniqueness` for the headers of calls that will not be sent."""
 
 
 class Publisher(ValidatingProducer):
@@ -183,7 +75,7 @@ class Publisher(ValidatingProducer):
         self._blocking = blocking
         self._guard = message_guard_of(app)
         flow = flow_of(app)
-        self.admission: FlowAdmissionProtocol | None = None if flow is None else flow.admission
+        self.admission: Admission | None = None if flow is None else flow.admission
         #: The longest time that a call of the next send has spent on its claim.
         self._claimed_s = 0.0
         client = self.connection
@@ -194,17 +86,17 @@ class Publisher(ValidatingProducer):
             *client.recoverable_connection_errors,
             *client.recoverable_channel_errors,
         )
-        self._collected: list[EncodedMessage] | None = None
+        self._collected: list[TaskMessage] | None = None
         self._collected_ids: set[str] = set()
         self._merged_callbacks: list[OnPublished] = []
-        self._collected_events: list[EncodedMessage] | None = None
+        self._collected_events: list[TaskMessage] | None = None
         self._open_batch: Any = None
         self._nested_uses = 0
         self._collecting_thread_id = 0
         default_exchange: Any = self.exchange
         self._default_mode = default_exchange.delivery_mode
 
-    def publish(  # noqa: PLR0912, PLR0915
+    def publish(
         self,
         body: Any,
         routing_key: str | None = None,
@@ -233,107 +125,131 @@ class Publisher(ValidatingProducer):
         `chord` is the body of the chord whose header includes the task. `done` is called once the broker has
         accepted the message, or its whole batch.
         """
-        headers = {} if headers is None else headers
-        declare = [] if declare is None else declare
         exchange = exchange or self.exchange
         if isinstance(exchange, Exchange):
-            name, mode = exchange.name, delivery_mode or exchange.delivery_mode
+            exchange, mode = exchange.name, delivery_mode or exchange.delivery_mode
         else:
-            name, mode = exchange, delivery_mode or self._default_mode
+            mode = delivery_mode or self._default_mode
         properties["delivery_mode"] = mode if type(mode) is int and mode else maybe_delivery_mode(mode)
         if expiration is not None:
             properties["expiration"] = str(int(expiration * 1000))
-        compression = self.compression if compression is None else compression
         reply_to = properties.get("reply_to")
         if reply_to is not None and not isinstance(reply_to, str):
             properties["reply_to"] = reply_to.name
-        admission = self.admission if wire.KEY in headers else None
-        merged: CallMerged | None = None
-        if admission is not None:
-            # A transaction may be rolled back, which would leave a claim behind.
-            unsent = self._collected_ids.__contains__ if CURRENT_OUTBOX_BLOCK.get() is None else None
-            started_at = time.monotonic()
-            give_up_at = started_at + self.deadline_s - self.waited_s
-            identified, merged = admission.add_flow_headers_and_claim_uniqueness(
-                headers, properties, unsent, give_up_at
-            )
-            self._claimed_s = max(self._claimed_s, time.monotonic() - started_at)
-            if merged is not None:
-                headers[wire.MERGED_INTO] = merged.task_id
-                if identified is None:
-                    self._finish_call_merged_into_duplicate(merged, done)
-            headers = identified or headers
-        try:
-            if self._guard is not None and is_task_message(body, headers):
-                body, content_type, content_encoding, compression = self._guard.protect_outgoing(
-                    body,
-                    headers,
-                    properties,
-                    serializer=serializer or self.serializer,
-                    content_type=content_type,
-                    content_encoding=content_encoding,
-                    compression=compression,
-                )
-            body, content_type, content_encoding = self.encode(
-                body, serializer, content_type, content_encoding, compression, headers
-            )
-        except Exception:
-            if admission is not None:
-                admission.release_unsent_calls([headers], self._start_send())
-            raise
-        arguments: dict[str, Any] = _DEFAULT_PUBLISH_ARGUMENTS
+        arguments = _DEFAULT_PUBLISH_ARGUMENTS
         if mandatory or immediate:
             arguments = {"mandatory": mandatory, "immediate": immediate}
         if timeout is not None or confirm_timeout is not None:
             arguments = {**arguments, "timeout": timeout, "confirm_timeout": confirm_timeout}
-        prepared = EncodedMessage(
-            body,
-            priority,
-            content_type,
-            content_encoding,
-            headers,
-            properties,
-            name,
-            self.routing_key if routing_key is None else routing_key,
-            declare,
-            arguments,
-            chord,
-            done,
-        )
-        # A control command must not be delayed until the end of a batch, because its caller may be waiting for a
-        # reply.
-        collected = self._collected if prepared.is_task else self._collected_events
-        if collected is not None:
-            collected.append(prepared)
-            if admission is not None:
-                self._collected_ids.add(headers["id"])
+        message = TaskMessage(
+            body, content_type, content_encoding, {} if headers is None else headers, properties, priority,
+            exchange, self.routing_key if routing_key is None else routing_key, declare or (), arguments, chord, done,
+        )  # fmt: skip
+        compression = self.compression if compression is None else compression
+        if self.admission is not None and message.key is not None:
+            self._send_limited(self.admission, message, serializer, compression, retry, retry_policy or {})
+            return
+        self.encode_message(message, serializer, compression)
+        # A control command must not wait for the end of a batch, because its caller may be waiting for a reply.
+        if self._collected is not None and message.is_task:
+            self._collected.append(message)
+        elif self._collected_events is not None and not message.is_task:
+            self._collected_events.append(message)
         else:
-            self._admit_and_publish_batches([[prepared]], retry, retry_policy or {})
+            self.send([message], retry, retry_policy or {}, is_limited=False, is_one_batch=True)
             if done is not None:
                 done()
+
+    def _send_limited(
+        self,
+        admission: Admission,
+        message: TaskMessage,
+        serializer: str | None,
+        compression: str | None,
+        retry: bool,
+        policy: dict[str, Any],
+    ) -> None:
+        """Claim, encode and send a task under flow control. Raise `CallMerged` if another task stands for it."""
+        # A transaction may be rolled back, which would leave a claim behind.
+        is_unsent = self._collected_ids.__contains__ if CURRENT_OUTBOX_BLOCK.get() is None else None
+        started_at = time.monotonic()
+        merged = admission.claim(message, is_unsent, started_at + self.deadline_s - self.waited_s)
+        self._claimed_s = max(self._claimed_s, time.monotonic() - started_at)
+        messages = [message] if merged is None or message.merged_into is None else []
+        try:
+            if messages:
+                self.encode_message(message, serializer, compression)
+        except Exception:
+            admission.release(messages, self._start_send())
+            raise
+        if self._collected is None:
+            self.send(messages, retry, policy)
+            if message.done is not None:
+                message.done()
+        elif messages:
+            self._collected.append(message)
+            self._collected_ids.add(message.id)
+        elif message.done is not None:
+            self._merged_callbacks.append(message.done)
         if merged is not None:
             raise merged
 
-    def _finish_call_merged_into_duplicate(self, merged: CallMerged, done: OnPublished | None) -> NoReturn:
-        """End the send of a call that was merged into a duplicate. It must still send `after_task_publish`."""
-        if self._collected is None:
-            self._claimed_s = 0.0
-        if done is not None:
-            if self._collected is None:
-                done()
-            else:
-                self._merged_callbacks.append(done)
-        raise merged
+    def encode_message(self, message: TaskMessage, serializer: str | None, compression: str | None) -> None:
+        """Validate, serialize, encrypt, sign and compress a message. Only "x-" headers may change afterwards."""
+        body, content_type, content_encoding = message.body, message.content_type, message.content_encoding
+        if self._guard is not None and is_task_message(body, message.headers):
+            body, content_type, content_encoding, compression = self._guard.protect_outgoing(
+                body,
+                message.headers,
+                message.properties,
+                serializer=serializer or self.serializer,
+                content_type=content_type,
+                content_encoding=content_encoding,
+                compression=compression,
+            )
+        message.body, message.content_type, message.content_encoding = self.encode(
+            body, serializer, content_type, content_encoding, compression, message.headers
+        )
 
-    def encode_message(self, body: Any, **options: Any) -> EncodedMessage:
-        """Return the task message that `publish` would send for these arguments."""
-        before, admission = self._collected, self.admission
-        self._collected, self.admission = [], None
-        try:
-            self.publish(body, **options)
-            return self._collected[0]
-        finally:
-            self._collected, self.admission = before, admission
+    def send(
+        self,
+        messages: list[TaskMessage],
+        retry: bool,
+        policy: dict[str, Any],
+        *,
+        is_limited: bool = True,
+        is_one_batch: bool = False,
+    ) -> None:
+        """Admit encoded messages, and publish those that may run.
+
+        Args:
+            is_limited: False if none of the messages has a key.
+            is_one_batch: Whether to publish plain messages as one batch, whatever their size.
+        """
+        give_up_at = self._start_send() if self.waited_s or self._claimed_s else 0.0
+        admission = self.admission
+        # The tasks of a transaction are admitted after it has committed.
+        if (
+            admission is not None
+            and (is_limited or admission.bounded_queues)
+            and CURRENT_OUTBOX_BLOCK.get() is None
+        ):
+            give_up_at = give_up_at or self._start_send()
+            if any(message.key is not None for message in messages) or (
+                admission.bounded_queues and admission.has_blocked_tasks(messages, give_up_at)
+            ):
+                admission.admit(messages, self._delivery(len(messages), retry, policy, give_up_at))
+                return
+        batches = [messages] if is_one_batch and messages else split_into_batches(messages)
+        self.publish_batches_with_retries(batches, retry, policy, give_up_at)
+
+    def _delivery(self, count: int, retry: bool, policy: dict[str, Any], give_up_at: float) -> Delivery:
+        def publish(messages: Sequence[TaskMessage], in_doubt: bool) -> None:
+            ends_at = min(give_up_at, time.monotonic() + self.deadline_s)
+            self.publish_batches_with_retries(split_into_batches(messages), retry, policy, ends_at, in_doubt)
+
+        give_up_at += self.deadline_s * (count // 100)
+        return Delivery(publish, self.fallback, give_up_at)
 
     @contextmanager
     def collect_batch(self, policy: dict[str, Any] | None = None) -> Iterator[None]:
@@ -345,7 +261,7 @@ class Publisher(ValidatingProducer):
         if self._collected is not None:
             yield
             return
-        collected: list[EncodedMessage] = []
+        collected: list[TaskMessage] = []
         self._collected, self._collecting_thread_id = collected, get_ident()
         before = COLLECTING.get()
         COLLECTING.set(self)
@@ -353,15 +269,13 @@ class Publisher(ValidatingProducer):
             yield
         except Exception:
             if self.admission is not None and self._collected_ids:
-                self.admission.release_unsent_calls(
-                    [message.headers for message in collected], self._start_send()
-                )
+                self.admission.release(collected, self._start_send())
             raise
         finally:
             COLLECTING.set(before)
             self._collected, self._collected_ids = None, set()
             callbacks, self._merged_callbacks = self._merged_callbacks, []
-        self._admit_and_publish_batches(split_into_batches(collected), True, policy or {})
+        self.send(collected, True, policy or {})
         self._collected_events = []
         try:
             for done in (*(message.done for message in collected), *callbacks):
@@ -400,22 +314,16 @@ class Publisher(ValidatingProducer):
         finally:
             self.release()
 
-    def send(self, messages: Sequence[EncodedMessage]) -> None:
-        """Admit and publish messages that are already encoded."""
-        self._admit_and_publish_batches(split_into_batches(messages), True, {})
-
-    def send_stored_messages(self, batch: Sequence[EncodedMessage]) -> None:
-        """Send messages from the spool or the outbox as one batch, without retrying."""
-        if any(wire.RESERVED in message.headers for message in batch):
-            self.publish_batches_with_retries(
-                [list(batch)], False, {}
-            )  # Their sender has already admitted them.
+    def send_stored_messages(self, batch: Sequence[TaskMessage]) -> None:
+        """Send messages from the spool or the outbox, without retrying. Plain ones stay one batch."""
+        if any(message.reserved for message in batch):  # Their sender has already admitted them.
+            self.publish_batches_with_retries([list(batch)], False, {})
         else:
-            self._admit_and_publish_batches([list(batch)], False, {})
+            self.send(list(batch), False, {}, is_one_batch=True)
 
     def publish_batches_with_retries(  # noqa: PLR0912, PLR0915
         self,
-        waiting: list[list[EncodedMessage]],
+        waiting: list[list[TaskMessage]],
         retry: bool,
         policy: dict[str, Any],
         give_up_at: float = 0.0,
@@ -428,7 +336,7 @@ class Publisher(ValidatingProducer):
             in_doubt: Whether the first batch may already have been accepted.
         """
         fallback = self.fallback
-        sent: list[EncodedMessage] = []
+        sent: list[TaskMessage] = []
         tries = 0
         while waiting:
             batch = waiting[0]
@@ -492,33 +400,14 @@ class Publisher(ValidatingProducer):
                 waiting.pop(0)
                 give_up_at, in_doubt = 0.0, False
 
-    def _admit_and_publish_batches(
-        self, waiting: list[list[EncodedMessage]], retry: bool, policy: dict[str, Any]
-    ) -> None:
-        give_up_at = self._start_send() if self.waited_s or self._claimed_s else 0.0
-        # The tasks of a transaction are admitted after it has committed.
-        admission = self.admission if CURRENT_OUTBOX_BLOCK.get() is None else None
-        if admission is not None:
-            has_limits = any(wire.KEY in message.headers for batch in waiting for message in batch)
-            if has_limits or admission.bounded_queues:
-                give_up_at = give_up_at or self._start_send()
-                messages = [message for batch in waiting for message in batch]
-                if has_limits or admission.bounded_queue_has_blocked_tasks(messages, give_up_at):
-                    give_up_at += self.deadline_s * (len(messages) // 100)
-                    admission.publish_or_park_messages(
-                        messages, BrokerSendAttempt(self, retry, policy, give_up_at)
-                    )
-                    return
-        self.publish_batches_with_retries(waiting, retry, policy, give_up_at)
-
     def _start_send(self) -> float:
         """Return the monotonic deadline of the send that starts now, less the time that it has already waited."""
         spent_s, self.waited_s, self._claimed_s = self.waited_s + self._claimed_s, 0.0, 0.0
         return time.monotonic() + time_left_s(self.deadline_s - spent_s)
 
     def _handle_full_queue(
-        self, error: QueueFull, batch: list[EncodedMessage], queue: str, sent: list[EncodedMessage]
-    ) -> list[EncodedMessage]:
+        self, error: QueueFull, batch: list[TaskMessage], queue: str, sent: list[TaskMessage]
+    ) -> list[TaskMessage]:
         """Call `UnsentMessageHandler.on_queue_full`.
 
         Spooled messages will run, so a later error must report them as sent.
@@ -528,16 +417,16 @@ class Publisher(ValidatingProducer):
         return remaining
 
     def _should_wait_and_retry_rejected(
-        self, refused: PartlyRejected, messages: Sequence[EncodedMessage]
+        self, refused: PartlyRejected, messages: Sequence[TaskMessage]
     ) -> bool:
         if refused.lacks_queue:
             # Make the next attempt declare the queue again.
             self.connection.declared_entities.clear()
         return refused.lacks_queue or self._all_queues_block_when_full(messages)
 
-    def _all_queues_block_when_full(self, messages: Sequence[EncodedMessage]) -> bool:
+    def _all_queues_block_when_full(self, messages: Sequence[TaskMessage]) -> bool:
         # A retry continues accepted work, so it waits for room instead of being rejected.
-        return all(message.queue in self._blocking or message.headers.get("retries") for message in messages)
+        return all(message.queue in self._blocking or message.retries for message in messages)
 
     def _should_stop_retrying(
         self, tries: int, started_at: float, give_up_at: float, policy: dict[str, Any]

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-import inspect
 import os
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from kombu.entity import Queue
 from kombu.exceptions import ChannelError, OperationalError
-from kombu.messaging import Producer
 
-from celeriac import wire
 from celeriac.errors import BrokerUnavailable
+from celeriac.message import TaskMessage
+from celeriac.message.codec import republishable
 from celeriac.plan.brokers import BrokerCapabilities, connection_capabilities
-from celeriac.publish.batching import EncodedMessage, split_into_batches
-from celeriac.publish.publisher import ATTEMPTS_PER_DEADLINE, Publisher
+from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE
+from celeriac.publish.batching import split_into_batches
+from celeriac.publish.publisher import Publisher
 from celeriac.runtime import sending_settings
 from celeriac.stores.deadlines import time_left_s
 
@@ -29,14 +29,6 @@ if TYPE_CHECKING:
 _CLOSE_TIMEOUT_S = 0.5
 #: The AMQP reply code for a passive declaration of a missing queue.
 _NOT_FOUND = 404
-#: Properties that are not copied when a message is republished. The broker either assigns them, or would drop or
-#: reject the message because of them (a past expiration, another user's id), or they applied to one send,
-#: or they are parameters of `Producer.publish`.
-_DROPPED_PROPERTIES = wire.SINGLE_SEND_PROPERTIES.union(
-    {"application_headers", "body_encoding", "delivery_info", "delivery_tag", "user_id"},
-    inspect.signature(Producer.publish).parameters,
-)
-_PERSISTENT = 2
 
 
 def create_publishing_connection(
@@ -72,10 +64,10 @@ def create_publishing_connection(
 class RaisingFallback:
     """The fallback for a publisher without a spool, which raises the broker's error."""
 
-    def store_instead_of_publishing(self, messages: Sequence[EncodedMessage]) -> bool:
+    def store_instead_of_publishing(self, messages: Sequence[TaskMessage]) -> bool:
         return False
 
-    def handle_unsent(self, error: Exception, *, sent: Sequence[EncodedMessage], **_: Any) -> NoReturn:
+    def handle_unsent(self, error: Exception, *, sent: Sequence[TaskMessage], **_: Any) -> NoReturn:
         if sent:
             raise OperationalError(
                 f"the broker took {len(sent)} messages, and not the others: {error}"
@@ -83,22 +75,9 @@ class RaisingFallback:
         raise error
 
     def on_queue_full(
-        self, error: Exception, step: Sequence[EncodedMessage], queue: str, *, sent: Sequence[EncodedMessage]
+        self, error: Exception, step: Sequence[TaskMessage], queue: str, *, sent: Sequence[TaskMessage]
     ) -> NoReturn:
         self.handle_unsent(error, sent=sent)
-
-
-class RawMessage(NamedTuple):
-    """An encoded message to publish byte for byte. If `exchange` is set, `queue` is the routing key."""
-
-    body: bytes
-    queue: str
-    headers: Mapping[str, Any]
-    properties: Mapping[str, Any]
-    content_type: str | None
-    content_encoding: str | None
-    compression: str | None = None
-    exchange: str = ""
 
 
 class _PerProcessPublisherAndLock:
@@ -140,21 +119,23 @@ class SharedPublisher:
         After the deadline, the broker's last error is raised. The message may or may not have been stored in
         that case.
         """
-        message = RawMessage(
+        message = republishable(
             body, queue, headers, properties, content_type, content_encoding, compression, exchange
         )
-        self.publish_all([message], declare)
+        message.declare = [declare] if declare else []
+        self.publish_all([message])
 
-    def publish_all(self, messages: Sequence[RawMessage], declare: Queue | None = None) -> None:
-        """Publish messages straight to the broker, in batches. Errors are the same as for `publish`."""
+    def publish_all(self, messages: Sequence[TaskMessage]) -> None:
+        """Publish encoded messages straight to the broker, in batches. Errors are the same as for `publish`."""
         with self.locked_publisher() as publisher:
-            prepared = [_encode_raw_message(publisher, message, declare) for message in messages]
-            publisher.publish_batches_with_retries(split_into_batches(prepared), True, {})
+            _validate(publisher, messages)
+            publisher.publish_batches_with_retries(split_into_batches(messages), True, {})
 
-    def send_all(self, messages: Sequence[RawMessage]) -> None:
-        """Send tasks under their limits, which may park them. Errors are the same as for `publish`."""
+    def send_all(self, messages: Sequence[TaskMessage]) -> None:
+        """Send encoded tasks under their limits, which may park them. Errors are the same as for `publish`."""
         with self.locked_publisher() as publisher:
-            publisher.send([_encode_raw_message(publisher, message, None) for message in messages])
+            _validate(publisher, messages)
+            publisher.send(list(messages), True, {})
 
     def has_queue(self, queue: str) -> bool:
         """Return whether the broker would store a message for this queue.
@@ -230,32 +211,8 @@ class SharedPublisher:
         return create_publishing_connection(self._app, self._deadline_s)
 
 
-def _encode_raw_message(publisher: Publisher, message: RawMessage, declare: Queue | None) -> EncodedMessage:
-    headers = dict(message.headers)
-    body, content_type, content_encoding = publisher.encode(
-        message.body,
-        None,
-        message.content_type or "application/octet-stream",
-        message.content_encoding or "binary",
-        message.compression,
-        headers,
-    )
-    properties = {
-        name: value for name, value in message.properties.items() if name not in _DROPPED_PROPERTIES
-    }
-    return EncodedMessage(
-        body,
-        _clamp_priority(message.properties.get("priority")),
-        content_type,
-        content_encoding,
-        headers,
-        {**properties, "delivery_mode": _PERSISTENT},
-        message.exchange,
-        message.queue,
-        [declare] if declare else [],
-        {"mandatory": bool(message.exchange), "immediate": False},
-    )
-
-
-def _clamp_priority(value: object) -> int:
-    return min(max(value, 0), 255) if isinstance(value, int) else 0
+def _validate(publisher: Publisher, messages: Sequence[TaskMessage]) -> None:
+    """Raise `Unsendable` for a task that has an invalid id or is too large. A body of text becomes bytes."""
+    for message in messages:
+        content = message.content_type, message.content_encoding
+        message.body = publisher.encode(message.body, None, *content, None, message.headers)[0]

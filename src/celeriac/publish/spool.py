@@ -10,19 +10,16 @@ import json
 import os
 import sqlite3
 import time
-from base64 import b64decode, b64encode
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any, NamedTuple
-from uuid import uuid4
+from typing import NamedTuple
 
-from kombu.entity import Exchange, Queue
-from kombu.utils.json import dumps, loads
+from kombu.utils.json import dumps
 
-from celeriac import wire
 from celeriac.events import emit
-from celeriac.publish.batching import EncodedMessage
+from celeriac.message import TaskMessage
+from celeriac.message.codec import encode_record
 from celeriac.publish.errors import NotSent
 from celeriac.stores import sqlite
 from celeriac.stores.forks import no_fork
@@ -74,9 +71,9 @@ class Spool:
         self._max_size_bytes = max_size_bytes
         self.last_writer_pid: int | None = None
 
-    def store_messages(self, messages: Sequence[EncodedMessage]) -> None:
+    def store_messages(self, messages: Sequence[TaskMessage]) -> None:
         """Store messages as one record. Once this returns, they survive a power failure."""
-        payload = encode_messages_as_record(messages)
+        payload = encode_record(messages)
         with self._open_transaction() as db:
             size = len(payload)
             used_bytes = db.execute("SELECT coalesce(sum(bytes), 0) FROM records").fetchone()[0]
@@ -197,77 +194,3 @@ class Spool:
                 at=str(self.path),
                 fix="make the file writable and free some disk space, or set another path in [sending.spool]",
             ) from error
-
-
-#: The property that Celeriac's channels set on a message whose confirmation was lost.
-_ATTEMPT = "celeriac-attempt"
-
-
-class UnreadableRecord(ValueError):
-    """A record is damaged."""
-
-
-def encode_messages_as_record(messages: Sequence[EncodedMessage]) -> bytes:
-    """Serialize messages as a record, giving each an idempotency key."""
-    record = uuid4().hex
-    return dumps(
-        [
-            _encode_message(message, f"{wire.SEND_ONCE}{record}:{index}")
-            for index, message in enumerate(messages)
-        ]
-    ).encode()
-
-
-def _encode_message(message: EncodedMessage, idempotency_key: str) -> dict[str, Any]:
-    body = message.body
-    return {
-        "body": b64encode(body).decode() if isinstance(body, bytes) else body,
-        "binary": isinstance(body, bytes),
-        "priority": message.priority,
-        "content_type": message.content_type,
-        "content_encoding": message.content_encoding,
-        "headers": {wire.ONCE: idempotency_key, **message.headers},
-        "properties": {
-            name: value for name, value in message.properties.items() if name not in ("delivery_tag",)
-        },
-        "exchange": message.exchange,
-        "routing_key": message.routing_key,
-        "declare": [entity.as_dict(recurse=True) for entity in message.declare if isinstance(entity, Queue)],
-        "exchanges": [entity.as_dict() for entity in message.declare if isinstance(entity, Exchange)],
-        "arguments": {name: value for name, value in message.arguments.items() if value},
-    }
-
-
-def decode_messages_from_record(payload: bytes) -> list[EncodedMessage]:
-    """Deserialize a record. Raise `UnreadableRecord` for any invalid input."""
-    try:
-        return [_decode_message(entry) for entry in loads(payload)]
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
-        raise UnreadableRecord(f"the record cannot be read: {error!r}") from error
-
-
-def _decode_message(fields: dict[str, Any]) -> EncodedMessage:
-    properties = dict(fields["properties"])
-    if _ATTEMPT in properties:
-        properties[_ATTEMPT] = tuple(properties[_ATTEMPT])
-    return EncodedMessage(
-        b64decode(fields["body"]) if fields["binary"] else fields["body"],
-        fields["priority"],
-        fields["content_type"],
-        fields["content_encoding"],
-        dict(fields["headers"]),
-        properties,
-        fields["exchange"],
-        fields["routing_key"],
-        # Records of earlier versions name no exchanges.
-        [
-            *map(_decode_queue, fields["declare"]),
-            *(Exchange(**exchange) for exchange in fields.get("exchanges", ())),
-        ],
-        dict(fields["arguments"]),
-    )
-
-
-def _decode_queue(fields: dict[str, Any]) -> Queue:
-    queue_options = {name: value for name, value in fields.items() if name not in ("exchange", "bindings")}
-    return Queue(exchange=Exchange(**fields["exchange"]) if fields["exchange"] else None, **queue_options)

@@ -8,13 +8,13 @@ from kombu.exceptions import DecodeError, EncodeError
 from kombu.serialization import dumps, loads
 from kombu.utils import json
 
-from celeriac import wire
 from celeriac.compat.kombu import Producer
 from celeriac.errors import SendingError
+from celeriac.message import TaskMessage, wire
+from celeriac.message.validation import LIMIT_BYTES, MalformedTask, require_safe_header, validate_task
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.runtime import sending_settings
 from celeriac.security import MessageGuard
-from celeriac.worker.validation import LIMIT_BYTES, MalformedTask, require_safe_header, validate_task
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -112,8 +112,7 @@ class ValidatingProducer(Producer):
                 if type(value) is str:
                     size += len(value)
             if size > self.max_size_bytes:
-                is_republished = headers.get("retries") or wire.GENERATION in headers or wire.HELD in headers
-                bound = self.max_size_bytes + (_GROWTH_BYTES if is_republished else 0)
+                bound = self.max_size_bytes + (_GROWTH_BYTES if TaskMessage(headers=headers).is_repeat else 0)
                 _check_message_size(size, bound, headers, "and [sending].max_size allows")
         return prepared
 

@@ -18,7 +18,7 @@ from celery.states import PENDING, READY_STATES
 from kombu.utils.json import dumps
 from msgspec.structs import replace
 
-from celeriac import wire
+from celeriac.message import TaskMessage
 from celeriac.plan.brokers import STOCK_REDIS, connection_capabilities
 from celeriac.publish.publisher import Publisher
 from celeriac.publish.shared import SharedPublisher, create_publishing_connection
@@ -101,19 +101,12 @@ class SchedulePublisher(SharedPublisher):
 
     def _publish_scheduled_task(self, task: ScheduledTask, publisher: Publisher) -> None:
         declared = task.declared
-        send_options = {
-            "celery_beat_task": True,
-            wire.SCHEDULE: declared.name,
-            wire.SLOT: task.slot,
-            wire.ONCE: task.once,
-        }
         options = dict(declared.options)
+        message = TaskMessage(headers={**options.get("headers", {}), "celery_beat_task": True})
+        message.schedule, message.slot, message.once = declared.name, task.slot, task.once or message.once
         if declared.source == "django":
-            send_options["periodic_task_name"] = declared.name
-        options["headers"] = {
-            **options.get("headers", {}),
-            **{name: value for name, value in send_options.items() if value is not None},
-        }
+            message.headers["periodic_task_name"] = declared.name
+        options["headers"] = message.headers
         if declared.overlap != "allow":
             # The overlap check reads the task's result, so the result must be stored.
             options["ignore_result"] = False

@@ -12,7 +12,6 @@ from __future__ import annotations
 from celeriac.security.encryption import new_key, new_signing_pair
 from celeriac.security.guard import (
     MessageGuard,
-    ReceivedMessage,
     install_message_guard,
     message_before_decryption,
     message_guard_of,
@@ -20,7 +19,6 @@ from celeriac.security.guard import (
 
 __all__ = [
     "MessageGuard",
-    "ReceivedMessage",
     "install_message_guard",
     "message_before_decryption",
     "message_guard_of",

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 from kombu.compression import compress, decompress
 from kombu.serialization import dumps, loads, prepare_accept_content
 
-from celeriac import wire
 from celeriac.errors import MessageRefused, SecurityError
+from celeriac.message import TaskMessage, wire
 from celeriac.plan import Plan, Policy, Security, uses_message_security
 from celeriac.security.encryption import KeyRing, parse_key_ring, serialize_authenticated_headers
 from celeriac.security.signing import SigningIdentity, TrustedSenders, load_signing_identity
@@ -28,16 +28,6 @@ class EncodedBody(NamedTuple):
     content_type: str
     content_encoding: str
     compression: str | None
-
-
-class ReceivedMessage(NamedTuple):
-    """A message's body and metadata. A dead letter stores them as received, before decryption."""
-
-    body: Any
-    content_type: str | None
-    content_encoding: str | None
-    headers: dict[str, Any]
-    properties: dict[str, Any]
 
 
 def message_before_decryption(message: Any) -> Any:
@@ -143,15 +133,19 @@ class MessageGuard:
         Raises:
             MessageRefused: If the task must not run. The message is then unchanged.
         """
-        received = ReceivedMessage(
+        received = TaskMessage(
             message.body, message.content_type, message.content_encoding, message.headers, message.properties
         )
         decrypted = self.verify_and_decrypt(received)
         if decrypted is not received:
-            message.body, message.content_type, message.content_encoding, message.headers, _ = decrypted
+            message.body, message.headers = decrypted.body, decrypted.headers
+            message.content_type, message.content_encoding = (
+                decrypted.content_type,
+                decrypted.content_encoding,
+            )
             message.celeriac_received = received
 
-    def verify_and_decrypt(self, received: ReceivedMessage) -> ReceivedMessage:
+    def verify_and_decrypt(self, received: TaskMessage) -> TaskMessage:
         """Verify a message and return its decrypted form, for example to display, edit or replay it.
 
         Raises:
@@ -168,7 +162,7 @@ class MessageGuard:
         )
         return decrypted
 
-    def encrypt_and_sign(self, plain: ReceivedMessage) -> ReceivedMessage:
+    def encrypt_and_sign(self, plain: TaskMessage) -> TaskMessage:
         """Re-encrypt and re-sign a decrypted message, using this process's keys and the current headers.
 
         Raises:
@@ -182,7 +176,7 @@ class MessageGuard:
             _to_bytes(plain.body), plain.content_type or "", plain.content_encoding or "binary", None
         )
         done = self._encrypt_and_sign(tasks, encoded, headers, plain.properties)
-        return ReceivedMessage(done.body, done.content_type, done.content_encoding, headers, plain.properties)
+        return TaskMessage(done.body, done.content_type, done.content_encoding, headers, plain.properties)
 
     def _strip_security_headers_and_list_tasks(self, headers: dict[str, Any], body: Any) -> list[str]:
         for mark in (wire.SEALED, wire.SIGNED):
@@ -223,7 +217,7 @@ class MessageGuard:
             )
         return protected
 
-    def _verify_and_decrypt(self, received: ReceivedMessage) -> tuple[ReceivedMessage, str | None]:
+    def _verify_and_decrypt(self, received: TaskMessage) -> tuple[TaskMessage, str | None]:
         """Return the decrypted message and the name of its signer, which is None if no signature was required."""
         headers, body_bytes = received.headers, _to_bytes(received.body)
         sender = None
@@ -235,16 +229,14 @@ class MessageGuard:
             )
         sealed = headers.get(wire.SEALED)
         if sealed is None:
-            return received._replace(
-                headers=_without_security_headers(headers)
-            ) if sender else received, sender
+            return received.copy(headers=_without_security_headers(headers)) if sender else received, sender
         fields: Mapping[str, Any] = sealed if isinstance(sealed, dict) else {}
         plain = self._key_ring.decrypt(
             fields.get("key"), body_bytes, _serialize_received_authenticated_headers(received)
         )
         if fields.get("packed"):
             plain = decompress(plain, fields["packed"])
-        return ReceivedMessage(
+        return TaskMessage(
             plain,
             fields.get("type"),
             fields.get("encoding"),
@@ -253,7 +245,7 @@ class MessageGuard:
         ), sender
 
     def _check_sender_permission_and_encryption(
-        self, decrypted: ReceivedMessage, sender: str | None, *, was_sealed: bool
+        self, decrypted: TaskMessage, sender: str | None, *, was_sealed: bool
     ) -> None:
         tasks = list(
             task_names_in_message(decrypted.headers["task"], self._deserialize_body_or_none(decrypted))
@@ -283,7 +275,7 @@ class MessageGuard:
     def _accepts_unprotected_messages(self) -> bool:
         return self._security.unprotected == "accept"
 
-    def _deserialize_body_or_none(self, message: ReceivedMessage) -> Any:
+    def _deserialize_body_or_none(self, message: TaskMessage) -> Any:
         """Deserialize a body, to find the chained tasks and callbacks in it. Return None if it is invalid."""
         try:
             accept = prepare_accept_content(self._accept())
@@ -296,7 +288,7 @@ def _to_bytes(body: Any) -> bytes:
     return body.encode("utf-8", "surrogatepass") if isinstance(body, str) else bytes(body or b"")
 
 
-def _serialize_received_authenticated_headers(received: ReceivedMessage) -> bytes:
+def _serialize_received_authenticated_headers(received: TaskMessage) -> bytes:
     try:
         return serialize_authenticated_headers(received.headers, received.properties)
     except (TypeError, ValueError, RecursionError) as error:

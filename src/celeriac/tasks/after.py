@@ -1,5 +1,6 @@
 """The former import path of `celeriac.flow.waiting`."""
 
-from celeriac.flow.waiting import dependency_headers, tell, wait_for
+from celeriac.flow.waiting import tell, wait_for
+from celeriac.message.dependencies import dependency_headers
 
 __all__ = ["dependency_headers", "tell", "wait_for"]

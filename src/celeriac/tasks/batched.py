@@ -7,8 +7,8 @@ from datetime import timedelta
 from inspect import Parameter, signature
 from typing import Any
 
-from celeriac import wire
 from celeriac.errors import AppError, NotNow, WrongCall
+from celeriac.message import wire
 from celeriac.plan import Policy
 from celeriac.tasks.pickled import unpickle_arguments
 

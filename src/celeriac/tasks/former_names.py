@@ -20,7 +20,7 @@ class _FormerNameLookup(dict[str, Any]):
     current_names: dict[str, str]
 
     def __missing__(self, name: str) -> Any:
-        if (current := self.current_names.get(name)) in self:
+        if (current := self.current_names.get(name, "")) in self:
             return self[current]
         registry: Any = super()
         return registry.__missing__(name)
@@ -40,9 +40,10 @@ def _with_lookup(registry_class: type[Any]) -> type[Any]:
 def register_former_names(app: Any, task: str, names: Iterable[str]) -> None:
     """Make each of `names` refer to a task, unless another task has that name."""
     registry = task_registry(app)
+    registry_class: Any = type(registry)
     if not isinstance(registry, _FormerNameLookup):
         # The registry cannot be replaced, because tasks and the worker keep references to it.
-        registry.__class__ = _with_lookup(type(registry))
+        registry.__class__ = _with_lookup(registry_class)
         registry.current_names = {}
     registry.current_names.update((name, task) for name in names if name != task)
 

@@ -25,7 +25,6 @@ from uuid import uuid4
 from celery import states
 from celery.exceptions import Reject, TaskPredicate
 
-from celeriac import wire
 from celeriac.compat.billiard import has_received_termination_signal
 from celeriac.errors import AppError, CoordinationError, NotNow, Unmet
 from celeriac.events import emit
@@ -37,8 +36,9 @@ from celeriac.flow.identity import (
     policy_has_flow_control,
     short_sha256_digest,
 )
-from celeriac.flow.messages import time_header_to_epoch_seconds
 from celeriac.hooks import run_from_request
+from celeriac.message import TaskMessage, wire
+from celeriac.message.task import epoch_seconds
 from celeriac.plan import Policy
 from celeriac.runtime import Runtime
 from celeriac.tasks.backoff import retry_if_policy_allows
@@ -151,11 +151,11 @@ def _flow_control_context_for_run(
             fix="create the app with celeriac.create_app(), or call celeriac.adopt(app)",
         )
     headers = _add_missing_flow_headers(task, flow, args, kwargs)
-    expires_at = time_header_to_epoch_seconds(request.expires)
+    expires_at = epoch_seconds(request.expires)
     expires_in = timedelta(seconds=max(expires_at - time.time(), 0)) if expires_at else None
     if request.is_eager and (held := _limits_held_by_calling_tasks(task.app, flow)) is not None:
         return _wait_for_limits_in_eager_call(task, flow, policy, headers, held)
-    return flow.apply_limits_to_task_run(policy, task.name, request.id, expires_in, headers)
+    return flow.apply_limits_to_task_run(policy, _message(task.name, request.id, headers), expires_in)
 
 
 def _add_missing_flow_headers(task: Any, flow: FlowControl, args: Any, kwargs: Any) -> dict[str, Any]:
@@ -171,7 +171,9 @@ def _add_missing_flow_headers(task: Any, flow: FlowControl, args: Any, kwargs: A
         headers[wire.EQUAL] = dedup_key + flow.context.application_headers.dedup_key_suffix(
             task.name, dedup_key, headers
         )
-        headers[wire.CLAIM] = flow.rules.uniqueness_claim_name(policy, task.name, headers)
+        headers[wire.CLAIM] = flow.rules.uniqueness_claim_name(
+            policy, _message(task.name, request.id, headers)
+        )
     request.headers = headers
     return headers
 
@@ -187,11 +189,12 @@ def _limits_held_by_calling_tasks(app: Any, flow: FlowControl) -> list[str] | No
     if all(request.is_eager for _, request in running):
         return None
     return [
-        name
+        limit.name
         for task, request in running
         if request is not app.current_task.request
-        for name in flow.limit_names_held_by_task(
-            getattr(task, "policy", None) or _NO_POLICY, task.name, request.headers or {}
+        for limit in flow.rules.permit_limits_for(
+            getattr(task, "policy", None) or _NO_POLICY,
+            _message(task.name, request.id, request.headers or {}),
         )
     ]
 
@@ -207,7 +210,9 @@ def _wait_for_limits_in_eager_call(
                 # Place 0 skips the queue: the tasks that are parked there may be waiting for the caller's slot.
                 inline = {**headers, wire.PLACE: 0}
                 stack.enter_context(
-                    flow.apply_limits_to_task_run(policy, task.name, task.request.id, None, inline, held)
+                    flow.apply_limits_to_task_run(
+                        policy, _message(task.name, task.request.id, inline), None, held
+                    )
                 )
                 break
             except NotNow as refusal:
@@ -309,3 +314,7 @@ def _mark_superseded_task_revoked(task: Any, flow: FlowControl | None, newer_id:
 
 def _is_running_in_worker(request: Any) -> bool:
     return not (request.called_directly or request.is_eager)
+
+
+def _message(name: str, task_id: str, headers: Mapping[str, Any]) -> TaskMessage:
+    return TaskMessage(headers={**headers, "task": name, "id": task_id})

@@ -25,7 +25,6 @@ from typing import Any
 from celery import states
 from celery.result import EagerResult
 
-from celeriac import wire
 from celeriac.flow.identity import (
     canonical_limit_key,
     deduplication_key,
@@ -33,11 +32,12 @@ from celeriac.flow.identity import (
     key_from_task_arguments,
     policy_has_flow_control,
 )
-from celeriac.flow.messages import CALL_HEADERS
-from celeriac.flow.waiting import dependency_headers, remove_inherited_after_option
+from celeriac.message import wire
+from celeriac.message.dependencies import dependency_headers, remove_inherited_after_option
+from celeriac.message.wire import CALL_HEADERS
 from celeriac.plan import Policy
+from celeriac.publish.admission import CallMerged
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
-from celeriac.publish.publisher import CallMerged
 from celeriac.tasks.batched import require_single_call_argument
 from celeriac.tasks.pickled import pickle_arguments
 

@@ -22,9 +22,9 @@ from kombu.transport import TRANSPORT_ALIASES, memory, virtual
 from kombu.utils.imports import symbol_by_name
 
 from celeriac.flow import get_flow_control
+from celeriac.message.validation import validate_task_message
 from celeriac.security import message_guard_of
 from celeriac.worker.request import extend_custom_request_classes
-from celeriac.worker.validation import validate_task_message
 
 #: The value of CELERY_BROKER_URL during an inline test.
 INLINE_URL = "celeriac-inline://"

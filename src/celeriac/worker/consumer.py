@@ -24,6 +24,15 @@ from celeriac.compat.kombu import queue_of_delivery
 from celeriac.compat.strategy import build_fast_message_handler, task_handler_options_for_direct_acks
 from celeriac.errors import MessageRefused
 from celeriac.events import emit
+from celeriac.message.validation import (
+    MalformedTask,
+    PoisonTask,
+    request_fields_for_result_backend,
+    require_safe_header,
+    salvage_request_fields,
+    validate_task_message,
+)
+from celeriac.message.wire import REVOKED, crash_count_from_headers
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.redaction import sanitize
 from celeriac.runtime import DelayScheduler, release_tasks_waiting_on_ended_task, runtime_of
@@ -38,18 +47,9 @@ from celeriac.transports.driver import channel_extensions_or_default, transport_
 from celeriac.transports.rabbitmq.alarms import ALARMS
 from celeriac.transports.rabbitmq.delays import RabbitMQTaskDelayer
 from celeriac.transports.rabbitmq.transport import Transport as RabbitMQTransport
-from celeriac.wire import REVOKED, crash_count_from_headers
 from celeriac.worker.crashes import unfinished_delivery_count
 from celeriac.worker.renaming import add_strategies_for_former_names
 from celeriac.worker.request import extend_custom_request_classes, source_queue_name
-from celeriac.worker.validation import (
-    MalformedTask,
-    PoisonTask,
-    request_fields_for_result_backend,
-    require_safe_header,
-    salvage_request_fields,
-    validate_task_message,
-)
 
 _MALFORMED = (InvalidTaskError, ContentDisallowed, DecodeError)
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from celery import Celery
 
-from celeriac.wire import RewrittenMessage
+from celeriac.message.wire import RewrittenMessage
 from celeriac.worker.revoking import open_channel_if_messages_removable, task_queue_names
 
 

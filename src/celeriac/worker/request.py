@@ -22,13 +22,12 @@ from celery.worker import state
 from kombu.utils.encoding import safe_repr
 from kombu.utils.imports import symbol_by_name
 
-from celeriac import wire
 from celeriac.compat import worker as compat
 from celeriac.errors import ResultsUnavailable
 from celeriac.events import emit
 from celeriac.flow import get_flow_control
 from celeriac.flow.exceptions import Superseded, TaskDeferred
-from celeriac.flow.messages import has_expired
+from celeriac.message import TaskMessage
 from celeriac.plan import Policy
 from celeriac.publish.errors import NotSent
 from celeriac.redaction import redacted, sanitize
@@ -215,11 +214,11 @@ class Request(compat.Request):
 
     def maybe_expire(self) -> Any:
         """Revoke an expired task, unless a newer call has taken over its id. Flow control skips the old message."""
-        headers = self.message.headers
+        message = TaskMessage(headers=self.message.headers)
         if (
-            wire.EQUAL in headers
-            and has_expired(headers)
-            and get_flow_control(self.app).unique.has_newer_message(headers)
+            message.identity is not None
+            and message.has_expired
+            and get_flow_control(self.app).unique.has_newer_message(message)
         ):
             return False
         return super().maybe_expire()
@@ -228,7 +227,7 @@ class Request(compat.Request):
         flow = runtime_of(self.app).gate
         if flow is not None:
             flow.release_waiters_of_unsuccessful_task(
-                self.message.headers, ending, _ids_of_later_canvas_steps(self.context)
+                TaskMessage(headers=self.message.headers), ending, _ids_of_later_canvas_steps(self.context)
             )
 
     def _ack_and_clean_up(self) -> None:
@@ -237,7 +236,7 @@ class Request(compat.Request):
         if self._has_succeeded and self.task.acks_late:
             flow = runtime_of(self.app).gate
             if flow is not None:
-                flow.release_dependents_of_succeeded_task(self.message.headers)
+                flow.release_dependents_of_succeeded_task(TaskMessage(headers=self.message.headers))
         if self._crash_counter is not None:
             self._crash_counter.forget(self.id)
 

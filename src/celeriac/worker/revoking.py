@@ -17,17 +17,17 @@ from celery import Celery, signals
 from celery.app.control import Control as CeleryControl
 from celery.app.task import Context
 from celery.utils.functional import maybe_list
-from kombu.message import Message
 from kombu.serialization import prepare_accept_content
 
 from celeriac.events import emit
 from celeriac.flow.pending import BlockedTaskStore
+from celeriac.message.codec import to_kombu
+from celeriac.message.validation import request_fields_for_result_backend, validate_task_message
+from celeriac.message.wire import MessageFilter, crash_count_from_headers, replay_count_from_headers
 from celeriac.pending import StoredMessage
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.runtime import release_tasks_waiting_on_ended_task, runtime_of
 from celeriac.security import message_guard_of
-from celeriac.wire import MessageFilter, crash_count_from_headers, replay_count_from_headers
-from celeriac.worker.validation import request_fields_for_result_backend, validate_task_message
 
 #: How long a marked message is hidden from workers while its revocation is recorded.
 _HIDE_FOR_S = 30.0
@@ -93,24 +93,13 @@ def _revoke_blocked_tasks(app: Celery, ids: Sequence[str]) -> None:
     def record_tasks_as_revoked(messages: Sequence[StoredMessage]) -> list[str]:
         return [
             message.headers["id"]
-            for message in record_messages_as_revoked(app, list(map(_to_kombu_message, messages)))
+            for message in record_messages_as_revoked(app, list(map(to_kombu, messages)))
         ]
 
     flow.record_revoked(ids)
     with closing(BlockedTaskStore(flow.context.plan, lambda: app)) as blocked:
         for _ in blocked.remove(MessageFilter(ids=frozenset(ids)), None, record_tasks_as_revoked):
             pass
-
-
-def _to_kombu_message(stored: StoredMessage) -> Message:
-    return Message(
-        stored.body,
-        content_type=stored.content_type,
-        content_encoding=stored.content_encoding,
-        headers=dict(stored.headers),
-        properties=dict(stored.properties),
-        delivery_info={"routing_key": stored.queue},
-    )
 
 
 def _revoke_reserved_tasks(app: Celery, ids: Collection[str]) -> None:

@@ -47,16 +47,19 @@ from celeriac.flow import export, get_flow_control, sweeper
 from celeriac.flow.overrides import LimitOverride, PauseAndOverrideStore
 from celeriac.flow.pending import BlockedTaskStore
 from celeriac.flow.store_timeout import StoreTimeoutRunner
+from celeriac.message import TaskMessage
 from celeriac.observe.metrics.counting import TaskMetrics
 from celeriac.pending import TaskFilter
 from celeriac.plan import Queue, Security, Sending, SharedLimit, Spool
 from celeriac.publish import NotSent
+from celeriac.publish.admission import Delivery
 from celeriac.publish.errors import PartlySent
 from celeriac.publish.fallback import SpoolOrRaiseFallback
-from celeriac.publish.publisher import BrokerSendAttempt
+from celeriac.publish.publisher import Publisher
 from celeriac.security.encryption import new_key
 from celeriac.tasks.policy import apply_policies_to_all_tasks
 from celeriac.testing.inline import InlineWorker
+from celeriac.worker.delayed import rewrite_delayed_task
 from servers.messages import take_all
 from servers.redis_server import running_redis
 from servers.waiting import eventually
@@ -201,7 +204,7 @@ def test_a_refused_send_leaves_neither_claims_nor_blocked_tasks(
     shop = make(ONE_AT_A_TIME, Policy(unique=Unique()))
     calls = [*(shop.a.s(number) for number in range(3)), shop.b.s("unique")]
     with monkeypatch.context() as patched:
-        patched.setattr(BrokerSendAttempt, "publish", refuse)
+        patched.setattr(Delivery, "publish", refuse)
         with pytest.raises(NotSent):
             send_many(calls)
     with pytest.raises(EncodeError):
@@ -608,7 +611,11 @@ def test_replaced_arguments_stay_outdated_after_a_move(make_pair) -> None:
     old.a.delay("newest")
     move(old, new)
     assert new.work() == ["newest"]
-    reschedule(new.plan, new.app, first.id, due_at=time.time())
+    assert rewrite_delayed_task(
+        new.app,
+        first.id,
+        lambda message: wire.RewrittenMessage({**message.headers, "eta": None}, time.time()),
+    )
 
     def is_empty() -> bool:
         with closing(PendingTasks(new.plan, lambda: new.app)) as pending:
@@ -659,7 +666,7 @@ def test_a_move_waits_for_limited_tasks_and_keeps_old_workers_from_starting_more
     )
     old.flow.sweeper.announce_own_limits_and_read_others()
     with (
-        old.flow.apply_limits_to_task_run(ONE_AT_A_TIME, "a", "running"),
+        old.flow.apply_limits_to_task_run(ONE_AT_A_TIME, TaskMessage(headers={"task": "a", "id": "running"})),
         pytest.raises(CommandError, match="UP-081"),
         stopped(),
     ):
@@ -714,25 +721,27 @@ def test_a_send_that_fails_after_holding_a_call_reports_that_call_as_sent(
     shop = make(Policy(key="key", unique=Unique(on_conflict="again")))
     shop.a.delay("first", key="held")
     ending = shop.a.delay("second", key="ended")
-    hold, publish = shop.flow.unique.store_duplicate_call_in_claim, BrokerSendAttempt.publish
+    hold, publish = shop.flow.unique.store_duplicate_call_in_claim, Publisher.publish_batches_with_retries
 
     def end_claim_and_hold(message: Any) -> bool:
         if message.headers[wire.KEY] == "ended":
-            shop.flow.unique.release_claim({**message.headers, "id": ending.id}, "failed")
+            shop.flow.unique.release_claim(
+                TaskMessage(headers={**message.headers, "id": ending.id}), "failed"
+            )
         return hold(message)
 
-    def refuse(delivery: BrokerSendAttempt, messages: Any, **options: Any) -> None:
-        if messages:
+    def refuse(publisher: Publisher, batches: Any, *options: Any) -> None:
+        if batches:
             # What a later attempt reports does not settle the doubt about an earlier one.
             refusal = ConnectionError("Nothing was sent." if in_doubt else "the broker is down")
             SpoolOrRaiseFallback(shop.app, None, True).handle_unsent(
-                refusal, sent=[], left=[messages], in_doubt=in_doubt
+                refusal, sent=[], left=batches, in_doubt=in_doubt
             )
-        publish(delivery, messages, **options)
+        publish(publisher, batches, *options)
 
     with monkeypatch.context() as patched:
         patched.setattr(shop.flow.unique, "store_duplicate_call_in_claim", end_claim_and_hold)
-        patched.setattr(BrokerSendAttempt, "publish", refuse)
+        patched.setattr(Publisher, "publish_batches_with_retries", refuse)
         with pytest.raises(PartlySent) as raised:
             send_many([shop.a.s("held", key="held"), shop.a.s("rejected", key="ended")])
     error = raised.value

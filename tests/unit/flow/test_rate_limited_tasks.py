@@ -14,6 +14,7 @@ from celeriac.clock import Clock
 from celeriac.coordination.sql import SqlCoordination
 from celeriac.errors import FlowError, NotNow
 from celeriac.flow import FlowControl
+from celeriac.message import TaskMessage
 from celeriac.plan import Breaker, Plan, Policy
 
 HOURLY = Policy(rate="1/h")
@@ -46,7 +47,9 @@ def refusal(
     made: FlowControl, policy: Policy, task: str, task_id: str, patience: timedelta | None = None
 ) -> NotNow | None:
     try:
-        with made.apply_limits_to_task_run(policy, task, task_id, patience):
+        with made.apply_limits_to_task_run(
+            policy, TaskMessage(headers={"task": task, "id": task_id}), patience
+        ):
             return None
     except NotNow as refused:
         return refused

@@ -16,6 +16,7 @@ from celeriac.control.cancelling import cancel
 from celeriac.control.why import explain
 from celeriac.deadletters import DeadLetterRecorder, DeadLetterReplayer
 from celeriac.errors import LetterError
+from celeriac.message.codec import from_kombu
 from celeriac.publish import NotSent
 from celeriac.records import DeadLetterStore, LetterFilter
 from servers.messages import take_all
@@ -87,7 +88,7 @@ def test_dead_letter_is_not_replayed_while_a_duplicate_is_active(app: Any) -> No
     first = sync.delay(1)
     (message,) = take_all(app)
     runtime.sink.publish_dead_letter(message, reason="failed", queue="celery")
-    runtime.gate.unique.release_claim(message.headers, "failed")
+    runtime.gate.unique.release_claim(from_kombu(message), "failed")
     other = sync.delay(1)
     assert other.id != first.id
     with closing(DeadLetterStore(runtime.plan.state, runtime.plan.folder)) as records:
@@ -97,7 +98,7 @@ def test_dead_letter_is_not_replayed_while_a_duplicate_is_active(app: Any) -> No
         with pytest.raises(LetterError, match="LETTER-030") as refused:
             replayer.replay(letter.id)
         assert other.id in refused.value.message
-        runtime.gate.unique.release_claim(take_all(app)[0].headers, "failed")
+        runtime.gate.unique.release_claim(from_kombu(take_all(app)[0]), "failed")
         replayer.replay(letter.id)
         replayer.close()
     assert sync.delay(1).id == first.id

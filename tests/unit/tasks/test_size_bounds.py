@@ -15,11 +15,11 @@ from celery import Celery, chain, chord, group
 from kombu.exceptions import EncodeError
 
 from celeriac import Plan, create_app, send_many, wire
+from celeriac.message.validation import validate_task_message
 from celeriac.plan import Queue, Security, Sending
 from celeriac.publish.shared import SharedPublisher
 from celeriac.publish.validation import Unsendable
 from celeriac.security.encryption import new_key
-from celeriac.worker.validation import validate_task_message
 
 LARGE = "x" * 5000
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from kombu.exceptions import KombuError
 from kombu.message import Message
 
-from celeriac.worker.validation import MalformedTask, validate_task_message
+from celeriac.message.validation import MalformedTask, validate_task_message
 
 app = Celery("shop", broker="memory://", set_as_current=False)
 

@@ -8,7 +8,7 @@ import pytest
 from kombu import compression
 from kombu.message import Message
 
-from celeriac.worker.validation import install_size_limited_decompressors
+from celeriac.message.validation import install_size_limited_decompressors
 
 
 @pytest.fixture(autouse=True)

@@ -182,7 +182,7 @@ class BrokerPendingStore:
         with self._open_channel(BrokerSettings.from_plan(self._plan)) as channel:
             for messages in channel.hide_and_revoke_matching(names, TaskFilter(), None):
                 for message in messages:
-                    yield FetchedKombuMessage(message, message.delivery_info["routing_key"])
+                    yield FetchedKombuMessage.of(message, message.delivery_info["routing_key"])
 
     def remove(self, selection: TaskFilter, queue: str | None, revoke: Revoke) -> Iterator[Sequence[str]]:
         if not self._capabilities.withdraws:
@@ -198,7 +198,7 @@ class BrokerPendingStore:
                 if messages:
                     revoked = revoke(
                         [
-                            FetchedKombuMessage(message, message.delivery_info["routing_key"])
+                            FetchedKombuMessage.of(message, message.delivery_info["routing_key"])
                             for message in messages
                         ]
                     )
@@ -334,7 +334,7 @@ def _fetch_and_revoke_queued_tasks(queue: Any, limit: int, revoke: Revoke) -> It
         replies = [queue.get() for _ in range(min(_FETCH_SIZE, limit - start))]
         messages = [message for message in replies if message is not None]
         tasks = [message for message in messages if _is_task_message(message)]
-        revoked = revoke([FetchedKombuMessage(message, queue.name) for message in tasks])
+        revoked = revoke([FetchedKombuMessage.of(message, queue.name) for message in tasks])
         for message in messages:
             if _is_task_message(message) and message.headers["id"] in revoked:
                 message.ack()

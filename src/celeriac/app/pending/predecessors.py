@@ -22,7 +22,7 @@ from celeriac.flow import get_flow_control
 from celeriac.flow.batches import find_batch_id_of_call
 from celeriac.flow.dependencies import OUTCOME_TTL
 from celeriac.flow.messages import decode_stored_message
-from celeriac.publish.batching import EncodedMessage
+from celeriac.message import TaskMessage
 from celeriac.runtime import runtime_of
 
 if TYPE_CHECKING:
@@ -113,7 +113,7 @@ class LostDependencyDetector:
             )
         return _PendingTaskSearchResult(at)
 
-    def _iter_messages_blocked_by_flow_control(self) -> Iterator[EncodedMessage]:
+    def _iter_messages_blocked_by_flow_control(self) -> Iterator[TaskMessage]:
         permits, prefix = self._context.permits, self._context.names.prefix
         for stored in chain(permits.iter_parked_messages(prefix), permits.released_unconfirmed_tasks(prefix)):
             with suppress(ValueError):

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from kombu.message import Message
-
 from celeriac.errors import CeleriacError, ResultsUnavailable
+from celeriac.message import TaskMessage
+from celeriac.message.codec import to_kombu
 from celeriac.pending import Revoke, StoredMessage
 from celeriac.transports.generic import summarize_error
 from celeriac.worker.revoking import record_messages_as_revoked
@@ -17,32 +16,22 @@ if TYPE_CHECKING:
     from celery import Celery
 
 
-@dataclass(frozen=True)
-class FetchedKombuMessage:
-    """A `StoredMessage` for a message that kombu has received, and has therefore already decompressed."""
+class FetchedKombuMessage(TaskMessage):
+    """A message that kombu has received, and has therefore already decompressed."""
 
-    message: Any
-    queue: str
+    message: Any = None
 
-    @property
-    def body(self) -> bytes | str:
-        return self.message.body
-
-    @property
-    def headers(self) -> dict[str, Any]:
-        return self.message.headers
-
-    @property
-    def properties(self) -> dict[str, Any]:
-        return self.message.properties
-
-    @property
-    def content_type(self) -> str:
-        return self.message.content_type
-
-    @property
-    def content_encoding(self) -> str:
-        return self.message.content_encoding
+    @classmethod
+    def of(cls, message: Any, queue: str) -> FetchedKombuMessage:
+        """Wrap a kombu message that came from `queue`."""
+        content = (
+            message.body,
+            message.content_type,
+            message.content_encoding,
+            message.headers,
+            message.properties,
+        )
+        return cls(*content, routing_key=queue, message=message)
 
 
 def make_revoke_callback(app: Celery) -> Revoke:
@@ -67,13 +56,4 @@ def make_revoke_callback(app: Celery) -> Revoke:
 
 def to_kombu_message(stored: StoredMessage) -> Any:
     """Return a stored message as a worker would receive it, with its body decompressed."""
-    if isinstance(stored, FetchedKombuMessage):
-        return stored.message
-    return Message(
-        body=stored.body,
-        content_type=stored.content_type,
-        content_encoding=stored.content_encoding,
-        headers=dict(stored.headers),
-        properties=dict(stored.properties),
-        delivery_info={"exchange": "", "routing_key": stored.queue},
-    )
+    return stored.message if isinstance(stored, FetchedKombuMessage) else to_kombu(stored)

@@ -14,6 +14,7 @@ import msgspec
 
 from celeriac import wire
 from celeriac.errors import SendingError
+from celeriac.message.codec import UnreadableRecord, decode_record
 from celeriac.pending import PendingCount, PendingState, PendingTask, Revoke, StoredMessage, TaskFilter
 from celeriac.plan import Plan
 from celeriac.publish.amqp import open_spool
@@ -23,7 +24,7 @@ from celeriac.publish.draining import (
     make_stored_message_sender,
     publish_and_delete_records,
 )
-from celeriac.publish.spool import SpoolRecord, UnreadableRecord, decode_messages_from_record
+from celeriac.publish.spool import SpoolRecord
 from celeriac.runtime import runtime_of
 from celeriac.transports.generic import broker_unreachable_error
 
@@ -54,7 +55,7 @@ class _TaskSummaryHeaders(msgspec.Struct):
 class _StoredMessageSummary(msgspec.Struct):
     """The fields of a stored message that identify it.
 
-    Decoding only these is much faster than `decode_messages_from_record`.
+    Decoding only these is much faster than `decode_record`.
     """
 
     headers: _TaskSummaryHeaders
@@ -80,9 +81,9 @@ def _summarize_messages_in_record(record: SpoolRecord) -> list[_StoredMessageSum
     try:
         return [
             _StoredMessageSummary(
-                _TaskSummaryHeaders(message.task_id, message.headers.get("task")), "", message.queue, []
+                _TaskSummaryHeaders(message.id or None, message.headers.get("task")), "", message.queue, []
             )
-            for message in decode_messages_from_record(record.payload)
+            for message in decode_record(record.payload)
         ]
     except UnreadableRecord:
         return [_StoredMessageSummary(_TaskSummaryHeaders(), "", UNKNOWN_QUEUE, [])] * record.tasks
@@ -144,7 +145,7 @@ class _UnpublishedTaskStore(ABC):
     def messages(self) -> Iterator[StoredMessage]:
         for record, _ in self.iter_records():
             with suppress(UnreadableRecord):
-                yield from decode_messages_from_record(record.payload)
+                yield from decode_record(record.payload)
 
     def remove(self, selection: TaskFilter, queue: str | None, revoke: Revoke) -> Iterator[Sequence[str]]:
         # Look first, because locking delays the processes that publish from this store.
@@ -229,9 +230,7 @@ def _revoke_and_delete_tasks_in_page(
         ids = {entry.headers.id for entry in _tasks_in_record_matching_filter(record, selection, queue)}
         try:
             messages = (
-                [message for message in decode_messages_from_record(record.payload) if message.task_id in ids]
-                if ids
-                else []
+                [message for message in decode_record(record.payload) if message.id in ids] if ids else []
             )
         except UnreadableRecord:
             continue

@@ -22,7 +22,9 @@ from celeriac import wire
 from celeriac.app.pending.revoking import FetchedKombuMessage
 from celeriac.deadletters.publisher import dead_letter_queue
 from celeriac.errors import BrokerUnavailable, CeleriacError
-from celeriac.publish.shared import RawMessage, SharedPublisher
+from celeriac.message import TaskMessage
+from celeriac.message.codec import republishable
+from celeriac.publish.shared import SharedPublisher
 from celeriac.transports.driver import EditableChannel
 from celeriac.transports.generic import summarize_error
 from celeriac.transports.rabbitmq.delays import remove_delivery_history_headers
@@ -95,7 +97,7 @@ def _consume_messages_in_batches(
     batch: list[FetchedKombuMessage] = []
 
     def add_message_to_batch(queue: str, message: Any) -> None:
-        batch.append(FetchedKombuMessage(message, queue))
+        batch.append(FetchedKombuMessage.of(message, queue))
 
     with ExitStack() as consumers:
         # A message names only its routing key, so each queue needs its own consumer.
@@ -118,7 +120,7 @@ def _consume_messages_in_batches(
                 idle_since = time.monotonic()
 
 
-def _copy_message_for_target_broker(fetched: FetchedKombuMessage, *, deduplicates: bool) -> RawMessage:
+def _copy_message_for_target_broker(fetched: FetchedKombuMessage, *, deduplicates: bool) -> TaskMessage:
     message = fetched.message
     headers = remove_delivery_history_headers(message.headers or {})
     body = message.body
@@ -132,7 +134,7 @@ def _copy_message_for_target_broker(fetched: FetchedKombuMessage, *, deduplicate
         headers[wire.ONCE] = f"move:{sha1(identity, usedforsecurity=False).hexdigest()}"
     # kombu has decompressed the body, unless it reports an error.
     compression = None if message.errors else headers.get("compression")
-    return RawMessage(
+    return republishable(
         body,
         fetched.queue,
         headers,

@@ -7,7 +7,7 @@ from functools import wraps
 from typing import Any, ParamSpec, TypeVar
 
 from celeriac.errors import SendingError
-from celeriac.publish.batching import EncodedMessage
+from celeriac.message import TaskMessage
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, is_new_task_message
 from celeriac.publish.outbox.relay import get_relay
 from celeriac.publish.outbox.transactions import (
@@ -96,7 +96,7 @@ class _TransactionMessageStore:
         # A coroutine that was started in the block inherits its context and can outlive it.
         self.is_open = True
 
-    def store_messages(self, app: Any, messages: Sequence[EncodedMessage]) -> bool:
+    def store_messages(self, app: Any, messages: Sequence[TaskMessage]) -> bool:
         """Write messages in the transaction, or return False if they must be published immediately."""
         if not self.is_open or not all(_belongs_in_outbox(app, message) for message in messages):
             return False
@@ -106,7 +106,7 @@ class _TransactionMessageStore:
         return True
 
 
-def _belongs_in_outbox(app: Any, message: EncodedMessage) -> bool:
+def _belongs_in_outbox(app: Any, message: TaskMessage) -> bool:
     # Retries and replacements end the running task with an exception, which rolls its transaction back.
     # Control commands are excluded because the caller is waiting for their replies.
     if message.is_task:

@@ -14,11 +14,10 @@ from collections.abc import Collection
 from functools import cache
 from typing import Any, NamedTuple
 
-from celeriac import wire
+from celeriac.message import TaskMessage
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.plan.postgres import DEFAULT_SCHEMA, parse_broker_url, store_url_in_broker_database
-from celeriac.publish.batching import EncodedMessage
 from celeriac.publish.outbox.destination import BackgroundQuery, CallerConnection
 from celeriac.publish.outbox.table import SchemaTablesAndPrivileges, query_schema_tables_and_privileges
 from celeriac.publish.shared import create_publishing_connection
@@ -27,8 +26,6 @@ from celeriac.transports.postgres.schema import build_message_insert_statement
 _TABLES = frozenset({"celeriac_messages", "celeriac_payloads"})
 #: The statement reads the id that it has inserted.
 _PRIVILEGES = ("INSERT", "SELECT")
-#: Flow control decides on messages with these headers, or the broker deduplicates them.
-_STAGING_HEADERS = frozenset({wire.KEY, wire.AFTER, wire.ONCE})
 #: How long a connection that cannot insert directly is not examined again.
 _RECHECK_S = 10.0
 _CREATION_TIMEOUT_S = 30.0
@@ -59,9 +56,16 @@ class DirectBrokerInserter:
         is_used = capabilities_of(plan.broker).is_postgres and app.conf.broker_write_url == plan.broker
         return cls(app, plan) if is_used else None
 
-    def build_insert(self, message: EncodedMessage) -> InsertStatement | None:
+    def build_insert(self, message: TaskMessage) -> InsertStatement | None:
         """Return the statement that enqueues a message, or None if it must go through the outbox table."""
-        if not message.is_task or message.exchange or not _STAGING_HEADERS.isdisjoint(message.headers):
+        # Flow control decides on a message with a key or a dependency, and the broker deduplicates one with `once`.
+        if (
+            not message.is_task
+            or message.exchange
+            or message.key is not None
+            or message.after
+            or message.once
+        ):
             return None
         if message.queue in self._bounded_queues or any(map(_has_max_length_or_message_ttl, message.declare)):
             return None

@@ -24,13 +24,13 @@ from celeriac.compat.sqlalchemy import (
     is_autocommit,
 )
 from celeriac.errors import SendingError
-from celeriac.publish.batching import EncodedMessage
+from celeriac.message import TaskMessage
+from celeriac.message.codec import encode_record
 from celeriac.publish.outbox.databases import unsupported_database_error
 from celeriac.publish.outbox.destination import CallerConnection
 from celeriac.publish.outbox.direct import InsertStatement
 from celeriac.publish.outbox.relay import OutboxRelay, RelayWakeup
 from celeriac.publish.outbox.table import KINDS, NAME, TABLE
-from celeriac.publish.spool import encode_messages_as_record
 
 #: Executes a statement with `:name` parameters once for each mapping of values.
 ExecuteMany = Callable[[str, Sequence[dict[str, Any]]], object]
@@ -43,7 +43,7 @@ _RELAYS = f"{NAME}.relays"
 class CallerTransaction(Protocol):
     """The caller's database transaction."""
 
-    def insert_messages(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
+    def insert_messages(self, messages: Sequence[TaskMessage], relay: OutboxRelay) -> None:
         """Insert messages, and wake the relay when the transaction commits.
 
         Raises:
@@ -99,7 +99,7 @@ def wrap_caller_transaction(database: Any) -> CallerTransaction:
 class _UninsertedMessages:
     """Encoded messages that still have to be inserted in the caller's transaction."""
 
-    def __init__(self, messages: Sequence[EncodedMessage], wakeup: RelayWakeup) -> None:
+    def __init__(self, messages: Sequence[TaskMessage], wakeup: RelayWakeup) -> None:
         self.wakeup = wakeup
         direct = wakeup.relay.direct
         # Encode now, so that an invalid message fails its own call even if the insert is deferred.
@@ -134,12 +134,12 @@ class _UninsertedMessages:
             self.wakeup.has_rows = True
 
 
-def _to_outbox_row(message: EncodedMessage) -> dict[str, Any]:
+def _to_outbox_row(message: TaskMessage) -> dict[str, Any]:
     return {
         "written_at": time.time(),
         "task": str(message.headers["task"]) if message.is_task else None,
-        "task_id": message.task_id if message.is_task else None,
-        "payload": encode_messages_as_record([message]),
+        "task_id": message.id if message.is_task else None,
+        "payload": encode_record([message]),
     }
 
 
@@ -147,7 +147,7 @@ class _SqlAlchemyConnectionTransaction:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
-    def insert_messages(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
+    def insert_messages(self, messages: Sequence[TaskMessage], relay: OutboxRelay) -> None:
         connection = self._connection
         wakeup = _wakeups.setdefault(connection, {}).setdefault(relay, RelayWakeup(relay))
         _insert_now_or_defer(connection, _UninsertedMessages(messages, wakeup))
@@ -159,7 +159,7 @@ class _SqlAlchemySessionTransaction:
     def __init__(self, session: Session) -> None:
         self._session = session
 
-    def insert_messages(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
+    def insert_messages(self, messages: Sequence[TaskMessage], relay: OutboxRelay) -> None:
         session = self._session
         try:
             bind = session.get_bind(**_BIND_ARGUMENTS)
@@ -201,7 +201,7 @@ class _DjangoTransaction:
         self._on_commit = transaction.on_commit
         self._require_transaction()
 
-    def insert_messages(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
+    def insert_messages(self, messages: Sequence[TaskMessage], relay: OutboxRelay) -> None:
         self._require_transaction()
         connection, wakeup = self._connection, RelayWakeup(relay)
         address = tuple(str(connection.settings_dict.get(key)) for key in ("HOST", "PORT", "NAME"))
@@ -229,7 +229,7 @@ class _PsycopgTransaction:
         self._connection = connection
         self._require_transaction()
 
-    def insert_messages(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
+    def insert_messages(self, messages: Sequence[TaskMessage], relay: OutboxRelay) -> None:
         from psycopg import Cursor  # noqa: PLC0415 - psycopg is optional
         from psycopg.rows import tuple_row  # noqa: PLC0415
 
@@ -260,7 +260,7 @@ class AsyncPsycopgTransaction:
                 "celeriac.outbox()", "put it inside `async with connection.transaction():`"
             )
 
-    def insert_messages(self, messages: Sequence[EncodedMessage], relay: OutboxRelay) -> None:
+    def insert_messages(self, messages: Sequence[TaskMessage], relay: OutboxRelay) -> None:
         """Keep messages for `flush`, or raise SEND-025 if they were sent in another transaction block."""
         if transaction_depth(self._connection) != self._depth:
             raise SendingError(
@@ -313,7 +313,7 @@ def _has_no_open_transaction(connection: Any) -> bool:
 
 
 def _psycopg_batch(
-    connection: Any, messages: Sequence[EncodedMessage], relay: OutboxRelay
+    connection: Any, messages: Sequence[TaskMessage], relay: OutboxRelay
 ) -> _UninsertedMessages:
     return _UninsertedMessages(
         messages, _psycopg_caches.setdefault(connection, {}).setdefault(relay, RelayWakeup(relay))

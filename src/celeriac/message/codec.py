@@ -1,0 +1,159 @@
+"""Conversions of a `TaskMessage`: to and from its stored form, to and from kombu's, and for publishing it again.
+
+A *record* is a JSON list of messages with their routes. The spool, the outbox and the coordination store hold records.
+"""
+
+from __future__ import annotations
+
+import inspect
+from base64 import b64decode, b64encode
+from collections.abc import Mapping, Sequence
+from typing import Any
+from uuid import uuid4
+
+from kombu.compression import compress
+from kombu.entity import Exchange, Queue
+from kombu.message import Message
+from kombu.messaging import Producer
+from kombu.utils.json import dumps, loads
+
+from celeriac.message import wire
+from celeriac.message.task import TaskMessage
+
+#: Properties that are not copied when a message is republished. The broker either assigns them, or would drop or
+#: reject the message because of them (a past expiration, another user's id), or they applied to one send,
+#: or they are parameters of `Producer.publish`.
+_DROPPED_PROPERTIES = wire.SINGLE_SEND_PROPERTIES.union(
+    {"application_headers", "body_encoding", "delivery_info", "delivery_tag", "user_id"},
+    inspect.signature(Producer.publish).parameters,
+)
+_PERSISTENT = 2
+#: The property that Celeriac's channels set on a message whose confirmation was lost.
+ATTEMPT = "celeriac-attempt"
+
+
+class UnreadableRecord(ValueError):
+    """A record is damaged."""
+
+
+def encode_record(messages: Sequence[TaskMessage]) -> bytes:
+    """Serialize messages as a record, giving each an idempotency key."""
+    record = uuid4().hex
+    text: str = dumps(
+        [
+            _encode_message(message, f"{wire.SEND_ONCE}{record}:{index}")
+            for index, message in enumerate(messages)
+        ]
+    )
+    return text.encode()
+
+
+def _encode_message(message: TaskMessage, idempotency_key: str) -> dict[str, Any]:
+    body = message.body
+    return {
+        "body": b64encode(body).decode() if isinstance(body, bytes) else body,
+        "binary": isinstance(body, bytes),
+        "priority": message.priority,
+        "content_type": message.content_type,
+        "content_encoding": message.content_encoding,
+        "headers": {wire.ONCE: idempotency_key, **message.headers},
+        "properties": {
+            name: value for name, value in message.properties.items() if name not in ("delivery_tag",)
+        },
+        "exchange": message.exchange,
+        "routing_key": message.routing_key,
+        "declare": [entity.as_dict(recurse=True) for entity in message.declare if isinstance(entity, Queue)],
+        "exchanges": [entity.as_dict() for entity in message.declare if isinstance(entity, Exchange)],
+        "arguments": {name: value for name, value in message.arguments.items() if value},
+    }
+
+
+def decode_record(payload: bytes) -> list[TaskMessage]:
+    """Deserialize a record. Raise `UnreadableRecord` for any invalid input."""
+    try:
+        return [_decode_message(entry) for entry in loads(payload)]
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
+        raise UnreadableRecord(f"the record cannot be read: {error!r}") from error
+
+
+def _decode_message(fields: dict[str, Any]) -> TaskMessage:
+    properties = dict(fields["properties"])
+    if ATTEMPT in properties:
+        properties[ATTEMPT] = tuple(properties[ATTEMPT])
+    return TaskMessage(
+        b64decode(fields["body"]) if fields["binary"] else fields["body"],
+        fields["content_type"],
+        fields["content_encoding"],
+        dict(fields["headers"]),
+        properties,
+        fields["priority"],
+        fields["exchange"],
+        fields["routing_key"],
+        # Records of earlier versions name no exchanges.
+        [
+            *map(_decode_queue, fields["declare"]),
+            *(Exchange(**exchange) for exchange in fields.get("exchanges", ())),
+        ],
+        dict(fields["arguments"]),
+    )
+
+
+def _decode_queue(fields: dict[str, Any]) -> Queue:
+    queue_options = {name: value for name, value in fields.items() if name not in ("exchange", "bindings")}
+    return Queue(exchange=Exchange(**fields["exchange"]) if fields["exchange"] else None, **queue_options)
+
+
+def from_kombu(message: Message) -> TaskMessage:
+    """Return a message that kombu has received. The two share their headers."""
+    delivery = message.delivery_info or {}
+    return TaskMessage(
+        message.body,
+        message.content_type,
+        message.content_encoding,
+        message.headers,
+        message.properties,
+        routing_key=str(delivery.get("queue") or delivery.get("routing_key") or ""),
+    )
+
+
+def to_kombu(message: TaskMessage) -> Message:
+    """Return a stored message as a worker would receive it, with its body decompressed."""
+    return Message(
+        message.body,
+        content_type=message.content_type,
+        content_encoding=message.content_encoding,
+        headers=dict(message.headers),
+        properties=dict(message.properties),
+        delivery_info={"exchange": "", "routing_key": message.queue},
+    )
+
+
+def republishable(
+    body: bytes,
+    queue: str,
+    headers: Mapping[str, Any],
+    properties: Mapping[str, Any],
+    content_type: str | None,
+    content_encoding: str | None,
+    compression: str | None = None,
+    exchange: str = "",
+) -> TaskMessage:
+    """Return a persistent message with a body that was received earlier.
+
+    `compression` is applied again, because kombu has undone it. If `exchange` is set, `queue` is the routing key.
+    """
+    headers, priority = dict(headers), properties.get("priority")
+    if compression:
+        body, headers["compression"] = compress(body, compression)
+    kept = {name: value for name, value in properties.items() if name not in _DROPPED_PROPERTIES}
+    return TaskMessage(
+        body,
+        content_type or "application/octet-stream",
+        content_encoding or "binary",
+        headers,
+        {**kept, "delivery_mode": _PERSISTENT},
+        min(max(priority, 0), 255) if isinstance(priority, int) else 0,
+        exchange,
+        queue,
+        arguments={"mandatory": bool(exchange), "immediate": False},
+    )

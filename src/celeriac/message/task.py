@@ -1,0 +1,225 @@
+"""`TaskMessage`: one task on its way from a sender to a worker, with typed access to its headers."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from datetime import UTC, datetime
+from typing import Any, Generic, Literal, TypeVar
+
+import msgspec
+
+from celeriac.message import wire
+
+T = TypeVar("T")
+#: How far a call that may be merged has come. It stays "new" if its sender cannot use the coordination store.
+Merge = Literal["new", "claimed", "held"]
+
+
+class _Header(Generic[T]):
+    """One header. A missing or invalid one reads as None, and assigning None removes it."""
+
+    def __init__(self, name: str, *kinds: type) -> None:
+        self._name = name
+        self._kinds = kinds
+
+    def __get__(self, message: TaskMessage, owner: type) -> T | None:
+        value: T | None = message.headers.get(self._name)
+        return value if isinstance(value, self._kinds) else None
+
+    def __set__(self, message: TaskMessage, value: T | None) -> None:
+        if value is None:
+            message.headers.pop(self._name, None)
+        else:
+            message.headers[self._name] = value
+
+
+class _ListHeader:
+    """A header that lists names. A missing or invalid one reads as empty, and assigning an empty list removes it."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __get__(self, message: TaskMessage, owner: type) -> list[str]:
+        value = message.headers.get(self._name)
+        return [item for item in value if isinstance(item, str)] if isinstance(value, list | tuple) else []
+
+    def __set__(self, message: TaskMessage, value: list[str]) -> None:
+        if value:
+            message.headers[self._name] = value
+        else:
+            message.headers.pop(self._name, None)
+
+
+class TaskMessage(msgspec.Struct):
+    """A message with its route. Celeriac's headers are attributes, which read and write `headers`.
+
+    `wire` describes each header. Code that needs only the headers wraps them: `TaskMessage(headers=headers)`. The
+    publisher also uses this type for events and commands, for which `is_task` is false.
+
+    Attributes:
+        body: The serialized body: bytes, or text if the serializer produces text.
+        properties: The message's properties. A channel may add its own, so every attempt must use the same dict.
+        declare: The kombu entities that must exist before the message is published.
+        arguments: Further arguments of `basic_publish`.
+        chord: The chord's body, if this is a task of its header.
+        done: Called after the message has been published.
+    """
+
+    body: Any = b""
+    content_type: str | None = None
+    content_encoding: str | None = None
+    headers: dict[str, Any] = {}
+    properties: dict[str, Any] = {}
+    priority: int = 0
+    exchange: str = ""
+    routing_key: str = ""
+    declare: Sequence[Any] = ()
+    arguments: Mapping[str, Any] = {}
+    chord: Any = None
+    done: Callable[[], None] | None = None
+
+    # Limits.
+    key = _Header[str](wire.KEY, str)
+    place = _Header[int](wire.PLACE, int)
+    ticket = _Header[str](wire.TICKET, str)
+    reserved = _ListHeader(wire.RESERVED)
+    deferrals = _Header[int](wire.HELD, int)
+    blocked = _Header[str](wire.BLOCKED, str)
+    # Unique and debounced tasks.
+    identity = _Header[str](wire.EQUAL, str)
+    claim = _Header[str](wire.CLAIM, str)
+    revision = _Header[int](wire.EDITION, int)
+    merge = _Header[Merge](wire.MERGE, str)
+    merged_into = _Header[str](wire.MERGED_INTO, str)
+    # Batches.
+    calls = _Header[Sequence[str]](wire.CALLS, list, tuple)
+    alone = _Header[bool](wire.ALONE, int)
+    # Dependencies.
+    after = _ListHeader(wire.AFTER)
+    after_ignored = _ListHeader(wire.AFTER_IGNORED)
+    until = _Header[float](wire.UNTIL, int, float)
+    unmet = _Header[str](wire.UNMET, str)
+    # Delivery.
+    once = _Header[str](wire.ONCE, str)
+    revoked = _Header[bool](wire.REVOKED, int)
+    sent = _Header[float](wire.SENT, int, float)
+    schedule = _Header[str](wire.SCHEDULE, str)
+    slot = _Header[float](wire.SLOT, int, float)
+    # Dead letters.
+    letter = _Header[str](wire.LETTER, str)
+    chord_key = _Header[str](wire.CHORD, str)
+
+    @property
+    def id(self) -> str:
+        """The task id, or "" if the message has none."""
+        task_id = self.headers.get("id")
+        return task_id if isinstance(task_id, str) else ""
+
+    @property
+    def name(self) -> str:
+        """The task's name, or "" if the message has none."""
+        name = self.headers.get("task")
+        return name if isinstance(name, str) else ""
+
+    @property
+    def is_task(self) -> bool:
+        """Whether this is a task of protocol 2. Events, commands and replies are useless if they are delivered late."""
+        return "task" in self.headers and "id" in self.headers
+
+    @property
+    def queue(self) -> str:
+        """The destination queue, as far as the sender can determine it."""
+        return self.routing_key or self.exchange
+
+    @property
+    def retries(self) -> int:
+        """How often the task has been retried."""
+        return self.headers.get("retries") or 0
+
+    @property
+    def generation(self) -> int:
+        """How often the task has been replayed."""
+        return wire.replay_count_from_headers(self.headers)
+
+    @generation.setter
+    def generation(self, count: int) -> None:
+        self.headers[wire.GENERATION] = count
+
+    @property
+    def crashes(self) -> int:
+        """How many workers this attempt crashed before it was deferred, which published it as a new message."""
+        return wire.crash_count_from_headers(self.headers)
+
+    @crashes.setter
+    def crashes(self, count: int) -> None:
+        self.headers[wire.DEATHS] = [self.generation, self.retries, count]
+
+    @property
+    def is_dead_letter(self) -> bool:
+        """Whether the message reports the permanent failure of its task."""
+        return wire.DEATH in self.headers
+
+    @property
+    def is_repeat(self) -> bool:
+        """Whether this is a retry, a deferral or a replay of a task that was accepted earlier."""
+        return bool(self.retries) or wire.HELD in self.headers or wire.GENERATION in self.headers
+
+    @property
+    def is_hand_off(self) -> bool:
+        """Whether the idempotency key marks the message as accepted work, which a full queue does not refuse."""
+        return not (self.once or wire.SEND_ONCE).startswith(wire.SEND_ONCE)
+
+    @property
+    def is_awaiting_claim(self) -> bool:
+        """Whether the message has an identity that no publisher has completed and claimed yet."""
+        return self.identity is not None and self.claim is None and self.revision is None
+
+    @property
+    def position_us(self) -> int:
+        """When the task was first sent, in epoch microseconds, or the current time if that is unknown."""
+        place = self.place
+        return place if place is not None and 0 <= place < 2**53 else time.time_ns() // 1000
+
+    @property
+    def due_at(self) -> float:
+        """The task's ETA in epoch seconds, or 0."""
+        return epoch_seconds(self.headers.get("eta"))
+
+    @property
+    def expires_at(self) -> float:
+        """When the task expires in epoch seconds, or 0."""
+        return epoch_seconds(self.headers.get("expires"))
+
+    @property
+    def has_expired(self) -> bool:
+        """Whether the task's `expires` has passed."""
+        return 0 < self.expires_at < time.time()
+
+    def copy(self, **fields: Any) -> TaskMessage:
+        """Return a message with its own headers, and with other values for the given fields."""
+        return msgspec.structs.replace(self, **{"headers": dict(self.headers), **fields})
+
+    def remove_call_headers(self) -> None:
+        """Remove the headers that describe another call, from which they were copied."""
+        for name in wire.CALL_HEADERS:
+            self.headers.pop(name, None)
+
+    def keep_call_headers(self, earlier: TaskMessage) -> None:
+        """Add the missing headers that describe the call, from an earlier message of the same task."""
+        for name in wire.CALL_HEADERS & earlier.headers.keys():
+            self.headers.setdefault(name, earlier.headers[name])
+
+
+def epoch_seconds(value: object) -> float:
+    """Convert an `eta` or `expires` value to epoch seconds. Return 0 if it is missing or invalid."""
+    if not isinstance(value, str | datetime):
+        return 0.0
+    # Importing Celery is slow, and commands that only read a plan import this module.
+    from celery.utils.time import maybe_iso8601  # noqa: PLC0415
+
+    try:
+        parsed: datetime | None = maybe_iso8601(value)
+        return parsed.replace(tzinfo=parsed.tzinfo or UTC).timestamp() if parsed is not None else 0.0
+    except (ValueError, OverflowError):
+        return 0.0

@@ -1,0 +1,235 @@
+"""The message headers that Celeriac adds, and the ids derived from them.
+
+`TaskMessage` reads and writes them. Only code that queries stored envelopes, such as SQL and Lua, needs the names.
+Encryption and signatures do not cover headers that start with "x-", so those can change after a message has been
+published.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from fnmatch import fnmatchcase
+from typing import Any, NamedTuple
+from uuid import UUID, uuid5
+
+#: On a dead letter: why, where and when the task failed, as a JSON object. See docs/architecture.md.
+DEATH = "celeriac-death"
+#: On a publish: an idempotency key. The embedded broker stores at most one message per key, and does not store the
+#: header itself.
+ONCE = "celeriac-once"
+#: The prefix of the idempotency keys that deduplicate one send. Such a message counts towards a queue's length limit
+#: like any new task.
+SEND_ONCE = "send:"
+#: The prefix of the idempotency keys of deferred tasks, which a full queue does not reject.
+HELD_ONCE = "held:"
+#: On a replayed task: the number of times that it has been replayed.
+GENERATION = "celeriac-replay"
+#: On a replayed task: the id of the dead letter that it came from.
+LETTER = "celeriac-letter"
+#: On the dead letter of a chord's body: the idempotency key with which the chord itself would publish the body.
+CHORD = "celeriac-chord"
+#: On a task in a chain whose body is not JSON: its id and the later tasks. See `celeriac.backends.successors`.
+SUCCESSORS = "celeriac-successors"
+#: On a task: when it was sent, in epoch seconds. It is used to measure the wait time.
+SENT = "celeriac-sent"
+#: On a task: a list of labels that its sender chose, by which the console can find it.
+TAGS = "celeriac-tags"
+#: On a task that beat sent: the schedule's name, and the occurrence in epoch seconds.
+SCHEDULE = "celeriac-schedule"
+SLOT = "celeriac-slot"
+#: On a deferred task: the number of times that it has been deferred.
+HELD = "celeriac-held"
+#: On a deferred task that has crashed workers: its generation, its retry count and the number of crashes.
+DEATHS = "x-celeriac-deaths"
+#: On a task under a limit: the value of its limit key. It is empty if the limit counts by task name.
+KEY = "celeriac-key"
+#: On a published task under a limit: its position among the waiting tasks, in microseconds.
+PLACE = "x-celeriac-place"
+#: On a unique task: the uniqueness key, which duplicates share.
+EQUAL = "celeriac-equal"
+#: On a unique task: the message's revision number, or `KEPT` for a message that must wait.
+EDITION, KEPT = "x-celeriac-edition", -1
+#: On a unique or debounced task: the name of its claim, so that it does not depend on the current plan.
+CLAIM = "celeriac-claim"
+#: On a unique or debounced task into which duplicates may be merged: a `celeriac.message.Merge`.
+MERGE = "x-celeriac-merge"
+#: In `after_task_publish`, on a call that was merged and not sent: the id of the task that runs in its place.
+MERGED_INTO = "x-celeriac-merged-into"
+#: On a task under flow control: its name in permit queues, which is its id or an alias of it.
+TICKET = "x-celeriac-ticket"
+#: On a task under flow control: the limits in which it may have a reservation.
+RESERVED = "x-celeriac-reserved"
+#: On a task that a worker has deferred: the `BlockedReason`.
+BLOCKED = "x-celeriac-blocked"
+#: On a batch: the ids of its calls.
+CALLS = "celeriac-calls"
+#: On a call of a batched task that other tasks wait for: it forms a batch by itself.
+ALONE = "x-celeriac-alone"
+#: On a task that waits for other tasks or an event: its remaining dependencies, the deadline in epoch seconds, and
+#: the reason if the wait has failed.
+AFTER, UNTIL, UNMET = "x-celeriac-after", "x-celeriac-until", "x-celeriac-unmet"
+#: On a task that waits for other tasks: the ids of those that have been sent and store no result.
+AFTER_IGNORED = "x-celeriac-after-ignored"
+#: On a task that was revoked while it was waiting at the broker.
+REVOKED = "x-celeriac-revoked"
+#: On an encrypted task: the key's name, and the content type, encoding and compression of the decrypted body.
+SEALED = "celeriac-sealed"
+#: On a signed task: the sender's name and the signature.
+SIGNED = "celeriac-signed"
+
+#: These describe one call. Its retries keep them, and no other task may inherit them.
+CALL_HEADERS = frozenset(
+    {KEY, EQUAL, CLAIM, MERGE, EDITION, TICKET, PLACE, RESERVED, HELD, BLOCKED, DEATHS, CALLS, ALONE, UNMET}
+)
+#: A batch copies the headers of its first call, except for these.
+NOT_IN_BATCH = (CALL_HEADERS - {KEY, PLACE}).union(
+    ("group", "group_index", "shadow", "compression"), (ONCE, SEALED, SIGNED, UNTIL, AFTER_IGNORED)
+)
+#: A replay copies the headers of its dead letter, except for these.
+NOT_IN_REPLAY = frozenset({DEATH, ONCE, CHORD, BLOCKED, RESERVED})
+
+#: The message property that names a task's SQS message group. Every later message of the task keeps it.
+MESSAGE_GROUP = "MessageGroupId"
+#: The message properties that are instructions for one send to SQS. No later message of the task inherits them.
+SINGLE_SEND_PROPERTIES = frozenset(
+    {"MessageDeduplicationId", "DelaySeconds", "delay_seconds", "message_attributes"}
+)
+
+_LETTER_ID_NAMESPACE = UUID("6f4b2b1e-3a51-5d0c-9a5e-5f0ad1ce7ea1")
+#: The reasons for which a task can become a dead letter.
+REASONS = (
+    "failed",
+    "timeout",
+    "poison",
+    "malformed",
+    "unknown-task",
+    "rejected",
+    "incomplete",
+    "forged",
+    "forbidden",
+    "unreadable",
+)
+#: A message that was dead-lettered for one of these reasons is untrusted, including its task id.
+UNAUTHENTICATED_REASONS = ("forged", "forbidden", "unreadable")
+
+_MAX_TAGS, _TAG_MAX_CHARS = 10, 100
+
+
+def message_group_option(properties: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return the send option that keeps a message's SQS group, or no options if it has none."""
+    group = (properties or {}).get(MESSAGE_GROUP)
+    return {} if group is None else {MESSAGE_GROUP: group}
+
+
+def replay_count_from_headers(headers: Mapping[str, Any]) -> int:
+    """Return how often a message has been replayed, or 0 if the header is missing or invalid."""
+    generation = headers.get(GENERATION, 0)
+    return generation if isinstance(generation, int) and generation > 0 else 0
+
+
+def crash_count_from_headers(headers: Mapping[str, Any]) -> int:
+    """Return how many workers this attempt crashed before it was deferred, which published it as a new message."""
+    match headers.get(DEATHS):
+        case [generation, retries, int(deaths)] if (
+            generation == replay_count_from_headers(headers)
+            and retries == (headers.get("retries") or 0)
+            and deaths > 0
+        ):
+            return deaths
+    return 0
+
+
+def letter_id(task_id: str, generation: int) -> str:
+    """Return a dead letter's id. It is deterministic, so a failure that is captured twice produces one dead letter."""
+    return str(uuid5(_LETTER_ID_NAMESPACE, f"{task_id}:{generation}"))
+
+
+class MessageFilter(NamedTuple):
+    """Selects waiting tasks in a transport. All given conditions must match.
+
+    Attributes:
+        task: A pattern for the task name, with * and ?.
+        sent_after: The inclusive lower bound of the send time, in epoch seconds.
+        sent_before: The exclusive upper bound of the send time.
+    """
+
+    ids: frozenset[str] | None = None
+    task: str | None = None
+    sent_after: float | None = None
+    sent_before: float | None = None
+
+    def matches(self, task_id: object, task: object, sent: float | None) -> bool:
+        """Return whether a message matches. Only tasks match, and an unknown send time fails any time condition."""
+        if not isinstance(task_id, str) or not isinstance(task, str):
+            return False
+        if self.ids is not None and task_id not in self.ids:
+            return False
+        if self.task is not None and not fnmatchcase(task, self.task):
+            return False
+        if self.sent_after is not None and (sent is None or sent < self.sent_after):
+            return False
+        return self.sent_before is None or (sent is not None and sent < self.sent_before)
+
+
+def parse_tags_header(value: object) -> tuple[str, ...]:
+    """Return the tags in the value of a `TAGS` header, in lower case. Values that are not strings are ignored."""
+    if value is None:
+        return ()
+    values = value if isinstance(value, list | tuple) else [value]
+    tags = (tag.strip().lower()[:_TAG_MAX_CHARS] for tag in values[:_MAX_TAGS] if isinstance(tag, str))
+    return tuple(dict.fromkeys(tag for tag in tags if tag and tag.isprintable()))
+
+
+class Preview(NamedTuple):
+    """A task's arguments, expiry time and tags, read from the message headers without decoding the body.
+
+    Attributes:
+        args, kwargs: The arguments as the sender formatted them. They are not masked, unless the task is encrypted.
+        expires: When the task expires, in ISO 8601.
+        claim: The claim of a unique or debounced task, which may hold a newer call that replaces this message.
+    """
+
+    args: str | None = None
+    kwargs: str | None = None
+    expires: str | None = None
+    tags: tuple[str, ...] = ()
+    claim: str | None = None
+
+
+def task_preview_from_headers(headers: Mapping[str, Any]) -> Preview:
+    """Read a task's preview from its headers. Invalid headers are treated as missing."""
+    texts = map(headers.get, ("argsrepr", "kwargsrepr", "expires", CLAIM))
+    args, kwargs, expires, claim = (text if isinstance(text, str) else None for text in texts)
+    return Preview(args, kwargs, expires, parse_tags_header(headers.get(TAGS)), claim)
+
+
+class RewrittenMessage(NamedTuple):
+    """The new content of a scheduled message.
+
+    Attributes:
+        due_at: The new due time in epoch seconds.
+        body: The new uncompressed body, or None to keep the existing one byte for byte.
+    """
+
+    headers: dict[str, Any]
+    due_at: float
+    body: bytes | None = None
+    content_type: str | None = None
+    content_encoding: str | None = None
+
+
+def rewrite_envelope(envelope: bytes, new: RewrittenMessage) -> bytes:
+    """Return a JSON envelope with the new headers, and with the new content type if the body is replaced."""
+    payload = json.loads(envelope)
+    payload["headers"] = new.headers
+    if new.body is not None:
+        payload |= {"content-type": new.content_type, "content-encoding": new.content_encoding}
+    return json.dumps(payload).encode()
+
+
+def add_revoked_header(envelope: bytes) -> bytes:
+    """Return a JSON envelope with the `REVOKED` header added and all other values unchanged."""
+    payload = json.loads(envelope)
+    payload["headers"][REVOKED] = True
+    return json.dumps(payload).encode()
