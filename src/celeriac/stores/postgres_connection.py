@@ -17,9 +17,11 @@ from psycopg import conninfo, generators, sql
 from psycopg.errors import error_from_result
 from psycopg.pq import ConnStatus, ExecStatus, Format, PGconn, PollingStatus, TransactionStatus
 from psycopg.pq.abc import PGresult
+from psycopg.waiting import Ready
 
 from celeriac.plan.postgres import PostgresUrl
 from celeriac.polling import wait_until_readable, wait_until_writable
+from celeriac.stores import silence
 from celeriac.stores.deadlines import time_left_s
 from celeriac.stores.forks import ProcessLocal, delay_forks
 from celeriac.stores.postgres import LIBPQ_DEFAULTS, create_schema, is_out_of_connections
@@ -54,6 +56,7 @@ _CREATION_TIMEOUT_S = 10.0
 _POOLER_CANCEL_TIMEOUT_S = 0.25
 #: How often a connection attempt checks the caller's deadline.
 _CONNECT_POLL_S = 0.1
+_READABLE = int(Ready.R)
 
 
 class NoAnswerError(psycopg.OperationalError):
@@ -217,7 +220,7 @@ class PostgresConnection(psycopg.Connection[Any]):
             # The caller is waiting for notifications and has its own timeout.
             return super().wait(gen, *args, **kwargs)
         try:
-            return super().wait(_with_timeout(gen, self.timeout_s), *args, **kwargs)
+            return super().wait(_with_timeout(gen, self._server, self.timeout_s), *args, **kwargs)
         except psycopg.OperationalError as error:
             if self.closed or isinstance(error, NoAnswerError):
                 self._abandon()
@@ -332,14 +335,14 @@ def _connect_to_any_host(url: PostgresUrl, timeout_s: float) -> Any:
         # An unreachable host must leave time for the others.
         share_s = min(timeout_s, time_left_s() / (len(attempts) - index))
         try:
-            return _connect_to_host(conninfo.make_conninfo("", **attempt), share_s)
+            return _connect_to_host(conninfo.make_conninfo("", **attempt), _server_state(url), share_s)
         except psycopg.OperationalError as error:
             failures.append(str(error))
     raise psycopg.OperationalError("\n".join(reversed(failures)))
 
 
-def _connect_to_host(address: str, timeout_s: float) -> Any:
-    pgconn, ends_at = PGconn.connect_start(address.encode()), time.monotonic() + timeout_s
+def _connect_to_host(address: str, server: _ServerState, timeout_s: float) -> Any:
+    pgconn, started_at = PGconn.connect_start(address.encode()), time.monotonic()
     with ExitStack() as on_failure:
         on_failure.callback(pgconn.finish)
         status: int = PollingStatus.WRITING
@@ -350,22 +353,35 @@ def _connect_to_host(address: str, timeout_s: float) -> Any:
             wait = wait_until_readable if status == PollingStatus.READING else wait_until_writable
             if wait([pgconn.socket], _CONNECT_POLL_S):
                 status = pgconn.connect_poll()
-            elif time.monotonic() >= ends_at or not time_left_s():
+            elif _has_timed_out(server, time.monotonic() - started_at, timeout_s):
+                silence.record_timeout(server)
                 raise psycopg.OperationalError("connection timeout expired")
         pgconn.nonblocking = 1
         on_failure.pop_all()
     return pgconn
 
 
-def _with_timeout(steps: Generator[Any, Any, Any], timeout_s: float) -> Generator[Any, Any, Any]:
+def _has_timed_out(server: _ServerState, waited_s: float, timeout_s: float) -> bool:
+    """Return whether to end a wait. The process may have been told to stop since it began."""
+    if waited_s >= timeout_s or not time_left_s():
+        return True
+    return waited_s >= silence.STOPPING_TIMEOUT_S == silence.timeout_for_s(server, timeout_s)
+
+
+def _with_timeout(
+    steps: Generator[Any, Any, Any], server: _ServerState, timeout_s: float
+) -> Generator[Any, Any, Any]:
     """Give psycopg's wait generator a timeout. psycopg resumes it with 0 several times a second while idle."""
     started_at = time.monotonic()
     try:
         wanted = next(steps)
         while True:
             ready = yield wanted
-            if not ready and ((waited_s := time.monotonic() - started_at) > timeout_s or not time_left_s()):
+            if not ready and _has_timed_out(server, waited_s := time.monotonic() - started_at, timeout_s):
+                silence.record_timeout(server)
                 raise NoAnswerError(f"no answer within {min(waited_s, timeout_s):.3g} s")
+            if ready & _READABLE:
+                silence.record_reply(server)
             wanted = steps.send(ready)
     except StopIteration as done:
         return done.value

@@ -153,7 +153,25 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
     def fetch_messages_and_send_acks(
         self, acking: list[str], no_ack: list[str], capacity: int, no_ack_capacity: int
     ) -> list[FetchedMessage]:
-        """Send the buffered acknowledgements and claim messages, in one statement."""
+        """Send the buffered acknowledgements and claim messages, usually in one statement."""
+        fetched, backlog_due_from = self._fetch(acking, no_ack, capacity, no_ack_capacity)
+        if backlog_due_from is None or not self._make_due_backlog_ready(no_ack + acking, backlog_due_from):
+            return fetched
+        if not all(item.held.claim for item in fetched):
+            return fetched
+        # The backlog may have contained more urgent messages than these.
+        if fetched:
+            try:
+                self._requeue_messages(fetched)
+            except BaseException:
+                self._channel.lease.requeue_unconfirmed_claim(fetched[0].held.claim)
+                raise
+        return self._fetch(acking, no_ack, capacity, no_ack_capacity)[0]
+
+    def _fetch(
+        self, acking: list[str], no_ack: list[str], capacity: int, no_ack_capacity: int
+    ) -> tuple[list[FetchedMessage], float | None]:
+        """Return a batch, and a lower bound on the due times of the due messages that are not ready yet, if any."""
         channel, lease, claim = self._channel, self._channel.lease, random_bigint()
         queues = list(dict.fromkeys(no_ack + acking))
         if len(self._cursors) > _CURSORS_KEPT:
@@ -204,19 +222,19 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         self._cursors[frozenset(queues)] = cursor
         if summary["due_in_s"] is not None:
             self.schedule.record_due_message(time.monotonic(), summary["due_in_s"])
-            if summary["due_in_s"] <= 0:
-                self._make_due_backlog_ready(queues, summary["due_from"])
         if not rows and not summary["is_leased"]:
             lease.renew()
         fetched = [
             FetchedMessage(UnackedMessageRef(0 if row[1] in no_ack else claim, row[0]), to_stored_row(row))
             for row in rows
         ]
-        return channel.queue_order.sort_into_delivery_order(fetched, self._queue_of_message, lambda _: 0)
+        fetched = channel.queue_order.sort_into_delivery_order(fetched, self._queue_of_message, lambda _: 0)
+        has_backlog = summary["due_in_s"] is not None and summary["due_in_s"] <= 0
+        return fetched, summary["due_from"] if has_backlog else None
 
-    def _make_due_backlog_ready(self, queues: Sequence[str], due_from: float) -> None:
-        """Make all due messages ready, so that an urgent one does not wait for those that became due before it."""
-        ends_at, remaining = time.monotonic() + _DUE_BACKLOG_S, list(queues)
+    def _make_due_backlog_ready(self, queues: Sequence[str], due_from: float) -> int:
+        """Make due messages ready, so that an urgent one does not wait for earlier ones. Return their number."""
+        ends_at, remaining, total = time.monotonic() + _DUE_BACKLOG_S, list(queues), 0
         # The caller has claimed messages to deliver. The next fetch continues this, and reports a failure.
         with suppress(BrokerError):
             while remaining and time.monotonic() < ends_at:
@@ -224,5 +242,7 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
                 ((count,),) = self._channel.database.execute_creating_tables(
                     _MAKE_DUE_READY, (queue, due_from)
                 )
+                total += count
                 if count == _DUE_BATCH_SIZE:
                     remaining.append(queue)
+        return total

@@ -1,0 +1,166 @@
+"""Connections to PostgreSQL that stop answering without being closed, as behind a NAT or after a failover."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+from sqlalchemy.exc import OperationalError
+
+from celeriac.coordination import open_coordination
+from celeriac.errors import CoordinationUnavailable
+from celeriac.plan.postgres import parse_url
+from celeriac.stores import postgres_listener, silence, sql
+from celeriac.stores.deadlines import deadline
+from celeriac.stores.postgres_connection import AutocommitConnection, NoAnswerError
+from celeriac.stores.postgres_listener import NotificationChannel, NotificationListener
+from servers.network_proxy import NetworkLink
+from servers.waiting import eventually
+
+MINUTE = timedelta(minutes=1)
+#: A timeout that no test waits for.
+NEVER_S = 3600.0
+
+
+@pytest.fixture
+def link(postgres_url: str) -> Iterator[NetworkLink]:
+    with NetworkLink(postgres_url) as opened:
+        yield opened
+
+
+@pytest.fixture
+def observer(postgres_url: str) -> Iterator[psycopg.Connection[Any]]:
+    with psycopg.connect(postgres_url, autocommit=True) as connection:
+        yield connection
+
+
+def test_idle_connection_that_has_gone_silent_is_replaced(link: NetworkLink, monkeypatch) -> None:
+    monkeypatch.setattr(sql, "PING_TIMEOUT_S", 0.2)
+    with closing(open_coordination(link.url)) as store:
+        assert store.claim("before", "me", MINUTE)
+        link.forget()
+        assert store.claim("after", "me", MINUTE)
+
+
+def test_next_connection_releases_the_locks_of_a_silent_one(
+    link: NetworkLink, observer, tmp_path: Path, monkeypatch
+) -> None:
+    monkeypatch.setattr(sql, "REPLY_TIMEOUT_S", NEVER_S)
+    engine = sql.open_engine(link.url, tmp_path)
+    with pytest.raises(OperationalError, match="no answer"), sql.open_connection(engine) as connection:
+        connection.exec_driver_sql(
+            "SET idle_in_transaction_session_timeout = 0; SELECT pg_advisory_xact_lock(1)"
+        )
+        link.forget()
+        with deadline(0.2):
+            connection.exec_driver_sql("SELECT 1")
+    assert observer.execute("SELECT pg_try_advisory_xact_lock(1)").fetchone() == (False,)
+    with sql.open_connection(engine):
+        eventually(lambda: observer.execute("SELECT pg_try_advisory_xact_lock(1)").fetchone() == (True,))
+    engine.dispose()
+
+
+def test_request_that_arrives_after_a_reconnection_is_not_run(link: NetworkLink, observer) -> None:
+    observer.execute("CREATE TABLE requests (number int)")
+    url = parse_url(link.url)
+    first = AutocommitConnection.open(url, NEVER_S, NEVER_S)
+    backend = first.info.backend_pid
+    link.delay_requests()
+    with pytest.raises(NoAnswerError), deadline(0.2):
+        first.execute("INSERT INTO requests VALUES (1)")
+    AutocommitConnection.open(url, NEVER_S, NEVER_S).close()
+    link.heal()
+    eventually(
+        lambda: not observer.execute("SELECT FROM pg_stat_activity WHERE pid = %s", [backend]).rowcount
+    )
+    assert observer.execute("SELECT * FROM requests").fetchall() == []
+
+
+def test_connecting_ends_at_the_callers_deadline(link: NetworkLink, time_budget) -> None:
+    link.cut()
+    started_at = time.monotonic()
+    with (
+        closing(open_coordination(f"{link.url}?connect_timeout={NEVER_S:g}")) as store,
+        pytest.raises(CoordinationUnavailable, match="timeout"),
+        deadline(0.2),
+    ):
+        store.claim("key", "me", MINUTE)
+    time_budget(time.monotonic() - started_at, 1)
+
+
+def test_stopping_process_gives_up_waiting_once_another_wait_has_timed_out(
+    link: NetworkLink, monkeypatch
+) -> None:
+    url = parse_url(link.url)
+    fetching, renewing = (AutocommitConnection.open(url, NEVER_S, NEVER_S) for _ in range(2))
+    link.cut()
+    with pytest.raises(NoAnswerError), deadline(0.1):
+        renewing.execute("SELECT 1")
+    threading.Timer(0.2, monkeypatch.setattr, (silence, "has_received_stop_signal", lambda: True)).start()
+    with pytest.raises(NoAnswerError):
+        fetching.execute("SELECT 1")
+    with pytest.raises(psycopg.OperationalError, match="timeout"):
+        AutocommitConnection.open(url, NEVER_S, NEVER_S)
+
+
+@pytest.fixture
+def subscribe() -> Iterator[Callable[..., list[str | None]]]:
+    """Subscribe to a channel until the test ends, and return the list of its payloads."""
+    subscriptions = []
+
+    def add(listener: NotificationListener, channel: NotificationChannel) -> list[str | None]:
+        payloads: list[str | None] = []
+        subscriptions.append((listener, channel, payloads.append))
+        listener.subscribe(channel, payloads.append)
+        eventually(lambda: listener.is_listening(channel))
+        return payloads
+
+    yield add
+    for listener, channel, subscriber in subscriptions:
+        listener.unsubscribe(channel, subscriber)
+
+
+def test_channels_share_one_connection_which_is_replaced_when_it_goes_silent(
+    link: NetworkLink, observer, subscribe, monkeypatch
+) -> None:
+    listener = NotificationListener(parse_url(link.url))
+    monkeypatch.setattr(postgres_listener, "REPLY_TIMEOUT_S", 1.0)
+    queues, results = (subscribe(listener, NotificationChannel(name)) for name in ("queues", "results"))
+    listeners = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND query ~ '^LISTEN'"
+    eventually(lambda: observer.execute(listeners).rowcount == 1)
+    link.forget()
+    monkeypatch.setattr(postgres_listener, "PING_AFTER_S", 0.1)
+    queues.clear()
+
+    def hears_again() -> bool:
+        observer.execute("NOTIFY queues, 'jobs'; NOTIFY results, 'done'")
+        return "jobs" in queues and "done" in results
+
+    eventually(hears_again)
+    # Subscribers are told to read what they may have missed.
+    assert queues[0] is None
+
+
+def test_listener_gives_its_connection_to_a_store_that_was_refused(
+    postgres_url: str, observer, subscribe
+) -> None:
+    name = observer.info.dbname
+    observer.execute(f"CREATE ROLE {name} LOGIN CONNECTION LIMIT 1; ALTER DATABASE {name} OWNER TO {name}")
+    url = postgres_url.replace("postgres@", f"{name}@")
+    subscribe(NotificationListener(parse_url(url)), NotificationChannel("queues"))
+
+    def claims(store: Any) -> bool:
+        try:
+            return bool(store.claim("key", "me", MINUTE))
+        except CoordinationUnavailable:
+            return False
+
+    with closing(open_coordination(url)) as store:
+        eventually(lambda: claims(store), every=0.1)
