@@ -51,6 +51,8 @@ def open_redis(url: str, tag: str = "celeriac", options: Mapping[str, Any] | Non
         "socket_timeout": ANSWER_TIMEOUT_S,
         # A command whose reply was lost may have run. Only the caller knows whether it is safe to repeat.
         "retry": _no_retry_policy(),
+        # The broker needs RESP2, and a slot's clients share a connection.
+        "protocol": 2,
     }
     try:
         if options is None:

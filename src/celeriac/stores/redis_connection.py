@@ -13,6 +13,7 @@ from redis.connection import AbstractConnection
 
 from celeriac.compat.redis_connection import socket_of_connection
 from celeriac.stores import silence
+from celeriac.stores.redis_sharing import sharing_pool_class
 
 T = TypeVar("T")
 Pool = TypeVar("Pool")
@@ -25,7 +26,10 @@ _SHORTEST_TELLING_WAIT_S = 0.5
 
 
 def configure_pool(pool: Pool) -> Pool:
-    """Give a redis-py pool's future connections keepalives and deadlines. Explicit keepalive settings are kept."""
+    """Give a redis-py pool's future connections keepalives and deadlines, and let it take part in sharing.
+
+    Explicit keepalive settings are kept.
+    """
     untyped: Any = pool
     base, arguments = untyped.connection_class, untyped.connection_kwargs
     if not isinstance(base, type) or not issubclass(base, AbstractConnection):
@@ -36,6 +40,7 @@ def configure_pool(pool: Pool) -> Pool:
             getattr(socket, name): value for name, value in _KEEPALIVE.items() if hasattr(socket, name)
         }
     untyped.connection_class = _add_deadlines(base)
+    untyped.__class__ = sharing_pool_class(untyped.__class__)
     return pool
 
 
@@ -49,11 +54,12 @@ class DeadlineMixin:
 
     Attributes:
         is_hurried: Whether the current wait is too short to show that the server is unavailable.
+        is_awaiting_reply: Whether a command has been sent since a reply was last read.
     """
 
     socket_timeout: float | None
     socket_connect_timeout: float | None
-    is_hurried = False
+    is_hurried = is_awaiting_reply = False
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -79,11 +85,19 @@ class DeadlineMixin:
         base: Any = super()
         if socket_of_connection(self) is None:
             self.connect()
+        self.is_awaiting_reply = True
         self.call_within_deadline(base.send_packed_command, command, check_health)
+        # A health check may have read a reply of its own.
+        self.is_awaiting_reply = True
 
     def read_response(self, *args: Any, **kwargs: Any) -> Any:
         base: Any = super()
-        reply = self.call_within_deadline(base.read_response, *args, **kwargs)
+        try:
+            reply = self.call_within_deadline(base.read_response, *args, **kwargs)
+        except exceptions.ResponseError:
+            self.is_awaiting_reply = False
+            raise
+        self.is_awaiting_reply = False
         silence.record_reply(self._server_id)
         return reply
 

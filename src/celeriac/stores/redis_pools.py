@@ -30,10 +30,11 @@ def create_pool(url: str, tag: str, options: Mapping[str, Any]) -> ConnectionPoo
     Raises:
         ValueError: If the URL or an option is invalid.
     """
-    return configure_pool(_create_plain_pool(url, tag, options))
+    pool: ConnectionPool = configure_pool(_create_plain_pool(url, tag, options))
+    return pool
 
 
-def _create_plain_pool(url: str, tag: str, options: Mapping[str, Any]) -> ConnectionPool:
+def _create_plain_pool(url: str, tag: str, options: Mapping[str, Any]) -> Any:
     scheme = scheme_of(url)
     # kombu's URLs use the names of Python's constants.
     url = _CERT_REQS.sub(lambda match: match[1].lower(), url)
@@ -58,12 +59,14 @@ def _create_plain_pool(url: str, tag: str, options: Mapping[str, Any]) -> Connec
         arguments.pop(name, None)
     following = MasterTlsConnection if issubclass(plain_class, SSLConnection) else MasterConnection
     if scheme == "sentinel":
-        return ConnectionPool(
+        pool: Any = ConnectionPool(
             following,
             address=_discover_master_via_sentinels(hosts, discovery),
             moved=_ignore_failed_address,
             **arguments,
         )
+        pool.server_name = discovery["master_name"], frozenset(hosts)
+        return pool
     if scheme.endswith("+cluster"):
         cluster = ClusterTopology(
             hosts,
@@ -75,9 +78,11 @@ def _create_plain_pool(url: str, tag: str, options: Mapping[str, Any]) -> Connec
             following, address=lambda: cluster.master_of_slot(slot), moved=cluster.invalidate, **arguments
         )
     failover = _FailoverAddressList(hosts)
-    return ConnectionPool(
+    pool = ConnectionPool(
         following, address=lambda: failover.current, moved=failover.advance_past_failed, **arguments
     )
+    pool.server_name = tuple(hosts)
+    return pool
 
 
 def load_credential_provider(provider: object) -> object:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from redis.exceptions import NoScriptError, RedisError
+from redis.exceptions import NoScriptError
 
-from celeriac.compat.redis_connection import create_unpooled_connection, socket_of_connection
-from celeriac.polling import wait_until_readable
+from celeriac.compat.redis_connection import create_unpooled_connection
 from celeriac.stores.forks import reset_after_fork, reset_if_forked
+from celeriac.stores.redis_sharing import borrow, give_back, is_idle_connection_usable, is_shared
 from celeriac.stores.resp import Argument
 from celeriac.stores.scripts import EncodedScriptKeys, LuaScript, encode_script_call
 
@@ -41,8 +41,10 @@ class ScriptRunner:
         except BaseException:
             # A late reply must not be read as the next call's, and the server may no longer be the master.
             connection.disconnect()
+            give_back(connection)
             raise
-        self._idle.append(connection)
+        if not give_back(connection):
+            self._idle.append(connection)
         return reply
 
     def disconnect(self) -> None:
@@ -53,9 +55,11 @@ class ScriptRunner:
 
     def _acquire_connection(self) -> Any:
         reset_if_forked()
+        if is_shared(self._pool):
+            return borrow(self._pool)
         while self._idle:
             connection = self._idle.pop()
-            if _is_idle_connection_usable(connection):
+            if is_idle_connection_usable(connection):
                 return connection
             connection.disconnect()
         connection = create_unpooled_connection(self._pool)
@@ -64,14 +68,3 @@ class ScriptRunner:
 
     def _drop_connections_after_fork(self) -> None:
         self._idle = []
-
-
-def _is_idle_connection_usable(connection: Any) -> bool:
-    """Return whether an idle connection has no pending input, which usually means that the server closed it."""
-    if not wait_until_readable([socket_of_connection(connection)], 0):
-        return True
-    try:
-        # With TLS, the input may be a protocol record without data.
-        return not connection.can_read()
-    except (RedisError, OSError):
-        return False

@@ -125,7 +125,8 @@ class RedisBackend(ChordBackend, redis_results.RedisBackend):
 
     def _new_client(self, parameters: dict[str, Any]) -> Any:
         if not self._routed_url:
-            client = super().connect(parameters)
+            # The broker needs RESP2, and a slot's clients share a connection.
+            client = super().connect({"protocol": 2, **parameters})
             configure_pool(client.connection_pool)
             return client
         shared = (*_CREDENTIALS, "connection_class", "max_connections")

@@ -33,6 +33,7 @@ from celeriac.pools.processes.recovery import DeadSlot, recover_dead_slot_messag
 from celeriac.pools.processes.slot import SlotProcessHandle, TerminationRequest
 from celeriac.pools.processes.slot_forker import SlotProcessForker
 from celeriac.pools.processes.slot_memory import Field, SlotHealth
+from celeriac.pools.processes.slot_worker import share_redis_connections
 from celeriac.stores.loops import BackgroundLoop
 
 #: How often time limits are checked, which determines their precision, and events are collected.
@@ -92,6 +93,7 @@ class TaskPool(prefork.TaskPool):
         """Import the modules that the slots need, and fork the slots."""
         configure_fork_start_method()
         self._starter.preload_before_fork()
+        share_redis_connections()
         self._signal_handlers = main_process_signal_handlers()
         self._start_missing_slots()
         for slot in self.slots:

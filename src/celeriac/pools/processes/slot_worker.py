@@ -68,12 +68,21 @@ class SlotWorker(Worker):
         return obj
 
 
+def share_redis_connections() -> None:
+    """Make this process's Redis clients take turns on one connection, if the application uses Redis."""
+    if "redis" in sys.modules:
+        from celeriac.stores.redis_sharing import share_connections  # noqa: PLC0415 - redis is an extra
+
+        share_connections()
+
+
 def _initialize(app: Celery, hostname: str, close_inherited: Callable[[], None]) -> None:
     close_inherited()
     clear_termination_signal_flag()
     set_event_loop(None)
     worker_state: Any = state
     revoked, stamps = list(worker_state.revoked), dict(state.revoked_stamps)
+    share_redis_connections()
     process_initializer(app, hostname)
     # `process_initializer` clears the revoked tasks, but a slot has to discard them itself.
     state.revoked.update(revoked)

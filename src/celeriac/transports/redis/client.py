@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
 from redis import exceptions
@@ -13,6 +14,7 @@ from celeriac.errors import BrokerUnavailable
 from celeriac.stores.forks import reset_after_fork, reset_if_forked
 from celeriac.stores.redis_connection import configure_pool
 from celeriac.stores.redis_errors import CONNECTION_ERRORS
+from celeriac.stores.redis_sharing import borrow, give_back, is_shared
 from celeriac.stores.resp import Argument, encode_command
 from celeriac.stores.scripts import EncodedScriptKeys, LuaScript, encode_script_call
 from celeriac.transports.redis.errors import to_broker_error
@@ -44,25 +46,55 @@ class KeyTrackingCommands:
         self.wire = b"".join(map(encode_command, commands))
 
 
+class _Turn:
+    """A reentrant lock that calls `on_end` before it is finally released."""
+
+    def __init__(self, lock: threading.RLock, on_end: Callable[[], None]) -> None:
+        self._lock, self._on_end = lock, on_end
+        self._depth = 0
+
+    def __enter__(self) -> None:
+        self._lock.acquire()
+        self._depth += 1
+
+    def __exit__(self, *_: object) -> None:
+        try:
+            self._depth -= 1
+            if not self._depth:
+                self._on_end()
+        finally:
+            self._lock.release()
+
+
 class Client:
     """Runs commands and scripts on one lazily opened connection. It is thread-safe and fork-safe.
 
     After a timeout the connection is closed, so a late reply is never read. Calls are not retried, because they may
     have run. Failures raise `BrokerUnavailable` or `BrokerError`.
+
+    In a process that shares its Redis connections, the client borrows one for each call.
     """
+
+    #: False if the client keeps state on its connection.
+    may_share_connection = True
 
     def __init__(self, pool: Any, at: str) -> None:
         self._pool = pool
         self.at = at
         self._connection: Any = None
         self._process_lock = threading.RLock()
+        self._turn = _Turn(self._process_lock, self._give_back_connection)
         reset_after_fork(self, Client._drop_connection_after_fork)
 
     @property
-    def _lock(self) -> threading.RLock:
+    def _lock(self) -> AbstractContextManager[object]:
         """The lock that guards the connection. Every call takes it, so this is where a fork is detected."""
         reset_if_forked()
-        return self._process_lock
+        return self._turn if self._is_sharing else self._process_lock
+
+    @property
+    def _is_sharing(self) -> bool:
+        return self.may_share_connection and is_shared(self._pool)
 
     @property
     def used_server_clients(self) -> Sequence[Client]:
@@ -133,6 +165,9 @@ class Client:
             except (exceptions.RedisError, OSError) as error:
                 self._close_connection()
                 raise to_broker_error(error, self.at) from error
+            except BaseException:
+                self._close_connection()
+                raise
 
     def run_pipelined_transactions(self, groups: Iterable[Sequence[Sequence[Argument]]]) -> list[list[Any]]:
         """Run each group of commands as a transaction, all in one round trip, and return their replies."""
@@ -201,7 +236,9 @@ class Client:
             raise
 
     def _ensure_connection(self) -> Any:
-        if self._connection is None:
+        if self._connection is None and self._is_sharing:
+            self._connection = borrow(self._pool)
+        elif self._connection is None:
             connection = create_unpooled_connection(configure_pool(self._pool))
             connection.connect()
             self._initialize_connection(connection)
@@ -215,7 +252,15 @@ class Client:
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.disconnect()
+            give_back(connection)
+
+    def _give_back_connection(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None and not give_back(connection):
+            # It was opened before the process began to share.
+            connection.disconnect()
 
     def _drop_connection_after_fork(self) -> None:
         # redis-py does not shut down a socket that another process opened.
         self._connection, self._process_lock = None, threading.RLock()
+        self._turn = _Turn(self._process_lock, self._give_back_connection)

@@ -34,6 +34,8 @@ class ClusterClient(Client, Generic[MasterClient]):
     `make` creates the client for one master.
     """
 
+    may_share_connection = False
+
     def __init__(self, cluster: ClusterTopology, at: str, make: Callable[[Any, str], MasterClient]) -> None:
         super().__init__(None, at)
         self._cluster, self._make = cluster, make

@@ -132,6 +132,8 @@ class KeyChangeListener:
 class KeyTrackingClient(Client):
     """A Redis client with CLIENT TRACKING enabled, so that its `notifier` learns when a queue's keys change."""
 
+    may_share_connection = False
+
     def __init__(self, pool: Any, at: str) -> None:
         super().__init__(pool, at)
         self.notifier = KeyChangeListener(pool)

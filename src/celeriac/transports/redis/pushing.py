@@ -68,6 +68,8 @@ class FastPublishClient(Client):
         Raises:
             BrokerUnavailable: If the connection fails. The messages may have been stored.
         """
+        if self._is_sharing:
+            return False  # The WATCH could abort another client's transaction.
         with self._lock:
             try:
                 connection = self._ensure_connection()
