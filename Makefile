@@ -54,9 +54,9 @@ test: ## run the unit and contract tests
 test-all: test-integration ## run all other tests, as CI does
 	$(if $(ARGS),,$(MAKE) oldest-celery slow-paths examples)
 
-test-integration: $(DEV) ## run the tests that use real workers, and the combination test
+test-integration: $(DEV) ## run the tests that use real workers, and the combination and network tests
 	scripts/install-servers
-	$(PYTEST) -o "testpaths=tests/combination tests/soak tests/integration tests/acceptance" $(ARGS)
+	$(PYTEST) -o "testpaths=tests/network tests/combination tests/soak tests/integration tests/acceptance" $(ARGS)
 
 test-full: export CELERIAC_TEST_FULL := 1
 test-full: export VERSIONS_TESTS := tests/unit tests/contract

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
 from typing import Any
+from urllib.parse import urlsplit
 
 import amqp
 import pytest
@@ -17,8 +18,9 @@ from kombu.exceptions import OperationalError
 
 import celeriac
 from celeriac.deadletters.recorder import DeadLetterRecorder
-from celeriac.errors import RecordsUnavailable
+from celeriac.errors import BrokerUnavailable, RecordsUnavailable
 from celeriac.transports.settings import BrokerSettings
+from servers.network_proxy import NetworkLink
 from servers.rabbitmq_server import RabbitMQServer
 from servers.redis_faults import Proxy
 
@@ -352,3 +354,21 @@ def test_command_is_sent_although_one_subscriber_rejects_it(host: Host) -> None:
     with celeriac.create_app(celeriac.Plan(broker=host.url)) as app, app.producer_or_acquire() as producer:
         producer.publish({"method": "ping"}, exchange="control", retry=True)
     assert host.count("healthy") == 1
+
+
+def test_listener_without_heartbeats_notices_a_dropped_connection(
+    host: Host, monkeypatch: pytest.MonkeyPatch, eventually: Eventually
+) -> None:
+    with NetworkLink(host.url) as link:
+        connection = host.connect(urlsplit(link.url).port)
+        connection.Consumer([Queue("events")], no_ack=True).consume()
+        monkeypatch.setattr("celeriac.transports.rabbitmq.transport._IDLE_CHECK_S", 0.2)
+        link.forget()
+
+        def drain() -> None:
+            with suppress(TimeoutError):
+                connection.drain_events(timeout=0.1)
+
+        with pytest.raises(BrokerUnavailable, match="has not responded"):
+            eventually(drain)
+        connection.collect()

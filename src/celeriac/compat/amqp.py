@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import _socket
+import math
 import socket
 import threading
 import time
@@ -124,34 +125,50 @@ class Connection(pyamqp.Connection):
 
     is_blocked = False
     reply_timeout_s: float | None = None
-    _reply_deadline: float | None = None
+    _requested_at: float | None = None
+
+    def current_reply_timeout_s(self) -> float | None:
+        """Return the reply timeout. It is read every second while a request waits, so it can shrink meanwhile."""
+        return self.reply_timeout_s
+
+    def on_reply(self, *, has_timed_out: bool) -> None:
+        """Observe the end of a request that had a reply timeout."""
 
     @contextmanager
     def apply_reply_timeout(self) -> Iterator[None]:
         """Apply `reply_timeout_s` to a block. A timeout ends the connection, whose late reply would be misread."""
-        if self.reply_timeout_s is None:
+        if self.current_reply_timeout_s() is None:
             yield
             return
-        outer_deadline, self._reply_deadline = self._reply_deadline, time.monotonic() + self.reply_timeout_s
+        outer_requested_at, self._requested_at = self._requested_at, time.monotonic()
         try:
             yield
         except TimeoutError:
+            self.on_reply(has_timed_out=True)
             if self.connected:
                 # Keep the descriptor open until the event loop has stopped watching it.
                 self._transport.connected = False
                 with suppress(OSError):
                     self._transport.sock.shutdown(socket.SHUT_RDWR)
             raise
+        else:
+            self.on_reply(has_timed_out=False)
         finally:
-            self._reply_deadline = outer_deadline
+            self._requested_at = outer_requested_at
 
     def wait(self, *args: Any, **kwargs: Any) -> Any:
         with self.apply_reply_timeout():
             return super().wait(*args, **kwargs)
 
     def drain_events(self, timeout: float | None = None) -> None:
-        if timeout is None and self._reply_deadline is not None:
-            timeout = max(self._reply_deadline - time.monotonic(), _OVERDUE_READ_S)
+        while timeout is None and (requested_at := self._requested_at) is not None:
+            left_s = requested_at + (self.current_reply_timeout_s() or math.inf) - time.monotonic()
+            if left_s <= 1:
+                timeout = max(left_s, _OVERDUE_READ_S)
+                break
+            with suppress(TimeoutError):
+                super().drain_events(1)
+                return
         super().drain_events(timeout)
 
     def _on_blocked(self) -> Any:

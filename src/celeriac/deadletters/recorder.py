@@ -20,7 +20,9 @@ from celeriac.errors import BrokerUnavailable, RecordsUnavailable
 from celeriac.publish.shared import SharedPublisher
 from celeriac.records import Letter
 from celeriac.stopping import stop_on_signals
+from celeriac.stores.backoff import Backoff
 from celeriac.transports.rabbitmq.delays import DELIVERY_COUNT, republish_message_copy
+from celeriac.transports.rabbitmq.transport import Transport as RabbitMQTransport
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -83,20 +85,30 @@ class DeadLetterRecorder:
             on_ready: Called whenever the recorder starts consuming.
         """
         with stop_on_signals(self.stop):
-            pause_s = _FIRST_RETRY_S
+            backoff = Backoff(_FIRST_RETRY_S, _LONGEST_RETRY_S)
             while not self._stopping.is_set():
-                connection = self._app.connection_for_read()
+                connection = self._create_consuming_connection()
                 try:
                     connection.ensure_connection(max_retries=2, interval_start=0.1)
-                    pause_s = _FIRST_RETRY_S
+                    backoff.reset()
                     self._record_letters_until_stopped(connection, on_ready)
                 except _broker_connection_error_types(connection) as error:
-                    events.emit("deadletters", "recorder.waiting", pause_s=pause_s, error=error)
-                    self._stopping.wait(pause_s)
-                    pause_s = min(pause_s * 2, _LONGEST_RETRY_S)
+                    self._wait_before_retry(backoff, error)
                 finally:
                     _disconnect(connection)
                     self._publisher.close()
+
+    def _create_consuming_connection(self) -> Connection:
+        connection = self._app.connection_for_read()
+        if isinstance(connection.transport, RabbitMQTransport):
+            # Without heartbeats, RabbitMQ would keep delivering letters to a recorder whose host has vanished.
+            return self._app.connection_for_read(heartbeat=self._app.conf.broker_heartbeat)
+        return connection
+
+    def _wait_before_retry(self, backoff: Backoff, error: Exception) -> None:
+        pause_s = backoff.next_delay_s()
+        events.emit("deadletters", "recorder.waiting", pause_s=pause_s, error=error)
+        self._stopping.wait(pause_s)
 
     def stop(self) -> None:
         """Make `run` return after the current batch. Safe to call from a signal handler or another thread."""
@@ -198,7 +210,7 @@ class DeadLetterRecorder:
         if not batch:
             return
         letters = [letter_from_message(message, self._clock) for message in batch]
-        pause_s = _FIRST_RETRY_S
+        backoff = Backoff(_FIRST_RETRY_S, _LONGEST_RETRY_S)
         while True:
             try:
                 self._insert_letters_and_call_on_new(letters)
@@ -206,9 +218,7 @@ class DeadLetterRecorder:
             except RecordsUnavailable as error:
                 if self._stopping.is_set():
                     return  # The letters are unacknowledged, so the next recorder receives them.
-                events.emit("deadletters", "recorder.waiting", pause_s=pause_s, error=error)
-                self._stopping.wait(pause_s)
-                pause_s = min(pause_s * 2, _LONGEST_RETRY_S)
+                self._wait_before_retry(backoff, error)
         events.emit("deadletters", "letter.recorded", count=self._ack_and_clear_batch(batch))
 
     def _ack_and_clear_batch(self, batch: list[Message]) -> int:

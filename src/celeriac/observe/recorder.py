@@ -18,6 +18,7 @@ from celeriac.observe.runs import UnreadableEvent, decode_event_batch, run_from_
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.plan.tables.tasks import Records as Kept
 from celeriac.records import Run
+from celeriac.stores.backoff import Backoff
 from celeriac.transports.driver import channel_extensions_or_default
 
 if TYPE_CHECKING:
@@ -56,23 +57,27 @@ class RunRecorder:
         self._dropped: Counter[str] = Counter()
         self._prune_at = 0.0
         self._retry_at = 0.0
-        self._pause_s = _FIRST_PAUSE_S
+        self._write_backoff = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S)
 
     def run(self, on_ready: Callable[[], object] = lambda: None) -> None:
         """Record events until `stop` is called, then write those that are buffered.
 
         `on_ready` is called each time that the recorder starts listening.
         """
-        pause_s = _FIRST_PAUSE_S
+        backoff = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S)
+
+        def on_listening() -> None:
+            backoff.reset()
+            on_ready()
+
         while not self._stopping.is_set():
             try:
-                self._consume_events(on_ready)
-                pause_s = _FIRST_PAUSE_S
+                self._consume_events(on_listening)
             except Exception as error:
                 # Retry after any error, because a gap in the history is better than a recorder that stops silently.
+                pause_s = backoff.next_delay_s()
                 events.emit("observe", "recorder.waiting", pause_s=pause_s, error=error)
                 self._stopping.wait(pause_s)
-                pause_s = min(pause_s * 2, _LONGEST_PAUSE_S)
 
     def stop(self) -> None:
         """Make `run` return after writing the buffered events. This can be called from another thread."""
@@ -160,12 +165,12 @@ class RunRecorder:
             batch, self._buffered_runs = self._buffered_runs, []
             try:
                 self._store_batch(batch)
-                self._pause_s = _FIRST_PAUSE_S
+                self._write_backoff.reset()
             except RecordsUnavailable as error:
                 self._buffered_runs = batch
-                events.emit("observe", "recorder.waiting", pause_s=self._pause_s, error=error)
-                self._retry_at = self._clock.steady() + self._pause_s
-                self._pause_s = min(self._pause_s * 2, _LONGEST_PAUSE_S)
+                pause_s = self._write_backoff.next_delay_s()
+                events.emit("observe", "recorder.waiting", pause_s=pause_s, error=error)
+                self._retry_at = self._clock.steady() + pause_s
             except Exception:
                 # Drop the batch, because it might fail on every retry and block all later events.
                 self._dropped["of an unforeseen error"] += len(batch)

@@ -29,12 +29,16 @@ def record_reply(server: Hashable) -> None:
 
 def timeout_for_s(server: Hashable, usual_s: float) -> float:
     """Return how long to wait for a server, given the current deadline and whether the process is stopping."""
-    if server in _silent_servers and _is_stopping():
-        usual_s = min(usual_s, STOPPING_TIMEOUT_S)
-    return time_left_s(usual_s)
+    return time_left_s(min(usual_s, STOPPING_TIMEOUT_S) if is_given_up(server) else usual_s)
 
 
-def _is_stopping() -> bool:
+def is_given_up(server: Hashable) -> bool:
+    """Return whether the process is stopping, and its last wait for this server has timed out."""
+    return server in _silent_servers and is_stopping()
+
+
+def is_stopping() -> bool:
+    """Return whether this process, or the worker that it belongs to, has been told to stop."""
     from celeriac.stores.pool_process import SLOT  # noqa: PLC0415 - imports Celery
 
     return has_received_stop_signal() or SLOT.is_worker_stopping

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import socket
 import ssl
@@ -26,6 +27,7 @@ from celeriac.compat.amqp import BufferedTcpTransport, ReconnectableTransport
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
 from celeriac.plan.brokers import RABBITMQ, RABBITMQ_TLS
+from celeriac.stores import silence
 from celeriac.transports.lease import UPKEEP_INTERVAL_S
 from celeriac.transports.rabbitmq.alarms import ALARMS
 from celeriac.transports.rabbitmq.channel import Channel
@@ -40,6 +42,10 @@ from celeriac.transports.waker import EventLoopWaker
 _DELIVERY_SLICE_S = 0.020
 #: How long a worker's event loop waits for a reply before it gives up the connection.
 _REPLY_TIMEOUT_S = 15.0
+#: The same for any connection of a process that is stopping.
+_STOPPING_REPLY_TIMEOUT_S = 5.0
+#: How long a connection that only listens may be idle before it is checked, and how long the check may take.
+_IDLE_CHECK_S = 10.0
 _RECOVERY_RETRY_S = 1.0
 #: How often a worker verifies that its consumers still exist.
 _CONSUMER_CHECK_S = 15.0
@@ -62,6 +68,31 @@ class Connection(compat.Connection):
     def __init__(self, *args: Any, blocked_timeout: float | None = None, **kwargs: Any) -> None:
         super().__init__(*args, **{"frame_handler": _frame_handler_ignoring_bad_properties, **kwargs})
         self.blocked_timeout_s = blocked_timeout
+
+    def current_reply_timeout_s(self) -> float | None:
+        # A publisher has socket timeouts instead.
+        if self.read_timeout or not silence.is_stopping():
+            return self.reply_timeout_s
+        is_given_up = silence.is_given_up(self.host)
+        timeout_s = silence.STOPPING_TIMEOUT_S if is_given_up else _STOPPING_REPLY_TIMEOUT_S
+        return min(self.reply_timeout_s or math.inf, timeout_s)
+
+    def on_reply(self, *, has_timed_out: bool) -> None:
+        (silence.record_timeout if has_timed_out else silence.record_reply)(self.host)
+
+    def connect(self, *args: Any, **kwargs: Any) -> Any:
+        """Open the connection."""
+        if self.connected:
+            return super().connect(*args, **kwargs)
+        if silence.is_given_up(self.host):
+            self.connect_timeout = silence.STOPPING_TIMEOUT_S
+        try:
+            reply = super().connect(*args, **kwargs)
+        except TimeoutError:
+            silence.record_timeout(self.host)
+            raise
+        silence.record_reply(self.host)
+        return reply
 
     def Transport(  # noqa: N802 - py-amqp's name
         self, host: Any, connect_timeout: Any, ssl: Any = False, *args: Any, **kwargs: Any
@@ -129,6 +160,8 @@ class Transport(EventLoopTransport, ReconnectableTransport):
         self._stop_ack_flushing: threading.Event | None = None
         self._delivering_thread = 0
         self._ack_timer: Any = None
+        #: The connection's count of received frames, and when it last changed.
+        self._last_input = (-1, 0.0)
 
     @property
     def mismatched_queue_errors(self) -> dict[str, str]:
@@ -245,6 +278,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
             try:
                 self.link.heartbeat_tick(rate=rate)
             except self.connection_errors as error:
+                silence.record_timeout(self.link.host)
                 self._start_background_reconnect(error)
 
     # The worker.
@@ -301,9 +335,40 @@ class Transport(EventLoopTransport, ReconnectableTransport):
         if not self._read_lock.acquire(blocking=False):
             return 0  # `block_loop_reads` wakes the loop when it ends.
         try:
-            return self._deliver_messages_and_restart_consumers() if self.is_connected() else 0
+            count = self._deliver_messages_and_restart_consumers() if self.is_connected() else 0
+            if not (count or self.is_worker or self._stop_ack_flushing or self._reconnector):
+                self._check_idle_connection()
+            return count
         finally:
             self._read_lock.release()
+
+    def _check_idle_connection(self) -> None:
+        """Make a request on an idle connection that only listens, which would never notice that it was dropped.
+
+        Raises:
+            BrokerUnavailable: If there is no reply. The caller should listen on a new queue, because RabbitMQ may
+                still be sending the old one's messages to this connection.
+        """
+        link, now = self.link, time.monotonic()
+        if link is None or not link.connected or link.is_blocked:
+            return
+        frames, changed_at = self._last_input
+        if link.bytes_recv != frames:
+            self._last_input = link.bytes_recv, now
+        elif now - changed_at > _IDLE_CHECK_S:
+            usual_s, link.reply_timeout_s = link.reply_timeout_s, _IDLE_CHECK_S
+            try:
+                link.channel().close()
+            except TimeoutError as error:
+                self.reconnects = False
+                raise BrokerUnavailable(
+                    "BROKER-041",
+                    f"RabbitMQ has not responded for {_IDLE_CHECK_S:g}s.",
+                    at=link.host,
+                    fix="check that the server is running and reachable",
+                ) from error
+            finally:
+                link.reply_timeout_s = usual_s
 
     def _deliver_messages_and_restart_consumers(self) -> int:
         self._delivering_thread, count = threading.get_ident(), 0
@@ -441,6 +506,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
         """Start buffering results, and start the thread that sends acks and heartbeats while the loop is busy."""
         # Tasks can start before the event loop does. Celery's own reconnection would run them a second time.
         self.reconnects = True
+        self._set_broker_reply_timeout()
         if self._stop_ack_flushing is None:
             self._stop_ack_flushing = stopped = threading.Event()
             self.before_acks.begin()

@@ -1,0 +1,251 @@
+"""One project on several hosts. Each host reaches each server through its own faulty link."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+import time
+import urllib.request
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import sqlalchemy
+
+import celeriac
+from celeriac.records import RunStore
+from servers.network_proxy import NetworkLink
+from servers.project import Project, Running
+from servers.redis_server import free_port
+from servers.waiting import eventually
+
+LEASE_S = 6
+#: How long the test waits for anything. The promise of 30 s is measured, and only `make timing` enforces it.
+PATIENCE_S = 150
+KINDS_OF_CALL = ("plain", "awaited", "delayed", "limited", "outbox")
+COMMANDS = {
+    "worker-a": ("celeriac", "worker", "all"),
+    "worker-b": ("celeriac", "worker", "all", "--replica", "2"),
+    "beat-a": ("celeriac", "beat"),
+    "beat-b": ("celeriac", "beat"),
+    "recorder": ("celeriac", "recorder"),
+    "console": ("celeriac", "console"),
+    "web": (sys.executable, "-c", "import network_workload; network_workload.run_web_process()"),
+}
+PLAN = """
+[celeriac]
+name = "shop"
+imports = ["network_workload"]
+broker = "{broker}"
+results = "{store}"
+coordination = "{store}"
+state = "{records}"
+
+[celery]
+{settings}
+
+[queues.default]
+
+[pools.all]
+queues = ["default"]
+concurrency = 2
+
+[tasks.limited]
+concurrency = 1
+
+[schedules.tick]
+task = "tick"
+every = "1s"
+
+[beat]
+lease = "{lease_s}s"
+
+# Each expired lease counts as a crash, and a dead letter would look like a lost call.
+[letters]
+after = 100
+
+[records]
+
+[console]
+address = "127.0.0.1:{console_port}"
+
+[sending.outbox]
+database = "sqlite:///{shared}/shop.db"
+"""
+#: Preloaded into a host's processes, to shift their wall clock and nothing else.
+WRONG_CLOCK = """
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <stdlib.h>
+#include <time.h>
+
+int clock_gettime(clockid_t clock, struct timespec *now) {
+    static int (*real)(clockid_t, struct timespec *);
+    static long skew_s;
+    if (!real) {
+        skew_s = atol(getenv("NETWORK_TEST_SKEW"));
+        real = dlsym(RTLD_NEXT, "clock_gettime");
+    }
+    int status = real(clock, now);
+    now->tv_sec += clock == CLOCK_REALTIME ? skew_s : 0;
+    return status;
+}
+"""
+
+
+class Host:
+    """A folder, a process and its links to the broker, to the store of results and limits, and to the records."""
+
+    def __init__(self, name: str, project: Project, links: Mapping[str, NetworkLink]) -> None:
+        self.name, self.project, self.links = name, project, links
+        self.start()
+
+    def start(self) -> None:
+        self.process: Running = self.project.start(*COMMANDS[self.name])
+
+    def is_ready(self) -> bool:
+        return self.project.celeriac("probe", "--ready").returncode == 0
+
+
+class Deployment:
+    """The hosts, and the history that their processes write without involving Celeriac."""
+
+    #: The test's own app, which reaches the servers directly.
+    app: Any
+
+    def __init__(self, folder: Path, records_url: str) -> None:
+        self.folder = folder
+        self.records_url = records_url
+        self.console_port = free_port()
+        self.hosts: dict[str, Host] = {}
+
+    def history(self, what: str, since: float = 0.0, host: str = "") -> list[dict[str, Any]]:
+        # The last line may be incomplete.
+        events = map(json.loads, (self.folder / "history").read_text().split("\n")[:-1])
+        return [
+            event
+            for event in events
+            if event["what"] == what and event["at"] > since and event["host"].startswith(host)
+        ]
+
+    def calls(self, what: str, since: float = 0.0) -> set[str]:
+        return {event["call"] for event in self.history(what, since)}
+
+    def wait_until(self, condition: Callable[[], Any], description: str) -> Any:
+        try:
+            return eventually(condition, within=PATIENCE_S, every=0.25)
+        except AssertionError as error:
+            logs = "".join(f"\n--- {name}\n{host.process.log[-2500:]}" for name, host in self.hosts.items())
+            raise AssertionError(f"{description}: {error}{logs}") from None
+
+    def wait_until_every_role_works(self) -> dict[str, float]:
+        """Return how many seconds each role took to show that it works."""
+        since, took_s = time.monotonic(), {}
+        checks = {
+            **{f"{kind} call": lambda kind=kind: self._has_run(kind, since) for kind in KINDS_OF_CALL},
+            "result": lambda: self.history("received", since),
+            "schedule": lambda: self.history("scheduled", since) and self.history("ticked", since),
+            "worker-a": lambda: self.history("ran", since, "worker-a"),
+            "worker-b": lambda: self.history("ran", since, "worker-b"),
+            "recorder": lambda: self._has_recorded(since),
+            "console": self._is_console_showing_queues,
+            "remote control": self._do_workers_answer,
+        }
+
+        def have_all_worked() -> bool:
+            for role, check in checks.items():
+                if role not in took_s and check():
+                    took_s[role] = time.monotonic() - since
+            assert took_s.keys() == checks.keys(), sorted(checks.keys() - took_s.keys())
+            return True
+
+        self.wait_until(have_all_worked, "not every role works")
+        return took_s
+
+    def _has_run(self, kind: str, since: float) -> bool:
+        return any(call.startswith(kind) for call in self.calls("accepted", since) & self.calls("ran"))
+
+    def _has_recorded(self, since: float) -> bool:
+        task_ids = [event["task_id"] for event in self.history("ran", since) if "task_id" in event]
+        with closing(RunStore(self.records_url, self.folder)) as runs:
+            return any(runs.get(task_id) for task_id in task_ids[-10:])
+
+    def _is_console_showing_queues(self) -> bool:
+        address = f"http://127.0.0.1:{self.console_port}/queues"
+        request = urllib.request.Request(address, headers={"Accept": "application/json"})
+        try:
+            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
+                request, timeout=30
+            ) as reply:
+                return '"default"' in reply.read().decode()
+        except OSError:
+            return False
+
+    def _do_workers_answer(self) -> bool:
+        return len(self.app.control.ping(timeout=2, limit=2)) == 2
+
+
+@contextmanager
+def running_deployment(
+    folder: Path,
+    servers: Mapping[str, str],
+    skews_s: Mapping[str, int],
+    names: tuple[str, ...] = (*COMMANDS,),
+) -> Iterator[Deployment]:
+    """Start one process on each host.
+
+    Args:
+        folder: Holds the history, the outbox and each host's folder.
+        servers: The URLs of "broker" and "store", and of "records" unless they are in a file.
+        skews_s: The error of each host's clock, if it has one.
+        names: The hosts to start.
+    """
+    urls = {"records": f"sqlite:///{folder}/records.db", **servers}
+    deployment = Deployment(folder, urls["records"])
+    (folder / "history").touch()
+    _create_outbox(folder)
+    clock = _compile_wrong_clock(folder) if skews_s else None
+    is_amqp = urls["broker"].startswith("amqp")
+    settings = (
+        f"broker_heartbeat = {LEASE_S}" if is_amqp else f"broker_transport_options = {{ lease = {LEASE_S} }}"
+    )
+    values = {
+        "settings": settings,
+        "lease_s": LEASE_S,
+        "console_port": deployment.console_port,
+        "shared": folder,
+    }
+    with ExitStack() as stack:
+        (folder / "celeriac.toml").write_text(PLAN.format(**urls, **values).replace('"network_workload"', ""))
+        deployment.app = celeriac.create_app(folder / "celeriac.toml")
+        stack.callback(deployment.app.close)
+        for name in names:
+            links = {server: stack.enter_context(NetworkLink(url)) for server, url in servers.items()}
+            environ = {"NETWORK_TEST_FOLDER": str(folder), "NETWORK_TEST_HOST": name, "C_FORCE_ROOT": "1"}
+            if name in skews_s:
+                environ |= {"LD_PRELOAD": str(clock), "NETWORK_TEST_SKEW": str(skews_s[name])}
+            plan = PLAN.format(**(urls | {server: link.url for server, link in links.items()}), **values)
+            project = stack.enter_context(closing(Project(folder / name, plan=plan, environ=environ)))
+            shutil.copy(Path(__file__).with_name("network_workload.py"), project.folder)
+            deployment.hosts[name] = Host(name, project, links)
+        yield deployment
+
+
+def _create_outbox(folder: Path) -> None:
+    metadata, engine = sqlalchemy.MetaData(), sqlalchemy.create_engine(f"sqlite:///{folder}/shop.db")
+    celeriac.outbox_table(metadata)
+    metadata.create_all(engine)
+    engine.dispose()
+
+
+def _compile_wrong_clock(folder: Path) -> Path:
+    compiler, library = shutil.which("cc"), folder / "wrong_clock.so"
+    if compiler is None or sys.platform != "linux":
+        pytest.skip("wrong clocks need Linux and a C compiler")
+    command = [compiler, "-shared", "-fPIC", "-x", "c", "-", "-o", str(library), "-ldl"]
+    subprocess.run(command, input=WRONG_CLOCK, text=True, check=True)
+    return library

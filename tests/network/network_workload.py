@@ -1,0 +1,112 @@
+"""The tasks of the network test, and the web process that sends them and waits for their results.
+
+Every process appends what it does to one history file, with the machine's monotonic time.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import itertools
+import json
+import os
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from celery import shared_task, signals
+
+import celeriac
+from celeriac.errors import CeleriacError
+
+SHARED = Path(os.environ["NETWORK_TEST_FOLDER"])
+HOST = os.environ["NETWORK_TEST_HOST"]
+
+
+def note(what: str, call: Any = None, **details: Any) -> None:
+    line = json.dumps({"at": time.monotonic(), "host": HOST, "what": what, "call": call, **details})
+    with (SHARED / "history").open("a") as history:
+        history.write(line + "\n")
+
+
+@shared_task(name="plain", bind=True)
+def plain(self, call: str) -> str:
+    note("ran", call, task_id=self.request.id)
+    return call
+
+
+@shared_task(name="limited")
+def limited(call: str) -> None:
+    """Run under `concurrency = 1`, and keep running for as long as a fault affects this host."""
+    with (SHARED / "limit").open("a") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            note("overlapped", call)
+        note("began", call)
+        time.sleep(0.3)
+        while (SHARED / f"faulty-{HOST}").exists():
+            time.sleep(0.1)
+        note("ran", call)
+
+
+@shared_task(name="tick", bind=True)
+def tick(self) -> None:
+    note("ticked", self.request.id)
+
+
+@signals.after_task_publish.connect
+def note_scheduled_task(sender: str, **_: Any) -> None:
+    if sender == "tick" and HOST.startswith("beat"):
+        note("scheduled")
+
+
+def send_repeatedly(kind: str, every_s: float, send: Callable[[str], Any]) -> None:
+    for number in itertools.count():
+        if (SHARED / "stop").exists():
+            note("stopped", kind)
+            return
+        call = f"{kind}-{os.getpid()}-{number}"
+        try:
+            result = send(call)
+        except celeriac.NotSent as error:
+            note("refused" if error.sent_nothing else "doubtful", call)
+        except CeleriacError as error:
+            note("doubtful", call, error=repr(error))
+        else:
+            note("accepted", call)
+            if kind == "awaited":
+                wait_for_result(call, result)
+        time.sleep(every_s)
+
+
+def wait_for_result(call: str, result: Any) -> None:
+    started_at = time.monotonic()
+    try:
+        note("received", call, value=result.get(timeout=2))
+    except Exception as error:
+        note("gave up", call, error=type(error).__name__, waited_s=time.monotonic() - started_at)
+
+
+def run_web_process() -> None:
+    import sqlalchemy
+
+    celeriac.create_app().set_default()
+    engine = sqlalchemy.create_engine(f"sqlite:///{SHARED}/shop.db", connect_args={"timeout": 120})
+
+    def send_through_outbox(call: str) -> None:
+        with engine.begin() as connection, celeriac.outbox(connection):
+            plain.delay(call)
+
+    senders = {
+        "plain": (0.3, plain.delay),
+        "awaited": (0.3, plain.delay),
+        "delayed": (1.0, lambda call: plain.apply_async((call,), countdown=1)),
+        "limited": (1.5, limited.delay),
+        "outbox": (1.0, send_through_outbox),
+    }
+    for kind, (every_s, send) in senders.items():
+        threading.Thread(target=send_repeatedly, args=(kind, every_s, send)).start()
+    # The interpreter starts no threads once the main one has ended, and the outbox needs one.
+    threading.Event().wait()

@@ -1,0 +1,206 @@
+"""Every role against every network fault, with real processes and servers.
+
+A round injects faults into several hosts at once, heals them, and waits until every role works again. At the end, the
+history must show that no accepted call was lost or stranded, no refused call ran, and no limit was exceeded.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from typing import NamedTuple
+
+import pytest
+from network_deployment import KINDS_OF_CALL, LEASE_S, Deployment, Host, running_deployment
+
+from servers.redis_server import running_redis
+
+BROKERS = ["redis", "postgres", "rabbitmq"]
+#: "beat" is whichever beat is the leader. "web" sends, waits for results and relays the outbox.
+ROLES = ("worker-a", "beat", "recorder", "console", "web")
+#: Beats keep correct clocks, because a schedule is a wall-clock time.
+WRONG_CLOCKS = {"worker-a": 600, "worker-b": -30, "web": 30, "recorder": -600, "console": 600}
+SEED = int(os.environ.get("CELERIAC_TEST_SEED", "1"))
+
+
+class Fault(NamedTuple):
+    """A fault of one host: how long it lasts, the `NetworkLink` method that starts it, and the links that it hits."""
+
+    seconds: float
+    method: str
+    options: Mapping[str, bool] = {}
+    servers: tuple[str, ...] = ("broker", "store", "records")
+
+
+FAULTS = {
+    "short cut": Fault(LEASE_S / 2, "cut"),
+    "cut of a lease": Fault(LEASE_S, "cut"),
+    # Longer than a permit lasts.
+    "long cut": Fault(35, "cut"),
+    "requests dropped": Fault(LEASE_S + 2, "cut", {"replies": False}),
+    "replies dropped": Fault(LEASE_S + 2, "cut", {"requests": False}),
+    "connections forgotten": Fault(0, "forget"),
+    # Longer than a request's timeout, so that its successor overtakes it.
+    "requests late": Fault(8, "delay_requests"),
+    "broker unreachable": Fault(LEASE_S + 2, "cut", servers=("broker",)),
+    "store unreachable": Fault(LEASE_S + 2, "cut", servers=("store", "records")),
+    "host vanishes": Fault(0, "forget"),
+}
+Round = Mapping[str, str]
+
+
+@pytest.fixture
+def servers(broker: str, request: pytest.FixtureRequest, tmp_path_factory) -> Iterator[dict[str, str]]:
+    if broker == "postgres":
+        yield dict.fromkeys(("broker", "store", "records"), request.getfixturevalue("postgres_url"))
+        return
+    with running_redis(tmp_path_factory.mktemp("redis")) as redis:
+        url = redis.url if broker == "redis" else request.getfixturevalue("rabbitmq_server").new_vhost()
+        yield {"broker": url, "store": redis.url}
+
+
+def inject(deployment: Deployment, host: Host, name: str) -> None:
+    fault = FAULTS[name]
+    (deployment.folder / f"faulty-{host.name}").touch()
+    for server, link in host.links.items():
+        if server in fault.servers:
+            getattr(link, fault.method)(**fault.options)
+    if name == "host vanishes":
+        host.project.close()
+        host.start()
+
+
+def heal(deployment: Deployment, host: Host) -> None:
+    for link in host.links.values():
+        link.heal()
+    (deployment.folder / f"faulty-{host.name}").unlink()
+
+
+def run_round(deployment: Deployment, faults: Round) -> float:
+    """Inject a fault for each role, and return how long the slowest role took to work after they had healed."""
+    leader = deployment.history("scheduled")[-1]["host"]
+    hosts = {role: deployment.hosts[leader if role == "beat" else role] for role in faults}
+    if "worker-a" in faults:
+        since = time.monotonic()
+        deployment.wait_until(lambda: deployment.history("began", since, "worker-a"), "no limited task starts")
+    began_at = time.monotonic()
+    for role, name in faults.items():
+        inject(deployment, hosts[role], name)
+    for role, name in sorted(faults.items(), key=lambda item: FAULTS[item[1]].seconds):
+        time.sleep(max(began_at + FAULTS[name].seconds - time.monotonic(), 0))
+        if role == "beat" and name in ("broker unreachable", "long cut"):
+            other = "beat-b" if leader == "beat-a" else "beat-a"
+            deployment.wait_until(
+                lambda other=other: deployment.history("scheduled", began_at, other), "no takeover"
+            )
+        heal(deployment, hosts[role])
+    took_s = deployment.wait_until_every_role_works()
+    slowest = max(took_s, key=took_s.__getitem__)
+    print(f"{dict(faults)}: {slowest} worked last, after {took_s[slowest]:.1f} s")
+    return took_s[slowest]
+
+
+def check_history(deployment: Deployment) -> dict[str, int]:
+    """Stop sending, check the guarantees, and return the counts."""
+    (deployment.folder / "stop").touch()
+    deployment.wait_until(lambda: deployment.calls("stopped") == set(KINDS_OF_CALL), "a sender hangs")
+
+    def have_all_run() -> bool:
+        assert not (missing := deployment.calls("accepted") - deployment.calls("ran")), sorted(missing)
+        return True
+
+    deployment.wait_until(have_all_run, "accepted calls are lost or stranded")
+    assert not deployment.calls("refused") & deployment.calls("ran")
+    assert not deployment.history("overlapped")
+    assert all(event["value"] == event["call"] for event in deployment.history("received"))
+    assert {event["error"] for event in deployment.history("gave up")} <= {"TimeoutError"}
+    assert [name for name, host in deployment.hosts.items() if not host.process.is_running()] == []
+    runs = Counter(event["call"] for event in deployment.history("ran"))
+    return {
+        "accepted": len(deployment.calls("accepted")),
+        "ran again": sum(count > 1 for count in runs.values()),
+    }
+
+
+def random_rounds(seed: object, names: list[str]) -> Iterator[Round]:
+    dice = random.Random(str(seed))
+    while True:
+        yield {role: dice.choice(names) for role in ROLES if role == "worker-a" or dice.random() < 0.7}
+
+
+def whole_matrix() -> list[Round]:
+    """Pair every role with every fault. The web process has its own rounds, so that the others have traffic."""
+    names = list(FAULTS)
+    return [
+        *(
+            {role: names[(turn + place) % len(names)] for place, role in enumerate(ROLES[:-1])}
+            for turn in range(len(names))
+        ),
+        *({"web": name, "worker-b": name} for name in names),
+    ]
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.full(except_for=["redis-wrong", "postgres-wrong", "rabbitmq-right"])
+@pytest.mark.parametrize("clocks", ["right", "wrong"])
+@pytest.mark.parametrize("broker", BROKERS)
+def test_sample_of_faults_loses_nothing(broker, clocks, servers, tmp_path, time_budget):
+    rounds = random_rounds((SEED, broker, clocks), [name for name in FAULTS if name != "long cut"])
+    with running_deployment(tmp_path, servers, WRONG_CLOCKS if clocks == "wrong" else {}) as deployment:
+        deployment.wait_until_every_role_works()
+        for _ in range(2):
+            time_budget(run_round(deployment, next(rounds)), 30)
+        check_history(deployment)
+        for event in deployment.history("gave up"):
+            time_budget(event["waited_s"], 3.5)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("clocks", ["right", "wrong"])
+@pytest.mark.parametrize("broker", BROKERS)
+def test_every_role_survives_every_fault(broker, clocks, servers, tmp_path, record_property: Callable):
+    rounds, more = whole_matrix(), random_rounds((SEED, broker, clocks), list(FAULTS))
+    while sum(map(len, rounds)) < 100:
+        rounds.append(next(more))
+    with running_deployment(tmp_path, servers, WRONG_CLOCKS if clocks == "wrong" else {}) as deployment:
+        deployment.wait_until_every_role_works()
+        slowest_s = max(run_round(deployment, faults) for faults in rounds)
+        figures = {"faults": sum(map(len, rounds)), "slowest recovery in s": round(slowest_s, 1)}
+        for name, value in (figures | check_history(deployment)).items():
+            record_property(name, value)
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.full(except_for=["redis"])
+@pytest.mark.parametrize("broker", BROKERS)
+def test_processes_report_an_outage_and_stop_during_it(broker, servers, tmp_path, time_budget):
+    with running_deployment(tmp_path, servers, {}, ("worker-a", "beat-a", "recorder", "web")) as deployment:
+        worker = deployment.hosts["worker-a"]
+        deployment.wait_until(lambda: deployment.history("ticked") and worker.is_ready(), "nothing works")
+        worker.links["store"].cut()
+        deployment.wait_until(lambda: not worker.is_ready(), "a worker that cannot store results is ready")
+        assert worker.project.celeriac("probe").returncode == 0
+        worker.links["store"].heal()
+        deployment.wait_until(worker.is_ready, "the worker does not recover")
+
+        stopping = [host for name, host in deployment.hosts.items() if name != "web"]
+        for link in (link for host in stopping for link in host.links.values()):
+            link.cut()
+        deployment.wait_until(lambda: not worker.is_ready(), "a worker without a broker is ready")
+        signalled_at, took_s = time.monotonic(), {}
+        for host in stopping:
+            host.process.signal(signal.SIGTERM)
+
+        def have_all_exited() -> bool:
+            for host in stopping:
+                if not host.process.is_running():
+                    took_s.setdefault(host.name, round(time.monotonic() - signalled_at, 1))
+            return len(took_s) == len(stopping)
+
+        deployment.wait_until(have_all_exited, "a process outlasts SIGTERM")
+        print(f"seconds until each process exited: {took_s}")
+        time_budget(max(took_s.values()), 10)
