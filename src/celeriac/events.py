@@ -90,6 +90,20 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         "a message could not be returned to queue {queue}; it comes back when its lease of {lease_s} s ends: "
         "{error}",
     ),
+    "sqs.not_copied": (
+        logging.WARNING,
+        "a message that did not run was returned to queue {queue} as it is, so its redrive policy counts "
+        "that as an attempt: {error}",
+    ),
+    "sqs.role_not_refreshed": (
+        logging.WARNING,
+        "the credentials of sts_role_arn were not refreshed, retrying while the current ones last: {error}",
+    ),
+    "sqs.delay_changed": (
+        logging.WARNING,
+        "queue {queue} does not support DelaySeconds={asked}, so the message is delayed by {delay_s} s; "
+        "use countdown instead",
+    ),
     "sqs.not_deleted": (
         logging.WARNING,
         "a finished task of queue {queue} could not be acked, retrying: {error}",
@@ -409,6 +423,8 @@ _THROTTLED_EVENTS = frozenset(
         "results.not_deleted",
         "recorder.waiting",
         "sqs.waiting",
+        "sqs.role_not_refreshed",
+        "sqs.not_copied",
         "pulse.unwritten",
         "schedule.store_unavailable",
         "schedule.tables_unavailable",

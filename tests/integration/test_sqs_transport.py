@@ -4,69 +4,22 @@ from __future__ import annotations
 
 import json
 import os
-import socket
-import time
-import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
-from kombu import Connection, Consumer, Exchange, Queue
+from kombu import Exchange, Queue
 from kombu.exceptions import ChannelError, OperationalError
 
 from celeriac import wire
 from celeriac.errors import BrokerError, BrokerUnavailable
-from celeriac.transports.sqs import queues
+from celeriac.transports.sqs import envelope
 from servers.redis_faults import Proxy
 from servers.redis_server import free_port
-from servers.sqs_server import REGION, SqsServer
+from servers.sqs_queues import JOBS, LETTERS, MAIL, Broker, Reader, send
+from servers.sqs_server import SqsServer
 from servers.waiting import eventually
-
-JOBS = Queue("jobs", Exchange("jobs"), routing_key="jobs")
-MAIL = Queue("mail.out", Exchange("mail.out"), routing_key="mail.out")
-LETTERS = "celeriac.dead"
-
-
-class Broker:
-    """Queues of a test's own at the server, and connections to it that end with the test."""
-
-    def __init__(self, server: SqsServer) -> None:
-        self.server, self.client = server, server.client()
-        self.prefix = uuid.uuid4().hex[:8] + "-"
-        self._connections: list[Connection] = []
-
-    def connect(self, port: int | None = None, **options: Any) -> Connection:
-        connection = Connection(
-            self.server.url if port is None else self.server.url_at(port),
-            transport="celeriac.transports.sqs.transport:Transport",
-            transport_options={
-                "region": REGION,
-                "queue_name_prefix": self.prefix,
-                "wait_time_seconds": 1,
-                **options,
-            },
-        )
-        self._connections.append(connection)
-        return connection
-
-    def url(self, queue: str = "jobs") -> str:
-        return str(self.client.get_queue_url(QueueName=self.prefix + queue.replace(".", "-"))["QueueUrl"])
-
-    def counts(self, queue: str = "jobs") -> tuple[int, int, int]:
-        """Messages that are ready, delayed, held."""
-        names = [f"ApproximateNumberOfMessages{kind}" for kind in ("", "Delayed", "NotVisible")]
-        told = self.client.get_queue_attributes(QueueUrl=self.url(queue), AttributeNames=names)["Attributes"]
-        ready, delayed, held = (int(told[name]) for name in names)
-        return ready, delayed, held
-
-    def names(self) -> list[str]:
-        urls = self.client.list_queues(QueueNamePrefix=self.prefix).get("QueueUrls", [])
-        return sorted(url.rpartition("/")[2].removeprefix(self.prefix) for url in urls)
-
-    def close(self) -> None:
-        for connection in self._connections:
-            connection.release()
 
 
 @pytest.fixture
@@ -81,50 +34,6 @@ def line(sqs_server: SqsServer) -> Iterator[Proxy]:
     made = Proxy(sqs_server.port)
     yield made
     made.close()
-
-
-def send(connection: Connection, body: Any, queue: Queue = JOBS, **options: Any) -> None:
-    connection.Producer().publish(
-        body, exchange=queue.exchange, routing_key=queue.routing_key, declare=[queue], **options
-    )
-
-
-class Reader:
-    """Consumes queues, keeping what it got; acks by itself unless told not to."""
-
-    def __init__(self, connection: Connection, *queues: Queue, acks: bool = True, prefetch: int = 0) -> None:
-        self.connection, self._acks = connection, acks
-        self.got: list[Any] = []
-        self.messages: list[Any] = []
-        self.consumer = Consumer(
-            connection, list(queues or (JOBS,)), callbacks=[self._take], accept=["json", "text/plain"]
-        )
-        self.consumer.qos(prefetch_count=prefetch)
-        self.consumer.consume()
-
-    def _take(self, body: Any, message: Any) -> None:
-        self.got.append(body)
-        self.messages.append(message)
-        if self._acks:
-            message.ack()
-
-    def turn(self, for_s: float = 0.05) -> None:
-        try:
-            self.connection.drain_events(timeout=for_s)
-        except socket.timeout:  # noqa: UP041
-            return
-
-    def drain(self, count: int, within: float = 30.0) -> list[Any]:
-        deadline = time.monotonic() + within
-        while len(self.got) < count and time.monotonic() < deadline:
-            self.turn()
-        return self.got
-
-    def until(self, condition: Callable[[], object], within: float = 30.0) -> None:
-        deadline = time.monotonic() + within
-        while not condition():
-            assert time.monotonic() < deadline, "not in time"
-            self.turn()
 
 
 def test_each_message_is_delivered_once_and_deleted_on_ack(broker: Broker) -> None:
@@ -252,9 +161,9 @@ def test_a_delayed_task_waits_at_sqs_and_comes_when_it_is_due(broker: Broker) ->
 
 
 def test_delay_beyond_the_sqs_limit_is_split(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queues, "LONGEST_DELAY_S", 1)
-    monkeypatch.setattr(queues, "MAX_VISIBILITY_TIMEOUT_S", 2)
-    monkeypatch.setattr(queues, "DUE_SOON_S", 1.0)
+    monkeypatch.setattr(envelope, "LONGEST_DELAY_S", 1)
+    monkeypatch.setattr(envelope, "MAX_VISIBILITY_TIMEOUT_S", 2)
+    monkeypatch.setattr(envelope, "DUE_SOON_S", 1.0)
     due = datetime.now(UTC) + timedelta(seconds=7)
     send(broker.connect(), "later", headers={"eta": due.isoformat()})
     reader = Reader(broker.connect())
@@ -292,16 +201,25 @@ def test_passive_declare_does_not_create_the_queue(broker: Broker) -> None:
     assert broker.names() == []
 
 
-def test_deleted_queue_is_recreated(broker: Broker) -> None:
+def test_consumer_recreates_a_deleted_queue(broker: Broker) -> None:
     connection = broker.connect()
     reader = Reader(broker.connect())
     send(connection, 1)
     reader.drain(1)
     broker.client.delete_queue(QueueUrl=broker.url())
+    reader.until(lambda: broker.names() == ["jobs"])
+    connection.Producer().publish(2, exchange="", routing_key="jobs")
+    assert reader.drain(2) == [1, 2]
+
+
+def test_sender_recreates_a_deleted_queue(broker: Broker) -> None:
+    connection = broker.connect()
+    send(connection, 1)
+    broker.client.delete_queue(QueueUrl=broker.url())
     with pytest.raises(BrokerUnavailable, match="no such queue"):
         connection.Producer().publish(2, exchange="", routing_key="jobs")
     connection.Producer().publish(3, exchange="", routing_key="jobs")
-    assert reader.drain(2) == [1, 3]
+    assert broker.counts() == (1, 0, 0)
 
 
 @pytest.mark.parametrize("queue", ["f00.reply.celery.pidbox", "celeryev.f00"])

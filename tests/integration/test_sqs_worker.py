@@ -24,8 +24,9 @@ broker = "${SHOP_BROKER}"
 results = "sqlite:///.celeriac/results.db"
 [queues.default]
 [queues."mail.out"]
+[queues."orders.fifo"]
 [pools.web]
-queues = ["default", "mail.out"]
+queues = ["default", "mail.out", "orders.fifo"]
 concurrency = 2
 grace = "20s"
 [records]
@@ -40,7 +41,9 @@ lease = LEASE
 TASKS = """\
 import os, time
 from pathlib import Path
+from datetime import timedelta
 from celery import shared_task
+from celeriac.errors import NotNow
 
 @shared_task(name="shop.add")
 def add(x, y):
@@ -61,6 +64,19 @@ def flaky(name):
     if len(Path(name).read_text().split()) < 3:
         raise OSError("not yet")
     return "done"
+
+@shared_task(name="shop.grouped", bind=True)
+def grouped(self):
+    with Path("groups").open("a") as runs:
+        attributes = self.request.properties["delivery_info"]["sqs_message"]["Attributes"]
+        print(attributes["MessageGroupId"], attributes["MessageDeduplicationId"], sep=",", file=runs)
+    count = len(Path("groups").read_text().split())
+    if count == 1:
+        raise OSError("retried")
+    if count == 2:
+        raise NotNow("FLOW-001", "deferred", wait=timedelta(seconds=1))
+    if count == 3:
+        raise ValueError("dead")
 
 @shared_task(name="shop.hold")
 def hold(name, seconds):
@@ -175,6 +191,28 @@ def test_failed_task_is_recorded_and_its_dead_letter_can_be_replayed(shared_shop
     eventually(lambda: "shop.fail" in shop.celeriac("runs").stdout)
 
 
+def test_retry_deferral_and_replay_keep_the_group_but_not_the_deduplication_id(
+    shop: Shop, up: Running
+) -> None:
+    options = 'queue="orders.fifo", MessageGroupId="customer-7", MessageDeduplicationId="order-1"'
+    task_id = shop.ask(f"out = t.grouped.apply_async({options}).id")
+    eventually(lambda: len(shop.lines("groups")) == 3)
+    eventually(lambda: shop.celeriac("dead", "replay", task_id).returncode == 0)
+    eventually(lambda: len(shop.lines("groups")) == 4)
+    groups, ids = zip(*(line.split(",") for line in shop.lines("groups")), strict=True)
+    assert set(groups) == {"customer-7"}
+    assert (ids[0], len(set(ids))) == ("order-1", 4)
+    eventually(lambda: shop.celeriac("probe", "--ready").returncode == 0)
+
+
+def test_purge_reports_the_delayed_tasks_that_remain(shop: Shop) -> None:
+    shop.ask("out = [t.add.delay(1, 1).id, t.add.apply_async((1, 1), countdown=600).id]")
+    assert "Would delete 1 message " in shop.celeriac("purge", "default", "--dry-run").stdout
+    purged = shop.celeriac("purge", "default", "--yes")
+    assert purged.stdout == "Deleted 1 message from default.\n"
+    assert "1 delayed task" in purged.stderr
+
+
 @pytest.mark.full
 def test_the_task_of_a_killed_worker_runs_again_when_its_lease_ends(shop: Shop, up: Running) -> None:
     shop.celeriac("send", "shop.hold", '"held"', "60")
@@ -209,7 +247,7 @@ def test_status_works_and_remote_control_is_a_coded_error(shop: Shop, up: Runnin
     shop.celeriac("send", "shop.hold", '"shown"', "600")
     eventually(lambda: shop.lines("shown"))
     eventually(lambda: worker_of(shop)["running"] == 1)
-    assert worker_of(shop)["queues"] == ["default", "mail.out"]
+    assert worker_of(shop)["queues"] == ["default", "mail.out", "orders.fifo"]
     [queue] = [it for it in shop.json("queues")["queues"] if it["name"] == "default"]
     assert (queue["ready"], queue["unacked"], queue["consumers"]) == (0, 1, None)
     health = "import asyncio; from celeriac.integrations.asgi import Checks\nout = asyncio.run(Checks(app).celery())"

@@ -6,14 +6,18 @@ permissions, or short polls that miss messages.
 
 from __future__ import annotations
 
+import http.client
+import json
 import subprocess
 import sys
+import threading
 import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +53,64 @@ class SqsServer:
             aws_access_key_id="key",
             aws_secret_access_key="secret",
         )
+
+
+class SqsGateway:
+    """Stands between clients and the server, to record requests and to add the failures that moto lacks.
+
+    Attributes:
+        requests: The action, the parameters and the session token of each SQS request.
+        errors: The error code with which to refuse an action. STS's only action is "AssumeRole".
+        is_open: While this is cleared, requests get no response.
+    """
+
+    def __init__(self, server: SqsServer) -> None:
+        self.requests: list[tuple[str, dict[str, Any], str | None]] = []
+        self.errors: dict[str, str] = {}
+        self.is_open = threading.Event()
+        self.is_open.set()
+        self._upstream_port = server.port
+        respond = self._respond
+
+        class Handler(BaseHTTPRequestHandler):
+            def do_POST(self) -> None:
+                with suppress(OSError):
+                    status, content = respond(
+                        self.headers, self.rfile.read(int(self.headers["Content-Length"]))
+                    )
+                    self.send_response(status)
+                    self.send_header("Content-Length", str(len(content)))
+                    self.end_headers()
+                    self.wfile.write(content)
+
+            def log_message(self, *_: Any) -> None:
+                return
+
+        self._listener = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+        self.port: int = self._listener.server_address[1]
+        threading.Thread(target=self._listener.serve_forever, args=(0.05,), daemon=True).start()
+
+    def parameters(self, action: str) -> list[dict[str, Any]]:
+        """Return the parameters of each request for an action."""
+        return [parameters for name, parameters, _ in list(self.requests) if name == action]
+
+    def close(self) -> None:
+        self.is_open.set()
+        self._listener.shutdown()
+        self._listener.server_close()
+
+    def _respond(self, headers: Any, body: bytes) -> tuple[int, bytes]:
+        action = headers.get("X-Amz-Target", "").removeprefix("AmazonSQS.")
+        if action:
+            self.requests.append((action, json.loads(body), headers.get("X-Amz-Security-Token")))
+        self.is_open.wait()
+        if code := self.errors.get(action or "AssumeRole"):
+            xml = f"<ErrorResponse><Error><Code>{code}</Code></Error></ErrorResponse>"
+            return 400, (json.dumps({"__type": code, "message": "refused"}) if action else xml).encode()
+        with closing(http.client.HTTPConnection("127.0.0.1", self._upstream_port, timeout=60)) as upstream:
+            upstream.request("POST", "/", body, dict(headers))
+            response = upstream.getresponse()
+            return response.status, response.read()
 
 
 @contextmanager

@@ -157,8 +157,8 @@ def purge_command(project: Project, queue: str, *, dry_run: bool, yes: bool, as_
     This deletes ready, scheduled and blocked tasks, and those in the outbox, this host's spool and inactive fallback
     brokers. Their results become REVOKED. Tasks that workers are holding still run, and dead letters are kept.
 
-    RabbitMQ cannot delete scheduled tasks, and the command reports if any may remain. SQS deletes its messages without
-    storing a result. The exit code is 1 if a store was unavailable.
+    RabbitMQ and SQS cannot delete scheduled tasks, and the command reports if any may remain. On SQS, no results are
+    stored. The exit code is 1 if a store was unavailable.
     """
     from celeriac.control import cancelling
 

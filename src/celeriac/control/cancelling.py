@@ -24,7 +24,7 @@ from celeriac.errors import BrokerError
 from celeriac.events import emit
 from celeriac.pending import TaskFilter, TaskLookupResult, UnavailableStore
 from celeriac.plan import Plan
-from celeriac.plan.brokers import capabilities_of, connection_capabilities
+from celeriac.plan.brokers import SQS, capabilities_of, connection_capabilities
 from celeriac.runtime import runtime_of
 from celeriac.transports.admin import DELAYED
 
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 #: How long `cancel` waits for a worker to stop a task.
 _STOP_TIMEOUT_S = 5.0
 _POLL_S = 0.1
+_KEPT_BY_SQS = "cannot be removed from SQS, and will still run."
 
 
 class CancelResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -258,7 +259,11 @@ def get_purgeable_queue_report(plan: Plan, app: Celery, queue: str) -> QueueRepo
             f'"{queue}" holds dead letters, which are never purged.',
             fix="discard unwanted dead letters with `celeriac dead discard`",
         )
-    return _get_queue_report_or_raise(plan, app, queue)
+    report = _get_queue_report_or_raise(plan, app, queue)
+    if report.delayed and capabilities_of(plan.broker) is SQS:
+        remark = f"{format_count(report.delayed, 'delayed task')} {_KEPT_BY_SQS}"
+        return msgspec.structs.replace(report, delayed=0, unseen=(*report.unseen, remark))
+    return report
 
 
 def purge(
@@ -284,14 +289,17 @@ def purge(
             and broker_gap.is_unsupported
             and not capabilities_of(plan.broker).hands_out
         ):
-            gaps.remove(broker_gap)  # `discard` has deleted everything.
+            gaps.remove(broker_gap)  # `purge_queue` has deleted everything that it can.
         entry.outcome = f"removed {format_count(len(removal.ids) + deleted, 'task')}"
     return PurgeResult(
         queue=queue,
         revoked=len(removal.ids),
         deleted=deleted,
         held=before.unacked,
-        unseen=tuple(f"The {gap.store} may still hold tasks of this queue: {gap.message}." for gap in gaps),
+        unseen=(
+            *(f"The {gap.store} may still hold tasks of this queue: {gap.message}." for gap in gaps),
+            *(remark for remark in before.unseen if remark.endswith(_KEPT_BY_SQS)),
+        ),
         is_complete=all(gap.is_unsupported for gap in gaps),
     )
 

@@ -20,6 +20,7 @@ from celery.worker import state
 from kombu.asynchronous import get_event_loop
 
 from celeriac import wire
+from celeriac.errors import BrokerError
 from celeriac.observe import task_lines, usage
 from celeriac.observe.calls import encode_call
 from celeriac.observe.canvas import upcoming_canvas_tasks
@@ -43,6 +44,7 @@ _FINAL_EVENTS = frozenset(
 #: Events that precede a run, and therefore never need to be sent immediately.
 _PRE_RUN_EVENTS = frozenset({"task-received", "task-revoked"})
 _LOG_LINES_MAX, _LOG_CHARS_MAX = 20, 500
+_TOO_BIG_FOR_SQS = "BROKER-063"
 _encode = msgspec.json.Encoder().encode
 _EVENTS = "celeriac.observe.task_events:TaskEvents"
 _FLUSH_EVENTS = "celeriac.observe.task_events:FlushEvents"
@@ -179,15 +181,23 @@ class TaskEventDispatcher(EventDispatcher):
             encoding = {"content_type": "application/json", "content_encoding": "utf-8"}
         except (TypeError, ValueError, RecursionError):
             pass
-        self.publisher.publish(
-            body,
-            routing_key="task.multi",
-            exchange=self.exchange.name,
-            declare=[self.exchange],
-            headers=self.headers,
-            delivery_mode=self.delivery_mode,
-            **encoding,
-        )
+        try:
+            self.publisher.publish(
+                body,
+                routing_key="task.multi",
+                exchange=self.exchange.name,
+                declare=[self.exchange],
+                headers=self.headers,
+                delivery_mode=self.delivery_mode,
+                **encoding,
+            )
+        except BrokerError as error:
+            if error.code != _TOO_BIG_FOR_SQS:
+                raise
+            # Sending the same batch again would block all later events. A single event that does not fit is dropped.
+            if middle := len(batch) // 2:
+                self._send_batch(batch[:middle])
+                self._send_batch(batch[middle:])
 
     def _enrich_event(self, kind: str, fields: dict[str, Any]) -> None:
         """Add the task details that Celery's event lacks."""

@@ -288,6 +288,9 @@ def test_each_violation_is_reported_alone_with_its_location(broken, code, at):
 
 GOOD = {
     "nothing": Plan(),
+    "a FIFO queue of SQS keeps its suffix": Plan(
+        broker="sqs://", results="disabled://", queues={"orders.fifo": Queue(), "orders-fifo": Queue()}
+    ),
     "queues to send to, and no pools": Plan(queues={"a": Queue(), "b": Queue(max_length=1)}),
     "every limit in order": pool(
         soft_time_limit=5 * S, time_limit=10 * S, grace=10 * S, max_tasks_per_child=1

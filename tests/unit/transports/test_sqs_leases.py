@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from botocore.exceptions import ClientError, EndpointConnectionError
 
+from celeriac.transports.sqs.envelope import sqs_delay_for_eta, visibility_timeout_until_eta
 from celeriac.transports.sqs.leases import VisibilityTimeoutRenewer
-from celeriac.transports.sqs.queues import sqs_delay_for_eta, visibility_timeout_until_eta
 from servers.waiting import eventually
 
 JOBS, MAIL = "http://sqs/1/jobs", "http://sqs/1/mail"
@@ -171,7 +171,7 @@ def test_a_task_waits_at_sqs_for_as_long_as_sqs_can(
     due_in: float, delay: int | None, hiding: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = datetime.now(UTC)
-    monkeypatch.setattr("celeriac.transports.sqs.queues.time", SimpleNamespace(time=now.timestamp))
+    monkeypatch.setattr("celeriac.transports.sqs.envelope.time", SimpleNamespace(time=now.timestamp))
     headers = {"eta": (now + timedelta(seconds=due_in)).isoformat()}
     assert sqs_delay_for_eta(headers) == delay
     assert visibility_timeout_until_eta(headers) == hiding

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
+from celeriac.transports.sqs import receiving
 from celeriac.transports.sqs.leases import VisibilityTimeoutRenewer
 from celeriac.transports.sqs.receiving import QueuePollingThread
 from servers.waiting import eventually
@@ -35,8 +37,8 @@ class Queue:
             raise answer
         return [{"ReceiptHandle": handle} for handle in answer]
 
-    def change_message_visibility(self, *, ReceiptHandle: str, **_: Any) -> None:
-        self.given_back.append(ReceiptHandle)
+    def give_back(self, url: str, message: dict[str, Any]) -> None:
+        self.given_back.append(message["ReceiptHandle"])
 
     def take(self, url: str, message: dict[str, Any]) -> None:
         self.taken.append(message["ReceiptHandle"])
@@ -56,10 +58,18 @@ def leases(queue: Queue) -> VisibilityTimeoutRenewer:
 def receiver(queue: Queue, leases: VisibilityTimeoutRenewer) -> Iterator[Any]:
     made: list[QueuePollingThread] = []
 
-    def start() -> QueuePollingThread:
+    def start(wait_s: int = 1, may_exceed_limit: bool = False, **options: Any) -> QueuePollingThread:
         made.append(
             QueuePollingThread(
-                "jobs", url=lambda: URL, receive=queue.receive, take=queue.take, leases=leases, wait_s=1
+                "jobs",
+                url=lambda: URL,
+                receive=queue.receive,
+                take=queue.take,
+                give_back=queue.give_back,
+                may_exceed_limit=lambda url: may_exceed_limit,
+                leases=leases,
+                wait_s=wait_s,
+                **options,
             )
         )
         return made[-1]
@@ -74,10 +84,10 @@ def receiver(queue: Queue, leases: VisibilityTimeoutRenewer) -> Iterator[Any]:
 def test_receiver_long_polls_an_empty_queue_and_polls_immediately_under_load(
     queue: Queue, leases: VisibilityTimeoutRenewer, receiver: Any
 ) -> None:
-    queue.answers = [["a"], ["b"]]
+    queue.answers = [[], ["a"], ["b"]]
     receiver()
     eventually(lambda: queue.taken == ["a", "b"])
-    assert queue.asked[:2] == [(2, 1), (1, 0)]
+    assert queue.asked[:3] == [(2, 0), (2, 1), (1, 0)]
 
 
 def test_receiver_does_not_poll_without_capacity(
@@ -91,8 +101,9 @@ def test_receiver_does_not_poll_without_capacity(
     assert queue.asked[0][0] == 1
 
 
-def test_messages_beyond_the_capacity_are_requeued(
-    queue: Queue, leases: VisibilityTimeoutRenewer, receiver: Any
+@pytest.mark.parametrize(("may_exceed", "expected"), [(False, (["a"], ["b"])), (True, (["a", "b"], []))])
+def test_messages_beyond_the_capacity_are_requeued_unless_the_queue_must_keep_them(
+    queue: Queue, leases: VisibilityTimeoutRenewer, receiver: Any, may_exceed: bool, expected: Any
 ) -> None:
     def fill(url: str, count: int, wait_s: int) -> list[dict[str, Any]]:
         # Another queue's messages came while this one was waited for.
@@ -102,8 +113,37 @@ def test_messages_beyond_the_capacity_are_requeued(
         return original(url, count, wait_s)
 
     original, queue.receive = queue.receive, fill  # type: ignore[method-assign]
-    receiver()
-    eventually(lambda: (queue.taken, queue.given_back) == (["a"], ["b"]))
+    receiver(may_exceed_limit=may_exceed)
+    eventually(lambda: (queue.taken, queue.given_back) == expected)
+
+
+def test_receiver_without_long_polling_pauses_after_an_empty_poll(queue: Queue, receiver: Any) -> None:
+    made = receiver(wait_s=0, idle_pause_s=600)
+    eventually(lambda: made.problem is None)
+    time.sleep(0.2)
+    assert queue.asked == [(2, 0)]
+
+
+def test_unanswered_poll_counts_as_an_outage(
+    queue: Queue, receiver: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(receiving, "_OVERDUE_S", 0.1)
+    may_answer = threading.Event()
+    original, queue.receive = queue.receive, lambda *asked: may_answer.wait(60) and original(*asked)  # type: ignore[method-assign]
+    made = receiver()
+    assert made.problem is not None
+    eventually(lambda: (made.problem, made.reaches_server) == ("SQS does not respond", False))
+    may_answer.set()
+    eventually(lambda: (made.problem, made.reaches_server) == (None, True))
+
+
+def test_full_worker_is_ready_without_having_polled(
+    queue: Queue, leases: VisibilityTimeoutRenewer, receiver: Any
+) -> None:
+    leases.start_renewing(URL, ["x", "y"])
+    made = receiver()
+    eventually(lambda: made.problem is None)
+    assert queue.asked == []
 
 
 def test_receiver_continues_after_any_error(

@@ -232,8 +232,9 @@ class BrokerPendingStore:
         if not remaining:
             return 0
         with self._open_channel(BrokerSettings.from_app(self._load_app(), self._plan)) as channel:
-            # For SQS, kombu returns the sum of ten counts.
-            return min(int(channel.queue_purge(queue) or 0), remaining)
+            purged = int(channel.queue_purge(queue) or 0)
+        # kombu's own SQS transport returns the sum of ten counts.
+        return purged if self._capabilities.is_ours else min(purged, remaining)
 
     def _remove_tasks_by_consuming_queue(
         self, selection: TaskFilter, queue: str | None, revoke: Revoke

@@ -268,7 +268,8 @@ def _check_sqs_queue_names(plan: Plan, report: ProblemReport) -> None:
     prefix = str(options.get("queue_name_prefix", "")) if isinstance(options, dict) else ""
     first: dict[str, str] = {}
     for name in [*plan.queues, plan.letters.queue]:
-        sqs_name = f"{prefix}{name}".translate(_SQS_NAME_TRANSLATION)
+        suffix = ".fifo" if name.endswith(".fifo") else ""
+        sqs_name = f"{prefix}{name.removesuffix(suffix)}".translate(_SQS_NAME_TRANSLATION) + suffix
         path = ("letters", "queue") if name == plan.letters.queue else ("queues", name)
         if len(sqs_name) > _NAME_CHARS_MAX:
             report.add(

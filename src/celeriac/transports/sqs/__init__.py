@@ -1,7 +1,7 @@
-"""The SQS broker, which sends with kombu's transport and has its own receiver that recovers from outages.
+"""The SQS broker, which uses kombu's message format and options, and recovers from outages.
 
 One thread per queue polls SQS (`receiving`). A received message stays invisible to other workers for as long as
-its consumer is alive (`leases`). A message that is not due yet is returned to SQS to wait there (`queues`).
+its consumer is alive (`leases`). A message that is not due yet is returned to SQS to wait there (`settling`).
 """
 
 from __future__ import annotations

@@ -5,54 +5,103 @@ from __future__ import annotations
 import binascii
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from kombu.transport import virtual
 
+from celeriac.errors import BrokerError
 from celeriac.events import emit
 from celeriac.transports.payload import MalformedEnvelope, decode_envelope, to_dead_letter
-from celeriac.transports.sqs.leases import LEASE_S, VisibilityTimeoutRenewer
-from celeriac.transports.sqs.queues import PublishingChannel, visibility_timeout_until_eta
+from celeriac.transports.sqs.envelope import (
+    MAX_VISIBILITY_TIMEOUT_S,
+    received_properties,
+    seconds_until_due,
+    visibility_timeout_until_eta,
+)
+from celeriac.transports.sqs.errors import FAILURES, to_broker_error
+from celeriac.transports.sqs.leases import LEASE_S, VisibilityTimeoutRenewer, queue_name_from_url
+from celeriac.transports.sqs.queues import FIFO_HOLD_MAX_S, PublishingChannel
 from celeriac.transports.sqs.receiving import LONG_POLL_S, QueuePollingThread
+from celeriac.transports.sqs.redrive import is_fifo, receive_count
+from celeriac.transports.sqs.settling import MessageSettler
+
+_LONG_POLL_MAX_S = 20
+#: How long a closing channel waits for its last acknowledgements and returns.
+_CLOSE_WAIT_S = 20.0
 
 
 class Channel(PublishingChannel):
     """A channel that receives in background threads. Its transport delivers the messages in the consumer's thread."""
 
-    default_wait_time_seconds = LONG_POLL_S
-
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._receivers: dict[str, QueuePollingThread] = {}
         self._stopped_receivers: list[QueuePollingThread] = []
-        # Clients by queue URL. The threads use these, because their last call may outlive the connection.
-        self._clients: dict[str, Any] = {}
+        #: The queue URL and the SQS message of each unsettled delivery, by receipt handle.
+        self._unsettled: dict[str, tuple[str, dict[str, Any]]] = {}
+        # `celeriac move` only copies messages, in the order in which they arrive.
+        self._takes_whole_groups = bool(self.transport_options.get("takes_early"))
+        self._wait_s = self._seconds_option("wait_time_seconds", LONG_POLL_S, 0, _LONG_POLL_MAX_S)
         self._leases = VisibilityTimeoutRenewer(
-            self._clients.__getitem__,
+            self._clients.quick,
             lambda: self.qos.prefetch_count,
-            int(self.transport_options.get("lease", LEASE_S)),
+            self._seconds_option("lease", LEASE_S, 1, MAX_VISIBILITY_TIMEOUT_S),
         )
+        self._settler = MessageSettler(self._clients, self._attributes, self._leases)
+
+    def _seconds_option(self, name: str, default: int, least: int, most: int) -> int:
+        value = self.transport_options.get(name, default)
+        with suppress(TypeError, ValueError, OverflowError):
+            if least <= (seconds := int(value)) <= most:
+                return seconds
+        raise BrokerError(
+            "BROKER-072",
+            f"the SQS transport option {name} is {value!r}.",
+            at=f"broker_transport_options.{name}",
+            fix=f"set it to a number of seconds from {least} to {most}",
+        )
+
+    # Health.
+
+    @property
+    def reaches_server(self) -> bool:
+        """False if SQS is unavailable. A full worker does not poll, so only its renewals can show that."""
+        responses = [receiver.reaches_server for receiver in list(self._receivers.values())]
+        return self._leases.reaches_server and (not responses or any(responses))
+
+    def queue_problems(self) -> dict[str, str]:
+        """Return the reason for each queue whose messages cannot be received or deleted."""
+        problems = {queue: receiver.problem for queue, receiver in list(self._receivers.items())}
+        for url, error in list(self._leases.denied_deletions.items()):
+            problems[queue_name_from_url(url)] = error
+        return {
+            queue: to_broker_error(problem, queue).message if isinstance(problem, FAILURES) else str(problem)
+            for queue, problem in problems.items()
+            if problem is not None
+        }
 
     # Consuming.
 
     def basic_consume(
         self, queue: str, no_ack: bool, callback: Callable[..., Any], consumer_tag: str, **kwargs: Any
     ) -> None:
+        self._new_queue(queue)
+        self.subscribe_to_fanout_exchange(queue)
         # Bypass kombu's SQS channel, which would start polling from the event loop.
         virtual.Channel.basic_consume(self, queue, no_ack, callback, consumer_tag, **kwargs)
         if queue not in self._receivers:
-            self._queue_url(queue)
             self._receivers[queue] = QueuePollingThread(
                 queue,
-                url=lambda: self._queue_url(queue),
-                receive=lambda url, count, wait_s: self._receive_from_sqs(
-                    url, count, wait_s, is_leased=not no_ack
-                ),
-                take=lambda url, message: self._deliver_or_hide_until_due(
-                    url, queue, message, is_leased=not no_ack
-                ),
+                url=lambda: self._new_queue(queue),
+                receive=partial(self._receive_from_sqs, queue, is_leased=not no_ack),
+                take=partial(self._deliver_or_hide_until_due, queue, is_leased=not no_ack),
+                give_back=self._settler.give_back,
+                may_exceed_limit=self._is_fifo_with_redrive_policy,
                 leases=None if no_ack else self._leases,
-                wait_s=int(self.wait_time_seconds),
+                wait_s=self._wait_s,
+                idle_pause_s=self.connection.polling_interval or 0,
             )
 
     def basic_cancel(self, consumer_tag: str) -> None:
@@ -62,6 +111,7 @@ class Channel(PublishingChannel):
             receiver = self._receivers.pop(queue, None)
             if receiver is not None:
                 receiver.stop()
+                self._stopped_receivers = [old for old in self._stopped_receivers if old.is_alive]
                 self._stopped_receivers.append(receiver)
 
     def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
@@ -69,12 +119,13 @@ class Channel(PublishingChannel):
         self._leases.notify_prefetch_limit_changed()
 
     def basic_get(self, queue: str, no_ack: bool = False, **kwargs: Any) -> Any:
-        url = self._queue_url(queue)
-        for message in self._receive_from_sqs(url, 1, 0, is_leased=not no_ack):
+        url = self._new_queue(queue)
+        for message in self._receive_from_sqs(queue, url, 1, 0, is_leased=not no_ack):
             payload = self._to_kombu_payload(url, queue, message, is_leased=not no_ack)
             if payload is not None:
                 if not no_ack:
                     self._leases.start_renewing(url, [message["ReceiptHandle"]])
+                    self._unsettled[message["ReceiptHandle"]] = url, message
                 kombu_message = self.Message(payload, channel=self)
                 if not no_ack:
                     self.qos.append(kombu_message, kombu_message.delivery_tag)
@@ -88,85 +139,128 @@ class Channel(PublishingChannel):
         receivers = [*self._receivers.values(), *self._stopped_receivers]
         for receiver in receivers:
             receiver.stop()
+        stopped_at = time.monotonic()
         for receiver in receivers:
-            receiver.join()
-        self.connection.requeue_undelivered_of_channel(self)
-        super().close()
-        self._leases.close()
+            receiver.join(stopped_at)
+        try:
+            self.connection.requeue_undelivered_of_channel(self)
+            super().close()
+        finally:
+            self._background.close(_CLOSE_WAIT_S)
+            self._leases.close()
 
     # Acknowledging.
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
-        url = self._queue_url_of_delivery_tag(delivery_tag)
-        if url is not None:
-            self._leases.delete_message(url, delivery_tag)
+        if self._settle(delivery_tag, lambda url, _: self._leases.delete_message(url, delivery_tag)):
             self.qos.ack(delivery_tag)
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
-        url = self._queue_url_of_delivery_tag(delivery_tag)
-        if url is None:
+        if delivery_tag not in self._unsettled:
             return
-        queue = self.qos.get(delivery_tag).delivery_info.get("routing_key")
-        if requeue:
-            self.return_to_queue(url, delivery_tag)
-        elif self.qos.is_backoff_task(delivery_tag) or self.has_dead_letter_queue(queue, url):
-            # The app's backoff policy or the queue's own dead-letter queue handles this message.
-            self._leases.stop_renewing(delivery_tag)
-            self.qos.reject(delivery_tag)
-            return
-        else:
-            self._leases.delete_message(url, delivery_tag)
-        self.qos.ack(delivery_tag)
+        backoff = self._backoff_policy(self.qos.get(delivery_tag))
 
-    def return_to_queue(self, url: str, handle: str) -> None:
-        """Make a message visible to other consumers immediately."""
-        self._leases.make_visible_after_delay(url, handle, 0)
+        def reject(url: str, message: dict[str, Any]) -> None:
+            if requeue:
+                self._leases.make_visible_after_delay(url, delivery_tag, 0)
+            elif not backoff:
+                self._settler.discard(url, delivery_tag)
+            else:
+                delay_s = backoff.get(receive_count(message), self._leases.lease_s)
+                self._leases.make_visible_after_delay(url, delivery_tag, delay_s)
+
+        if self._settle(delivery_tag, reject):
+            self.qos.ack(delivery_tag)
+
+    def return_undelivered(self, handle: str) -> None:
+        """Give back a message that the consumer has not seen."""
+        self._settle(handle, self._settler.give_back)
 
     def requeue_message(self, message: Any) -> None:
-        self.return_to_queue(message.delivery_info["sqs_queue"], message.delivery_tag)
+        self._settle(message.delivery_tag, partial(self._settler.give_back, was_seen=True))
 
-    def _queue_url_of_delivery_tag(self, delivery_tag: str) -> str | None:
+    def _settle(self, handle: str, action: Callable[[str, dict[str, Any]], None]) -> bool:
+        """Apply `action` to the URL and SQS message of a delivery, and return False if it is already settled.
+
+        A worker does not wait for the result. The message counts towards its prefetch limit until SQS has responded.
+        """
+        delivery = self._unsettled.pop(handle, None)
+        if delivery is None:
+            return False
+        if self.connection is not None and self.connection.must_not_block:
+            self._background.submit(partial(self._settle_or_release, handle, partial(action, *delivery)))
+        else:
+            action(*delivery)
+        return True
+
+    def _settle_or_release(self, handle: str, settle: Callable[[], None]) -> None:
         try:
-            return str(self.qos.get(delivery_tag).delivery_info["sqs_queue"])
-        except KeyError:
-            return None
+            settle()
+        except Exception as error:
+            # Nobody else would see the error, and the message would stay held.
+            emit("broker", "broker.trouble", error=error)
+            self._leases.stop_renewing(handle)
+
+    def _backoff_policy(self, message: Any) -> dict[int, int]:
+        """Return the delay after each receive, if kombu's `backoff_policy` applies to a message's task."""
+        queue = self.predefined_queues.get(self.canonical_queue_name(message.delivery_info["queue"]), {})
+        if (message.headers or {}).get("task") not in queue.get("backoff_tasks", ()):
+            return {}
+        # The keys of a TOML table are strings.
+        return {int(receives): int(delay_s) for receives, delay_s in queue.get("backoff_policy", {}).items()}
 
     # Called in the receiver threads.
 
-    def _queue_url(self, queue: str) -> str:
-        url = self._new_queue(queue)
-        if url not in self._clients:
-            self._clients[url] = self.sqs(queue=self.canonical_queue_name(queue))
-        return url
-
     def _receive_from_sqs(
-        self, url: str, count: int, wait_s: int, *, is_leased: bool
+        self, queue: str, url: str, count: int, wait_s: int, *, is_leased: bool
     ) -> list[dict[str, Any]]:
-        found = self._clients[url].receive_message(
-            QueueUrl=url,
-            MaxNumberOfMessages=count,
-            WaitTimeSeconds=wait_s,
-            VisibilityTimeout=self._leases.lease_s,
-            MessageSystemAttributeNames=["ApproximateReceiveCount"],
-        )
+        if is_fifo(url) and is_leased and not self._takes_whole_groups:
+            # One response can hold several messages of a group, which the pool would run at the same time. Between
+            # responses, SQS itself withholds a group until its previous message is deleted.
+            count = 1
+        try:
+            found = self._clients.get(url).receive_message(
+                QueueUrl=url,
+                MaxNumberOfMessages=count,
+                WaitTimeSeconds=wait_s,
+                VisibilityTimeout=self._leases.lease_s,
+                MessageSystemAttributeNames=["All"],
+                MessageAttributeNames=["All"],
+            )
+        except FAILURES as error:
+            self._forget_url_if_deleted(queue, error)
+            raise
         messages: list[dict[str, Any]] = found.get("Messages", [])
         if not is_leased:
             for message in messages:
                 self._leases.delete_message(url, message["ReceiptHandle"])
         return messages
 
+    def _is_fifo_with_redrive_policy(self, url: str) -> bool:
+        """Return whether giving back a message would cost either one of its receives or its place in its group."""
+        return is_fifo(url) and self._attributes.max_receives(url) is not None
+
     def _deliver_or_hide_until_due(
-        self, url: str, queue: str, message: dict[str, Any], *, is_leased: bool
+        self, queue: str, url: str, message: dict[str, Any], *, is_leased: bool
     ) -> None:
         """Pass a message to the consumer. If it is not due soon, hide it until it is, within the limit of SQS."""
         payload = self._to_kombu_payload(url, queue, message, is_leased=is_leased)
         if payload is None:
             return
-        invisible_s = visibility_timeout_until_eta(payload["headers"]) if is_leased else None
-        if invisible_s is not None:
-            self._leases.make_visible_after_delay(url, message["ReceiptHandle"], invisible_s)
-        else:
-            self.connection.enqueue_delivery(self, queue, payload)
+        if is_leased:
+            if (invisible_s := self._seconds_to_hide(url, message, payload["headers"])) is not None:
+                self._settler.give_back(url, message, invisible_s)
+                return
+            self._unsettled[message["ReceiptHandle"]] = url, message
+        self.connection.enqueue_delivery(self, queue, payload)
+
+    def _seconds_to_hide(self, url: str, message: dict[str, Any], headers: dict[str, Any]) -> int | None:
+        invisible_s = visibility_timeout_until_eta(headers)
+        if invisible_s is None or not self._is_fifo_with_redrive_policy(url):
+            return invisible_s
+        # After the last receive, SQS would move the message away, and a copy of it cannot be delayed.
+        is_last = receive_count(message) >= (self._attributes.max_receives(url) or 0)
+        return None if is_last or seconds_until_due(headers) <= FIFO_HOLD_MAX_S else invisible_s
 
     def _to_kombu_payload(
         self, url: str, queue: str, message: dict[str, Any], *, is_leased: bool
@@ -181,16 +275,16 @@ class Channel(PublishingChannel):
                 self._dead_letter(queue, raw, message["MessageId"], str(error))
                 self._leases.delete_message(url, handle)
             return None
-        properties = payload["properties"]
+        properties = payload["properties"] = received_properties(payload["properties"], message)
         properties["delivery_tag"] = handle
         properties["delivery_info"]["queue"] = queue
         if is_leased:
-            receives = int(message.get("Attributes", {}).get("ApproximateReceiveCount", 1))
-            sqs_message = {"ReceiptHandle": handle, "Attributes": {"ApproximateReceiveCount": str(receives)}}
+            # Logs can include the delivery information, so it must not contain the task's arguments.
+            sqs_message = {name: value for name, value in message.items() if name != "Body"}
             properties["delivery_info"] |= {
                 "sqs_message": sqs_message,
                 "sqs_queue": url,
-                "redelivered": receives > 1,
+                "redelivered": receive_count(message) > 1,
             }
         return payload
 

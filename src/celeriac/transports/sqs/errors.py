@@ -20,6 +20,10 @@ _BUSY = (
     "Throttling",
     "KmsThrottled",
     "RequestExpired",
+    # A deleted queue's name is unavailable for a minute, and another process may be creating the same queue.
+    "QueueDeletedRecently",
+    "QueueAlreadyExists",
+    "QueueNameExists",
 )
 _REFUSED = (
     "AccessDenied",
@@ -27,6 +31,8 @@ _REFUSED = (
     "InvalidClientTokenId",
     "SignatureDoesNotMatch",
     "ExpiredToken",
+    "ExpiredTokenException",
+    "InvalidSecurity",
     "UnrecognizedClientException",
 )
 
@@ -44,12 +50,17 @@ def is_transient_error(error: BaseException) -> bool:
     return status >= 500 or status == 429 or sqs_error_code(error).rpartition(".")[2] in _BUSY
 
 
+def is_refused_access(error: BaseException) -> bool:
+    """Return whether an error is about the caller's credentials or permissions."""
+    return sqs_error_code(error) in _REFUSED
+
+
 def is_missing_queue(error: BaseException) -> bool:
     """Return whether an error means that the queue does not exist."""
     return sqs_error_code(error).rpartition("#")[2] in _MISSING
 
 
-def to_broker_error(error: Exception, at: str) -> BrokerError:
+def to_broker_error(error: Exception, at: str) -> BrokerError:  # noqa: PLR0911
     """Return the coded error for an SQS or network error. `at` names the queue or the region."""
     detail = str(error).strip().rstrip(".") or type(error).__name__
     if isinstance(error, exceptions.NoCredentialsError | exceptions.PartialCredentialsError):
@@ -59,7 +70,14 @@ def to_broker_error(error: Exception, at: str) -> BrokerError:
             at=at,
             fix="give the process a role, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or write sqs://KEY:SECRET@",
         )
-    if sqs_error_code(error) in _REFUSED:
+    if sqs_error_code(error).lower().startswith("kms") and not is_transient_error(error):
+        return BrokerUnavailable(
+            "BROKER-069",
+            f"SQS cannot use the queue's KMS key: {detail}.",
+            at=at,
+            fix="check that the key is enabled, and grant kms:GenerateDataKey and kms:Decrypt on it",
+        )
+    if is_refused_access(error):
         return BrokerUnavailable(
             "BROKER-062",
             f"SQS refuses this caller: {detail}.",

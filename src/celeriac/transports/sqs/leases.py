@@ -7,13 +7,15 @@ hours, and a killed worker's messages are redelivered within a minute.
 
 from __future__ import annotations
 
+import math
 import threading
+import time
 from collections.abc import Callable, Iterable, Sequence
 from itertools import groupby
 from typing import Any
 
 from celeriac.events import emit
-from celeriac.transports.sqs.errors import FAILURES, is_transient_error
+from celeriac.transports.sqs.errors import FAILURES, is_refused_access, is_transient_error
 
 #: The maximum number of messages in one SQS call.
 BATCH_MAX = 10
@@ -42,9 +44,17 @@ class VisibilityTimeoutRenewer:
         self._held: dict[str, str] = {}
         # Acknowledged messages that could not be deleted yet.
         self._pending_deletions: dict[str, str] = {}
+        #: The error with which SQS denies deletions, by queue URL, for as long as it does.
+        self.denied_deletions: dict[str, Exception] = {}
+        self._is_renewal_unanswered = False
         self._reserved_capacity = 0
         self._thread: threading.Thread | None = None
         self._is_closed = False
+
+    @property
+    def reaches_server(self) -> bool:
+        """False while the held messages cannot be renewed because SQS is unavailable."""
+        return not (self._is_renewal_unanswered and self._held)
 
     # Capacity.
 
@@ -93,21 +103,38 @@ class VisibilityTimeoutRenewer:
         """Start renewing the leases of newly received messages."""
         with self._changed:
             self._held |= dict.fromkeys(handles, url)
-            if self._thread is None and not self._is_closed:
-                self._thread = threading.Thread(
-                    target=self._renew_until_closed, name="celeriac-sqs-leases", daemon=True
-                )
-                self._thread.start()
+            self._is_renewal_unanswered = False
+            self._start_thread()
+
+    def _start_thread(self) -> None:
+        if self._thread is None and not self._is_closed:
+            self._thread = threading.Thread(
+                target=self._renew_until_closed, name="celeriac-sqs-leases", daemon=True
+            )
+            self._thread.start()
 
     def delete_message(self, url: str, handle: str) -> None:
         """Delete a message. If that fails, the message stays invisible and the deletion is retried."""
         try:
-            self._client(url).delete_message(QueueUrl=url, ReceiptHandle=handle)
+            self._delete(url, handle)
         except FAILURES as error:
             emit("broker", "sqs.not_deleted", queue=queue_name_from_url(url), error=error)
             with self._changed:
                 self._pending_deletions[handle] = url
-        self._stop_tracking_message(handle)
+                self._start_thread()
+        finally:
+            self._stop_tracking_message(handle)
+
+    def _delete(self, url: str, handle: str) -> None:
+        try:
+            self._client(url).delete_message(QueueUrl=url, ReceiptHandle=handle)
+        except FAILURES as error:
+            if is_refused_access(error):
+                self.denied_deletions[url] = error
+            elif not is_transient_error(error):
+                self.denied_deletions.pop(url, None)
+            raise
+        self.denied_deletions.pop(url, None)
 
     def make_visible_after_delay(self, url: str, handle: str, seconds: int) -> None:
         """Release a message and make it visible again after `seconds`, or immediately if that is 0.
@@ -153,21 +180,29 @@ class VisibilityTimeoutRenewer:
                 if self._changed.wait_for(lambda: self._is_closed, self.lease_s / 3):
                     return
             try:
-                self._retry_deletions()
                 self.renew()
+                self._retry_deletions(within_s=self.lease_s / 6)
             except Exception as error:
                 # Survive any error, because every held message would run twice if renewals stopped.
                 emit("broker", "broker.trouble", error=error)
 
-    def _retry_deletions(self) -> None:
+    def _retry_deletions(self, within_s: float = math.inf) -> None:
+        """Retry the failed deletions. The time limit keeps a backlog from delaying the next renewal."""
+        deadline = time.monotonic() + within_s
         with self._changed:
             pending_deletions = dict(self._pending_deletions)
+        denied_urls = set()
         for handle, url in pending_deletions.items():
+            if url in denied_urls or time.monotonic() > deadline:
+                continue
             try:
-                self._client(url).delete_message(QueueUrl=url, ReceiptHandle=handle)
+                self._delete(url, handle)
             except FAILURES as error:
                 if is_transient_error(error):
                     return
+                if is_refused_access(error):
+                    denied_urls.add(url)
+                    continue
             with self._changed:
                 self._pending_deletions.pop(handle, None)
 
@@ -194,7 +229,9 @@ class VisibilityTimeoutRenewer:
             ]
             try:
                 response = self._client(url).change_message_visibility_batch(QueueUrl=url, Entries=entries)
+                self._is_renewal_unanswered = False
             except FAILURES as error:
+                self._is_renewal_unanswered = is_transient_error(error)
                 emit(
                     "broker",
                     "sqs.not_renewed",

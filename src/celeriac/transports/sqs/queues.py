@@ -2,49 +2,32 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
+from concurrent.futures import Future, wait
+from functools import cached_property, partial
 from typing import Any
 
-from botocore.config import Config
 from kombu.transport.virtual.exchange import TopicExchange
 
-from celeriac import wire
 from celeriac.compat import sqs_transport as stock
 from celeriac.errors import BrokerError
 from celeriac.transports.driver import ChannelExtensions
-from celeriac.transports.payload import eta_if_in_future
+from celeriac.transports.sqs.clients import AccessKey, ClientCache
+from celeriac.transports.sqs.envelope import MAX_VISIBILITY_TIMEOUT_S, seconds_until_due, send_request
 from celeriac.transports.sqs.errors import FAILURES, is_missing_queue, to_broker_error
+from celeriac.transports.sqs.purging import delete_ready_messages
+from celeriac.transports.sqs.redrive import QueueAttributeCache, is_fifo
+from celeriac.transports.sqs.settling import BackgroundCalls
 
-#: The longest delay that SQS accepts for a new message.
-LONGEST_DELAY_S = 900
-#: The longest that a received message can stay invisible: the SQS limit of 12 hours, minus a margin for the call.
-MAX_VISIBILITY_TIMEOUT_S = 12 * 3600 - 60
 #: The longest retention period in SQS, counted from sending. Queues created by this channel use it.
 MAX_RETENTION_S = 14 * 24 * 3600
 #: The shortest retention period that a queue can have.
 MIN_RETENTION_S = 60
-#: A task that is due within this time waits in the worker, whose timer has millisecond precision.
-DUE_SOON_S = 30.0
-
-
-def sqs_delay_for_eta(headers: Mapping[str, Any]) -> int | None:
-    """Return the SQS delay in whole seconds for a message that is sent now, or None if it needs no delay."""
-    return min(int(seconds_until_due(headers)), LONGEST_DELAY_S) or None
-
-
-def visibility_timeout_until_eta(headers: Mapping[str, Any]) -> int | None:
-    """Return how many whole seconds to hide a received message for, or None if it is due soon."""
-    due_s = seconds_until_due(headers)
-    return min(int(due_s), MAX_VISIBILITY_TIMEOUT_S) if due_s > DUE_SOON_S else None
-
-
-def seconds_until_due(headers: Mapping[str, Any]) -> float:
-    """Return the seconds until a message is due, or 0 if it is due now."""
-    now = time.time()
-    due = eta_if_in_future(headers, now)
-    return 0.0 if due is None else due - now
-
+#: On a FIFO queue with a redrive policy, a task that is due within this time waits in the worker, because hiding it
+#: would use up a receive. The other half of SQS's 12 hours is left for running it.
+FIFO_HOLD_MAX_S = 6 * 3600
+#: How long a worker's event loop waits for SQS to accept task events. Its heartbeat is stale after ten seconds.
+_EVENTS_WAIT_S = 3.0
 
 #: The queue that holds task events for the recorder, because SQS has no topics.
 EVENTS_QUEUE = "celeriac.events"
@@ -63,15 +46,6 @@ _COUNT_ATTRIBUTES = (
 )
 
 
-#: Defaults for the transport option `client-config`. botocore's own are five attempts of one minute each. A response
-#: that takes longer than a lease would contain messages that other workers have received by then.
-_CLIENT = Config(
-    connect_timeout=5, read_timeout=30, retries={"total_max_attempts": 2}, max_pool_connections=50
-)
-#: Transport options in seconds, with the same names as in py-amqp.
-_TIMEOUT_OPTIONS = ("connect_timeout", "read_timeout")
-
-
 class PublishingChannel(ChannelExtensions, stock.Channel):
     """An SQS channel that declares queues and publishes.
 
@@ -85,8 +59,18 @@ class PublishingChannel(ChannelExtensions, stock.Channel):
             super().__init__(*args, **kwargs)
         except FAILURES as error:
             raise to_broker_error(error, "sqs") from error
-        #: The retention period of each queue, by URL.
-        self._retention_s: dict[str, int] = {}
+        self._attributes = QueueAttributeCache(self._clients)
+        self._background = BackgroundCalls()
+        self._events_in_flight: Future[None] | None = None
+
+    @cached_property
+    def _clients(self) -> ClientCache:
+        key = AccessKey(self.conninfo.userid, self.conninfo.password)
+        return ClientCache(self.transport_options, key, self.region, self.endpoint_url)
+
+    def sqs(self, queue: str | None = None) -> Any:
+        """Return the client for an SQS queue name. Use it for one call only, because its credentials may expire."""
+        return self._clients.get(self.predefined_queues.get(queue, {}).get("url"))
 
     def _new_queue(self, queue: str, **kwargs: Any) -> str:
         if queue.endswith(_MAILBOX) or queue.startswith(_EVENT_QUEUES):
@@ -96,19 +80,20 @@ class PublishingChannel(ChannelExtensions, stock.Channel):
                 at="sqs",
                 fix="see `celeriac status` for the workers of this host, and stop them with `celeriac drain`",
             )
+        if (
+            self.predefined_queues
+            and (name := self.canonical_queue_name(queue)) not in self.predefined_queues
+        ):
+            raise BrokerError(
+                "BROKER-070",
+                f'the SQS queue "{name}" is not among the predefined queues.',
+                at="broker_transport_options.predefined_queues",
+                fix=f'create the queue, and add "{name}" with its url',
+            )
         try:
             return str(super()._new_queue(queue, **kwargs))
         except FAILURES as error:
             raise to_broker_error(error, queue) from error
-
-    def client_config(self, config: Config | None) -> Config:
-        options = self.transport_options
-        defaults = _CLIENT
-        if bounds := {name: options[name] for name in _TIMEOUT_OPTIONS if name in options}:
-            # A caller that sets its own timeouts also does its own retries.
-            defaults = defaults.merge(Config(**bounds, retries={"total_max_attempts": 1}))
-        defaults = defaults.merge(Config(**(options.get("client-config") or {})))
-        return defaults.merge(config) if config else defaults
 
     def queue_attributes(self, name: str, attributes: dict[str, str]) -> dict[str, str]:
         is_events = name == self.canonical_queue_name(EVENTS_QUEUE)
@@ -124,7 +109,7 @@ class PublishingChannel(ChannelExtensions, stock.Channel):
         if self.predefined_queues:
             return name in self.predefined_queues
         try:
-            self.cached_queue_urls[name] = self.sqs().get_queue_url(QueueName=name)["QueueUrl"]
+            self.cached_queue_urls[name] = self._clients.quick().get_queue_url(QueueName=name)["QueueUrl"]
         except FAILURES as error:
             if not is_missing_queue(error):
                 raise to_broker_error(error, queue) from error
@@ -142,7 +127,7 @@ class PublishingChannel(ChannelExtensions, stock.Channel):
             return 0, 0, 0
         url = self.existing_queue_url(queue)
         try:
-            client = self.sqs(queue=self.canonical_queue_name(queue))
+            client = self._clients.quick(url)
             response = client.get_queue_attributes(QueueUrl=url, AttributeNames=list(_COUNT_ATTRIBUTES))[
                 "Attributes"
             ]
@@ -155,17 +140,13 @@ class PublishingChannel(ChannelExtensions, stock.Channel):
         return self.message_counts(queue)[0]
 
     def _purge(self, queue: str) -> int:
-        # kombu adds up ten readings of the queue's size, and so reports ten times as many messages.
+        """Delete the ready messages. SQS has no safe way to delete those that are delayed or held."""
         if not self._has_queue(queue):
             return 0
-        count = sum(self.message_counts(queue))
         try:
-            self.sqs(queue=self.canonical_queue_name(queue)).purge_queue(
-                QueueUrl=self.existing_queue_url(queue)
-            )
+            return delete_ready_messages(self._clients, self.existing_queue_url(queue), self._size(queue))
         except FAILURES as error:
             raise to_broker_error(error, queue) from error
-        return count
 
     def get_table(self, exchange: str) -> list[Any]:
         """Return an exchange's bindings. If runs are recorded, this also routes task events to the recorder's queue."""
@@ -175,34 +156,42 @@ class PublishingChannel(ChannelExtensions, stock.Channel):
         return table
 
     def _put(self, queue: str, message: dict[str, Any], **kwargs: Any) -> None:
-        headers = message.get("headers") or {}
-        # A dead letter is the task's message plus the failure details. Skipping kombu's outer base64 encoding,
-        # which adds a third, lets it fit in SQS even if the task had the maximum size.
-        self.sqs_base64_encoding = wire.DEATH not in headers and self.transport_options.get(
-            "sqs_base64_encoding", True
-        )
+        # A publisher's connection has its own short timeouts. A worker's event dispatcher has an ordinary one.
+        if queue == EVENTS_QUEUE and "send_within" not in self.transport_options:
+            self._send_events_without_blocking(message)
+        else:
+            self._send(queue, message)
+
+    def _send(self, queue: str, message: dict[str, Any]) -> None:
+        url = self._new_queue(queue)
         try:
-            self._reject_eta_beyond_retention(queue, seconds_until_due(headers))
-            # FIFO queues do not support per-message delays.
-            delay_s = None if queue.endswith(".fifo") else sqs_delay_for_eta(headers)
-            if delay_s is not None:
-                message["properties"].setdefault("delay_seconds", delay_s)
-            super()._put(queue, message, **kwargs)
+            self._reject_unreachable_eta(queue, url, message.get("headers") or {})
+            request = send_request(url, message, uses_base64=self.sqs_base64_encoding)
+            self._clients.get(url).send_message(**request)
         except FAILURES as error:
-            if is_missing_queue(error):
-                # The queue was deleted. Forget its URL, so that the next attempt recreates it.
-                self.cached_queue_urls.pop(self.canonical_queue_name(queue), None)
+            self._forget_url_if_deleted(queue, error)
             raise to_broker_error(error, queue) from error
 
-    def _reject_eta_beyond_retention(self, queue: str, due_s: float) -> None:
+    def _forget_url_if_deleted(self, queue: str, error: Exception) -> None:
+        """Make the next attempt recreate a queue that has been deleted."""
+        if is_missing_queue(error):
+            self.cached_queue_urls.pop(self.canonical_queue_name(queue), None)
+
+    def _send_events_without_blocking(self, message: dict[str, Any]) -> None:
+        """Send task events, or fail quickly. The dispatcher then sends them again, and repeated events are harmless."""
+        if self._events_in_flight is None or self._events_in_flight.done():
+            sending = self._background.submit(partial(self._send, EVENTS_QUEUE, message))
+            self._events_in_flight = sending
+            if wait([sending], _EVENTS_WAIT_S).done:
+                sending.result()
+                return
+        raise to_broker_error(TimeoutError("it has not confirmed the last task events"), EVENTS_QUEUE)
+
+    def _reject_unreachable_eta(self, queue: str, url: str, headers: Mapping[str, Any]) -> None:
+        due_s = seconds_until_due(headers)
         if due_s < MIN_RETENTION_S:
             return
-        url = self._new_queue(queue)
-        kept_s = self._retention_s.get(url)
-        if kept_s is None:
-            client = self.sqs(queue=self.canonical_queue_name(queue))
-            response = client.get_queue_attributes(QueueUrl=url, AttributeNames=["MessageRetentionPeriod"])
-            kept_s = self._retention_s[url] = int(response["Attributes"]["MessageRetentionPeriod"])
+        kept_s, max_receives = self._attributes.read(url)
         if due_s >= kept_s:
             raise BrokerError(
                 "BROKER-068",
@@ -210,4 +199,16 @@ class PublishingChannel(ChannelExtensions, stock.Channel):
                 f"{kept_s / 86400:.1f} days.",
                 at=queue,
                 fix="use a schedule, or raise the queue's MessageRetentionPeriod, which may be 14 days (1209600)",
+            )
+        if (
+            is_fifo(url)
+            and max_receives is not None
+            and due_s > FIFO_HOLD_MAX_S + (max_receives - 1) * MAX_VISIBILITY_TIMEOUT_S
+        ):
+            raise BrokerError(
+                "BROKER-071",
+                f"a task due in {due_s / 3600:.1f} hours would not run: it is received every 12 hours while it "
+                f"waits, and this FIFO queue's redrive policy has a maxReceiveCount of {max_receives}.",
+                at=queue,
+                fix="send it to a standard queue, use a schedule, or raise maxReceiveCount",
             )

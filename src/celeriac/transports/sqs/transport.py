@@ -38,6 +38,38 @@ class Transport(EventLoopTransport, KombuTransport):
         self._arrived: deque[tuple[Any, str, dict[str, Any]]] = deque()
         self._waker: EventLoopWaker | None = None
         self._lock = threading.Lock()
+        self._serves_worker = False
+        self._has_started_consuming = False
+
+    def prepare_worker(self, consumer: Any) -> None:
+        self._serves_worker = True
+
+    @property
+    def must_not_block(self) -> bool:
+        """Whether messages are settled from a worker's loop, which also writes its heartbeat."""
+        return self._serves_worker or bool(self.loop_thread)
+
+    @property
+    def reaches_server(self) -> bool:
+        return all(channel.reaches_server for channel in list(self.channels))
+
+    @property
+    def unavailable_queues(self) -> list[str]:
+        return list(self._queue_problems())
+
+    @property
+    def not_ready_reason(self) -> str:
+        if self._serves_worker and not self._has_started_consuming:
+            return "starting to consume"
+        problems = self._queue_problems().items()
+        return "; ".join(f'cannot consume from queue "{queue}": {problem}' for queue, problem in problems)
+
+    def _queue_problems(self) -> dict[str, str]:
+        return {
+            queue: problem
+            for channel in list(self.channels)
+            for queue, problem in channel.queue_problems().items()
+        }
 
     def enqueue_delivery(self, channel: Any, queue: str, payload: dict[str, Any]) -> None:
         """Queue a message for delivery to the consumer. Any thread may call this."""
@@ -50,17 +82,12 @@ class Transport(EventLoopTransport, KombuTransport):
         for _ in range(len(self._arrived)):
             arrived = self._arrived.popleft()
             if arrived[0] is channel:
-                self._requeue_undelivered(channel, arrived[2])
+                channel.return_undelivered(arrived[2]["properties"]["delivery_tag"])
             else:
                 self._arrived.append(arrived)
 
-    def _requeue_undelivered(self, channel: Any, payload: dict[str, Any]) -> None:
-        properties = payload["properties"]
-        url = properties["delivery_info"].get("sqs_queue")
-        if url is not None:  # Without acks, the message has already been deleted.
-            channel.return_to_queue(url, properties["delivery_tag"])
-
     def _deliver_available_messages(self) -> int:
+        self._has_started_consuming = True
         count = 0
         while self._arrived:
             channel, queue, payload = self._arrived.popleft()
@@ -68,7 +95,7 @@ class Transport(EventLoopTransport, KombuTransport):
                 consumer(payload)
                 count += 1
             else:
-                self._requeue_undelivered(channel, payload)
+                channel.return_undelivered(payload["properties"]["delivery_tag"])
         return count
 
     def _watched_descriptors(self) -> dict[int, Callable[[], Any]]:
