@@ -96,7 +96,7 @@ class Shop:
     """A worker whose pool names no executor, and a client for it."""
 
     def __init__(self, project: Project) -> None:
-        self.folder = project.folder
+        self.project, self.folder = project, project.folder
         self.pipes: list[int] = []
         self.worker = project.start_celeriac("worker", "web")
         self.app = celeriac.adopt(Celery("shop", set_as_current=False), self.folder / "celeriac.toml")
@@ -195,6 +195,7 @@ def test_task_that_holds_the_gil_for_longer_than_the_lease_runs_once(shop):
     while time.monotonic() < until:
         shop.send("meanwhile").get(timeout=WITHIN_S)
         time.sleep(0.2)
+    eventually(lambda: "is running" in shop.project.celeriac("why", result.id).stdout, within=WITHIN_S)
     shop.unblock(key)
     result.get(timeout=WITHIN_S)
     assert len(shop.runs(key)) == 1

@@ -50,8 +50,11 @@ class LeasingChannel(ChannelExtensions, Channel):
         """Return a dead consumer's messages with their delivery tags, oldest first."""
 
     @abstractmethod
-    def renew_other_consumer_lease(self, consumer: str) -> float:
-        """Extend the lease of another process on this host, unless it has expired. Return its length in seconds."""
+    def renew_other_consumer_lease(self, consumer: str, running: str) -> float:
+        """Extend the lease of another process on this host, unless it has expired. Return its length in seconds.
+
+        `running` is the delivery tag of the task that the process is running, which it may be too busy to report.
+        """
 
     @abstractmethod
     def requeue_other_consumer_prefetched(self, undelivered: Sequence[tuple[str, str]]) -> None:

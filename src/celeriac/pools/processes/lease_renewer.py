@@ -54,17 +54,17 @@ class SlotLeaseRenewer:
             for slot in list(self._slots()):
                 if (running := slot.consumer_id_and_current_run()) is not None:
                     consumer, run = running
-                    self._renew_lease_if_due(slot, consumer)
+                    self._renew_lease_if_due(slot, consumer, run)
                     self._requeue_prefetched_if_task_is_slow(slot, run)
         except Exception:
             self._close_broker_connection()
             raise
 
-    def _renew_lease_if_due(self, slot: SlotProcessHandle, consumer: str) -> None:
+    def _renew_lease_if_due(self, slot: SlotProcessHandle, consumer: str, run: RunningTaskRecord) -> None:
         now = time.monotonic()
         renewed_consumer, due_at = self._renewals.get(slot.number, ("", 0.0))
         if consumer != renewed_consumer or now >= due_at:
-            lease_s = self._get_broker_channel().renew_other_consumer_lease(consumer)
+            lease_s = self._get_broker_channel().renew_other_consumer_lease(consumer, run.tag)
             self._renewals[slot.number] = consumer, now + min(lease_s / 5, 1.0)
 
     def _requeue_prefetched_if_task_is_slow(self, slot: SlotProcessHandle, run: RunningTaskRecord) -> None:

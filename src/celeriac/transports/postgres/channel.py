@@ -19,6 +19,7 @@ from celeriac.transports.postgres.rows import (
     encode_body,
     message_ids_by_claim,
     to_json,
+    to_postgres_array_literal,
     to_stored_row,
 )
 
@@ -178,12 +179,11 @@ class Channel(LeasingChannel, MessageEditingChannel):
     def takeover_guard(self) -> None:
         """Return no lock. The lease already keeps other consumers from taking these messages until it expires."""
 
-    def renew_other_consumer_lease(self, consumer: str) -> float:
+    def renew_other_consumer_lease(self, consumer: str, running: str) -> float:
         """Extend another consumer's lease if it still exists, and return the length of a lease in seconds."""
-        return (
-            renew_lease_and_reap_expired(self.connection, self.database, int(consumer))["lease_s"]
-            or self.database.options.lease
-        )
+        ids = to_postgres_array_literal([UnackedMessageRef.from_tag(running).id])
+        reply = renew_lease_and_reap_expired(self.connection, self.database, int(consumer), ids)
+        return reply["lease_s"] or self.database.options.lease
 
     def requeue_other_consumer_prefetched(self, undelivered: Sequence[tuple[str, str]]) -> None:
         """Requeue another consumer's prefetched messages, given by queue and delivery tag."""

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from itertools import groupby
 from typing import Any
+
+import msgspec
 
 from celeriac.compat import redis_transport as stock
 from celeriac.errors import BrokerError, BrokerUnavailable
@@ -270,11 +273,15 @@ class LeasingChannel(Leasing, PublishingChannel):
     def takeover_guard(self) -> None:
         """Return no lock. The lease already keeps other consumers from taking these messages until it expires."""
 
-    def renew_other_consumer_lease(self, consumer: str) -> float:
+    def renew_other_consumer_lease(self, consumer: str, running: str) -> float:
         lease_s: float = self.connection.lease_s
         lease_ms, keys = round(lease_s * 1000), self.keys
         queues = self._read_queues_of_consumer(consumer)
         if queues:
+            held = self.held_message_for_tag(running)
+            report = msgspec.json.encode([(held.queue, held.number)])
+            with suppress(BrokerError):  # A full server refuses it, but still renews the lease.
+                self._server.run_command("HSET", keys.consumer_key(consumer), "running", report)
             self._server.run_script(
                 INTRODUCE, [keys.consumer_key(consumer), keys.consumers], (consumer, lease_ms * 3)
             )

@@ -181,7 +181,7 @@ class Channel(LeasingChannel, PublishingChannel):
             else None
         )
 
-    def renew_other_consumer_lease(self, consumer: str) -> float:
+    def renew_other_consumer_lease(self, consumer: str, running: str) -> float:
         with self.store.write_transaction() as db:
             consumers.renew_lease(db, int(consumer), self.connection.clock)
             row = db.execute("SELECT lease_s FROM consumers WHERE id = ?", (int(consumer),)).fetchone()
