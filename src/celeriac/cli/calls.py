@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
 from celeriac.cli.letters import require_type
+from celeriac.redaction import shell_quote
 
 if TYPE_CHECKING:
-    from celeriac.deadletters import CallEdit
+    from celeriac.deadletters import CallEdit, DecodedCall
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -56,6 +57,23 @@ def call_edit_from_options(
         kwargs=_parse_json_option("--kwargs", kwargs_json, dict),
         values=parse_path_value_pairs(values),
     )
+
+
+def describe_replaced_strings(call: DecodedCall, change: CallEdit) -> Iterator[str]:
+    """Yield a note for each `--set` that replaces a string of the call with a value of another type."""
+    for path, value in change.values:
+        old: Any = {"args": call.args, "kwargs": call.kwargs}
+        try:
+            for step in path.split("."):
+                old = old[step] if isinstance(old, dict) else old[int(step)]
+        except (LookupError, TypeError, ValueError):
+            continue
+        if isinstance(old, str) and not isinstance(value, str):
+            example = f'{path}="VALUE"'
+            yield (
+                f"{path} was a string, and is now of type {type(value).__name__}. "
+                f"To set a string, quote it: --set {shell_quote(example)}"
+            )
 
 
 def _parse_json_option(option: str, text: str | None, kind: type) -> Any:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from celeriac import redaction
-from celeriac.cli.calls import add_call_edit_options, call_edit_from_options
+from celeriac.cli.calls import add_call_edit_options, call_edit_from_options, describe_replaced_strings
 from celeriac.cli.completion import complete_queue_names, complete_task_names
 from celeriac.cli.context import Project, pass_project
 from celeriac.cli.letters import (
@@ -319,7 +319,10 @@ def edit_dead_letter(
             with edit_call_in_editor(letters, full_id) as manual_change:
                 edited = None if manual_change is None else letters.edit(full_id, manual_change)
         else:
+            before = letters.decoded_call(letters.find(full_id))
             edited = letters.edit(full_id, change)
+            for note in describe_replaced_strings(before, change) if before is not None else ():
+                echo(f"note: {note}", err=True)
         warning = None if edited is None else letters.predict_failure(edited)
     if edited is None:
         echo("Nothing was changed.")

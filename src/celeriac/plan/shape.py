@@ -167,8 +167,8 @@ class PlanValueConverter:
         return self._check_value_in_range(kind, number, number, path)
 
     def _convert_boolean(self, kind: FieldType, value: Any, path: PlanPath) -> Any:
-        if isinstance(value, VariableExpandedString) and value in ("true", "false"):
-            return value == "true"
+        if isinstance(value, VariableExpandedString) and value.lower() in ("true", "false", "1", "0"):
+            return value.lower() in ("true", "1")
         return value if isinstance(value, bool) else self._report_wrong_type(kind, value, path)
 
     def _convert_duration_or_size(self, kind: FieldType, value: Any, path: PlanPath) -> Any:

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import click
 import pytest
 
+from celeriac.cli.calls import call_edit_from_options, describe_replaced_strings
 from celeriac.cli.letters import edit_call_in_editor
 from celeriac.errors import LetterError
 
@@ -82,3 +83,13 @@ def test_unchanged_file_changes_nothing_and_is_deleted(letters, edit, tmp_path):
     with edit_call_in_editor(letters, "0123456789") as change:
         assert change is None
     assert list(tmp_path.glob("letter-*")) == []
+
+
+def test_replacing_a_string_with_another_type_is_pointed_out():
+    call = SimpleNamespace(args=["12,50", "a", 3], kwargs={"row": {"paid": "no"}})
+    values = ["args.0=12.50", 'args.1="7"', "args.2=4", "kwargs.row.paid=true", "kwargs.new=1"]
+    notes = list(describe_replaced_strings(call, call_edit_from_options(None, None, values)))
+    assert [note.partition(". ")[0] for note in notes] == [
+        "args.0 was a string, and is now of type float",
+        "kwargs.row.paid was a string, and is now of type bool",
+    ]
