@@ -34,10 +34,10 @@ _digests:
   "src/files.py": 901a20bcb04abc973d4782c897dc4cba01e42e4b
   "src/progress.py": 5585c799bafb0e31af02dee7be9f45a60dff3a60
   "src/references.py": b1fc24d4a43d34643c30ab41c459cc91ac7922d3
-  "src/tables.py": 94b7b1aa16ab2da2900efb456654abb7b0d20a88
+  "src/tables.py": dff4168552ac417360791d59bb34e15e8374f21e
   "src/tasks/__init__.py": 11cdd2fcdf13e22c9be8b7533af90eb8b4c2bdc9
   "src/tasks/cleanup_tasks.py": 56f3d3cc9e34885626dbb1a8f5d807bc1a84247d
-  "src/tasks/etl_tasks.py": db52446e0533377c66b373ba8c5d3c00af7b3e05
+  "src/tasks/etl_tasks.py": 6007a360b675949dd79880a0342c4f774eef25b0
   "src/tasks/ml_tasks.py": 3f465401cbee9b371d66a221667bf8d5dde2d688
   "src/tasks/report_tasks.py": e6c9f8eb6df8c835997c7973f044340847670328
   "src/tasks/sync_tasks.py": 7b6bde16c2070c8e031cb7044baef8a20b630c92
@@ -49,6 +49,6 @@ _digests:
   "src/workflows/data_pipeline.py": 175176f54dce42f9cfe143f86d8c2145ff9c3cb8
   "src/workflows/ml_pipeline.py": c7e18e81907a8ae74e4622098f775b95f120927a
   "tests/conftest.py": 9c6accd7972c8268f6fcb245fd597b460aa26dcd
-  "tests/test_tables.py": 7019f260bd99677eb847c00c0c180b95140cc954
-  "tests/test_tasks.py": 05dbd581cd21f4229975d5af4c166170ecd33d1e
+  "tests/test_tables.py": 4c03f1d14dd08bf5a253fdc207ec985a55beb593
+  "tests/test_tasks.py": 0763db96af92f6b4cc401d717ac33f83e172f2b5
   "tests/test_workflows.py": 60b7d0ad6046212fbfbb08f6aea008fcbf0cd6a4

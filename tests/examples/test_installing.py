@@ -136,16 +136,33 @@ def test_an_empty_environment_runs_every_command_that_the_pages_show(
 
 
 @pytest.mark.parametrize(
-    "template", [pytest.param(each, marks=() if each == QUICK else pytest.mark.soak) for each in TEMPLATES]
+    ("template", "broker"),
+    [
+        *(
+            pytest.param(each, "sqlite", marks=() if each == QUICK else pytest.mark.soak)
+            for each in TEMPLATES
+        ),
+        ("django", "postgres"),
+    ],
 )
 def test_a_new_project_installs_checks_tests_and_runs(
-    template: str, project: Project, python: Path, sources: dict[str, str]
+    template: str,
+    broker: str,
+    project: Project,
+    python: Path,
+    sources: dict[str, str],
+    request: pytest.FixtureRequest,
 ) -> None:
     name = f"worker-celery-{template}" if template in WORKER_TEMPLATES else "shop"
     wheel = Path(sources["a wheel"]).as_uri()
     generate_project_from_template(
-        project.folder, TemplateOptions(name=name, template=template, celeriac=f"celeriac @ {wheel}")
+        project.folder,
+        TemplateOptions(name=name, template=template, broker=broker, celeriac=f"celeriac @ {wheel}"),
     )
+    variables = (project.folder / ".env.example").read_text()
+    if broker == "postgres":
+        variables += f"DATABASE_URL={request.getfixturevalue('postgres_url')}\n"
+    project.write(".env", variables)
     install = (str(python), "-m", "pip", "install", "--quiet", "-r", "requirements-dev.txt")
     for command in (install, *(("make", f"PYTHON={python}", each) for each in ("check", "test", "demo"))):
         done = project.run(*command, within=WITHIN_S)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -25,6 +27,17 @@ class Example(Project):
         super().__init__(folder, environ=environ)
         # The project's scripts set the import path themselves.
         self.environ["PYTHONPATH"] = ""
+        if (folder / ".env.example").exists():
+            self._copy_env_example(environ)
+
+    def _copy_env_example(self, environ: Mapping[str, str]) -> None:
+        """Copy `.env.example` to `.env`, and edit the lines that name servers, as the READMEs tell a user to."""
+
+        def use_own_server(line: re.Match[str]) -> str:
+            return f"{line[1]}={shlex.quote(environ[line[1]])}" if line[1] in environ else f"#{line[0]}"
+
+        text = (self.folder / ".env.example").read_text()
+        self.write(".env", re.sub(r"^(\w+)=\w+://.*", use_own_server, text, flags=re.MULTILINE))
 
     def make(self, target: str, within: float = 120.0, **variables: str) -> subprocess.CompletedProcess[str]:
         """Run `make TARGET` until it exits, without checking the exit code."""

@@ -64,6 +64,8 @@ def read_table(
     for name in columns:
         if lines and not any(line.cells[name] for line in lines):
             raise UnreadableTable(f"column {name} is empty in every row: check that the export is complete")
+    for line in lines:
+        line.cells.update({name: _with_leading_minus(line.cells[name]) for name in numbers})
     cells = [(line.number, line.cells[name]) for line in lines for name in numbers if line.cells[name]]
     sign = decimal or _decimal_of(cells, separator)
     return [
@@ -137,6 +139,13 @@ def _named(names: list[str], records: Iterator[tuple[int, list[str]]]) -> Iterat
         if any(values):
             values += [""] * (len(names) - len(values))
             yield _Line(number, {name: value for name, value in zip(names, values, strict=False) if name})
+
+
+def _with_leading_minus(cell: str) -> str:
+    """Rewrite a typographic minus, and the accounting forms (15.50) and 15.50-, with an ordinary minus sign."""
+    cell = cell.replace("\N{MINUS SIGN}", "-")
+    match = re.fullmatch(r"\(([^()]+)\)|(.+)-", cell)
+    return f"-{(match[1] or match[2]).strip()}" if match else cell
 
 
 def _decimal_of(cells: list[tuple[int, str]], separator: str) -> Decimal:

@@ -61,6 +61,11 @@ def test_a_fraction_is_not_read_as_thousands(cell: str, value: float) -> None:
     assert read(f"category,value,count\ntea,{cell},1\n")[0]["value"] == value
 
 
+@pytest.mark.parametrize("cell", ["-15.50", "\N{MINUS SIGN}15.50", "(15.50)", "15.50-"])
+def test_a_negative_number_may_be_written_as_accountants_do(cell: str) -> None:
+    assert read(f"category,value,count\nrefund,{cell},1\n")[0]["value"] == -15.5
+
+
 def test_a_quoted_cell_may_span_lines() -> None:
     assert [row["category"] for row in read('category,value,count\n"a\nb",1,1\nc,2,1\n')] == ["a\nb", "c"]
 

@@ -42,10 +42,11 @@ def test_rows_are_summed_up_by_category() -> None:
     ]
 
 
-def test_incomplete_rows_are_dropped() -> None:
+def test_incomplete_rows_are_dropped_and_counted(caplog: pytest.LogCaptureFixture) -> None:
     assert take(transform_data([*ROWS, {"category": None, "value": 1.0, "count": 1}])) == take(
         transform_data(ROWS)
     )
+    assert f"dropped 1 of {len(ROWS) + 1} rows" in caplog.text
 
 
 def test_large_data_travel_by_reference_and_come_back_whole() -> None:

@@ -96,10 +96,13 @@ def new_command(
         celeriac=requirement or default_celeriac_requirement(),
     )
     files = generate_project_from_template(name, options)
-    echo(
-        f"{name}: {len(files)} files. Next:\n\n  cd {shell_quote(name)}\n  make demo\n\nREADME.md "
-        "describes the project."
-    )
+    steps = [f"cd {shell_quote(name)}", "make demo"]
+    if broker == "postgres" and "manage.py" in files:
+        steps.insert(1, "cp .env.example .env    # then set DATABASE_URL to your PostgreSQL database")
+    echo(f"{name}: {len(files)} files. Next:\n")
+    for step in steps:
+        echo(f"  {step}")
+    echo("\nREADME.md describes the project.")
 
 
 def _print_file_changes(changes: list[FileChange]) -> None:

@@ -306,3 +306,11 @@ def test_a_wrong_name_ends_the_command_with_its_code(tmp_path):
 def test_a_project_installs_the_celeriac_that_made_it(found, required, monkeypatch):
     monkeypatch.setattr(catalogue, "read_install_source", lambda: found)
     assert default_celeriac_requirement() == required
+
+
+@pytest.mark.parametrize("template", ["django", "showcase"])
+def test_image_of_a_site_names_its_django_settings(template):
+    assert (
+        "\nENV DJANGO_SETTINGS_MODULE=config.settings\n"
+        in render_project_files(answers(template))["Dockerfile"]
+    )

@@ -57,8 +57,11 @@ def extract_data(
 
 @celeriac.task(app=app)
 def transform_data(data: Data) -> Data:
-    """Drop incomplete rows and sum the rest by category."""
-    frame = pd.DataFrame(take(data), columns=list(COLUMNS)).dropna()
+    """Drop incomplete rows, log their number, and sum the rest by category. Categories must match exactly."""
+    rows = take(data)
+    frame = pd.DataFrame(rows, columns=list(COLUMNS)).dropna()
+    if dropped := len(rows) - len(frame):
+        logger.warning("dropped %d of %d rows, because they have an empty cell", dropped, len(rows))
     summed = frame.infer_objects().groupby("category").sum().reset_index()
     return give([{str(name): value for name, value in row.items()} for row in summed.to_dict("records")])
 

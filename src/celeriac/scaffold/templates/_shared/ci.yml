@@ -55,7 +55,7 @@ jobs:
           CELERY_RESULT_BACKEND: redis://127.0.0.1:6379/1
 {% elif broker == "postgres" %}
         env:
-          CELERY_BROKER_URL: postgresql://postgres:postgres@127.0.0.1:5432/postgres
+          {{ "DATABASE_URL" if template in ("django", "showcase") else "CELERY_BROKER_URL" }}: postgresql://postgres:postgres@127.0.0.1:5432/postgres
 {% elif broker == "rabbitmq" %}
         env:
           CELERY_BROKER_URL: amqp://guest:guest@127.0.0.1:5672//

@@ -29,7 +29,7 @@ help: ## list the targets
 	@touch $@
 
 test: $(READY) ## run the tests
-	$(PYTHON) -m pytest $(ARGS)
+	{{ "@$(ENV); exec " if template in ("django", "showcase") and broker == "postgres" }}$(PYTHON) -m pytest $(ARGS)
 
 check: $(READY) ## check the plan, formatting, lint rules and types
 	$(CELERIAC) check

@@ -2,6 +2,9 @@ FROM python:3.11-slim
 
 # Logs leave at once, and no bytecode is written beside the code.
 ENV PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
+{% if template in ("django", "showcase") %}
+ENV DJANGO_SETTINGS_MODULE=config.settings
+{% endif %}
 WORKDIR /app
 
 # Dependencies first: a change of the code alone installs nothing anew.
