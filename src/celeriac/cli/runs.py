@@ -264,6 +264,8 @@ def print_run_details(record: RunRecord) -> None:
     print_name_value_pairs(facts, 12)
     repeats = {repeat.at: repeat for repeat in explain_repeats(record)}
     for event in record.run.history:
+        if event.is_draining_marker:
+            continue
         where = f" on {event.worker}" if event.worker else ""
         attempt = f" (attempt {event.attempt})" if event.attempt and event.attempt > 1 else ""
         if event.state == "running" and (repeat := repeats.get(event.at)):

@@ -10,7 +10,9 @@ import msgspec
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
 from celeriac.console.rendering import html_row_id, quote_path_segment
+from celeriac.control.acting import format_count
 from celeriac.doctor import Finding, Remedy, Subject
+from celeriac.records import FailureSummary
 
 #: For each remedy: the permission, the route, the button's label and the question that confirms it.
 _ACTIONS = {
@@ -75,7 +77,7 @@ def problems_from_findings(context: ConsoleContext, findings: Iterable[Finding])
             is_advice=finding.level != "trouble",
             code=finding.code,
             link=finding.subject and link_to(context, finding.subject),
-            buttons=buttons_for(context, *finding.remedies),
+            buttons=(*buttons_for(context, *finding.remedies), *replay_buttons(context, finding.subject)),
         )
         for finding in findings
     ]
@@ -85,9 +87,8 @@ def link_to(context: ConsoleContext, subject: Subject) -> str:
     """Return the path of the page about a subject."""
     name, segment = subject.name, quote_path_segment(subject.name)
     if subject.kind == "dead-letters":
-        faults = reads.read_dead_letters_grouped_by_error(context).value
-        groups = [fault.id for fault in (faults.faults if faults else ()) if name in ("", fault.task)]
-        return f"/failures/{groups[0]}" if len(groups) == 1 else "/failures"
+        group = _only_failure_group(context, subject)
+        return "/failures" if group is None else f"/failures/{group.id}"
     return {
         "task": f"/tasks/{segment}",
         "task-name": f"/tasks?{urlencode({'task': name})}",
@@ -105,6 +106,37 @@ def buttons_for(context: ConsoleContext, *remedies: Remedy) -> tuple[Button, ...
     """Return the buttons of the remedies that the console can perform now."""
     buttons = (_button_for(context, remedy) for remedy in remedies)
     return () if context.plan.observing else tuple(filter(None, buttons))
+
+
+def replay_buttons(context: ConsoleContext, subject: Subject | None) -> tuple[Button, ...]:
+    """Return the button that replays a subject's dead letters, if they have one cause and the app accepts them."""
+    group = subject and _only_failure_group(context, subject)
+    if group is None or context.plan.observing:
+        return ()
+    problem = reads.read_replay_problem(context, group.letter)
+    if problem.value or problem.error:
+        return ()
+    tasks = f"{format_count(group.letters, 'dead task')} of {group.task or 'unnamed messages'}"
+    button = Button(
+        label="Replay all",
+        question=f"Replay {tasks}? They fail again unless the cause has been fixed.",
+        permission="replay",
+        path=f"/failures/{group.id}/replay",
+        fields={"as_of": repr(group.last_died_at)},
+    )
+    return (button,)
+
+
+def _only_failure_group(context: ConsoleContext, subject: Subject) -> FailureSummary | None:
+    if subject.kind not in ("failure", "dead-letters"):
+        return None
+    faults = reads.read_dead_letters_grouped_by_error(context).value
+    groups = [
+        fault
+        for fault in (faults.faults if faults else ())
+        if subject.name in ((fault.id,) if subject.kind == "failure" else ("", fault.task))
+    ]
+    return groups[0] if len(groups) == 1 else None
 
 
 def pause_id(target: str, since: float) -> str:

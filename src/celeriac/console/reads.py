@@ -72,6 +72,15 @@ def read_dead_letters_grouped_by_error(context: ConsoleContext) -> ReadResult[Fa
     return context.cached_read("faults", read_failure_groups, ttl_s=3.0)
 
 
+def read_replay_problem(context: ConsoleContext, letter_id: str) -> ReadResult[str | None]:
+    """Return why the application would refuse a dead letter's call, if it would."""
+    return context.cached_read(
+        ("problem", letter_id),
+        lambda: context.letters.predict_failure(context.letters.find(letter_id)),
+        ttl_s=5.0,
+    )
+
+
 def read_failures_without_dead_letter(context: ConsoleContext) -> ReadResult[list[FailureGroup]]:
     """Return the recent failures that have no dead letter, grouped by error."""
     return context.cached_read(

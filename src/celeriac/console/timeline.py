@@ -32,7 +32,7 @@ def build_timeline(run: RunRecord | None, letters: Iterable[Letter]) -> tuple[Ti
         events = [
             event
             for event in without_blocked_starts(run.run.history)
-            if not _is_failure_covered_by_dead_letter(event, letters)
+            if not event.is_draining_marker and not _is_failure_covered_by_dead_letter(event, letters)
         ]
         steps += _timeline_events_from_run(run, events)
     return tuple(sorted(steps, key=lambda step: step.at))
@@ -71,6 +71,7 @@ def _timeline_events_from_run(run: RunRecord, events: Iterable[RunEvent]) -> Ite
                 cause = f", because {repeat.cause}" if repeat else ""
                 yield TimelineEvent(at=event.at, said=f"{attempt} started on {worker}{waited}{cause}")
             case "retrying":
+                error = error or (event.detail.retried_on if event.detail else None)
                 yield TimelineEvent(
                     at=event.at, said=f"{attempt} failed{after}, retry scheduled", kind="bad", error=error
                 )

@@ -266,7 +266,9 @@ class DeadLetterService:
         name, call = letter.task or "", self.decoded_call(letter)
         if self._app.tasks.get(name) is None:
             return f'task "{name}" is not registered in this app'
-        reason = call and describe_argument_mismatch(self._app.tasks[name], call.args, call.kwargs)
+        task = self._app.tasks[name]
+        # Tasks with pickled arguments turn Celery's check off.
+        reason = call and task.typing and describe_argument_mismatch(task, call.args, call.kwargs)
         return f"{name} does not take these arguments: {reason}" if reason else None
 
     def replay(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from typing import Literal
 
 import msgspec
@@ -110,11 +110,15 @@ def _explain_start(  # noqa: PLR0911
         return "retry", f"it was retried after {error}" if error else "it was retried"
     if reported := next(filter(None, map(describe_interruption, later)), None):
         return reported
+    since_last_start = takewhile(lambda event: event.state != "running", reversed(earlier))
+    has_finished = any(event.state in FINAL for event in later)
+    if not has_finished and any(event.is_draining_marker for event in since_last_start):
+        return _CAUSES["shutdown"]
     worker = previous.worker or "its worker"
     receipts = [event for event in earlier if event.state == "received"][-1:]
     if _crash_count(later) > _crash_count(receipts):
         return "lease", f"{worker} lost its lease on the message: it was killed, froze or lost its connection"
-    if any(event.state in FINAL for event in later):
+    if has_finished:
         if {event.sent_at for event in later} - {None, *(event.sent_at for event in receipts)}:
             return "resent", "it was sent again with the same id"
         return "unknown", f"the broker delivered it again, although {worker} had finished it"

@@ -26,7 +26,11 @@ def find_original_call(app: Celery, run: RunRecord | None) -> TaskCall | None:
     if run is None or run.outcome.state not in FINAL or message_guard_of(app) is not None:
         return None
     description = run.run.description
-    receipts = [event for event in latest_generation(run.run.history) if event.state == "received"]
+    receipts = [
+        event
+        for event in latest_generation(run.run.history)
+        if event.state == "received" and not event.is_draining_marker
+    ]
     # A newer message of a debounced task replaces an older one, so the last one with this number is the original.
     first_attempts = [event for event in receipts if event.attempt == 1]
     if not first_attempts or description.task not in app.tasks:

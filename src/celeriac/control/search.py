@@ -485,7 +485,6 @@ def _has_wanted_properties(match: TaskMatch, query: TaskQuery) -> bool:
     states = {match.state, match.state == "dead" and "failed"}
     if outcome is not None and outcome.state != "dead":
         states.add(outcome.state)
-    history = match.recorded.run.history if match.recorded else ()
     return all(
         (
             query.states is None or not states.isdisjoint(query.states),
@@ -494,8 +493,7 @@ def _has_wanted_properties(match: TaskMatch, query: TaskQuery) -> bool:
             query.task is None or fnmatchcase(match.task or "", query.task),
             query.worker is None or fnmatchcase((source and source.worker) or "", query.worker),
             query.key is None or (match.pending is not None and match.pending.key == query.key),
-            not query.was_interrupted
-            or any(event.detail and (event.detail.cause or event.detail.crashes) for event in history),
+            not query.was_interrupted or (match.recorded is not None and match.recorded.was_interrupted),
             query.since is None or (match.at is not None and match.at >= query.since),
             query.until is None or (match.at is not None and match.at < query.until),
             query.min_run_s is None or (match.elapsed_s or 0.0) >= query.min_run_s,

@@ -37,10 +37,13 @@ _NO_DETAIL = EventDetail()
 _DETAIL_FIELDS = frozenset(EventDetail.__struct_fields__)
 _COUNT_MAX = 2**31 - 2
 _TIMESTAMP_MAX = 1e11
+_DRAINING_BACKDATE_S = 0.001
 
 _STATES: dict[str, RunState | Callable[[Mapping[str, Any]], RunState]] = {
     "task-sent": "sent",
     "task-received": "received",
+    # It is dated to just before the start of its attempt, so that it does not change the state of the run.
+    "celeriac-draining": "received",
     "task-started": "running",
     "task-succeeded": "succeeded",
     "task-failed": "failed",
@@ -103,6 +106,8 @@ def run_from_event(event: object, allowed: Arguments) -> Run | None:
     at = _valid_timestamp_or_none(event.get("timestamp"))
     if at is None:
         raise UnreadableEvent("it has no time")
+    if kind == "celeriac-draining":
+        at -= _DRAINING_BACKDATE_S
     if kind == "task-retried":
         event = _with_cause_of_retry(event)
     sent_at = _valid_timestamp_or_none(event["sent_at"]) if "sent_at" in event else None
@@ -193,6 +198,7 @@ def _read_optional_event_fields(event: Mapping[str, Any], allowed: Arguments) ->
         call=_read_exact_call(event, allowed) if "call" in event else None,
         cause=_storable_name_or_none(event.get("cause")),
         crashes=_count_or_zero(event.get("crashes")),
+        draining=event.get("draining") is True,
         retried_on=_storable_name_or_none(event.get("retried_on")),
     )
     return None if detail == _NO_DETAIL else detail

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Iterable
 from typing import Any
 
 import msgspec
@@ -78,6 +79,11 @@ class FlushEvents(bootsteps.StartStopStep):
     """A consumer bootstep that sends the buffered events before the worker disconnects."""
 
     requires: Any = ("celery.worker.consumer.events:Events",)
+
+    def close(self, c: Any) -> None:
+        """Report the tasks that are running at a shutdown. A worker that is killed later cannot report them."""
+        if isinstance(c.event_dispatcher, TaskEventDispatcher):
+            c.event_dispatcher.report_draining(list(state.active_requests))
 
     def stop(self, c: Any) -> None:
         """Send the buffered events."""
@@ -158,6 +164,26 @@ class TaskEventDispatcher(EventDispatcher):
                 self._schedule_flush(RETRY_DELAY_S)
             else:
                 del self._buffered_events[: len(batch)]
+
+    def report_draining(self, requests: Iterable[Any]) -> None:
+        """Report that these requests were running when the worker began to shut down."""
+        if not (self._is_batching and self.enabled) or (self.groups and "task" not in self.groups):
+            return
+        for request in requests:
+            if request.time_start:
+                headers = getattr(request, "request_dict", {})
+                self._buffered_events.append(
+                    {
+                        # Celery's monitors would take any "task-" event for a new state.
+                        "type": "celeriac-draining",
+                        "uuid": request.id,
+                        "timestamp": request.time_start,
+                        "retries": headers.get("retries") or 0,
+                        "generation": wire.replay_count_from_headers(headers),
+                        "draining": True,
+                    }
+                )
+        self.flush()
 
     def extend_buffer(self, other: Any) -> None:
         """Take over the unsent events of a dispatcher that has lost its connection."""

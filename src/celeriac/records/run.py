@@ -69,6 +69,7 @@ class EventDetail(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         call: The exact call that a worker received, in the format of `celeriac.observe.calls`.
         cause: Why a started task went back to its queue, as "KIND" or "KIND:DETAIL". See `celeriac.control.repeats`.
         crashes: How many earlier deliveries of a received message ended without an outcome.
+        draining: The event is no receipt. It marks the next start as an attempt during which its worker shut down.
         retried_on: The class of the exception that caused a retry.
     """
 
@@ -84,6 +85,7 @@ class EventDetail(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
     call: str | None = None
     cause: str | None = None
     crashes: int = 0
+    draining: bool = False
     retried_on: str | None = None
 
 
@@ -107,6 +109,11 @@ class RunEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     sent_at: float | None = None
     run_s: float | None = None
     detail: EventDetail | None = None
+
+    @property
+    def is_draining_marker(self) -> bool:
+        """Whether this event only reports that the worker began to shut down during the next attempt."""
+        return self.detail is not None and self.detail.draining
 
     @property
     def blocked(self) -> str | None:
@@ -295,6 +302,12 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         if self.outcome.state == "running" and self.outcome.started_at is not None:
             return max(time.time() - self.outcome.started_at, 0.0)
         return self.outcome.run_s
+
+    @property
+    def was_interrupted(self) -> bool:
+        """Whether an attempt ended without an outcome."""
+        details = (event.detail for event in self.run.history if event.detail)
+        return any(it.cause or it.crashes or (it.draining and self.outcome.attempts > 1) for it in details)
 
     def detail(self, name: str) -> Any:
         """Return the most recent value of an `EventDetail` field since the task was last sent, or None."""

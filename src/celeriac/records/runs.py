@@ -70,6 +70,7 @@ _SEARCHED_COLUMNS = (
     runs.c.run_s,
     runs.c.started_at,
     runs.c.eta,
+    runs.c.attempts,
     runs.c.root_id,
     runs.c.args,
     runs.c.kwargs,
@@ -303,7 +304,10 @@ def _run_filter_to_sql(wanted: RunFilter, dialect: str, columns: Columns = runs.
         is_merged = and_(columns.state == "revoked", columns.history.contains('"merged_into":'))
         found.append(is_merged if wanted.is_merged else ~is_merged)
     if wanted.was_interrupted:
-        found.append(or_(columns.history.contains('"cause":'), columns.history.contains('"crashes":')))
+        was_drained = and_(columns.attempts > 1, columns.history.contains('"draining":'))
+        found.append(
+            or_(columns.history.contains('"cause":'), columns.history.contains('"crashes":'), was_drained)
+        )
     if wanted.has_future_eta is not None:
         is_due_later = func.coalesce(columns.eta, 0) > time.time()
         found.append(is_due_later if wanted.has_future_eta else ~is_due_later)

@@ -151,11 +151,7 @@ def show_failure_group(context: ConsoleContext, request: PageRequest) -> PageCon
             frames=parse_traceback_frames(traceback),
             tasks=tuple(_failed_task_row(context, privacy, letter) for letter in page[:_PAGE_SIZE]),
             after=page[_PAGE_SIZE - 1].id if len(page) > _PAGE_SIZE else None,
-            problem=context.cached_read(
-                ("problem", newest.id), lambda: context.letters.predict_failure(newest)
-            ).value
-            if newest.state in OPEN
-            else None,
+            problem=reads.read_replay_problem(context, newest.id).value if newest.state in OPEN else None,
         )
     )
 

@@ -13,7 +13,7 @@ from celeriac.console.page import ConsoleSection, PageContent, PageRequest, Page
 from celeriac.console.pages import metrics
 from celeriac.console.pages.doctor import redact_findings
 from celeriac.console.pages.failures import redact_failure_groups
-from celeriac.console.problems import Problem, buttons_for, link_to, problems_from_findings
+from celeriac.console.problems import Problem, buttons_for, link_to, problems_from_findings, replay_buttons
 from celeriac.console.reads import Faults
 from celeriac.console.rendering import format_failure_title
 from celeriac.control.acting import format_count
@@ -122,7 +122,7 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
     }
     unexplained = [
         problem
-        for problem in (*conditions, *_dead_task_problems(overview.faults))
+        for problem in (*conditions, *_dead_task_problems(context, overview.faults))
         if (problem.buttons[0].path if problem.buttons else problem.link) not in explained
     ]
     overview = msgspec.structs.replace(
@@ -168,13 +168,14 @@ def _flow_conditions(context: ConsoleContext) -> Iterator[Problem]:
         yield Problem(title=title, link="/limits")
 
 
-def _dead_task_problems(faults: Faults | None) -> Iterator[Problem]:
+def _dead_task_problems(context: ConsoleContext, faults: Faults | None) -> Iterator[Problem]:
     for fault in faults.faults[:_MAX_FAULT_PROBLEMS] if faults else ():
         yield Problem(
             title=f"{format_count(fault.letters, 'dead task')} of {fault.task or 'unnamed messages'}",
             message=format_failure_title(fault),
             fix="fix the cause and replay, edit the call, or discard",
             link=f"/failures/{fault.id}",
+            buttons=replay_buttons(context, Subject("failure", fault.id)),
         )
 
 
