@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from celeriac.errors import AppError
 from celeriac.hooks import HookList
-from celeriac.message import TaskMessage
 from celeriac.plan import Plan, Policy, Sending, policy_for
 
 if TYPE_CHECKING:
@@ -16,7 +15,7 @@ if TYPE_CHECKING:
     from kombu.message import Message
 
     from celeriac.flow import FlowControl
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 from celery import Celery
 
@@ -137,15 +136,6 @@ def flow_of(app: Celery) -> FlowControl | None:
     """Return the app's flow control, or None if it has no plan."""
     runtime: Runtime | None = getattr(app, "celeriac", None)
     return None if runtime is None else runtime.gate
-
-
-def release_tasks_waiting_on_ended_task(
-    app: Celery, headers: Mapping[str, Any], how: Literal["failed", "revoked"]
-) -> None:
-    """Release the tasks that are waiting for a task that will not run again."""
-    flow = runtime_of(app).gate
-    if flow is not None:
-        flow.release_waiters_of_unsuccessful_task(TaskMessage(headers=dict(headers)), how)
 
 
 def plan_with_only_policies(plan: Plan) -> Plan:

@@ -9,13 +9,14 @@ from contextvars import ContextVar
 from datetime import timedelta
 from functools import wraps
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self, TypeVar, cast
 
-from celery import current_app
+from celery import Celery, current_app
 
 from celeriac.errors import AppError
 from celeriac.flow.control import FlowControl
 from celeriac.plan import Breaker
+from celeriac.runtime import flow_of
 
 F = TypeVar("F", bound=Callable[..., Any])
 _DEFAULTS = Breaker(name="")
@@ -75,15 +76,15 @@ class breaker:  # noqa: N801 - used as a decorator and in `with`, like contextli
             with self:
                 return function(*args, **kwargs)
 
-        wrapper: Any = wraps(function)(
+        wrapper = wraps(function)(
             guarded_coroutine if inspect.iscoroutinefunction(function) else guarded_function
         )
-        return wrapper
+        return cast("F", wrapper)
 
 
 def _current_flow_control() -> FlowControl:
-    flow = getattr(getattr(current_app, "celeriac", None), "gate", None)
-    if not isinstance(flow, FlowControl):
+    flow = flow_of(cast("Celery", current_app))
+    if flow is None:
         raise AppError(
             "APP-033",
             "a breaker was entered, but the current Celery app has no plan",

@@ -3,28 +3,32 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from typing import Self
 
 from celery.exceptions import Ignore
 
-from celeriac.errors import NotNow
+from celeriac.errors import BreakerOpen, NotNow
 from celeriac.pending.states import BlockedReason
 
 #: How long a task waits at the broker while the coordination store is unavailable.
 OUTAGE_WAIT = timedelta(seconds=5)
 
-_REASONS: dict[str, BlockedReason] = {
-    **dict.fromkeys(("FLOW-001", "FLOW-002"), "breaker"),
-    **dict.fromkeys(("FLOW-005", "FLOW-006", "FLOW-007"), "rate"),
-    "FLOW-013": "concurrency",
-    "FLOW-030": "duplicate",
-    "FLOW-040": "batch",
-}
 
+class Blocked(NotNow):
+    """Flow control does not let the task run yet.
 
-class PermitUnavailable(NotNow):
-    """No permit is free, so the task must wait in a permit queue."""
+    Attributes:
+        reason: What the task is waiting for.
+        ends_soon: Whether a task that is called inline may wait for it in place.
+    """
 
     reason: BlockedReason = "concurrency"
+    ends_soon = False
+
+    def because(self, reason: BlockedReason, *, ends_soon: bool = False) -> Self:
+        """Set the attributes, and return the error."""
+        self.reason, self.ends_soon = reason, ends_soon
+        return self
 
 
 class TaskDeferred(Ignore):
@@ -43,4 +47,6 @@ class Superseded(Ignore):
 
 def deferral_reason(refusal: NotNow) -> str:
     """Return why a task is deferred: a `BlockedReason`, or "limit" if the application has raised `NotNow`."""
-    return refusal.reason if isinstance(refusal, PermitUnavailable) else _REASONS.get(refusal.code, "limit")
+    if isinstance(refusal, Blocked):
+        return refusal.reason
+    return "breaker" if isinstance(refusal, BreakerOpen) else "limit"

@@ -19,7 +19,7 @@ from celeriac.flow.dependencies import (
     parse_dependency_header_item,
 )
 from celeriac.flow.dispatcher import PermitDispatcher, reservation_ttl
-from celeriac.flow.exceptions import OUTAGE_WAIT, PermitUnavailable, Superseded
+from celeriac.flow.exceptions import OUTAGE_WAIT, Blocked, Superseded
 from celeriac.flow.key_names import REASONS, PermitQueueSpec
 from celeriac.flow.leases import HeldPermitLeases
 from celeriac.flow.messages import (
@@ -140,13 +140,13 @@ class TaskRunLimitEnforcer:
             except CoordinationError as error:
                 run.unused = []
                 emit("flow", "limit.blind", task=run.message.name, error=error.message)
-                raise NotNow(
+                raise Blocked(
                     "FLOW-013",
                     f"{run.message.name} is deferred because its limits cannot be checked: {error.message}",
                     wait=OUTAGE_WAIT,
                     at=error.at,
                     fix=error.fix,
-                ) from error
+                ).because("concurrency") from error
             if permit is None:
                 subject = self._context.names.parse_permit_queue_name(limit.name)[1]
                 explanations = {"task": f"the concurrency of {subject}", "limit": f"the limit {subject}"}
@@ -185,12 +185,10 @@ class TaskRunLimitEnforcer:
             self._dispatcher.cancel_reservations(run.message, unused)
 
 
-def _must_queue_error(limit: PermitQueueSpec, explanation: str) -> PermitUnavailable:
-    refusal = PermitUnavailable(
+def _must_queue_error(limit: PermitQueueSpec, explanation: str) -> Blocked:
+    return Blocked(
         "FLOW-012",
         f"{explanation}.",
         wait=timedelta(),
         fix="no action is needed; it runs when a permit is free",
-    )
-    refusal.reason = REASONS[limit.kind]
-    return refusal
+    ).because(REASONS[limit.kind], ends_soon=limit.kind != "paused")

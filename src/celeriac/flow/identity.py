@@ -19,6 +19,7 @@ from kombu.utils import json as kombu_json
 from celeriac.errors import AppError
 from celeriac.events import emit
 from celeriac.plan import Policy
+from celeriac.protocols import BoundTask
 from celeriac.security import message_guard_of
 
 #: A longer key is replaced by its digest.
@@ -94,7 +95,7 @@ def short_sha256_digest(text: str) -> str:
     return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:32]
 
 
-def canonical_limit_key(task: Any, value: object) -> str:
+def canonical_limit_key(task: BoundTask, value: object) -> str:
     """Return the form of a key that travels in headers. A value and its text, such as 42 and "42", are one key."""
     if isinstance(value, Enum):
         value = value.value
@@ -109,7 +110,9 @@ def canonical_limit_key(task: Any, value: object) -> str:
     return text if is_readable else short_sha256_digest(text)
 
 
-def key_from_task_arguments(task: Any, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> str:
+def key_from_task_arguments(
+    task: BoundTask, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
+) -> str:
     """Return the canonical value of the argument that the policy names as `key`, or "" if there is none."""
     if task.policy is None or task.policy.key is None:
         return ""
@@ -125,13 +128,13 @@ def key_from_task_arguments(task: Any, args: Sequence[Any] | None, kwargs: Mappi
 
 
 def deduplication_key(
-    task: Any, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, key: str
+    task: BoundTask, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, key: str
 ) -> str:
     """Return the value that identifies duplicate calls: the call's key, or else a digest of its arguments.
 
     All calls of a debounced task without a key are duplicates.
     """
-    policy = task.policy
+    policy = task.policy or Policy()
     if key or policy.key is not None or policy.debounce is not None:
         return key
     arguments: object
@@ -145,7 +148,7 @@ def deduplication_key(
     return short_sha256_digest(_canonical_json(arguments, keeps_types=bool(policy.pickle)))
 
 
-def require_key_argument(task: Any, key: str) -> None:
+def require_key_argument(task: BoundTask, key: str) -> None:
     """Raise `AppError` unless the task accepts the argument that `key` starts with."""
     name = key.partition(".")[0]
     try:

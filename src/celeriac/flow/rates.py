@@ -8,6 +8,7 @@ from random import random
 from celeriac.coordination import Coordination, RateSpec
 from celeriac.errors import CoordinationError, NotNow
 from celeriac.events import emit
+from celeriac.flow.exceptions import Blocked
 from celeriac.flow.key_names import digest_if_too_long
 from celeriac.units import Rate, format_duration, parse_rate
 
@@ -53,14 +54,14 @@ class SharedRateLimiter:
             )
         except CoordinationError as error:
             emit("flow", "rate.blind", task=self._task, error=error.message)
-            raise NotNow(
+            raise Blocked(
                 "FLOW-006",
                 f"{self._task} is deferred because its rate limit of {self.rate_text} cannot be checked: "
                 f"{error.message}",
                 wait=_OUTAGE_WAIT * (0.5 + random() / 2),  # noqa: S311 - jitter, so that tasks do not retry together
                 at=error.at,
                 fix=error.fix,
-            ) from error
+            ).because("rate") from error
         if wait:
             raise self._deferral_error(wait, expires_in)
 
@@ -71,15 +72,15 @@ class SharedRateLimiter:
     def _deferral_error(self, wait: timedelta, expires_in: timedelta | None) -> NotNow:
         after = format_duration(timedelta(seconds=max(round(wait.total_seconds()), 1)))
         if expires_in is not None and wait > expires_in:
-            return NotNow(
+            return Blocked(
                 "FLOW-007",
                 f"the task would expire before the rate limit of {self.rate_text} lets it start, in {after}.",
                 wait=expires_in,
                 fix="raise the rate, increase expires, or send fewer tasks",
-            )
-        return NotNow(
+            ).because("rate")
+        return Blocked(
             "FLOW-005",
             f"its rate limit of {self.rate_text} is reached; it can start in {after}.",
             wait=wait,
             fix="no action is needed; it runs at that time",
-        )
+        ).because("rate", ends_soon=True)

@@ -21,7 +21,7 @@ class SweepStep(bootsteps.StartStopStep):
     """Sweeps the permit queues in the background for as long as the worker runs."""
 
     def __init__(self, worker: Any, **options: Any) -> None:
-        super().__init__(worker, **options)
+        super().__init__(worker, **options)  # type: ignore[no-untyped-call]
         self._app = worker.app
         self._interval_s = _INTERVAL_S
         self._loop = BackgroundLoop(

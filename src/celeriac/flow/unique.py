@@ -17,7 +17,7 @@ from celeriac.coordination.permits import (
     ParkTaskRequest,
     make_second_ticket_for_task,
 )
-from celeriac.errors import CoordinationError, NotNow
+from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.flow.claims import (
     DuplicateCallDecision,
@@ -32,7 +32,7 @@ from celeriac.flow.claims import (
 )
 from celeriac.flow.context import FlowContext
 from celeriac.flow.dispatcher import PermitDispatcher
-from celeriac.flow.exceptions import OUTAGE_WAIT, Superseded
+from celeriac.flow.exceptions import OUTAGE_WAIT, Blocked, Superseded
 from celeriac.flow.key_names import ParkedTaskGroup, StoreKeyNames, digest_if_too_long
 from celeriac.flow.messages import (
     decode_stored_message,
@@ -223,11 +223,11 @@ class UniqueTaskCoordinator:
                     name, task_id, message.position_us, is_holder=decision.is_holder
                 )
         except Exception as error:  # The task itself has not failed.
-            raise NotNow(
+            raise Blocked(
                 "FLOW-030",
                 f"{message.name} is deferred because its uniqueness cannot be checked: {error}",
                 wait=OUTAGE_WAIT,
-            ) from error
+            ).because("duplicate") from error
         if newer_id is not None or not decision.runs:
             raise Superseded(newer_id or task_id)
 

@@ -171,6 +171,11 @@ class TaskMessage(msgspec.Struct):
         return not (self.once or wire.SEND_ONCE).startswith(wire.SEND_ONCE)
 
     @property
+    def has_flow_control(self) -> bool:
+        """Whether the sender has put the task under a limit or given it a dependency."""
+        return wire.KEY in self.headers or wire.AFTER in self.headers or wire.UNMET in self.headers
+
+    @property
     def is_awaiting_claim(self) -> bool:
         """Whether the message has an identity that no publisher has completed and claimed yet."""
         return self.identity is not None and self.claim is None and self.revision is None
@@ -199,6 +204,10 @@ class TaskMessage(msgspec.Struct):
     def copy(self, **fields: Any) -> TaskMessage:
         """Return a message with its own headers, and with other values for the given fields."""
         return msgspec.structs.replace(self, **{"headers": dict(self.headers), **fields})
+
+    def own_headers(self) -> dict[str, Any]:
+        """Return the headers without the name, id and retry count, which Celery adds to a message that it sends."""
+        return {name: value for name, value in self.headers.items() if name not in ("task", "id", "retries")}
 
     def remove_call_headers(self) -> None:
         """Remove the headers that describe another call, from which they were copied."""

@@ -82,6 +82,8 @@ SIGNED = "celeriac-signed"
 CALL_HEADERS = frozenset(
     {KEY, EQUAL, CLAIM, MERGE, EDITION, TICKET, PLACE, RESERVED, HELD, BLOCKED, DEATHS, CALLS, ALONE, UNMET}
 )
+#: Together with its id and retries, these tell the messages of one task apart. Hand-off keys depend on their order.
+COUNTERS = (PLACE, EDITION, GENERATION, HELD, DEATHS)
 #: A batch copies the headers of its first call, except for these.
 NOT_IN_BATCH = (CALL_HEADERS - {KEY, PLACE}).union(
     ("group", "group_index", "shadow", "compression"), (ONCE, SEALED, SIGNED, UNTIL, AFTER_IGNORED)

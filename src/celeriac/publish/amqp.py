@@ -107,7 +107,7 @@ class AMQP(compat.AMQP):
         self, channel: Any, *args: Any, **kwargs: Any
     ) -> ValidatingProducer:
         """Create a kombu producer that enforces the message size limit. Celery's beat sends with one of these."""
-        producer = ValidatingProducer(channel, *args, **kwargs)
+        producer = ValidatingProducer(channel, *args, **kwargs)  # type: ignore[no-untyped-call]
         producer.max_size_bytes = self.max_size_bytes
         producer.owns_channel = isinstance(channel, Connection)
         return producer

@@ -12,6 +12,7 @@ from kombu.utils.imports import symbol_by_name
 from celeriac.errors import AppError, WrongCall
 from celeriac.events import emit
 from celeriac.plan import Retry
+from celeriac.protocols import BoundTask
 
 _LOGGED_MARKER = "celeriac_announced"
 #: Every cap is reached after this many doublings, and more could overflow.
@@ -67,7 +68,7 @@ def is_retry_logged(retry: Any) -> bool:
     return getattr(retry, _LOGGED_MARKER, False)
 
 
-def retry_if_policy_allows(task: Any, error: Exception) -> None:
+def retry_if_policy_allows(task: BoundTask, error: Exception) -> None:
     """Raise Celery's `Retry` if the task's policy retries this error, and otherwise do nothing."""
     request = task.request
     policy: Retry | None = task.policy.retry if task.policy is not None else None

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from inspect import Parameter, signature
 from typing import Any
 
-from celeriac.errors import AppError, NotNow, WrongCall
-from celeriac.message import wire
+from celeriac.errors import AppError, WrongCall
+from celeriac.flow.exceptions import Blocked
+from celeriac.flow.identity import is_unique_or_debounced
+from celeriac.message import TaskMessage
 from celeriac.plan import Policy
+from celeriac.protocols import Args, BoundTask, Kwargs
 from celeriac.tasks.pickled import unpickle_arguments
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD, Parameter.VAR_POSITIONAL)
@@ -20,9 +22,9 @@ def is_batched(policy: Policy | None) -> bool:
     return policy is not None and policy.batch is not None
 
 
-def validate_batch_task(task: Any) -> None:
+def validate_batch_task(task: BoundTask) -> None:
     """Raise `AppError` if a batch task takes no positional argument, or is also unique or debounced."""
-    if task.policy.unique is not None or task.policy.debounce is not None:
+    if is_unique_or_debounced(task.policy):
         raise AppError(
             "APP-063",
             f"{task.name} has a batch, and is unique or debounced: merging duplicates would drop calls from the batch",
@@ -37,9 +39,7 @@ def validate_batch_task(task: Any) -> None:
         )
 
 
-def require_single_call_argument(
-    task: Any, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
-) -> Any:
+def require_single_call_argument(task: BoundTask, args: Args | None, kwargs: Kwargs | None) -> Any:
     """Return the only argument of a call.
 
     Raises:
@@ -59,9 +59,7 @@ def require_single_call_argument(
     )
 
 
-def resolve_batch_task_arguments(
-    task: Any, args: Any, kwargs: Any
-) -> tuple[Sequence[Any], Mapping[str, Any]]:
+def resolve_batch_task_arguments(task: BoundTask, args: Args, kwargs: Kwargs) -> tuple[Args, Kwargs]:
     """Return the arguments with which the running request calls the function of a batch task.
 
     Raises:
@@ -71,9 +69,9 @@ def resolve_batch_task_arguments(
     request = task.request
     if request.called_directly:
         return args, kwargs
-    headers = request.headers or {}
-    if wire.CALLS in headers:
-        if not task.policy.pickle:
+    message = TaskMessage(headers=dict(request.headers or {}))
+    if message.calls is not None:
+        if not (task.policy and task.policy.pickle):
             return args, kwargs
         return (
             [
@@ -83,11 +81,12 @@ def resolve_batch_task_arguments(
         ), {}
     argument = require_single_call_argument(task, args, kwargs)
     is_awaited = request.callbacks or request.errbacks or request.chord or request.chain
-    if not (request.is_eager or is_awaited or wire.ALONE in headers or wire.UNMET in headers):
+    if not (request.is_eager or is_awaited or message.alone or message.unmet):
         # Its sender did not know the policy, could not reach the store, or sent it with a delay.
-        raise NotNow(
+        raise Blocked(
             "FLOW-040", "It is waiting for its batch.", wait=timedelta(), fix="wait; it runs with others"
-        )
+        ).because("batch")
     # From here on the request is a batch of one, so that a retry can pass a list, as it does for any other batch.
-    request.args, request.kwargs, request.headers = ([argument],), {}, {**headers, wire.CALLS: []}
+    message.calls = []
+    request.args, request.kwargs, request.headers = ([argument],), {}, message.headers
     return ([argument],), {}

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import pickle
 from base64 import b64decode, b64encode
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Mapping
+
+from celeriac.protocols import Args, Kwargs
 
 _KEY = "celeriac-pickle"
 
 
-def pickle_arguments(args: Any, kwargs: Any) -> tuple[Sequence[Any], Mapping[str, Any]]:
+def pickle_arguments(args: Args | None, kwargs: Kwargs | None) -> tuple[Args, Kwargs]:
     """Pack a call's arguments for sending. Arguments that are already packed, as in a retry, are unchanged."""
     args, kwargs = tuple(args or ()), dict(kwargs or {})
     if _pickled_payload(args, kwargs) is not None:
@@ -22,17 +23,15 @@ def pickle_arguments(args: Any, kwargs: Any) -> tuple[Sequence[Any], Mapping[str
     return ({_KEY: b64encode(pickle.dumps((args, kwargs), pickle.HIGHEST_PROTOCOL)).decode()},), {}
 
 
-def unpickle_arguments(
-    args: tuple[Any, ...], kwargs: dict[str, Any]
-) -> tuple[tuple[Any, ...], dict[str, Any]]:
+def unpickle_arguments(args: Args, kwargs: Kwargs) -> tuple[Args, Kwargs]:
     """Unpack the result of `pickle_arguments`. Other arguments are unchanged, and unpickling errors propagate."""
     payload = _pickled_payload(args, kwargs)
     if payload is None:
         return args, kwargs
-    arguments: tuple[tuple[Any, ...], dict[str, Any]] = pickle.loads(b64decode(payload))  # noqa: S301 - the plan names the task
+    arguments: tuple[Args, Kwargs] = pickle.loads(b64decode(payload))  # noqa: S301 - the plan names the task
     return arguments
 
 
-def _pickled_payload(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+def _pickled_payload(args: Args, kwargs: Kwargs) -> str | None:
     is_packed = len(args) == 1 and not kwargs and isinstance(args[0], Mapping) and args[0].keys() == {_KEY}
     return str(args[0][_KEY]) if is_packed else None

@@ -1,7 +1,8 @@
 """The released import path of the retry helpers."""
 
 from celeriac.tasks.backoff import exception_classes, is_retry_logged, next_delay
-from celeriac.tasks.running import ProcessDied, wrap_task_run
+from celeriac.tasks.outcomes import ProcessDied
+from celeriac.tasks.running import wrap_task_run
 
 __all__ = [
     "Died",

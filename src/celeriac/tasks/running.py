@@ -1,66 +1,156 @@
 """The run path: what happens to a task in its worker slot.
 
-The worker's main process has already verified and validated the message (`worker.consumer`). `wrap_task_run` then:
-
-1. *asks the hooks* whether the task may run;
-2. *decodes* pickled and batched arguments;
-3. *acquires the limits*: dependencies, pauses, permits, breaker, rates and claim
-(`TaskRunLimitEnforcer.run_within_limits`); 4. *runs* the function, and its coroutine if it returns one;
-5. *releases* the limits, and *retries* the task after a failure or *defers* it after a refusal.
-
-Celery's tracer then stores the result. The main process writes the dead letter, if there is one, and acknowledges the
-message last (`worker.request`).
+1. The worker's main process has verified and validated the message (`worker.consumer`).
+2. The stages of `RUN_PATH` prepare the run. A stage refuses it by raising, and wraps it with `Run.hold`.
+3. The function runs, and then whatever the stages hold is released.
+4. `_conclude` sends the task back for a retry or a deferral if it needs one. Celery's tracer stores the result.
+5. The main process turns that into an `Outcome`, and `worker.finishing.finish` ends the delivery.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
 from datetime import timedelta
 from functools import wraps
-from typing import Any, NoReturn
-from uuid import uuid4
+from typing import Any
 
+import msgspec
 from celery import states
-from celery.exceptions import Reject, TaskPredicate
+from celery.exceptions import TaskPredicate
 
 from celeriac.compat.billiard import has_received_termination_signal
-from celeriac.errors import AppError, CoordinationError, NotNow, Unmet
+from celeriac.errors import AppError, NotNow, Unmet
 from celeriac.events import emit
 from celeriac.flow import FlowControl
-from celeriac.flow.exceptions import OUTAGE_WAIT, Superseded, TaskDeferred, deferral_reason
-from celeriac.flow.identity import (
-    deduplication_key,
-    key_from_task_arguments,
-    policy_has_flow_control,
-    short_sha256_digest,
-)
+from celeriac.flow.exceptions import Blocked, Superseded
+from celeriac.flow.identity import deduplication_key, key_from_task_arguments, policy_has_flow_control
 from celeriac.hooks import run_from_request
-from celeriac.message import TaskMessage, wire
+from celeriac.message import TaskMessage
 from celeriac.message.task import epoch_seconds
 from celeriac.plan import Policy
+from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 from celeriac.runtime import Runtime
 from celeriac.tasks.backoff import retry_if_policy_allows
 from celeriac.tasks.batched import resolve_batch_task_arguments
 from celeriac.tasks.coroutines import is_coroutine, is_event_loop_running, run_coroutine
+from celeriac.tasks.deferring import defer
 from celeriac.tasks.event_loops import is_main_thread
+from celeriac.tasks.outcomes import ProcessDied
 from celeriac.tasks.pickled import unpickle_arguments
 from celeriac.tasks.sending import RUNNING_UNIQUE
+from celeriac.tasks.stages import NO_POLICY, Path, always
 
 _WRAPPED_MARKER = "celeriac_guarded"
 #: Marks a `NotNow` from an eager call. For the calling task, it is an ordinary error and not a deferral.
 _INLINE = "celeriac_inline"
-_NO_POLICY = Policy()
-_NO_LIMITS = nullcontext()
 _INLINE_POLL_S = 0.05
 
 
-class ProcessDied(Reject):
-    """A run ended as if its worker had died: by a MemoryError, or by `sys.exit()` in the task.
+class Run(msgspec.Struct):
+    """One run of a task.
 
-    Celery stores no outcome for a `Reject`, so the main process decides whether to redeliver, whatever the pool.
+    Attributes:
+        runtime, flow: None if the task is called directly, or its app has no plan.
+        args, kwargs: The arguments of the call.
+        batch: The arguments of the function, if they differ because the task has a batch.
     """
+
+    task: BoundTask
+    request: TaskRequest
+    policy: Policy
+    runtime: Runtime | None
+    flow: FlowControl | None
+    args: Args
+    kwargs: Kwargs
+    batch: tuple[Args, Kwargs] | None = None
+    held: ExitStack | None = None
+
+    @property
+    def is_in_worker(self) -> bool:
+        """Whether a broker has delivered the task."""
+        return not (self.request.called_directly or self.request.is_eager)
+
+    def hold(self, context: AbstractContextManager[object]) -> None:
+        """Enter a context, and leave it when the function has returned or raised."""
+        self.held = self.held or ExitStack()
+        self.held.enter_context(context)
+
+    def message(self) -> TaskMessage:
+        """Return the run's headers, adding those that are missing because the sender did not know the policy."""
+        message = _message_of(self.task, self.request)
+        if self.flow is not None:
+            if message.key is None:
+                message.key = key_from_task_arguments(self.task, self.args, self.kwargs)
+            if self.policy.unique is not None and message.identity is None:
+                message.identity = deduplication_key(self.task, self.args, self.kwargs, message.key or "")
+            if self.policy.unique is not None and message.is_awaiting_claim:
+                self.flow.unique.name_claim(message)
+            self.request.headers = message.own_headers()
+        return message
+
+
+def _mark_unique(run: Run) -> None:
+    """Let the calls that the task makes, even from coroutines, recognize it as the holder of its claim."""
+    if run.is_in_worker:
+        marked = ExitStack()
+        marked.callback(RUNNING_UNIQUE.reset, RUNNING_UNIQUE.set(run.request.id))
+        run.hold(marked)
+
+
+def _ask_hooks(run: Run) -> None:
+    """Let the application's hooks defer or fail the task."""
+    if run.runtime is not None and run.runtime.hooks:
+        run.runtime.hooks.admit(run_from_request(run.task, run.request))
+
+
+def _unpickle(run: Run) -> None:
+    run.args, run.kwargs = unpickle_arguments(run.args, run.kwargs)
+
+
+def _open_batch(run: Run) -> None:
+    """Pass a batch's list to the function, or defer a single call until its batch is complete."""
+    run.batch = resolve_batch_task_arguments(run.task, run.args, run.kwargs)
+
+
+def _check_for_limits(run: Run) -> None:
+    """Acquire limits for a task whose policy has none, if it is paused or its sender has given it some."""
+    headers = run.request.headers
+    if (headers and TaskMessage(headers=headers).has_flow_control) or (
+        run.flow is not None and run.flow.steering.find_pause_target_for_task(run.task.name, "") is not None
+    ):
+        _acquire_limits(run)
+
+
+def _acquire_limits(run: Run) -> None:
+    """Check dependencies, pauses, permits, the breaker, rates and the claim. See `flow.execution`."""
+    request, flow = run.request, run.flow
+    if request.called_directly:
+        return
+    if flow is None:
+        raise AppError(
+            "APP-023",
+            f"{run.task.name} has a breaker or a limit, but its app has no plan",
+            fix="create the app with celeriac.create_app(), or call celeriac.adopt(app)",
+        )
+    message = run.message()
+    if request.is_eager and (held := _limits_of_callers(run, flow)) is not None:
+        _wait_for_limits(run, flow, message, held)
+        return
+    expires_at = epoch_seconds(request.expires)
+    expires_in = timedelta(seconds=max(expires_at - time.time(), 0)) if expires_at else None
+    run.hold(flow.apply_limits_to_task_run(run.policy, message, expires_in))
+
+
+RUN_PATH = Path[Run](
+    (_mark_unique, lambda policy: policy.unique),
+    (_ask_hooks, always),
+    (_unpickle, lambda policy: policy.pickle),
+    (_open_batch, lambda policy: policy.batch),
+    (_check_for_limits, lambda policy: not policy_has_flow_control(policy)),
+    (_acquire_limits, policy_has_flow_control),
+)
 
 
 def wrap_task_run(task: Any) -> None:
@@ -73,52 +163,32 @@ def wrap_task_run(task: Any) -> None:
         return
 
     @wraps(function)
-    def run_with_policy(*args: Any, **kwargs: Any) -> Any:  # noqa: PLR0912 - inlined, because every task runs this
-        policy, request = task.policy or _NO_POLICY, task.request
+    def run_with_policy(*args: Any, **kwargs: Any) -> Any:
+        policy, request = task.policy or NO_POLICY, task.request
         runtime: Runtime | None = None if request.called_directly else getattr(task.app, "celeriac", None)
-        flow = runtime.gate if runtime is not None else None
-        token = RUNNING_UNIQUE.set(request.id) if policy.unique and _is_running_in_worker(request) else None
+        flow = None if runtime is None else runtime.gate
+        run = Run(task, request, policy, runtime, flow, args, kwargs)
         try:
-            if runtime is not None and runtime.hooks:
-                runtime.hooks.admit(run_from_request(task, request))
-            if policy.pickle:
-                args, kwargs = unpickle_arguments(args, kwargs)
-            positional, named = (
-                (args, kwargs) if policy.batch is None else resolve_batch_task_arguments(task, args, kwargs)
-            )
-            with _flow_control_context_for_run(task, request, policy, flow, args, kwargs):
+            try:
+                for stage in RUN_PATH.stages_for(policy):
+                    stage(run)
+                positional, named = run.batch or (run.args, run.kwargs)
                 returned = function(*positional, **named)
                 # A caller inside an event loop awaits the coroutine itself.
                 if is_coroutine(returned) and not (request.called_directly and is_event_loop_running()):
                     returned = run_coroutine(returned)
-        except Superseded as superseded:
-            _mark_superseded_task_revoked(task, flow, superseded.args[0])
+            except BaseException as error:
+                if run.held is not None:
+                    run.held.__exit__(type(error), error, error.__traceback__)
+                raise
+            if run.held is not None:
+                run.held.close()
+        except (Exception, SystemExit) as error:
+            _conclude(run, error)
             raise
-        except (TaskPredicate, Unmet):
-            raise
-        except Exception as error:
-            if isinstance(error, NotNow) and not hasattr(error, _INLINE):
-                _republish_task_for_later(task, error, args, kwargs)
-            retry_if_policy_allows(task, error)
-            if isinstance(error, MemoryError) and _is_running_in_worker(request):
-                raise ProcessDied(repr(error), requeue=True) from error
-            raise
-        except SystemExit as error:
-            # Celery's shutdown exceptions are subclasses, and a pool process that was terminated must exit.
-            if (
-                type(error) is SystemExit
-                and _is_running_in_worker(request)
-                and not has_received_termination_signal()
-            ):
-                raise ProcessDied(repr(error), requeue=True) from error
-            raise
-        finally:
-            if token is not None:
-                RUNNING_UNIQUE.reset(token)
         if flow is not None and flow.steering.outcomes_are_tracked:
-            _record_success_for_dependents(task, flow)
+            _record_success(run, flow)
         if request.chain:
-            # Celery removes the step from the request before it sends it. The SQLite broker syncs it later.
             request.celeriac_next_step = request.chain[-1]
         return returned
 
@@ -126,183 +196,37 @@ def wrap_task_run(task: Any) -> None:
     task.run = run_with_policy
 
 
-def _flow_control_context_for_run(
-    task: Any,
-    request: Any,
-    policy: Policy,
-    flow: FlowControl | None,
-    args: Sequence[Any],
-    kwargs: Mapping[str, Any],
-) -> AbstractContextManager[None]:
-    if request.called_directly:
-        return _NO_LIMITS
-    headers = request.headers or {}
-    is_plain = wire.KEY not in headers and wire.AFTER not in headers and wire.UNMET not in headers
-    if (
-        is_plain
-        and not policy_has_flow_control(policy)
-        and (flow is None or flow.steering.find_pause_target_for_task(task.name, "") is None)
-    ):
-        return _NO_LIMITS
-    if flow is None:
-        raise AppError(
-            "APP-023",
-            f"{task.name} has a breaker or a limit, but its app has no plan",
-            fix="create the app with celeriac.create_app(), or call celeriac.adopt(app)",
-        )
-    headers = _add_missing_flow_headers(task, flow, args, kwargs)
-    expires_at = epoch_seconds(request.expires)
-    expires_in = timedelta(seconds=max(expires_at - time.time(), 0)) if expires_at else None
-    if request.is_eager and (held := _limits_held_by_calling_tasks(task.app, flow)) is not None:
-        return _wait_for_limits_in_eager_call(task, flow, policy, headers, held)
-    return flow.apply_limits_to_task_run(policy, _message(task.name, request.id, headers), expires_in)
+def _conclude(run: Run, error: Exception | SystemExit) -> None:
+    """Raise the exception that stands for a deferral, a retry or a crash. Return if `error` is the run's end."""
+    if isinstance(error, SystemExit):
+        # Celery's shutdown exceptions are subclasses, and a pool process that was terminated must exit.
+        if type(error) is SystemExit and run.is_in_worker and not has_received_termination_signal():
+            raise ProcessDied(repr(error), requeue=True) from error  # type: ignore[no-untyped-call]
+    elif isinstance(error, Superseded):
+        _record_superseded(run, error.args[0])
+    elif isinstance(error, NotNow) and not hasattr(error, _INLINE):
+        if run.is_in_worker:
+            defer(run.task, run.message(), error)
+        if run.request.is_eager:
+            setattr(error, _INLINE, True)
+    elif not isinstance(error, TaskPredicate | Unmet):
+        retry_if_policy_allows(run.task, error)
+        if isinstance(error, MemoryError) and run.is_in_worker:
+            raise ProcessDied(repr(error), requeue=True) from error  # type: ignore[no-untyped-call]
 
 
-def _add_missing_flow_headers(task: Any, flow: FlowControl, args: Any, kwargs: Any) -> dict[str, Any]:
-    """Add the flow-control headers that are missing because the sender did not know the task's policy."""
-    policy, request = task.policy or _NO_POLICY, task.request
-    headers: dict[str, Any] = dict(request.headers or {})
-    if wire.KEY not in headers:
-        headers[wire.KEY] = key_from_task_arguments(task, args, kwargs)
-    if policy.unique is not None and wire.CLAIM not in headers and wire.EDITION not in headers:
-        dedup_key = headers.get(wire.EQUAL)
-        if dedup_key is None:
-            dedup_key = deduplication_key(task, args, kwargs, headers[wire.KEY])
-        headers[wire.EQUAL] = dedup_key + flow.context.application_headers.dedup_key_suffix(
-            task.name, dedup_key, headers
-        )
-        headers[wire.CLAIM] = flow.rules.uniqueness_claim_name(
-            policy, _message(task.name, request.id, headers)
-        )
-    request.headers = headers
-    return headers
-
-
-def _limits_held_by_calling_tasks(app: Any, flow: FlowControl) -> list[str] | None:
-    """Return the limits held by the tasks that are calling the current one inline, or None outside a worker."""
-    stacks = [
-        (task, task.request_stack.stack)
-        for task in list(app.tasks.values())
-        if task.request_stack is not None
-    ]
-    running = [(task, request) for task, stack in stacks for request in stack if not request.called_directly]
-    if all(request.is_eager for _, request in running):
-        return None
-    return [
-        limit.name
-        for task, request in running
-        if request is not app.current_task.request
-        for limit in flow.rules.permit_limits_for(
-            getattr(task, "policy", None) or _NO_POLICY,
-            _message(task.name, request.id, request.headers or {}),
-        )
-    ]
-
-
-@contextmanager
-def _wait_for_limits_in_eager_call(
-    task: Any, flow: FlowControl, policy: Policy, headers: dict[str, Any], held: Sequence[str]
-) -> Iterator[None]:
-    """Wait in place for the rate and the permits of a task that another task has called with `apply()`."""
-    with ExitStack() as stack:
-        while True:
-            try:
-                # Place 0 skips the queue: the tasks that are parked there may be waiting for the caller's slot.
-                inline = {**headers, wire.PLACE: 0}
-                stack.enter_context(
-                    flow.apply_limits_to_task_run(
-                        policy, _message(task.name, task.request.id, inline), None, held
-                    )
-                )
-                break
-            except NotNow as refusal:
-                if refusal.code != "FLOW-005" and not (
-                    refusal.code == "FLOW-012" and deferral_reason(refusal) != "pause"
-                ):
-                    raise
-                if refusal.code == "FLOW-012" and is_event_loop_running() and not is_main_thread():
-                    raise  # The permit's holder may need this event loop to finish.
-                time.sleep(max(refusal.wait.total_seconds(), _INLINE_POLL_S))
-        yield
-
-
-def _republish_task_for_later(task: Any, refusal: NotNow, args: Any, kwargs: Any) -> NoReturn:
-    """Republish the running task to run later. Its current message is acknowledged after the new one is accepted.
-
-    Raises:
-        TaskDeferred: Once the task has been sent back.
-        Reject: If that failed, so that the broker redelivers the current message.
-        NotNow: The refusal itself, for a task that was not delivered by a broker.
-    """
-    request = task.request
-    if not _is_running_in_worker(request):
-        if request.is_eager:
-            setattr(refusal, _INLINE, True)
-        raise refusal
-    flow = getattr(getattr(task.app, "celeriac", None), "gate", None)
-    headers = (
-        dict(request.headers or {})
-        if flow is None
-        else {**_add_missing_flow_headers(task, flow, args, kwargs)}
-    )
-    previous = headers.get(wire.HELD)
-    times = headers[wire.HELD] = previous + 1 if isinstance(previous, int) and previous > 0 else 1
-    reason = headers[wire.BLOCKED] = deferral_reason(refusal)
-    if crash_count := (request.delivery_info or {}).get("deliveries"):
-        headers[wire.DEATHS] = [wire.replay_count_from_headers(headers), request.retries, crash_count]
-    headers[wire.ONCE] = _deferral_dedup_key(request, headers)
-    wait_s = refusal.wait.total_seconds()
-
-    def republish_task(countdown: float) -> None:
-        task.signature_from_request(
-            request, countdown=countdown, retries=request.retries, headers=headers
-        ).apply_async()
-
-    try:
-        try:
-            republish_task(wait_s)
-        except CoordinationError:
-            republish_task(wait_s := OUTAGE_WAIT.total_seconds())
-    except Exception as error:
-        raise Reject(f"it cannot run yet, and deferring it failed: {error!r}", requeue=True) from error
-    fields = {"task": task.name, "task_id": request.id, "why": refusal.message, "times": times}
-    if wait_s:
-        emit("tasks", "task.held", wait_s=wait_s, **fields)
-    else:
-        emit("tasks", "task.in_line", **fields)
-    # Celery formats the whole traceback of an `Ignore`, which takes milliseconds with its causes.
-    raise TaskDeferred(refusal.message, reason) from None
-
-
-def _deferral_dedup_key(request: Any, headers: Mapping[str, Any]) -> str:
-    """Return a key that repeats only if the same message is redelivered and deferred again.
-
-    The task id is not enough, because `replace()`, unique tasks and explicit ids reuse it. The place is not reused.
-    """
-    if wire.PLACE not in headers:
-        return wire.HELD_ONCE + uuid4().hex
-    delivery = request.delivery_info or {}
-    counters = [
-        headers.get(name) for name in (wire.PLACE, wire.EDITION, wire.GENERATION, wire.HELD, wire.DEATHS)
-    ]
-    queue = delivery.get("queue") or delivery.get("routing_key")
-    return wire.HELD_ONCE + short_sha256_digest(repr([request.id, request.retries, queue, *counters]))
-
-
-def _record_success_for_dependents(task: Any, flow: FlowControl) -> None:
+def _record_success(run: Run, flow: FlowControl) -> None:
     """Record the success of a task that stores no result, in case another task depends on it."""
-    request = task.request
-    if not request.is_eager and (
-        request.ignore_result or task.ignore_result or not flow.context.has_result_backend
-    ):
-        flow.outcomes.record_outcomes_now(
-            [request.id, *((request.headers or {}).get(wire.CALLS) or ())], states.SUCCESS
-        )
+    request = run.request
+    stores_no_result = request.ignore_result or run.task.ignore_result or not flow.context.has_result_backend
+    if stores_no_result and not request.is_eager:
+        calls = _message_of(run.task, request).calls or ()
+        flow.outcomes.record_outcomes_now([request.id, *calls], states.SUCCESS)
 
 
-def _mark_superseded_task_revoked(task: Any, flow: FlowControl | None, newer_id: str) -> None:
+def _record_superseded(run: Run, newer_id: str) -> None:
     """Store REVOKED for a retried or redelivered call that must not overwrite the work of a newer call."""
-    request = task.request
+    task, request, flow = run.task, run.request, run.flow
     if flow is None or newer_id == request.id:
         return
     emit("tasks", "task.superseded", task=task.name, task_id=request.id, newer_id=newer_id)
@@ -312,9 +236,45 @@ def _mark_superseded_task_revoked(task: Any, flow: FlowControl | None, newer_id:
         flow.outcomes.record_outcomes_now([request.id], states.REVOKED)
 
 
-def _is_running_in_worker(request: Any) -> bool:
-    return not (request.called_directly or request.is_eager)
+def _limits_of_callers(run: Run, flow: FlowControl) -> list[str] | None:
+    """Return the limits held by the tasks that are calling this one inline, or None outside a worker."""
+    running = [
+        (task, request)
+        for task in list(run.task.app.tasks.values())
+        if task.request_stack is not None
+        for request in task.request_stack.stack
+        if not request.called_directly
+    ]
+    if all(request.is_eager for _, request in running):
+        return None
+    return [
+        limit.name
+        for task, request in running
+        if request is not run.request
+        for limit in flow.rules.permit_limits_for(
+            getattr(task, "policy", None) or NO_POLICY, _message_of(task, request)
+        )
+    ]
 
 
-def _message(name: str, task_id: str, headers: Mapping[str, Any]) -> TaskMessage:
-    return TaskMessage(headers={**headers, "task": name, "id": task_id})
+def _wait_for_limits(run: Run, flow: FlowControl, message: TaskMessage, held: list[str]) -> None:
+    """Wait in place for the rate and the permits of a task that another task has called with `apply()`."""
+    # Place 0 skips the queue: the tasks that are parked there may be waiting for the caller's slot.
+    message.place = 0
+    while True:
+        try:
+            run.hold(flow.apply_limits_to_task_run(run.policy, message, None, held))
+        except Blocked as refusal:
+            # The holder of a permit may need this event loop to finish.
+            blocks_holder = refusal.reason != "rate" and is_event_loop_running() and not is_main_thread()
+            if not refusal.ends_soon or blocks_holder:
+                raise
+            time.sleep(max(refusal.wait.total_seconds(), _INLINE_POLL_S))
+        else:
+            return
+
+
+def _message_of(task: BoundTask, request: TaskRequest) -> TaskMessage:
+    return TaskMessage(
+        headers={**(request.headers or {}), "task": task.name, "id": request.id, "retries": request.retries}
+    )

@@ -1,17 +1,11 @@
 """The send path: what happens to a call between `apply_async` and the broker.
 
-1. *Apply the policy* (`_carry_over_or_clear_flow_headers`). A retry keeps its identity and returns to its own queue.
-Any other call loses
-   the flow-control headers that it has copied from another task.
-2. *Add headers* (`_add_flow_control_headers`): the limit key, the dependencies and the deduplication key.
-3. *Build the message*. Celery routes it and sends `before_task_publish`, whose receivers may add headers.
-4. *Claim* (`FlowAdmissionProtocol.add_flow_headers_and_claim_uniqueness`). A unique or debounced call may be merged
-   into another task.
-5. *Encode and protect* (`Publisher.publish`). From here on, only headers that start with "x-" may change.
-6. *Admit and publish* (`FlowAdmissionProtocol.publish_or_park_messages`). The message goes to the broker, or is parked
-until its turn.
+1. The stages of `SEND_PATH` turn the task's policy and the call's options into headers.
+2. Celery routes the call, builds its message and sends `before_task_publish`, whose receivers may add headers.
+3. `publish.publisher.Publisher` claims a unique call, encodes and protects the message, and has `flow.admission`
+   publish it, or park it until it has its permits.
 
-A plain call, without flow control or headers, only takes steps 3 and 5 before it is published.
+A plain call, which has no flow control and none of `_OWN_OPTIONS`, starts at step 2.
 """
 
 from __future__ import annotations
@@ -23,7 +17,7 @@ from functools import wraps
 from typing import Any
 
 from celery import states
-from celery.result import EagerResult
+from celery.result import AsyncResult, EagerResult
 
 from celeriac.flow.identity import (
     canonical_limit_key,
@@ -32,75 +26,154 @@ from celeriac.flow.identity import (
     key_from_task_arguments,
     policy_has_flow_control,
 )
-from celeriac.message import wire
+from celeriac.message import TaskMessage, wire
 from celeriac.message.dependencies import dependency_headers, remove_inherited_after_option
-from celeriac.message.wire import CALL_HEADERS
 from celeriac.plan import Policy
+from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 from celeriac.publish.admission import CallMerged
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
 from celeriac.tasks.batched import require_single_call_argument
 from celeriac.tasks.pickled import pickle_arguments
+from celeriac.tasks.stages import NO_POLICY, Path, always
 
 #: Builds and publishes the message for a call's args, kwargs and options, and returns its result.
-Send = Callable[[Any, Any, dict[str, Any]], Any]
-_NOT_PLAIN = frozenset({"key", "after", "headers"})
+Send = Callable[[Args | None, Kwargs | None, dict[str, Any]], AsyncResult]
+_OWN_OPTIONS = frozenset({"key", "after", "headers"})
 #: The id of the running unique task. Unlike Celery's current task, it reaches the coroutines that the task starts.
 RUNNING_UNIQUE: ContextVar[str | None] = ContextVar("celeriac-running-unique", default=None)
 
 
-@dataclass
-class _OutgoingCall:
-    """A call that is being sent. `headers` is the dictionary in `options`."""
+@dataclass(slots=True)
+class Call:
+    """A call that is being sent.
 
-    task: Any
+    Attributes:
+        task_id: The id that the caller chose, if any.
+        is_awaited: Whether a callback, a chain or a chord waits for it.
+        message: Its headers, which are the ones in `options`.
+    """
+
+    task: BoundTask
     policy: Policy
-    args: Any
-    kwargs: Any
-    task_id: str | None
-    has_links: bool
+    args: Args | None
+    kwargs: Kwargs | None
     options: dict[str, Any]
-    headers: dict[str, Any]
-
-    @property
-    def is_retry_or_deferral(self) -> bool:
-        """Whether this is a retry or a deferral. Celery builds the options of both from the running request."""
-        return self.task_id is not None and "retries" in self.options
-
-    @property
-    def has_follow_up_tasks(self) -> bool:
-        return self.has_links or bool(self.options.get("chord") or self.options.get("chain"))
+    task_id: str | None
+    is_awaited: bool
+    message: TaskMessage
 
 
-def can_skip_send_policy(policy: Policy | None, options: Mapping[str, Any]) -> bool:
-    """Return whether a call can skip `send_with_policy`."""
-    return _NOT_PLAIN.isdisjoint(options) and (
+def _inherit(call: Call) -> None:
+    """A retry or a deferral keeps its identity and its queue. Any other call loses those that it has copied."""
+    message, request = call.message, call.task.request
+    if call.task_id is None or "retries" not in call.options:
+        message.remove_call_headers()
+        parent = call.task.app.current_worker_task
+        if parent and message.once == TaskMessage(headers=parent.request.headers or {}).once:
+            message.once = None
+        return
+    running = TaskMessage()
+    if request.id == call.task_id:
+        running.headers = request.headers or {}
+        call.options = wire.message_group_option(request.properties) | call.options
+    message.keep_call_headers(running)
+    # A deferral brings a new hand-off key. A retry must not repeat the key or the reason of an earlier one.
+    if message.once == running.once:
+        message.once = message.blocked = None
+    _return_to_own_queue(call.options, request)
+
+
+def _depend(call: Call) -> None:
+    """List the tasks or the event that `after=` names."""
+    after = call.options.pop("after", None)
+    if after is not None:
+        waits = TaskMessage(headers=dependency_headers(after))
+        remove_inherited_after_option(call.options, waits.headers)
+        call.message.headers.update(waits.headers if waits.after else {})
+
+
+def _set_key(call: Call) -> None:
+    """Set the key that the task's limits count by. Flow control handles only messages that have one."""
+    message, key = call.message, call.options.pop("key", None)
+    if key is not None:
+        message.key = canonical_limit_key(call.task, key)
+    elif message.key is None and (policy_has_flow_control(call.policy) or message.after):
+        has_key = call.policy.key is not None
+        message.key = key_from_task_arguments(call.task, call.args, call.kwargs) if has_key else ""
+
+
+def _join_batch(call: Call) -> None:
+    """Check a call of a batch task. One that other tasks wait for is a batch by itself."""
+    if call.message.calls is None:
+        require_single_call_argument(call.task, call.args, call.kwargs)
+        if call.is_awaited:
+            call.message.alone = True
+
+
+def _identify(call: Call) -> None:
+    """Set the identity that duplicate calls share, and whether this call may be merged with them."""
+    task, message, options, debounce = call.task, call.message, call.options, call.policy.debounce
+    if message.identity is not None or task.app.conf.task_always_eager:
+        return
+    if task.app.current_worker_task is None and not options.get("parent_id") and RUNNING_UNIQUE.get():
+        options["parent_id"] = RUNNING_UNIQUE.get()
+    # Something waits for such a call by its own id, or it may never be sent.
+    is_exclusive = call.task_id is not None or call.is_awaited or bool(options.get("group_id"))
+    is_exclusive = is_exclusive or bool(message.after) or CURRENT_OUTBOX_BLOCK.get() is not None
+    if debounce is not None:
+        if is_exclusive or options.get("eta") or options.get("countdown"):
+            return
+        options["countdown"] = debounce.quiet.total_seconds()
+    message.identity = deduplication_key(task, call.args, call.kwargs, message.key or "")
+    if not is_exclusive:
+        message.merge = "new"
+
+
+def _pickle(call: Call) -> None:
+    """Pack the arguments. This comes last, because the other stages read them."""
+    call.options.setdefault("argsrepr", repr(tuple(call.args or ())))
+    call.options.setdefault("kwargsrepr", repr(call.kwargs or {}))
+    call.args, call.kwargs = pickle_arguments(call.args, call.kwargs)
+
+
+SEND_PATH = Path[Call](
+    (_inherit, always),
+    (_depend, always),
+    (_set_key, always),
+    (_join_batch, lambda policy: policy.batch),
+    (_identify, is_unique_or_debounced),
+    (_pickle, lambda policy: policy.pickle),
+)
+
+
+def is_plain_call(policy: Policy | None, options: Mapping[str, Any]) -> bool:
+    """Return whether no stage would change a call."""
+    return _OWN_OPTIONS.isdisjoint(options) and (
         policy is None or not (policy.pickle or policy_has_flow_control(policy))
     )
 
 
 def send_with_policy(
-    task: Any,
+    task: BoundTask,
     send: Send,
-    args: Any,
-    kwargs: Any,
+    args: Args | None,
+    kwargs: Kwargs | None,
     options: dict[str, Any],
     task_id: str | None,
     *,
     has_links: bool,
-) -> Any:
+) -> AsyncResult:
     """Send a call under its task's policy. Return its result, or that of the task into which it was merged."""
-    headers = dict(options.get("headers") or {})
-    policy = getattr(task, "policy", None) or Policy()
-    call = _OutgoingCall(
-        task, policy, args, kwargs, task_id, has_links, {**options, "headers": headers}, headers
+    policy = getattr(task, "policy", None) or NO_POLICY
+    message = TaskMessage(headers=dict(options.get("headers") or {}))
+    is_awaited = has_links or bool(options.get("chord") or options.get("chain"))
+    call = Call(
+        task, policy, args, kwargs, {**options, "headers": message.headers}, task_id, is_awaited, message
     )
-    _carry_over_or_clear_flow_headers(call)
-    _add_flow_control_headers(call)
-    if policy.pickle:
-        call.options = {"argsrepr": repr(tuple(args or ())), "kwargsrepr": repr(kwargs or {}), **call.options}
-        args, kwargs = pickle_arguments(args, kwargs)
+    for stage in SEND_PATH.stages_for(policy):
+        stage(call)
     try:
-        return send(args, kwargs, call.options)
+        return send(call.args, call.kwargs, call.options)
     except CallMerged as merged:
         if merged.is_dropped:
             return EagerResult(merged.task_id, None, states.IGNORED, name=task.name)
@@ -113,28 +186,26 @@ def wrap_apply_async(task_class: Any) -> bool:
     """Give a task class that does not derive from `celeriac.Task` the same send path. Return whether it is one."""
     if getattr(task_class, "has_send_path", False) is True:
         return False
-    apply_async = task_class.apply_async
+    apply_async: Callable[..., AsyncResult] = task_class.apply_async
     if getattr(apply_async, "has_send_path", False):
         return True
 
     @wraps(apply_async)
     def apply_async_with_policy(
-        self: Any, args: Any = None, kwargs: Any = None, *positional: Any, **options: Any
-    ) -> Any:
-        if can_skip_send_policy(getattr(self, "policy", None), options):
+        self: BoundTask,
+        args: Args | None = None,
+        kwargs: Kwargs | None = None,
+        *positional: Any,
+        **options: Any,
+    ) -> AsyncResult:
+        def send(args: Args | None, kwargs: Kwargs | None, options: dict[str, Any]) -> AsyncResult:
             return apply_async(self, args, kwargs, *positional, **options)
 
-        def call_original_apply_async(args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
+        if is_plain_call(getattr(self, "policy", None), options):
             return apply_async(self, args, kwargs, *positional, **options)
-
-        named = {
-            **dict(zip(("task_id", "producer", "link", "link_error"), positional, strict=False)),
-            **options,
-        }
+        named = dict(zip(("task_id", "producer", "link", "link_error"), positional, strict=False)) | options
         has_links = bool(named.get("link") or named.get("link_error"))
-        return send_with_policy(
-            self, call_original_apply_async, args, kwargs, options, named.get("task_id"), has_links=has_links
-        )
+        return send_with_policy(self, send, args, kwargs, options, named.get("task_id"), has_links=has_links)
 
     apply_async_with_policy.has_send_path = True  # type: ignore[attr-defined]
     if task_class.__module__ != "celery.app.task":
@@ -142,67 +213,12 @@ def wrap_apply_async(task_class: Any) -> bool:
     return True
 
 
-def _carry_over_or_clear_flow_headers(call: _OutgoingCall) -> None:
-    headers, options = call.headers, call.options
-    if not call.is_retry_or_deferral:
-        parent = call.task.app.current_worker_task
-        for name in CALL_HEADERS:
-            headers.pop(name, None)
-        if parent and headers.get(wire.ONCE) == (parent.request.headers or {}).get(wire.ONCE):
-            headers.pop(wire.ONCE, None)
-        return
-    request = call.task.request
-    running = (request.headers or {}) if request.id == call.task_id else {}
-    for name in CALL_HEADERS & running.keys():
-        headers.setdefault(name, running[name])
-    # A deferral brings a new hand-off key. A retry must not repeat the key or the reason of an earlier one.
-    if headers.get(wire.ONCE) == running.get(wire.ONCE):
-        headers.pop(wire.ONCE, None)
-        headers.pop(wire.BLOCKED, None)
-    if request.id == call.task_id:
-        for name, group in wire.message_group_option(request.properties).items():
-            options.setdefault(name, group)
-    _route_to_current_queue(options, request.delivery_info or {})
-
-
-def _route_to_current_queue(options: dict[str, Any], delivery: Mapping[str, Any]) -> None:
+def _return_to_own_queue(options: dict[str, Any], request: TaskRequest) -> None:
     """Bypass the exchange, which would copy the task to every bound queue, unless the caller chose a new route."""
+    delivery = request.delivery_info or {}
     own_queue = delivery.get("queue") or (None if delivery.get("exchange") else delivery.get("routing_key"))
     is_rerouted = any(
         options.get(name) not in (None, delivery.get(name)) for name in ("exchange", "routing_key")
     )
     if own_queue and options.get("queue") == own_queue and not is_rerouted:
         options.update(exchange="", exchange_type="direct", routing_key=own_queue)
-
-
-def _add_flow_control_headers(call: _OutgoingCall) -> None:
-    task, policy, headers, options = call.task, call.policy, call.headers, call.options
-    key, after = options.pop("key", None), options.pop("after", None)
-    if after is not None:
-        waits = dependency_headers(after)
-        remove_inherited_after_option(options, waits)
-        headers.update(waits if waits[wire.AFTER] else {})
-    if key is not None:
-        headers[wire.KEY] = canonical_limit_key(task, key)
-    elif wire.KEY not in headers and (policy_has_flow_control(policy) or wire.AFTER in headers):
-        headers[wire.KEY] = (
-            key_from_task_arguments(task, call.args, call.kwargs) if policy.key is not None else ""
-        )
-    if policy.batch is not None and wire.CALLS not in headers:
-        require_single_call_argument(task, call.args, call.kwargs)
-        if call.has_follow_up_tasks:
-            headers[wire.ALONE] = True
-    if not is_unique_or_debounced(policy) or wire.EQUAL in headers or task.app.conf.task_always_eager:
-        return
-    if task.app.current_worker_task is None and not options.get("parent_id") and RUNNING_UNIQUE.get():
-        options["parent_id"] = RUNNING_UNIQUE.get()
-    # Something waits for such a call by its own id, or it may never be sent.
-    is_exclusive = call.task_id is not None or call.has_follow_up_tasks or bool(options.get("group_id"))
-    is_exclusive = is_exclusive or wire.AFTER in headers or CURRENT_OUTBOX_BLOCK.get() is not None
-    if policy.debounce is not None:
-        if is_exclusive or options.get("eta") or options.get("countdown"):
-            return
-        options["countdown"] = policy.debounce.quiet.total_seconds()
-    headers[wire.EQUAL] = deduplication_key(task, call.args, call.kwargs, headers[wire.KEY])
-    if not is_exclusive:
-        headers[wire.MERGE] = "new"

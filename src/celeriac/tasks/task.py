@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 import celery
 
 from celeriac.plan import Policy
+from celeriac.protocols import BoundTask
 from celeriac.tasks.policy import REQUEST, STRATEGY, copy_policy_to_task_attributes, effective_policy
 from celeriac.tasks.running import wrap_task_run
-from celeriac.tasks.sending import can_skip_send_policy, send_with_policy
+from celeriac.tasks.sending import is_plain_call, send_with_policy
 
 
 class Task(celery.Task):
@@ -33,7 +34,7 @@ class Task(celery.Task):
     @classmethod
     def on_bound(cls, app: Any) -> None:
         """Apply the policy when Celery binds the task to its app."""
-        super().on_bound(app)
+        super().on_bound(app)  # type: ignore[no-untyped-call]
         if cls.name:
             copy_policy_to_task_attributes(cls, effective_policy(app, cls.name, cls.policy))
 
@@ -57,7 +58,7 @@ class Task(celery.Task):
         Returns:
             The task's result. For a merged call of a unique or debounced task, the result of the task that runs.
         """
-        if can_skip_send_policy(self.policy, options):
+        if is_plain_call(self.policy, options):
             return self._send_fast_or_through_celery(
                 args, kwargs, task_id, producer, link, link_error, shadow, options
             )
@@ -68,7 +69,13 @@ class Task(celery.Task):
             )
 
         return send_with_policy(
-            self, send_prepared_call, args, kwargs, options, task_id, has_links=bool(link or link_error)
+            cast("BoundTask", self),
+            send_prepared_call,
+            args,
+            kwargs,
+            options,
+            task_id,
+            has_links=bool(link or link_error),
         )
 
     def _send_fast_or_through_celery(
@@ -87,4 +94,4 @@ class Task(celery.Task):
             return fast_sender.send(
                 self, args, kwargs, task_id, producer, (link, link_error), shadow, options
             )
-        return super().apply_async(args, kwargs, task_id, producer, link, link_error, shadow, **options)
+        return super().apply_async(args, kwargs, task_id, producer, link, link_error, shadow, **options)  # type: ignore[no-untyped-call]

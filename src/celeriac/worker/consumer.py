@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import traceback as traceback_module
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from celery import signals
 from celery.app import trace
-from celery.app.task import Context
 from celery.exceptions import InvalidTaskError, NotRegistered, WorkerLostError
 from celery.utils.log import get_logger
 from celery.worker import state
@@ -19,7 +17,6 @@ from celery.worker.consumer.mingle import Mingle
 from celery.worker.strategy import default as celery_default
 from kombu.exceptions import ContentDisallowed, DecodeError, OperationalError
 
-from celeriac.backends.chords import ChordBackend
 from celeriac.compat.kombu import queue_of_delivery
 from celeriac.compat.strategy import build_fast_message_handler, task_handler_options_for_direct_acks
 from celeriac.errors import MessageRefused
@@ -34,8 +31,7 @@ from celeriac.message.validation import (
 )
 from celeriac.message.wire import REVOKED, crash_count_from_headers
 from celeriac.plan.brokers import connection_capabilities
-from celeriac.redaction import sanitize
-from celeriac.runtime import DelayScheduler, release_tasks_waiting_on_ended_task, runtime_of
+from celeriac.runtime import DelayScheduler, runtime_of
 from celeriac.security import message_guard_of
 from celeriac.tasks.policy import (
     apply_policies_to_all_tasks,
@@ -47,9 +43,10 @@ from celeriac.transports.driver import channel_extensions_or_default, transport_
 from celeriac.transports.rabbitmq.alarms import ALARMS
 from celeriac.transports.rabbitmq.delays import RabbitMQTaskDelayer
 from celeriac.transports.rabbitmq.transport import Transport as RabbitMQTransport
-from celeriac.worker.crashes import unfinished_delivery_count
+from celeriac.worker.finishing import source_queue_name
+from celeriac.worker.refusing import RefusedMessage
 from celeriac.worker.renaming import add_strategies_for_former_names
-from celeriac.worker.request import extend_custom_request_classes, source_queue_name
+from celeriac.worker.request import extend_custom_request_classes
 
 _MALFORMED = (InvalidTaskError, ContentDisallowed, DecodeError)
 
@@ -195,11 +192,10 @@ class Consumer(CeleryConsumer):
     def on_invalid_task(self, body: Any, message: Any, exc: Exception) -> None:
         """Dead-letter a malformed or poison task message."""
         if isinstance(exc, PoisonTask):
-            self._store_failure_result(
-                request_fields_for_result_backend(message),
-                WorkerLostError(f"Worker exited prematurely: {exc}."),
+            lost = WorkerLostError(f"Worker exited prematurely: {exc}.")
+            RefusedMessage(self, message, request_fields_for_result_backend(message), lost).dead_letter(
+                "poison", exc
             )
-            self._dead_letter_and_ack(message, "poison", exc)
         else:
             self._fail_and_dead_letter(message, "malformed", exc)
         signals.task_rejected.send(sender=self, message=message, exc=exc)
@@ -216,9 +212,7 @@ class Consumer(CeleryConsumer):
             self.on_invalid_task(body, message, malformed)
             return
         headers = request_fields_for_result_backend(message)
-        unknown = NotRegistered(headers["task"])
-        self._store_failure_result(headers, unknown)
-        self._dead_letter_and_ack(message, "unknown-task", unknown)
+        RefusedMessage(self, message, headers).dead_letter("unknown-task", NotRegistered(headers["task"]))
         signals.task_unknown.send(
             sender=self, message=message, exc=exc, name=headers["task"], id=headers["id"]
         )
@@ -227,38 +221,8 @@ class Consumer(CeleryConsumer):
         """Dead-letter a message that cannot run, and fail its task and its canvas so that callers stop waiting."""
         # An unverified message could mark another sender's task as failed.
         is_trusted = message_guard_of(self.app) is None or getattr(message, "is_verified", False)
-        if is_trusted and (fields := salvage_request_fields(message)) is not None:
-            self._store_failure_result(fields, error)
-            if "chord" not in fields:
-                self._fail_canvas_of_undecodable_task(fields, error)
-        self._dead_letter_and_ack(message, reason, error)
-
-    def _store_failure_result(self, headers: dict[str, Any], error: Exception) -> None:
-        """Store FAILURE for a task that will not run, and notify its errbacks, its chord and event listeners."""
-        task_id, name = headers["id"], headers["task"]
-        try:
-            self.app.backend.mark_as_failure(task_id, error, request=Context(headers))
-        except Exception as failure:
-            # Continue, because the dead letter must still be written. It also records the outcome.
-            emit("tasks", "task.outcome_unstored", task=name, task_id=task_id, error=repr(failure))
-        if self.event_dispatcher:
-            self.event_dispatcher.send(
-                "task-failed", uuid=task_id, name=name, exception=sanitize(repr(error))
-            )
-
-    def _fail_canvas_of_undecodable_task(self, headers: dict[str, Any], error: Exception) -> None:
-        backend = self.app.backend
-        try:
-            if isinstance(backend, ChordBackend):
-                backend.fail_canvas_from_headers(headers, error)
-        except Exception as failure:
-            emit(
-                "tasks",
-                "task.outcome_unstored",
-                task=headers["task"],
-                task_id=headers["id"],
-                error=repr(failure),
-            )
+        fields = salvage_request_fields(message) if is_trusted else None
+        RefusedMessage(self, message, fields).dead_letter(reason, error)
 
     def _on_unhandled_error(self, message: Any, error: Exception) -> None:
         """Handle an exception that escaped Celery's handler and would otherwise stop the worker."""
@@ -267,37 +231,12 @@ class Consumer(CeleryConsumer):
             emit("tasks", "task.stray_error", queue=source_queue_name(message), error=repr(error))
         elif isinstance(error, MessageRefused):
             # Store no result. Otherwise, a forged message could mark another sender's task as failed.
-            self._dead_letter_and_ack(message, error.reason, error)
+            RefusedMessage(self, message).dead_letter(error.reason, error)
             signals.task_rejected.send(sender=self, message=message, exc=error)
         elif _lacks_task_name(message) or isinstance(error, _MALFORMED):
             self.on_invalid_task(None, message, error)
         else:
             self._fail_and_dead_letter(message, "failed", error)
-
-    def _dead_letter_and_ack(self, message: Any, reason: str, error: Exception) -> None:
-        """Write a dead letter and then ack the message. Requeue it if the dead letter cannot be written."""
-        try:
-            runtime_of(self.app).sink.publish_dead_letter(
-                message,
-                reason=reason,
-                queue=source_queue_name(message),
-                exception=error,
-                traceback="".join(traceback_module.format_exception(error)),
-                deliveries=unfinished_delivery_count(message),
-                worker=self.hostname,
-            )
-            release_tasks_waiting_on_ended_task(self.app, message.headers, "failed")
-        except Exception as failure:
-            emit(
-                "tasks", "letter.unwritten", task="?", task_id=_task_id_for_log(message), error=repr(failure)
-            )
-            message.reject_log_error(logger, self.connection_errors, requeue=True)
-        else:
-            message.ack_log_error(logger, self.connection_errors)
-            crash_counter = getattr(message, "deaths", None)
-            if crash_counter is not None:
-                # Reset the crash count, because a replay has the same id and must get all of its attempts.
-                crash_counter.forget(_task_id_for_log(message))
 
 
 def _mingle_unless_broker_blocks(sync: Callable[[Any], None], consumer: Any) -> None:
@@ -318,11 +257,6 @@ def _lacks_task_name(message: Any) -> bool:
     except MalformedTask:
         return True
     return False
-
-
-def _task_id_for_log(message: Any) -> str:
-    task_id = message.headers.get("id")
-    return task_id[:80] if isinstance(task_id, str) else "?"
 
 
 def build_validating_task_strategy(task: Any, app: Any, consumer: Any, **options: Any) -> Callable[..., Any]:

@@ -11,7 +11,7 @@ from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery.exceptions import Reject, TimeLimitExceeded, WorkerLostError
 
 from celeriac.publish.errors import NotSent
-from celeriac.tasks.running import ProcessDied
+from celeriac.tasks.outcomes import ProcessDied
 
 #: The maximum number of tracked tasks. The oldest are evicted first.
 _MAX_TRACKED_TASKS = 10_000

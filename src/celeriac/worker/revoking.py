@@ -21,13 +21,16 @@ from kombu.serialization import prepare_accept_content
 
 from celeriac.events import emit
 from celeriac.flow.pending import BlockedTaskStore
+from celeriac.message import TaskMessage
 from celeriac.message.codec import to_kombu
 from celeriac.message.validation import request_fields_for_result_backend, validate_task_message
-from celeriac.message.wire import MessageFilter, crash_count_from_headers, replay_count_from_headers
+from celeriac.message.wire import MessageFilter
 from celeriac.pending import StoredMessage
 from celeriac.plan.brokers import connection_capabilities
-from celeriac.runtime import release_tasks_waiting_on_ended_task, runtime_of
+from celeriac.runtime import runtime_of
 from celeriac.security import message_guard_of
+from celeriac.tasks.outcomes import Outcome, Revoked
+from celeriac.worker.finishing import finish
 
 #: How long a marked message is hidden from workers while its revocation is recorded.
 _HIDE_FOR_S = 30.0
@@ -145,30 +148,39 @@ def record_messages_as_revoked(app: Celery, messages: Sequence[Any]) -> list[Any
             except Exception as unreadable:  # A worker may have the key that this process lacks.
                 emit("tasks", "task.revoke_left", task_id=message.headers["id"], error=repr(unreadable))
                 continue
-            _store_and_announce_revocation(app, message, dispatcher)
+            finish(_WithdrawnMessage(app, message, dispatcher), Revoked())
             revoked.append(message)
     return revoked
 
 
-def _store_and_announce_revocation(app: Celery, message: Any, dispatcher: Any) -> None:
-    headers = request_fields_for_result_backend(message)
-    # A redelivery that was deferred has stored STARTED, which only an attempt with the same count may overwrite.
-    deliveries = message.delivery_info.get("deliveries", 0) + crash_count_from_headers(headers)
-    request = Context(headers, delivery_info={**message.delivery_info, "deliveries": deliveries})
-    app.backend.mark_as_revoked(
-        headers["id"], "revoked", request=request, store_result=not headers.get("ignore_result")
-    )
-    release_tasks_waiting_on_ended_task(app, message.headers, "revoked")
-    dispatcher.send(
-        "task-revoked",
-        uuid=headers["id"],
-        name=headers["task"],
-        queue=message.delivery_info.get("routing_key"),
-        retries=headers.get("retries") or 0,
-        generation=replay_count_from_headers(headers),
-        terminated=False,
-        signum=None,
-        expired=False,
-    )
-    task = app.tasks.get(headers["task"])
-    signals.task_revoked.send(sender=task, request=request, terminated=False, signum=None, expired=False)
+class _WithdrawnMessage:
+    """A message that its store has set aside, to delete it once it is revoked. It is a `finishing.Holder`."""
+
+    hostname, attempts_made = "", 0
+
+    def __init__(self, app: Celery, message: Any, dispatcher: Any) -> None:
+        self.app, self.message, self._dispatcher = app, message, dispatcher
+        self._task = TaskMessage(headers=request_fields_for_result_backend(message))
+        # A redelivery that was deferred has stored STARTED, which only an attempt with the same count may overwrite.
+        self.deliveries_lost = message.delivery_info.get("deliveries", 0) + self._task.crashes
+        self.context = Context(
+            self._task.headers, delivery_info={**message.delivery_info, "deliveries": self.deliveries_lost}
+        )
+
+    def store_outcome(self, outcome: Outcome) -> None:
+        task, how = self._task, {"terminated": False, "signum": None, "expired": False}
+        stores_result = not task.headers.get("ignore_result")
+        self.app.backend.mark_as_revoked(task.id, "revoked", request=self.context, store_result=stores_result)
+        self._dispatcher.send(
+            "task-revoked",
+            uuid=task.id,
+            name=task.name,
+            queue=self.message.delivery_info.get("routing_key"),
+            retries=task.retries,
+            generation=task.generation,
+            **how,
+        )
+        signals.task_revoked.send(sender=self.app.tasks.get(task.name), request=self.context, **how)
+
+    def settle_message(self, *, requeue: bool) -> None:
+        """Do nothing, because the store deletes a whole batch at once."""

@@ -1,0 +1,59 @@
+"""The parts of Celery's untyped objects that the send path and the run path use."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Protocol
+
+if TYPE_CHECKING:
+    from celery import Celery
+    from celery.backends.base import Backend
+    from celery.canvas import Signature
+    from celery.exceptions import Retry
+    from celery.result import AsyncResult
+
+    from celeriac.plan import Policy
+
+Args = Sequence[Any]
+Kwargs = Mapping[str, Any]
+
+
+class TaskRequest(Protocol):
+    """`task.request`: the delivery that is running. `headers` has only those that Celery does not know."""
+
+    id: str
+    args: Args
+    kwargs: Kwargs
+    headers: dict[str, Any] | None
+    properties: dict[str, Any] | None
+    delivery_info: dict[str, Any] | None
+    retries: int
+    expires: object
+    ignore_result: bool
+    called_directly: bool
+    is_eager: bool
+    callbacks: list[Signature] | None
+    errbacks: list[Signature] | None
+    chain: list[Signature] | None
+    chord: Signature | None
+    #: The next step of the chain. Celery removes it from `chain` before it sends it, and SQLite syncs it later.
+    celeriac_next_step: Signature
+
+
+class BoundTask(Protocol):
+    """A task that is bound to an app. A task of another base class has `policy` only if one was applied."""
+
+    name: str
+    policy: Policy | None
+    ignore_result: bool
+    run: Callable[..., Any]
+
+    @property
+    def app(self) -> Celery: ...
+    @property
+    def backend(self) -> Backend: ...
+    @property
+    def request(self) -> TaskRequest: ...
+    def AsyncResult(self, task_id: str) -> AsyncResult: ...  # noqa: N802 - Celery's name
+    def retry(self, *, exc: Exception, countdown: float, throw: bool) -> Retry: ...
+    def signature_from_request(self, request: TaskRequest, **options: Any) -> Signature: ...

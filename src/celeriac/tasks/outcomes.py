@@ -1,0 +1,116 @@
+"""`Outcome`: how one delivery of a task has ended.
+
+Between a slot and the worker's main process it travels as an exception, because Celery's tracer and pools know no
+other way. `outcome_of` is the only function that reads those exceptions.
+"""
+
+from __future__ import annotations
+
+import msgspec
+from billiard.einfo import ExceptionInfo
+from celery.exceptions import (
+    BackendStoreError,
+    Ignore,
+    Reject,
+    Retry,
+    Terminated,
+    TimeLimitExceeded,
+    WorkerLostError,
+)
+
+from celeriac.errors import ResultsUnavailable
+from celeriac.flow.exceptions import Superseded, TaskDeferred
+from celeriac.publish.errors import NotSent
+
+
+class ProcessDied(Reject):
+    """A run ended as if its worker had died: by a MemoryError, or by `sys.exit()` in the task.
+
+    Celery stores no outcome for a `Reject`, so the main process decides whether to redeliver, whatever the pool.
+    """
+
+
+class Succeeded(msgspec.Struct, frozen=True):
+    """The task has returned."""
+
+
+class Continued(msgspec.Struct, frozen=True):
+    """Only this delivery has ended: the task was retried, replaced or ignored, or Celery has dealt with it."""
+
+
+class Deferred(msgspec.Struct, frozen=True):
+    """The task must wait, and has been sent again. `reason` is a `BlockedReason`."""
+
+    reason: str
+
+
+class Merged(msgspec.Struct, frozen=True):
+    """A newer call runs in its place. `task_id` may be the task's own."""
+
+    task_id: str
+
+
+class Revoked(msgspec.Struct, frozen=True):
+    """The task was revoked or has expired."""
+
+    is_expired: bool = False
+
+
+class Failed(msgspec.Struct, frozen=True):
+    """The task has failed permanently.
+
+    Attributes:
+        reason: One of `wire.REASONS`.
+        kind: The class that was raised, if `error` is an instance of only a base class of it.
+        exc_info: Set if the failure has yet to be stored, because the task itself did not report it.
+        is_dead_letter: False if the task's policy or its `throws` forbids a dead letter.
+    """
+
+    reason: str
+    error: BaseException | None = None
+    traceback: str | None = None
+    kind: type[BaseException] | None = None
+    exc_info: ExceptionInfo | None = None
+    is_dead_letter: bool = True
+
+
+class Crashed(msgspec.Struct, frozen=True):
+    """The run left no outcome, so the message is delivered again.
+
+    Attributes:
+        reason: The reason of the dead letter, once the task has used up its deliveries.
+        is_process_lost: Whether its process died.
+    """
+
+    error: BaseException | None = None
+    reason: str = "poison"
+    is_process_lost: bool = False
+
+
+Outcome = Succeeded | Continued | Deferred | Merged | Revoked | Failed | Crashed
+
+
+def outcome_of(error: BaseException, *, is_from_task: bool) -> Outcome:  # noqa: PLR0911 - one for each kind of end
+    """Return the outcome that an exception stands for. `is_from_task` is false if the pool raised it."""
+    match error:
+        case TimeLimitExceeded() if not is_from_task:
+            return Failed("timeout", error)
+        case ProcessDied() | WorkerLostError() | MemoryError() | SystemExit() | KeyboardInterrupt():
+            return Crashed(error, is_process_lost=True)
+        case ResultsUnavailable() | BackendStoreError():
+            # The task ran but its outcome could not be stored. A redelivery may succeed, and it is not poison.
+            return Crashed(error, "failed")
+        case Reject() if error.requeue:
+            return Crashed(error)
+        case Reject():
+            # Celery rejects a task whose retry it cannot publish. A redelivery can publish it after the outage.
+            return (
+                Crashed(error, "rejected") if isinstance(error.reason, NotSent) else Failed("rejected", error)
+            )
+        case TaskDeferred():
+            return Deferred(error.args[1])
+        case Superseded():
+            return Merged(error.args[0])
+        case Terminated() | Ignore() | Retry():
+            return Continued()
+    return Failed("failed", error)

@@ -1,0 +1,39 @@
+"""A path is a list of stages, of which each task gets only those that its policy needs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Generic, TypeVar
+
+from celeriac.plan import Policy
+
+T = TypeVar("T")
+
+NO_POLICY = Policy()
+#: Only a process that keeps creating apps has more policies than this.
+_MAX_COMPOSED = 4096
+
+
+def always(_: Policy) -> bool:
+    """The condition of a stage that every task has."""
+    return True
+
+
+class Path(Generic[T]):
+    """Stages in their order. Each is a function that changes a call or a run, and the policies that need it."""
+
+    def __init__(self, *stages: tuple[Callable[[T], None], Callable[[Policy], object]]) -> None:
+        self._stages = stages
+        # A policy may hold lists, so it has no hash. Keeping it alive keeps its id from being reused.
+        self._composed: dict[int, tuple[Policy, list[Callable[[T], None]]]] = {}
+
+    def stages_for(self, policy: Policy) -> list[Callable[[T], None]]:
+        """Return the stages of a task's policy. They are selected once."""
+        try:
+            return self._composed[id(policy)][1]
+        except KeyError:
+            if len(self._composed) >= _MAX_COMPOSED:
+                self._composed.clear()
+            stages = [stage for stage, is_needed in self._stages if is_needed(policy)]
+            self._composed[id(policy)] = policy, stages
+            return stages

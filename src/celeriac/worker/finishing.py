@@ -1,0 +1,129 @@
+"""`finish`: the one place where a delivery ends, whether its task ran, was refused or was withdrawn."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Protocol
+
+from celeriac.events import emit
+from celeriac.message import TaskMessage
+from celeriac.runtime import flow_of, runtime_of
+from celeriac.tasks.outcomes import Crashed, Failed, Outcome, Revoked, Succeeded
+
+if TYPE_CHECKING:
+    from celery import Celery
+    from celery.app.task import Context
+    from kombu.message import Message
+
+
+class Holder(Protocol):
+    """Whoever holds a message when it ends: a request, the consumer, or a command that revokes it.
+
+    Attributes:
+        context: The task's request, as result backends need it. None if the message is unreadable or untrusted.
+        attempts_made: The number of runs, including the first one and all retries.
+        deliveries_lost: The number of deliveries that ended without an outcome.
+    """
+
+    @property
+    def app(self) -> Celery: ...
+    @property
+    def message(self) -> Message: ...
+    @property
+    def hostname(self) -> str: ...
+    @property
+    def context(self) -> Context | None: ...
+    @property
+    def attempts_made(self) -> int: ...
+    @property
+    def deliveries_lost(self) -> int: ...
+
+    def store_outcome(self, outcome: Outcome) -> None:
+        """Store the result, and send the signals and events, as far as Celery has not."""
+
+    def settle_message(self, *, requeue: bool) -> None:
+        """Acknowledge the message, or return it to its queue."""
+
+
+def finish(holder: Holder, outcome: Outcome) -> None:
+    """End a delivery, in this order:
+
+    1. Store and announce the outcome. A retry or a deferral has already been sent from the slot.
+    2. Publish the dead letter of a failed task.
+    3. If the task will never succeed, release its dependents, its reservations and its claim.
+    4. Acknowledge the message, or requeue it after a crash or if step 2 or 3 has failed.
+    5. Report a success to the task's dependents, in the background.
+
+    A worker that dies before step 4 leaves the message to be delivered again, so every earlier step can be repeated.
+    """
+    flow = flow_of(holder.app)
+    if type(outcome) is Succeeded:
+        holder.settle_message(requeue=False)
+        if flow is not None:
+            flow.release_dependents_of_succeeded_task(TaskMessage(headers=holder.message.headers))
+        return
+    holder.store_outcome(outcome)
+    message, requeue = TaskMessage(headers=holder.message.headers), isinstance(outcome, Crashed)
+    if isinstance(outcome, Revoked) and flow is not None:
+        flow.release_waiters_of_unsuccessful_task(
+            message, "expired" if outcome.is_expired else "revoked", _later_steps(holder.context)
+        )
+    elif isinstance(outcome, Failed):
+        try:
+            if outcome.is_dead_letter:
+                _publish_dead_letter(holder, outcome)
+            if flow is not None:
+                flow.release_waiters_of_unsuccessful_task(message, "failed", _later_steps(holder.context))
+        except Exception as error:
+            emit(
+                "tasks",
+                "letter.unwritten",
+                task=message.name[:200] or "?",
+                task_id=message.id[:80] or "?",
+                error=repr(error),
+            )
+            requeue = True
+    holder.settle_message(requeue=requeue)
+
+
+@contextmanager
+def storing_failure(task: str, task_id: str) -> Iterator[None]:
+    """Log an error of the result backend and continue. The dead letter must be written, and it records the outcome."""
+    try:
+        yield
+    except Exception as error:
+        emit("tasks", "task.outcome_unstored", task=task, task_id=task_id, error=repr(error))
+
+
+def source_queue_name(message: Message) -> str:
+    """Return the queue that a message came from, or its routing key if the broker does not report the queue."""
+    info = message.delivery_info or {}
+    return str(info.get("queue") or info.get("routing_key") or "")
+
+
+def _publish_dead_letter(holder: Holder, failure: Failed) -> None:
+    runtime_of(holder.app).sink.publish_dead_letter(
+        holder.message,
+        reason=failure.reason,
+        queue=source_queue_name(holder.message),
+        exception=failure.error,
+        kind=failure.kind,
+        traceback=failure.traceback,
+        attempts=holder.attempts_made,
+        deliveries=holder.deliveries_lost,
+        worker=holder.hostname,
+    )
+
+
+def _later_steps(context: Context | None) -> list[str]:
+    """Return the ids of the chain steps and chord bodies that can no longer run if a task does not succeed."""
+    ids: list[str] = []
+    pending: list[object] = [] if context is None else [context.chord, *(context.chain or ())]
+    while pending:
+        step = pending.pop()
+        options = step.get("options") if isinstance(step, dict) else None
+        if isinstance(options, dict):
+            ids += [options["task_id"]] if isinstance(options.get("task_id"), str) else []
+            pending += [options.get("chord"), *(options.get("chain") or ())]
+    return ids
