@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from contextvars import ContextVar
 from threading import get_ident
 from typing import TYPE_CHECKING, Any
@@ -41,7 +41,6 @@ _DEFAULT_PUBLISH_ARGUMENTS: dict[str, Any] = {"mandatory": False, "immediate": F
 _PAUSE_S = 0.05
 #: An attempt gets at least this share of the deadline, however long the earlier steps have taken.
 _MIN_ATTEMPT_SHARE = 0.1
-_NO_DEADLINE = nullcontext()
 
 
 class Publisher(ValidatingProducer):
@@ -348,14 +347,15 @@ class Publisher(ValidatingProducer):
                 fallback.handle_unsent(_pool_exhausted_error(), sent=sent, left=waiting, in_doubt=in_doubt)
                 return
             started_at = time.monotonic()
-            # The connection's own timeouts fit an attempt that has the whole deadline.
-            left_s = max(give_up_at - started_at, self.deadline_s * _MIN_ATTEMPT_SHARE) if give_up_at else 0.0
+            is_late, is_sending = bool(give_up_at), False
             give_up_at = give_up_at or started_at + time_left_s(self.deadline_s)
-            is_sending = False
             try:
-                with deadline(left_s) if left_s else _NO_DEADLINE:
-                    channel = self.channel
-                    is_sending = True
+                if is_late:
+                    with deadline(max(give_up_at - started_at, self.deadline_s * _MIN_ATTEMPT_SHARE)):
+                        channel, is_sending = self.channel, True
+                        publish_batch(channel, batch, self._declare_entity)
+                else:  # The connection's own timeouts fit an attempt that has the whole deadline.
+                    channel, is_sending = self.channel, True
                     publish_batch(channel, batch, self._declare_entity)
             except PartlyRejected as refused:
                 rejected_indexes = set(refused.places)
