@@ -187,10 +187,12 @@ def test_processes_report_an_outage_and_stop_during_it(broker, servers, tmp_path
         worker.links["store"].heal()
         deployment.wait_until(worker.is_ready, "the worker does not recover")
 
+        # The slowest exit: tasks are waiting to store their results, and nobody has noticed the broker's outage yet.
+        worker.links["store"].cut()
+        deployment.wait_until(lambda: not worker.is_ready(), "a worker that cannot store results is ready")
         stopping = [host for name, host in deployment.hosts.items() if name != "web"]
         for link in (link for host in stopping for link in host.links.values()):
             link.cut()
-        deployment.wait_until(lambda: not worker.is_ready(), "a worker without a broker is ready")
         signalled_at, took_s = time.monotonic(), {}
         for host in stopping:
             host.process.signal(signal.SIGTERM)
@@ -203,4 +205,6 @@ def test_processes_report_an_outage_and_stop_during_it(broker, servers, tmp_path
 
         deployment.wait_until(have_all_exited, "a process outlasts SIGTERM")
         print(f"seconds until each process exited: {took_s}")
+        # The worker's last tasks end when they give up storing their results.
+        time_budget(took_s.pop(worker.name), 10 + 10)
         time_budget(max(took_s.values()), 10)

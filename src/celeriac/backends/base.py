@@ -67,6 +67,8 @@ class ResultBackend(Backend):
     place: str
     #: Whether the chord store can write a part's result in the transaction that counts the part.
     stores_result_with_part = False
+    #: When a stopping pool process stops retrying. All of its writes during one outage share this time.
+    _gives_up_at = math.inf
     expires: float | None
 
     def write(self, outcomes: list[PendingResultWrite]) -> None:
@@ -110,7 +112,6 @@ class ResultBackend(Backend):
             return self._retry_until_deadline(call, *args, **kwargs)
         for policy in ("fallback_exc", "fallback_msg", "max_retries"):
             kwargs.pop(policy, None)
-        ends_at = math.inf
         is_reported = False
         while True:
             try:
@@ -120,14 +121,15 @@ class ResultBackend(Backend):
                 continue
             except Exception as error:
                 if SLOT.is_worker_stopping:
-                    ends_at = min(ends_at, time.monotonic() + _RETRY_STOPPING_S)
-                if not self.exception_safe_to_retry(error) or time.monotonic() >= ends_at:
+                    self._gives_up_at = min(self._gives_up_at, time.monotonic() + _RETRY_STOPPING_S)
+                if not self.exception_safe_to_retry(error) or time.monotonic() >= self._gives_up_at:
                     raise
                 if not is_reported:
                     is_reported = True
                     emit("backends", "results.waiting", error=str(error))
                 SLOT.report_result_store(is_available=False)
             else:
+                self._gives_up_at = math.inf
                 if is_reported:
                     SLOT.report_result_store(is_available=True)
                 return reply

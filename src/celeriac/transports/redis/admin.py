@@ -131,12 +131,14 @@ class RedisAdmin:
         server, keys = self._get_client_and_key_names()
         names = self._known_queue_names() if only is None else sorted(only)
         now = time.time()
+        seconds, microseconds = server.run_command("TIME")
+        server_now = int(seconds) + int(microseconds) / 1e6
         readers: list[list[str]] = [[] for _ in names]
         for _ in range(_MAX_COUNT_ATTEMPTS):
             # Count ready and held messages atomically, so that a message that is being fetched is not missed.
             replies = server.run_pipelined_transactions(
                 (
-                    *_queue_state_commands(keys, name, now),
+                    *_queue_state_commands(keys, name, server_now),
                     *(("HLEN", keys.held_messages_key(name, reader)) for reader in known),
                 )
                 for name, known in zip(names, readers, strict=True)
