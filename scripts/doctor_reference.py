@@ -37,6 +37,8 @@ JSON = """
 | `findings[].at` | The location, such as `queue emails` |
 | `findings[].message`, `.fix` | One sentence each |
 | `findings[].facts` | The evidence, by name. The names depend on the rule. Times are in seconds and sizes in bytes |
+| `findings[].subject` | The `kind` and `name` of the task, queue or other object that has the details, or null |
+| `findings[].remedies` | The `action` and `target` of each operator action that the fix recommends |
 | `unjudged` | The skipped rules: `code`, `rule`, the reading that was needed (`look`) and `why` it failed |
 | `judged` | The number of rules that were checked |
 | `took_s` | The duration of the checks in seconds, excluding the import of the app |

@@ -76,7 +76,7 @@ flower_heavy: $(INSTALLED) ## Flower for the heavy pool, at http://127.0.0.1:500
 	@$(RUN) flower heavy
 
 profile: migrate ## start the pools, measure each task, recommend pool settings, then stop
-	@$(RUN) up -- $(PYTHON) manage.py load_test --count 5 --detail 5 $(ARGS)
+	@$(RUN) up -- $(PYTHON) manage.py load_test --count 10 --detail 5 $(ARGS)
 
 load_test: migrate ## load the running pools, and print celeriac stats
 	@$(ENV); exec $(PYTHON) manage.py load_test $(ARGS)

@@ -1,6 +1,6 @@
 """The format of worker heartbeat files, and the rules for evaluating them.
 
-Each file contains one fixed-size record. The worker holds a lock on it, which the kernel releases when the worker dies.
+Each file contains one record. The worker holds a lock on it, which the kernel releases when the worker dies.
 This is more reliable than a process id, which can be reused or belong to another container. Times are monotonic
 seconds.
 """
@@ -25,6 +25,8 @@ _RECORD = struct.Struct("=8sqiiiiddd")
 #: Follows the record: why the worker is failing, and why it is not ready. Older releases omit and ignore it.
 _REASONS = struct.Struct("=200s200s")
 _FILE_SIZE = _RECORD.size + _REASONS.size
+#: Follows the reasons: the worker's vitals, as one line of JSON. Older releases omit and ignore it.
+_READ_SIZE = _FILE_SIZE + 64 * 1024
 _INT32_MAX = 2**31 - 1
 #: This process's own heartbeat files. Reading one through another descriptor would release its lock.
 own: dict[str, int] = {}
@@ -44,6 +46,7 @@ class Heartbeat:
         ended: The number of tasks that have finished since startup.
         failure: A problem that requires a restart, or "".
         not_ready_reason: Why the worker cannot consume, or "".
+        vitals: The encoded `celeriac.observe.vitals.Vitals`, or b"".
     """
 
     def __init__(self, name: str, alive: bool, record: bytes, now: float) -> None:
@@ -55,6 +58,7 @@ class Heartbeat:
             reason.rstrip(b"\0").decode(errors="ignore")
             for reason in _REASONS.unpack_from(record.ljust(_FILE_SIZE, b"\0"), _RECORD.size)
         )
+        self.vitals = record[_FILE_SIZE:].partition(b"\n")[0]
         self.name = name
         self.alive = alive
         self.up_s = max(now - started_at, 0.0)
@@ -74,12 +78,14 @@ def encode_heartbeat(
     *,
     failure: str = "",
     not_ready_reason: str = "",
+    vitals: bytes = b"",
 ) -> bytes:
     """Serialize the record of a heartbeat file."""
     record = _RECORD.pack(
         _MAGIC, pid, phase, slots, busy, ended & _INT32_MAX, started_at, beat_at, excused_until
     )
-    return record + _REASONS.pack(failure.encode(errors="replace"), not_ready_reason.encode(errors="replace"))
+    reasons = _REASONS.pack(failure.encode(errors="replace"), not_ready_reason.encode(errors="replace"))
+    return record + reasons + (vitals and vitals + b"\n")
 
 
 def file_name(worker: str) -> str:
@@ -90,14 +96,14 @@ def file_name(worker: str) -> str:
 def read(path: str) -> Heartbeat | None:
     """Read a heartbeat file, or return None if it is missing or invalid."""
     if path in own:
-        return _parse_heartbeat(path, os.pread(own[path], _FILE_SIZE, 0), alive=True)
+        return _parse_heartbeat(path, os.pread(own[path], _READ_SIZE, 0), alive=True)
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
         return None
     try:
         return _parse_heartbeat(
-            path, os.read(descriptor, _FILE_SIZE), alive=_is_file_locked_by_worker(descriptor)
+            path, os.read(descriptor, _READ_SIZE), alive=_is_file_locked_by_worker(descriptor)
         )
     finally:
         os.close(descriptor)

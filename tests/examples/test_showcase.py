@@ -235,10 +235,10 @@ def test_example_test_suite_passes(laptop):
 
 
 def test_tasks_are_measured_and_get_pools_of_their_size(laptop):
-    output = laptop.done("profile", ARGS="--count 2 --detail 8")
+    output = laptop.done("profile", ARGS="--count 10 --detail 6")
     assert int(re.search(rf"{HEAVY} .* [\d.]+m?s +(\d+) MiB", output)[1]) > 30, output
-    assert '[pools.heavy]\nprofile = "cpu"' in output
-    assert "[pools.light]\nprofile = " in output
+    assert re.search(r"\[pools.heavy\]\n(\w.*\n)+# The tasks mostly compute", output), output
+    assert re.search(r"\[pools.light\]\n(\w.*\n)+# The tasks", output), output
 
 
 def test_the_beat_runs_in_the_background_until_it_is_stopped(laptop):

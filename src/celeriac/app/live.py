@@ -27,8 +27,10 @@ def report_task_stack_and_log_lines(panel: Any, task_id: str, **_: Any) -> dict[
     return {"stack": stacks.running_task_stack(panel.consumer.pool, task_id), "lines": lines}
 
 
-def report_worker_versions_and_memory(_panel: Any, **_: Any) -> dict[str, Any]:
-    """Report this worker's versions, and the resident memory of it and its child processes."""
+def report_worker_versions_and_memory(panel: Any, vitals: bool = False, **_: Any) -> dict[str, Any]:
+    """Report this worker's versions and the resident memory of it and its child processes, or else its vitals."""
+    if vitals:  # A separate command would make the workers of earlier releases log an error.
+        return {"vitals": msgspec.to_builtins(panel.app.celeriac_heart.measure_vitals())}
     import psutil  # noqa: PLC0415 - most workers are never asked
 
     main, memory_bytes = psutil.Process(), 0

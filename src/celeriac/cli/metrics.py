@@ -39,6 +39,7 @@ def metrics_command(project: Project, address: str | None, counts_only: bool) ->
 
     from celeriac.app.pending.monitor import PendingTaskCounter
     from celeriac.control.broker import count_dead_letters, read_paused_queues
+    from celeriac.control.dead_parts import count_chords_with_dead_parts
     from celeriac.control.work import BrokerQueueStateReader, RunnableAndRunningTaskCounter
     from celeriac.events import emit
     from celeriac.observe.logs import set_up_logs
@@ -63,6 +64,7 @@ def metrics_command(project: Project, address: str | None, counts_only: bool) ->
             schedules=(lambda: read_schedule_states(project))
             if plan.schedules or plan.beat.replicas
             else None,
+            chords=lambda: count_chords_with_dead_parts(plan, project.app),
             spool=spool,
             outbox=make_outbox_reader(project, plan),
             paused=lambda: read_paused_queues(plan) or (),
@@ -108,6 +110,6 @@ def read_schedule_states(project: Project) -> dict[str, ScheduleReading]:
 
     with open_schedule_service(project.app(with_tasks=True)) as schedules:
         return {
-            report.name: ScheduleReading(report.last_slot, report.sent_at, report.due_slot)
+            report.name: ScheduleReading(report.last_slot, report.sent_at, report.due_slot, report.held_up)
             for report in schedules.schedule_reports()
         }

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+import sys
+from contextlib import closing, redirect_stdout
+from functools import partial
 from typing import TYPE_CHECKING
 
 import click
 
 from celeriac.cli.completion import complete_queue_names, complete_task_names
 from celeriac.cli.context import Project, pass_observing_project
-from celeriac.cli.output import echo, json_option, print_json, print_table
+from celeriac.cli.output import echo, format_count_with_noun, json_option, print_json, print_table
 
 if TYPE_CHECKING:
-    from celeriac.observe.sizing import Percentiles
+    from celery import Celery
+
+    from celeriac.observe.task_stats import Percentiles
 
 
 @click.command()
@@ -33,15 +37,19 @@ def stats_command(
     """Show statistics for each task, and recommend pool settings.
 
     The statistics come from the task history, which needs a [records] table in the plan and a running recorder.
-    Recommendations are based on all tasks of a pool, whatever the filters.
+    Recommendations are based on all tasks of a pool, whatever the filters, including those that are waiting or running.
     """
-    from celeriac.observe.sizing import MIB, compute_task_statistics, recommend_settings_for_all_pools
+    from celeriac.doctor.advice import read_pool_advice
+    from celeriac.observe.sizing import MIB
+    from celeriac.observe.task_stats import compute_task_statistics
     from celeriac.records.stats import PERIODS, StatsStore
 
     plan = project.declared_plan
     with closing(StatsStore(plan.state, plan.folder)) as stats:
         tasks = compute_task_statistics(stats.totals_by_task(PERIODS[period], task=task, queue=queue))
-        pools = recommend_settings_for_all_pools(plan, PERIODS[period], stats.stats_by_queue(PERIODS[period]))
+        pools = read_pool_advice(
+            project.plan_with_reachable_broker(), partial(_load_app, project), stats, PERIODS[period]
+        )
     if as_json:
         print_json({"period": period, "tasks": tasks, "pools": pools})
         return
@@ -69,7 +77,15 @@ def stats_command(
         ],
     )
     for advice in pools:
-        echo(f"\n# Recommended from {advice.attempts:,} attempts in the last {period}\n{advice.toml}")
+        echo(
+            f"\n# From {format_count_with_noun(advice.attempts, 'attempt')} in the last {period}\n{advice.toml}"
+        )
+
+
+def _load_app(project: Project) -> Celery:
+    # The app's own output must not become part of the JSON.
+    with redirect_stdout(sys.stderr):
+        return project.app(with_tasks=True)
 
 
 def _format_percentiles(percentiles: Percentiles) -> str:

@@ -24,7 +24,7 @@ from celeriac.schedule.leadership import beat_lease_name
 from celeriac.schedule.ledger import OFF, LedgerEntry, ScheduleLedger, ScheduleState
 from celeriac.schedule.reading import app_plan_or_default, read_enabled_schedules
 from celeriac.schedule.sending import SchedulePublisher, has_task_ended
-from celeriac.schedule.slots import DeclaredSchedule
+from celeriac.schedule.slots import DeclaredSchedule, count_missed_occurrences
 from celeriac.transports.generic import broker_unreachable_error, summarize_error
 
 #: Beat writes a ledger entry only a few times per occurrence, so this many conflicts in a row indicate another
@@ -47,6 +47,7 @@ class ScheduleReport(msgspec.Struct, frozen=True, kw_only=True):
             "queue".
         zone: The name of the schedule's time zone.
         paused_until: When a paused schedule resumes automatically.
+        held_up: The number of consecutive occurrences that were skipped or queued because `running` is unfinished.
     """
 
     name: str
@@ -69,6 +70,7 @@ class ScheduleReport(msgspec.Struct, frozen=True, kw_only=True):
     zone: str
     fault: str | None
     paused_until: float | None = None
+    held_up: int = 0
 
 
 class UpcomingRuns(msgspec.Struct, frozen=True, kw_only=True):
@@ -318,9 +320,18 @@ class ScheduleService:
             skipped=entry.skipped,
             waiting=len(entry.waiting),
             running=running,
+            held_up=_count_held_up_occurrences(declared, entry) if running and state == "active" else 0,
             zone=_time_zone_name(declared),
             fault=declared.fault,
         )
+
+
+def _count_held_up_occurrences(declared: DeclaredSchedule, entry: ScheduleState) -> int:
+    if declared.slots is None or entry.running_since is None:
+        return 0
+    since_start = count_missed_occurrences(declared.slots, entry.running_since, entry.settled)
+    # Occurrences that passed during a pause or an outage of beat are settled too.
+    return min(since_start, entry.skipped + len(entry.waiting))
 
 
 def _next_occurrence_to_send(declared: DeclaredSchedule, entry: ScheduleState, now: float) -> float | None:

@@ -10,9 +10,11 @@ from typing import Any, NamedTuple
 
 from celery.utils.functional import head_from_fun
 
+from celeriac.app.pending.revoking import to_kombu_message
 from celeriac.compat.sending import describe_argument_mismatch
-from celeriac.deadletters import DecodedCall
+from celeriac.deadletters import DecodedCall, Letter
 from celeriac.errors import WrongCall
+from celeriac.pending import StoredMessage
 from celeriac.tasks.batched import is_batched, require_single_call_argument
 
 #: Stands for an argument that a workflow supplies later, such as the result of the previous step.
@@ -31,6 +33,25 @@ class Call(NamedTuple):
     args: Sequence[Any] | None = None
     kwargs: Mapping[str, Any] = {}
     queue: str | None = None
+
+
+def as_letter(stored: StoredMessage) -> Letter:
+    """Return a pending message in the form that `decode_call` reads."""
+    message: Any = to_kombu_message(stored)
+    body = message.body.encode() if isinstance(message.body, str) else bytes(message.body or b"")
+    return Letter(
+        id="",
+        reason="",
+        died_at=0.0,
+        queue=stored.queue,
+        body=body,
+        content_type=stored.content_type,
+        content_encoding=stored.content_encoding,
+        headers=dict(stored.headers),
+        properties=dict(stored.properties),
+        task=stored.headers.get("task"),
+        task_id=stored.headers.get("id"),
+    )
 
 
 def later_calls(call: DecodedCall) -> Iterator[Call]:
@@ -110,7 +131,7 @@ def argument_mismatch(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any])
         return describe_argument_mismatch(task, args, kwargs)
     # Celery does not check the calls of a task that is written as a class.
     try:
-        _class_argument_check(type(task))(*args, **kwargs)
+        _class_argument_check(task.__class__)(*args, **kwargs)
     except TypeError as error:
         return str(error)
     return None

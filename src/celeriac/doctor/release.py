@@ -6,23 +6,30 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from contextlib import closing
 from functools import cache
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Literal
 
 import msgspec
 from sqlalchemy.exc import SQLAlchemyError
 
 from celeriac.app.pending import PendingTasks
-from celeriac.app.pending.revoking import to_kombu_message
 from celeriac.control.acting import format_count
 from celeriac.deadletters import UnreadableTaskCall, decode_call
-from celeriac.doctor.calls import Call, argument_mismatch, can_check_arguments, later_calls, likely_new_name
+from celeriac.doctor.calls import (
+    Call,
+    argument_mismatch,
+    as_letter,
+    can_check_arguments,
+    later_calls,
+    likely_new_name,
+)
 from celeriac.doctor.finding import format_short_name_list, pools_consuming_queue
 from celeriac.doctor.snapshot import first_line_of_error
 from celeriac.errors import CeleriacError, CommandError
-from celeriac.pending import PendingCount, PendingStore, StoredMessage, UnsupportedOperation
+from celeriac.pending import PendingCount, PendingStore, UnsupportedOperation
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, Letter, LetterFilter
-from celeriac.records.database import HEAD, schema_revision
+from celeriac.records.database import schema_revision
+from celeriac.records.schema import HEAD
 from celeriac.redaction import shell_quote
 from celeriac.schedule.reading import ScheduleReader
 from celeriac.security import message_guard_of
@@ -182,7 +189,7 @@ class _ReleaseCheck:
             if message.queue not in self._ignored_queues:
                 expected -= len(message.calls or [None]) if "blocked" in store.states else 1
                 if not message.has_expired:
-                    self._inspect_message("pending task", _as_letter(message))
+                    self._inspect_message("pending task", as_letter(message))
         if expected > 0:
             reason = "left it during the check, are damaged, or use message protocol 1"
             self._skipped[f"{{}} in the {store.name} that {reason}"] += expected
@@ -294,22 +301,3 @@ class _ReleaseCheck:
         calls.counts[source] = calls.counts.get(source, 0) + count
         if len(calls.examples) < _MAX_EXAMPLES and example not in calls.examples:
             calls.examples.append(example)
-
-
-def _as_letter(stored: StoredMessage) -> Letter:
-    """Return a pending message in the form that `decode_call` reads."""
-    message: Any = to_kombu_message(stored)
-    body = message.body.encode() if isinstance(message.body, str) else bytes(message.body or b"")
-    return Letter(
-        id="",
-        reason="",
-        died_at=0.0,
-        queue=stored.queue,
-        body=body,
-        content_type=stored.content_type,
-        content_encoding=stored.content_encoding,
-        headers=dict(stored.headers),
-        properties=dict(stored.properties),
-        task=stored.headers.get("task"),
-        task_id=stored.headers.get("id"),
-    )

@@ -181,16 +181,19 @@ def forbidden_delay_queue_names(plan: Plan) -> list[str]:
 
 
 def registered_tasks_by_worker(app: Celery, workers: Sequence[str]) -> dict[str, set[str]]:
-    """Return the names of the registered tasks for each of the live `workers` that replies.
+    """Return the names of the registered tasks, including Celery's own, for each of the `workers` that replies.
 
     Nothing is sent if `workers` is empty or the broker does not support broadcasts. Errors from the broker
     client propagate.
     """
     if not workers or not supports_remote_control(app):
         return {}
-    inspect: Any = app.control.inspect(
-        destination=list(workers), timeout=_REPLY_TIMEOUT_S, limit=len(workers)
+    control: Any = app.control
+    answers = control.broadcast(
+        "registered", {"builtins": True}, destination=list(workers), reply=True, timeout=_REPLY_TIMEOUT_S
     )
-    replies: dict[str, list[str]] = inspect.registered() or {}
+    replies: dict[str, list[str]] = {
+        worker: names for each in answers or () for worker, names in each.items()
+    }
     # Entries can have a suffix, as in "name [rate_limit=10/m]".
     return {worker: {name.partition(" [")[0] for name in names} for worker, names in replies.items()}

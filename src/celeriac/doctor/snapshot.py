@@ -4,22 +4,28 @@ from __future__ import annotations
 
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from celeriac.app.pending import PendingTasks
-from celeriac.control import breakers, broker, chords, outbox, processes, spool
+from celeriac.control import breakers, broker, chords, dead_parts, outbox, processes, spool
+from celeriac.control.repeats import Repeat, find_unplanned_repeats
+from celeriac.control.runs import History
 from celeriac.control.schedules import ScheduleReport, open_schedule_service
 from celeriac.coordination import LeaseTerm, tables_exist
-from celeriac.doctor import host, postgres, servers, stalls
+from celeriac.doctor import floods, host, postgres, servers, stalls, stuck, workers
 from celeriac.errors import CeleriacError
+from celeriac.flow.waiting import TELL_TASK
 from celeriac.observe.heartbeat import heartbeats_folder
 from celeriac.pending import PendingCounts, PendingState, TaskFilter
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of, cluster_node_urls
-from celeriac.records import DeadLetterStore, LetterCount, LetterFilter
+from celeriac.records import DeadLetterStore, FailureSummary, Letter, LetterCount, LetterFilter, RunRecord
 from celeriac.records.database import has_current_schema
+from celeriac.records.stats import PERIODS, StatsStore
+from celeriac.records.tally import AttemptTotals
 from celeriac.redaction import redacted
 from celeriac.schedule.reading import read_enabled_schedules
 from celeriac.schedule.slots import DeclaredSchedule
@@ -47,6 +53,8 @@ _CONNECT_TIMEOUT_S = 5.0
 #: An id that no real task has.
 _NO_TASK = "celeriac-doctor"
 _SAMPLE_SIZE = 200
+_RECENT_S = 3600.0
+_MAX_FLOODED_QUEUES = 3
 
 
 class ReadingUnavailable(Exception):
@@ -223,6 +231,30 @@ class SystemSnapshot:
         self.memory: LazyBackgroundReading[list[host.WorkerMemory]] = self._make_lazy_reading(
             "memory", lambda: host.measure_worker_memory(self.pulses.result())
         )
+        self.workers: LazyBackgroundReading[workers.WorkerReadings] = LazyBackgroundReading(
+            "workers", self._read_workers, 2 * within_s
+        )
+        self.stuck: LazyBackgroundReading[list[stuck.StuckTask]] = LazyBackgroundReading(
+            "stuck", self._find_stuck_tasks, 2 * within_s
+        )
+        self.floods: LazyBackgroundReading[list[floods.Flood]] = LazyBackgroundReading(
+            "floods", self._find_floods, 2 * within_s
+        )
+        self.recent_totals: LazyBackgroundReading[dict[tuple[str, str], AttemptTotals]] = (
+            self._make_lazy_reading("recent_totals", self._read_recent_totals)
+        )
+        self.repeats: LazyBackgroundReading[list[tuple[RunRecord, Repeat]]] = self._make_lazy_reading(
+            "repeats", self._find_repeats
+        )
+        self.type_errors: LazyBackgroundReading[list[tuple[FailureSummary, Letter]]] = (
+            self._make_lazy_reading("type_errors", self._read_type_errors)
+        )
+        self.dead_parts: LazyBackgroundReading[list[dead_parts.ChordWithDeadParts]] = self._make_lazy_reading(
+            "dead_parts", lambda: dead_parts.find_chords_with_dead_parts(plan, load)
+        )
+        self.overlaps: LazyBackgroundReading[list[stuck.HeldUpSchedule]] = self._make_lazy_reading(
+            "overlaps", lambda: stuck.find_held_up_schedules(plan, load, self.schedules.result())
+        )
 
     def start_readings(self, names: Iterable[str]) -> None:
         """Start the named readings concurrently."""
@@ -311,6 +343,52 @@ class SystemSnapshot:
                 broker.list_live_consumers(plan, load),
             ),
         )
+
+    def _read_workers(self) -> workers.WorkerReadings:
+        # Workers without Celeriac, which lack this task, would log an error for the command.
+        names = [name for name, tasks in self.registered.result().items() if TELL_TASK in tasks]
+        return workers.read_workers(self.plan, self.load(), names)
+
+    def _find_stuck_tasks(self) -> list[stuck.StuckTask]:
+        busy = {consumer.name for consumer in self.live_consumers() if consumer.running or consumer.unacked}
+        return stuck.find_stuck_tasks(self.plan, self.load, self.workers.result().vitals, busy)
+
+    def _find_floods(self) -> list[floods.Flood]:
+        crowded = [
+            queue
+            for queue in self.queues.result()
+            if floods.has_long_backlog(queue) and queue.name != self.plan.letters.queue
+        ]
+        largest = sorted(crowded, key=lambda queue: -queue.ready)[:_MAX_FLOODED_QUEUES]
+        return [flood for queue in largest if (flood := floods.find_flood(self.plan, self.load, queue))]
+
+    def _read_recent_totals(self) -> dict[tuple[str, str], AttemptTotals]:
+        """Return the attempts of the last hour, by task and queue."""
+        plan = self.plan
+        totals: defaultdict[tuple[str, str], AttemptTotals] = defaultdict(AttemptTotals)
+        if has_current_schema(plan.state, plan.folder):
+            with closing(StatsStore(plan.state, plan.folder)) as stats:
+                for row in stats.totals_by_task(PERIODS["hour"]):
+                    totals[row.task, row.queue].merge(row.tally)
+        return dict(totals)
+
+    def _find_repeats(self) -> list[tuple[RunRecord, Repeat]]:
+        if self.plan.records is None or not has_current_schema(self.plan.state, self.plan.folder):
+            return []
+        with closing(History(self.plan)) as history:
+            return find_unplanned_repeats(history, self.now - _RECENT_S)
+
+    def _read_type_errors(self) -> list[tuple[FailureSummary, Letter]]:
+        """Return the most recent groups of unresolved dead letters with a TypeError, each with its newest letter."""
+        plan = self.plan
+        if not has_current_schema(plan.state, plan.folder):
+            return []
+        with closing(DeadLetterStore(plan.state, plan.folder)) as records:
+            groups, _ = records.failure_groups(("waiting",))
+            newest = records.get_all(
+                [group.letter for group in groups if group.exception in ("TypeError", "builtins.TypeError")]
+            )
+        return [(group, newest[group.letter]) for group in groups if group.letter in newest]
 
     def _count_pending_tasks(self, state: PendingState) -> PendingCounts:
         with PendingTasks(self.plan, self.load) as pending:

@@ -19,6 +19,7 @@ from celery.worker import state
 
 from celeriac import private_files
 from celeriac.events import emit
+from celeriac.observe.vitals import Vitals, VitalsMonitor, decode_vitals
 from celeriac.plan import Plan
 from celeriac.stores.locks import lock_file_for_this_process
 from celeriac.stores.loops import describe_dead_or_stalled_loops
@@ -56,6 +57,7 @@ class HeartbeatFile:
             self.slots = self.busy = self.ended = 0
             self.not_ready_reason = ""
             self.slot_failures: list[str] = []
+            self.vitals = b""
             #: The time until which the loop may be blocked by a task, or 0.0.
             self.excused_until = 0.0
             self.write_heartbeat()
@@ -81,6 +83,7 @@ class HeartbeatFile:
             self.ended,
             failure="; ".join([*describe_dead_or_stalled_loops(), *self.slot_failures]),
             not_ready_reason=self.not_ready_reason,
+            vitals=self.vitals,
         )
         os.pwrite(self._descriptor, record, 0)
 
@@ -103,6 +106,7 @@ class WorkerHeartbeat:
         self._file: HeartbeatFile | None = None
         self._pid = 0
         self._worker: Any = None
+        self._monitor = VitalsMonitor()
 
     def connect_signals(self) -> None:
         """Connect to Celery's worker lifecycle signals."""
@@ -141,10 +145,21 @@ class WorkerHeartbeat:
         if self._file is None:
             return
         self._file.not_ready_reason = not_ready_reason
+        vitals = self.measure_vitals()
+        self._file.vitals = b"" if vitals is None else msgspec.json.encode(vitals)
         if is_connected:
             self.write_heartbeat(heartbeats.RUNNING if self._file.phase == heartbeats.CONNECTING else None)
         elif self._file.phase == heartbeats.RUNNING:
             self.write_heartbeat(heartbeats.CONNECTING)
+
+    def measure_vitals(self) -> Vitals | None:
+        """Return the worker's vitals, or None if they cannot be read at this moment."""
+        try:
+            return self._monitor.measure(self._worker, list(state.active_requests), dict(state.total_count))
+        except (
+            Exception
+        ):  # Other threads change these collections, and a pool that is stopping has no processes.
+            return None
 
     def extend_deadline_during_solo_tasks(self, consumer: Any) -> None:
         """Wrap a solo consumer, so that it records how long each task may block the event loop."""
@@ -254,6 +269,7 @@ class WorkerHealth(msgspec.Struct, frozen=True, kw_only=True):
         beat_age_s: The time since its last heartbeat.
         trouble: Why it fails the liveness check, or "".
         not_ready_reason: Why a running worker cannot consume, or "".
+        vitals: Its running tasks and its memory, if it is alive and reports them.
     """
 
     name: str
@@ -263,6 +279,7 @@ class WorkerHealth(msgspec.Struct, frozen=True, kw_only=True):
     beat_age_s: float
     trouble: str
     not_ready_reason: str = ""
+    vitals: Vitals | None = None
 
     @property
     def is_up(self) -> bool:
@@ -296,6 +313,7 @@ def read_worker_health(folder: Path) -> list[WorkerHealth]:
             beat_age_s=heartbeat.beat_age_s,
             trouble=heartbeats.liveness_problem(heartbeat),
             not_ready_reason=heartbeat.not_ready_reason,
+            vitals=decode_vitals(heartbeat.vitals) if heartbeat.alive else None,
         )
         for heartbeat in heartbeats.read_all(str(folder))
     ]

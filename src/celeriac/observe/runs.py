@@ -182,6 +182,7 @@ def _read_optional_event_fields(event: Mapping[str, Any], allowed: Arguments) ->
         allowed = "none"
     result = event.get("result")
     memory = _non_negative_float_or_none(event.get("memory_bytes"))
+    retained = event.get("retained_bytes")
     detail = EventDetail(
         result=mask_arguments_for_storage(escape_for_storage(sanitize(result)), allowed)
         if isinstance(result, str)
@@ -195,6 +196,7 @@ def _read_optional_event_fields(event: Mapping[str, Any], allowed: Arguments) ->
         cpu_s=_non_negative_float_or_none(event.get("cpu_s")),
         cpu_wait_s=_non_negative_float_or_none(event.get("cpu_wait_s")) or None,
         memory_bytes=int(memory) if memory else None,
+        retained_bytes=retained if type(retained) is int and abs(retained) < _TIMESTAMP_MAX else None,
         call=_read_exact_call(event, allowed) if "call" in event else None,
         cause=_storable_name_or_none(event.get("cause")),
         crashes=_count_or_zero(event.get("crashes")),

@@ -1,61 +1,61 @@
-"""Per-task statistics, and the pool settings that they suggest."""
+"""The pool settings that a measured workload suggests."""
 
 from __future__ import annotations
 
+import json
 import math
-import os
-from collections import defaultdict
-from collections.abc import Iterable
-from typing import TYPE_CHECKING
+import textwrap
+from datetime import timedelta
+from typing import Any
 
 import msgspec
 
-from celeriac.plan import Plan, Pool
-from celeriac.plan.tables.queues import ProfileName
-from celeriac.records.tally import AttemptTotals, Histogram
-
-if TYPE_CHECKING:
-    from celeriac.records.stats import StatsPeriod, StatsRow
+from celeriac.plan import Pool, pool_with_profile_defaults
+from celeriac.plan.cpus import cpu_count
+from celeriac.plan.tables.queues import ProfileName, Replicas
+from celeriac.plan.workers import PROCESS_BASED_EXECUTORS, max_worker_concurrency
+from celeriac.records.tally import AttemptTotals
+from celeriac.units import format_duration, format_elapsed_seconds, format_size, parse_cpus
 
 MIB = 2**20
+MIN_ATTEMPTS = 10
 #: Above this, memory and not CPU limits how many tasks fit on a host.
 _LARGE_BYTES = 512 * MIB
 #: A task this short does not delay others, even if it only computes.
 _SHORT_S = 0.05
-#: Queues grow during bursts if slots are busier than this on average.
-_TARGET_UTILIZATION = 0.7
-_MAX_SLOTS_PER_CPU = 20
-_MIN_GRACE_S = 10
+_MAX_PROCESSES_PER_CPU, _MAX_THREADS, _MAX_COROUTINES, _MAX_REPLICAS = 20, 100, 1000, 1000
+_COOPERATIVE = ("asyncio", "gevent", "eventlet")
+#: A pool is not made smaller on the evidence of a shorter time, or to save only a few slots.
+_MIN_OBSERVED_S, _MIN_SAVING = 1800.0, 0.3
+_NOTE_WIDTH = 86
 
 
-class Percentiles(msgspec.Struct, frozen=True):
-    """Durations in seconds. They are None if nothing was measured."""
-
-    p50: float | None
-    p95: float | None
-    p99: float | None
-
-
-class TaskStats(msgspec.Struct, frozen=True, kw_only=True):
-    """The statistics of one task.
+class PoolLoad(msgspec.Struct, frozen=True, kw_only=True):
+    """What was observed about a pool's tasks.
 
     Attributes:
-        count: The number of attempts that ended.
-        failure_rate: The fraction of attempts that failed, including those that were retried.
-        cpu_s: The mean CPU time per attempt.
-        peak_memory_bytes: The highest memory use of the process during an attempt.
+        totals: The finished attempts.
+        slots: The slots that the recorded, waiting and running tasks need.
+        observed_s: The time from the first attempt to the last.
+        has_max_wait: Whether any of its queues has a `max_wait`.
+        is_late: Whether one of its queues is late now, although it has workers.
+        has_waited: Whether tasks have been waiting for a slot for long, now or earlier.
+        longest_running_s: How long its oldest running task has been running, unless that task is stuck.
+        time_limit_s: The highest hard time limit of the pool and its tasks, or 0 if there is none.
+        has_coroutines: Whether some of its tasks are `async def` functions.
+        caveats: Sentences about what could not be observed, or what more slots would not change.
     """
 
-    task: str
-    count: int
-    succeeded: int
-    failed: int
-    retried: int
-    failure_rate: float
-    run_s: Percentiles
-    wait_s: Percentiles
-    cpu_s: float | None
-    peak_memory_bytes: int | None
+    totals: AttemptTotals
+    slots: int = 1
+    observed_s: float = 0.0
+    has_max_wait: bool = False
+    is_late: bool = False
+    has_waited: bool = False
+    longest_running_s: float = 0.0
+    time_limit_s: float = 0.0
+    has_coroutines: bool = False
+    caveats: tuple[str, ...] = ()
 
 
 class PoolAdvice(msgspec.Struct, frozen=True, kw_only=True):
@@ -63,11 +63,15 @@ class PoolAdvice(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         attempts: The number of attempts that the recommendation is based on.
-        concurrency: The slots per worker.
-        replicas: The number of such workers that the busiest interval needed.
+        profile: The kind of work that its tasks do.
+        concurrency: The slots per worker, or the maximum if the pool autoscales.
+        replicas: The number of such workers, or the maximum if the pool scales them.
         child_memory_bytes: A value for `max_memory_per_child`.
         worker_memory_bytes: A value for `resources.memory`.
         grace_s: A value for `grace` that lets the longest attempt finish.
+        settings: The keys to write into the pool's table. If there is too little data, it is empty, and the other
+            attributes repeat the plan.
+        notes: The reasons, as sentences.
     """
 
     pool: str
@@ -78,120 +82,226 @@ class PoolAdvice(msgspec.Struct, frozen=True, kw_only=True):
     child_memory_bytes: int | None
     worker_memory_bytes: int | None
     grace_s: int
+    settings: dict[str, Any] = {}
+    notes: tuple[str, ...] = ()
 
     @property
     def toml(self) -> str:
-        """The settings as a table of the plan."""
+        """The settings as a table of the plan, followed by the reasons as comments."""
         name = self.pool if self.pool.replace("-", "_").isidentifier() else f'"{self.pool}"'
-        lines = [f"[pools.{name}]", *([f'profile = "{self.profile}"'] if self.profile else [])]
-        if self.child_memory_bytes is not None:
-            lines.append('executor = "prefork"')
-        lines += [
-            f"concurrency = {self.concurrency}",
-            f"replicas = {self.replicas}",
-            f'grace = "{self.grace_s}s"',
-        ]
-        if self.child_memory_bytes is not None and self.worker_memory_bytes is not None:
-            lines.append(f'max_memory_per_child = "{self.child_memory_bytes // MIB}MiB"')
-            lines.append(f'resources = {{ memory = "{self.worker_memory_bytes // MIB}MiB" }}')
-        return "\n".join(lines)
+        settings = (f"{key} = {_toml_value(value)}" for key, value in self.settings.items())
+        comments = (f"# {line}" for note in self.notes for line in textwrap.wrap(note, _NOTE_WIDTH))
+        return "\n".join([f"[pools.{name}]", *settings, *comments])
 
 
-def compute_task_statistics(rows: Iterable[StatsRow]) -> list[TaskStats]:
-    """Summarize each task, most frequent first."""
-    tallies: defaultdict[str, AttemptTotals] = defaultdict(AttemptTotals)
-    for row in rows:
-        tallies[row.task].merge(row.tally)
-    summaries = [
-        TaskStats(
-            task=task,
-            count=totals.attempts,
-            succeeded=totals.succeeded,
-            failed=totals.failed,
-            retried=totals.retried,
-            failure_rate=(totals.failed + totals.retried) / totals.attempts,
-            run_s=_histogram_percentiles(totals.run),
-            wait_s=_histogram_percentiles(totals.wait),
-            cpu_s=totals.cpu_s / totals.measured if totals.measured else None,
-            peak_memory_bytes=totals.memory_bytes or None,
-        )
-        for task, totals in tallies.items()
-    ]
-    return sorted(summaries, key=lambda summary: (-summary.count, summary.task))
+def _toml_value(value: object) -> str:
+    if isinstance(value, dict):
+        return f"{{ {', '.join(f'{key} = {_toml_value(item)}' for key, item in value.items())} }}"
+    return json.dumps(value)
 
 
-def recommend_settings_for_all_pools(
-    plan: Plan, period: StatsPeriod, queue_rows: Iterable[StatsRow]
-) -> list[PoolAdvice]:
-    """Recommend settings for each pool whose queues had tasks. `queue_rows` comes from `StatsStore.stats_by_queue`."""
-    rows, advice = list(queue_rows), []
-    for name, pool in plan.pools.items():
-        totals = AttemptTotals()
-        busy_s: defaultdict[int, float] = defaultdict(float)
-        for row in rows:
-            if row.queue in pool.queues:
-                totals.merge(row.tally)
-                busy_s[row.at] += row.tally.run.total_s
-        if totals.attempts:
-            # A long attempt is counted in the interval where it ends, although it also ran in earlier ones.
-            busy_slots = max(busy_s.values()) / max(period.interval_s, totals.run.max_s)
-            advice.append(
-                recommend_pool_settings(name, totals, cpus=_pool_cpu_limit(pool), busy_slots=busy_slots)
-            )
-    return advice
+def cpus_per_worker(pool: Pool) -> int:
+    """Return the CPUs of one of a pool's workers: its limit, or else those of this host."""
+    limit = parse_cpus(pool.resources.cpu) if pool.resources and pool.resources.cpu else None
+    return math.ceil(limit) if limit else cpu_count()
 
 
-def recommend_pool_settings(
-    pool: str, totals: AttemptTotals, *, cpus: int | None = None, busy_slots: float | None = None
-) -> PoolAdvice:
-    """Recommend settings for a pool that runs these attempts.
+def planned_slots(pool: Pool) -> int:
+    """Return the most tasks that a pool can run at a time."""
+    return _planned_concurrency(pool) * pool.replica_range.max
 
-    Args:
-        pool: The pool's name.
-        totals: The measured attempts.
-        cpus: The CPUs available to one worker. Defaults to those of this host.
-        busy_slots: The average number of running tasks at peak load. Without it, a worker is sized to fill its CPUs.
-    """
-    cpus = cpus or os.cpu_count() or 1
-    share = totals.cpu_share
-    profile: ProfileName | None
+
+def _planned_concurrency(pool: Pool) -> int:
+    return max_worker_concurrency(pool) or cpu_count()
+
+
+def classify_work(pool: Pool, totals: AttemptTotals, *, has_coroutines: bool = False) -> ProfileName | None:
+    """Return the kind of work that a pool's tasks do, or None if that was not measured."""
     if totals.memory_bytes > _LARGE_BYTES:
-        profile, capacity = "ram", 1
-    elif share is not None and share >= 0.5 and totals.active_s / totals.measured >= _SHORT_S:
-        profile, capacity = "cpu", cpus
-    else:
-        profile = None if share is None else "io"
-        capacity = math.ceil(cpus / max(share or 0.0, 1 / _MAX_SLOTS_PER_CPU))
-    needed = capacity if busy_slots is None else slots_needed_for_load(busy_slots)
-    # Even an idle pool gets one slot per CPU, so that one slow task does not block it.
-    slots = min(max(needed, cpus), capacity)
-    return PoolAdvice(
-        pool=pool,
-        attempts=totals.attempts,
-        profile=profile,
-        concurrency=slots,
-        replicas=math.ceil(needed / slots),
-        child_memory_bytes=_round_up_memory(2 * totals.memory_bytes),
-        worker_memory_bytes=_round_up_memory(max(1.25 * slots, slots + 1) * totals.memory_bytes),
-        grace_s=max(math.ceil(1.5 * totals.run.max_s / 5) * 5, _MIN_GRACE_S),
-    )
-
-
-def slots_needed_for_load(busy_slots: float) -> int:
-    """Return the slots needed for this average number of running tasks, which is the rate times the run time."""
-    return max(math.ceil(busy_slots / _TARGET_UTILIZATION), 1)
-
-
-def _histogram_percentiles(histogram: Histogram) -> Percentiles:
-    return Percentiles(*(histogram.percentile(percent) for percent in (50, 95, 99)))
-
-
-def _pool_cpu_limit(pool: Pool) -> int | None:
-    limit = pool.resources.cpu if pool.resources else None
-    if limit is None:
+        return "ram"
+    share = totals.cpu_share
+    # A thread's coroutine computes in the thread of the event loop, where it is not measured.
+    if share is None or (has_coroutines and pool_with_profile_defaults(pool).executor == "threads"):
         return None
-    return math.ceil(float(limit.removesuffix("m")) / (1000 if limit.endswith("m") else 1))
+    return "cpu" if share >= 0.5 and totals.active_s / totals.measured >= _SHORT_S else "io"
 
 
-def _round_up_memory(size_bytes: float) -> int | None:
-    return math.ceil(size_bytes / (64 * MIB)) * 64 * MIB or None
+def recommend_pool_settings(name: str, pool: Pool, load: PoolLoad) -> PoolAdvice:
+    """Recommend settings for a pool, with the reasons. With too little data, recommend nothing."""
+    totals = load.totals
+    if (timed := sum(totals.run.buckets.values())) < MIN_ATTEMPTS:
+        late = ("A queue is late, so do not make the pool smaller.",) if load.is_late else ()
+        return PoolAdvice(
+            pool=name,
+            attempts=totals.attempts,
+            profile=None,
+            concurrency=_planned_concurrency(pool),
+            replicas=pool.replica_range.max,
+            child_memory_bytes=None,
+            worker_memory_bytes=None,
+            grace_s=math.ceil(pool.grace.total_seconds()),
+            notes=(
+                f"Too little data: advice needs {MIN_ATTEMPTS} finished runs, and there are {timed}.",
+                *late,
+            ),
+        )
+    return _Adviser(pool, load).advise(name)
+
+
+class _Adviser:
+    """Chooses the settings of one pool, and collects the reasons."""
+
+    def __init__(self, pool: Pool, load: PoolLoad) -> None:
+        self._pool = pool
+        self._load = load
+        self._cpus = cpus_per_worker(pool)
+        self._executor = pool_with_profile_defaults(pool).executor
+        self._profile = classify_work(pool, load.totals, has_coroutines=load.has_coroutines)
+        #: The GIL lets only one thread of a worker compute at a time.
+        self._leaves_threads = self._profile == "cpu" and self._executor == "threads"
+        self._settings: dict[str, Any] = {}
+        self._notes: list[str] = []
+
+    def advise(self, name: str) -> PoolAdvice:
+        self._choose_executor()
+        concurrency, replicas = self._choose_size()
+        grace_s = self._choose_grace_s()
+        child_bytes, worker_bytes = self._choose_memory(concurrency)
+        return PoolAdvice(
+            pool=name,
+            attempts=self._load.totals.attempts,
+            profile=self._profile,
+            concurrency=concurrency,
+            replicas=replicas,
+            child_memory_bytes=child_bytes,
+            worker_memory_bytes=worker_bytes,
+            grace_s=grace_s,
+            settings=self._settings,
+            notes=(*self._notes, *self._load.caveats),
+        )
+
+    def _choose_executor(self) -> None:
+        # A profile also selects an executor and a prefetch, so it is changed only where that is the point.
+        if self._leaves_threads:
+            self._settings |= {"profile": "cpu", "executor": "processes"}
+            self._notes.append(
+                "The tasks mostly compute. Threads take turns to do that because of the GIL, and processes do not."
+            )
+            return
+        if self._profile == self._pool.profile:
+            self._settings["profile"] = self._profile
+        if self._profile is None:
+            self._notes.append(
+                "The CPU time of these tasks is not measured. If a worker keeps one CPU busy, add replicas, not slots."
+            )
+        else:
+            kinds = {"cpu": "mostly compute", "io": "mostly wait or are short", "ram": "need much memory"}
+            self._notes.append(f"The tasks {kinds[self._profile]}.")
+
+    def _slots_per_worker(self) -> int:
+        """Return the most slots that one worker can keep busy."""
+        share, planned = self._load.totals.cpu_share or 0.0, _planned_concurrency(self._pool)
+        if self._executor == "solo":
+            return 1
+        if self._executor in _COOPERATIVE:
+            return max(_MAX_COROUTINES, planned)
+        if self._profile == "cpu":
+            return self._cpus
+        if self._profile == "ram":
+            return min(planned, self._cpus)
+        if self._executor == "threads":
+            return max(math.ceil(1 / max(share, 1 / _MAX_THREADS)), planned)
+        return max(math.ceil(self._cpus / max(share, 1 / _MAX_PROCESSES_PER_CPU)), planned)
+
+    def _choose_total_slots(self) -> int:
+        load, pool = self._load, self._pool
+        planned = planned_slots(pool)
+        if self._profile == "cpu":
+            # Slots beyond the CPUs add no throughput.
+            useful = 1 if self._leaves_threads else min(_planned_concurrency(pool), self._cpus)
+            planned = useful * pool.replica_range.max
+        goal = "to start within max_wait" if load.has_max_wait else "to keep up at the busiest time"
+        if load.is_late or load.slots > planned:
+            slots = max(load.slots, planned + 1)
+            state = "A queue is late. " if load.is_late else ""
+            self._notes.append(f"{state}The tasks need {slots} slots {goal}, and the pool can use {planned}.")
+            if load.has_max_wait and slots > 4 * planned:
+                self._notes.append("If that was a rare burst that may wait, raise max_wait instead.")
+            return slots
+        if load.has_waited:
+            reason = "Tasks have had to wait, so the pool is not made smaller."
+        elif load.slots > (1 - _MIN_SAVING) * planned or self._executor in _COOPERATIVE:
+            reason = "The pool is large enough."
+        elif load.observed_s < _MIN_OBSERVED_S:
+            observed = format_elapsed_seconds(load.observed_s)
+            reason = f"The pool is large enough, and {observed} of data is too little to make it smaller."
+        else:
+            self._notes.append(
+                f"The tasks need {load.slots} of the {planned} slots {goal}. "
+                "Make sure that this period includes your busiest time."
+            )
+            # One slow task must not block a small pool.
+            return max(load.slots, min(self._cpus, planned))
+        self._notes.append(reason)
+        return planned
+
+    def _choose_size(self) -> tuple[int, int]:
+        pool, slots, most = self._pool, self._choose_total_slots(), self._slots_per_worker()
+        if self._load.has_waited and not self._load.has_max_wait:
+            self._notes.append("Set max_wait on its queues to size the pool for its backlog.")
+        # The number of workers is also a choice about availability, so it is never lowered.
+        replicas = min(max(math.ceil(slots / most), pool.replica_range.max, 1), _MAX_REPLICAS)
+        concurrency = most if self._leaves_threads else min(math.ceil(slots / replicas), most)
+        if pool.autoscale is not None:
+            self._settings["autoscale"] = {"min": min(pool.autoscale.min, concurrency), "max": concurrency}
+        else:
+            self._settings["concurrency"] = concurrency
+        is_range = isinstance(pool.replicas, Replicas)
+        self._settings["replicas"] = (
+            {"min": pool.replica_range.min, "max": replicas} if is_range else replicas
+        )
+        if replicas > pool.replica_range.max:
+            if self._profile == "cpu":
+                self._notes.append(f"Each worker needs {self._cpus} CPUs of its own.")
+            elif self._load.has_coroutines and self._executor not in _COOPERATIVE:
+                self._notes.append('For async def tasks, executor = "asyncio" has cheaper slots.')
+        return concurrency, replicas
+
+    def _choose_grace_s(self) -> int:
+        # A stopping worker exits when its tasks have finished, so there is no reason to shorten its grace.
+        load, planned_s = self._load, self._pool.grace.total_seconds()
+        longest_s = max(load.totals.longest_success_s or load.totals.run.max_s, load.longest_running_s)
+        for_runs_s = math.ceil(1.5 * longest_s / 5) * 5
+        if self._pool.time_limit is not None:
+            for_runs_s = min(for_runs_s, math.ceil(load.time_limit_s))
+        grace_s = math.ceil(max(planned_s, for_runs_s, load.time_limit_s))
+        self._settings["grace"] = format_duration(timedelta(seconds=grace_s))
+        if grace_s > math.ceil(planned_s):
+            covers = (
+                "the time limit"
+                if load.time_limit_s >= for_runs_s
+                else f"the longest run, which is {format_elapsed_seconds(longest_s)} so far"
+            )
+            self._notes.append(f"grace covers {covers}, so that a deploy does not interrupt a task.")
+        return grace_s
+
+    def _choose_memory(self, concurrency: int) -> tuple[int | None, int | None]:
+        peak_bytes = self._load.totals.memory_bytes
+        if not peak_bytes or self._executor not in PROCESS_BASED_EXECUTORS:
+            return None, None
+        child_bytes = _round_up_memory(2 * peak_bytes)
+        # Each process can reach its limit before it is replaced.
+        worker_bytes = _round_up_memory(concurrency * child_bytes + peak_bytes)
+        resources = msgspec.structs.asdict(self._pool.resources) if self._pool.resources else {}
+        resources["memory"] = max(worker_bytes, resources.get("memory_reserved") or 0)
+        self._settings["max_memory_per_child"] = format_size(child_bytes)
+        self._settings["resources"] = {
+            key: format_size(value) if isinstance(value, int) else value
+            for key, value in resources.items()
+            if value is not None
+        }
+        return child_bytes, resources["memory"]
+
+
+def _round_up_memory(size_bytes: float) -> int:
+    return math.ceil(size_bytes / (64 * MIB)) * 64 * MIB

@@ -83,6 +83,7 @@ class LetterFilter(msgspec.Struct, frozen=True, kw_only=True):
         mentions: Text in the message, such as the id of its group or of a later step.
         fault: A fault id from `faults.fault_id`.
         task_ids: Only the dead letters of these tasks. An empty tuple matches nothing.
+        is_in_group: Only the dead letters of the members of groups and chords.
     """
 
     ids: tuple[str, ...] | None = None
@@ -97,6 +98,7 @@ class LetterFilter(msgspec.Struct, frozen=True, kw_only=True):
     mentions: str | None = None
     fault: str | None = None
     task_ids: tuple[str, ...] | None = None
+    is_in_group: bool = False
 
 
 class LetterCount(msgspec.Struct, frozen=True, kw_only=True):

@@ -295,24 +295,19 @@ def letter_filter_to_sql(wanted: LetterFilter, dialect: str) -> ColumnElement[bo
         found.append(letters.c.id.in_(wanted.ids))
     if wanted.task is not None:
         found.append(sql_glob_condition(letters.c.task, wanted.task, dialect))
-    if wanted.task_id is not None:
-        found.append(letters.c.task_id == wanted.task_id)
-    if wanted.queue is not None:
-        found.append(letters.c.queue == wanted.queue)
-    if wanted.reason is not None:
-        found.append(letters.c.reason == wanted.reason)
+    for name in ("task_id", "queue", "reason", "fault", "replay_of"):
+        if (value := getattr(wanted, name)) is not None:
+            found.append(letters.c[name] == value)
     if wanted.task_ids is not None:
         found.append(letters.c.task_id.in_(wanted.task_ids))
-    if wanted.fault is not None:
-        found.append(letters.c.fault == wanted.fault)
     if wanted.states is not None:
         found.append(letters.c.state.in_(wanted.states))
     if wanted.died_before is not None:
         found.append(letters.c.died_at < wanted.died_before)
     if wanted.died_after is not None:
         found.append(letters.c.died_at >= wanted.died_after)
-    if wanted.replay_of is not None:
-        found.append(letters.c.replay_of == wanted.replay_of)
+    if wanted.is_in_group:
+        found.append(letters.c.group_id.is_not(None))
     if wanted.mentions is not None:
         place = func.instr if dialect == "sqlite" else func.pg_catalog.position
         in_body = place(letters.c.body, wanted.mentions.encode()) > 0

@@ -64,8 +64,9 @@ class EventDetail(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         merged_into: The id of the task that ran instead.
         steps: The rest of the task's workflow.
         cpu_s: The CPU time of the attempt.
-        cpu_wait_s: How long it was runnable while other processes had the CPUs.
-        memory_bytes: The peak memory use of the process during the attempt.
+        cpu_wait_s: How long it was runnable while other processes had the CPUs, or other threads had the GIL.
+        memory_bytes: The peak memory that a fresh process needs for the attempt.
+        retained_bytes: How much larger its process was afterwards. It can be negative.
         call: The exact call that a worker received, in the format of `celeriac.observe.calls`.
         cause: Why a started task went back to its queue, as "KIND" or "KIND:DETAIL". See `celeriac.control.repeats`.
         crashes: How many earlier deliveries of a received message ended without an outcome.
@@ -82,6 +83,7 @@ class EventDetail(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
     cpu_s: float | None = None
     cpu_wait_s: float | None = None
     memory_bytes: int | None = None
+    retained_bytes: int | None = None
     call: str | None = None
     cause: str | None = None
     crashes: int = 0

@@ -31,6 +31,7 @@ from sqlalchemy.dialects import postgresql, sqlite
 
 from celeriac.records.database import RecordsDatabase
 from celeriac.records.run import EventDetail, Run, RunEvent, RunRecord, compute_run_outcome
+from celeriac.records.schema import runs
 from celeriac.records.tally import AttemptMeasurements, AttemptTotals
 
 
@@ -85,6 +86,16 @@ class StatsRow(NamedTuple):
     tally: AttemptTotals
 
 
+class AttemptTiming(NamedTuple):
+    """When the last attempt of a run started, how long it had waited, and how long it ran."""
+
+    task: str | None
+    queue: str | None
+    started_at: float
+    wait_s: float | None
+    run_s: float
+
+
 class StatsStore(RecordsDatabase):
     """The statistics in a records database."""
 
@@ -113,6 +124,14 @@ class StatsStore(RecordsDatabase):
     def stats_by_queue(self, period: StatsPeriod, *, queue: str | None = None) -> list[StatsRow]:
         """Return the totals of one queue, or of each queue. Their task name is empty."""
         return self._read_stats_rows(period, task_stats.c.task == _ALL_TASKS, queue)
+
+    def newest_attempt_timings(self, period: StatsPeriod, limit: int) -> list[AttemptTiming]:
+        """Return the timings of the finished attempts among the `limit` most recently updated runs of a period."""
+        since = period.interval_start_times(self._clock.wall())[0]
+        query = select(*(runs.c[name] for name in AttemptTiming._fields)).where(runs.c.seen_at >= since)
+        with self._read_connection() as connection:
+            rows = connection.execute(query.order_by(runs.c.seen_at.desc()).limit(limit))
+            return [AttemptTiming(*row) for row in rows if row.started_at and row.run_s is not None]
 
     def peak_queue_depths(self, period: StatsPeriod, queues: Sequence[str] | None = None) -> dict[int, int]:
         """Return the highest number of ready tasks in each sampled interval, summed over the queues."""
@@ -254,6 +273,7 @@ def _newly_finished_attempts(
                     detail.cpu_s,
                     detail.cpu_wait_s,
                     detail.memory_bytes,
+                    detail.retained_bytes,
                 ),
             )
 

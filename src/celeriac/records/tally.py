@@ -16,7 +16,9 @@ class AttemptMeasurements(NamedTuple):
     """One finished attempt. `state` is "succeeded", "failed" or "retrying". None means that a value was not measured.
 
     Attributes:
-        cpu_wait_s: How long the attempt was runnable while other processes had the CPUs.
+        cpu_wait_s: How long the attempt was runnable while other processes had the CPUs, or other threads had
+            the GIL.
+        retained_bytes: How much larger its process was afterwards.
     """
 
     state: str
@@ -25,6 +27,7 @@ class AttemptMeasurements(NamedTuple):
     cpu_s: float | None = None
     cpu_wait_s: float | None = None
     memory_bytes: int | None = None
+    retained_bytes: int | None = None
 
 
 class Histogram(msgspec.Struct, omit_defaults=True):
@@ -71,8 +74,12 @@ class AttemptTotals(msgspec.Struct, omit_defaults=True):
         wait: How long they waited between becoming due and starting.
         measured: The number of attempts whose CPU time is known.
         cpu_s: The CPU time of those attempts.
-        active_s: Their run time, excluding time spent waiting for a CPU.
-        memory_bytes: The highest memory use of a process during an attempt, or 0 if none was measured.
+        active_s: Their run time, excluding time spent waiting for a CPU or for the GIL.
+        memory_bytes: The most memory that a process needed for an attempt, or 0 if none was measured.
+        longest_success_s: The run time of the slowest successful attempt, or 0 if it is unknown.
+        retained_bytes: How much the attempts have enlarged their processes in total. It can be negative.
+        most_retained_bytes: The most that one attempt has.
+        growing_runs: The number of attempts that left their process larger.
     """
 
     succeeded: int = 0
@@ -84,6 +91,10 @@ class AttemptTotals(msgspec.Struct, omit_defaults=True):
     cpu_s: float = 0.0
     active_s: float = 0.0
     memory_bytes: int = 0
+    longest_success_s: float = 0.0
+    retained_bytes: int = 0
+    most_retained_bytes: int = 0
+    growing_runs: int = 0
 
     @property
     def attempts(self) -> int:
@@ -110,6 +121,12 @@ class AttemptTotals(msgspec.Struct, omit_defaults=True):
             # Otherwise, CPU-bound tasks on an overloaded host would appear to be waiting for I/O.
             self.active_s += max(attempt.run_s - (attempt.cpu_wait_s or 0.0), attempt.cpu_s)
         self.memory_bytes = max(self.memory_bytes, attempt.memory_bytes or 0)
+        if attempt.state == "succeeded":
+            self.longest_success_s = max(self.longest_success_s, attempt.run_s or 0.0)
+        if attempt.retained_bytes:
+            self.retained_bytes += attempt.retained_bytes
+            self.most_retained_bytes = max(self.most_retained_bytes, attempt.retained_bytes)
+            self.growing_runs += attempt.retained_bytes > 0
 
     def merge(self, other: AttemptTotals) -> None:
         """Add the attempts of another `AttemptTotals` to this one."""
@@ -122,3 +139,7 @@ class AttemptTotals(msgspec.Struct, omit_defaults=True):
         self.cpu_s += other.cpu_s
         self.active_s += other.active_s
         self.memory_bytes = max(self.memory_bytes, other.memory_bytes)
+        self.longest_success_s = max(self.longest_success_s, other.longest_success_s)
+        self.retained_bytes += other.retained_bytes
+        self.most_retained_bytes = max(self.most_retained_bytes, other.most_retained_bytes)
+        self.growing_runs += other.growing_runs

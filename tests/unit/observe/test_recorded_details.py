@@ -72,8 +72,8 @@ def test_cpu_wait_is_read_again_after_a_context_switch(monkeypatch):
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def test_memory_is_measured_again_after_a_task_has_closed_the_proc_file(monkeypatch):
     monkeypatch.setattr(usage, "_proc_files", {})
-    assert usage._resident_memory_bytes() > 0
+    assert usage._read_proc_fields("/proc/self/statm")[0] > 0
     os.close(*usage._proc_files.values())
-    assert usage._resident_memory_bytes() == 0
-    assert usage._resident_memory_bytes() > 0
+    assert usage._read_proc_fields("/proc/self/statm")[0] == 0
+    assert usage._read_proc_fields("/proc/self/statm")[0] > 0
     os.close(*usage._proc_files.values())

@@ -325,6 +325,98 @@ tests:
       - expr: "ALERTS{alertname=\"CeleriacTasksFail\",alertstate=\"firing\"}"
         eval_time: 30m
         exp_samples: []
+  - name: "CeleriacTaskStuck, task t fires (1)"
+    interval: 1m
+    input_series:
+      - series: "celeriac_task_run_seconds_count{job=\"portfolio\",instance=\"a:9540\",task=\"t\"}"
+        values: 0+1x40
+      - series: "celeriac_task_run_seconds_bucket{job=\"portfolio\",instance=\"a:9540\",task=\"t\",le=\"0.5\"}"
+        values: "0x40"
+      - series: "celeriac_task_run_seconds_bucket{job=\"portfolio\",instance=\"a:9540\",task=\"t\",le=\"1.0\"}"
+        values: 0+1x40
+      - series: "celeriac_task_run_seconds_bucket{job=\"portfolio\",instance=\"a:9540\",task=\"t\",le=\"+Inf\"}"
+        values: 0+1x40
+      - series: "celeriac_task_running_seconds{job=\"portfolio\",instance=\"a:9540\",task=\"t\",worker=\"web-1@a\"}"
+        values: 0+60x40
+    promql_expr_test:
+      - expr: "ALERTS{alertname=\"CeleriacTaskStuck\",alertstate=\"firing\"}"
+        eval_time: 30m
+        exp_samples:
+          - labels: "ALERTS{alertname=\"CeleriacTaskStuck\",alertstate=\"firing\",job=\"portfolio\",task=\"t\",severity=\"warning\"}"
+            value: 1
+  - name: "CeleriacTaskStuck, task t does not fire (1)"
+    interval: 1m
+    input_series:
+      - series: "celeriac_task_run_seconds_count{job=\"portfolio\",instance=\"a:9540\",task=\"t\"}"
+        values: 0+1x40
+      - series: "celeriac_task_run_seconds_bucket{job=\"portfolio\",instance=\"a:9540\",task=\"t\",le=\"0.5\"}"
+        values: "0x40"
+      - series: "celeriac_task_run_seconds_bucket{job=\"portfolio\",instance=\"a:9540\",task=\"t\",le=\"1800.0\"}"
+        values: 0+1x40
+      - series: "celeriac_task_run_seconds_bucket{job=\"portfolio\",instance=\"a:9540\",task=\"t\",le=\"+Inf\"}"
+        values: 0+1x40
+      - series: "celeriac_task_running_seconds{job=\"portfolio\",instance=\"a:9540\",task=\"t\",worker=\"web-1@a\"}"
+        values: 0+60x40
+    promql_expr_test:
+      - expr: "ALERTS{alertname=\"CeleriacTaskStuck\",alertstate=\"firing\"}"
+        eval_time: 30m
+        exp_samples: []
+  - name: "CeleriacTaskStuck, task t fires (2)"
+    interval: 1m
+    input_series:
+      - series: "celeriac_task_run_seconds_count{job=\"portfolio\",instance=\"a:9540\",task=\"t\"}"
+        values: 0+1x40
+      - series: "celeriac_task_run_seconds_bucket{job=\"portfolio\",instance=\"a:9540\",task=\"t\",le=\"0.5\"}"
+        values: "0x40"
+      - series: "celeriac_task_run_seconds_bucket{job=\"portfolio\",instance=\"a:9540\",task=\"t\",le=\"1.0\"}"
+        values: 0+1x40
+      - series: "celeriac_task_run_seconds_bucket{job=\"portfolio\",instance=\"a:9540\",task=\"t\",le=\"+Inf\"}"
+        values: 0+1x40
+      - series: "celeriac_task_running_seconds{job=\"portfolio\",instance=\"a:9540\",task=\"t\",worker=\"web-1@a\"}"
+        values: 61x40
+    promql_expr_test:
+      - expr: "ALERTS{alertname=\"CeleriacTaskStuck\",alertstate=\"firing\"}"
+        eval_time: 30m
+        exp_samples:
+          - labels: "ALERTS{alertname=\"CeleriacTaskStuck\",alertstate=\"firing\",job=\"portfolio\",task=\"t\",severity=\"warning\"}"
+            value: 1
+  - name: "CeleriacTaskStuck, task t does not fire (2)"
+    interval: 1m
+    input_series:
+      - series: "celeriac_task_run_seconds_count{job=\"portfolio\",instance=\"a:9540\",task=\"t\"}"
+        values: 0+0x40
+      - series: "celeriac_task_run_seconds_bucket{job=\"portfolio\",instance=\"a:9540\",task=\"t\",le=\"0.5\"}"
+        values: "0x40"
+      - series: "celeriac_task_run_seconds_bucket{job=\"portfolio\",instance=\"a:9540\",task=\"t\",le=\"1.0\"}"
+        values: 0+0x40
+      - series: "celeriac_task_run_seconds_bucket{job=\"portfolio\",instance=\"a:9540\",task=\"t\",le=\"+Inf\"}"
+        values: 0+0x40
+      - series: "celeriac_task_running_seconds{job=\"portfolio\",instance=\"a:9540\",task=\"t\",worker=\"web-1@a\"}"
+        values: 0+60x40
+    promql_expr_test:
+      - expr: "ALERTS{alertname=\"CeleriacTaskStuck\",alertstate=\"firing\"}"
+        eval_time: 30m
+        exp_samples: []
+  - name: "CeleriacChordPartDead, task t fires (1)"
+    interval: 1m
+    input_series:
+      - series: "celeriac_chords_with_dead_parts{job=\"portfolio\",instance=\"a:9540\",task=\"t\"}"
+        values: 1x40
+    promql_expr_test:
+      - expr: "ALERTS{alertname=\"CeleriacChordPartDead\",alertstate=\"firing\"}"
+        eval_time: 30m
+        exp_samples:
+          - labels: "ALERTS{alertname=\"CeleriacChordPartDead\",alertstate=\"firing\",job=\"portfolio\",task=\"t\",severity=\"warning\"}"
+            value: 1
+  - name: "CeleriacChordPartDead, task t does not fire (1)"
+    interval: 1m
+    input_series:
+      - series: "celeriac_chords_with_dead_parts{job=\"portfolio\",instance=\"a:9540\",task=\"t\"}"
+        values: 1x10 stale
+    promql_expr_test:
+      - expr: "ALERTS{alertname=\"CeleriacChordPartDead\",alertstate=\"firing\"}"
+        eval_time: 30m
+        exp_samples: []
   - name: "CeleriacLettersWait, queue q fires (1)"
     interval: 1m
     input_series:
@@ -531,6 +623,26 @@ tests:
         values: 30x40
     promql_expr_test:
       - expr: "ALERTS{alertname=\"CeleriacWorkerHung\",alertstate=\"firing\"}"
+        eval_time: 30m
+        exp_samples: []
+  - name: "CeleriacWorkerMemoryGrowing, worker web-1@a, instance a:9540 fires (1)"
+    interval: 1m
+    input_series:
+      - series: "celeriac_worker_memory_growth_bytes{job=\"portfolio\",instance=\"a:9540\",worker=\"web-1@a\"}"
+        values: 200000000x40
+    promql_expr_test:
+      - expr: "ALERTS{alertname=\"CeleriacWorkerMemoryGrowing\",alertstate=\"firing\"}"
+        eval_time: 30m
+        exp_samples:
+          - labels: "ALERTS{alertname=\"CeleriacWorkerMemoryGrowing\",alertstate=\"firing\",job=\"portfolio\",worker=\"web-1@a\",instance=\"a:9540\",severity=\"warning\"}"
+            value: 1
+  - name: "CeleriacWorkerMemoryGrowing, worker web-1@a, instance a:9540 does not fire (1)"
+    interval: 1m
+    input_series:
+      - series: "celeriac_worker_memory_growth_bytes{job=\"portfolio\",instance=\"a:9540\",worker=\"web-1@a\"}"
+        values: 0x25 200000000x15
+    promql_expr_test:
+      - expr: "ALERTS{alertname=\"CeleriacWorkerMemoryGrowing\",alertstate=\"firing\"}"
         eval_time: 30m
         exp_samples: []
   - name: "CeleriacPoolDown, pool high fires (1)"
@@ -889,6 +1001,26 @@ tests:
         values: 60x40
     promql_expr_test:
       - expr: "ALERTS{alertname=\"CeleriacScheduleOverdue\",alertstate=\"firing\"}"
+        eval_time: 30m
+        exp_samples: []
+  - name: "CeleriacScheduleSkipped, schedule s fires (1)"
+    interval: 1m
+    input_series:
+      - series: "celeriac_schedule_held_up_occurrences{job=\"portfolio\",instance=\"a:9540\",schedule=\"s\"}"
+        values: 3x40
+    promql_expr_test:
+      - expr: "ALERTS{alertname=\"CeleriacScheduleSkipped\",alertstate=\"firing\"}"
+        eval_time: 30m
+        exp_samples:
+          - labels: "ALERTS{alertname=\"CeleriacScheduleSkipped\",alertstate=\"firing\",job=\"portfolio\",schedule=\"s\",severity=\"warning\"}"
+            value: 1
+  - name: "CeleriacScheduleSkipped, schedule s does not fire (1)"
+    interval: 1m
+    input_series:
+      - series: "celeriac_schedule_held_up_occurrences{job=\"portfolio\",instance=\"a:9540\",schedule=\"s\"}"
+        values: 2x40
+    promql_expr_test:
+      - expr: "ALERTS{alertname=\"CeleriacScheduleSkipped\",alertstate=\"firing\"}"
         eval_time: 30m
         exp_samples: []
   - name: "CeleriacScheduleLate, schedule s fires (1)"

@@ -166,6 +166,28 @@ spec:
             summary: "Task {{ $labels.task }} is failing"
             description: "{{ $value | humanizePercentage }} of its runs in the last ten minutes failed. The plan of showcase allows 5%."
             runbook_url: docs/runbooks.md#celeriactasksfail
+        - alert: CeleriacTaskStuck
+          expr: |
+            (max by (job, task) (celeriac_task_running_seconds{job="showcase"}) > 60)
+            > on (job, task) 3 * histogram_quantile(0.99, sum by (job, task, le) (increase(celeriac_task_run_seconds_bucket{job="showcase"}[1d])))
+            and on (job, task) sum by (job, task) (increase(celeriac_task_run_seconds_count{job="showcase"}[1d])) >= 10
+          for: 2m
+          labels:
+            severity: warning
+          annotations:
+            summary: "Task {{ $labels.task }} is running for far longer than usual"
+            description: "A call has been running for {{ $value | humanizeDuration }}."
+            runbook_url: docs/runbooks.md#celeriactaskstuck
+        - alert: CeleriacChordPartDead
+          expr: |
+            max by (job, task) (celeriac_chords_with_dead_parts{job="showcase"}) > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: "Task {{ $labels.task }} is waiting for a dead part of its chord"
+            description: "{{ $value }} chords cannot continue until a dead letter is replayed."
+            runbook_url: docs/runbooks.md#celeriacchordpartdead
         - alert: CeleriacLettersWait
           # [alerts].letters 0
           expr: |
@@ -244,6 +266,16 @@ spec:
             summary: "Worker {{ $labels.worker }} is hung or has died"
             description: "It has not sent a heartbeat for {{ $value | humanizeDuration }}."
             runbook_url: docs/runbooks.md#celeriacworkerhung
+        - alert: CeleriacWorkerMemoryGrowing
+          expr: |
+            celeriac_worker_memory_growth_bytes{job="showcase"} > 0
+          for: 10m
+          labels:
+            severity: warning
+          annotations:
+            summary: "The memory of worker {{ $labels.worker }} keeps growing"
+            description: "One of its processes has grown by {{ $value | humanize1024 }}B without levelling off."
+            runbook_url: docs/runbooks.md#celeriacworkermemorygrowing
         - alert: CeleriacPoolDown
           # [pools.heavy].replicas
           expr: |
@@ -313,6 +345,16 @@ spec:
             summary: "Schedule {{ $labels.schedule }} is overdue"
             description: "It has been due for {{ $value | humanizeDuration }}. Either no beat of showcase is the leader, or the leader cannot send."
             runbook_url: docs/runbooks.md#celeriacscheduleoverdue
+        - alert: CeleriacScheduleSkipped
+          expr: |
+            max by (job, schedule) (celeriac_schedule_held_up_occurrences{job="showcase"}) >= 3
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: "Schedule {{ $labels.schedule }} keeps being skipped"
+            description: "Its last run has not finished, and has held up {{ $value }} occurrences."
+            runbook_url: docs/runbooks.md#celeriacscheduleskipped
         - alert: CeleriacScheduleLate
           # [beat].deadline 1m
           expr: |

@@ -173,10 +173,10 @@ class BrokerPendingStore:
                     )
                 yield from tasks
 
-    def messages(self) -> Iterator[StoredMessage]:
+    def messages(self, queue: str | None = None) -> Iterator[StoredMessage]:
         if not self._capabilities.withdraws:
             raise self._unsupported_operation_error("read messages without consuming them")
-        names = [state.name for state in self._nonempty_queues(None)]
+        names = [state.name for state in self._nonempty_queues(queue)]
         if not names:
             return
         with self._open_channel(BrokerSettings.from_plan(self._plan)) as channel:

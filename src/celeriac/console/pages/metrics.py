@@ -11,13 +11,10 @@ from msgspec.structs import asdict, replace
 
 from celeriac.console.context import ConsoleContext, ReadResult
 from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
+from celeriac.doctor.advice import read_pool_advice
 from celeriac.errors import ConsoleError
-from celeriac.observe.sizing import (
-    PoolAdvice,
-    TaskStats,
-    compute_task_statistics,
-    recommend_settings_for_all_pools,
-)
+from celeriac.observe.sizing import PoolAdvice
+from celeriac.observe.task_stats import TaskStats, compute_task_statistics
 from celeriac.records.stats import PERIODS
 from celeriac.records.tally import AttemptTotals
 
@@ -66,7 +63,7 @@ def show_metrics(context: ConsoleContext, request: PageRequest) -> PageContent:
         return (
             sorted({*context.plan.queues, *(row.queue for row in totals if row.queue)}),
             compute_task_statistics(context.stats.totals_by_task(period, task=task, queue=queue)),
-            recommend_settings_for_all_pools(context.plan, period, totals),
+            read_pool_advice(context.plan, context.app, context.stats, period),
         )
 
     queues, tasks, pools = context.cached_read(

@@ -1,4 +1,4 @@
-"""Prometheus rules for task failures and dead letters."""
+"""Prometheus rules for failing and stuck tasks, and for dead letters."""
 
 from __future__ import annotations
 
@@ -28,6 +28,8 @@ SUCCESS = "celeriac:tasks_success:ratio_rate10m"
 
 #: The failure ratio is only meaningful with at least this many failures in ten minutes.
 MIN_FAILURES = 3
+#: A task's usual run time is only known after this many runs in a day.
+MIN_RUNS = 10
 
 
 def task_rule_group(plan: Plan) -> RuleGroup:
@@ -55,6 +57,8 @@ def task_rule_group(plan: Plan) -> RuleGroup:
 
 def _task_failure_and_dead_letter_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[AlertRule]:
     yield _failure_ratio_alert(plan, select)
+    yield _stuck_task_alert(plan, select)
+    yield _dead_chord_part_alert(plan, select)
     yield _unresolved_dead_letters_alert(plan, select)
     yield _new_dead_letters_alert(
         plan,
@@ -110,6 +114,59 @@ def _failure_ratio_alert(plan: Plan, select: PromqlSelectorBuilder) -> AlertRule
         )
         if allowed < 100
         else (),
+    )
+
+
+def _stuck_task_alert(plan: Plan, select: PromqlSelectorBuilder) -> AlertRule:
+    runs = f"sum by (job, task, le) (increase({select(names.RUN, part='bucket')}[1d]))"
+    count = f"sum by (job, task) (increase({select(names.RUN, part='count')}[1d]))"
+    running = promtool_input_series(plan, names.TASK_RUNNING.name, task="t", worker="web-1@a")
+
+    def history(slowest: str, runs_per_minute: int = 1) -> dict[str, str]:
+        values = f"0+{runs_per_minute}x40"
+        buckets = {"0.5": "0x40", slowest: values, "+Inf": values}
+        return {
+            promtool_input_series(plan, f"{names.RUN.name}_count", task="t"): values,
+            **{
+                promtool_input_series(plan, f"{names.RUN.name}_bucket", task="t", le=bound): counts
+                for bound, counts in buckets.items()
+            },
+        }
+
+    return AlertRule(
+        name="TaskStuck",
+        expr=f"(max by (job, task) ({select(names.TASK_RUNNING)}) > 60)\n"
+        f"> on (job, task) 3 * histogram_quantile(0.99, {runs})\n"
+        f"and on (job, task) {count} >= {MIN_RUNS}",
+        wait=2 * MINUTE,
+        severity="warning",
+        summary="Task {{ $labels.task }} is running for far longer than usual",
+        description="A call has been running for {{ $value | humanizeDuration }}.",
+        tests=(
+            AlertTest(
+                fires={**history("1.0"), running: "0+60x40"},
+                quiet={**history("1800.0"), running: "0+60x40"},
+                labels={"task": "t"},
+            ),
+            AlertTest(
+                fires={**history("1.0"), running: "61x40"},
+                quiet={**history("1.0", runs_per_minute=0), running: "0+60x40"},
+                labels={"task": "t"},
+            ),
+        ),
+    )
+
+
+def _dead_chord_part_alert(plan: Plan, select: PromqlSelectorBuilder) -> AlertRule:
+    chords = promtool_input_series(plan, names.CHORDS_WITH_DEAD_PARTS.name, task="t")
+    return AlertRule(
+        name="ChordPartDead",
+        expr=f"max by (job, task) ({select(names.CHORDS_WITH_DEAD_PARTS)}) > 0",
+        wait=5 * MINUTE,
+        severity="warning",
+        summary="Task {{ $labels.task }} is waiting for a dead part of its chord",
+        description="{{ $value }} chords cannot continue until a dead letter is replayed.",
+        tests=(AlertTest(fires={chords: "1x40"}, quiet={chords: "1x10 stale"}, labels={"task": "t"}),),
     )
 
 

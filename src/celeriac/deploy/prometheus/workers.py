@@ -54,6 +54,7 @@ def worker_rule_group(plan: Plan) -> RuleGroup:
 def _worker_and_pool_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[AlertRule]:
     yield from _scrape_alerts(plan, select)
     yield _hung_worker_alert(plan, select)
+    yield _memory_growth_alert(plan, select)
     for name, pool in plan.pools.items():
         minimum = pool.replica_range.min
         if minimum >= 1:
@@ -114,6 +115,25 @@ def _hung_worker_alert(plan: Plan, select: PromqlSelectorBuilder) -> AlertRule:
             AlertTest(
                 fires={age: f"{HUNG_AFTER_S + 1}x40"},
                 quiet={age: f"{HUNG_AFTER_S}x40"},
+                labels={"worker": "web-1@a", "instance": "a:9540"},
+            ),
+        ),
+    )
+
+
+def _memory_growth_alert(plan: Plan, select: PromqlSelectorBuilder) -> AlertRule:
+    growth = promtool_input_series(plan, names.WORKER_LEAKED.name, worker="web-1@a")
+    return AlertRule(
+        name="WorkerMemoryGrowing",
+        expr=f"{select(names.WORKER_LEAKED)} > 0",
+        wait=10 * MINUTE,
+        severity="warning",
+        summary="The memory of worker {{ $labels.worker }} keeps growing",
+        description="One of its processes has grown by {{ $value | humanize1024 }}B without levelling off.",
+        tests=(
+            AlertTest(
+                fires={growth: "200000000x40"},
+                quiet={growth: "0x25 200000000x15"},
                 labels={"worker": "web-1@a", "instance": "a:9540"},
             ),
         ),
@@ -251,6 +271,16 @@ def _schedule_alerts(plan: Plan, select: PromqlSelectorBuilder) -> Iterator[Aler
                 fires={overdue: f"{over}x40"}, quiet={overdue: f"{bound}x40"}, labels={"schedule": "s"}
             ),
         ),
+    )
+    held_up = promtool_input_series(plan, names.SCHEDULE_HELD_UP.name, schedule="s")
+    yield AlertRule(
+        name="ScheduleSkipped",
+        expr=f"max by (job, schedule) ({select(names.SCHEDULE_HELD_UP)}) >= 3",
+        wait=5 * MINUTE,
+        severity="warning",
+        summary="Schedule {{ $labels.schedule }} keeps being skipped",
+        description="Its last run has not finished, and has held up {{ $value }} occurrences.",
+        tests=(AlertTest(fires={held_up: "3x40"}, quiet={held_up: "2x40"}, labels={"schedule": "s"}),),
     )
     lag = promtool_input_series(plan, names.SCHEDULE_LAG.name, schedule="s")
     sent = promtool_input_series(plan, names.SCHEDULE_SENT.name, schedule="s")

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from celeriac.doctor.finding import DoctorRule
-from celeriac.doctor.rules import broker, plan, postgres, schedules, stores, waiting, workers
+from celeriac.doctor.rules import broker, plan, postgres, running, schedules, stores, waiting, workers
 
 #: All rules, sorted by code.
 RULES: tuple[DoctorRule, ...] = tuple(
     sorted(
         (
             found
-            for module in (plan, broker, postgres, workers, schedules, stores, waiting)
+            for module in (plan, broker, postgres, workers, running, schedules, stores, waiting)
             for found in vars(module).values()
             if isinstance(found, DoctorRule)
         ),

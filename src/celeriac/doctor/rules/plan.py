@@ -2,15 +2,26 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
+from contextlib import suppress
 
+from celeriac.control.acting import format_count
 from celeriac.control.verdict import format_local_time
+from celeriac.deadletters import UnreadableTaskCall, decode_call
+from celeriac.doctor.calls import argument_mismatch, can_check_arguments, likely_new_name
 from celeriac.doctor.fast_paths import inactive_reason_by_fast_path
 from celeriac.doctor.finding import Finding, Subject, format_once_or_n_times, format_short_name_list, rule
-from celeriac.doctor.snapshot import SystemSnapshot
+from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.errors import PlanError
 from celeriac.redaction import shell_quote
+from celeriac.security import message_guard_of
 from celeriac.units import format_elapsed_seconds
+
+#: The message with which Python refuses a call. It contains names of parameters, but no values.
+_REFUSED_CALL = re.compile(
+    r"[\w.<>]*?(?P<function>\w+)\(\) (missing \d+ required|takes |got (an unexpected|multiple|some positional))[^\n]*"
+)
 
 
 @rule(code="DOC-001", name="plan", level="trouble")
@@ -60,7 +71,7 @@ def check_unregistered_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
                 at=f"queue {count.queue}",
                 subject=Subject("dead-letters", count.task or ""),
                 message=f"no worker knew {name}, which was sent {format_once_or_n_times(count.letters)}",
-                fix="add its module to [celeriac].imports, restart the workers, then run: "
+                fix=f"{_suggest_fix_for_unknown_task(snapshot, count.task or '')}, then run: "
                 f"celeriac dead replay --task {shell_quote(count.task or '*')}",
                 facts={
                     "task": count.task,
@@ -68,6 +79,51 @@ def check_unregistered_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
                     "last": format_local_time(count.last_died_at),
                 },
             )
+
+
+def _suggest_fix_for_unknown_task(snapshot: SystemSnapshot, name: str) -> str:
+    new_name = None
+    with suppress(ReadingUnavailable):
+        app = snapshot.app.result()
+        if app.tasks.get(name) is not None:
+            return "the code on this host has it, so make sure that the workers run that code"
+        new_name = likely_new_name(app, name)
+    renamed = f"if it was renamed to {new_name}" if new_name else "if it was renamed"
+    return (
+        f'{renamed}, write former_names = ["{name}"] in [tasks."{new_name or "NEW_NAME"}"]; '
+        "otherwise add its module to [celeriac].imports. Restart the workers"
+    )
+
+
+@rule(code="DOC-007", name="signature-changed", level="trouble", reads=("type_errors", "app"))
+def check_calls_match_signatures(snapshot: SystemSnapshot) -> Iterator[Finding]:
+    """Tasks failed because their function does not take their arguments.
+
+    The signature changed while calls were waiting, or a sender has other code than the workers.
+    `celeriac check --pending` finds this before a deploy.
+    """
+    for group, letter in snapshot.type_errors.result():
+        app = snapshot.app.result()
+        task, refusal = app.tasks.get(letter.task or ""), _REFUSED_CALL.match(letter.message or "")
+        # A TypeError from a call inside the task is a bug of another kind.
+        if task is None or refusal is None or refusal["function"] != getattr(task.run, "__name__", None):
+            continue
+        is_fixed = False
+        with suppress(UnreadableTaskCall):
+            call = decode_call(letter, app.conf.accept_content, message_guard_of(app))
+            is_fixed = can_check_arguments(task) and not argument_mismatch(task, call.args, call.kwargs)
+        replay = f"celeriac dead replay --task {shell_quote(letter.task)}"
+        yield Finding(
+            at=f"task {task.name}",
+            message=f"{format_count(group.letters, 'call')} failed because the arguments do not match "
+            f"its signature: {refusal[0]}",
+            fix=f"the code on this host takes them, so make sure that the workers run that code, then run: {replay}"
+            if is_fixed
+            else "make the task accept the old arguments too, for example with a default, deploy it, then run: "
+            f"{replay}. celeriac check --pending lists the waiting calls that will fail too",
+            facts={"letters": group.letters, "last": format_local_time(group.last_died_at)},
+            subject=Subject("failure", group.id),
+        )
 
 
 @rule(code="DOC-004", name="plan-newer", level="advice", reads=("up", "pulses"))

@@ -6,8 +6,9 @@ from collections.abc import Iterator
 
 from celeriac.alive import lease_holder_may_be_alive
 from celeriac.control.verdict import format_local_time
-from celeriac.doctor.finding import Finding, Subject, format_short_name_list, round_to_ms, rule
+from celeriac.doctor.finding import Finding, Remedy, Subject, format_short_name_list, round_to_ms, rule
 from celeriac.doctor.snapshot import SystemSnapshot
+from celeriac.redaction import shell_quote
 from celeriac.schedule.scheduler import CELERIAC_SCHEDULER, is_celeriac_scheduler, scheduler_class
 from celeriac.units import format_elapsed_seconds
 
@@ -146,3 +147,42 @@ def check_invalid_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
                 ),
                 facts={"source": schedule.source, "task": schedule.task},
             )
+
+
+@rule(code="DOC-305", name="schedule-skipped", level="trouble", reads=("overlaps",))
+def check_skipped_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
+    """A schedule keeps being skipped, because its last run has not finished.
+
+    With `overlap = "skip"` or `"queue"`, one run has held up at least three occurrences and is more than 30 s old. It
+    is advice if the task has often taken this long.
+    """
+    for schedule, run, is_usual in snapshot.overlaps.result():
+        task_id = schedule.running or ""
+        unfinished_s = snapshot.now - (schedule.sent_at or snapshot.now)
+        is_waiting = run is not None and run.state not in ("running", "reserved")
+        why, cancel = f"celeriac why {shell_quote(task_id)}", f"celeriac cancel {shell_quote(task_id)}"
+        if is_waiting:
+            state, fix = (
+                "is still waiting to start",
+                f"see what it is waiting for: {why}; or remove it: {cancel}",
+            )
+        elif is_usual:
+            state, fix = (
+                "is still running, as is usual",
+                "run the schedule less often, or make the task faster",
+            )
+        else:
+            state = "has not finished" if run is None else "is still running"
+            fix = f"see where it is: {why}; then stop it: {cancel}; a time_limit for the task ends such runs"
+        is_trouble = is_waiting or not is_usual
+        yield Finding(
+            at=f"schedule {schedule.name}",
+            level="trouble" if is_trouble else "advice",
+            message=f"its last {schedule.held_up} occurrences were "
+            f"{'skipped' if schedule.overlap == 'skip' else 'held back'}, because the run of {schedule.task} "
+            f"that was sent {format_elapsed_seconds(unfinished_s)} ago {state}",
+            fix=fix,
+            facts={"run": task_id, "held_up": schedule.held_up, "unfinished_s": round_to_ms(unfinished_s)},
+            subject=Subject("task", task_id),
+            remedies=(Remedy("cancel" if is_waiting else "terminate", task_id),) if is_trouble else (),
+        )

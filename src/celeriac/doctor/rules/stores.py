@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from celeriac.doctor.finding import Finding, format_url_without_secrets, round_to_ms, rule
+from celeriac.doctor.finding import (
+    Finding,
+    Subject,
+    format_short_name_list,
+    format_url_without_secrets,
+    round_to_ms,
+    rule,
+)
 from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.plan.postgres import store_url_in_broker_database
 from celeriac.units import format_elapsed_seconds
@@ -92,3 +99,28 @@ def check_clock_skew(snapshot: SystemSnapshot) -> Iterator[Finding]:
                 fix="synchronize both with NTP: timedatectl set-ntp true",
                 facts={"ahead_s": round_to_ms(ahead_s), "unsure_s": round_to_ms(unsure_s)},
             )
+
+
+@rule(code="DOC-405", name="worker-clock-skew", level="advice", reads=("workers",))
+def check_worker_clock_skew(snapshot: SystemSnapshot) -> Iterator[Finding]:
+    """The clock of a worker's host differs from this host's by more than one second.
+
+    Recorded times and the ages of tasks are then wrong, and so is any time that a task computes itself. Workers are
+    asked by remote control, so this is not checked on SQS.
+    """
+    clocks = snapshot.workers.result().clocks
+    by_host: dict[str, list[str]] = {}
+    for worker, skew in sorted(clocks.items()):
+        if abs(skew.ahead_s) - skew.unsure_s > _MAX_SKEW_S:
+            by_host.setdefault(skew.at, []).append(worker)
+    for host, workers in by_host.items():
+        skew = min((clocks[worker] for worker in workers), key=lambda skew: skew.unsure_s)
+        yield Finding(
+            at=f"host {host}",
+            message=f"its clock is {format_elapsed_seconds(abs(skew.ahead_s))} "
+            f"{'ahead of' if skew.ahead_s > 0 else 'behind'} this host's, "
+            f"according to {format_short_name_list(workers)}",
+            fix="synchronize both with NTP: timedatectl set-ntp true",
+            facts={"ahead_s": round_to_ms(skew.ahead_s), "unsure_s": round_to_ms(skew.unsure_s)},
+            subject=Subject("worker", workers[0]),
+        )

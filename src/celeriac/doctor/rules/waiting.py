@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from celeriac.app.pending.fallback import inactive_broker_store_name
 from celeriac.control.acting import format_count
+from celeriac.control.dead_parts import ChordWithDeadParts
 from celeriac.control.verdict import format_local_time
 from celeriac.doctor.finding import (
     Fact,
@@ -18,6 +19,7 @@ from celeriac.doctor.finding import (
     round_to_ms,
     rule,
 )
+from celeriac.doctor.floods import Flood
 from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.pending import BlockedReason
 from celeriac.records import LetterCount
@@ -29,6 +31,7 @@ _RETRY_WITHIN_S = 15.0
 _PUBLISH_WITHIN_S = 10.0
 #: In a queue without `max_wait`, a shorter wait for a limit is not worth reporting.
 _LONG_BLOCKED_S = 60.0
+_MAX_LISTED_LETTERS = 5
 _LIMITS: tuple[BlockedReason, ...] = ("concurrency", "rate")
 
 
@@ -253,3 +256,83 @@ def check_fallback_broker_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]
                 message=f"this broker is not in use and could not be checked for tasks: {gap.message}",
                 fix="if it may hold tasks, start it and run doctor again",
             )
+
+
+@rule(code="DOC-509", name="chord-part-dead", level="trouble", reads=("dead_parts",))
+def check_chords_with_dead_parts(snapshot: SystemSnapshot) -> Iterator[Finding]:
+    """A chord's body cannot run, because a header task is a dead letter.
+
+    The chord continues when the dead letter is replayed and succeeds. Chords with the same body are reported together.
+    """
+    by_body: dict[str, list[ChordWithDeadParts]] = {}
+    for chord in snapshot.dead_parts.result():
+        by_body.setdefault(chord.task, []).append(chord)
+    for body, chords in by_body.items():
+        chord, letter = chords[0], chords[0].letters[0]
+        error = ": ".join(filter(None, ((letter.exception or "").rpartition(".")[2], letter.message)))
+        error = redacted(error).partition("\n")[0][:200] or letter.reason
+        others = f"; {len(chords)} chords are affected" if chords[1:] else ""
+        ids = " ".join(shell_quote(part.id[:8]) for part in chord.letters[:_MAX_LISTED_LETTERS])
+        yield Finding(
+            at=f"chord {chord.group_id}",
+            message=f"its body, {body}, is waiting for {format_count(len(chord.letters), 'dead part')}: "
+            f"{letter.task} failed with {error}{others}",
+            fix=f"fix the cause, then replay the part, and the chord continues: celeriac dead replay {ids}",
+            facts={
+                "chords": len(chords),
+                "dead parts": len(chord.letters),
+                "last": format_local_time(letter.died_at),
+            },
+            subject=Subject("task", letter.task_id or letter.id),
+            remedies=tuple(Remedy("replay", part.id) for part in chord.letters[:1]),
+        )
+
+
+@rule(code="DOC-510", name="queue-flooded", level="trouble", reads=("floods",))
+def check_flooded_queues(snapshot: SystemSnapshot) -> Iterator[Finding]:
+    """One tenant or one task fills a queue, and the others wait behind it.
+
+    At least 70% of the first 10,000 waiting tasks share a key, an argument, a tag or a name. It is trouble if the
+    queue is late. In a queue without `max_wait`, it is advice after one minute. RabbitMQ and SQS are not checked.
+    """
+    for flood in snapshot.floods.result():
+        queue = flood.queue
+        common, fix, pause = _describe_flood(flood)
+        yield Finding(
+            at=f"queue {queue.name}",
+            level="trouble" if queue.is_late else "advice",
+            message=f"{min(flood.tasks, flood.total)} of {flood.total} waiting tasks {common}, "
+            f"and the oldest task has waited {format_elapsed_seconds(queue.oldest_age_s)}",
+            fix=fix,
+            facts={flood.kind: flood.name, "tasks": flood.tasks, "ready": queue.ready},
+            subject=Subject("queue", queue.name),
+            remedies=(Remedy("pause", pause),) if pause else (),
+        )
+
+
+def _describe_flood(flood: Flood) -> tuple[str, str, str | None]:
+    """Return what the tasks have in common, the fix, and the target that pauses only them."""
+    entry, name = f'[tasks."{flood.task}"]', flood.name
+    if flood.kind == "key":
+        return (
+            f'have the key "{name}"',
+            f"let the others pass: celeriac pause {shell_quote(f'key:{name}')}; "
+            f"then set a lower concurrency in {entry}, which applies to each key",
+            f"key:{name}",
+        )
+    if flood.kind == "task":
+        return (
+            f"are calls of {name}",
+            f"let the others pass: celeriac pause {shell_quote(f'task:{name}')}; "
+            f"then give it a concurrency limit or its own queue in {entry}",
+            name,
+        )
+    details = f"see who it is: celeriac queues {shell_quote(flood.queue.name)}"
+    if flood.kind == "parameter":
+        return (
+            f"are calls of {flood.task} with the same {name}",
+            f'write key = "{name}" and a concurrency limit in {entry}, so that each {name} gets only its share '
+            f"of the workers; {details}",
+            None,
+        )
+    return f'have the tag "{name}"', f"write a key and a concurrency limit in {entry}; {details}", None

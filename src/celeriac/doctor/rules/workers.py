@@ -94,8 +94,8 @@ def check_queue_max_wait(snapshot: SystemSnapshot) -> Iterator[Finding]:
                 at=f"queue {queue.name}",
                 subject=Subject("queue", queue.name),
                 message=f"its oldest task has waited {waited}, and max_wait is {limit}",
-                fix=f"give the pool {format_short_name_list(pools)} more slots or workers: "
-                "CeleriacQueueLate in docs/runbooks.md",
+                fix=f"give the pool {format_short_name_list(pools)} more slots or workers; "
+                "celeriac stats says how many. See CeleriacQueueLate in docs/runbooks.md",
                 facts={
                     "oldest_age_s": round_to_ms(queue.oldest_age_s),
                     "max_wait_s": queue.max_wait_s,
@@ -273,7 +273,7 @@ def check_workers_know_routed_tasks(snapshot: SystemSnapshot) -> Iterator[Findin
                 subject=Subject("worker", worker),
                 message=f"it does not know {', '.join(missing[:_MAX_NAMED_TASKS])}{more}, which it would receive",
                 fix="restart it, because its code differs from the code on this host",
-                facts={"lacks": len(missing), "knows": len(known)},
+                facts={"lacks": len(missing), "knows": sum(not name.startswith("celery.") for name in known)},
             )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from importlib.metadata import version
 from itertools import accumulate
 
@@ -134,6 +134,7 @@ class LiveMetricSources:
         spool: Reads this host's spool.
         outbox: Reads the outbox.
         paused: Returns the paused queues.
+        chords: Counts the chords that have dead parts, by the task of their body.
     """
 
     def __init__(
@@ -147,6 +148,7 @@ class LiveMetricSources:
         spool: SpoolSource | None = None,
         outbox: OutboxSource | None = None,
         paused: Callable[[], Collection[str]] | None = None,
+        chords: Callable[[], Mapping[str, int]] | None = None,
     ) -> None:
         self.plan = plan
         self._heartbeats = heartbeats_folder(plan)
@@ -158,6 +160,7 @@ class LiveMetricSources:
         self._outbox = TimeLimitedSource("outbox", outbox) if outbox is not None else None
         self._schedules = TimeLimitedSource("schedules", schedules) if schedules is not None else None
         self._paused = TimeLimitedSource("pauses", paused) if paused is not None else None
+        self._chords = TimeLimitedSource("chords", chords) if chords is not None else None
 
     def read_workers(self) -> list[WorkerHealth]:
         """Return the health of this host's workers."""
@@ -175,7 +178,15 @@ class LiveMetricSources:
     def read_all_sources(self) -> Readings:
         """Read every source once."""
         # Start all reads first, so that their deadlines overlap.
-        for source in (self._broker, self._letters, self._schedules, self._spool, self._outbox, self._paused):
+        for source in (
+            self._broker,
+            self._letters,
+            self._schedules,
+            self._spool,
+            self._outbox,
+            self._paused,
+            self._chords,
+        ):
             if source is not None:
                 source.prefetch()
         pending_counts = self._pending() if self._pending is not None else None
@@ -187,6 +198,9 @@ class LiveMetricSources:
             letters = self._letters()
             store_up["dead letters",] = (float(letters is not None),)
             readings[names.LETTERS] = {(queue,): (count,) for queue, count in (letters or {}).items()}
+        if self._chords is not None:
+            chords = self._chords() or {}
+            readings[names.CHORDS_WITH_DEAD_PARTS] = {(task,): (count,) for task, count in chords.items()}
         schedules = None
         if self._schedules is not None:
             schedules = self._schedules()
@@ -291,6 +305,7 @@ def _schedule_metrics(schedules: dict[str, ScheduleReading]) -> Readings:
             if slot is not None and sent_at is not None
         },
         names.SCHEDULE_SENT: {(name,): (sent_at,) for name, _, sent_at in sent if sent_at is not None},
+        names.SCHEDULE_HELD_UP: {(name,): (float(schedule.held_up),) for name, schedule in schedules.items()},
         names.SCHEDULE_OVERDUE: {
             (name,): (max(now - schedule.due_at, 0.0) if schedule.due_at is not None else 0.0,)
             for name, schedule in schedules.items()
@@ -299,9 +314,18 @@ def _schedule_metrics(schedules: dict[str, ScheduleReading]) -> Readings:
 
 
 def _worker_metrics(workers: list[WorkerHealth]) -> Readings:
+    vitals = {worker.name: worker.vitals for worker in workers if worker.vitals is not None}
     return {
         names.WORKER_UP: {(worker.name,): (float(worker.is_up),) for worker in workers},
         names.WORKER_BEAT_AGE: {(worker.name,): (worker.beat_age_s,) for worker in workers},
         names.WORKER_SLOTS: {(worker.name,): (float(worker.slots),) for worker in workers},
         names.WORKER_BUSY: {(worker.name,): (float(worker.busy),) for worker in workers},
+        names.WORKER_MEMORY: {(name,): (float(report.memory_bytes),) for name, report in vitals.items()},
+        names.WORKER_LEAKED: {
+            (name,): (float(report.leak.grown_bytes if report.leak and not report.is_memory_limited else 0),)
+            for name, report in vitals.items()
+        },
+        names.TASK_RUNNING: {
+            (run.task, name): (run.running_s,) for name, report in vitals.items() for run in report.running
+        },
     }

@@ -181,6 +181,30 @@ WORKER_SLOTS = MetricFamily(
     "celeriac_worker_slots", "gauge", ("worker",), "Tasks the worker can run at once."
 )
 WORKER_BUSY = MetricFamily("celeriac_worker_busy_slots", "gauge", ("worker",), "Tasks the worker runs now.")
+WORKER_MEMORY = MetricFamily(
+    "celeriac_worker_memory_bytes",
+    "gauge",
+    ("worker",),
+    "Resident memory of the worker's processes, without mapped files. Shared pages count for each process.",
+)
+WORKER_LEAKED = MetricFamily(
+    "celeriac_worker_memory_growth_bytes",
+    "gauge",
+    ("worker",),
+    "How much a process that keeps growing has grown; 0 if there is none, or if max_memory_per_child limits it.",
+)
+TASK_RUNNING = MetricFamily(
+    "celeriac_task_running_seconds",
+    "gauge",
+    ("task", "worker"),
+    "How long the oldest running call of a task has been running. It is absent for the first five seconds.",
+)
+CHORDS_WITH_DEAD_PARTS = MetricFamily(
+    "celeriac_chords_with_dead_parts",
+    "gauge",
+    ("task",),
+    "Chords that are waiting for a dead letter to be replayed, by the task of their body.",
+)
 LETTERS = MetricFamily(
     "celeriac_letters", "gauge", ("queue",), "Recorded dead letters that have not been replayed or discarded."
 )
@@ -195,6 +219,12 @@ SCHEDULE_OVERDUE = MetricFamily(
     "gauge",
     ("schedule",),
     "How long the oldest unsent occurrence has been due; 0 if none is.",
+)
+SCHEDULE_HELD_UP = MetricFamily(
+    "celeriac_schedule_held_up_occurrences",
+    "gauge",
+    ("schedule",),
+    "Consecutive occurrences that were skipped or queued because the last run has not finished.",
 )
 SCHEDULE_SENT = MetricFamily(
     "celeriac_schedule_last_sent_timestamp_seconds",
@@ -242,9 +272,14 @@ READ = (
     WORKER_BEAT_AGE,
     WORKER_SLOTS,
     WORKER_BUSY,
+    WORKER_MEMORY,
+    WORKER_LEAKED,
+    TASK_RUNNING,
+    CHORDS_WITH_DEAD_PARTS,
     LETTERS,
     SCHEDULE_LAG,
     SCHEDULE_OVERDUE,
+    SCHEDULE_HELD_UP,
     SCHEDULE_SENT,
     SPOOL_TASKS,
     SPOOL_BYTES,

@@ -76,11 +76,13 @@ class ScheduleReading(NamedTuple):
         slot: The occurrence that was last sent, or None if none has been sent.
         sent_at: When that occurrence was sent.
         due_at: The first occurrence that is due and unsent, or None.
+        held_up: The number of consecutive occurrences that the unfinished last run has held up.
     """
 
     slot: float | None
     sent_at: float | None
     due_at: float | None
+    held_up: int = 0
 
 
 class SchedulesSource(Protocol):

@@ -1,0 +1,83 @@
+"""Finding chords whose body cannot run because a header task is a dead letter."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from celeriac.deadletters import UnreadableTaskCall, decode_call
+from celeriac.plan import Plan
+from celeriac.records import DeadLetterStore, Letter, LetterFilter
+from celeriac.records.database import has_current_schema
+from celeriac.security import message_guard_of
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+_MAX_LETTERS = 200
+
+
+class ChordWithDeadParts(msgspec.Struct, frozen=True, kw_only=True):
+    """A chord that continues once these dead letters have been replayed successfully.
+
+    Attributes:
+        task: The name of the chord's body.
+        letters: The unresolved dead letters of its header tasks, newest first.
+    """
+
+    group_id: str
+    task: str
+    letters: list[Letter]
+
+
+def find_chords_with_dead_parts(plan: Plan, load: Callable[[], Celery]) -> list[ChordWithDeadParts]:
+    """Return the chords of the newest unresolved dead letters, unless the result backend has forgotten them.
+
+    Raises:
+        RecordsError: If the records are unavailable.
+    """
+    if not has_current_schema(plan.state, plan.folder):
+        return []
+    with closing(DeadLetterStore(plan.state, plan.folder)) as records:
+        members = records.find(LetterFilter(states=("waiting",), is_in_group=True), _MAX_LETTERS)
+        # If a part is a chain, only its last step belongs to the group.
+        steps = records.find(LetterFilter(states=("waiting",), mentions='"group_id"'), _MAX_LETTERS)
+    if not members and not steps:
+        return []
+    app = load()
+    keep_s = getattr(app.backend, "keep_chords_s", None)
+    chords: dict[str, ChordWithDeadParts] = {}
+    for letter in {letter.id: letter for letter in (*members, *steps)}.values():
+        if (keep_s is None or time.time() - letter.died_at < keep_s) and (found := _chord_of(letter, app)):
+            group_id, task = found
+            chord = chords.setdefault(group_id, ChordWithDeadParts(group_id=group_id, task=task, letters=[]))
+            chord.letters.append(letter)
+    return list(chords.values())
+
+
+def count_chords_with_dead_parts(plan: Plan, load: Callable[[], Celery]) -> Counter[str]:
+    """Count the chords that `find_chords_with_dead_parts` returns, by the task of their body."""
+    return Counter(chord.task for chord in find_chords_with_dead_parts(plan, load))
+
+
+def _chord_of(letter: Letter, app: Celery) -> tuple[str, str] | None:
+    """Return the group id and the body's name of the chord whose header contains a dead letter."""
+    # A message can have any shape.
+    with suppress(UnreadableTaskCall, AttributeError, LookupError, TypeError):
+        embed = decode_call(letter, app.conf.accept_content, message_guard_of(app)).embed
+        if letter.group_id and embed.get("chord"):
+            return letter.group_id, _first_task_name(embed["chord"])
+        # Celery stores the rest of a chain in reverse order.
+        last = embed["chain"][0]["options"]
+        return str(last["group_id"]), _first_task_name(last["chord"])
+    return None
+
+
+def _first_task_name(signature: Any) -> str:
+    steps = signature["kwargs"].get("tasks") if signature.get("subtask_type") else None
+    return _first_task_name(steps[0]) if steps else str(signature["task"])

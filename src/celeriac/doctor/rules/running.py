@@ -1,0 +1,170 @@
+"""Rules for running tasks: those that are stuck, that leak memory, or that had to start again."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+
+from celeriac.control.acting import format_count
+from celeriac.control.repeats import Repeat, RepeatKind
+from celeriac.control.verdict import format_local_time
+from celeriac.control.worker_queries import pool_of_worker
+from celeriac.doctor.finding import (
+    Finding,
+    Remedy,
+    Subject,
+    format_short_name_list,
+    format_size,
+    round_to_ms,
+    rule,
+)
+from celeriac.doctor.snapshot import SystemSnapshot
+from celeriac.doctor.stuck import StuckTask
+from celeriac.observe.vitals import MIN_GROWTH_BYTES, Vitals
+from celeriac.plan import Plan, pool_with_profile_defaults
+from celeriac.records import RunRecord
+from celeriac.records.tally import AttemptTotals
+from celeriac.redaction import shell_quote
+from celeriac.units import format_elapsed_seconds
+
+#: These executors cannot interrupt a task, and have no processes to replace.
+_SINGLE_PROCESS = ("threads", "solo")
+_MIN_GROWING_RUNS = 10
+
+
+def _executor_of(plan: Plan, worker: str) -> str | None:
+    pool = plan.pools.get(pool_of_worker(worker))
+    return None if pool is None else pool_with_profile_defaults(pool).executor
+
+
+@rule(code="DOC-211", name="task-stuck", level="trouble", reads=("stuck",))
+def check_stuck_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
+    """A task has been running for far longer than usual.
+
+    It has run for at least 30 s, and for twice as long as its slowest successful run of the last week, not counting
+    rare outliers. That needs `[records]` and three successful runs. Otherwise, the finding is advice after 15 minutes.
+    """
+    by_task: defaultdict[str, list[StuckTask]] = defaultdict(list)
+    for stuck in snapshot.stuck.result():
+        by_task[stuck.run.task].append(stuck)
+    for task, calls in by_task.items():
+        run, worker, usual, where = calls[0]
+        count = sum(call.run.calls for call in calls)
+        can_interrupt = _executor_of(snapshot.plan, worker) not in _SINGLE_PROCESS
+        normally = (
+            f"and usually takes {format_elapsed_seconds(usual.median_s)}"
+            if usual
+            else "and its usual run time is unknown"
+        )
+        stop = (
+            f"stop it: celeriac cancel {shell_quote(run.task_id)}"
+            if can_interrupt
+            else f"restart worker {worker}, whose executor cannot interrupt a task"
+        )
+        yield Finding(
+            at=f"task {run.task_id}",
+            level="trouble" if usual else "advice",
+            message=f"{task} has been running for {format_elapsed_seconds(run.running_s)} on {worker}, {normally}"
+            + (f"; it is at {where}" if where else ""),
+            fix=f"{stop}; then give the call that it is waiting in a timeout"
+            + (", and the task a time_limit" if can_interrupt else ""),
+            facts={
+                "task": task,
+                "running_s": round_to_ms(run.running_s),
+                "usual_s": round_to_ms(usual.median_s if usual else None),
+                "calls running": count,
+            },
+            subject=Subject("task", run.task_id),
+            remedies=(Remedy("terminate", run.task_id),) if can_interrupt else (),
+        )
+
+
+@rule(code="DOC-212", name="memory-growing", level="trouble", reads=("workers",))
+def check_memory_growth(snapshot: SystemSnapshot) -> Iterator[Finding]:
+    """A worker's memory keeps growing.
+
+    One of its processes has grown by at least 100 MiB, in many steps and without levelling off. A cache that fills
+    once and a task that needs much memory while it runs are not reported. With `[records]` and a process-based
+    executor, the finding names the task that leaves the memory behind. It is advice if `max_memory_per_child` is set.
+    """
+    for worker, vitals in snapshot.workers.result().vitals.items():
+        growth = vitals.leak or vitals.growth
+        if growth is None or growth.grown_bytes < MIN_GROWTH_BYTES:
+            continue
+        culprit = _leaking_task(snapshot.plan, worker, snapshot.recent_totals.result())
+        if culprit is None and vitals.leak is None:
+            continue
+        yield Finding(
+            at=f"worker {worker}",
+            level="advice" if vitals.is_memory_limited else "trouble",
+            message=f"its process {growth.pid} has grown from {format_size(growth.from_bytes)} to "
+            f"{format_size(growth.to_bytes)} in {format_elapsed_seconds(growth.over_s)}"
+            f"{_describe_cause(culprit, vitals)}",
+            fix=f"find what {culprit[0] if culprit else 'these tasks'} {'keeps' if culprit else 'keep'} in global "
+            f"variables or caches{_suggest_containment(snapshot.plan, worker, vitals)}",
+            facts={
+                "process": growth.pid,
+                "from_bytes": growth.from_bytes,
+                "held_bytes": growth.to_bytes,
+                "over_s": round_to_ms(growth.over_s),
+                "task": culprit[0] if culprit else None,
+            },
+            subject=Subject("worker", worker),
+            remedies=() if vitals.is_memory_limited else (Remedy("recycle-worker", worker),),
+        )
+
+
+def _leaking_task(
+    plan: Plan, worker: str, totals: Mapping[tuple[str, str], AttemptTotals]
+) -> tuple[str, AttemptTotals] | None:
+    """Return the task of a worker's queues that has left the most memory behind, if many of its runs did."""
+    pool = plan.pools.get(pool_of_worker(worker))
+    suspects = [
+        (task, tally)
+        for (task, queue), tally in totals.items()
+        if (pool is None or queue in pool.queues)
+        and tally.growing_runs >= max(_MIN_GROWING_RUNS, tally.measured / 2)
+        and tally.retained_bytes >= MIN_GROWTH_BYTES / 2
+        # A cache that is loaded once in each process accounts for most of the total in a few runs.
+        and tally.retained_bytes >= _MIN_GROWING_RUNS / 2 * tally.most_retained_bytes
+    ]
+    return max(suspects, key=lambda suspect: suspect[1].retained_bytes, default=None)
+
+
+def _describe_cause(culprit: tuple[str, AttemptTotals] | None, vitals: Vitals) -> str:
+    if culprit is not None:
+        task, tally = culprit
+        return (
+            f"; each run of {task} leaves about {format_size(tally.retained_bytes // tally.measured)} behind"
+        )
+    return f"; it mostly runs {format_short_name_list(vitals.busiest_tasks)}" if vitals.busiest_tasks else ""
+
+
+def _suggest_containment(plan: Plan, worker: str, vitals: Vitals) -> str:
+    if vitals.is_memory_limited:
+        return "; until then, max_memory_per_child replaces the process"
+    if _executor_of(plan, worker) in (None, "prefork", "processes"):
+        return "; until then, set max_memory_per_child for the pool, and restart the worker"
+    return "; until then, restart the worker regularly"
+
+
+@rule(code="DOC-213", name="task-repeated", level="trouble", reads=("repeats",))
+def check_unplanned_repeats(snapshot: SystemSnapshot) -> Iterator[Finding]:
+    """A task started again in the last hour because an attempt was interrupted.
+
+    Its process died, its worker lost the lease on the message, or a deploy did not wait for it. The first attempt may
+    have done some or all of its work. Retries and replays are not reported. This needs `[records]`.
+    """
+    groups: defaultdict[tuple[str, RepeatKind], list[tuple[RunRecord, Repeat]]] = defaultdict(list)
+    for record, repeat in snapshot.repeats.result():
+        groups[record.run.description.task or "a task", repeat.kind].append((record, repeat))
+    for (task, kind), repeats in groups.items():
+        record, repeat = max(repeats, key=lambda found: found[1].at)
+        yield Finding(
+            at=f"task {record.run.task_id}",
+            message=f"{format_count(len(repeats), 'call')} of {task} ran more than once in the last hour, "
+            f"most recently because {repeat.cause}",
+            fix=repeat.advice,
+            facts={"task": task, "calls": len(repeats), "cause": kind, "last": format_local_time(repeat.at)},
+            subject=Subject("task", record.run.task_id),
+        )
