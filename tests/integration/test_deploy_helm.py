@@ -110,6 +110,12 @@ def test_chart_passes_helm_lint(plan: Plan) -> None:
     assert "0 chart(s) failed" in linted.stdout
 
 
+def test_chart_of_a_plan_with_a_long_name_matches_its_own_schema(tmp_path: Path) -> None:
+    (tmp_path / "celeriac.toml").write_text(FOUR_KINDS.replace('name = "shop"', f'name = "{"x" * 70}"'))
+    done = helm("template", "it", chart_of(read_plan_with_variable_defaults(tmp_path / "celeriac.toml")))
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 def test_chart_matches_render_kubernetes(plan: Plan) -> None:
     assert templated(chart_of(plan), plan) == rendered(plan)
 

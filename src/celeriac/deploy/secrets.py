@@ -46,7 +46,7 @@ def _remove_secrets(text: str, source: Path) -> str:
                 "DEPLOY-014",
                 "the plan contains a password or a key, which would be copied into a ConfigMap",
                 at=f"{source}, {'.'.join(map(str, path))}",
-                fix='replace it with a variable that has no default, as in "redis://:${REDIS_PASSWORD}@redis:6379/0"',
+                fix='replace it with a variable that has no default, as in "redis://:${REDIS_PASSWORD}@HOST:6379/0"',
             )
     return _redact_comments(text, document)
 

@@ -18,6 +18,7 @@ from celeriac.deploy.kubernetes.pods import pod_template
 from celeriac.deploy.kubernetes.workloads import deployment_unit_manifests
 from celeriac.deploy.units import DeploymentUnit
 from celeriac.plan import Plan
+from celeriac.plan.topology import to_dns_label
 
 PLAN_FILE = "files/celeriac.toml"
 _COMPONENT = "app.kubernetes.io/component"
@@ -180,7 +181,7 @@ def helm_test_pod_template(plan: Plan, unit: DeploymentUnit) -> str:
         "apiVersion": "v1",
         "kind": "Pod",
         "metadata": {
-            "name": f"{kubernetes_app_name(plan)}-test",
+            "name": to_dns_label(f"{kubernetes_app_name(plan)}-test"),
             "namespace": "",
             "labels": {"app.kubernetes.io/part-of": kubernetes_app_name(plan)},
             "annotations": {

@@ -33,6 +33,7 @@ _PROFILE_COMMENTS = {
 #: The JSON Schema dialect that Helm supports.
 _DIALECT = "http://json-schema.org/draft-07/schema#"
 _NAME = {"type": "string", "pattern": "^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$"}
+_SECRET_NAME = {"type": "string", "pattern": "^[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?$"}
 _LABEL = {"type": "string", "pattern": "^[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?$"}
 _CPU = {"type": ["string", "number"], "pattern": r"^([0-9]+m|[0-9]+(\.[0-9]+)?)$"}
 _MEMORY = {"type": "string", "pattern": "^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$"}
@@ -181,7 +182,7 @@ def values_schema(plan: Plan, values: list[dict[str, Any]], environments: tuple[
         **_object_schema(
             {
                 "image": _IMAGE,
-                "secret": _NAME,
+                "secret": _SECRET_NAME,
                 "environment": {"enum": ["", *environments]},
                 "variables": {"type": "array", "items": variable},
                 "pools": _object_schema(pools),
