@@ -83,7 +83,9 @@ def test_task_that_is_killed_after_the_grace_period_is_reported_as_a_deploy(proj
     shop, worker, task_id = start_charging(project, executor)
     worker.signal(signal.SIGTERM)
     eventually(
-        lambda: '"draining": true' in shop.celeriac("runs", "show", task_id, "--json").stdout, within=20, every=0.3
+        lambda: '"draining": true' in shop.celeriac("runs", "show", task_id, "--json").stdout,
+        within=20,
+        every=0.3,
     )
     assert facts(shop, task_id)["history"].startswith("running since")
     for process in worker.family():

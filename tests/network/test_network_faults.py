@@ -86,7 +86,9 @@ def run_round(deployment: Deployment, faults: Round) -> float:
     hosts = {role: deployment.hosts[leader if role == "beat" else role] for role in faults}
     if "worker-a" in faults:
         since = time.monotonic()
-        deployment.wait_until(lambda: deployment.history("began", since, "worker-a"), "no limited task starts")
+        deployment.wait_until(
+            lambda: deployment.history("began", since, "worker-a"), "no limited task starts"
+        )
     began_at = time.monotonic()
     for role, name in faults.items():
         inject(deployment, hosts[role], name)
