@@ -70,12 +70,6 @@ class FixedSizeProducerPool(ProducerPool):
         return list(self._resource.queue), list(self._dirty)
 
 
-def redis_list_key(channel: Any, queue: str, priority: int) -> str:
-    """Return the Redis key of the list that kombu's own transport uses for a queue and priority."""
-    key: str = channel._q_for_pri(queue, priority)
-    return key
-
-
 def connection_parameters(connection: Connection) -> dict[str, Any]:
     """Return the arguments for creating another connection with the same settings."""
     return dict(connection._info(resolve=False))

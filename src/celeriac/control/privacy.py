@@ -15,13 +15,14 @@ from celeriac.control.acting import Actor
 from celeriac.control.arguments import format_argument_values
 from celeriac.control.tracebacks import parse_traceback_frames
 from celeriac.deadletters import DecodedCall
+from celeriac.message import TaskMessage
 from celeriac.observe.runs import mask_arguments_for_storage
 from celeriac.plan import Plan
 from celeriac.plan.tables.tasks import Arguments
 from celeriac.records import Description, Letter
 from celeriac.redaction import redacted
 from celeriac.runtime import effective_task_policy
-from celeriac.wire import SEALED, Preview
+from celeriac.wire import Preview
 
 HIDDEN = "(hidden)"
 _EXCEPTION_NAME = re.compile(r"[A-Za-z_][\w.]*(?=\(|: )")
@@ -103,7 +104,7 @@ class PrivacyRules:
 
     def _is_task_encrypted(self, task: str | Letter | None) -> bool:
         if isinstance(task, Letter):
-            return SEALED in task.headers or self._is_task_encrypted(task.task)
+            return TaskMessage(headers=task.headers).is_encrypted or self._is_task_encrypted(task.task)
         plan = self._plan
         if not (plan.security.keys or plan.security.encrypt):
             return False

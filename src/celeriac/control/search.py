@@ -24,6 +24,7 @@ from celeriac.control.letters import OPEN, DeadLetterService
 from celeriac.control.privacy import searchable_arguments
 from celeriac.control.runs import History
 from celeriac.control.workers import list_running_and_reserved_tasks
+from celeriac.message import TaskMessage
 from celeriac.pending import FinishedState, PendingState, PendingTask, TaskFilter
 from celeriac.plan import Plan
 from celeriac.records import (
@@ -190,7 +191,7 @@ def tags_of_task(
     if pending is not None and pending.preview is not None:
         return pending.preview.tags
     if letter is not None:
-        return wire.parse_tags_header(letter.headers.get(wire.TAGS))
+        return TaskMessage(headers=letter.headers).tags
     return tuple(stored.tag for stored in (run.detail("tags") if run else None) or ())
 
 

@@ -11,6 +11,7 @@ from uuid import UUID, uuid4, uuid5
 
 from celeriac import wire
 from celeriac.clock import SYSTEM, Clock
+from celeriac.message import TaskMessage
 from celeriac.records import Letter, escape_for_storage
 
 if TYPE_CHECKING:
@@ -30,7 +31,8 @@ def letter_from_message(message: Message, clock: Clock = SYSTEM) -> Letter:
     Unreadable fields are omitted, and the body is preserved exactly.
     """
     headers = dict(message.headers) if isinstance(message.headers, Mapping) else {}
-    headers.pop(wire.ONCE, None)
+    task = TaskMessage(headers=headers)
+    task.once = None
     properties = dict(message.properties) if isinstance(message.properties, Mapping) else {}
     failure = _parse_failure_header(headers.pop(wire.DEATH, None))
     body = body_bytes(message.body)
@@ -47,7 +49,7 @@ def letter_from_message(message: Message, clock: Clock = SYSTEM) -> Letter:
         headers=headers,
         properties={key: value for key, value in properties.items() if key not in _DELIVERY_PROPERTIES},
         generation=generation,
-        replay_of=_storable_id_or_none(headers.get(wire.LETTER)),
+        replay_of=_storable_id_or_none(task.letter),
         exception=to_storable_name(failure.get("exception")),
         message=to_storable_text(failure.get("message")),
         traceback=to_storable_text(failure.get("traceback")),

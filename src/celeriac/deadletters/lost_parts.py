@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from celery import states
 from celery.exceptions import ChordError
 
-from celeriac import wire
 from celeriac.backends.chord_manifests import ChordManifest, decode_manifest
 from celeriac.backends.chords import (
     ChordBackend,
@@ -32,6 +31,7 @@ from celeriac.deadletters.gaps import INCOMPLETE, missing_result_placeholder
 from celeriac.deadletters.publisher import dead_letter_queue
 from celeriac.errors import BrokerError, TaskError
 from celeriac.events import emit
+from celeriac.message import TaskMessage
 from celeriac.plan import Plan
 from celeriac.runtime import runtime_of
 from celeriac.transports.admin import BrokerAdmin
@@ -179,8 +179,9 @@ class LostChordMonitor:
                 "exception": "celery.exceptions.ChordError",
                 "message": summary,
             }
-            headers = {**(task.options.get("headers") or {}), wire.CHORD: key, wire.DEATH: failure}
-            task.set(headers=headers, queue=letters)
+            message = TaskMessage(headers=dict(task.options.get("headers") or {}))
+            message.chord_key, message.death = key, failure
+            task.set(headers=message.headers, queue=letters)
         body.delay(backend.join_part_values(chord.group_id, values))
 
 

@@ -17,6 +17,7 @@ from celeriac.deadletters.letter import (
     read_task_name_and_ids,
     unauthenticated_letter_id,
 )
+from celeriac.message import TaskMessage
 from celeriac.publish.shared import SharedPublisher
 from celeriac.redaction import sanitize
 from celeriac.security import message_before_decryption
@@ -83,7 +84,7 @@ class LetterPublisher:
         letter = letter_id_from_message(message, headers, info)
         if reason in wire.UNAUTHENTICATED_REASONS:
             letter = unauthenticated_letter_id(letter, reason, headers, body)
-        headers[wire.DEATH] = {
+        TaskMessage(headers=headers).death = {
             "letter": letter,
             "reason": reason,
             "queue": queue,

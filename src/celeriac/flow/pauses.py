@@ -73,7 +73,7 @@ class PauseStep(bootsteps.StartStopStep):
     requires: Any = ("celery.worker.consumer.tasks:Tasks",)
 
     def __init__(self, consumer: Any, **options: Any) -> None:
-        super().__init__(consumer, **options)
+        super().__init__(consumer, **options)  # type: ignore[no-untyped-call]
         plan = runtime_of(consumer.app).plan
         self._watcher = PausedQueuePoller(plan.name, plan.coordination, plan.folder)
         self._cancelled_queues: set[str] = set()

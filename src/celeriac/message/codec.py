@@ -1,4 +1,4 @@
-"""Conversions of a `TaskMessage`: to and from its stored form, to and from kombu's, and for publishing it again.
+"""Conversions of a `TaskMessage`: to and from its stored form, to kombu's, and for publishing it again.
 
 A *record* is a JSON list of messages with their routes. The spool, the outbox and the coordination store hold records.
 """
@@ -101,19 +101,6 @@ def _decode_message(fields: dict[str, Any]) -> TaskMessage:
 def _decode_queue(fields: dict[str, Any]) -> Queue:
     queue_options = {name: value for name, value in fields.items() if name not in ("exchange", "bindings")}
     return Queue(exchange=Exchange(**fields["exchange"]) if fields["exchange"] else None, **queue_options)
-
-
-def from_kombu(message: Message) -> TaskMessage:
-    """Return a message that kombu has received. The two share their headers."""
-    delivery = message.delivery_info or {}
-    return TaskMessage(
-        message.body,
-        message.content_type,
-        message.content_encoding,
-        message.headers,
-        message.properties,
-        routing_key=str(delivery.get("queue") or delivery.get("routing_key") or ""),
-    )
 
 
 def to_kombu(message: TaskMessage) -> Message:

@@ -102,11 +102,11 @@ class TaskMessage(msgspec.Struct):
     unmet = _Header[str](wire.UNMET, str)
     # Delivery.
     once = _Header[str](wire.ONCE, str)
-    revoked = _Header[bool](wire.REVOKED, int)
     sent = _Header[float](wire.SENT, int, float)
     schedule = _Header[str](wire.SCHEDULE, str)
     slot = _Header[float](wire.SLOT, int, float)
     # Dead letters.
+    death = _Header[Mapping[str, Any]](wire.DEATH, dict)
     letter = _Header[str](wire.LETTER, str)
     chord_key = _Header[str](wire.CHORD, str)
 
@@ -154,6 +154,16 @@ class TaskMessage(msgspec.Struct):
     @crashes.setter
     def crashes(self, count: int) -> None:
         self.headers[wire.DEATHS] = [self.generation, self.retries, count]
+
+    @property
+    def tags(self) -> tuple[str, ...]:
+        """The labels that the sender chose, in lower case."""
+        return wire.parse_tags_header(self.headers.get(wire.TAGS))
+
+    @property
+    def is_encrypted(self) -> bool:
+        """Whether the body is encrypted."""
+        return wire.SEALED in self.headers
 
     @property
     def is_dead_letter(self) -> bool:

@@ -31,6 +31,7 @@ _MAX_NESTING = 400
 _LIST = (list, tuple)
 _CONTAINERS = (dict, list, tuple)
 _NO_LIMITS = [None, None]
+_NO_CANVAS = dict.fromkeys(("callbacks", "errbacks", "chain", "chord"))
 _TEXT = frozenset({str})
 _INT = frozenset({int})
 _HEADERS: dict[str, frozenset[type]] = {
@@ -85,7 +86,7 @@ def validate_task(headers: Mapping[str, Any], payload: Any, body: object) -> Non
             raise MalformedTask("the body is not a list of arguments, keyword arguments and canvas")
         args, kwargs, canvas = payload
         _check_argument_types(args, kwargs)
-        if canvas is not None:
+        if canvas is not None and canvas != _NO_CANVAS:
             if not isinstance(canvas, dict):
                 raise MalformedTask(f"the canvas is {_type_name(canvas)}, not an object")
             _check_canvas(canvas)

@@ -5,7 +5,6 @@ A call is reported only if it reveals nothing that the task's history would hide
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from celery.utils.saferepr import saferepr
@@ -13,6 +12,7 @@ from kombu.utils import json as kombu_json
 
 from celeriac import wire
 from celeriac.flow.identity import key_from_task_arguments
+from celeriac.message import TaskMessage
 from celeriac.plan.tables.tasks import Arguments
 from celeriac.redaction import redacted, redacted_values
 
@@ -57,7 +57,11 @@ def encode_call(request: Any, allowed: Arguments) -> str | None:
     """Return the call of a Celery request as JSON, or None if it must not be recorded or cannot be reproduced."""
     message = request.message
     headers, args, kwargs = message.headers, request.args, request.kwargs
-    if allowed == "none" or message.content_type != "application/json" or wire.CALLS in headers:
+    if (
+        allowed == "none"
+        or message.content_type != "application/json"
+        or TaskMessage(headers=headers).calls is not None
+    ):
         return None
     if len(message.body) > _BODY_BYTES_MAX or (
         allowed != "full" and str in map(type, (*args, *kwargs.values()))
@@ -99,7 +103,7 @@ def _is_shown_in_full(shown: object, *forms: object) -> bool:
 
 
 def _options_of_request(request: Any) -> dict[str, Any]:
-    headers: Mapping[str, Any] = request.message.headers
+    headers: dict[str, Any] = request.message.headers
     time_limit, soft_time_limit = headers.get("timelimit") or (None, None)
     options = {
         "headers": {
@@ -115,7 +119,7 @@ def _options_of_request(request: Any) -> dict[str, Any]:
         "shadow": headers.get("shadow"),
         "ignore_result": headers.get("ignore_result"),
     }
-    if (key := headers.get(wire.KEY)) and key != key_from_task_arguments(
+    if (key := TaskMessage(headers=headers).key) and key != key_from_task_arguments(
         request.task, request.args, request.kwargs
     ):
         options["key"] = key

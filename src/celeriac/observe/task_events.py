@@ -22,6 +22,7 @@ from kombu.asynchronous import get_event_loop
 
 from celeriac import wire
 from celeriac.errors import BrokerError
+from celeriac.message import TaskMessage
 from celeriac.observe import task_lines, usage
 from celeriac.observe.calls import encode_call
 from celeriac.observe.canvas import upcoming_canvas_tasks
@@ -66,7 +67,7 @@ def enable_sent_time_header() -> None:
 
 def _add_sent_time_header(headers: Any = None, **_: Any) -> None:
     if isinstance(headers, dict):
-        headers[wire.SENT] = time.time()
+        TaskMessage(headers=headers).sent = time.time()
 
 
 class TaskEvents(CeleryEvents):
@@ -271,7 +272,7 @@ class TaskEventDispatcher(EventDispatcher):
             "queue": _queue_of_request(request),
             "retries": headers.get("retries") or 0,
         }
-        if wire.GENERATION in headers and (generation := wire.replay_count_from_headers(headers)):
+        if generation := TaskMessage(headers=headers).generation:
             details["generation"] = generation
         if headers.get("argsrepr") == _ENCRYPTED_ARGUMENTS:
             details["encrypted"] = True
@@ -281,15 +282,16 @@ class TaskEventDispatcher(EventDispatcher):
         fields.update(details)
         if steps := upcoming_canvas_tasks(request.message.payload):
             fields["steps"] = steps
-        if wire.TAGS in headers and (tags := wire.parse_tags_header(headers[wire.TAGS])):
+        message = TaskMessage(headers=headers)
+        if tags := message.tags:
             fields["tags"] = tags
         if call := encode_call(request, self._recorded_arguments(details)):
             fields["call"] = call
         if crashes := (request.delivery_info or {}).get("deliveries"):
             fields["crashes"] = crashes
-        fields["sent_at"] = headers.get(wire.SENT)
+        fields["sent_at"] = message.sent
         fields["group_id"] = headers.get("group")
-        fields["replay_of"] = headers.get(wire.LETTER)
+        fields["replay_of"] = message.letter
 
     def _remember_received_request(self, sender: Any = None, request: Any = None, **_: Any) -> None:
         self._received = request

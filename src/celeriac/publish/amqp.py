@@ -57,7 +57,7 @@ class Queues(CeleryQueues):
         if origin and name == origin and not self.create_missing:
             # The queue exists, and its arguments are unknown here.
             return Queue(name, routing_key=name, no_declare=True)
-        return super().__missing__(name)
+        return super().__missing__(name)  # type: ignore[no-untyped-call]
 
 
 class AMQP(compat.AMQP):
@@ -70,12 +70,12 @@ class AMQP(compat.AMQP):
     queues_cls = Queues
 
     def __init__(self, app: Any) -> None:
-        super().__init__(app)
+        super().__init__(app)  # type: ignore[no-untyped-call]
         self._pool_lock = ProcessLocal(threading.Lock)
 
     @property
     def producer_pool(self) -> ProducerPool:
-        pool = self.existing_producer_pool
+        pool: ProducerPool | None = self.existing_producer_pool
         if pool is None or pool.is_inherited:
             with self._pool_lock.get():
                 pool = self.existing_producer_pool
@@ -295,7 +295,7 @@ class TaskMessageSender:
             headers=headers,
             timeout=timeout,
             confirm_timeout=confirm_timeout,
-            chord=_chord_body_of_message(body),
+            chord=body[2]["chord"] if isinstance(body, tuple) else body.get("chord"),
             done=on_published,
             **properties,
         )
@@ -368,8 +368,3 @@ class TaskMessageSender:
             if sent.sent is not None:
                 event["sent_at"] = sent.sent
             (dispatcher or self._amqp.event_dispatcher).publish("task-sent", event, producer, **retry_options)
-
-
-def _chord_body_of_message(body: Any) -> Any:
-    """Return the body of the chord whose header includes this task, in either protocol."""
-    return body[2]["chord"] if isinstance(body, tuple) else body.get("chord")

@@ -50,7 +50,7 @@ def _app_of_call(call: Call) -> Any:
     return current_app if isinstance(task, str) else task.app
 
 
-def _send_call(app: Any, call: Call, producer: Any) -> AsyncResult:
+def _send_call(app: Any, call: Call, producer: Any) -> Any:
     options = {} if producer is None else {"producer": producer}
     if isinstance(call, Signature):
         return call.apply_async(**options)

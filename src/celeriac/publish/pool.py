@@ -40,7 +40,7 @@ class ProducerPool(FixedSizeProducerPool):
         #: Held by the thread that gets the next free producer. Without it, a busy thread would take its own
         #: producer back each time, and a waiting one would reach its deadline although the broker is healthy.
         self._turn = threading.Lock()
-        super().__init__(connections, limit)
+        super().__init__(connections, limit)  # type: ignore[no-untyped-call]
         self._is_inherited = False
         reset_after_fork(self, ProducerPool._refill_after_fork)
 
@@ -50,7 +50,7 @@ class ProducerPool(FixedSizeProducerPool):
         producer.pool = self
         return producer
 
-    def prepare(self, p: Any) -> Publisher:
+    def prepare(self, p: Publisher | Callable[[], Publisher]) -> Publisher:
         return p() if callable(p) else p
 
     def acquire(self, block: bool = False, timeout: float | None = None) -> Publisher:
@@ -80,7 +80,7 @@ class ProducerPool(FixedSizeProducerPool):
             return collecting.join_current_batch()
         if not self._turn.locked():
             try:
-                producer: Publisher = super().acquire()
+                producer: Publisher = super().acquire()  # type: ignore[no-untyped-call]
             except LimitExceeded:
                 pass
             else:
@@ -96,7 +96,7 @@ class ProducerPool(FixedSizeProducerPool):
         if turn.acquire(timeout=wait_s):
             try:
                 with suppress(LimitExceeded):
-                    producer = super().acquire(True, max(started_at + wait_s - time.monotonic(), 0))
+                    producer = super().acquire(True, max(started_at + wait_s - time.monotonic(), 0))  # type: ignore[no-untyped-call]
             finally:
                 turn.release()
         if producer is None:
@@ -130,7 +130,7 @@ class ProducerPool(FixedSizeProducerPool):
         for producer in in_use:
             producer.pool = None
         self._is_inherited, self._turn = True, threading.Lock()
-        super().__init__(self.connections, self.limit)
+        super().__init__(self.connections, self.limit)  # type: ignore[no-untyped-call]
 
     @property
     def is_inherited(self) -> bool:

@@ -19,7 +19,7 @@ from kombu.entity import Exchange, maybe_delivery_mode
 from kombu.exceptions import OperationalError
 
 from celeriac.errors import BrokerUnavailable, QueueFull, SendingError
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.publish.admission import Admission, Delivery
 from celeriac.publish.batching import OnPublished, publish_batch, split_into_batches
@@ -67,7 +67,7 @@ class Publisher(ValidatingProducer):
         blocking: Collection[str] = (),
     ) -> None:
         """Create a publisher with the app's keys and limits. It waits for room in the `blocking` queues."""
-        super().__init__(connection, auto_declare=True)
+        super().__init__(connection, auto_declare=True)  # type: ignore[no-untyped-call]
         self.deadline_s = deadline_s
         self.fallback = fallback
         self.max_size_bytes = max_message_size(app)
@@ -145,7 +145,7 @@ class Publisher(ValidatingProducer):
             exchange, self.routing_key if routing_key is None else routing_key, declare or (), arguments, chord, done,
         )  # fmt: skip
         compression = self.compression if compression is None else compression
-        if self.admission is not None and message.key is not None:
+        if self.admission is not None and wire.KEY in message.headers:
             self._send_limited(self.admission, message, serializer, compression, retry, retry_policy or {})
             return
         self.encode_message(message, serializer, compression)
@@ -311,7 +311,7 @@ class Publisher(ValidatingProducer):
             if batch is not None:
                 batch.__exit__(exc_type, exc, traceback)
         finally:
-            self.release()
+            self.release()  # type: ignore[no-untyped-call]
 
     def send_stored_messages(self, batch: Sequence[TaskMessage]) -> None:
         """Send messages from the spool or the outbox, without retrying. Plain ones stay one batch."""
@@ -441,13 +441,13 @@ class Publisher(ValidatingProducer):
     def _declare_entity(self, channel: Any, entity: Any) -> None:
         declared = channel.connection.client.declared_entities
         if not (entity.can_cache_declaration and hash(entity) in declared):
-            self.maybe_declare(entity)
+            self.maybe_declare(entity)  # type: ignore[no-untyped-call]
 
     def _drop_failed_connection(self) -> None:
         """Drop a failed connection without the closing handshake, which a frozen broker would not answer."""
         connection = self.connection
         connection.collect(socket_timeout=0.1)
-        self.revive(connection)
+        self.revive(connection)  # type: ignore[no-untyped-call]
 
 
 def _pool_exhausted_error() -> SendingError:
@@ -472,4 +472,5 @@ def _retry_delay_s(tries: int, policy: dict[str, Any]) -> float:
         policy.get(name, default)
         for name, default in (("interval_start", 0), ("interval_step", 0.2), ("interval_max", 1))
     )
-    return max(min(start + interval_step * (tries - 1), interval_max), _PAUSE_S) * random.uniform(0.8, 1.0)  # noqa: S311
+    delay_s: float = min(start + interval_step * (tries - 1), interval_max)
+    return max(delay_s, _PAUSE_S) * random.uniform(0.8, 1.0)  # noqa: S311

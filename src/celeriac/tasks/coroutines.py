@@ -7,8 +7,7 @@ import inspect
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from functools import lru_cache
-from types import CoroutineType
-from typing import Any, TypeGuard
+from typing import Any
 
 from greenlet import getcurrent
 
@@ -20,11 +19,6 @@ DRIVER = "celeriac_run_coroutine"
 
 #: Context managers that wrap every task's coroutine. Frameworks use them to clean up in the same loop.
 AROUND: list[Callable[[], AbstractAsyncContextManager[None]]] = []
-
-
-def is_coroutine(value: Any) -> TypeGuard[Coroutine[Any, Any, Any]]:
-    """Return whether a task's return value is a coroutine."""
-    return type(value) is CoroutineType
 
 
 @lru_cache(maxsize=4096)

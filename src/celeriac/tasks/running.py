@@ -14,6 +14,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 from datetime import timedelta
 from functools import wraps
+from types import CoroutineType
 from typing import Any
 
 import msgspec
@@ -34,7 +35,7 @@ from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 from celeriac.runtime import Runtime
 from celeriac.tasks.backoff import retry_if_policy_allows
 from celeriac.tasks.batched import resolve_batch_task_arguments
-from celeriac.tasks.coroutines import is_coroutine, is_event_loop_running, run_coroutine
+from celeriac.tasks.coroutines import is_event_loop_running, run_coroutine
 from celeriac.tasks.deferring import defer
 from celeriac.tasks.event_loops import is_main_thread
 from celeriac.tasks.outcomes import ProcessDied
@@ -175,7 +176,9 @@ def wrap_task_run(task: Any) -> None:
                 positional, named = run.batch or (run.args, run.kwargs)
                 returned = function(*positional, **named)
                 # A caller inside an event loop awaits the coroutine itself.
-                if is_coroutine(returned) and not (request.called_directly and is_event_loop_running()):
+                if type(returned) is CoroutineType and not (
+                    request.called_directly and is_event_loop_running()
+                ):
                     returned = run_coroutine(returned)
             except BaseException as error:
                 if run.held is not None:

@@ -58,40 +58,18 @@ class Task(celery.Task):
         Returns:
             The task's result. For a merged call of a unique or debounced task, the result of the task that runs.
         """
+
+        def send(args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
+            fast_sender = getattr(self.app.amqp, "fast_sender", None)
+            if fast_sender is not None and fast_sender.supports_call(self, options):
+                return fast_sender.send(
+                    self, args, kwargs, task_id, producer, (link, link_error), shadow, options
+                )
+            stock: Any = super(Task, self)
+            return stock.apply_async(args, kwargs, task_id, producer, link, link_error, shadow, **options)
+
         if is_plain_call(self.policy, options):
-            return self._send_fast_or_through_celery(
-                args, kwargs, task_id, producer, link, link_error, shadow, options
-            )
-
-        def send_prepared_call(args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
-            return self._send_fast_or_through_celery(
-                args, kwargs, task_id, producer, link, link_error, shadow, options
-            )
-
+            return send(args, kwargs, options)
         return send_with_policy(
-            cast("BoundTask", self),
-            send_prepared_call,
-            args,
-            kwargs,
-            options,
-            task_id,
-            has_links=bool(link or link_error),
+            cast("BoundTask", self), send, args, kwargs, options, task_id, has_links=bool(link or link_error)
         )
-
-    def _send_fast_or_through_celery(
-        self,
-        args: Any,
-        kwargs: Any,
-        task_id: str | None,
-        producer: Any,
-        link: Any,
-        link_error: Any,
-        shadow: str | None,
-        options: dict[str, Any],
-    ) -> Any:
-        fast_sender = getattr(self.app.amqp, "fast_sender", None)
-        if fast_sender is not None and fast_sender.supports_call(self, options):
-            return fast_sender.send(
-                self, args, kwargs, task_id, producer, (link, link_error), shadow, options
-            )
-        return super().apply_async(args, kwargs, task_id, producer, link, link_error, shadow, **options)  # type: ignore[no-untyped-call]

@@ -11,7 +11,7 @@ import msgspec
 from celery import signals
 from kombu.utils import json
 
-from celeriac import wire
+from celeriac.message import TaskMessage
 
 _UID = "celeriac.testing.journal"
 
@@ -89,7 +89,8 @@ class SentAndRetriedTaskJournal:
         self._prepared.priority = (properties or {}).get("priority")
 
     def _record_sent_task(self, sender: Any, headers: Any, body: Any, routing_key: Any, **_: Any) -> None:
-        if headers.get("retries") or wire.MERGED_INTO in headers:
+        message = TaskMessage(headers=headers)
+        if message.retries or message.merged_into:
             return
         self._append_entry(
             "sent",

@@ -7,6 +7,7 @@ from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from celery import group
@@ -16,8 +17,9 @@ from celeriac.control.cancelling import cancel
 from celeriac.control.why import explain
 from celeriac.deadletters import DeadLetterRecorder, DeadLetterReplayer
 from celeriac.errors import LetterError
-from celeriac.message.codec import from_kombu
+from celeriac.message import TaskMessage
 from celeriac.publish import NotSent
+from celeriac.publish.publisher import Publisher
 from celeriac.records import DeadLetterStore, LetterFilter
 from servers.messages import take_all
 
@@ -73,9 +75,7 @@ def test_a_call_that_was_not_sent_leaves_no_claim(app: Any, monkeypatch: pytest.
     sync = app.tasks["sync"]
     with monkeypatch.context() as patched:
         patched.setattr(
-            sync,
-            "_send_fast_or_through_celery",
-            lambda *_: (_ for _ in ()).throw(NotSent("SEND-001", "away")),
+            Publisher, "publish_batches_with_retries", Mock(side_effect=NotSent("SEND-001", "away"))
         )
         with pytest.raises(NotSent):
             sync.delay(1)
@@ -88,7 +88,7 @@ def test_dead_letter_is_not_replayed_while_a_duplicate_is_active(app: Any) -> No
     first = sync.delay(1)
     (message,) = take_all(app)
     runtime.sink.publish_dead_letter(message, reason="failed", queue="celery")
-    runtime.gate.unique.release_claim(from_kombu(message), "failed")
+    runtime.gate.unique.release_claim(TaskMessage(headers=message.headers), "failed")
     other = sync.delay(1)
     assert other.id != first.id
     with closing(DeadLetterStore(runtime.plan.state, runtime.plan.folder)) as records:
@@ -98,7 +98,7 @@ def test_dead_letter_is_not_replayed_while_a_duplicate_is_active(app: Any) -> No
         with pytest.raises(LetterError, match="LETTER-030") as refused:
             replayer.replay(letter.id)
         assert other.id in refused.value.message
-        runtime.gate.unique.release_claim(from_kombu(take_all(app)[0]), "failed")
+        runtime.gate.unique.release_claim(TaskMessage(headers=take_all(app)[0].headers), "failed")
         replayer.replay(letter.id)
         replayer.close()
     assert sync.delay(1).id == first.id

@@ -16,6 +16,7 @@ from celeriac import wire
 from celeriac.app.pending.revoking import FetchedKombuMessage
 from celeriac.app.pending.transfer import move_messages_between_brokers
 from celeriac.errors import CeleriacError
+from celeriac.message import TaskMessage
 from celeriac.pending import (
     PendingCount,
     PendingState,
@@ -270,8 +271,9 @@ class BrokerPendingStore:
         headers = message.headers
         due = eta_if_in_future(headers, time.time())
         # The header is optional. Celeriac's Redis transport always puts the time into the delivery tag.
-        sent = headers.get(wire.SENT) or sent_time_from_tag(message.delivery_tag)
-        reason = None if due is None else _deferral_reason_from_header(headers.get(wire.BLOCKED))
+        task = TaskMessage(headers=headers)
+        sent = task.sent or sent_time_from_tag(message.delivery_tag)
+        reason = None if due is None else _deferral_reason_from_header(task.blocked)
         return PendingTask(
             id=headers["id"],
             task=headers["task"],
@@ -281,7 +283,7 @@ class BrokerPendingStore:
             store=self.name,
             sent_at=float(sent) if isinstance(sent, int | float) else None,
             due_at=due,
-            key=str(headers.get(wire.KEY) or ""),
+            key=task.key or "",
             preview=wire.task_preview_from_headers(headers),
         )
 

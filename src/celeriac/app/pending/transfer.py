@@ -18,7 +18,6 @@ from kombu.entity import Queue
 from kombu.exceptions import KombuError
 from kombu.messaging import Consumer
 
-from celeriac import wire
 from celeriac.app.pending.revoking import FetchedKombuMessage
 from celeriac.deadletters.publisher import dead_letter_queue
 from celeriac.errors import BrokerUnavailable, CeleriacError
@@ -131,7 +130,7 @@ def _copy_message_for_target_broker(fetched: FetchedKombuMessage, *, deduplicate
             moves = headers.get(_MOVES)
             headers[_MOVES] = moves + 1 if isinstance(moves, int) else 1
         identity = repr((fetched.queue, stored_as, repr(headers))).encode() + body
-        headers[wire.ONCE] = f"move:{sha1(identity, usedforsecurity=False).hexdigest()}"
+        TaskMessage(headers=headers).once = f"move:{sha1(identity, usedforsecurity=False).hexdigest()}"
     # kombu has decompressed the body, unless it reports an error.
     compression = None if message.errors else headers.get("compression")
     return republishable(

@@ -55,7 +55,8 @@ def add_aget_to_result(result: Any) -> TaskResult[Any]:
     if not isinstance(result, TaskResult):
         original: Any = type(result)
         result.__class__ = _result_subclass_with_aget(original)
-    return result
+    typed: TaskResult[Any] = result
+    return typed
 
 
 # Bounded, because each app has its own result class, which keeps the app alive.

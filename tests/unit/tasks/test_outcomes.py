@@ -1,0 +1,131 @@
+"""`finish` ends every outcome in the documented order, and each path has only the stages that a policy needs."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from celery.exceptions import Ignore, Reject, Retry, TimeLimitExceeded, WorkerLostError
+
+from celeriac import Plan, Policy, Unique
+from celeriac.errors import ResultsUnavailable
+from celeriac.flow.exceptions import Superseded, TaskDeferred
+from celeriac.message import TaskMessage, wire
+from celeriac.publish import NotSent
+from celeriac.runtime import Runtime
+from celeriac.tasks.outcomes import (
+    Continued,
+    Crashed,
+    Deferred,
+    Failed,
+    Merged,
+    Outcome,
+    Revoked,
+    Succeeded,
+    outcome_of,
+)
+from celeriac.tasks.running import RUN_PATH
+from celeriac.worker.finishing import finish
+
+
+def steps_of(outcome: Outcome, *, can_publish: bool = True) -> list[str]:
+    def publish(*_: object, **__: object) -> None:
+        if not can_publish:
+            raise NotSent("SEND-001", "the broker is down")
+        steps.append("dead letter")
+
+    steps: list[str] = []
+    flow = Mock()
+    flow.release_waiters_of_unsuccessful_task = lambda message, ending, later: steps.append(
+        f"release {ending}"
+    )
+    flow.release_dependents_of_succeeded_task = lambda message: steps.append("dependents")
+    holder = Mock(
+        app=SimpleNamespace(celeriac=Runtime(Plan(), Mock(publish_dead_letter=publish), flow)),
+        message=SimpleNamespace(headers={"task": "a", "id": "1"}, delivery_info={}),
+        context=None,
+        store_outcome=lambda outcome: steps.append("store"),
+        settle_message=lambda requeue: steps.append("requeue" if requeue else "ack"),
+    )
+    finish(holder, outcome)
+    return steps
+
+
+@pytest.mark.parametrize(
+    ("outcome", "steps"),
+    [
+        (Succeeded(), ["ack", "dependents"]),
+        (Continued(), ["store", "ack"]),
+        (Deferred("rate"), ["store", "ack"]),
+        (Merged("2"), ["store", "ack"]),
+        (Revoked(), ["store", "release revoked", "ack"]),
+        (Revoked(is_expired=True), ["store", "release expired", "ack"]),
+        (Failed("failed"), ["store", "dead letter", "release failed", "ack"]),
+        (Failed("failed", is_dead_letter=False), ["store", "release failed", "ack"]),
+        (Crashed(), ["store", "requeue"]),
+    ],
+)
+def test_each_outcome_is_finished_in_order(outcome: Outcome, steps: list[str]) -> None:
+    assert steps_of(outcome) == steps
+
+
+def test_a_task_whose_dead_letter_cannot_be_published_keeps_its_claim_and_is_requeued() -> None:
+    assert steps_of(Failed("failed"), can_publish=False) == ["store", "requeue"]
+
+
+@pytest.mark.parametrize(
+    ("error", "kind", "reason"),
+    [
+        (ValueError(), Failed, "failed"),
+        (TimeLimitExceeded(1), Failed, "timeout"),
+        (Reject(), Failed, "rejected"),
+        (Reject(requeue=True), Crashed, "poison"),
+        (Reject(NotSent("SEND-001", "down")), Crashed, "rejected"),
+        (ResultsUnavailable("RESULT-001", "down"), Crashed, "failed"),
+        (WorkerLostError(), Crashed, "poison"),
+        (TaskDeferred("waiting", "rate"), Deferred, "rate"),
+        (Superseded("2"), Merged, None),
+        (Retry(), Continued, None),
+        (Ignore(), Continued, None),
+    ],
+)
+def test_a_pools_report_has_one_outcome(error: Exception, kind: type, reason: str | None) -> None:
+    outcome = outcome_of(error, is_from_task=False)
+    assert (type(outcome), getattr(outcome, "reason", None)) == (kind, reason)
+
+
+def test_a_time_limit_error_that_the_task_raises_is_an_ordinary_failure() -> None:
+    error = TimeLimitExceeded(1)
+    assert outcome_of(error, is_from_task=True) == Failed("failed", error)
+
+
+def test_a_plain_task_has_fewer_stages_which_are_selected_once() -> None:
+    plain, unique = Policy(), Policy(unique=Unique(), pickle=True)
+    assert RUN_PATH.stages_for(plain) is RUN_PATH.stages_for(plain)
+    assert len(RUN_PATH.stages_for(plain)) < len(RUN_PATH.stages_for(unique))
+
+
+@pytest.mark.parametrize("invalid", [None, {}, 1.5])
+def test_an_invalid_header_reads_as_missing(invalid: Any) -> None:
+    message = TaskMessage(
+        headers=dict.fromkeys((wire.KEY, wire.EDITION, wire.AFTER, wire.CALLS, "id"), invalid)
+    )
+    assert (message.key, message.revision, message.after, message.calls, message.id) == (
+        None,
+        None,
+        [],
+        None,
+        "",
+    )
+
+
+def test_attributes_write_and_remove_the_stored_headers() -> None:
+    message = TaskMessage()
+    copy = message.copy()
+    message.key, message.revision, message.reserved = "", 0, ["limit"]
+    assert message.headers == {"celeriac-key": "", "x-celeriac-edition": 0, "x-celeriac-reserved": ["limit"]}
+    assert copy.headers == TaskMessage().headers == {}
+    message.key, message.revision, message.reserved = None, None, []
+    assert message.headers == {}
